@@ -21,6 +21,7 @@ BUILD ?= build
 
 here := $(patsubst %/,%,$(dir $(lastword $(MAKEFILE_LIST))))
 source := $(here)/..
+serve := $(source)/serve
 top := $(here)/../..
 VERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
 SOVERSION = 0
@@ -41,13 +42,16 @@ PACKAGES = jansson $(foreach name,$(DRIVERS),$(package_$(name)))
 HTTP ?= $(shell $(PKG_CONFIG) --exists libmicrohttpd && echo libmicrohttpd)
 
 sources := $(notdir $(wildcard $(source)/core/*.c)) \
-	$(filter-out main%.c serve%.c top.c driver_%.c,$(notdir $(wildcard $(here)/*.c))) \
+	$(filter-out main%.c driver_%.c,$(notdir $(wildcard $(here)/*.c))) \
 	$(foreach name,$(DRIVERS),$(notdir $(wildcard $(here)/driver_$(name).c $(here)/driver_$(name)_*.c)))
-program := $(filter-out $(if $(HTTP),,serve.c) $(if $(filter postgres,$(DRIVERS)),,serve_postgres.c), \
-	$(notdir $(wildcard $(here)/main*.c $(here)/serve*.c $(here)/top.c)))
+program := $(notdir $(wildcard $(here)/main*.c)) \
+	$(filter-out $(if $(HTTP),,serve_serve.c) $(if $(filter postgres,$(DRIVERS)),,serve_postgres.c), \
+		$(patsubst $(serve)/%,serve_%,$(wildcard $(serve)/*.c)))
 headers := $(wildcard $(source)/core/*.h $(here)/*.h)
-schemas := $(patsubst $(here)/%.sql,$(BUILD)/%.h,$(wildcard $(here)/*.sql)) \
-	$(patsubst $(here)/page.%,$(BUILD)/page_%.h,$(wildcard $(here)/page.*))
+schemas := $(patsubst $(here)/%.sql,$(BUILD)/%.h,$(wildcard $(here)/*.sql))
+serve_headers := $(wildcard $(serve)/*.h) \
+	$(patsubst $(serve)/%.sql,$(BUILD)/serve_%.h,$(wildcard $(serve)/*.sql)) \
+	$(patsubst $(serve)/page.%,$(BUILD)/page_%.h,$(wildcard $(serve)/page.*))
 
 WARNINGS = -Wall -Wextra -pedantic -Wmissing-prototypes -Wstrict-prototypes -Wshadow
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE $(WARNINGS) $(CFLAGS) -fPIC -fvisibility=hidden -pthread \
@@ -80,6 +84,9 @@ $(BUILD):
 $(BUILD)/%.o: %.c $(headers) $(schemas) $(BUILD)/choice $(top)/ruststream.control | $(BUILD)
 	$(COMPILE) -c -o $@ $<
 
+$(BUILD)/serve_%.o: $(serve)/%.c $(headers) $(serve_headers) $(BUILD)/choice | $(BUILD)
+	$(COMPILE) -c -o $@ $<
+
 $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
 
@@ -89,7 +96,10 @@ bytes = { echo 'static const char rs_$(1)[] = {'; od -An -v -tx1 $< | sed 's/ \(
 $(BUILD)/%.h: $(here)/%.sql | $(BUILD)
 	$(call bytes,$*)
 
-$(BUILD)/page_%.h: $(here)/page.% | $(BUILD)
+$(BUILD)/serve_%.h: $(serve)/%.sql | $(BUILD)
+	$(call bytes,serve_$*)
+
+$(BUILD)/page_%.h: $(serve)/page.% | $(BUILD)
 	$(call bytes,page_$*)
 
 $(BUILD)/$(shared): $(objects) $(here)/exports.txt

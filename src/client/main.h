@@ -94,10 +94,8 @@ extern int complain(const request *asked, const char *format, ...)
 /* main_work.c */
 extern int run_work(const request *asked, ruststream *db);
 
-/* serve.c */
+/* src/serve */
 extern int run_serve(const request *asked, ruststream *db);
-
-/* top.c */
 extern int run_top(const request *asked, ruststream *db);
 
 #endif /* RUSTSTREAM_MAIN_H */

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * serve_tables.c
+ * tables.c
  *	  Answers from SQLite, MySQL and MariaDB, for "ruststream serve" and "ruststream top".
  *
  * The library reads and changes its tables.  What a page needs beyond that is asked by the queries
@@ -10,7 +10,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/client.h"
-#include "client/serve.h"
+#include "serve/serve.h"
 #include "core/template.h"
 
 #include <stdio.h>

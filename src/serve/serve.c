@@ -16,7 +16,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include "page_css.h"
 #include "page_html.h"

@@ -1,11 +1,11 @@
 /*-------------------------------------------------------------------------
  *
- * serve_source.c
+ * source.c
  *	  A database that answers questions, whatever its engine.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include <string.h>
 

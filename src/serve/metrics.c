@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * serve_metrics.c
+ * metrics.c
  *	  The figures of an overview in OpenMetrics format.
  *
  * https://github.com/prometheus/OpenMetrics defines the format.  All samples of one metric come
@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include <inttypes.h>
 #include <stdio.h>

@@ -4,11 +4,11 @@
  *	  What the files of "ruststream serve" and "ruststream top" share.
  *
  *	serve.c				the web server: who may ask for what
- *	serve_source.c		a database that answers questions, whatever its engine
- *	serve_history.c		what each subscription has done in the last hour
- *	serve_metrics.c		the figures in OpenMetrics format
- *	serve_postgres.c	answers from PostgreSQL
- *	serve_tables.c		answers from SQLite, MySQL and MariaDB
+ *	source.c			a database that answers questions, whatever its engine
+ *	history.c			what each subscription has done in the last hour
+ *	metrics.c			the figures in OpenMetrics format
+ *	postgres.c			answers from PostgreSQL
+ *	tables.c			answers from SQLite, MySQL and MariaDB
  *	top.c				the overview in a terminal
  *	page.*				the page, which is built into the program
  *

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * serve_history.c
+ * history.c
  *	  What each subscription has done in the last hour, minute by minute.
  *
  * The database has counters that only grow.  The differences between two looks at them are added
@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include <stdlib.h>
 #include <string.h>

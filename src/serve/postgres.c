@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * serve_postgres.c
+ * postgres.c
  *	  Answers from PostgreSQL, for "ruststream serve" and "ruststream top".
  *
  * The views and functions of the schema ruststream decide what the role may see and do.  Both
@@ -9,7 +9,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include "serve_postgres_dead_letters.h"
 #include "serve_postgres_overview.h"

@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/serve.h"
+#include "serve/serve.h"
 
 #include <limits.h>
 #include <poll.h>
