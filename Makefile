@@ -66,8 +66,9 @@ client:
 	$(MAKE) -C src/client all
 
 # The edition in plain SQL: one file for servers that cannot load an extension.
-PLAIN_SOURCES = $(addprefix src/plain/,catalog.sql queue.sql subscription.sql change.sql generate.sql settle.sql \
-	deliver.sql claim.sql publish.sql operate.sql redrive.sql schedule.sql status.sql why.sql)
+PLAIN_SOURCES = $(addprefix src/plain/,catalog.sql queue.sql subscription.sql change.sql generate.sql generate_claim.sql \
+	generate_handler.sql settle.sql session.sql deliver.sql deliver_apart.sql \
+	claim.sql publish.sql operate.sql redrive.sql schedule.sql status.sql why.sql)
 PLAIN_SCRIPT = ruststream.sql
 EXTRA_CLEAN += $(PLAIN_SCRIPT)
 

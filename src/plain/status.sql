@@ -106,6 +106,49 @@ AS $$
 SELECT s FROM ruststream.internal_known_subscriptions() AS s WHERE s.id = $1;
 $$;
 
+/*
+ * Outcomes and causes of deliveries, counted by name.  Nobody waits to count: each session adds rows of
+ * its own, and some of them put together those that nobody has locked.
+ */
+CREATE TABLE ruststream.internal_counter (
+	subscription_id integer NOT NULL,
+	counts jsonb NOT NULL,
+	since timestamptz NOT NULL
+);
+
+CREATE FUNCTION ruststream.internal_count(subscription text, words text[], acked bigint, caller ruststream.internal_role DEFAULT current_user)
+RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	counted integer := (ruststream.internal_subscription_found(subscription, caller)).id;
+BEGIN
+	INSERT INTO ruststream.internal_counter
+	SELECT counted, jsonb_object_agg(a.key, a.value), clock_timestamp()
+	FROM (SELECT w.word AS key, count(*) AS value FROM unnest(words) AS w (word) GROUP BY w.word
+		  UNION ALL SELECT 'acked', acked) AS a;
+	IF random() < 0.01 THEN
+		WITH found AS (
+			DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
+				SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = counted FOR UPDATE SKIP LOCKED))
+			RETURNING c.*)
+		INSERT INTO ruststream.internal_counter
+		SELECT counted, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+	END IF;
+END $$;
+
+-- The sums of an array of counts, by name.
+CREATE FUNCTION ruststream.internal_sum(counts jsonb)
+RETURNS jsonb
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT jsonb_object_agg(t.key, t.total)
+FROM (SELECT e.key, sum(e.value::bigint) AS total
+	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
+$$;
+
 -- The sums of what sessions have counted, by subscription.
 CREATE FUNCTION ruststream.internal_counts(caller ruststream.internal_role DEFAULT current_user)
 RETURNS TABLE (subscription_id integer, counts jsonb, since timestamptz)

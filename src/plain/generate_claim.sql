@@ -1,0 +1,213 @@
+/*
+ * The templates of the functions that claim rows.  generate.sql fills them in.
+ */
+
+-- The columns of a subscription's claims.
+CREATE FUNCTION ruststream.internal_claimed_columns(queue oid)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('c (id pg_catalog.text, attempt pg_catalog.int8, lease pg_catalog.timestamptz, lock_key pg_catalog.text,
+	guard_key pg_catalog.text, others pg_catalog.text, next_id pg_catalog.text, next_priority pg_catalog.int8,
+	relation pg_catalog.oid, changes pg_catalog.int8, task %s)', ruststream.internal_label(queue));
+$$;
+
+/*
+ * The body of internal_claim_N
+ *
+ * A claim returns rows in claim order, and for each the position where the next claim may go on.
+ *
+ *	row lock form		the rows are locked
+ *	lease form			they are locked, and the caller writes their new lease
+ *	advisory lock form	they are candidates, whose keys nobody holds
+ *
+ * It reads the index one range after another: for each priority the rows without a delay, then those
+ * whose delay is over.  So it never reads rows that wait.  Rows that were finished since the last
+ * VACUUM are still in the index, in front of all others.  So a claim first looks behind last_id, if
+ * the caller gives one.
+ */
+CREATE FUNCTION ruststream.internal_claim_source(queue ruststream.queue, coalesces boolean)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	form ruststream.form := ruststream.internal_form(queue);
+	has_keys boolean := queue.partition_key_column IS NOT NULL;
+	-- Ends the claim once it has enough.
+	enough text := $template$
+	GET DIAGNOSTICS found_now = ROW_COUNT;
+	taken := taken + found_now;
+	IF taken >= max_rows THEN
+		RETURN;
+	END IF;
+$template$;
+	selected text := $template$ SELECT {id}::text, {attempt}::bigint, {lease_value}, {lock_key}, {guard_key}, {others}, {next_id}, {next_priority}::bigint,
+		q.tableoid, ruststream.internal_changes(q.tableoid), q FROM {table} AS q WHERE {own_rows}%s AND {id} <> ALL (skipped)
+		ORDER BY {order} LIMIT max_rows - taken $template$;
+	taking text := E'\n\tRETURN QUERY' || selected || CASE WHEN form <> 'advisory_lock' THEN 'FOR UPDATE SKIP LOCKED' ELSE '' END
+		|| ';' || enough;
+	-- One row needs no order, and so no sort.
+	taking_one text := replace(taking, 'ORDER BY {order} LIMIT max_rows - taken', '');
+	take_line text := ruststream.internal_line_source(queue, CASE WHEN coalesces
+		THEN ruststream.internal_run_source() || replace(taking_one, '%s', '{free} AND {id} = head')
+		ELSE replace(taking_one, '%s', '{due}{free} AND {id} = head') END);
+	range text := CASE WHEN has_keys THEN $template$
+	FOR line, loose IN SELECT {line}, {id} FROM {table} AS q WHERE {own_rows}%s{free}
+		ORDER BY {order} LIMIT max_rows + 10
+	LOOP
+		IF line IS NULL THEN
+$template$ || replace(taking_one, '%s', '{due}{free} AND {line} IS NULL AND {id} = loose') || $template$
+		ELSIF line = ANY (tried) IS NOT TRUE THEN
+			tried := tried || line;
+$template$ || take_line || $template$
+		END IF;
+	END LOOP;
+$template$ ELSE replace(taking, '%s', '%s{free}') END;
+	behind text := '{without_delay} AND {id} > last_id::{id_type}';
+	next_level text := $template$
+	SELECT {priority} INTO level FROM {table} AS q WHERE {own_rows} AND {priority} %s ORDER BY {priority} NULLS FIRST LIMIT 1;
+$template$;
+	source text := $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	new_lease timestamptz := now + {lease};
+	skipped {id_type}[] := held;
+	busy bigint[] := {busy};
+	tried {line_type}[];
+	line {line_type};
+	start {line_type} := {start};
+	is_around boolean := false;
+	head {id_type};
+	run {id_type}[];
+	loose {id_type};
+	level bigint := last_priority;
+	taken integer := 0;
+	found_now integer;
+BEGIN
+$template$;
+BEGIN
+	IF NOT queue.fifo AND NOT has_keys THEN
+		source := source || 'IF last_id IS NOT NULL AND level IS NULL THEN' || format(range, '{without_priority}' || behind) || 'END IF;';
+		IF queue.priority_column IS NOT NULL THEN
+			source := source || 'IF last_id IS NOT NULL AND level IS NOT NULL THEN' || format(range, '{of_level}' || behind) || 'END IF;';
+		END IF;
+		source := source || 'IF taken > 0 THEN RETURN; END IF;';
+	END IF;
+	IF NOT queue.fifo THEN
+		source := source || format(range, '{without_priority}{without_delay}');
+		IF queue.retry_after_column IS NOT NULL THEN
+			source := source || format(range, '{without_priority}{over}');
+		END IF;
+		IF queue.priority_column IS NOT NULL THEN
+			source := source || format(next_level, 'IS NOT NULL') || 'WHILE level IS NOT NULL LOOP'
+				|| format(range, '{of_level}{without_delay}')
+				|| CASE WHEN queue.retry_after_column IS NULL THEN '' ELSE format(range, '{of_level}{over}') END
+				|| format(next_level, '> level') || 'END LOOP;';
+		END IF;
+	END IF;
+	IF queue.fifo OR has_keys THEN
+		-- Walk over the lines, beginning behind the one that was served last.
+		source := source || $template$
+	IF taken > 0 THEN
+		RETURN;
+	END IF;
+	line := start;
+	LOOP
+		SELECT {line} INTO line FROM {table} AS q WHERE {own_rows} AND {line} > line ORDER BY {line} LIMIT 1;
+		IF line IS NULL THEN
+			EXIT WHEN is_around;
+			is_around := true;
+			SELECT {line} INTO line FROM {table} AS q WHERE {own_rows} AND {line} IS NOT NULL ORDER BY {line} LIMIT 1;
+		END IF;
+		EXIT WHEN line IS NULL OR is_around AND line > start;
+$template$ || take_line || $template$
+	END LOOP;
+$template$;
+	END IF;
+	RETURN source || E'\nEND';
+END $$;
+
+/*
+ * Statements that take the head of a line, a FIFO group or a partition key, if nobody else works on
+ * the line.  The guard comes first: the statement after it sees what its last holder has committed.
+ * The head is found without a lock, because the next row must not be taken if the head is locked.
+ * If nothing is taken, a rollback to the block's savepoint releases the guard.
+ */
+CREATE FUNCTION ruststream.internal_line_source(queue ruststream.queue, take_head text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+	BEGIN
+		found_now := 0;
+		IF {guard} THEN
+			SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {line} = line{due_of_key} ORDER BY {order} LIMIT 1;
+$template$ || CASE WHEN queue.locked_until_column IS NULL THEN take_head ELSE $template$
+			PERFORM FROM {table} AS q WHERE {line} = line AND {locked_until} > now;
+			IF NOT FOUND THEN
+$template$ || take_head || 'END IF;' END || $template$
+		END IF;
+		IF found_now = 0 THEN
+			RAISE SQLSTATE 'RS000';
+		END IF;
+	EXCEPTION
+		WHEN SQLSTATE 'RS000' THEN
+			NULL;
+	END;
+$template$;
+$$;
+
+/*
+ * Coalescing: if a row of the key is due, lock all rows that are, or that wait for a retry.  The handler gets
+ * the newest.
+ */
+CREATE FUNCTION ruststream.internal_run_source()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+			run := ARRAY(SELECT {id} FROM {table} AS q WHERE head IS NOT NULL AND {own_rows} AND {line} = line{of_run} FOR UPDATE SKIP LOCKED);
+			head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);
+$template$;
+$$;
+
+-- How many rows of a table this session has changed; only differences within a transaction count.
+CREATE FUNCTION ruststream.internal_changes(relation oid)
+RETURNS bigint
+LANGUAGE sql
+AS $$
+SELECT pg_catalog.pg_stat_get_xact_tuples_updated(relation)
+	OPERATOR(pg_catalog.+) pg_catalog.pg_stat_get_xact_tuples_deleted(relation);
+$$;
+
+/*
+ * The body of internal_take_N, of the advisory lock form: with its key locked, take a candidate if it
+ * is still the next of its partition key.  Return its attempt, which the caller counts.  NULL: it is not.
+ */
+CREATE FUNCTION ruststream.internal_take_source()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	taken bigint;
+	line {line_type};
+	head {id_type};
+BEGIN
+	SELECT {attempt}, {line} INTO taken, line FROM {table} AS q
+		WHERE {id} = row_id::{id_type} AND {own_rows}{due} AND {lock_key} = key FOR UPDATE SKIP LOCKED;
+	IF line IS NOT NULL THEN
+		SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {line} = line{due} ORDER BY {order} LIMIT 1;
+		IF head <> row_id::{id_type} THEN
+			RETURN NULL;
+		END IF;
+	END IF;
+	RETURN taken;
+END $template$;
+$$;

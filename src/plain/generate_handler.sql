@@ -1,0 +1,228 @@
+/*
+ * The templates of the functions that call a handler.  generate.sql fills them in.
+ */
+
+/*
+ * Call the handler with the row "task" in a savepoint.  Afterwards report.cause is "answer", and
+ * the handler's writes are kept or undone as its answer says, or report has its error.
+ */
+CREATE FUNCTION ruststream.internal_handler_source()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+		report.cause := 'decode_error';
+		ignored := pg_catalog.set_config('ruststream_session.delivery', ROW({name}, {queue}, report.id, report.attempt,
+			{headers}, pg_catalog.clock_timestamp(), report.lease)::ruststream.delivery::pg_catalog.text, true);
+		{mark_key}
+		BEGIN
+			input := {input};
+			report.cause := 'error';
+			trace := trace AND ruststream.internal_trace('HANDLER');
+			{call}
+			report.answer := answer;
+			IF answer.action IS NULL THEN
+				RAISE null_value_not_allowed USING MESSAGE = 'the handler returned NULL',
+					HINT = 'Return ruststream.ack() if the task is done.';
+			END IF;
+			-- They stay immediate for the rest of the transaction.
+			IF is_first THEN
+				SET CONSTRAINTS ALL IMMEDIATE;
+			END IF;
+			report.cause := 'answer';
+			IF {transactional} AND answer.action OPERATOR(pg_catalog.<>) 'ack' THEN
+				RAISE SQLSTATE 'RS000';
+			END IF;
+			is_first := false;
+		EXCEPTION
+			WHEN SQLSTATE 'RS000' THEN
+				NULL;
+			WHEN OTHERS OR assert_failure OR query_canceled THEN
+				{take_error}
+		END;
+		-- A serialization failure or deadlock may have left the transaction without its locks.
+		IF report.cause OPERATOR(pg_catalog.<>) 'answer' AND report.state OPERATOR(pg_catalog.~) '^40(001|P01)$' THEN
+			report.status := 'transient';
+			RETURN report;
+		END IF;
+$template$;
+$$;
+
+/*
+ * The body of internal_deliver_N, of the row lock form: deliver up to max_rows rows of one claim,
+ * each in a savepoint.  Rows that were acked are ended by one statement.  What cannot be done within
+ * this transaction is left to the caller, who learns of it from the report's status:
+ *
+ *	delivered	commit, and go on
+ *	transient	roll back, and claim again
+ *	failed		roll back: a row cannot be settled
+ *
+ * It runs with the handler's search path, so its expressions name their operators in full.
+ */
+CREATE FUNCTION ruststream.internal_deliver_source()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+DECLARE
+	report ruststream.internal_report;
+	claimed record;
+	task {table};
+	input {input_type};
+	answer ruststream.outcome;
+	outcome pg_catalog.text;
+	acked pg_catalog.text[];
+	acks pg_catalog.int4 := 0;
+	settled pg_catalog.int8 := 0;
+	ended pg_catalog.int8;
+	is_first pg_catalog.bool := true;
+	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
+	seqscan pg_catalog.text;
+	ignored pg_catalog.text;
+BEGIN
+	report.deliveries := 0;
+	IF {search_path} IS NOT NULL THEN
+		ignored := pg_catalog.set_config('search_path', {search_path}, true);
+	END IF;
+	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, held, last_id, last_priority) AS {claimed} LOOP
+		-- If a handler has changed rows of the queue, the next claim finds them as they are.
+		EXIT WHEN ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes OPERATOR(pg_catalog.<>) settled;
+		task := claimed.task;
+		report.status := 'delivered';
+		report.deliveries := report.deliveries OPERATOR(pg_catalog.+) 1;
+		report.id := claimed.id;
+		report.attempt := claimed.attempt;
+		report.others := claimed.others;
+		trace := trace AND ruststream.internal_trace('CLAIM 1') AND ruststream.internal_trace('SAVEPOINT ruststream_claim');
+$template$ || ruststream.internal_handler_source() || $template$
+		IF report.cause OPERATOR(pg_catalog.=) 'answer' AND answer.action OPERATOR(pg_catalog.=) 'ack' THEN
+			acks := acks OPERATOR(pg_catalog.+) 1;
+			acked := acked OPERATOR(pg_catalog.||) claimed.id OPERATOR(pg_catalog.||) claimed.others::pg_catalog.text[];
+			CONTINUE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.<) max_wait;
+			EXIT;
+		END IF;
+
+		IF {transactional} OR report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
+			trace := trace AND ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
+		END IF;
+		BEGIN
+			outcome := ruststream.internal_conclude({name}, report, trace);
+			SET CONSTRAINTS ALL IMMEDIATE;
+		EXCEPTION
+			WHEN OTHERS OR assert_failure OR query_canceled THEN
+				{take_error}
+				report.status := 'failed';
+				RETURN report;
+		END;
+		report.outcomes := report.outcomes OPERATOR(pg_catalog.||) outcome OPERATOR(pg_catalog.||) report.cause;
+		IF outcome OPERATOR(pg_catalog.=) 'retry' AND report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
+			report.held := report.held OPERATOR(pg_catalog.||) report.id;
+		END IF;
+		settled := ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes;
+		-- After a cancel, the session must not go on.  After a retry, the row is the next one.
+		EXIT WHEN report.state OPERATOR(pg_catalog.=) '57014' OR outcome OPERATOR(pg_catalog.=) 'retry'
+			OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.>=) max_wait;
+	END LOOP;
+
+	IF report.deliveries OPERATOR(pg_catalog.=) 0 THEN
+		trace := trace AND ruststream.internal_trace('CLAIM 0');
+	END IF;
+	IF acked IS NOT NULL THEN
+		BEGIN
+			trace := trace AND ruststream.internal_trace('SETTLE ack');
+			-- It is planned as if the table were long.
+			seqscan := pg_catalog.current_setting('enable_seqscan');
+			ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
+			EXECUTE {end_rows} USING acked;
+			GET DIAGNOSTICS ended = ROW_COUNT;
+			ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
+			-- A handler may have ended its own row.
+			IF ended OPERATOR(pg_catalog.<) pg_catalog.cardinality(acked) THEN
+				PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
+				IF FOUND THEN
+					RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
+						HINT = 'A trigger or a row-level security policy of the table may keep its owner from ending the row.';
+				END IF;
+			END IF;
+			SET CONSTRAINTS ALL IMMEDIATE;
+		EXCEPTION
+			WHEN OTHERS OR assert_failure OR query_canceled THEN
+				{take_error}
+				report.status := 'failed';
+				RETURN report;
+		END;
+		report.acked := acks;
+		-- The next claim may go on behind this one, if all of its rows are gone.
+		IF report.acked OPERATOR(pg_catalog.=) report.deliveries THEN
+			report.last_id := claimed.next_id;
+			report.last_priority := claimed.next_priority;
+		END IF;
+	END IF;
+	RETURN report;
+END $template$;
+$$;
+
+/*
+ * The body of internal_handle_N: call the handler with rows that are claimed already, and leave their settlement
+ * to the caller.  The report's status is "delivered" or "transient".
+ */
+CREATE FUNCTION ruststream.internal_handle_source()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+DECLARE
+	report ruststream.internal_report;
+	claimed ruststream.internal_row;
+	task {table};
+	tasks {table}[];
+	deliveries ruststream.delivery[];
+	input {input_type};
+	answer ruststream.outcome;
+	is_first pg_catalog.bool := true;
+	ignored pg_catalog.text;
+BEGIN
+	report.status := 'delivered';
+	report.deliveries := pg_catalog.cardinality(rows);
+	IF {search_path} IS NOT NULL THEN
+		ignored := pg_catalog.set_config('search_path', {search_path}, true);
+	END IF;
+	FOREACH claimed IN ARRAY rows LOOP
+		EXECUTE {read_row} INTO task USING claimed.id;
+		{before_claim}
+		tasks := tasks OPERATOR(pg_catalog.||) task;
+		deliveries := deliveries OPERATOR(pg_catalog.||) ROW({name}, {queue}, claimed.id, claimed.attempt, {headers},
+			pg_catalog.clock_timestamp(), claimed.lease)::ruststream.delivery;
+	END LOOP;
+	claimed := rows[1];
+	task := tasks[1];
+	report.id := claimed.id;
+	report.attempt := claimed.attempt;
+	report.lease := claimed.lease;
+$template$ || ruststream.internal_handler_source() || $template$
+	IF report.answers IS NULL THEN
+		report.answers := pg_catalog.array_fill(report.answer, ARRAY[report.deliveries]);
+	END IF;
+	RETURN report;
+END $template$;
+$$;
+
+-- ack if a batch handler has answered each of its rows; otherwise an error.
+CREATE FUNCTION ruststream.internal_check_answers(answers ruststream.outcome[], expected integer)
+RETURNS ruststream.outcome
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF answers IS NULL OR array_ndims(answers) <> 1 OR cardinality(answers) <> expected
+		OR EXISTS (SELECT FROM unnest(answers) AS a WHERE a.action IS NULL)
+	THEN
+		RAISE array_subscript_error USING
+			MESSAGE = format('the handler did not answer each of its %s rows', expected),
+			HINT = 'Return one outcome for each row, in the order of the rows.';
+	END IF;
+	RETURN ruststream.ack();
+END $$;

@@ -1,0 +1,224 @@
+/*
+ * The state that a delivering session keeps for a subscription between its transactions.
+ */
+
+/*
+ * What a session remembers of a subscription between its transactions.
+ *
+ *	held, held_until	rows that are skipped until a time, because they cannot be delayed or settled
+ *	single_rows			so many rows are claimed one at a time, after a transaction of several failed
+ *	last_id, ..			where the next claim may go on; looks counts the claims that did
+ *	transients			consecutive transient failures, by id
+ *	words, acked		what has not been added to the counters yet
+ */
+CREATE TYPE ruststream.internal_state AS (
+	subscription text,
+	next_rows integer,
+	single_rows integer,
+	remaining bigint,
+	held text[],
+	held_until timestamptz[],
+	last_id text,
+	last_priority bigint,
+	looks integer,
+	transients jsonb,
+	words text[],
+	acked bigint,
+	is_empty boolean,
+	is_undone boolean,
+	is_at_fault boolean,
+	is_over boolean,
+	canceled text
+);
+
+-- Refuse to run a handler in a session that is not the owner's.
+CREATE FUNCTION ruststream.internal_require_session(s ruststream.subscription, begins boolean)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF s.owner <> ruststream.internal_caller() THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('only its owner, %s, can deliver for subscription "%s"', s.owner_name, s.name),
+			HINT = 'Connect as that role.';
+	-- After SET ROLE or SET SESSION AUTHORIZATION, a handler could return to the role that has connected.
+	ELSIF begins AND s.owner <> (SELECT a.usesysid FROM pg_stat_get_activity(pg_backend_pid()) AS a) THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('only a session of its owner, %s, can deliver for subscription "%s"', s.owner_name, s.name),
+			DETAIL = 'A handler could return to the role that has connected.',
+			HINT = 'Connect as that role.';
+	ELSIF s.handler_oid = 0 THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" has no handler', s.name),
+			HINT = 'Its workers claim rows with ruststream.claim.';
+	END IF;
+END $$;
+
+/*
+ * Begin to deliver for a subscription in this session, if the state is NULL.  Otherwise add what has
+ * been delivered to the counters.  Then see whether this session may go on.
+ */
+CREATE FUNCTION ruststream.internal_turn(
+	state ruststream.internal_state, subscription text, max_deliveries bigint DEFAULT NULL)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_of(subscription);
+BEGIN
+	IF s.id IS NULL AND state.subscription IS NOT NULL THEN
+		state.is_over := true;
+		RETURN state;
+	END IF;
+	s := ruststream.internal_subscription_found(subscription);
+	PERFORM ruststream.internal_require_session(s, state.subscription IS NULL);
+	IF state.subscription IS NULL THEN
+		state := ROW(subscription, least(coalesce(s.batch_size, s.deliveries_per_commit), max_deliveries), 0, max_deliveries, '{}', '{}',
+			NULL, NULL, 0, '{}', '{}', 0, false, false, false, coalesce(max_deliveries <= 0, false), NULL);
+	ELSIF state.acked > 0 OR state.words <> '{}' THEN
+		PERFORM ruststream.internal_count(subscription, state.words, state.acked);
+		state.acked := 0;
+		state.words := '{}';
+	END IF;
+	IF s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
+		state.is_over := true;
+	ELSE
+		PERFORM ruststream.internal_refresh(subscription);
+		IF s.source IS NOT NULL THEN
+			PERFORM ruststream.internal_follow(s);
+		END IF;
+	END IF;
+	RETURN state;
+END $$;
+
+/*
+ * Take note of a transaction's report, before it ends, and decide how to go on.  NULL: there was no row.
+ *
+ * A row that failed without a delay is due again at once, so this session skips it for a while.
+ */
+CREATE FUNCTION ruststream.internal_note(
+	state ruststream.internal_state, report ruststream.internal_report, max_rows integer, retry_delay interval)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	now timestamptz := clock_timestamp();
+	failures integer;
+	held integer;
+BEGIN
+	state.is_at_fault := false;
+	state.is_undone := coalesce(report.status IN ('transient', 'failed', 'at_fault'), false);
+	state.canceled := CASE WHEN report.state = '57014' THEN report.message END;
+	IF state.is_undone THEN
+		state.last_id := NULL;
+		IF report.status = 'at_fault' THEN
+			state.is_at_fault := true;
+			state.single_rows := report.deliveries - 1;
+		ELSIF report.deliveries > 1 THEN
+			state.single_rows := report.deliveries;
+		ELSIF report.state ~ '^40(001|P01)$' THEN
+			state.words := state.words || 'transient'::text;
+			failures := coalesce((state.transients ->> report.id)::integer, 0) + 1;
+			state.transients := state.transients || jsonb_build_object(report.id, failures);
+			state.is_at_fault := failures >= 10;
+		ELSE
+			state.is_at_fault := true;
+		END IF;
+		state.next_rows := 1;
+		RETURN state;
+	END IF;
+
+	report.deliveries := coalesce(report.deliveries, 0);
+	state.is_empty := report.deliveries = 0;
+	state.words := state.words || report.outcomes;
+	state.acked := state.acked + coalesce(report.acked, 0);
+	state.remaining := state.remaining - report.deliveries;
+	state.is_over := coalesce(state.remaining <= 0, false);
+	state.single_rows := greatest(state.single_rows - report.deliveries, 0);
+	IF state.transients <> '{}' THEN
+		state.transients := state.transients - report.id;
+	END IF;
+	IF report.held IS NOT NULL THEN
+		state.held := state.held || report.held;
+		state.held_until := state.held_until || array_fill(now + retry_delay, ARRAY[cardinality(report.held)]);
+	END IF;
+	IF state.held <> '{}' THEN
+		held := cardinality(state.held);
+		SELECT coalesce(array_agg(h.id), '{}'), coalesce(array_agg(h.until), '{}') INTO state.held, state.held_until
+			FROM unnest(state.held, state.held_until) AS h (id, until) WHERE h.until > now;
+		state.is_empty := state.is_empty AND cardinality(state.held) = held;
+	END IF;
+	-- Every tenth claim begins at the front, where rows may have appeared meanwhile.
+	state.looks := (state.looks + 1) % 10;
+	state.last_id := CASE WHEN state.looks > 0 THEN report.last_id END;
+	state.last_priority := report.last_priority;
+	state.next_rows := least(CASE WHEN state.single_rows > 0 THEN 1 ELSE max_rows END, state.remaining);
+	RETURN state;
+END $$;
+
+-- Take note of the outcome of a row that was settled in a transaction of its own.
+CREATE FUNCTION ruststream.internal_settled(
+	state ruststream.internal_state, report ruststream.internal_report, outcome text, retry_delay interval)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF outcome = 'lost' THEN
+		RETURN ruststream.internal_note_lost(state, report);
+	ELSIF outcome = 'stuck' THEN
+		RAISE WARNING 'row % of subscription "%" cannot be settled: %', report.id, state.subscription, report.message
+			USING HINT = 'This session skips the row. Fix the reported cause.';
+		state.held := state.held || report.id;
+		state.held_until := state.held_until || 'infinity'::timestamptz;
+	ELSIF outcome = 'retry' AND report.cause NOT IN ('answer', 'transient') THEN
+		state.held := state.held || report.id;
+		state.held_until := state.held_until || clock_timestamp() + retry_delay;
+	END IF;
+	IF report.cause <> 'transient' THEN
+		state.transients := state.transients - report.id;
+		state.words := state.words || ARRAY[outcome, report.cause];
+		state.remaining := state.remaining - 1;
+		state.is_over := coalesce(state.remaining <= 0, false);
+	END IF;
+	RETURN state;
+END $$;
+
+-- Take note of a delivery whose row another session had claimed before it could be settled.
+CREATE FUNCTION ruststream.internal_note_lost(state ruststream.internal_state, report ruststream.internal_report)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	report.state := '55000';
+	report.message := format('the delivery of row %s has lost its row', report.id);
+	report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
+	report.hint := 'Give the subscription a longer lease: this edition does not extend it while a handler runs.';
+	report.context := NULL;
+	PERFORM ruststream.internal_record(state.subscription, report);
+	state.words := state.words || 'lease_lost'::text;
+	state.remaining := state.remaining - 1;
+	state.is_over := coalesce(state.remaining <= 0, false);
+	RETURN state;
+END $$;
+
+/*
+ * How many seconds to wait for a row that this session skips.  0: do not wait.  NULL: nothing is
+ * due.
+ */
+CREATE FUNCTION ruststream.internal_wait(state ruststream.internal_state)
+RETURNS double precision
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE
+	WHEN state.is_over THEN NULL
+	WHEN NOT state.is_empty THEN 0
+	ELSE (SELECT min(greatest(0, least(0.1, extract(epoch FROM h.until - clock_timestamp()))))
+		  FROM unnest(state.held_until) AS h (until) WHERE h.until < 'infinity')
+END;
+$$;
