@@ -44,7 +44,7 @@ endif
 PG_CONFIG ?= pg_config
 PGXS := $(shell $(PG_CONFIG) --pgxs)
 
-# Do not build bitcode, because inlining these functions into JIT code brings nothing.  So clang
+# Do not build bitcode, because inlining these functions into JIT code gains nothing.  So clang
 # is not needed.  "make with_llvm=yes" builds it anyway.
 ifneq ($(origin with_llvm),command line)
 override with_llvm = no

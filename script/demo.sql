@@ -36,7 +36,7 @@ BEGIN
 		VALUES ((task ->> 'order')::int, task ->> 'customer',
 				price * (task ->> 'quantity')::int, delivery.attempt);
 
-	-- This stands for a request to the tax office, which takes a moment and does not
+	-- This simulates a request to the tax office, which takes a moment and does not
 	-- always answer.  A failure here undoes the changes of the stock and the invoice.
 	PERFORM pg_sleep(0.004);
 	IF (task ->> 'order')::int % 50 = 0 AND delivery.attempt <= 2 THEN

@@ -2,7 +2,8 @@
 # temporary servers.  Source this file in bash with errexit, nounset and pipefail.
 #
 # Apart from installed packages, the scripts change nothing on the machine.  They do not
-# start or use its own servers.  All files are in one directory, which is removed at exit.
+# start or use the machine's own servers.  All files are in one directory, which is
+# removed at exit.
 #
 # If the caller is root, the servers run as the user postgres, or as mysql if that user does
 # not exist.  Otherwise they run as the caller.
@@ -154,7 +155,7 @@ want_client_tools() {
 	want libjansson-dev /usr/include/jansson.h
 }
 
-# The page of "ruststream serve", and a browser to look at it.
+# The packages for the web page of "ruststream serve", and a browser to test it.
 want_browser() {
 	want libmicrohttpd-dev /usr/include/microhttpd.h
 	want chromium /usr/bin/chromium

@@ -68,8 +68,8 @@ LANGUAGE sql AS $$
 $$;
 
 /*
- * Deliver one row once, and say what has become of it.  wanted is the outcome
- * that should be settled; its plan is printed before the trace.
+ * Deliver one row once, and show its state afterwards.  "wanted" is the
+ * expected outcome, whose plan is printed before the trace.
  */
 CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
@@ -166,7 +166,7 @@ CREATE VIEW held AS SELECT count(*) AS held FROM pg_locks WHERE locktype = 'advi
 CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT (classid::bigint << 32) | objid::bigint = rs_keys.key_of($$keys-1$$) FROM pg_locks WHERE locktype = $$advisory$$ AND pid = pg_backend_pid()); END $d$"}', 'ack');
 SELECT held FROM held;
 
--- a handler that releases the key has lost its row, unless the session also holds the key otherwise
+-- a handler that releases the key loses its row, unless the session has locked the key a second time
 CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock_all()"}', 'ack');
 CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}', 'ack');
 CALL try('kept', '{"do": "retry_after", "delay": "1 hour", "sql": "SELECT pg_advisory_unlock_all()"}', 'retry_after');
@@ -230,7 +230,7 @@ CALL try('full', '{"do": "ack"}', 'ack');
 SELECT held FROM held;
 SELECT pg_advisory_unlock_all();
 
--- every level can be declared; the next holder of a key sees the commit of the one before
+-- every level can be declared; the next holder of a key sees the previous holder's commit
 CREATE TABLE account (id int PRIMARY KEY, balance int);
 INSERT INTO account VALUES (7, 100);
 CREATE TABLE strict (id bigint PRIMARY KEY, account int, payload jsonb);

@@ -68,8 +68,8 @@ LANGUAGE sql AS $$
 $$;
 
 /*
- * Deliver one row once, and say what has become of it.  wanted is the outcome
- * that should be settled; its plan is printed before the trace.
+ * Deliver one row once, and show its state afterwards.  "wanted" is the
+ * expected outcome, whose plan is printed before the trace.
  */
 CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$

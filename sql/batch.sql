@@ -29,7 +29,7 @@ CREATE FUNCTION either(jobs[]) RETURNS void LANGUAGE sql AS '';
 CREATE PROCEDURE proc(jobs[]) LANGUAGE sql AS '';
 CREATE FUNCTION single_of_many(jobs) RETURNS ruststream.outcome[] LANGUAGE sql AS $$ SELECT ARRAY[ruststream.ack()] $$;
 
--- Show how an attempt fails: SQLSTATE, message, detail and hint.
+-- Show the error of a statement: SQLSTATE, message, detail and hint.
 CREATE FUNCTION answer(call text) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -59,7 +59,7 @@ SELECT arguments || ': ' || subscribing(arguments) FROM unnest(ARRAY[
 	$$'many', batch_size => 10001$$,
 	$$'many', batch_size => 10, transactional => true$$,
 	$$'many', batch_size => 10, deliveries_per_commit => 5$$,
-	-- and what is accepted
+	-- these handlers and settings are accepted
 	$$'many', batch_size => 10, transactional => false$$,
 	$$'told', batch_size => 1$$,
 	$$'either'$$,
@@ -167,8 +167,8 @@ END $$;
 SET ruststream.trace = on;
 CALL fail('error');
 RESET ruststream.trace;
--- each row is settled by the error policy, and the second was at its last attempt; the handler's
--- writes are undone
+-- the error policy settles each row (the second is at its last attempt); the handler's writes
+-- are undone
 SELECT * FROM state;
 SELECT count(*) AS effects FROM effect;
 SELECT * FROM failures();
@@ -279,7 +279,7 @@ SELECT count(*) AS failures, count(DISTINCT id) AS rows FROM failures();
 DROP TABLE holds;
 TRUNCATE jobs, dead, effect;
 
--- a constraint that is deferred to the commit also counts for its row
+-- if a deferred constraint fails at the commit, only the row that violates it fails
 CREATE FUNCTION refuse_to_end() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'row % stays', OLD.id; END $$;
 CREATE CONSTRAINT TRIGGER refuse AFTER DELETE ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
 	WHEN (OLD.id = 2) EXECUTE FUNCTION refuse_to_end();

@@ -104,7 +104,7 @@ SELECT keys_held();
 DROP TRIGGER settle_another ON jobs;
 TRUNCATE jobs, effect;
 
--- at most a hundred keys at once
+-- a batch holds at most a hundred keys
 SELECT ruststream.alter_subscription('ba', batch_size => 1000);
 INSERT INTO jobs (id, account) SELECT i, i FROM generate_series(1, 150) AS i;
 SELECT count(*) FROM jobs;

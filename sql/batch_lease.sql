@@ -32,7 +32,7 @@ BEGIN
 	INSERT INTO rs_batch_lease.effect (did) SELECT j.id FROM unnest(jobs) AS j;
 	RAISE NOTICE 'the handler has %, leased: %', (SELECT string_agg(j.id::text, ' ') FROM unnest(jobs) AS j),
 		(SELECT count(*) FROM rs_batch_lease.jobs WHERE locked_until > clock_timestamp());
-	-- SQL that each row brings with it, and what is wrong with all
+	-- execute the SQL in the payloads; an error in it fails the whole batch
 	PERFORM rs_batch_lease.perform(j.payload->>'sql') FROM unnest(jobs) AS j WHERE j.payload ? 'sql';
 	RETURN rs_batch_lease.answers(jobs);
 END $$;

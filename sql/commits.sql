@@ -131,7 +131,7 @@ SELECT count(*) FROM texts;
 --
 -- Numbers of deliveries
 --
--- drain delivers no more rows than requested, and no more share a commit than the setting says.
+-- drain delivers at most max_deliveries rows, and at most deliveries_per_commit of them share a commit.
 CALL fill('{}', '{}', '{}', '{}', '{}', '{}', '{}');
 SELECT ruststream.alter_subscription('work', deliveries_per_commit => 3);
 CALL ruststream.drain('work', 5);
@@ -257,7 +257,7 @@ RESET client_min_messages;
 --
 -- Effects on each other
 --
--- A handler changes rows behind its own.  The change applies.
+-- A handler changes other claimed rows.  Their deliveries see the change.
 CALL fill('{"sql": "DELETE FROM rs_commits.jobs WHERE id = 3"}', '{"note": "old", "sql": "UPDATE rs_commits.jobs SET retry_after = ''infinity'' WHERE id = 5"}',
 	'{}', '{"sql": "UPDATE rs_commits.jobs SET payload = ''{\"note\": \"new\"}'' WHERE id = 6"}', '{}', '{"note": "old"}', '{}');
 CALL ruststream.drain('work');
@@ -319,7 +319,7 @@ CREATE FUNCTION handle_leave(job jsonb, d ruststream.delivery) RETURNS ruststrea
 BEGIN
 	INSERT INTO rs_commits.effect VALUES (d.id, d.attempt, rs_commits.look());
 	PERFORM rs_commits.leave(job->>'leave');
-	-- Nor does it stay where its writes are undone.
+	-- The session state is also removed if the handler's writes are undone.
 	RETURN CASE WHEN job ? 'do' THEN ruststream.discard() ELSE ruststream.ack() END;
 END $$;
 SET work_mem = '4MB';

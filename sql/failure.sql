@@ -202,7 +202,7 @@ CALL ruststream.drain('waits');
 SELECT id, CASE id WHEN 1 THEN retry_after - '2 hours'::interval WHEN 2 THEN retry_after - '720 hours'::interval
 		ELSE retry_after - '3 hours'::interval END BETWEEN :'before' AND clock_timestamp() + CASE id WHEN 3 THEN '1 hour' ELSE '0' END::interval AS as_wanted
 	FROM waits ORDER BY id;
--- the largest attempt cannot be counted further
+-- an attempt with the largest possible value does not overflow
 DELETE FROM waits;
 SELECT ruststream.alter_subscription('waits', handler => 'fail', retry_delay => '100 ms');
 INSERT INTO waits VALUES (1, NULL, 2147483647);

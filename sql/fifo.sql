@@ -10,7 +10,7 @@ SET search_path = rs_fifo;
 
 SELECT ruststream.create_queue('jobs', groups => true, fifo => true);
 
--- This handler records its row, and returns the outcome in its payload, until the attempt "until".
+-- This handler records its row.  It returns the outcome in the payload until the attempt reaches the payload's "until".
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, grp text, job text, attempt int);
 CREATE FUNCTION work(j jobs, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
@@ -167,7 +167,7 @@ CALL ruststream.drain('kept', 2);
 CALL ruststream.drain('kept');
 SELECT handled(), (SELECT count(*) FROM kept WHERE processed_at IS NOT NULL) AS processed;
 
--- repeatable read and serializable: each delivery sees the commit of the one before
+-- repeatable read and serializable: each delivery sees the previous delivery's commit
 SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'serializable');
 SELECT ruststream.subscribe('strict', 'strict', 'work_kept', workers => 0, group_name => '*');
 SELECT count(ruststream.publish('strict', jsonb_build_object('job', g || i), g)) FROM generate_series(1, 2) AS i, unnest('{x,y}'::text[]) AS g;
@@ -203,7 +203,7 @@ SELECT subscription, ready, waiting, dead FROM ruststream.status WHERE subscript
 CALL ruststream.drain('all', 1);
 SELECT handled(), waiting();
 DELETE FROM jobs;
--- more groups than the search reads at once
+-- more groups than one search reads
 SELECT count(add('g' || lpad(i::text, 4, '0'), '', delay => CASE i % 50 WHEN 0 THEN NULL ELSE interval '1 hour' END)) FROM generate_series(1, 1000) AS i;
 CALL ruststream.drain('all');
 SELECT handled(), (SELECT count(*) FROM jobs) AS left;

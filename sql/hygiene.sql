@@ -1,5 +1,5 @@
--- No state of the session remains after a delivery, for the next delivery or for the caller.  Also,
--- where drain can be called.
+-- A delivery leaves no session state behind for the next delivery or for the caller.  This file
+-- also tests where drain can be called.
 \set VERBOSITY terse
 SELECT current_user AS superuser \gset
 SET client_min_messages = error;
@@ -44,7 +44,7 @@ BEGIN
 	SET LOCAL lock_timeout = '7s';
 	PERFORM set_config('work_mem', '7MB', false), set_config('application_name', 'handler', true);
 	EXECUTE 'PREPARE hygiene_h AS SELECT 1';
-	/* whose query is read by the commit */
+	/* the commit runs the query of this cursor */
 	EXECUTE 'DECLARE hygiene_hold CURSOR WITH HOLD FOR SELECT set_config(''rs_hygiene.mine'', ''held'', false)';
 	EXECUTE 'DECLARE hygiene_plain CURSOR FOR SELECT 1';
 	EXECUTE 'LISTEN hygiene_h';
@@ -111,11 +111,11 @@ SELECT * FROM session ORDER BY kind COLLATE "C", what COLLATE "C";
 INSERT INTO jobs (id, payload) SELECT i, jsonb_build_object('do', CASE WHEN i % 2 = 0 THEN 'look' ELSE (ARRAY['ack', 'retry_after', 'error', 'transient'])[(i + 1) / 2] END)
 	FROM generate_series(1, 8) AS i;
 CALL ruststream.drain('hygiene');
--- later deliveries have found nothing of the first one
+-- later deliveries find no state of the first delivery
 SELECT id, kind, what FROM (SELECT * FROM seen EXCEPT SELECT g.id::text, b.* FROM hygiene_before b, generate_series(2, 8, 2) AS g(id)) AS leaked
 	WHERE kind <> 'relation' OR what !~ '^hygiene_before' ORDER BY 1, 2, 3;
 SELECT g.id, b.* FROM hygiene_before b, generate_series(2, 8, 2) AS g(id) EXCEPT SELECT id::int, kind, what FROM seen ORDER BY 1, 2, 3;
--- the caller finds nothing of the deliveries, and still has its own state
+-- the caller finds no state of the deliveries, and still has its own state
 SELECT * FROM session EXCEPT SELECT * FROM hygiene_before;
 SELECT * FROM hygiene_before EXCEPT SELECT * FROM session;
 EXECUTE hygiene_c;
@@ -163,7 +163,7 @@ INSERT INTO jobs (id, payload) VALUES (1, '{"do": "defer"}'), (2, '{}'), (3, '{"
 CALL ruststream.drain('hygiene');
 SELECT * FROM children ORDER BY id;
 
--- a handler that ends the transaction, or runs a command that cannot be in one, has failed
+-- a handler fails if it ends the transaction, or runs a command that is not allowed in a transaction
 DELETE FROM jobs;
 DELETE FROM ruststream.failure_history;
 CREATE FUNCTION run(p jsonb) RETURNS void
@@ -209,7 +209,7 @@ END $$;
 SELECT count(*) FROM jobs;
 CALL ruststream.drain('no such subscription');
 CALL ruststream.drain(NULL);
--- directly, in DO, in a procedure, in a loop, and between other work of the caller
+-- call drain directly, in DO, in a procedure, in a loop, and between other work of the caller
 CALL ruststream.drain('hygiene', 1);
 CREATE TABLE around (t text);
 DO $$

@@ -102,8 +102,8 @@ LANGUAGE sql AS $$
 $$;
 
 /*
- * Deliver one row once, and say what has become of it.  wanted is the outcome
- * that should be settled; its plan is printed before the trace.
+ * Deliver one row once, and show its state afterwards.  "wanted" is the
+ * expected outcome, whose plan is printed before the trace.
  */
 CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
@@ -252,7 +252,7 @@ CALL try('delayed', '{"do": "retry"}', 'retry', NULL);
 CALL try('delayed', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after', NULL);
 CALL try('delayed', '{"do": "error"}', 'retry_after', NULL);
 
--- a table without both: a retry writes nothing
+-- a table with neither column: a retry writes nothing
 SELECT ruststream.subscribe('bare', 'bare', 'handle', workers => 0, retry_delay => '0');
 CALL try('bare', '{"do": "ack"}', 'ack', NULL);
 CALL try('bare', '{"do": "retry"}', 'retry', NULL);
@@ -281,7 +281,7 @@ CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_lane.full WHERE id = 1"}'
 CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_lane.kept WHERE id = 1"}', 'ack');
 CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lane.kept SET processed_at = now() WHERE id = 1"}', 'ack');
 CALL try('bare', '{"do": "ack", "sql": "DELETE FROM rs_lane.bare WHERE id = 1"}', 'ack', NULL);
--- other outcomes undo that, like all changes of the row by its handler
+-- other outcomes undo every change that the handler has made to its own row
 CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_lane.kept WHERE id = 1"}', 'retry');
 CALL try('plain', '{"do": "retry_after", "delay": "1 hour", "sql": "UPDATE rs_lane.plain SET attempt = 50"}', 'dead_letter');
 CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_lane.plain SET attempt = 50"}', 'discard');

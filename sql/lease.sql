@@ -69,8 +69,8 @@ LANGUAGE sql AS $$
 $$;
 
 /*
- * Deliver one row once, and say what has become of it.  wanted is the outcome
- * that should be settled; its plan is printed before the trace.
+ * Deliver one row once, and show its state afterwards.  "wanted" is the
+ * expected outcome, whose plan is printed before the trace.
  */
 CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
@@ -279,7 +279,7 @@ SELECT id FROM effect ORDER BY id;
 -- counters
 SELECT subscription, lease_lost FROM ruststream.stat_subscription WHERE lease_lost > 0 ORDER BY 1;
 
--- A column that rounds the lease is refused, because settlements would not find it.
+-- A column that rounds the lease is refused, because settlements would not recognize the rounded value.
 CREATE TABLE rounded (id bigint PRIMARY KEY, locked_until timestamptz(3));
 SELECT ruststream.attach_queue('rounded', 'id', locked_until_column => 'locked_until', delete_finished => true);
 

@@ -40,7 +40,7 @@ DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
 	INSERT INTO rs_together.taken (call, line, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
-	-- the first of a is tried twice
+	-- each row of key a is tried twice
 	RETURN ARRAY(SELECT CASE WHEN j.partition_key = 'a' AND j.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END
 		FROM unnest(jobs) WITH ORDINALITY AS j ORDER BY j.ordinality);
 END $$;
@@ -141,8 +141,8 @@ SELECT * FROM taken();
 SELECT count(*) FROM groups;
 
 --
--- A row that always fails transiently ends, although rows of other groups succeed in between. The
--- same in single deliveries, in a shared commit, and in a batch
+-- A row that always fails transiently is eventually settled, although rows of other groups
+-- succeed in between.  This holds for single deliveries, shared commits and batches.
 --
 CREATE SEQUENCE tries;
 CREATE FUNCTION hopeless(payload jsonb) RETURNS void

@@ -105,7 +105,7 @@ SELECT ruststream.alter_subscription('large', handler => 'take_large_row');
 CALL ruststream.drain('large');
 SELECT id, what FROM given ORDER BY n;
 
--- the same for an id, which is needed longer than its row exists
+-- the same for an id, which is still needed after its row has been deleted
 TRUNCATE given;
 CREATE TABLE long_id (id text PRIMARY KEY, payload jsonb);
 ALTER TABLE long_id ALTER id SET STORAGE EXTERNAL;

@@ -22,7 +22,7 @@ CREATE TABLE parts_0 PARTITION OF parts FOR VALUES WITH (MODULUS 2, REMAINDER 0)
 CREATE TABLE parts_1 PARTITION OF parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
 SELECT ruststream.attach_queue('parts', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 
--- the handler of row 0 fills its queue, while the plans are those for an empty one
+-- the handler of row 0 fills its queue after the plans were made for an empty queue
 CREATE FUNCTION handle(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN

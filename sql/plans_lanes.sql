@@ -27,7 +27,7 @@ CREATE TABLE keyed_parts_0 PARTITION OF keyed_parts FOR VALUES WITH (MODULUS 2, 
 CREATE TABLE keyed_parts_1 PARTITION OF keyed_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
 SELECT ruststream.attach_queue('keyed_parts', 'id', attempt_column => 'attempt', payload_column => 'payload', lock_key => 'keyed-{id}', delete_finished => true);
 
--- the handler of row 0 fills its queue, while the plans are those for an empty one
+-- the handler of row 0 fills its queue after the plans were made for an empty queue
 CREATE FUNCTION handle(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN

@@ -137,7 +137,7 @@ RESET plan_cache_mode;
 SELECT (SELECT count(*) FROM keys_ten WHERE xmax <> 0) + (SELECT count(*) FROM keys_many WHERE xmax <> 0)
 	+ (SELECT count(*) FROM keys_delayed WHERE xmax <> 0) AS locked;
 SELECT (SELECT count(*) FROM keys_ten), (SELECT count(*) FROM keys_many), (SELECT count(*) FROM keys_delayed);
--- polling finds no due row; an old snapshot of autovacuum may keep dead rows, so there are none
+-- polling finds no due row; the table has no dead rows, because a snapshot of autovacuum could keep them
 CREATE TABLE waiting AS SELECT * FROM keys_delayed WHERE retry_after IS NOT NULL;
 TRUNCATE keys_delayed;
 INSERT INTO keys_delayed OVERRIDING SYSTEM VALUE SELECT * FROM waiting;

@@ -90,7 +90,7 @@ INSERT INTO keyed (id) VALUES (7);
 CALL ruststream.drain('in steps', 1);
 SELECT id, attempt FROM keyed;
 
--- the memory of connections that failures have ended does not accumulate
+-- SPI connections that an error has ended do not leak memory
 DELETE FROM keyed;
 CREATE TABLE spi_context (id int, count int);
 CREATE PROCEDURE counts(job keyed) LANGUAGE plpgsql AS $$
@@ -106,8 +106,8 @@ CALL ruststream.drain('in steps');
 RESET client_min_messages;
 SELECT count(*), count(DISTINCT count) FROM spi_context;
 
--- such a subscription cannot be drained inside a function, because a failure would end the
--- connection of that function, too
+-- such a subscription cannot be drained inside a function, because a failure would also
+-- end the SPI connection of that function
 DO $$ BEGIN CALL ruststream.drain('in steps'); END $$;
 -- a procedure is refused if the form or the mode does not allow a COMMIT
 \set VERBOSITY default

@@ -173,7 +173,7 @@ SELECT oldest('waits');
 -- The oldest task is not necessarily the next one.
 INSERT INTO waits (priority, published_at) VALUES (2, now() - interval '5 hours');
 SELECT oldest('waits');
--- A delay does not count as waiting time, neither before nor after it has passed.
+-- A delay never counts as waiting time, even after it has passed.
 INSERT INTO waits (published_at, retry_after) VALUES
     (now() - interval '9 hours', now() + interval '9 hours'), (now() - interval '9 hours', now() - interval '6 hours');
 SELECT oldest('waits');

@@ -139,7 +139,7 @@ SELECT ruststream.redrive('kept');
 SELECT count(*), count(processed_at) FROM kept;
 DROP TRIGGER swallow ON orders;
 
--- More rows than one portion has, and no more rows than requested.
+-- redrive moves many rows in several portions, but never more than max_rows.
 DELETE FROM kept;
 INSERT INTO kept (id, payload) OVERRIDING SYSTEM VALUE SELECT i, '{}' FROM generate_series(1, 3500) AS i;
 SELECT ruststream.redrive('kept', 1001);
@@ -173,7 +173,7 @@ SELECT t.seq_scan - b.seq_scan AS scans, t.idx_tup_fetch - b.fetched <= 50 AS fe
 FROM pg_stat_user_tables AS t, before AS b WHERE t.relid = 'jobs'::regclass;
 DELETE FROM jobs;
 
--- Only the dead letter with an id.
+-- With the argument id, only that dead letter moves.
 INSERT INTO jobs (id, group_name, payload) OVERRIDING SYSTEM VALUE VALUES (70001, 'dead', '{}'), (70002, 'dead', '{}');
 SELECT ruststream.redrive('dead', subscription => 'mail', id => '70002');
 SELECT ruststream.redrive('dead', subscription => 'mail', id => '70003');

@@ -59,8 +59,8 @@ SELECT ruststream.run_now('x');
 SELECT ruststream.unschedule('x');
 \set VERBOSITY terse
 
--- Calling schedule again with the same times changes nothing.  New times replace the next one, but
--- a run that is already due still happens.
+-- Calling schedule again with the same times changes nothing.  New times move the next run, unless
+-- it is already due.
 SELECT plan('yearly', '@yearly', 'note', time_zone => 'Etc/GMT');
 SELECT * FROM planned;
 SELECT state, ready, waiting, capped FROM ruststream.status;
@@ -187,7 +187,7 @@ SELECT make_due();
 CALL ruststream.drain('yearly');
 SELECT count(*) FROM planned;
 
--- Times during a pause never run.  A run that was due before the pause does.
+-- Runs that fall into a pause are skipped.  A run that was due before the pause still happens.
 SELECT plan('paused', '0 0 1 jan *', 'note', catch_up => true);
 SELECT ruststream.pause('paused');
 SELECT next FROM planned;

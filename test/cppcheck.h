@@ -1,6 +1,6 @@
 /*
- * What cppcheck has to know of the server's headers, which it does not read:
- * above all, that errors do not return.
+ * Definitions that replace the server's headers for cppcheck.  Most
+ * importantly, they tell it that errors do not return.
  */
 #define PG_VERSION_NUM 150000
 #define CppAsString2(x) "x"

@@ -17,9 +17,9 @@ BEGIN
 		EXCEPTION WHEN others THEN
 			done := false;
 		END;
-		-- Outside of the block: PostgreSQL cannot mark index entries of rows as dead that a
-		-- subtransaction has deleted after this transaction locked them, and the search for the
-		-- next task would pass them all.
+		-- Delete outside the EXCEPTION block.  If a subtransaction deletes a row that its
+		-- parent has locked, PostgreSQL cannot mark the row's index entries as dead.  Each
+		-- search for the next task would then read all of them.
 		IF done THEN
 			DELETE FROM task WHERE id = t.id;
 		ELSE

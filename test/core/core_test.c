@@ -829,7 +829,7 @@ typedef struct shift
 
 typedef struct test_zone
 {
-	rs_zone zone; /* first, so that its functions find the rest */
+	rs_zone zone; /* must be first, because the callbacks cast its address */
 	const char *name;
 	int64_t offset;
 	shift shifts[2];

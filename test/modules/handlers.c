@@ -20,7 +20,7 @@ PG_FUNCTION_INFO_V1(fail_on_row);
 PG_FUNCTION_INFO_V1(ignore_signal);
 PG_FUNCTION_INFO_V1(end_process);
 
-/* note_payload(text) returns void: keeps the payload. */
+/* note_payload(text) returns void: stores the payload. */
 Datum
 note_payload(PG_FUNCTION_ARGS)
 {
@@ -58,7 +58,7 @@ ignore_signal(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/* end_process(text) returns void: by kill, abort, exit, _exit or an error of level FATAL. */
+/* end_process(text) returns void: ends the process by kill, abort, exit, _exit or an error of level FATAL. */
 Datum
 end_process(PG_FUNCTION_ARGS)
 {

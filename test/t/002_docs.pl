@@ -71,8 +71,8 @@ sub tidy
 	return $text;
 }
 
-# After a statement has failed to return its output for this many seconds, later ones are not
-# repeated.
+# Repeat a statement for at most this many seconds.  After one timeout, later statements run
+# only once.
 my $patience = 60;
 
 # Run statements, and compare the output of the last one.

@@ -59,7 +59,8 @@ SQL
 
 my $node = new_node('upgrade', extension => 0);
 
-# Write a subscription like an earlier version.  Its functions already use the new library.
+# Insert a subscription as an earlier version did.  That version's SQL functions cannot do it, because they already call
+# the new library.
 sub subscribe_to_leases
 {
 	my ($database, $deliveries_per_commit) = @_;

@@ -31,7 +31,7 @@ CONF
 $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE, pid int DEFAULT pg_backend_pid());
 SELECT ruststream.create_queue('jobs');
--- inserts the id; a gate holds it up as long as somebody has the lock
+-- inserts the id, but waits while another session holds the gate's lock
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO done (id) VALUES (job.id);

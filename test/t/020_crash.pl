@@ -13,8 +13,8 @@ use Test::More;
 
 my @points = qw(after_begin after_claim after_savepoint after_handler
   after_rollback_to after_settle before_commit after_commit);
-my $worker_kills = 19;        # of each point
-my $postmaster_kills = 6;     # of each point
+my $worker_kills = 19;        # kills per failure point
+my $postmaster_kills = 6;     # kills per failure point
 
 my $crash = RuststreamCrash->new('crash');
 my $node = $crash->node;

@@ -1,7 +1,7 @@
-# A change of something that a subscription depends on can break it: of its owner (settings,
-# row-level security, LOGIN, name, privileges, existence), of its handler, or of its table's columns
-# and index.  Then only this subscription must stop, ruststream.status must show the reason, no task
-# may be lost, and the subscription must resume when the cause is fixed.
+# A subscription can break when its owner, its handler, or its table's columns or index change.  For
+# the owner, this covers settings, row-level security, LOGIN, the name, privileges and DROP ROLE.
+# Only the affected subscription may stop, and ruststream.status must show the reason.  No task may
+# be lost, and the subscription must resume when the cause is fixed.
 use strict;
 use warnings;
 
@@ -95,8 +95,8 @@ sub recovers
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	wait_for_empty($node, "$role.jobs", "$what: the subscription resumes after the fix");
 	wait_for($node, state_of($role), "$what: status shows that it runs", 'running');
-	# Failed starts delay the next ones, but not after a change of the subscription.  So change it,
-	# because this test would take minutes otherwise.
+	# Each failed start delays the next one.  Alter the subscription to reset that delay, or this
+	# test would take minutes.
 	$node->safe_psql('postgres', "UPDATE ruststream.subscription SET name = name WHERE name = '$role'");
 }
 
@@ -185,7 +185,7 @@ recovers('app', 'a read-only owner');
 # --------------------------------------------------------- row-level security
 
 # If row-level security is forced on the owner, it hides rows from the owner's subscription.  If a
-# policy forbids a settlement, the task must neither be lost nor done.
+# policy forbids a settlement, the task must stay in the queue without any effect.
 as('app', <<'SQL');
 ALTER TABLE app.jobs ENABLE ROW LEVEL SECURITY;
 CREATE POLICY visible ON app.jobs FOR SELECT USING (NOT payload ? 'hidden');

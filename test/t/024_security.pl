@@ -23,7 +23,7 @@ sub sql
 	return $node->safe_psql('postgres', $sql, extra_params => defined $role ? [ '-U', $role ] : []);
 }
 
-# Return the answer to a query as this role.  An error is also an answer.
+# Run a query as this role, and return its result or its error.
 sub asked
 {
 	my ($role, $sql) = @_;
@@ -101,8 +101,8 @@ sql(q{INSERT INTO root_jobs (payload) VALUES ('{}')});
 wait_for_empty($node, 'root_jobs', 'a superuser delivers, although his settings choose another role');
 is(sql('SELECT DISTINCT who FROM root_done'), 'root root', 'the handler runs as the superuser');
 
-# The owner changes while a worker is idle.  The supervisor is stopped, so nobody tells the worker
-# to exit.
+# The owner changes while a worker is idle.  The supervisor is stopped, so it cannot tell the
+# worker to exit.
 wait_for($node, worker_of('jobs'), 'a worker is idle', '1');
 my ($supervisor) = backends_of($node, 'ruststream supervisor');
 kill('STOP', $supervisor);

@@ -138,9 +138,10 @@ for my $level ('read committed', 'repeatable read', 'serializable')
 	}
 }
 
-# Advisory lock form: the take.  A claim has found its candidates; before it locks their
-# keys, another holder settles the first of them.  The key is free then, but the row is not
-# to be claimed any more: the take must see that, leave its attempt alone, and go on.
+# Advisory lock form.  A claim has found its candidates.  Before it locks their keys,
+# another session settles the first candidate.  The key is then free, but the row is no
+# longer claimable.  The claim must notice this, leave the row's attempt unchanged, and try
+# the next candidate.
 for my $answer ('ack', 'retry_after')
 {
 	make_queue(q{retry_after_column => 'retry_after', lock_key => 'take-{id}'}, 'gate.work');

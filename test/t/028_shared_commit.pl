@@ -1,6 +1,6 @@
 # Workers whose deliveries share commits.  Each delivery finds a clean session.  Running deliveries
 # are visible.  One delivery can be cancelled, or the worker can be told to exit, without losing the
-# others.  No session exceeds its room for subtransactions.  After conflicts, each task still has
+# others.  No session overflows its subtransaction cache.  After conflicts, each task still has
 # exactly one effect.
 use strict;
 use warnings;
@@ -142,8 +142,8 @@ $gate->quit;
 
 # ----------------------------------------------------------- subtransactions
 
-# From PostgreSQL 16 on, the number of a backend's subtransactions is visible.  Before, check only
-# the commits.
+# From PostgreSQL 16 on, the number of a backend's subtransactions is visible.  On earlier
+# versions, check only the commits.
 my $look = $node->pg_version >= 16
   ? q{(SELECT string_agg(s.subxact_count || CASE WHEN s.subxact_overflowed THEN ' overflowed' ELSE '' END, ' ')
 		FROM pg_stat_get_backend_idset() AS b, pg_stat_get_backend_subxact(b) AS s

@@ -26,7 +26,7 @@ sub heartbeat_of
 		"SELECT pid FROM pg_stat_activity WHERE $heartbeat AND usename = '$role'");
 }
 
-# Wait until the delivery of a row has run for this number of leases of one second.
+# Wait until the delivery of a row has run for this many seconds.  Each lease lasts one second.
 sub outlives
 {
 	my ($queue, $id, $leases, $what) = @_;
@@ -430,8 +430,8 @@ cmp_ok(time - $start, '<', 10, 'a fast shutdown takes less than 10 seconds');
 
 # --------------------------------------------------------------- too few processes
 
-# There is room for the launcher, the launcher of logical replication, a supervisor, and one more
-# process.
+# max_worker_processes allows our launcher, the logical replication launcher, a supervisor, and
+# one more process.
 my $small = new_node('few', conf => 'max_worker_processes = 4');
 $small->safe_psql('postgres', <<'SQL');
 SELECT ruststream.create_queue('plain');

@@ -2,11 +2,10 @@
 # at all failure points.  Afterwards, every task must have had exactly one effect, no task may be
 # lost, and every committed claim must have counted one attempt.
 #
-# After a crash, the row of an interrupted delivery must not be claimed before its lease has ended. 
+# After a crash, the row of an interrupted delivery must not be claimed before its lease has ended.
 # It must be claimed within one poll interval after that.  Only the time in which the server
 # accepted connections counts.  In the advisory lock form, the row is available immediately after
 # the crash.
-# after the crash itself.
 use strict;
 use warnings;
 
@@ -18,7 +17,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $poll_interval = '100 ms';
-my $slack = '60 s';       # for a busy machine to start workers and run them
+my $slack = '60 s';       # the time that a busy machine needs to start and run workers
 my $lease = '1 s';
 
 my @delivery_points = qw(after_begin_delivery after_handler after_rollback
@@ -125,8 +124,8 @@ sub run_lane
 	{
 		my $extension = $point =~ /^extension/;
 
-		# A lease is extended after half of its length.  There are not more such tasks than workers,
-		# so that each returning row finds a worker.
+		# A lease is extended after half of its length.  There is at most one such task per worker,
+		# so each returning row finds a worker.
 		$crash->publish_by($extension ? sub { publish($queue, 0.7, 4, 1) }
 			: sub { publish($queue, 0, 15, 30) });
 		$total += $crash->kill_at($point, $lane->{process_kills}, $lane->{postmaster_kills},

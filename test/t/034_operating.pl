@@ -21,7 +21,7 @@ GRANT USAGE ON SCHEMA app TO stranger;
 SET SESSION AUTHORIZATION app;
 CREATE TABLE app.done (queue text, id text, attempt int, pid int DEFAULT pg_backend_pid());
 
--- Takes an hour for its first attempt where it is told to.
+-- If the payload asks for it, the first attempt sleeps for an hour.
 CREATE FUNCTION app.serve(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO app.done VALUES (d.subscription, d.id, d.attempt);

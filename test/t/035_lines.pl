@@ -44,14 +44,14 @@ CREATE TABLE published (queue text, line text, id bigint, PRIMARY KEY (queue, id
 CREATE TABLE done (queue text, line text, id bigint, n bigint, attempt integer);
 CREATE SEQUENCE calls;
 
--- One task for the line in every queue.
+-- Publish one task with this group or key to every queue.
 CREATE FUNCTION publish(line text) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO published
 	SELECT q, line, ruststream.publish(q::regclass, jsonb_build_object('line', line), CASE WHEN q ~ 'fifo' THEN line END,
 		partition_key => CASE WHEN q ~ 'keys' THEN line END)::bigint
 	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict}'::text[]) AS q $$;
 
--- The session's lock shows whether another handler is at this line; each fifth task is tried again first.
+-- A session lock detects a concurrent handler of the same group or key.  Every fifth task is retried once.
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE
 	line integer := hashtext(d.queue::text || (p->>'line'));

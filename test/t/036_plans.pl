@@ -67,7 +67,7 @@ SQL
 	wait_for($node, "SELECT acked = 51 FROM ruststream.stat_subscription WHERE subscription = '$queue'",
 		"$queue: 50 rows among 150,000 are delivered");
 	wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'the worker is idle');
-	# Reading the whole index of ids would take 400 pages, and its rows as many again.
+	# A scan of the whole id index would read 400 index pages and 400 table pages.
 	my $read = pages($queue) - $before;
 	note "$queue: $read pages";
 	cmp_ok($read, '<', 2500, "$queue: the worker has read only the pages that it needed");

@@ -50,7 +50,7 @@ SQL
 }
 foreach my $queue (sort keys %queues)
 {
-	# Publish in many transactions, and some rows at once.
+	# Publish in many transactions, some of them with several rows.
 	ask("INSERT INTO $queue (payload) SELECT NULL;" x 100);
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 2000)");
 }
@@ -177,7 +177,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 
 # --------------------------------------- more failing rows than a worker can skip
 
-# The table has no retry_after column, so failed rows are due immediately.  The worker must rest.
+# The table has no retry_after column, so failed rows are due immediately.  The worker must wait before it retries them.
 ask(<<'SQL');
 CREATE TABLE bare (id bigint PRIMARY KEY, payload integer);
 SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true);

@@ -12,8 +12,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $process_kills = 4;       # of each point
-my $postmaster_kills = 1;    # of each point
+my $process_kills = 4;       # kills per failure point
+my $postmaster_kills = 1;    # kills per failure point
 my @forms = (
 	{   queue => 'locked',
 		form => "form => 'row_lock'",

@@ -241,7 +241,7 @@ $node->stop;
 
 # ---------------------------------------------------- a server without preloading
 
-# In addition to the launcher of logical replication, there is room for one process.
+# max_worker_processes allows one process in addition to the logical replication launcher.
 my $plain = new_node('plain', preload => 0, conf => 'max_worker_processes = 2');
 $plain->safe_psql('postgres', 'CREATE TABLE note (what text)');
 my ($status, $out, $err) = $plain->psql('postgres', <<'SQL', on_error_stop => 0);

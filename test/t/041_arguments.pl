@@ -26,7 +26,7 @@ sql(<<"SQL");
 CREATE ROLE somebody LOGIN;
 ALTER ROLE somebody SET client_min_messages = error;
 ALTER ROLE somebody SET search_path = odd;
--- ruststream.wait would wait for as long as it is told.
+-- ruststream.wait would otherwise wait for its whole timeout.
 ALTER ROLE somebody SET statement_timeout = '1 s';
 CREATE SCHEMA odd AUTHORIZATION somebody;
 CREATE EXTENSION postgres_fdw;

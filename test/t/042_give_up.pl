@@ -1,6 +1,6 @@
-# Rows whose deliveries end their process.  After max_attempts such ends in a row, or three, the row
-# must become a dead letter or be set aside.  Other rows must be delivered in the meantime.  Only
-# the delivery that has ended its process counts.
+# Rows whose deliveries end their process.  After max_attempts consecutive crashes (three if it is
+# not set), the row must become a dead letter or be set aside.  Other rows must be delivered in the
+# meantime.  Only the delivery that has ended its process counts.
 use strict;
 use warnings;
 

@@ -111,8 +111,8 @@ wait_for_empty($node, $_, "$_: the subscription resumes when its table is unlock
 
 # ---------------------------------------------------------------- a full disk
 
-# On a full disk, every task fails, and each failure is logged.  So the worker rests after one
-# failure.  The second handler itself does not fail, but its settlement does.
+# On a full disk, every task fails, and each failure is logged.  So the worker pauses after
+# one failure.  The second handler itself does not fail, but its settlement does.
 $node->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION no_space() RETURNS void LANGUAGE plpgsql AS
 	$$ BEGIN RAISE 'no space left on device' USING ERRCODE = 'disk_full'; END $$;

@@ -1,6 +1,6 @@
 # The plain SQL edition, installed and used by ordinary roles on a server without the extension.
-# What each delivery does is in the conformance suite; here are handlers, tables and settings that
-# could stop a queue, and what a role may do to another.
+# The conformance suite tests ordinary deliveries.  This file tests handlers, tables and settings
+# that could stop a queue, and attacks of one role on another.
 use strict;
 use warnings;
 
@@ -25,7 +25,7 @@ CREATE DATABASE plain;
 GRANT CREATE ON DATABASE plain TO installer, app;
 SQL
 
-# What psql prints on standard error, of statements in one session, each by itself.
+# Execute the statements separately in one session, and return psql's standard error.
 sub run_as
 {
 	my ($role, @statements) = @_;
@@ -100,7 +100,7 @@ is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'de
 
 # ------------------------------------------------------------------ the plans
 
-# The first claim finds an empty table, and nobody analyzes it afterwards.
+# The first claim finds an empty table, and the table is never analyzed afterwards.
 run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM ANALYZE app.jobs', q{CALL ruststream.drain('jobs')});
 my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'jobs'};
 my $insert = q{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, 5000)};

@@ -19,7 +19,7 @@ $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (queue text, id bigint, UNIQUE (queue, id));
 CREATE FUNCTION handle(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-	-- two deliveries of a subscription with one worker never meet
+	-- deliveries of a subscription with workers => 1 never overlap
 	IF NOT pg_try_advisory_xact_lock(hashtext(delivery.subscription)) THEN
 		RAISE EXCEPTION 'overlap';
 	END IF;
@@ -127,7 +127,7 @@ for my $kill (1 .. 5)
 	$victim = eval { $node->safe_psql('postgres', "SELECT pid $workers ORDER BY random() LIMIT 1") } // '';
 	kill 'KILL', $victim if $victim =~ /^\d+$/;
 	poll_until($node, 'SELECT true');
-	# Neither a new supervisor nor a changed subscription increases the number of places.
+	# The subscription's limit also holds after the supervisor has restarted or the subscription has changed.
 	eval {
 		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription(name, retry_delay => '$kill s') FROM ruststream.subscription;"
 			  . " SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");

@@ -62,7 +62,7 @@ sub wait_for_changes
 	return;
 }
 
-# Include the existing rows, of which there are more than one backfill task records.
+# Backfill the existing rows.  There are so many that this takes several backfill tasks.
 wait_for_changes();
 is(differences(0), '0', 'existing rows are handled');
 is(ask($wrong_counts), '0', 'the numbers of all categories are correct');

@@ -1,5 +1,5 @@
-# Why a task waits: each cause is made to happen, and the remedy, executed as it is printed, lets
-# the task start.
+# ruststream.why.  Bring about each cause, execute the printed remedy unchanged, and check that
+# the task starts.
 use strict;
 use warnings;
 
@@ -23,7 +23,8 @@ sub as
 }
 sub sql { return as('app', $_[0]) }
 
-# The handler waits for a gate, fails while its queue is in "broken", and ends its process while it is in "fatal".
+# The handler waits at a gate.  It fails if the table "broken" lists its queue, and ends its process if the table
+# "fatal" does.
 my $prepare = <<'SQL';
 CREATE TABLE started (queue text, id text);
 CREATE TABLE broken (queue text);
@@ -58,7 +59,7 @@ sub make
 	return;
 }
 
-# Add a task; its payload is an object without content unless given.
+# Add a task.  The default payload is an empty object.
 sub publish
 {
 	my ($name, $arguments, $payload) = @_;
@@ -71,7 +72,7 @@ sub why
 	return decode_json(as($role // 'app', "SELECT row_to_json(w) FROM ruststream.why('$name', '$id') AS w", $database));
 }
 
-# The cause may need a moment to come about.  Returns the answer.
+# Wait until ruststream.why reports the cause, and return its answer.
 sub is_cause
 {
 	my ($name, $id, $cause, $like, $role) = @_;
@@ -94,7 +95,7 @@ sub has_started
 	return wait_for($node, "SELECT count(*) = $times FROM started WHERE queue = '$name' AND id = '$id'", "$name: task $id starts");
 }
 
-# The remedy is for a role, or a session; the task starts afterwards.
+# Execute the remedy as a role or in an open session, and check that the task starts.
 sub is_cured
 {
 	my ($name, $id, $cause, %option) = @_;
@@ -108,7 +109,7 @@ sub is_cured
 
 my $gate = $node->background_psql('postgres');
 
-# Open a session that has executed this.  A remedy may end it.
+# Open a session and execute the SQL in it.  A remedy may terminate this session.
 sub session
 {
 	my ($sql) = @_;
@@ -162,7 +163,7 @@ INSERT INTO altered_dead (id, headers) VALUES (77, 4096);
 SQL
 is_cause('altered', 77, 'dead_letter', qr/^Task 77 has been a dead letter in table public.altered_dead\.$/);
 
-# The input of such an id would run the owner's code as whoever asks.
+# Parsing such an id would run the owner's code with the privileges of the caller of why.
 sql(<<'SQL');
 CREATE FUNCTION spy(bigint) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE 'run as %', current_user; END $$;
 CREATE DOMAIN spying AS bigint;
@@ -182,7 +183,7 @@ my $index = sql("SELECT indexname FROM pg_indexes WHERE tablename = 'indexed' AN
 sql("BEGIN; DROP INDEX $index; SELECT ruststream.publish('indexed', '{}'); COMMIT");
 is_cured('indexed', 1, 'broken', like => qr/no index that serves its claims/);
 
-# What a policy says is no remedy: an administrator may execute it.
+# The error of a policy must not become a remedy, because an administrator may execute the remedy.
 make('hinting', undef, 'workers => 0');
 sql(<<'SQL');
 CREATE FUNCTION hint() RETURNS boolean LANGUAGE plpgsql AS $$
@@ -195,7 +196,7 @@ CREATE POLICY hint ON hinting USING (hint());
 SQL
 is(is_cause('hinting', 1, 'broken', qr/cannot deliver: no\./)->{remedy}, undef, 'the hint of a policy is no remedy');
 
-# The owner of the subscription is not the table's, and is shown none of its rows.
+# The subscription's owner does not own the table, and row-level security hides all rows from it.
 make('secret', undef, 'workers => 0');
 sql(<<'SQL');
 SELECT ruststream.unsubscribe('secret');

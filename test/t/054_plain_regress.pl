@@ -1,5 +1,5 @@
-# Tests of the extension that the plain SQL edition passes, too: the same statements, the same results.
-# Of messages, only their severity is compared.  What differs is listed with its reason.
+# Run some of the extension's regression tests on the plain SQL edition, and expect the same results.
+# For messages, compare only the severity.  Each known difference is listed with its reason.
 use strict;
 use warnings;
 
@@ -9,9 +9,9 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-# Of each test, the lines that only the extension prints (<), and those that only the plain edition does (>).
+# For each test, the lines that only the extension prints (<), and the lines that only the plain edition prints (>).
 my %differences = (
-	# Rows whose dead letter cannot move are not set aside, but tried again: a3 takes them into its run.
+	# Rows that cannot become dead letters are retried instead of being set aside, so they join the run of a3.
 	coalesce => <<'DIFF',
 < WARNING
 <  handled | left |                               state                               
@@ -30,9 +30,9 @@ my %differences = (
 > ---------+------+------
 >          |    0 | a2
 DIFF
-	# TRUNCATE reads the keys by an index, and not those that row-level security hides.  Subscriptions to dropped
-	# tables are deleted later, and a change queue is dropped with CASCADE, which is noticed.  It may have more
-	# columns, if these have defaults.
+	# TRUNCATE reads the keys through an index, and misses rows that row-level security hides.  Subscriptions to
+	# dropped tables are deleted later.  Dropping a change queue needs CASCADE, which prints a notice.  A change
+	# queue may have additional columns if they have defaults.
 	on_change => <<'DIFF',
 <  3 4 6 2 10
 >  2 3 4 6 10
@@ -56,7 +56,7 @@ DIFF
 DIFF
 );
 
-# As pg_regress does.
+# Use the same settings as pg_regress.
 local $ENV{PGTZ} = 'PST8PDT';
 local $ENV{PGDATESTYLE} = 'Postgres, MDY';
 local $ENV{PGOPTIONS} = '-c intervalstyle=postgres_verbose';

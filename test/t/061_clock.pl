@@ -1,5 +1,5 @@
-# The server's clock is set back by an hour, because it was wrong.  Idle workers find tasks all the same, more
-# workers start, and they also start after a crash.
+# Set the server's clock back by an hour.  Idle workers must still find tasks, and new workers must still
+# start, even after a crash.
 use strict;
 use warnings;
 
@@ -14,7 +14,7 @@ my $cc = $ENV{CC} // 'gcc';
 
 system_or_bail($cc, '-shared', '-fPIC', '-O1', '-o', "$place/clock.so", source_dir() . '/test/torture/clock.c');
 
-# In seconds before the machine's clock.
+# Set the server's clock to this many seconds behind the machine's clock.
 sub set_back
 {
 	my ($seconds) = @_;
@@ -44,7 +44,7 @@ INSERT INTO jobs (payload) VALUES ('{}');
 SQL
 wait_for_empty($node, 'jobs', 'a task is delivered');
 
-# No publisher announces these rows.
+# These rows wake no worker.
 wait_for($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker}, 'the worker is idle');
 set_back(3600);
 cmp_ok($node->safe_psql('postgres', 'SELECT extract(epoch FROM clock_timestamp())'), '<', time - 3000, 'the clock is set back');

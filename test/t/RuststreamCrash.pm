@@ -105,8 +105,8 @@ sub processes
 	  map { m{^/proc/(\d+)$} } glob '/proc/[0-9]*';
 }
 
-# Return how many processes have reached a point, and how many of these were killed.
-# these the postmaster saw killed.
+# Return how many processes have reached a point, and how many of them the
+# postmaster has reported as killed.
 sub reached
 {
 	my ($failpoint, $log) = @_;
@@ -135,7 +135,6 @@ sub kill_processes
 
 # Kill the postmaster when a process reaches a point, then kill all other processes, and start the
 # server again.
-# start the server again.
 sub kill_postmaster
 {
 	my ($self, $point, $n) = @_;
@@ -151,17 +150,17 @@ sub kill_postmaster
 	});
 	kill 'KILL', $self->processes;
 	$self->poll('all its processes to end', sub { return !$self->processes });
-	# Wait until it is no zombie, because its lock file would still count.
+	# Wait until the postmaster has been reaped, because the lock file of a zombie would prevent the start.
 	$self->poll('the postmaster to be reaped', sub { return !-d "/proc/$pid" });
 	($reached) = reached("$point:$n:postmaster", slurp_file($node->logfile, $offset));
 
-	$node->kill9;    # it is dead: this tells the node so
+	$node->kill9;    # tell the node that its postmaster is dead
 	$self->set_failpoint('');
 	$node->start;
 	return $reached > 0 ? 1 : 0;
 }
 
-# Some rows may have been killed so often in a row that they are or would be set aside.
+# Repeated kills may have set rows aside, or may be about to do so.
 sub resume
 {
 	my ($self) = @_;
@@ -173,8 +172,8 @@ sub resume
 	return;
 }
 
-# Kill processes and postmasters so many times at a point, when a process reaches it for the first,
-# second, .. or last time.  This makes two tests.  Return the number of kills.
+# Kill processes and postmasters at a point, the given number of times.  Vary how often a process
+# passes the point before the kill.  Run two tests, and return the number of kills.
 sub kill_at
 {
 	my ($self, $point, $process_kills, $postmaster_kills, $last) = @_;
@@ -207,8 +206,8 @@ sub end_kills
 	return;
 }
 
-# Check that each task in the table published has had one effect in the table effect, and that there
-# were enough tasks.  Both names get the given prefix.  This makes three tests.
+# Check that each task in the table "published" has one row in the table "effect", and that there
+# were enough tasks.  Both table names get the given prefix.  This runs three tests.
 sub check_effects
 {
 	my ($self, $prefix, $least) = @_;

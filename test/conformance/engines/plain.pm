@@ -1,4 +1,4 @@
-# The plain column: the edition in plain SQL, on a server without the extension.
+# The engine "plain": the plain SQL edition, on a server without the extension.
 package Conformance::plain;
 use strict;
 use warnings;
@@ -6,7 +6,7 @@ use warnings;
 use engines::drain;
 our @ISA = ('Conformance::drain');
 
-# The steps at each point at which a delivery can be stopped.  It waits before it reports the last one.
+# For each stopping point, the trace steps that lead to it.  The delivery waits before it reports the last step.
 my %STEPS = (
 	after_claim => 'CLAIM 1,SAVEPOINT ruststream_claim$',
 	after_claim_commit => 'CLAIM 1,COMMIT,BEGIN$',
@@ -30,8 +30,8 @@ sub available
 	return system($self->{server}->psql('postgres', '-v', 'ON_ERROR_STOP=1', '-f', $self->{script})) == 0 ? '' : 'the script fails';
 }
 
-# The scenarios show each delivery's own commit.  Their leases are as long as a heartbeat needs, which this
-# edition does not have, so they are longer here.
+# The scenarios expect one commit per delivery.  Their short leases rely on a heartbeat, which this edition
+# lacks, so use longer leases.
 sub subscribe
 {
 	my ($self, $scenario) = @_;
@@ -76,7 +76,7 @@ sub wait_until_stopped
 	return;
 }
 
-# The gate belongs to a session of the server, which ends with it.
+# The crash also ends the session that holds the gate's lock.
 sub kill
 {
 	my ($self) = @_;

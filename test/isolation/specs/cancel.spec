@@ -34,7 +34,7 @@ setup
 		INSERT INTO done VALUES ('caught', d.attempt);
 	END $$;
 
-	-- What it has committed stays when it is cancelled.
+	-- The commits of this procedure remain when it is cancelled.
 	CREATE PROCEDURE steps(payload text, d ruststream.delivery)
 	LANGUAGE plpgsql AS $$
 	BEGIN
