@@ -526,9 +526,9 @@ COMMENT ON FUNCTION ruststream.wake() IS 'trigger function: wakes idle workers o
  *	transactional	true: the handler's writes and the end of the task are one commit;
  *					false: the writes stay, whatever the outcome is; NULL: true, but
  *					false for batches
- *	workers			how many workers may serve it at once; 0: none, so that only CALL
+ *	workers			how many workers may serve it in parallel; 0: none, so that only CALL
  *					ruststream.drain delivers
- *	batch_size		pass up to this many rows to the handler at once, as an array; NULL:
+ *	batch_size		pass up to this many rows to the handler per call, as an array; NULL:
  *					pass one row, not in an array.  Batches are never transactional
  *	max_attempts	move a row to dead_letter after this many failed attempts; needs
  *					dead_letter and an attempt column
@@ -900,9 +900,9 @@ COMMENT ON PROCEDURE ruststream.wait(text, interval) IS 'wait until a row may be
 /*
  * cancel: cancel the running handler of a row, in a worker or in a drain.  The
  * delivery counts as failed: the handler's writes are undone, and on_error decides
- * about the row.  id is the one that running_delivery shows.  Returns false if no
- * handler is running for that row.  Only members of the subscription's owner may
- * call it.  Errors: 42704 not a queue, 42501, 55000 ruststream is not in
+ * what happens to the row.  id is the one that running_delivery shows.  Returns
+ * false if no handler is running for that row.  Only members of the subscription's
+ * owner may call it.  Errors: 42704 not a queue, 42501, 55000 ruststream is not in
  * shared_preload_libraries.
  */
 CREATE FUNCTION ruststream.cancel(queue regclass, id text)
@@ -951,9 +951,10 @@ AS 'MODULE_PATHNAME', 'rs_sql_rehearse';
 COMMENT ON FUNCTION ruststream.rehearse(text, text) IS 'run a handler on a task, and roll back everything';
 
 /*
- * dead_letters: show a subscription's newest dead letters, whose headers say why and since when.
- * They are read as the subscription's owner, and its members may ask.  Errors: 42704 no such
- * subscription, 42501, 55P03 the table is locked; what keeps the subscription from working.
+ * dead_letters: return a subscription's newest dead letters.  Their headers say why and when
+ * they failed.  Only members of the subscription's owner may call it, and it reads the rows as
+ * that owner.  Errors: 42704 no such subscription, 42501, 55P03 the table is locked, and any
+ * error of a broken subscription.
  */
 CREATE FUNCTION ruststream.dead_letters(
 	subscription text,

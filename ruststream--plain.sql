@@ -1,5 +1,5 @@
 /*
- * ruststream--plain.sql: make an extension of the plain SQL edition that a database has.
+ * ruststream--plain.sql: turn an installed plain SQL edition into an extension.
  *
  * Afterwards, ALTER EXTENSION ruststream UPDATE replaces its functions by those in C.  Handlers, queues
  * and subscriptions stay.

@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * backend.h
- *	  What the directories of the backend share.  See src/README.md for their map,
- *	  the processes and the invariants.
+ *	  Declarations that the directories of the backend share.  src/README.md
+ *	  describes the directories, the processes and the invariants.
  *
  *-------------------------------------------------------------------------
  */
@@ -35,7 +35,7 @@ extern bool rs_trace;              /* ruststream.trace */
 /* Return true if the library was loaded at server start.  Otherwise there are no workers. */
 extern bool rs_preloaded(void);
 
-/* clock.c: microseconds for deadlines, and when a time of the server's clock will have come */
+/* clock.c: read the monotonic clock in microseconds, or convert a timestamp to that clock. */
 extern TimestampTz rs_steady_now(void);
 extern TimestampTz rs_steady_time(TimestampTz time);
 
@@ -230,7 +230,7 @@ extern Oid rs_role_for_table(Oid relid, Oid other);
 
 /* --------------------------------------------------------------- execute.c */
 
-/* The values a statement may take; those it does not take are ignored. */
+/* The values of a statement's parameters.  A statement ignores those that it does not use. */
 typedef struct RsValues
 {
 	Datum value[RS_PARAM_COUNT];
@@ -240,32 +240,32 @@ typedef struct RsValues
 typedef struct RsPlans RsPlans;
 
 /*
- * The prepared statements of one queue, prepared at first use and kept; they
- * live in a context of their own below parent.  queue and destination must
- * outlive them.  rs_plans_free also frees SPI's plans.
+ * The prepared statements of one queue.  Each is prepared at its first use and
+ * kept in a memory context below parent.  queue and destination must outlive
+ * the statements.  rs_plans_free also frees SPI's plans.
  */
 extern RsPlans *rs_plans_create(const RsQueue *queue, const rs_destination *destination,
 								MemoryContext parent);
 extern void rs_plans_free(RsPlans *plans);
 
-/* Begin with no values, and set one. */
+/* Clear all values, or set one value. */
 extern void rs_values_init(RsValues *values);
 extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
 
 /*
- * Execute an operation's statements in order, as the current user, under our
- * own planner settings.  Must be connected to SPI; each statement sees the
- * effects of those before it, and the first that touches no row is the last.
- * Returns how many rows the last one touched; an operation that has no
- * statement for this table returns -1.
+ * Execute an operation's statements in order, as the current user and with our
+ * own planner settings.  Needs a connection to SPI.  Each statement sees the
+ * effects of the earlier ones.  Stop after a statement that affects no row.
+ * Return the number of rows that the last statement affected, or -1 if the
+ * operation has no statement for this table.
  *
- * rs_query leaves the last result in SPI_tuptable, for the caller to free: in
- * drain SPI's memory lives as long as the CALL, however many deliveries.
+ * rs_query leaves the last result in SPI_tuptable.  The caller must free it,
+ * because in drain SPI keeps its memory until the CALL ends.
  */
 extern int64 rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values);
 extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values);
 
-/* A cursor over an operation of one statement that selects; for SPI_cursor_fetch. */
+/* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
 extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);
 
 /* --------------------------------------------------------------- planner.c */
@@ -274,8 +274,8 @@ extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsVal
 extern void rs_planner_init(void);
 
 /*
- * The text of the statement of ours that is being executed, or NULL.  A statement that
- * is planned meanwhile is known by this address.
+ * The text of our statement that is being executed, or NULL.  The planner hook
+ * recognizes our statements by this address.
  */
 extern const char *rs_planner_own_text;
 
@@ -288,12 +288,12 @@ typedef struct RsGuard
 	LOCKTAG tags[2];
 } RsGuard;
 
-/* One row in work, or a batch of them. */
+/* A row that is being delivered, or a batch of such rows. */
 typedef struct RsDelivery
 {
 	Datum id; /* in its column's type, in the delivery's context */
 	char *id_text;
-	int64 attempt; /* as it stood before the claim */
+	int64 attempt; /* its value before the claim */
 	Datum headers;
 	bool headers_isnull;
 	Datum input; /* the row or the raw payload */
@@ -301,15 +301,15 @@ typedef struct RsDelivery
 	Datum *key_values; /* RS_INPUT_KEY: the arguments, once decoded */
 	int64 priority;
 	bool priority_isnull;
-	bool was_delayed; /* had a retry_after */
-	TimestampTz due;  /* .. this one */
+	bool was_delayed; /* the row had a retry_after */
+	TimestampTz due;  /* its value */
 	TimestampTz claimed_at;
-	Oid place_table; /* row lock form: where the row is, as it was claimed */
+	Oid place_table; /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
 
 	/*
-	 * A delivery that stands for a batch, being like its first row: the rows
-	 * that the handler takes.  rows is 0 for a delivery of one row.
+	 * The rows of a batch, or rows = 0 for a single row.  In a batch, the
+	 * other members of this structure describe the first row.
 	 */
 	int rows;
 	struct RsDelivery **row;
@@ -319,17 +319,17 @@ typedef struct RsDelivery
 	Datum series;
 
 	/*
-	 * The other rows of its run, which end or are delayed with it: their ids, as an array in the
-	 * claim's memory.
+	 * The ids of the other rows of a coalesced run, as an array in the claim's memory.  These
+	 * rows end or are delayed together with this row.
 	 */
 	bool has_others;
 	Datum others;
 
 	/*
-	 * Lease form: the token that the claim wrote, and the one that an extension
-	 * may have put in its place.  Both are up to date once the extensions have
-	 * been stopped (is_extended is false again).  The row may hold one of them for
-	 * longer: is_leased says so until it is settled, given back, or somebody else's.
+	 * Lease form: the token that the claim wrote, and the token that an extension
+	 * may have written since.  Both are up to date once extensions have stopped
+	 * (is_extended is false).  is_leased stays true until the row is settled or
+	 * released, or another session has claimed it.
 	 */
 	bool is_extended;
 	int lease_number; /* in shared memory, from 1; 0: nothing extends it */
@@ -342,12 +342,12 @@ typedef struct RsDelivery
 	char *key;
 	RsGuard guard;
 
-	/* Why it did not succeed, for a dead letter: set before it is settled. */
+	/* The reason of a failure, for a dead letter's headers.  Set before the settlement. */
 	const char *reason; /* NULL: not known */
-	int sqlstate;       /* of the error; 0: it was answered */
+	int sqlstate;       /* the error's code; 0: the handler returned an outcome */
 } RsDelivery;
 
-/* Ways of holding a transaction: a worker's own, or drain's through SPI. */
+/* Callbacks that control transactions: directly in a worker, and through SPI in drain. */
 typedef struct RsSession
 {
 	void (*begin)(rs_isolation isolation); /* afterwards: in a transaction,
@@ -356,25 +356,25 @@ typedef struct RsSession
 	void (*rollback)(void);                             /* also after an error, from any depth */
 	void (*clean)(void);                                /* between two deliveries: remove what the
 														 * handler left in the session */
-	void (*drop_cursors)(void);                         /* those of the handler, before a commit */
+	void (*drop_cursors)(void);                         /* the handler's, before a commit */
 	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
-	bool rethrows_cancel;                               /* a cancel is the caller's, no failure */
-	bool is_process;                                    /* of ours, the session being its own */
+	bool rethrows_cancel;                               /* a cancel is not a failure */
+	bool is_process;                                    /* true in a worker */
 
 	/*
-	 * Within a transaction that several deliveries share, after one of them:
-	 * remove what the handler left in the session, as far as that can be done
-	 * here.  False: there is something that only clean will remove.  The guards of
-	 * series are no handler's, though the claim has added them to what the session has:
-	 * so after such a claim comes remember_claimed, which keeps that in the given
-	 * context until clean; may be NULL.
+	 * Remove the handler's session state between two deliveries that share a
+	 * transaction.  Return false if some state remains that only "clean" can remove.
+	 * The guards of series belong to the claim, so they must not count as the handler's
+	 * state.  For this, remember_claimed (may be NULL) is called after such a claim.
+	 * It saves them in the given context until "clean" is called.
 	 */
 	bool (*clean_within)(void);
 	void (*remember_claimed)(MemoryContext context);
 
 	/*
-	 * The transaction that a procedure begins in, and may end: no SPI, no
-	 * snapshot, no savepoint.  Its end also undoes what it has SET.
+	 * Begin and end the transaction in which a procedure starts.  It has no
+	 * SPI connection, snapshot or savepoint, so the procedure may commit it.
+	 * Ending it also resets the procedure's settings.
 	 */
 	void (*begin_procedure)(void);
 	void (*commit_procedure)(void);
@@ -382,7 +382,7 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
-/* A row that a worker skips for a while.  Beyond so many the worker itself rests. */
+/* A row that a worker skips for a while.  If there are too many, the worker pauses its claims. */
 #define RS_MAX_SKIPPED 1000
 
 typedef struct RsSkipped
@@ -392,8 +392,8 @@ typedef struct RsSkipped
 } RsSkipped;
 
 /*
- * How often in a row a row has failed transiently, whichever others were delivered in between.
- * Each row has one place in the array.
+ * The number of consecutive transient failures of a row, even if other rows were delivered in
+ * between.  Each row maps to one element of the array.
  */
 #define RS_MAX_TRANSIENT 1000
 
@@ -408,9 +408,9 @@ typedef struct RsSeriesList RsSeriesList;
 typedef struct RsEngine
 {
 	const RsSession *session;
-	int nest_level; /* of settings, while in a transaction */
+	int nest_level; /* the nest level of settings during a transaction */
 	MemoryContext context;
-	MemoryContext claim_context;    /* reset per claim: its rows, and what is reported of them */
+	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
 	Oid queue; /* a worker only tries to lock it; InvalidOid: wait for it */
@@ -418,22 +418,22 @@ typedef struct RsEngine
 	bool one_transaction; /* row lock form: claim, handler and settlement share it */
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler has transactions of its own, which keep its writes */
-	uint64 generation;  /* of the catalog when it was loaded */
+	uint64 generation;  /* the catalog's generation at the last load */
 	RsPlans *plans;
 
 	/* Rows that have failed and are due again immediately: this worker skips them for a while. */
 	int skipped_count;
 	RsSkipped skipped[RS_MAX_SKIPPED];
 	Oid skipped_type;       /* of their ids */
-	TimestampTz rest_until; /* claims themselves fail, or too many rows: no claim before */
+	TimestampTz rest_until; /* no claim before this time, if claims fail or too many rows do */
 
 	/* Transient failures of the last rows that had any, and of the claim itself. */
 	RsTransient transient[RS_MAX_TRANSIENT];
 	int transient_claims;
 
 	/*
-	 * The row that was ended last, from which the next claim may go on, and
-	 * until when; see claim.c.
+	 * The mark: the row that ended last.  Until the mark expires, claims start
+	 * behind this row.  See claim.c.
 	 */
 	MemoryContext mark_context;
 	int16 id_length; /* of the id's type */
@@ -446,33 +446,33 @@ typedef struct RsEngine
 	TimestampTz mark_until;
 
 	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see groups.c */
-	bool was_rolled_back; /* the last claim, for its rows to be claimed again */
+	bool was_rolled_back; /* the last claim, so that its rows can be claimed again */
 	bool was_blocked;     /* another session held some guard in this claim .. */
-	int blocked_claims;   /* .. and in so many consecutive claims that found nothing */
+	int blocked_claims;   /* .. and in this many consecutive claims that found nothing */
 	bool may_be_more;     /* other workers may find more rows */
 
-	bool has_recorded_failures; /* the history may want pruning */
+	bool has_recorded_failures; /* the failure history may need pruning */
 
 	/*
-	 * How many rows the next claim takes at most, going by the last ones; 0: as many as the
-	 * subscription says.  Before that, so many rows are claimed one at a time, because one of
-	 * them has failed outside its handler, beside others.
+	 * The limit for the next claim, estimated from recent claims; 0: the subscription's
+	 * limit.  If a claim of several rows has failed outside a handler, single_rows
+	 * counts the rows to claim one at a time first.
 	 */
 	int limit;
 	int single_rows;
 
-	int64 delivery_limit; /* a call of rs_deliver delivers no more than these; 0: any */
-	int delivered;        /* by the last one, where it has delivered */
+	int64 delivery_limit; /* the most rows that one rs_deliver may deliver; 0: no limit */
+	int delivered;        /* the number of rows that the last rs_deliver delivered */
 
 	TimestampTz next_due; /* when a row is known to come due; 0: not known */
 } RsEngine;
 
 typedef enum RsProgress
 {
-	RS_PROGRESS_DELIVERED, /* a row came to its end or back to the queue */
-	RS_PROGRESS_TRANSIENT, /* rolled back for a transient failure: claim anew */
+	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
+	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
 	RS_PROGRESS_NOTHING,   /* nothing is due; next_due may be set */
-	RS_PROGRESS_SKIPPED,   /* nothing is due but rows that are skipped */
+	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
 	RS_PROGRESS_QUIET      /* paused, copied or gone: do not deliver */
 } RsProgress;
 
@@ -484,10 +484,10 @@ extern void rs_engine_free(RsEngine *engine);
 extern void rs_set_isolation(rs_isolation isolation);
 
 /*
- * Claim, deliver and settle one row, or several in one commit; engine->delivered
- * says how many.  Called outside any transaction of ours.
- * Errors, with everything rolled back: what keeps the subscription itself from
- * working, and a cancel where the session rethrows it.
+ * Claim, deliver and settle one row, or several rows in one commit.  Store their
+ * number in engine->delivered.  Call this outside any transaction of ours.  Roll
+ * back and raise an error if the subscription is broken, or after a cancel if
+ * the session rethrows cancels.
  */
 extern RsProgress rs_deliver(RsEngine *engine);
 
@@ -495,20 +495,20 @@ extern RsProgress rs_deliver(RsEngine *engine);
 extern const RsDelivery *rs_delivery_in_handler;
 extern const RsSubscription *rs_subscription_in_handler;
 
-/* What a handler answered. */
+/* The outcome that a handler returned. */
 typedef struct RsAnswer
 {
 	rs_outcome outcome;
 	bool has_delay;
 	int64 delay;           /* microseconds */
 	char *reason;          /* or NULL */
-	struct RsAnswer *each; /* of a batch, one for each row; NULL: this one is for all */
+	struct RsAnswer *each; /* batches: one per row; NULL: this outcome applies to all rows */
 } RsAnswer;
 
-/* Read a ruststream.outcome, which is not NULL.  Errors name who has answered it. */
+/* Read a ruststream.outcome, which must not be NULL.  Errors name its source. */
 extern RsAnswer rs_read_outcome(const char *answerer, Datum outcome);
 
-/* What a handler is wanted for. */
+/* How a subscription calls its handler. */
 typedef struct RsHandlerUse
 {
 	const RsQueue *queue;
@@ -519,20 +519,21 @@ typedef struct RsHandlerUse
 } RsHandlerUse;
 
 /*
- * Bind and check the handler of a subscription (registration, and each load).
- * function is the one that was bound before, by whatever name it goes now, or
- * InvalidOid.  If it was dropped, the one of its name that fits takes its place, if
- * it is owned by function_owner (who owned the old one; InvalidOid: not known), by
- * owner or by a superuser.  Else text, "schema.fn" or "fn(argtype, ..)", says which.  Checks that
- * it fits its use, and that owner may execute it.
+ * Find and check the handler of a subscription, at registration and at each load.  "function" is
+ * the previous handler, which may have been renamed.  If it is InvalidOid, look up "text", which
+ * is "schema.fn" or "fn(argtype, ..)".  If the previous handler was dropped, accept a suitable
+ * function of the same name.  That function must belong to function_owner (the previous handler's
+ * owner, if known), to owner or to a superuser.  Raise an error if the handler does not fit its
+ * use, or if owner may not execute it.
  */
 extern void rs_handler_resolve(const char *text, Oid function, Oid function_owner,
 							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
 
 /*
- * Decode the row for the handler, and call it, in the current transaction.
- * Errors of the first are decode errors; of the second the handler's.  A row
- * of a batch is decoded by itself first, and then the batch put together.
+ * Decode the row for the handler, and call the handler, in the current
+ * transaction.  Errors of the first function are decode errors, and errors of
+ * the second are handler errors.  For a batch, decode each row separately, and
+ * then the batch itself.
  */
 extern void rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery);
 extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery);
@@ -542,20 +543,20 @@ extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDeli
  */
 extern void rs_handler_search_path(const RsSubscription *subscription, GucAction action);
 
-/* What the handlers' callers share: its second argument, and what it has answered. */
+/* Build a handler's second argument, and read its result.  For functions and procedures. */
 extern Datum rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delivery);
 extern RsAnswer rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum datum,
 								  bool isnull);
 
-/* A handler's second argument that tells of each row: an array of ruststream.delivery. */
+/* Build a batch handler's second argument: an array with one ruststream.delivery per row. */
 extern Datum rs_batch_deliveries(const RsSubscription *subscription, const RsDelivery *batch);
 
 /* ------------------------------------------------------------- procedure.c */
 
 /*
- * Call a handler that is a procedure, decoded input given, so that it may end
- * transactions and begin new ones: in one that the session has begun for it, and
- * ending in another.
+ * Call a procedure as the handler, with its input already decoded.  The session
+ * must have begun a transaction for it.  The procedure may commit, so this can
+ * return in another transaction.
  */
 extern RsAnswer rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery);
 
@@ -569,8 +570,8 @@ extern void rs_failure_record(const RsSubscription *subscription, const RsDelive
 							  const ErrorData *error);
 
 /*
- * Drop what is beyond the newest 1,000 of each subscription, in the current
- * transaction, connecting to SPI by itself.
+ * Delete all failures except the newest 1,000 of each subscription, in the
+ * current transaction.  Opens its own connection to SPI.
  */
 extern void rs_failure_prune(void);
 
@@ -644,9 +645,9 @@ extern uint64 rs_id_hash(const char *id);
 /* ------------------------------------------------------------------ ends.c */
 
 /*
- * rs_ends_by_delivery counts that the current delivery ends this process.  rs_ends_in_a_row returns
- * how often in a row that has happened.  It returns 0 for a batch, because it is unknown which row
- * is the cause.
+ * rs_ends_by_delivery records that the current delivery is ending this process.  rs_ends_in_a_row
+ * returns the number of consecutive deliveries of a row that have done so.  It returns 0 for a
+ * batch, because any of its rows could be the cause.
  */
 extern void rs_ends_by_delivery(void);
 extern int rs_ends_in_a_row(void);

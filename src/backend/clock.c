@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * clock.c
- *	  A clock that is never set, for the deadlines of our processes.
+ *	  A monotonic clock, for the deadlines of our processes.
  *
  * If a deadline were a time of the server's clock and the clock was set back by an hour,
  * workers would sleep for an hour.  Only times of rows, such as retry_after and

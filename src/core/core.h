@@ -238,7 +238,7 @@ typedef struct rs_table
 	const char *lock_key; /* key template of the advisory lock form, or NULL */
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite's */
-	const char *claim_index; /* MySQL's: the index that claims walk; NULL: whichever there is */
+	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
 } rs_table;
 
 /* Return a description's form.  Its lease column and its lock key determine the form. */
@@ -308,7 +308,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_ROW_BEHIND,                                                                      \
 	  "claim_row_behind") /* the same, for rows behind one without a priority */                   \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. of a priority */         \
+	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY,                                                             \
+	  "claim_row_behind_priority") /* the same, for rows behind one with a priority */             \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* The head of a series. */                                                                    \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
@@ -317,7 +318,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
 	X(RS_OP_SERIES, "series") /* the first series, and when the head of each comes due */          \
-	X(RS_OP_SERIES_BEHIND, "series_behind") /* .. behind one */                                    \
+	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
 	X(RS_OP_SERIES_WAITS,                                                                          \
 	  "series_waits") /* when a series can continue: its head is due, a lease ends */              \
 	X(RS_OP_SERIES_FIRST, "series_first") /* the id of its leased row, else that of its head */    \
@@ -518,7 +519,7 @@ typedef struct rs_settlement
 {
 	rs_outcome outcome;     /* the outcome, after the policy and max_attempts were applied */
 	rs_operation operation; /* the operation that settles the row */
-	bool counts_attempt;    /* whether they add one to attempt */
+	bool counts_attempt;    /* true if it adds one to attempt */
 	bool capped;            /* max_attempts turned it into a dead letter */
 	bool lacks_retry_after; /* a delay was requested, but the table does not have the role */
 	bool lacks_dead_letter; /* the handler returned dead_letter, but there is no destination:
@@ -546,7 +547,8 @@ extern const rs_step *rs_lane_ending(rs_form form, bool transactional, rs_outcom
 /*
  * Times are microseconds since 1970-01-01 00:00 UTC. In SQLite they are text,
  * "YYYY-MM-DDTHH:MM:SS+00:00" or "YYYY-MM-DDTHH:MM:SS.fff+00:00", so that their order as text is
- * their order in time; They are rounded down to milliseconds, and have no fraction if it is zero.
+ * their order in time.  They are rounded down to milliseconds, and have no fraction if it is
+ * zero.
  */
 #define RS_TIME_SIZE 30
 
@@ -593,7 +595,7 @@ typedef struct rs_schedule
 	bool either_day;   /* a day of the month or a weekday is enough, else both must match */
 } rs_schedule;
 
-/* The part of a text that is wrong, and a sentence that says what would be right. */
+/* The invalid part of a text, and a sentence that describes the valid values. */
 typedef struct rs_schedule_problem
 {
 	const char *part;
@@ -606,8 +608,8 @@ extern bool rs_schedule_parse(const char *text, rs_schedule *schedule,
 							  rs_schedule_problem *problem);
 
 /*
- * A time zone of the database.  to_utc moves a local time that the clocks skip forward by what they
- * skip, and returns the later one of two.
+ * A time zone of the database.  If the clocks skip a local time, to_utc moves it forward by the
+ * length of the gap.  If a local time occurs twice, to_utc returns the later time.
  */
 typedef struct rs_zone
 {

@@ -74,8 +74,8 @@
 #define NOT_ASIDE WHERE " (ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:aside)) IS NOT TRUE"
 
 /*
- * Headers are not cast, because jsonb refuses some values that json accepts.  A row must not make
- * the claim fail that finds it.
+ * Headers are not cast, because jsonb refuses some values that json accepts.  The content of a
+ * row must never make a claim fail.
  */
 #define CLAIMED(carried)                                                                           \
 	"ruststream_row.{id}, [attempt:" ATTEMPT "][!attempt:1]::pg_catalog.int8, "                    \
@@ -129,7 +129,7 @@
 /* The head of a partition key is the first of its due rows. */
 #define OF_HEAD ("ruststream_row.{id}", NOT_ASIDE, CLAIM_ORDER, " LIMIT 1")
 
-/* The row of a series that goes first: the leased one, or its head, which comes in between. */
+/* The leased row of a series, or else its head.  The head's query goes between these two parts. */
 #define SERIES_FIRST "SELECT [locked_until:COALESCE(" OF_SERIES_LEASE("{id}") ", ]("
 #define END_SERIES_FIRST ")[locked_until:)]"
 
@@ -161,7 +161,7 @@
 #define CLAIMING (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
-/* Only the head of a series is claimed.  Its id is inserted in between. */
+/* Only the head of a series is claimed.  The query for its id goes between these two parts. */
 #define SERIES_HEAD(selected)                                                                      \
 	"SELECT " selected " FROM {table} AS ruststream_row{}" WHERE                                   \
 	" ruststream_row.{id} OPERATOR(pg_catalog.=) ("

@@ -132,7 +132,7 @@ static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", L
  * SELECT .. as a claim does ..
  * FROM "schema"."table" AS ruststream_row
  * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the first id of the ranges above ..)
- *     AND .. what a row must be that is claimed ..
+ *     AND .. the conditions of a claim ..
  * FOR UPDATE SKIP LOCKED
  */
 #define ONE " LIMIT 1"

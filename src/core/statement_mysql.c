@@ -277,7 +277,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * SELECT ruststream_row.`id` FROM `db`.`table` AS ruststream_chosen
 	 *     STRAIGHT_JOIN `db`.`table` AS ruststream_row FORCE INDEX (`ruststream_claim`)
-	 * WHERE ruststream_chosen.`id` = :id AND .. it is there still, and due ..
+	 * WHERE ruststream_chosen.`id` = :id AND .. it still exists and is due ..
 	 *     AND ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
 	 *     AND .. the range ..
 	 *     AND CAST(CONCAT(ruststream_row.`partition_key`) AS BINARY)
@@ -297,11 +297,11 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 							 .series = KEYS},
 
 	/*
-	 * SELECT .. as a claim .. WHERE ruststream_row.`id` = :id AND .. it may be taken still ..
+	 * SELECT .. as a claim .. WHERE ruststream_row.`id` = :id AND .. it can still be claimed ..
 	 *     AND CONVERT(what is to be locked for its key USING utf8mb4) COLLATE utf8mb4_bin = :key
 	 * FOR UPDATE SKIP LOCKED
 	 *
-	 * If the row has got another key since it was found, this worker must not take it.
+	 * If the row's key has changed since it was found, this worker must not take it.
 	 */
 	[RS_OP_LOCK_CANDIDATE] = {.statements = {"SELECT " CLAIMED
 											 " FROM {table} AS ruststream_row" WHERE
@@ -450,7 +450,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE `db`.`table`
-	 * SET `attempt` = 1, `retry_after` = NULL, `headers` = .. without where it came from ..,
+	 * SET `attempt` = 1, `retry_after` = NULL, `headers` = .. without the origin ..,
 	 *     `group` = :group
 	 * WHERE `group` = :dead_group AND `processed_at` IS NULL
 	 *     AND (`locked_until` IS NULL OR `locked_until` <= :now)

@@ -205,7 +205,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 									.series = FIFO | KEYS},
 
 	/*
-	 * All rows of a partition key at once:
+	 * All rows of a partition key in one claim:
 	 *
 	 * WITH ruststream_run AS MATERIALIZED (
 	 *     SELECT ruststream_row."id" AS id FROM "schema"."table" AS ruststream_row
@@ -445,9 +445,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 										 "DELETE FROM {table} AS ruststream_row" THIS_ROW GUARD}},
 
 	/*
-	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  These get the
-	 * attempt of the newest.  In the lease form, they have no lease of their own: that of the
-	 * newest keeps their key.
+	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  They get the
+	 * attempt of the newest row.  In the lease form they are not leased, because the newest
+	 * row's lease protects the whole key.
 	 *
 	 * .. WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(
 	 *     SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row

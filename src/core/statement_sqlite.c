@@ -56,7 +56,7 @@
 												  ") <> 'object' THEN " HEADERS                    \
 												  " ELSE " WITH_ORIGIN(HEADERS) " END"
 
-/* Headers of a dead letter, without these; and whether they say that it came from here. */
+/* The headers of a dead letter without its origin, and a test that it came from this queue. */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
 	"CASE WHEN json_valid({headers}) THEN json_remove({headers}, '$.\"ruststream-origin-queue\"'," \
 	" '$.\"ruststream-origin-group\"', '$.\"ruststream-origin-subscription\"',"                    \
@@ -197,7 +197,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * ( SELECT +ruststream_leased."partition_key" FROM "main"."table" AS ruststream_leased WHERE
 	 * ruststream_leased."locked_until" > :now AND +ruststream_leased."partition_key" IS NOT NULL))
 	 *         AND (ruststream_row."partition_key" IS NULL
-	 *             OR ruststream_row."partition_key" NOT IN (.. those of the rows left alone ..))
+	 *             OR ruststream_row."partition_key" NOT IN (.. those of the skipped rows ..))
 	 *
 	 * and for a FIFO group
 	 *
@@ -350,7 +350,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row
-	 * SET "attempt" = 1, "retry_after" = NULL, "headers" = .. without where it came from ..,
+	 * SET "attempt" = 1, "retry_after" = NULL, "headers" = .. without the origin ..,
 	 *     "group" = :group
 	 * WHERE ruststream_row."group" = :dead_group AND ruststream_row."processed_at" IS NULL
 	 *     AND (ruststream_row."locked_until" IS NULL OR ruststream_row."locked_until" <= :now)

@@ -10,7 +10,7 @@
 
 #include <string.h>
 
-/* A rendering under way. */
+/* The state of a rendering. */
 typedef struct rendering
 {
 	rs_dialect dialect;
@@ -19,7 +19,7 @@ typedef struct rendering
 	char *buffer;
 	size_t size;
 	rs_statement statement; /* its length may exceed size */
-	const char *separator;  /* the last {a|b} hole, to recognise its repetition */
+	const char *separator;  /* the last {a|b} placeholder, to recognise its repetition */
 	size_t separator_length;
 } rendering;
 
@@ -228,7 +228,7 @@ put_partition(rendering *out)
 	put_text(out, ")");
 }
 
-/* A number from 1 to RS_MAX_PARAMETERS, so of two digits at most. */
+/* Write a number from 1 to RS_MAX_PARAMETERS, which has at most two digits. */
 static void
 put_parameter_number(rendering *out, int number)
 {
@@ -261,7 +261,7 @@ put_parameter(rendering *out, rs_parameter parameter)
 	put_parameter_number(out, i + 1);
 }
 
-/* A hole {first|next}; bar points into it. */
+/* Write a placeholder {first|next}.  bar points to its "|". */
 static void
 put_separator(rendering *out, const char *hole, const char *bar, size_t length)
 {
@@ -317,7 +317,7 @@ put_index_name(rendering *out, const char *purpose, const rs_role *roles, int co
 	put_text(out, "\"");
 }
 
-/* Write the text for a hole, and return the position after the hole. */
+/* Write the text for a placeholder, and return the position after the placeholder. */
 static const char *
 put_hole(rendering *out, const char *hole)
 {

@@ -1,24 +1,26 @@
 /*
- * Who calls, and reading and writing our two tables.
+ * Identify the caller, and read and write the tables ruststream.queue and ruststream.subscription.
  *
  * Users have no privileges on the tables.  The functions that read and write them are SECURITY
- * DEFINER.  They check the caller themselves, touch no table of a user's, and evaluate nothing
- * that a user has written.
+ * DEFINER.  They check the caller themselves, touch no user's table, and evaluate nothing that
+ * a user has written.
  */
 
 /*
- * The role that calls a SECURITY DEFINER function.  There current_user is the role that installed this,
- * and the session's user need not be the caller: ANALYZE, foreign keys and SECURITY DEFINER functions of
- * users run code as their owner in the session of another role, maybe a superuser's.
+ * The role that calls a SECURITY DEFINER function.  Inside such a function, current_user is the role
+ * that installed this edition.  session_user is not reliable either, because ANALYZE, foreign keys and
+ * users' SECURITY DEFINER functions run one role's code in the session of another role, which may be a
+ * superuser.
  *
- * So such a function has a parameter of this type, whose default is evaluated and checked where the
- * function is called.  Within our functions it is passed on, which does not check it again.  Nobody else
- * may make a table or type of it, which could keep the name for another role.  It may be null.
+ * So each such function has a parameter of this type.  PostgreSQL evaluates and checks its default in
+ * the caller's context.  Our functions pass the value on without a new check.  Other roles must not use
+ * the type in a table or type, because they could then store another role's name and reuse it.  The
+ * value may be null.
  */
 CREATE DOMAIN ruststream.internal_role AS name CHECK (VALUE = current_user);
 REVOKE ALL ON TYPE ruststream.internal_role FROM PUBLIC;
 
--- The current user, for functions that are not SECURITY DEFINER.
+-- Return the current user, for functions that are not SECURITY DEFINER.
 CREATE FUNCTION ruststream.internal_caller()
 RETURNS oid
 LANGUAGE sql STABLE
@@ -39,7 +41,7 @@ EXCEPTION
 		RETURN 0;
 END $$;
 
--- The description of a queue.  NULL: the table is none.
+-- Return the description of a queue, or NULL if the table is not attached.
 CREATE FUNCTION ruststream.internal_queue_of(relation regclass)
 RETURNS ruststream.queue
 LANGUAGE sql STABLE SECURITY DEFINER
@@ -48,7 +50,7 @@ AS $$
 SELECT q FROM ruststream.queue AS q WHERE q.relation = $1;
 $$;
 
--- The same, for callers that need it to be a queue.
+-- The same, but raise an error if the table is not attached.
 CREATE FUNCTION ruststream.internal_queue_found(relation regclass)
 RETURNS ruststream.queue
 LANGUAGE plpgsql STABLE
@@ -65,7 +67,7 @@ BEGIN
 	RETURN found_queue;
 END $$;
 
--- The subscription of this name, for members of its owner.  NULL: there is none.
+-- Return the subscription with this name, or NULL.  The caller must be a member of its owner.
 CREATE FUNCTION ruststream.internal_subscription_of(name text, caller ruststream.internal_role DEFAULT current_user)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql STABLE SECURITY DEFINER
@@ -127,8 +129,8 @@ SELECT coalesce((SELECT coalesce(pg_has_role(caller, c.relowner, 'USAGE'), false
 $$;
 
 /*
- * Delete what refers to dropped tables.  An ordinary role cannot have an event trigger, so this
- * is done whenever a queue is attached or a subscription is made.
+ * Delete the queues and subscriptions of dropped tables.  An ordinary role cannot create an
+ * event trigger, so this runs whenever a role attaches a queue or subscribes.
  */
 CREATE FUNCTION ruststream.internal_delete_dropped()
 RETURNS void
@@ -217,7 +219,7 @@ BEGIN
 	PERFORM ruststream.internal_forget((ruststream.internal_subscription_found(name, caller)).id);
 END $$;
 
--- Delete everything of a subscription.  For the functions above only, which check the caller.
+-- Delete a subscription with all its data.  This does not check the caller, so only the functions above may call it.
 CREATE FUNCTION ruststream.internal_forget(id integer)
 RETURNS void
 LANGUAGE plpgsql

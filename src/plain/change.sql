@@ -1,15 +1,16 @@
 /*
  * ruststream.on_change: following the changes of a table, and waiting until they are handled.
  *
- * Changes are recorded as the owner of the change queue, whose code may run then.  No function of ours may
- * do that for every role.  So each subscription N has a trigger function of its own, ruststream_record_N in
- * the schema of its change queue, which is SECURITY DEFINER and belongs to the subscription's owner.  No
- * other role may execute it, so none can attach it to another table and add keys.
+ * Recording a change can run code of the change queue's owner, so it must run as that role.  A single
+ * function cannot do this for every role.  So each subscription N has its own trigger function,
+ * ruststream_record_N, in the schema of its change queue.  The function is SECURITY DEFINER and belongs to
+ * the subscription's owner.  Other roles may not execute it, so they cannot attach it to another table and
+ * add keys.
  */
 
 /*
- * The names that columns of the source have now.  They go by number, which follows renames, but in a copy
- * of the database by name.  A column that was dropped is NULL.
+ * Return the current names of the source's columns, with NULL for a dropped column.  Look them up by
+ * number, which survives renames.  In a copy of the database, look them up by name.
  */
 CREATE FUNCTION ruststream.internal_current_columns(s ruststream.subscription, names name[], numbers smallint[])
 RETURNS name[]
@@ -23,7 +24,7 @@ FROM ruststream.internal_is_here(s.database, s.system_identifier) AS is_here
 		AND CASE WHEN is_here THEN a.attnum = c.number ELSE a.attname = c.name END;
 $$;
 
--- The types of the key's columns.  NULL: the subscription follows no table.
+-- Return the types of the key's columns.  NULL: the subscription follows no table.
 CREATE FUNCTION ruststream.internal_key_types(s ruststream.subscription)
 RETURNS regtype[]
 LANGUAGE sql STABLE
@@ -84,8 +85,8 @@ BEGIN
 END $$;
 
 /*
- * The key of a row as text, as an expression: both editions write the same.  NULL: a column of it is null.
- * It needs the time zone UTC.
+ * Return an expression for a row's key as text, in the same format as the extension.  The expression needs
+ * the time zone UTC, and is NULL if a column of the key is null.
  */
 CREATE FUNCTION ruststream.internal_key_text(s ruststream.subscription, of_row text)
 RETURNS text
@@ -105,11 +106,12 @@ FROM ROWS FROM (unnest(ruststream.internal_current_columns(s, s.source_key, s.so
 $$;
 
 /*
- * The statement that records the keys of a change, where before and after stand for the row.
+ * Return the statement that records the keys of a change.  "before" and "after" name the old and the new row.
  *
- * An update that changes nothing is not recorded, or two handlers could wake each other forever.  Nor is a
- * run's own change of its key: only sessions of the owner run its handlers.  If many rows of a statement
- * have one key, the newest row of the queue with that key tells that it is recorded.
+ * An update that changes nothing is not recorded, because two handlers could otherwise wake each other
+ * forever.  A run's change of its own key is not recorded either.  That exception applies only in the
+ * owner's sessions, because only they run the handler.  To record a key once per statement, look at the
+ * newest queue row with that key.
  */
 CREATE FUNCTION ruststream.internal_recording(s ruststream.subscription, event text, before text, after text)
 RETURNS text
@@ -142,12 +144,12 @@ BEGIN
 END $$;
 
 /*
- * Make the trigger function of a subscription, unless it is as it should be, and its triggers.  Names of
- * columns and of the queue may change later, which must not stop a writer: then the function asks for the
- * statement anew.
+ * Create the triggers of a subscription, and its trigger function unless that is up to date.  Renaming a
+ * column or the queue later must not make writers fail, so the function then generates its statement
+ * again.
  *
- * The condition of the triggers is always true.  Because of it, they go with the queue and with the schema
- * ruststream, if these are dropped with CASCADE.
+ * The triggers' condition is always true.  It only creates dependencies, so that DROP .. CASCADE of the
+ * queue or of the schema ruststream also drops the triggers.
  */
 CREATE FUNCTION ruststream.internal_follow(s ruststream.subscription)
 RETURNS void
@@ -206,7 +208,7 @@ AS $$
 SELECT true;
 $$;
 
--- Drop what internal_follow has made, and the change queue.
+-- Drop the triggers and the function that internal_follow has created, and the change queue.
 CREATE FUNCTION ruststream.internal_unfollow(s ruststream.subscription)
 RETURNS void
 LANGUAGE plpgsql
@@ -295,7 +297,7 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_check_source(source);
 	PERFORM ruststream.internal_delete_dropped();
-	-- As CREATE TRIGGER does: later changes are recorded, earlier ones are committed.
+	-- Take the same lock as CREATE TRIGGER.  All earlier changes are then committed, and all later ones are recorded.
 	EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', ruststream.internal_label(source));
 
 	s.name := coalesce(name, (SELECT n.names[cardinality(n.names)] FROM ruststream.internal_handler_names(handler) AS n (names)));
@@ -343,7 +345,7 @@ BEGIN
 	RETURN s.name;
 END $$;
 
--- The columns of a key, as text.
+-- Return the columns of a key, as text.
 CREATE FUNCTION ruststream.internal_split_key(key text, expected integer)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
@@ -361,9 +363,9 @@ BEGIN
 END $$;
 
 /*
- * Record the next rows that the source had before it was followed: the next 1,000 keys behind the one in
- * the headers, and a task for those behind them.  Their retry_after is over, so that live changes come
- * first.  wait_for, which waits for the task, also waits for what it records.
+ * Run a backfill task.  Record the next 1,000 keys of the source after the key in the task's headers,
+ * and add a task for the remaining keys.  The new rows get a retry_after in the past, so that live
+ * changes come first.  If wait_for waits for this task, it also waits for the new rows.
  */
 CREATE FUNCTION ruststream.internal_backfill(subscription text, transaction_id xid8, headers jsonb)
 RETURNS void
@@ -393,7 +395,7 @@ BEGIN
 		ruststream.internal_label(s.queue)) USING keys, transaction_id;
 END $$;
 
--- The change queue of a subscription, for any role: reading it needs a privilege.
+-- Return the change queue of a subscription.  Any role may ask, because reading the queue still needs a privilege.
 CREATE FUNCTION ruststream.internal_change_queue_of(subscription text)
 RETURNS regclass
 LANGUAGE plpgsql STABLE SECURITY DEFINER
@@ -414,9 +416,10 @@ BEGIN
 END $$;
 
 /*
- * Look for a change that the snapshot shows and that is still in the queue.  A change with an id that no
- * transaction has had yet was restored from another server, and counts, too.  Rows only go, so each look
- * begins at the first one that the last look found, and ends at the last one of the beginning.
+ * Look for a change that is visible in the snapshot and still in the queue.  A change with a future
+ * transaction id was restored from another server, and counts too.  This set only shrinks.  So each
+ * search starts at the first row that the previous search found, and ends at the largest id that existed
+ * when the wait began.
  */
 CREATE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
 RETURNS record
@@ -451,7 +454,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	-- The triggers of this edition have functions of their own.  Before a row, NULL would discard it.
+	-- This edition's triggers use generated functions instead.  In a BEFORE row trigger, returning NULL would discard
+	-- the row.
 	IF TG_WHEN <> 'AFTER' THEN
 		RAISE trigger_protocol_violated USING
 			MESSAGE = 'function "ruststream.record_change" must be called after each row',

@@ -6,7 +6,7 @@
  *	if the handler fails: ROLLBACK TO SAVEPOINT; settle with failed(..); COMMIT
  */
 
--- A lease as text: drivers for other languages lose the microseconds of a timestamp.
+-- Return a lease as text, because some drivers lose the microseconds of a timestamp.
 CREATE FUNCTION ruststream.internal_lease_text(lease timestamptz)
 RETURNS text
 LANGUAGE sql IMMUTABLE STRICT
@@ -23,7 +23,7 @@ AS $$
 SELECT to_timestamp(0) + make_interval(secs => lease::bigint / 1000000) + lease::bigint % 1000000 * interval '1 us';
 $$;
 
--- A payload as JSON.  Text that is no JSON becomes a string.
+-- Return a payload as JSON.  Text that is not valid JSON becomes a string.
 CREATE FUNCTION ruststream.internal_as_json(payload text)
 RETURNS jsonb
 LANGUAGE plpgsql IMMUTABLE
@@ -48,7 +48,8 @@ DECLARE
 	form ruststream.form := ruststream.internal_form(queue);
 	setting text := 'ruststream_session.claimed_' || s.id;
 	refreshed text := 'ruststream_session.refreshed_' || s.id;
-	-- The claimed rows by id, each with the others of its run.  SKIP LOCKED does not skip what this transaction has locked.
+	-- The ids of the claimed rows, each with the other rows of its run.  SKIP LOCKED does not skip this transaction's
+	-- own locks.
 	claimed jsonb := coalesce(nullif(current_setting(setting, true), '')::jsonb, '{}');
 	payload text := '(c.task).' || quote_ident(queue.payload_column);
 	task record;
@@ -71,7 +72,7 @@ BEGIN
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
 	END IF;
 	IF s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
-		-- A later row of a key would take the claimed ones into its run.
+		-- Otherwise, the run of a later row would include the rows of its key that are already claimed.
 		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
 	THEN
 		RETURN;
@@ -102,7 +103,7 @@ BEGIN
 	END IF;
 END $$;
 
--- The report of a claimed row: its attempt is read from the row.
+-- Return the report for a claimed row, with the attempt that the row contains.
 CREATE FUNCTION ruststream.internal_claimed(subscription text, id text, outcome ruststream.outcome, lease text)
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql

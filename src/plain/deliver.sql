@@ -2,7 +2,7 @@
  * The delivery loop, its row lock form, and the procedures drain and work.
  */
 
--- End the transaction, and give the next one its level, which nothing may precede.
+-- End the transaction, and set the isolation level of the next one before any other statement runs.
 CREATE PROCEDURE ruststream.internal_end_transaction(undo boolean, level text)
 LANGUAGE plpgsql
 AS $$
@@ -23,8 +23,8 @@ BEGIN
 END $$;
 
 /*
- * Deliver until nothing is due, or until a time.  Commits as it goes, so it can have no SET clause,
- * and names its operators in full.
+ * Deliver until nothing is due, or until the given time.  A procedure that commits cannot have a
+ * SET clause, so this one qualifies its operators.
  */
 CREATE PROCEDURE ruststream.internal_run(INOUT state ruststream.internal_state, until timestamptz)
 LANGUAGE plpgsql
@@ -39,14 +39,14 @@ BEGIN
 	END IF;
 	state := ruststream.internal_turn(state, state.subscription);
 	COMMIT;
-	-- A statement_timeout does not fire a second time, so the session must not go on.
+	-- A statement_timeout does not fire a second time, so the session must not continue.
 	IF state.canceled IS NOT NULL THEN
 		RAISE query_canceled USING MESSAGE = state.canceled,
 			DETAIL = 'The delivery that was running has failed, and is settled as such.';
 	END IF;
 END $$;
 
--- The form of a subscription's queue.  NULL: there is no such subscription any more.
+-- Return the form of a subscription's queue.  NULL: there is no such subscription any more.
 CREATE FUNCTION ruststream.internal_form_of(subscription text)
 RETURNS ruststream.form
 LANGUAGE sql STABLE
@@ -55,7 +55,7 @@ AS $$
 SELECT ruststream.internal_form(ruststream.internal_queue_of(s.queue)) FROM ruststream.internal_subscription_of(subscription) AS s WHERE s.id IS NOT NULL;
 $$;
 
--- The statement that claims rows of a subscription, as an array.
+-- Return the statement that claims rows of a subscription, as an array.
 CREATE FUNCTION ruststream.internal_claiming(s ruststream.subscription)
 RETURNS text
 LANGUAGE sql STABLE
@@ -66,8 +66,9 @@ SELECT format('SELECT pg_catalog.array_agg(ROW(c.id, c.attempt, c.lease, c.lock_
 $$;
 
 /*
- * The row lock form: the rows of one claim share a transaction.  If it fails outside of a handler,
- * as many rows are delivered again one at a time, so that the row at fault is found.
+ * Deliver in the row lock form, in which the rows of one claim share a transaction.  If it fails
+ * outside a handler, deliver the same number of rows one at a time, to find the row that caused
+ * the failure.
  */
 CREATE PROCEDURE ruststream.internal_run_together(INOUT state ruststream.internal_state, until timestamptz)
 LANGUAGE plpgsql
@@ -124,7 +125,7 @@ BEGIN
 	RETURN ruststream.internal_settle_here(subscription, rows, report, trace);
 END $$;
 
--- The report of one of several rows.
+-- Return the report for one row of a batch.
 CREATE FUNCTION ruststream.internal_report_of(report ruststream.internal_report, claimed ruststream.internal_row, i integer)
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql IMMUTABLE
@@ -229,7 +230,7 @@ BEGIN
 	CALL ruststream.internal_end_transaction(false, next_level);
 END $$;
 
--- The level of a queue's deliveries.
+-- Return the level of a queue's deliveries.
 CREATE FUNCTION ruststream.internal_level(relation regclass)
 RETURNS text
 LANGUAGE sql STABLE
@@ -272,7 +273,7 @@ DECLARE
 	i integer;
 BEGIN
 	LOOP
-		-- Subscriptions may come, go, be paused and resumed.
+		-- Subscriptions may have been added, deleted, paused or resumed.
 		IF looked IS NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) looked OPERATOR(pg_catalog.>) '1 s' THEN
 			states := ruststream.internal_turns(states);
 			looked := pg_catalog.clock_timestamp();
@@ -286,7 +287,7 @@ BEGIN
 		END LOOP;
 		COMMIT;
 		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		-- It holds a snapshot, so it is short.
+		-- pg_sleep holds a snapshot, so sleep only briefly.
 		IF is_idle THEN
 			PERFORM pg_catalog.pg_sleep(0.1);
 			COMMIT;
@@ -295,7 +296,7 @@ BEGIN
 END $$;
 COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
 
--- The states of the subscriptions that a session works for; those it has already are kept.
+-- Return a state for each subscription that the session serves.  Keep the existing states.
 CREATE FUNCTION ruststream.internal_turns(states ruststream.internal_state[])
 RETURNS ruststream.internal_state[]
 LANGUAGE sql
@@ -306,7 +307,7 @@ FROM unnest(ruststream.internal_subscriptions_here()) AS n (name)
 	LEFT JOIN unnest(states) AS old ON old.subscription = n.name;
 $$;
 
--- The subscriptions of the caller that are not paused.
+-- Return the subscriptions of the caller that are not paused.
 CREATE FUNCTION ruststream.internal_subscriptions_here(caller ruststream.internal_role DEFAULT current_user)
 RETURNS text[]
 LANGUAGE sql STABLE SECURITY DEFINER

@@ -34,7 +34,7 @@ FROM ruststream.internal_queue_of(s.queue) AS q
 WHERE q.locked_until_column IS NOT NULL OR q.attempt_column IS NOT NULL;
 $$;
 
--- Lock the keys of a candidate for this session, without waiting.  NULL is no key.
+-- Lock the keys of a candidate for this session, without waiting.  Ignore NULL keys.
 CREATE FUNCTION ruststream.internal_lock(key text, guard_key text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -51,7 +51,7 @@ BEGIN
 	RETURN false;
 END $$;
 
--- Whether this session holds a key.  A handler may have unlocked it.
+-- Return true if this session holds a key.  A handler may have unlocked it.
 CREATE FUNCTION ruststream.internal_holds(key text)
 RETURNS boolean
 LANGUAGE sql
@@ -123,7 +123,7 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Lock the keys of candidates, each key once, and take their rows.  What cannot be had is left out.
+-- Lock the candidates' keys, each key once, and take their rows.  Omit candidates whose key or row is not available.
 CREATE FUNCTION ruststream.internal_take(s ruststream.subscription, candidates ruststream.internal_row[], trace boolean)
 RETURNS ruststream.internal_row[]
 LANGUAGE plpgsql

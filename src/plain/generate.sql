@@ -4,11 +4,11 @@
  *	internal_claim_N	finds the next rows and locks them
  *	internal_take_N		takes a candidate of the advisory lock form
  *	internal_handle_N	calls the handler with claimed rows
- *	internal_deliver_N	of single rows of the row lock form: claims, calls the handler and settles
+ *	internal_deliver_N	row lock form, without batches: claims, calls the handler and settles
  *
- * Each subscription N has its own, because PostgreSQL keeps the plans of their statements, which name the
- * queue's table.  They run as the caller.  Their arguments and results have no type of the table, so that it
- * can be altered and dropped.
+ * Each subscription N has its own functions, because PostgreSQL keeps plans only for statements that name
+ * the queue's table directly.  They run as the caller.  Their signatures do not use the table's row type, so
+ * the table can still be altered and dropped.
  *
  * Their bodies are templates.  The names in braces are those of internal_parts.
  */
@@ -22,7 +22,7 @@ SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END,
 FROM regexp_split_to_table(template, '[{}]') WITH ORDINALITY AS t (piece, n);
 $$;
 
--- The order of claims, for row "q".
+-- Return the order of claims, for row "q".
 CREATE FUNCTION ruststream.internal_claim_order(queue ruststream.queue)
 RETURNS text
 LANGUAGE sql IMMUTABLE
@@ -33,8 +33,8 @@ SELECT concat('q.' || quote_ident(queue.priority_column) || ' NULLS FIRST, ',
 $$;
 
 /*
- * What the templates say of a queue's row "q" and of a subscription's handler.  A condition begins
- * with AND, and is empty if the queue does not have its column.
+ * Return the SQL fragments that the templates use for a queue's row "q" and for the handler.  Each
+ * condition begins with AND, and is empty if the queue lacks its column.
  */
 CREATE FUNCTION ruststream.internal_parts(s ruststream.subscription, queue ruststream.queue)
 RETURNS jsonb
@@ -83,7 +83,7 @@ BEGIN
 		'input_type', CASE WHEN key_size IS NOT NULL THEN 'pg_catalog.record'
 			ELSE coalesce(handler.proargtypes[0]::regtype, ruststream.internal_column_type(queue.relation, queue.payload_column))::text END,
 		'input', ruststream.internal_handler_input(s, queue),
-		-- A row without a key stands for rows from before on_change.
+		-- A row without a key is a backfill task.
 		'call', CASE WHEN key_size IS NULL THEN call ELSE format('IF task.key IS NULL THEN
 				PERFORM ruststream.internal_backfill(%L, task.transaction_id, task.headers); answer := ruststream.ack();
 			ELSE %s END IF;', s.name, call) END,
@@ -143,7 +143,7 @@ BEGIN
 			ruststream.internal_ending(queue), id, id_type, unprocessed)));
 END $$;
 
--- The condition of the unfinished rows "q" that a subscription reads.
+-- Return the condition of the unfinished rows "q" that a subscription reads.
 CREATE FUNCTION ruststream.internal_own_rows(s ruststream.subscription, queue ruststream.queue)
 RETURNS text
 LANGUAGE sql IMMUTABLE
@@ -154,7 +154,7 @@ SELECT concat('true', ' AND q.' || quote_ident(queue.group_column) || CASE coale
 	' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL');
 $$;
 
--- The statement that ends rows "q", without its condition.
+-- Return the statement that ends rows "q", without its condition.
 CREATE FUNCTION ruststream.internal_ending(queue ruststream.queue)
 RETURNS text
 LANGUAGE sql STABLE
@@ -165,7 +165,7 @@ SELECT coalesce(format('UPDATE %s AS q SET ', label) || quote_ident(queue.proces
 FROM ruststream.internal_label(queue.relation) AS label;
 $$;
 
--- The names of the locks that guard a line, without its value.  Other clients of the table use the same.
+-- Return the prefixes of the lock names that guard a FIFO group or partition key.  Other clients use the same names.
 CREATE FUNCTION ruststream.internal_guards(queue ruststream.queue)
 RETURNS text[]
 LANGUAGE sql STABLE
@@ -176,7 +176,7 @@ SELECT CASE WHEN queue.fifo THEN ARRAY[concat(c.relname, ':'), concat(n.nspname,
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = queue.relation;
 $$;
 
--- The base type of a column, written in full.  NULL: there is no such column.
+-- Return the base type of a column, written in full.  NULL: there is no such column.
 CREATE FUNCTION ruststream.internal_type_name(queue ruststream.queue, column_name name)
 RETURNS text
 LANGUAGE sql STABLE
@@ -193,7 +193,7 @@ AS $$
 SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type;
 $$;
 
--- The handler's first argument, made from the row "task".
+-- Return the handler's first argument, made from the row "task".
 CREATE FUNCTION ruststream.internal_handler_input(s ruststream.subscription, queue ruststream.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
@@ -226,9 +226,9 @@ BEGIN
 END $$;
 
 /*
- * Make the functions of a subscription, unless they are as they should be.  Another name of the
- * table or of a column changes them.  They are not checked, because this runs as the owner of the
- * schema ruststream, who may have no privileges on the user's.
+ * Create the functions of a subscription, unless they are up to date.  Renaming the table or a
+ * column makes them outdated.  Their bodies are not validated, because this runs as the owner of
+ * the schema ruststream, who may have no privileges on the user's schema.
  */
 CREATE FUNCTION ruststream.internal_generate(s ruststream.subscription, queue ruststream.queue, rehearses boolean DEFAULT false)
 RETURNS void
@@ -239,8 +239,8 @@ DECLARE
 	form ruststream.form := ruststream.internal_form(queue);
 	is_together boolean := form = 'row_lock' AND s.batch_size IS NULL;
 	parts jsonb := ruststream.internal_parts(s, queue);
-	-- No claim may scan or sort the queue, whatever the statistics say.  A plan that cannot avoid it has a cost
-	-- at which PostgreSQL would compile it.
+	-- No claim may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
+	-- needs a disabled node has a cost that would trigger it.
 	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
 		SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
 	function record;
@@ -261,7 +261,7 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Make a function in PL/pgSQL, unless it has this body already.  Two sessions may want to.
+-- Create a PL/pgSQL function, unless it already has this body.  Two sessions may try this at the same time.
 CREATE FUNCTION ruststream.internal_define(schema name, name text, signature text, body text)
 RETURNS void
 LANGUAGE plpgsql
@@ -278,8 +278,8 @@ BEGIN
 END $$;
 
 /*
- * The handler of a subscription.  If it was dropped and made again by the same owner, that one takes its
- * place.  0: there is none.
+ * Return the handler of a subscription, or 0.  If the same owner has dropped it and created it again,
+ * return the new function.
  */
 CREATE FUNCTION ruststream.internal_handler_of(s ruststream.subscription)
 RETURNS oid
@@ -292,7 +292,7 @@ SELECT coalesce(
 	0);
 $$;
 
--- Make the functions again for the owner of a subscription, whose table or handler may have changed.
+-- Let a subscription's owner regenerate its functions, because the table or the handler may have changed.
 CREATE FUNCTION ruststream.internal_refresh(
 	subscription text, caller ruststream.internal_role DEFAULT current_user, rehearses boolean DEFAULT false)
 RETURNS void

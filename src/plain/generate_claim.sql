@@ -2,7 +2,7 @@
  * The templates of the functions that claim rows.  generate.sql fills them in.
  */
 
--- The columns of a subscription's claims.
+-- Return the columns of a subscription's claims.
 CREATE FUNCTION ruststream.internal_claimed_columns(queue oid)
 RETURNS text
 LANGUAGE sql STABLE
@@ -14,13 +14,13 @@ SELECT format('c (id pg_catalog.text, attempt pg_catalog.int8, lease pg_catalog.
 $$;
 
 /*
- * The body of internal_claim_N
+ * Return the body of internal_claim_N
  *
- * A claim returns rows in claim order, and for each the position where the next claim may go on.
+ * A claim returns rows in claim order, each with the position at which the next claim may continue.
  *
  *	row lock form		the rows are locked
  *	lease form			they are locked, and the caller writes their new lease
- *	advisory lock form	they are candidates, whose keys nobody holds
+ *	advisory lock form	they are candidates, whose keys are free
  *
  * It reads the index one range after another: for each priority the rows without a delay, then those
  * whose delay is over.  So it never reads rows that wait.  Rows that were finished since the last
@@ -35,7 +35,7 @@ AS $$
 DECLARE
 	form ruststream.form := ruststream.internal_form(queue);
 	has_keys boolean := queue.partition_key_column IS NOT NULL;
-	-- Ends the claim once it has enough.
+	-- End the claim when it has enough rows.
 	enough text := $template$
 	GET DIAGNOSTICS found_now = ROW_COUNT;
 	taken := taken + found_now;
@@ -108,7 +108,7 @@ BEGIN
 		END IF;
 	END IF;
 	IF queue.fifo OR has_keys THEN
-		-- Walk over the lines, beginning behind the one that was served last.
+		-- Visit the FIFO groups or partition keys in turn, starting after the one that was served last.
 		source := source || $template$
 	IF taken > 0 THEN
 		RETURN;
@@ -130,10 +130,10 @@ $template$;
 END $$;
 
 /*
- * Statements that take the head of a line, a FIFO group or a partition key, if nobody else works on
- * the line.  The guard comes first: the statement after it sees what its last holder has committed.
- * The head is found without a lock, because the next row must not be taken if the head is locked.
- * If nothing is taken, a rollback to the block's savepoint releases the guard.
+ * Return statements that take the head of a FIFO group or partition key, unless another session is
+ * processing it.  They lock the guard first, so that the next statement sees the commits of the
+ * guard's previous holder.  They find the head without a lock, because a locked head must not be
+ * skipped.  If no row is taken, a rollback to the block's savepoint releases the guard.
  */
 CREATE FUNCTION ruststream.internal_line_source(queue ruststream.queue, take_head text)
 RETURNS text
@@ -161,7 +161,7 @@ $template$;
 $$;
 
 /*
- * Coalescing: if a row of the key is due, lock all rows that are, or that wait for a retry.  The handler gets
+ * Coalescing: if a row of the key is due, lock all rows that are due or wait for a retry.  The handler gets
  * the newest.
  */
 CREATE FUNCTION ruststream.internal_run_source()
@@ -175,7 +175,7 @@ SELECT $template$
 $template$;
 $$;
 
--- How many rows of a table this session has changed; only differences within a transaction count.
+-- Return how many rows of a table this session has changed.  Compare results only within one transaction.
 CREATE FUNCTION ruststream.internal_changes(relation oid)
 RETURNS bigint
 LANGUAGE sql
@@ -185,8 +185,9 @@ SELECT pg_catalog.pg_stat_get_xact_tuples_updated(relation)
 $$;
 
 /*
- * The body of internal_take_N, of the advisory lock form: with its key locked, take a candidate if it
- * is still the next of its partition key.  Return its attempt, which the caller counts.  NULL: it is not.
+ * Return the body of internal_take_N, for the advisory lock form.  The caller has locked the candidate's
+ * key.  If the candidate is still the next row of its partition key, the function takes it and returns its
+ * attempt, which the caller increments.  Otherwise it returns NULL.
  */
 CREATE FUNCTION ruststream.internal_take_source()
 RETURNS text

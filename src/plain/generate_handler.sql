@@ -3,8 +3,9 @@
  */
 
 /*
- * Call the handler with the row "task" in a savepoint.  Afterwards report.cause is "answer", and
- * the handler's writes are kept or undone as its answer says, or report has its error.
+ * Call the handler with the row "task" in a savepoint.  If it returns an outcome, set
+ * report.cause to "answer", and keep or undo its writes accordingly.  If it fails, store the
+ * error in the report.
  */
 CREATE FUNCTION ruststream.internal_handler_source()
 RETURNS text
@@ -26,7 +27,7 @@ SELECT $template$
 				RAISE null_value_not_allowed USING MESSAGE = 'the handler returned NULL',
 					HINT = 'Return ruststream.ack() if the task is done.';
 			END IF;
-			-- They stay immediate for the rest of the transaction.
+			-- The constraints stay immediate for the rest of the transaction.
 			IF is_first THEN
 				SET CONSTRAINTS ALL IMMEDIATE;
 			END IF;
@@ -50,11 +51,11 @@ $template$;
 $$;
 
 /*
- * The body of internal_deliver_N, of the row lock form: deliver up to max_rows rows of one claim,
- * each in a savepoint.  Rows that were acked are ended by one statement.  What cannot be done within
- * this transaction is left to the caller, who learns of it from the report's status:
+ * Return the body of internal_deliver_N, of the row lock form: deliver up to max_rows rows of one claim,
+ * each in a savepoint.  Rows that were acked are ended by one statement.  The status in the report tells
+ * the caller how to continue:
  *
- *	delivered	commit, and go on
+ *	delivered	commit and continue
  *	transient	roll back, and claim again
  *	failed		roll back: a row cannot be settled
  *
@@ -121,7 +122,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 			report.held := report.held OPERATOR(pg_catalog.||) report.id;
 		END IF;
 		settled := ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes;
-		-- After a cancel, the session must not go on.  After a retry, the row is the next one.
+		-- Stop after a cancel.  Also stop after a retry, because that row must be delivered next.
 		EXIT WHEN report.state OPERATOR(pg_catalog.=) '57014' OR outcome OPERATOR(pg_catalog.=) 'retry'
 			OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.>=) max_wait;
 	END LOOP;
@@ -132,7 +133,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 	IF acked IS NOT NULL THEN
 		BEGIN
 			trace := trace AND ruststream.internal_trace('SETTLE ack');
-			-- It is planned as if the table were long.
+			-- Plan the statement as if the table were large.
 			seqscan := pg_catalog.current_setting('enable_seqscan');
 			ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
 			EXECUTE {end_rows} USING acked;
@@ -154,7 +155,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 				RETURN report;
 		END;
 		report.acked := acks;
-		-- The next claim may go on behind this one, if all of its rows are gone.
+		-- If all rows of this claim have ended, the next claim may continue behind them.
 		IF report.acked OPERATOR(pg_catalog.=) report.deliveries THEN
 			report.last_id := claimed.next_id;
 			report.last_priority := claimed.next_priority;
@@ -165,7 +166,7 @@ END $template$;
 $$;
 
 /*
- * The body of internal_handle_N: call the handler with rows that are claimed already, and leave their settlement
+ * Return the body of internal_handle_N: call the handler with rows that are claimed already, and leave their settlement
  * to the caller.  The report's status is "delivered" or "transient".
  */
 CREATE FUNCTION ruststream.internal_handle_source()
@@ -210,7 +211,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 END $template$;
 $$;
 
--- ack if a batch handler has answered each of its rows; otherwise an error.
+-- Return ack if a batch handler has returned an outcome for each row.  Otherwise, raise an error.
 CREATE FUNCTION ruststream.internal_check_answers(answers ruststream.outcome[], expected integer)
 RETURNS ruststream.outcome
 LANGUAGE plpgsql STABLE

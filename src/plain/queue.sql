@@ -1,8 +1,8 @@
 /*
- * Queues: making a table, and checking what an owner says of one.
+ * Create queues, and check the descriptions of existing tables.
  */
 
--- The column that plays a role; NULL: none does.
+-- Return the column that has a role, or NULL.
 CREATE FUNCTION ruststream.internal_role(queue ruststream.queue, role text)
 RETURNS name
 LANGUAGE sql IMMUTABLE
@@ -24,8 +24,8 @@ END::ruststream.form;
 $$;
 
 /*
- * The indexes that claims need and the table does not have, as commands.  A claim reads the first
- * rows of an index in its own order, so it never sorts, and skips no finished row.
+ * Return CREATE INDEX commands for the missing indexes that claims need.  With these indexes, a
+ * claim never sorts, and never reads finished rows.
  */
 CREATE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
 RETURNS SETOF text
@@ -65,7 +65,7 @@ BEGIN
 	END LOOP;
 END $$;
 
--- A table's name in full, whatever the search path.
+-- Return a table's qualified name, regardless of the search path.
 CREATE FUNCTION ruststream.internal_label(relation oid)
 RETURNS text
 LANGUAGE sql STABLE
@@ -76,7 +76,7 @@ SELECT coalesce((SELECT format('%I.%I', n.nspname, c.relname)
 	relation::text);
 $$;
 
--- The types that columns of each role may have.
+-- Return the types that columns of each role may have.
 CREATE FUNCTION ruststream.internal_roles()
 RETURNS TABLE (name text, types regtype[])
 LANGUAGE sql STABLE
@@ -96,7 +96,7 @@ VALUES
 	('payload', NULL);
 $$;
 
--- A column that was dropped, renamed or altered since the queue was attached, so that it cannot play its role.
+-- Find a column that no longer fits its role, because it was dropped, renamed or altered after attach_queue.
 CREATE FUNCTION ruststream.internal_unfit_column(queue ruststream.queue)
 RETURNS name
 LANGUAGE sql STABLE
@@ -212,7 +212,7 @@ BEGIN
 END $$;
 
 /*
- * The expression that renders a queue's lock key for its row "q".  In a template, a column's name
+ * Return the expression that renders a queue's lock key for its row "q".  In a template, a column's name
  * stands in braces, and a doubled brace is a brace.
  */
 CREATE FUNCTION ruststream.internal_lock_key(queue ruststream.queue)
@@ -261,7 +261,7 @@ BEGIN
 	RETURN format('concat(%s)', array_to_string(pieces, ', '));
 END $$;
 
--- create_queue, where the caller's search path is an argument.
+-- Implement create_queue.  This gets the caller's search path as an argument.
 CREATE FUNCTION ruststream.internal_create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
 	keep_processed boolean, payload_type regtype, lock_key text, isolation text)
@@ -312,7 +312,7 @@ BEGIN
 	RETURN ruststream.internal_attach_new(queue);
 END $$;
 
--- Attach a table that was made for this, with the columns that all such tables have, and its indexes.
+-- Attach a table that we have just created with the standard columns, and create its indexes.
 CREATE FUNCTION ruststream.internal_attach_new(queue ruststream.queue)
 RETURNS regclass
 LANGUAGE plpgsql
@@ -406,6 +406,6 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	-- Sessions that deliver look for new rows by themselves.
+	-- There is no worker to wake, because delivering sessions poll for new rows.
 	RETURN NULL;
 END $$;

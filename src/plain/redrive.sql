@@ -2,7 +2,7 @@
  * Moving dead letters back where they came from.
  */
 
--- The subscriptions with this dead letter that the caller may manage.
+-- Return the subscriptions that use this dead-letter destination and that the caller may manage.
 CREATE FUNCTION ruststream.internal_of_dead_letter(
 	source text, source_table regclass, caller ruststream.internal_role DEFAULT current_user)
 RETURNS SETOF ruststream.subscription
@@ -13,7 +13,7 @@ SELECT s.* FROM ruststream.subscription AS s
 WHERE (s.dead_letter_group = $1 OR s.dead_letter_table = $2::oid) AND ruststream.internal_may_manage(s, caller);
 $$;
 
--- What a row loses on its way back: its values as if it had just been published, by column.
+-- Return the column values that reset a redriven row, as if it had just been published.
 CREATE FUNCTION ruststream.internal_fresh(queue ruststream.queue)
 RETURNS jsonb
 LANGUAGE sql STABLE
@@ -31,8 +31,8 @@ FROM (VALUES
 $$;
 
 /*
- * Rows go where their headers say, or else to the subscription that is named, or else to the only one
- * that has this dead letter.
+ * Move each row to the origin in its headers, otherwise to the named subscription, otherwise to the
+ * only subscription that uses this destination.
  */
 CREATE FUNCTION ruststream.internal_redrive(path text, source text, max_rows bigint, subscription text, id text)
 RETURNS bigint

@@ -90,7 +90,7 @@ BEGIN
 	RETURN result;
 END $$;
 
--- The next time of a row, which is not one between its pause and its resumption.
+-- Return the next time of a schedule.  Skip the times between its pause and its resumption.
 CREATE FUNCTION ruststream.internal_next_run(row_of ruststream.schedule, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE
@@ -123,7 +123,7 @@ BEGIN
 	RETURN row_of;
 END $$;
 
--- Describe the table as a queue, and insert or change a schedule of the caller's.
+-- Attach the table of schedules as a queue, and insert or change a schedule of the caller.
 CREATE FUNCTION ruststream.internal_attach_schedules()
 RETURNS void
 LANGUAGE sql SECURITY DEFINER
@@ -176,7 +176,7 @@ AS $$
 BEGIN
 	IF schedule IS NULL OR handler IS NULL OR time_zone IS NULL OR catch_up IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'schedule, handler, time_zone and catch_up must not be null';
-	-- The server takes any name with a number for a time zone.
+	-- The server accepts any name that contains a number as a time zone, so check such names.
 	ELSIF time_zone ~ '[0-9]' AND NOT EXISTS (SELECT FROM pg_timezone_names AS z WHERE lower(z.name) = lower(time_zone)) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('time zone "%s" does not exist', time_zone),
@@ -188,7 +188,7 @@ BEGIN
 	PERFORM ruststream.internal_store_schedule(name, schedule, time_zone, catch_up);
 END $$;
 
--- If the subscription belongs to a schedule, its times in between two calls never run.
+-- If the subscription belongs to a schedule, record its pause or resumption.  Runs in between are skipped.
 CREATE FUNCTION ruststream.internal_note_pause(name text, pause boolean, caller ruststream.internal_role DEFAULT current_user)
 RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER
@@ -341,12 +341,12 @@ BEGIN
 	ELSIF new.resumed_at IS DISTINCT FROM old.resumed_at AND new.run_at > new.paused_at
 		OR (new.schedule, new.time_zone) <> (old.schedule, old.time_zone) AND new.run_at > now
 	THEN
-		-- A time that has come already still runs.
+		-- A run that is already due still happens.
 		new.run_at := ruststream.internal_next_run(new, now);
 		new.due := new.run_at;
 		new.attempt := 1;
 	ELSIF new.due <> old.due AND NOT new.catch_up THEN
-		-- A failed run is tried again, but not later than the time that replaces it.
+		-- Retry a failed run, but no later than the next scheduled time, which replaces it.
 		new.due := least(new.due, ruststream.internal_next_run(new, new.run_at));
 	END IF;
 	RETURN new;

@@ -3,13 +3,13 @@
  */
 
 /*
- * What a session remembers of a subscription between its transactions.
+ * The state that a session keeps for a subscription between its transactions.
  *
  *	held, held_until	rows that are skipped until a time, because they cannot be delayed or settled
- *	single_rows			so many rows are claimed one at a time, after a transaction of several failed
- *	last_id, ..			where the next claim may go on; looks counts the claims that did
+ *	single_rows			the number of rows to claim one at a time, after a shared transaction has failed
+ *	last_id, ..			where the next claim may continue; "looks" counts such claims
  *	transients			consecutive transient failures, by id
- *	words, acked		what has not been added to the counters yet
+ *	words, acked		counts that have not been added to the counters yet
  */
 CREATE TYPE ruststream.internal_state AS (
 	subscription text,
@@ -56,8 +56,8 @@ BEGIN
 END $$;
 
 /*
- * Begin to deliver for a subscription in this session, if the state is NULL.  Otherwise add what has
- * been delivered to the counters.  Then see whether this session may go on.
+ * If the state is NULL, prepare this session to deliver for a subscription.  Otherwise, add the
+ * finished deliveries to the counters.  Then check whether the session may continue.
  */
 CREATE FUNCTION ruststream.internal_turn(
 	state ruststream.internal_state, subscription text, max_deliveries bigint DEFAULT NULL)
@@ -94,9 +94,10 @@ BEGIN
 END $$;
 
 /*
- * Take note of a transaction's report, before it ends, and decide how to go on.  NULL: there was no row.
+ * Update the state from a transaction's report before the transaction ends, and choose the next step.  A NULL report
+ * means that no row was claimed.
  *
- * A row that failed without a delay is due again at once, so this session skips it for a while.
+ * A row that failed without a delay is due again immediately, so this session skips it for a while.
  */
 CREATE FUNCTION ruststream.internal_note(
 	state ruststream.internal_state, report ruststream.internal_report, max_rows integer, retry_delay interval)
@@ -159,7 +160,7 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Take note of the outcome of a row that was settled in a transaction of its own.
+-- Update the state with the outcome of a row that was settled in its own transaction.
 CREATE FUNCTION ruststream.internal_settled(
 	state ruststream.internal_state, report ruststream.internal_report, outcome text, retry_delay interval)
 RETURNS ruststream.internal_state
@@ -187,7 +188,7 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Take note of a delivery whose row another session had claimed before it could be settled.
+-- Record a lost delivery, whose row another session claimed before the settlement.
 CREATE FUNCTION ruststream.internal_note_lost(state ruststream.internal_state, report ruststream.internal_report)
 RETURNS ruststream.internal_state
 LANGUAGE plpgsql
@@ -207,8 +208,8 @@ BEGIN
 END $$;
 
 /*
- * How many seconds to wait for a row that this session skips.  0: do not wait.  NULL: nothing is
- * due.
+ * Return the seconds to wait for a row that this session skips: 0 to continue immediately, or
+ * NULL if nothing is due.
  */
 CREATE FUNCTION ruststream.internal_wait(state ruststream.internal_state)
 RETURNS double precision

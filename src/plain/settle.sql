@@ -2,7 +2,7 @@
  * Settling a row that its handler did not simply ack.
  */
 
--- A claimed row: what a delivery knows of it besides its contents.  others are those of a coalesced run.
+-- The metadata of a claimed row.  "others" contains the other rows of a coalesced run.
 CREATE TYPE ruststream.internal_row AS (
 	id text,
 	attempt bigint,
@@ -15,10 +15,11 @@ CREATE TYPE ruststream.internal_row AS (
 );
 
 /*
- * What internal_deliver_N and internal_handle_N tell of the deliveries of one transaction.  id to context are of the
- * last one.  cause is "answer", or what failed: "error", "decode_error" or "settle_error".  A row
- * that "stays" cannot move to its dead-letter destination either.  held has the rows that failed and
- * are due again at once.  others are the ids of the other rows of a coalesced run, as an array in text.
+ * The report of internal_deliver_N and internal_handle_N about one transaction.  The fields from "id" to "context"
+ * describe its last delivery.  "cause" is "answer" if the handler returned an outcome, and otherwise "error",
+ * "decode_error" or "settle_error".  "stays" is true if the row cannot move to its dead-letter destination.  "held"
+ * lists failed rows that are due again immediately.  "others" is the text of an array with the ids of the other rows
+ * of a coalesced run.
  */
 CREATE TYPE ruststream.internal_report AS (
 	status text,
@@ -43,8 +44,9 @@ CREATE TYPE ruststream.internal_report AS (
 );
 
 /*
- * Statements that settle a row, and what is recorded of it.  If they change nothing, the row may be gone
- * unless must_change is true; unsettled finds it if it is not.  of_others settles the other rows of a run.
+ * The statements that settle a row, and the values to record.  Unless must_change is true, they may change
+ * nothing because the row is gone.  The query "unsettled" checks this.  "of_others" settles the other rows
+ * of a run.
  */
 CREATE TYPE ruststream.internal_settlement AS (
 	outcome text,
@@ -83,7 +85,7 @@ BEGIN
 	END IF;
 END $$;
 
--- How long a row waits for its next attempt.
+-- Return the delay before a row's next attempt.
 CREATE FUNCTION ruststream.internal_backoff(s ruststream.subscription, attempt bigint)
 RETURNS interval
 LANGUAGE sql VOLATILE
@@ -146,7 +148,7 @@ BEGIN
 			MESSAGE = format('there is no outcome "%s"', outcome),
 			HINT = 'Use the functions that make an outcome, such as ruststream.ack().';
 	END IF;
-	-- Of a run that is tried again at once, some rows may have been waiting.
+	-- If a run is retried immediately, its delayed rows must become due as well.
 	until := clock_timestamp() + coalesce(delay, CASE WHEN report.others IS NOT NULL AND outcome = 'retry' THEN interval '0' END);
 	IF report.cause = 'answer' THEN
 		report.state := NULL;
@@ -163,8 +165,8 @@ BEGIN
 END $$;
 
 /*
- * The statement that settles the other rows of a run: they end with the newest one, or wait as long as that.
- * Another session may have taken some of them, if the lease of the newest has ended.
+ * Return the statement that ends or delays the other rows of a run, like its newest row.  If the newest
+ * row's lease has ended, another session may have taken some of them.
  */
 CREATE FUNCTION ruststream.internal_settling_others(
 	queue ruststream.queue, report ruststream.internal_report, outcome text, until timestamptz)
@@ -182,7 +184,7 @@ FROM ruststream.internal_label(queue.relation) AS label
 WHERE report.others IS NOT NULL;
 $$;
 
--- The statements that write an outcome into the row.
+-- Return the statements that write an outcome into the row.
 CREATE FUNCTION ruststream.internal_settling(
 	s ruststream.subscription, queue ruststream.queue, report ruststream.internal_report, outcome text, until timestamptz)
 RETURNS text[]
@@ -235,7 +237,7 @@ BEGIN
 		ELSE ARRAY[format('UPDATE %s AS q SET %s', label, array_to_string(assignments, ', ')) || this_row] END;
 END $$;
 
--- The headers of row "q" with those of a dead letter.  NULL: the queue has no headers.
+-- Return an expression that adds a dead letter's headers to those of row "q", or NULL if the queue has no headers.
 CREATE FUNCTION ruststream.internal_headers_with(queue ruststream.queue, origin jsonb)
 RETURNS text
 LANGUAGE sql STABLE
@@ -250,9 +252,9 @@ WHERE queue.headers_column IS NOT NULL;
 $$;
 
 /*
- * Whether another session has claimed a row of the same FIFO group or partition key, or is about to.  That is
- * possible once the lease has ended, and this row does not show it.  Otherwise the guard keeps others from
- * the line until this transaction ends.
+ * Return true if another session has claimed a row of the same FIFO group or partition key, or is about to.
+ * This can happen after our lease has ended, without any change to our row.  If the result is false, the
+ * guard blocks such claims until this transaction ends.
  */
 CREATE FUNCTION ruststream.internal_line_is_lost(subscription text, report ruststream.internal_report)
 RETURNS boolean
@@ -286,9 +288,9 @@ BEGIN
 END $$;
 
 /*
- * Settle a row in the current transaction, and return the outcome.  Errors are the caller's to catch.
- * If the row has another lease by now, that is "lost", and nothing is changed.  The table's triggers
- * run with the handler's search path.
+ * Settle a row in the current transaction, and return the outcome.  The caller must catch errors.  If
+ * the row now has another lease, change nothing and return "lost".  The table's triggers run with the
+ * handler's search path.
  */
 CREATE FUNCTION ruststream.internal_conclude(subscription text, report ruststream.internal_report, trace boolean)
 RETURNS text

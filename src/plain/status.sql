@@ -1,8 +1,8 @@
 /*
- * What the views read.
+ * The functions that the views call.
  */
 
--- Why a subscription cannot deliver; NULL: it can.
+-- Return the reason why a subscription cannot deliver, or NULL.
 CREATE FUNCTION ruststream.internal_problem(s ruststream.subscription)
 RETURNS text
 LANGUAGE sql STABLE
@@ -64,8 +64,9 @@ BEGIN
 END $$;
 
 /*
- * Whether the caller may read a table, and that runs no code of another role's.  The planner evaluates calls
- * with constant arguments in its indexes, constraints, statistics and partition keys.
+ * Return true if the caller may read a table, and reading it runs no code of another role.  Even planning
+ * can run code, because the planner evaluates calls with constant arguments in indexes, constraints,
+ * statistics and partition keys.
  */
 CREATE FUNCTION ruststream.internal_may_count(relation oid)
 RETURNS boolean
@@ -88,7 +89,7 @@ SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND NOT c.relrow
 			WHERE d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)));
 $$;
 
--- The subscriptions that the caller may know of, as in the views: those of its roles, or all for pg_monitor.
+-- Return the subscriptions that the caller may see: those of its roles, or all for members of pg_monitor.
 CREATE FUNCTION ruststream.internal_known_subscriptions(caller ruststream.internal_role DEFAULT current_user)
 RETURNS SETOF ruststream.subscription
 LANGUAGE sql STABLE SECURITY DEFINER
@@ -107,8 +108,8 @@ SELECT s FROM ruststream.internal_known_subscriptions() AS s WHERE s.id = $1;
 $$;
 
 /*
- * Outcomes and causes of deliveries, counted by name.  Nobody waits to count: each session adds rows of
- * its own, and some of them put together those that nobody has locked.
+ * Counters of outcomes and failures, by name.  Each session inserts its own rows, so counting never
+ * waits for a lock.  Occasionally a session merges the rows that are not locked.
  */
 CREATE TABLE ruststream.internal_counter (
 	subscription_id integer NOT NULL,
@@ -138,7 +139,7 @@ BEGIN
 	END IF;
 END $$;
 
--- The sums of an array of counts, by name.
+-- Return the sums of an array of counts, by name.
 CREATE FUNCTION ruststream.internal_sum(counts jsonb)
 RETURNS jsonb
 LANGUAGE sql IMMUTABLE
@@ -149,7 +150,7 @@ FROM (SELECT e.key, sum(e.value::bigint) AS total
 	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
 $$;
 
--- The sums of what sessions have counted, by subscription.
+-- Return the counters of each subscription, summed over all sessions.
 CREATE FUNCTION ruststream.internal_counts(caller ruststream.internal_role DEFAULT current_user)
 RETURNS TABLE (subscription_id integer, counts jsonb, since timestamptz)
 LANGUAGE sql STABLE SECURITY DEFINER
@@ -220,7 +221,7 @@ AS $$
 DECLARE
 	s ruststream.subscription;
 BEGIN
-	-- Which rows are claimed shows in the rows and in the locks.  It is asked for the first 1,000 of each queue.
+	-- Find claimed rows by their locks and leases, among the first 1,000 rows of each queue.
 	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() LOOP
 		CONTINUE WHEN ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)) IS NOT NULL OR NOT ruststream.internal_may_count(s.queue);
 		RETURN QUERY EXECUTE ruststream.internal_fill($template$

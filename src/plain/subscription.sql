@@ -1,10 +1,10 @@
 /*
  * Subscriptions: finding the handler, checking the settings, storing the row.
  *
- * The functions that take settings pass them on as an object, by name.  SETTINGS stands for it (see build).
+ * Functions pass their settings on as one JSON object.  The script "build" replaces SETTINGS with that object.
  */
 
--- Whether a role's column is of this type, or a domain over it.
+-- Return true if a role's column is of this type, or a domain over it.
 CREATE FUNCTION ruststream.internal_column_type(relation regclass, name name)
 RETURNS regtype
 LANGUAGE sql STABLE
@@ -15,7 +15,7 @@ FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
 WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped;
 $$;
 
--- Whether an argument of one type can be passed for a parameter of another.
+-- Return true if an argument of one type can be passed for a parameter of another.
 CREATE FUNCTION ruststream.internal_fits(argument oid, parameter oid)
 RETURNS boolean
 LANGUAGE sql STABLE
@@ -25,7 +25,7 @@ SELECT argument = parameter
 	OR EXISTS (SELECT FROM pg_cast AS c WHERE c.castsource = argument AND c.casttarget = parameter AND c.castcontext = 'i');
 $$;
 
--- Why a function cannot be a subscription's handler; NULL: it can.
+-- Return the reason why a function cannot be a subscription's handler, or NULL.
 CREATE FUNCTION ruststream.internal_handler_problem(
 	handler oid, s ruststream.subscription, queue ruststream.queue)
 RETURNS text
@@ -73,7 +73,7 @@ BEGIN
 	END;
 END $$;
 
--- The parts of the name in a handler's text.
+-- Return the parts of the name in a handler's text.
 CREATE FUNCTION ruststream.internal_handler_names(handler text)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
@@ -88,7 +88,7 @@ EXCEPTION
 			HINT = 'Write only the function''s name. To run a statement, put it into a function.';
 END $$;
 
--- The function that a handler's text names, with the search path of the subscriber.
+-- Return the function that a handler's text names, with the search path of the subscriber.
 CREATE FUNCTION ruststream.internal_find_handler(
 	path text, handler text, s ruststream.subscription, queue ruststream.queue)
 RETURNS regprocedure
@@ -140,7 +140,7 @@ BEGIN
 	RETURN fitting[1]::regprocedure;
 END $$;
 
--- Whether the rows of a partition key share a run.
+-- Return true if the rows of a partition key share a run.
 CREATE FUNCTION ruststream.internal_coalesces(s ruststream.subscription)
 RETURNS boolean
 LANGUAGE sql IMMUTABLE
@@ -356,7 +356,7 @@ BEGIN
 		END IF;
 	END IF;
 	s := jsonb_populate_record(s, settings);
-	-- The default is for deliveries that can share a commit.
+	-- The default applies only if deliveries can share a commit.
 	IF s.batch_size IS NOT NULL OR ruststream.internal_form(queue) <> 'row_lock' THEN
 		s.deliveries_per_commit := 1;
 	END IF;
@@ -405,7 +405,7 @@ BEGIN
 	PERFORM ruststream.internal_begin_anew(s, path, path_is_set, handler, settings);
 END $$;
 
--- Store a subscription that has only a name, a queue and maybe a source, in place of the one with its name.
+-- Store a subscription, given its name, queue and optional source.  Replace an existing subscription with that name.
 CREATE FUNCTION ruststream.internal_begin_anew(
 	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
 RETURNS ruststream.subscription
@@ -439,7 +439,7 @@ BEGIN
 	RETURN s;
 END $$;
 
--- Whether the session itself has set its search path.
+-- Return true if the session itself has set its search path.
 CREATE FUNCTION ruststream.internal_path_is_set()
 RETURNS boolean
 LANGUAGE sql STABLE
@@ -486,7 +486,7 @@ DECLARE
 	is_copied boolean := false;
 BEGIN
 	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
-		-- Numbers are those of other functions and columns here.
+		-- In a copy, the stored OID and column numbers may belong to other objects.
 		s.handler_oid := CASE WHEN s.handler = '' THEN 0 ELSE coalesce(to_regprocedure(s.handler), 0) END;
 		IF s.source IS NOT NULL THEN
 			s := ruststream.internal_find_columns(s);

@@ -5,7 +5,8 @@
  * src/backend/sql/why.c.
  */
 
--- What is known of a task.  The holders are the sessions that have locked the row, its line and its key.
+-- The state of a task.  The holders are the sessions that have locked its row, its group or partition key, and its lock
+-- key.
 CREATE TYPE ruststream.internal_task AS (
 	id text,
 	is_found boolean,
@@ -21,7 +22,7 @@ CREATE TYPE ruststream.internal_task AS (
 	key_holder integer
 );
 
--- The other session that holds the lock of a transaction, or of a name.  NULL: none does.
+-- Return the other session that holds a transaction's lock or an advisory lock, or NULL.
 CREATE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
 RETURNS integer
 LANGUAGE sql
@@ -70,9 +71,9 @@ BEGIN
 END $$;
 
 /*
- * The first cause that applies, in the order in which they have to go: its word, a sentence, and SQL that lets
- * the task start.  s is one of the subscriptions that could take it, or NULL.  If another task waits for this
- * one, this one is the first of its line.
+ * Return the cause to fix first: its word, a sentence, and SQL that lets the task start.  s is a subscription
+ * that could take the task, or NULL.  If another task waits for this task, this task is the head of its group
+ * or key.
  */
 CREATE FUNCTION ruststream.internal_cause(
 	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
@@ -146,7 +147,7 @@ BEGIN
 	END;
 END $$;
 
--- Where a task is a dead letter, if it is one that the caller may read.
+-- Find the task among the dead letters that the caller may read.
 CREATE FUNCTION ruststream.internal_find_dead_letter(
 	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb)
 RETURNS record
@@ -170,7 +171,7 @@ BEGIN
 	END LOOP;
 END $$;
 
--- The subscriptions to a queue, for members of their owners and for roles that may read its table.
+-- Return the subscriptions to a queue, for members of their owners and for roles that may read its table.
 CREATE FUNCTION ruststream.internal_subscriptions_to(queue regclass, caller ruststream.internal_role DEFAULT current_user)
 RETURNS SETOF ruststream.subscription
 LANGUAGE sql STABLE SECURITY DEFINER
@@ -180,7 +181,7 @@ SELECT s.* FROM ruststream.subscription AS s
 WHERE s.queue = $1 AND (ruststream.internal_may_manage(s, caller) OR has_table_privilege(caller, $1, 'SELECT'));
 $$;
 
--- If several subscriptions read the task, the answer is that of the one that comes furthest.
+-- If several subscriptions read the task, answer for the subscription that is closest to running it.
 CREATE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text, is_first boolean)
 RETURNS text[]
 LANGUAGE sql
@@ -196,7 +197,7 @@ ORDER BY array_position('{finished,running,copied,paused,broken,locked,leased,gr
 LIMIT 1;
 $$;
 
--- How many rows this transaction has inserted, updated and deleted, by table, since it had changed so many before.
+-- Return how many rows this transaction has inserted, updated and deleted in each table since the given earlier result.
 CREATE FUNCTION ruststream.internal_changed_rows(before jsonb)
 RETURNS jsonb
 LANGUAGE sql
@@ -210,7 +211,7 @@ FROM (SELECT c.name, c.n_tup_ins - coalesce((b.counts ->> 'inserted')::bigint, 0
 WHERE d.i + d.u + d.d > 0;
 $$;
 
--- The statement that locks an unfinished row, and returns its id and attempt.
+-- Return the statement that locks an unfinished row, and returns its id and attempt.
 CREATE FUNCTION ruststream.internal_locking(s ruststream.subscription)
 RETURNS text
 LANGUAGE sql STABLE

@@ -130,7 +130,7 @@ find_column(Relation relation, const char *name, const char *argument)
 	return NULL;
 }
 
-/* Return the number of digits that a time's column keeps after the second. */
+/* Return the number of fractional digits that a timestamp column stores. */
 static int32
 precision_of(Form_pg_attribute attribute)
 {

@@ -162,8 +162,8 @@ rs_objects(bool missing_ok)
 /* ------------------------------------------------------------ reading rows */
 
 /*
- * Read a row, also of another version of the extension, because new columns are always the last
- * ones.
+ * Read a row.  This also works for other versions of the extension, because new columns are
+ * always added at the end.
  */
 static RsRow *
 read_row(HeapTuple tuple, TupleDesc descriptor)

@@ -302,7 +302,7 @@ count_fitting(const char *name, const RsHandlerUse *use, RsHandler *handler, int
 	return fitting;
 }
 
-/* Raise that the handler does not exist. */
+/* Raise the error for a handler that does not exist. */
 static void
 refuse_missing(const char *text, const char *hint)
 {

@@ -10,8 +10,7 @@
  * with the number of rows or the error.
  *
  * Between calls, the helper waits on its latch, outside any transaction.  It exits when its
- * caller has exited, or after some time without a call, so that its process can be used
- * otherwise.
+ * caller has exited, or after some time without a call, which frees its worker slot.
  *
  *-------------------------------------------------------------------------
  */

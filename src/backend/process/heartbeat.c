@@ -197,7 +197,7 @@ beat(void)
 	lock_msec = Max(slice(chosen, now), 1);
 	until = TimestampTzPlusMilliseconds(now, Max(lock_msec, MIN_SLICE_MSEC));
 
-	/* From here on, a cancel has an effect, and nothing reacts to it before the attempt. */
+	/* From here on, a cancel applies to this attempt.  No code before it checks for interrupts. */
 	rs_extend_begin();
 	if (publish(until, true, holds))
 		rs_extend(chosen, until, lock_msec);

@@ -43,7 +43,7 @@
 /* Wait at most this long for a new supervisor before starting the next one. */
 #define SETTLE_TIMEOUT_MSEC 5000
 
-/* Log missing worker processes at most once in this time. */
+/* The shortest interval between two log messages about missing worker processes. */
 #define COMPLAIN_MSEC 60000
 
 /*

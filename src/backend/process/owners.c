@@ -54,7 +54,7 @@ typedef struct Owner
 	List *workers; /* of RsChild */
 	Starts starts;
 	TimestampTz
-		waits_since; /* since then, rows may be due and all workers are busy; DT_NOEND: no */
+		waits_since; /* since when rows may be due while all workers are busy, or DT_NOEND */
 	TimestampTz rests_until; /* until then, it needs a worker only if a row is due */
 	bool lacks_slot;         /* rows may be due, but there is no slot for its first worker */
 } Owner;

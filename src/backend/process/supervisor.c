@@ -42,7 +42,7 @@
 #include "backend/shmem/shared.h"
 #include "backend/process/supervisor.h"
 
-/* Delete old failures at most once in this time. */
+/* The shortest interval between two deletions of old failures. */
 #define PRUNE_MSEC 10000
 
 #define COMPLAIN_MSEC 60000
@@ -50,7 +50,7 @@
 /* Check a subscription with a problem again after this time. */
 #define PROBLEM_MSEC 5000
 
-/* Check for roles whose workers are all busy at most once in this time. */
+/* The shortest interval between two checks for roles whose workers are all busy. */
 #define WATCH_USEC INT64CONST(10000)
 
 /* Try again after this time if there was no slot for a process, or earlier if a worker exits. */

@@ -38,7 +38,7 @@ typedef struct RsSupervised
 	TransactionId version; /* xmin of its row, which shows changes */
 	bool is_new;           /* the row has changed since the last look */
 	bool listed;           /* the row exists */
-	int places;            /* how many workers may serve it at once */
+	int places;            /* how many workers may serve it in parallel */
 	bool leases;           /* its deliveries hold leases, so the owner needs a heartbeat */
 
 	char problem[RS_REASON_BYTES];  /* the reason why it cannot be served, or empty */

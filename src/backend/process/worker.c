@@ -65,7 +65,7 @@ static char activity[NAMEDATALEN * 4];
 /* True if the loaded subscription now belongs to another role. */
 static bool is_anothers = false;
 
-/* True during a delivery, which a cancel then cancels. */
+/* True during a delivery.  A cancel has an effect only then. */
 static volatile sig_atomic_t delivering = false;
 
 /*
@@ -350,9 +350,9 @@ serve(RsEngine *engine)
 /*
  * Handle an error that ended a turn.
  *
- * If the subscription cannot be served, it rests for a while and ruststream.status shows the
- * reason. Other subscriptions continue.  The worker exits and is replaced, because the cause may be
- * an old setting of its role.
+ * If the subscription cannot be served, workers skip it for a while, and ruststream.status shows
+ * the reason. Other subscriptions continue.  The worker exits and is replaced, because the cause
+ * may be an old setting of its role.
  */
 static void
 end_failed_turn(void)

@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
  * counters.c
- *	  What can be seen from outside: counters of subscriptions, what workers
- *	  are doing, the deliveries in work, and the names of our waits.
+ *	  Monitoring data: the counters of subscriptions, the states of workers,
+ *	  the running deliveries, and the names of our wait events.
  *
- * Everything here is kept in shared memory and starts anew with the server.
- * Where there is none, or an array is full, the calls do nothing: nothing that
- * is only there to be looked at may disturb a delivery.
+ * The data is in shared memory, so a restart resets it.  If there is no shared
+ * memory, or an array is full, these functions do nothing, because monitoring
+ * must never disturb a delivery.
  *
  *-------------------------------------------------------------------------
  */
@@ -62,7 +62,7 @@ set_to_zero(RsCounters *counters)
 	counters->reset_at = GetCurrentTimestamp();
 }
 
-/* The counters of a subscription of this database; NULL: all are taken. */
+/* Return the counters of a subscription in this database, or NULL if no entry is free. */
 static RsCounters *
 get_counters(int32 subscription)
 {
@@ -228,7 +228,8 @@ rs_stats_attach(const RsSubscription *subscription)
 	if (rs_my_slot != NULL)
 	{
 		rs_my_slot->subscription = subscription->id;
-		/* A worker is connected as its owner, whoever owns the subscription now. */
+		/* A worker keeps the role that it connected as, even if the subscription has a new owner.
+		 */
 		if (!rs_slot_is_worker(rs_my_slot))
 			rs_my_slot->entry.owner = subscription->owner;
 		rs_my_slot->queue = subscription->queue.relid;
@@ -239,8 +240,8 @@ rs_stats_attach(const RsSubscription *subscription)
 }
 
 /*
- * A session that has drained gives its slot back.  A worker keeps its own,
- * which says that the process is there, until it exits.
+ * A session releases its slot after a drain.  A worker keeps its slot until it
+ * exits, because the slot shows that the process exists.
  */
 void
 rs_stats_detach(void)

@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * duty.c
- *	  Decide which subscription a worker serves next, and how many workers may serve it at
- *	  once.
+ *	  Decide which subscription a worker serves next, and how many workers may serve it in
+ *	  parallel.
  *
  * A duty is a subscription that workers serve.  A worker serves all subscriptions of its role,
  * one delivery after another.  No row is missed, because each side writes before it reads:
@@ -251,7 +251,7 @@ find_duty(int32 subscription)
 	return NULL;
 }
 
-/* Return a free entry.  No worker may have a place of it from an earlier subscription. */
+/* Return a free entry.  Skip entries in which a worker still serves an earlier subscription. */
 static RsDuty *
 free_duty(void)
 {
@@ -399,7 +399,7 @@ rs_duty_take(TimestampTz now, TimestampTz *until)
 		my_duty = duty;
 		taken_at = now;
 		next_at = *until;
-		/* The entry may have got another subscription before the place was taken. */
+		/* The entry may have been reused for another subscription in the meantime. */
 		if (!is_of(duty, owner))
 		{
 			rs_duty_release(true, DT_NOEND, DT_NOEND);

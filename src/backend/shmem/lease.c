@@ -382,7 +382,7 @@ rs_lease_forget(void)
 
 	if (rs_shared == NULL || rs_my_slot == NULL)
 		return;
-	/* Only this process takes and gives back the leases of its slot. */
+	/* Only this process takes and releases the leases of its slot. */
 	for (int i = 0; i < rs_shared->leases; i++)
 	{
 		if (rs_shared->lease[i].slot == my_slot_number())

@@ -126,7 +126,7 @@ typedef struct RsEntry
 #define RS_RUN_OVER 2u
 #define RS_RUN_STEP 4u
 
-/* So many other processes can be part of a delivery.  The crash of a further one does not count. */
+/* The largest number of helper processes of one delivery.  Crashes of further ones do not count. */
 #define RS_MAX_HELPERS 16
 
 /*
@@ -251,7 +251,7 @@ typedef struct RsLease
 	bool lost;
 	bool blocked;  /* the last extension has failed */
 	bool reported; /* such a failure was logged */
-	uint64 serial; /* identifies the row: it is different for each */
+	uint64 serial; /* a number that is different for each leased row */
 	uint64 extender;
 	Oid database;
 	Oid owner;
@@ -523,9 +523,9 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 /* ------------------------------------------------------------------ duty.c */
 
 /*
- * The supervisor lets the owner's workers serve this subscription.  places is how many may do so at
- * once. If is_new is true, the subscription has changed, so earlier failures do not count.  Return
- * false if there is no free entry.
+ * The supervisor lets the owner's workers serve this subscription.  places is how many may do so in
+ * parallel. If is_new is true, the subscription has changed, so earlier failures do not count.
+ * Return false if there is no free entry.
  */
 extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool is_new);
 
@@ -552,8 +552,8 @@ extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
 extern void rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at);
 
 /*
- * Release the taken duty after an error.  It rests for a delay that grows with each consecutive
- * failure.
+ * Release the taken duty after an error.  Workers skip it for a delay that grows with each
+ * consecutive failure.
  */
 extern void rs_duty_fail(void);
 

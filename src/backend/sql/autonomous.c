@@ -11,8 +11,8 @@
  *
  * The helper may wait for a lock that the caller's transaction holds.  The
  * deadlock detector cannot see a caller that waits on its latch.  So after a
- * moment, the caller waits for the end of the helper's transaction like for a
- * lock.  The detector then finds the deadlock and ends it.
+ * moment, the caller waits for the end of the helper's transaction through the
+ * lock manager.  The detector then finds the deadlock and ends it.
  *
  * If the caller is interrupted, it cancels the helper and waits for its answer, so
  * that the statement does not continue in the background.  The caller cannot know
@@ -75,8 +75,8 @@ static Helper helper;
 typedef enum Progress
 {
 	PROGRESS_ANSWERED,
-	PROGRESS_NOT_BEGUN, /* the helper has left, and done nothing */
-	PROGRESS_UNKNOWN    /* .. having begun */
+	PROGRESS_NOT_BEGUN, /* the helper exited before it began the call */
+	PROGRESS_UNKNOWN    /* the helper exited during the call */
 } Progress;
 
 PG_FUNCTION_INFO_V1(rs_sql_autonomous);
@@ -240,7 +240,7 @@ put_argument(StringInfo request, Oid type, Datum value, bool isnull)
 	rs_put_text(request, OidOutputFunctionCall(output, value));
 }
 
-/* Write everything except its number, which comes first and is not known yet. */
+/* Write the request, except the number of the call, which comes first but is not known yet. */
 static void
 make_request(FunctionCallInfo fcinfo, StringInfo request)
 {

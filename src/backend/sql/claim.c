@@ -4,7 +4,7 @@
  *	  ruststream.claim, settle, extend and wait: deliveries by workers outside the server.
  *
  * A worker in any language claims rows, handles them and settles them through its own connection.
- * It has the parts of the delivery loop, but the transactions are its own:
+ * These functions reuse parts of the delivery loop, but the worker controls the transactions:
  *
  *		row lock form	BEGIN, claim, SAVEPOINT, the handler's writes, settle, COMMIT
  *		lease form		claim; BEGIN, the handler's writes, settle, COMMIT
@@ -40,7 +40,7 @@ PG_FUNCTION_INFO_V1(rs_sql_wait);
 
 /* ------------------------------------------------------------------- the engines */
 
-/* No session of ours delivers here, so there is nothing to begin, to commit or to clean. */
+/* The caller controls the transactions, so there is nothing to begin, commit or clean here. */
 static const RsSession own_session = {.trace_level = NOTICE};
 
 static List *engines = NIL; /* in TopMemoryContext */

@@ -92,7 +92,7 @@ look(RsSubscription *subscription, void *arg)
 /*
  * ruststream.dead_letters(subscription text, max_rows int) returns setof (id, attempt, payload,
  * headers), the newest first.  Errors: 42704 no such subscription; 42501 not a member of its owner;
- * 55P03 the table is locked; what keeps the subscription from working.
+ * 55P03 the table is locked; any error of a broken subscription.
  */
 Datum
 rs_sql_dead_letters(PG_FUNCTION_ARGS)

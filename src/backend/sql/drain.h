@@ -19,7 +19,7 @@ extern void rs_require_handler(const RsSubscription *subscription);
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context);
 
-/* Members of an RsSession, which describes them. */
+/* The callbacks of an RsSession.  backend.h describes them. */
 extern void rs_drain_drop_cursors(void);
 extern void rs_drain_clean(void);
 extern bool rs_drain_is_clean(void);

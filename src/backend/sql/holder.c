@@ -89,7 +89,7 @@ rs_row_key(const char *template, TupleTableSlot *slot)
 	return key.data;
 }
 
-/* Return in words who holds one of the guard's locks, or NULL. */
+/* Return a description of the session that holds one of the guard's locks, or NULL. */
 static char *
 name_holder(const List *locks, const RsGuard *guard, const char *what)
 {

@@ -19,8 +19,8 @@
 extern List *rs_held_locks(void);
 
 /*
- * Return in words who holds the lock of a row's group, partition key or lock key, or
- * NULL if it is free.
+ * Return a description of the session that holds the lock of a row's group,
+ * partition key or lock key, or NULL if it is free.
  */
 extern char *rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot);
 

@@ -62,7 +62,7 @@ enum
 
 typedef struct Zone
 {
-	rs_zone zone; /* first, so that its functions find the rest */
+	rs_zone zone; /* must be first, because the callbacks cast its address */
 	pg_tz *tz;
 } Zone;
 

@@ -19,7 +19,7 @@
 #include "miscadmin.h"
 #include "utils/memutils.h"
 
-/* The number of rows that are found, and then moved or deleted, at once. */
+/* The number of rows in one portion. */
 #define PORTION 1000
 
 /* Read the rows of the current portion. */

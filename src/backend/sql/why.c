@@ -3,14 +3,14 @@
  * why.c
  *	  ruststream.why: say why a task waits, and what to do about it.
  *
- * There is one list of causes (at the end of this file), in the order in which they have to go.
- * The first one that applies is the answer.  If several subscriptions could take the task, the
- * answer is that of the one that comes furthest in the list.
+ * The end of this file lists the causes, in the order in which a user must fix them.  The first
+ * cause that applies is the answer.  If several subscriptions could take the task, the
+ * subscription whose cause is latest in the list provides the answer.
  *
- * The task is read by an index, not by a query, which would run the code that users have
- * attached to the table.  Only what depends on that code, the policies and the order of a group,
- * is asked by a query, as the subscription's owner, like a claim.  What other sessions do is
- * asked as the caller, so the server's views hide from it what they always do.
+ * The task is read directly through an index, because a query would run the code that users have
+ * attached to the table.  Only the policies and the order of a group need a query.  It runs as
+ * the subscription's owner, like a claim.  Queries about other sessions run as the caller, so
+ * the server's views apply their usual visibility rules.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,7 +39,7 @@ typedef struct Why
 	char *label;          /* of the table */
 	const RsQueue *queue; /* NULL: another session has locked the table */
 	bool sees_all;        /* the caller may read every row of the table */
-	List *rows;           /* of the subscriptions that the caller may know of */
+	List *rows;           /* the subscriptions that the caller may see */
 	Oid locked;           /* another session has locked this table or index */
 	RsTask task;
 	bool is_first; /* another task waits for this one */
@@ -89,7 +89,7 @@ time_text(TimestampTz time)
 								 TimestampTzGetDatum(time - time % USECS_PER_SEC));
 }
 
-/* A statement that sets a column of the task. */
+/* Return a statement that sets a column of the task. */
 static char *
 set_column(const Why *why, rs_role role, const char *value)
 {
@@ -99,7 +99,7 @@ set_column(const Why *why, rs_role role, const char *value)
 					quote_literal_cstr(why->task.id_text));
 }
 
-/* Say that a session has locked something; its end releases the lock. */
+/* Report that a session holds a lock.  The remedy is to end that session. */
 static bool
 answer_locked(Why *why, const RsHolder *holder, const char *what)
 {
@@ -152,7 +152,7 @@ look(RsSubscription *subscription, void *arg)
 	SPI_finish();
 }
 
-/* Fill in what depends on the subscription. */
+/* Fill in the members that depend on the subscription. */
 static void
 choose_subscription(Why *why, const RsRow *row)
 {
@@ -184,7 +184,7 @@ is_uncommitted(Why *why)
 {
 	RsHolder holder;
 
-	/* No policy can tell whether the caller would see it. */
+	/* Policies cannot be checked for an uncommitted row. */
 	if (!why->sees_all || !why->task.found || !TransactionIdIsInProgress(why->task.writer) ||
 		!rs_find_holder(RS_LOCK_TRANSACTION, why->task.writer, &holder))
 		return false;
@@ -203,7 +203,7 @@ is_uncommitted(Why *why)
 				  "COMMIT");
 }
 
-/* Say since when the task is a dead letter, and why, by its headers. */
+/* Report when and why the task became a dead letter, according to its headers. */
 static bool
 answer_dead_letter(Why *why, const char *place, const char *source)
 {
@@ -366,7 +366,7 @@ static bool
 is_broken(Why *why)
 {
 	const ErrorData *problem = why->problem;
-	/* Once there is a subscription, its queries run users' code, whose hints are no remedy. */
+	/* After the load, errors can come from users' code.  Never offer its hints as a remedy. */
 	bool is_ours = problem != NULL && why->subscription == NULL;
 	char *answers[RS_MAX_ANSWERS];
 
@@ -492,7 +492,7 @@ answer_behind(Why *why, Datum id, const char *what)
 				  first.remedy);
 }
 
-/* Has a session locked this name?  If it is a worker, the task that it runs goes first. */
+/* Report the session that has locked this name, if any.  For a worker, explain its task instead. */
 static bool
 is_name_locked(Why *why, const RsGuard *guard, const char *what)
 {
@@ -587,7 +587,7 @@ is_not_due(Why *why)
 					  : set_column(why, RS_ROLE_RETRY_AFTER, "now()"));
 }
 
-/* A worker skips what it would otherwise claim again at once; another session does not. */
+/* The worker skips the failed row for a while, but another session can claim it. */
 static bool
 has_failed(Why *why)
 {
@@ -654,7 +654,7 @@ is_ready(Why *why)
 
 /* --------------------------------------------------------------------------- why */
 
-/* In the order in which they have to go.  Those from is_running on have a subscription. */
+/* The causes, in the order in which to fix them.  From is_running on, they need a subscription. */
 static const struct
 {
 	const char *word;
@@ -694,8 +694,8 @@ explain(Why *why)
 }
 
 /*
- * The subscriptions to a queue that the caller may know of: all, if it may read the whole table;
- * else those of roles that it is a member of.
+ * Return the queue's subscriptions that the caller may see.  A caller that may read the whole
+ * table sees all of them.  Other callers must be members of the subscription's owner.
  */
 static List *
 known_subscriptions(const Why *why)
@@ -736,7 +736,7 @@ reads_task(const RsRow *row, const Why *why)
 				  why->task.group) != 0;
 }
 
-/* Explain it for each subscription that reads it; the one that is nearest to it counts. */
+/* Explain the task for each subscription that reads it, and keep the one closest to running it. */
 static void
 find_cause(Why *why)
 {
@@ -761,8 +761,9 @@ find_cause(Why *why)
 
 /*
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
- * a queue; 42501 neither a member of the table's owner nor of that of a subscription, nor allowed
- * to read it; 22P02 an id of another type; what has gone wrong with the table.
+ * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
+ * subscription's owner; 22P02 the id is not valid for its type; any error of a table that no
+ * longer fits its description.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
