@@ -35,8 +35,7 @@ define_mysql = -DRS_WITH_MYSQL
 define_postgres = -DRS_WITH_POSTGRES
 
 # Those that have a driver here and a library on this machine.
-drivers_here := $(foreach name,sqlite mysql postgres,$(if $(wildcard $(here)/driver_$(name).c),$(name)))
-DRIVERS ?= $(foreach name,$(drivers_here),$(shell $(PKG_CONFIG) --exists $(package_$(name)) && echo $(name)))
+DRIVERS ?= $(foreach name,sqlite mysql postgres,$(shell $(PKG_CONFIG) --exists $(package_$(name)) && echo $(name)))
 PACKAGES = jansson $(foreach name,$(DRIVERS),$(package_$(name)))
 # "ruststream serve" needs a web server.
 HTTP ?= $(shell $(PKG_CONFIG) --exists libmicrohttpd && echo libmicrohttpd)

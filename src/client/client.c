@@ -21,9 +21,6 @@ static const rs_driver *const rs_drivers[] = {
 #ifdef RS_WITH_MYSQL
 	&rs_mysql_driver,
 #endif
-#ifdef RS_WITH_POSTGRES
-	&rs_postgres_driver,
-#endif
 	NULL};
 
 const char *
@@ -234,6 +231,10 @@ ruststream_open(const char *url, ruststream **result)
 			return rs_no_memory(handle);
 	}
 
+	if (handle->url.dialect == RS_DIALECT_POSTGRESQL)
+		return rs_fail(handle, RUSTSTREAM_UNAVAILABLE,
+					   "Call the SQL functions of the schema ruststream.",
+					   "the library does not serve PostgreSQL");
 	handle->driver = find_driver(handle->url.dialect);
 	if (handle->driver == NULL)
 		return rs_fail(handle, RUSTSTREAM_UNAVAILABLE,

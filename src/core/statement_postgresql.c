@@ -60,23 +60,6 @@
 	" ruststream_row.{group} OPERATOR(pg_catalog.=) ruststream_series.series" UNPROCESSED          \
 		CLAIM_ORDER " LIMIT 1)][!retry_after:NULL]::pg_catalog.timestamptz" END_WALK
 
-/*
- * Counts the rows that the following text selects: when each is due, and since
- * when it has been waiting.
- */
-#define COUNT                                                                                      \
-	"SELECT pg_catalog.count(*) FILTER (WHERE ruststream_counted.due IS NULL"                      \
-	" OR ruststream_counted.due OPERATOR(pg_catalog.<=) :now),"                                    \
-	" pg_catalog.count(*) FILTER (WHERE ruststream_counted.due OPERATOR(pg_catalog.>) :now),"      \
-	" pg_catalog.min(ruststream_counted.since)"                                                    \
-	" FILTER (WHERE ruststream_counted.since OPERATOR(pg_catalog.<=) :now) FROM ("
-#define COUNTED                                                                                    \
-	"SELECT [retry_after:ruststream_row.{retry_after}]"                                            \
-	"[!retry_after:NULL::pg_catalog.timestamptz] AS due, COALESCE("                                \
-	"[retry_after:ruststream_row.{retry_after}, ][published_at:ruststream_row.{published_at}, ]"   \
-	"NULL::pg_catalog.timestamptz) AS since FROM {table} AS ruststream_row{}"
-#define END_COUNT " LIMIT :limit) AS ruststream_counted"
-
 #define FIFO RS_WITH_SERIES(RS_SERIES_GROUP)
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
 #define NO_SERIES RS_WITH_SERIES(RS_SERIES_NONE)
@@ -581,49 +564,6 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_PROCESSED_AT},
 	[RS_OP_PURGE] = {.statements = {"DELETE FROM {table} AS ruststream_row" OF_THESE},
 					 .needs = RS_ROLE_PROCESSED_AT},
-
-	/*
-	 * SELECT pg_catalog.count(*) FILTER (WHERE ruststream_counted.due IS NULL
-	 *         OR ruststream_counted.due OPERATOR(pg_catalog.<=) :now),
-	 *     pg_catalog.count(*)
-	 *         FILTER (WHERE ruststream_counted.due OPERATOR(pg_catalog.>) :now),
-	 *     pg_catalog.min(ruststream_counted.since)
-	 *         FILTER (WHERE ruststream_counted.since OPERATOR(pg_catalog.<=) :now)
-	 * FROM (SELECT ruststream_row."retry_after" AS due,
-	 *         COALESCE(ruststream_row."retry_after", ruststream_row."published_at",
-	 *             NULL::pg_catalog.timestamptz) AS since
-	 *     FROM "schema"."table" AS ruststream_row
-	 *     WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
-	 *         AND ruststream_row."processed_at" IS NULL
-	 *     ORDER BY ruststream_row."priority" NULLS FIRST,
-	 *         ruststream_row."retry_after" NULLS FIRST, ruststream_row."id"
-	 *     LIMIT :limit) AS ruststream_counted
-	 *
-	 * The oldest row is searched only among the counted rows, so its time needs no index.
-	 */
-	[RS_OP_DEPTH] = {.statements = {COUNT COUNTED READ_GROUP UNPROCESSED CLAIM_ORDER END_COUNT}},
-
-	/*
-	 * SELECT pg_catalog.count(*)
-	 * FROM (SELECT 1 FROM "schema"."table" AS ruststream_row
-	 *     WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :dead_group
-	 *         AND ruststream_row."processed_at" IS NULL
-	 *     LIMIT :limit) AS ruststream_counted
-	 */
-	[RS_OP_DEPTH_DEAD_GROUP] =
-		{.statements = {"SELECT pg_catalog.count(*)"
-						" FROM (SELECT 1 FROM {table} AS ruststream_row" WHERE
-						" ruststream_row.{group} OPERATOR(pg_catalog.=) :dead_group" UNPROCESSED
-						" LIMIT :limit) AS ruststream_counted"},
-		 .needs = RS_ROLE_GROUP},
-
-	/*
-	 * SELECT pg_catalog.count(*)
-	 * FROM (SELECT 1 FROM "schema"."dest" LIMIT :limit) AS ruststream_counted
-	 */
-	[RS_OP_DEPTH_DEAD_TABLE] = {.statements = {"SELECT pg_catalog.count(*)"
-											   " FROM (SELECT 1 FROM {dest} LIMIT :limit)"
-											   " AS ruststream_counted"}},
 };
 
 /*

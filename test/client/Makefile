@@ -12,16 +12,16 @@ CC ?= cc
 PKG_CONFIG ?= pkg-config
 SANITIZE ?= -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer
 CHECK_TESTS ?= $(wildcard *.t)
-CHECK_ENGINES ?= sqlite libpq mariadb mysql
+CHECK_ENGINES ?= sqlite mariadb mysql
 build = build
 client = ../../src/client
 FLAGS = -O1 -g $(SANITIZE) -DRUSTSTREAM_FAILPOINTS -Werror
-COMPILE = $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -pthread -I../../src $(FLAGS) $(shell $(PKG_CONFIG) --silence-errors --cflags libpq)
+COMPILE = $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -pthread -I../../src $(FLAGS)
 LIBRARIES = $(shell $(PKG_CONFIG) --libs jansson $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(patsubst postgres,libpq,$(shell $(MAKE) -s -C $(client) drivers))))) -pthread
 programs = url_test utf8_test json_test statement_test client_test memory_test
 # Run by a .t, which starts a server for it.
 engines = $(shell $(MAKE) -s -C $(client) drivers)
-served = batch_call $(if $(filter mysql,$(engines)),mysql_statement_test) $(if $(filter postgres,$(engines)),postgres_test)
+served = batch_call $(if $(filter mysql,$(engines)),mysql_statement_test)
 
 all: library $(programs:%=$(build)/%) $(served:%=$(build)/%)
 

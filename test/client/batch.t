@@ -246,11 +246,10 @@ sub programs
 {
 	my ($log) = @_;
 	my $read = sprintf $READ, $log;
-	my $queue = $engine->isa('Conformance::libpq') ? 'public.jobs' : 'jobs';
 	my $contents = sub { open(my $in, '<', $log) or return; return map { s/\n//r } <$in>; };
 	my $answer = sub { my ($command, @rows) = @_; fresh(['--exec', $command]); unlink $log; insert(@rows); return run('work', $engine->url, '--drain'); };
 
-	$answer->("$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = '$queue' && test -z \"\$RUSTSTREAM_ID\"", 'a "quoted" one', "b\tc");
+	$answer->("$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"", 'a "quoted" one', "b\tc");
 	is(join("\n", $contents->()), '{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
 		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\u0009c"}', "$form: a program gets a line of JSON a row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
@@ -320,14 +319,11 @@ sub busy
 my %SQL = (
 	sqlite => "INSERT INTO noted (payload) SELECT json_extract(value, '\$.payload') || ' ' || json_extract(value, '\$.attempt')"
 	  . ' FROM json_each(:payload) WHERE :id IS NULL AND :attempt IS NULL; %s',
-	libpq => "INSERT INTO noted (payload) SELECT (job ->> 'payload') || ' ' || (job ->> 'attempt')"
-	  . ' FROM jsonb_array_elements(:payload) AS job WHERE :id IS NULL AND :attempt IS NULL; %s',
 	mariadb => "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
 	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job WHERE :id IS NULL AND :attempt IS NULL; %s");
 # Several outcomes and a failure.
 my %SAY = (
 	sqlite => ['SELECT ruststream_retry_after(3600)', 'SELECT abs(-9223372036854775808)'],
-	libpq => ['SELECT ruststream_retry_after(3600)', 'SELECT 1 / 0'],
 	mariadb => [q{SET @ruststream_outcome = 'retry_after', @ruststream_delay = 3600}, q{SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so'}]);
 
 sub statements
@@ -357,13 +353,13 @@ sub statements
 # After a transient failure the handler is called again, at most ten times, without counting an attempt.
 sub transient
 {
-	fresh(['--handler', sprintf $SQL{libpq}, "SELECT transient() WHERE nextval('tries') = 1"]);
+	fresh(['--handler', sprintf $SQL{mariadb}, "CALL handle(0, 'transient_once', 1, \@outcome, \@delay)"]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
 	is(rows(), '', "$form: after a transient failure the handler is called again");
 	is(join(', ', $engine->sql('SELECT payload FROM noted ORDER BY id')), $form eq 'row_lock' ? 'a 1, b 1' : 'a 1, b 1, a 1, b 1',
 		'.. and its writes are undone where there is a transaction');
-	fresh(['--handler', 'SELECT transient()']);
+	fresh(['--handler', q{SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213}]);
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. the tenth is a failure of each row');
@@ -410,15 +406,13 @@ sub crashes
 
 # End the other sessions and return their number.
 my %KILL = (
-	libpq => sub { one('SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE pid <> pg_backend_pid()'
-			  . " AND datname = current_database() AND backend_type = 'client backend'"); },
 	mariadb => sub {
 		my @ids = $engine->sql("SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID() AND db = 'app'");
 		eval { $engine->sql("KILL $_") } for @ids;
 		return scalar @ids;
 	});
 
-for my $name (@ARGV ? @ARGV : qw(sqlite libpq mariadb))
+for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 {
 	require "engines/$name.pm";
 	$engine = "Conformance::$name"->new($home);
@@ -445,7 +439,7 @@ for my $name (@ARGV ? @ARGV : qw(sqlite libpq mariadb))
 			programs($log);
 			cancelled($log);
 			statements($name);
-			transient() if $name eq 'libpq';
+			transient() if $name eq 'mariadb';
 			crashes($log);
 		};
 	}

@@ -111,7 +111,7 @@ SKIP:
 	{
 		my ($engine) = $secret =~ /^(\w+)/;
 		next unless `@{[program()]} --version` =~ /\b$engine\b/;
-		my $child = start({}, 'status', $secret);
+		my $child = start({}, 'top', $secret);
 		accept(my $connection, $listener);
 		open(my $in, '<', "/proc/$child->{pid}/cmdline") or skip 'no /proc', 1;
 		is((split /\0/, readline $in)[2], $shown{$secret}, "a password is painted over: $engine");

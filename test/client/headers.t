@@ -7,7 +7,6 @@ use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use JSON::PP;
 use MysqlServer;
-use PostgresServer;
 use Test::More;
 
 my $drivers = `@{[program()]} --version`;
@@ -18,19 +17,14 @@ my $long = 'too much of it: ' . ('x' x 900) . "\x{c3}\x{a9}" x 200;
 my %ENGINE = (
 	sqlite => {
 		start => sub { new_database(); return (url(), \&sql) },
-		id => 'INTEGER PRIMARY KEY AUTOINCREMENT', json => ['TEXT'], group => 'TEXT', lease => 'TEXT', state => 'SQLITE_CONSTRAINT', queue => 'jobs',
+		id => 'INTEGER PRIMARY KEY AUTOINCREMENT', json => ['TEXT'], group => 'TEXT', lease => 'TEXT', state => 'SQLITE_CONSTRAINT',
 		handler => "SELECT ruststream_dead_letter('$long') WHERE :payload = 'dead'; INSERT INTO strict_effect SELECT NULL WHERE :payload = 'error'",
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
-		id => 'BIGINT NOT NULL PRIMARY KEY', json => ['JSON', 'TEXT'], group => 'VARCHAR(50)', lease => 'DATETIME', state => '23000', queue => 'jobs',
+		id => 'BIGINT NOT NULL PRIMARY KEY', json => ['JSON', 'TEXT'], group => 'VARCHAR(50)', lease => 'DATETIME', state => '23000',
 		handler => "SET \@ruststream_outcome = IF(:payload = 'dead', 'dead_letter', NULL), \@ruststream_reason = '$long';"
 		  . " INSERT INTO strict_effect SELECT NULL FROM (SELECT 1) AS one WHERE :payload = 'error'",
-	},
-	postgres => {
-		start => sub { my $server = PostgresServer->new or return; return ($server->url, sub { join "\n", $server->sql('postgres', @_) }, $server) },
-		id => 'bigint PRIMARY KEY', json => ['jsonb', 'json'], group => 'text', lease => 'timestamptz', state => '23502', queue => 'public.jobs',
-		handler => "SELECT ruststream_dead_letter('$long') WHERE :payload = 'dead'; INSERT INTO strict_effect SELECT NULL WHERE :payload = 'error'",
 	},
 );
 
@@ -69,7 +63,7 @@ for my $name (sort keys %ENGINE)
 
 				my $headers = sub { $sql->("SELECT headers FROM $table WHERE id = $_[0]" . ($table eq 'jobs' ? " AND kind = 'graveyard'" : '')) };
 				my %of = map { $_ => eval { decode_json($headers->($_)) } // {} } 1 .. 3;
-				is($of{1}{'ruststream-origin-queue'}, $engine->{queue}, "$label: the queue");
+				is($of{1}{'ruststream-origin-queue'}, 'jobs', "$label: the queue");
 				is($of{1}{'ruststream-origin-subscription'}, 's', '.. the subscription');
 				is($of{1}{'ruststream-origin-group'}, $table eq 'jobs' ? 'jobs' : undef, '.. the group, where there are groups');
 				like($of{1}{'ruststream-reason'}, qr/^too much of it: x{900}\x{e9}+\??$/, '.. the reason, cut between characters');
@@ -91,7 +85,7 @@ for my $name (sort keys %ENGINE)
 		run('work', $url, '--drain');
 		is($sql->("SELECT message FROM ruststream_failure WHERE id = '9'"), "caf? ??? \x{c3}\x{a9}: the program ended with status 3",
 			"$name: a program's words that are not UTF-8");
-		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), $engine->{queue}, '.. of the queue as it is described');
+		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), 'jobs', '.. of the queue as it is described');
 		$server->stop if $server;
 	}
 }

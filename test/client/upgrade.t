@@ -6,7 +6,6 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use MysqlServer;
-use PostgresServer;
 use Test::More;
 use Time::HiRes qw(sleep time);
 
@@ -38,32 +37,6 @@ my %sqlite = (
 		my $text = sql("SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE tbl_name LIKE 'ruststream%' ORDER BY 1, 2;"
 			  . "SELECT s.name, c.* FROM sqlite_schema AS s, pragma_table_xinfo(s.name) AS c WHERE s.name LIKE 'ruststream%' ORDER BY s.name, c.cid");
 		return $text =~ s/ *--[^\n]*//gr =~ s/[ \t]*\n[ \t]+/ /gr =~ s/ *, */, /gr;
-	},
-	set_version => 'UPDATE ruststream_version SET version = %d');
-
-my $pg;
-my %postgres = (
-	name => 'postgres', driver => 'postgres', time => 'timestamptz', id => 'bigint PRIMARY KEY',
-	missing => sub {
-		$pg = PostgresServer->new or return 'there is no PostgreSQL server';
-		$_[0]{url} = $pg->url;
-		return '';
-	},
-	sql => sub { return join "\n", $pg->sql('postgres', @_); },
-	empty => sub { $pg->sql('postgres', 'SET client_min_messages = warning', 'DROP SCHEMA public CASCADE', 'CREATE SCHEMA public'); return; },
-	catalog => sub {
-		my $ours = "n.nspname = 'public' AND c.relname LIKE 'ruststream%'";
-		return join "\n", $pg->sql('postgres',
-			"SELECT c.relname, c.relkind, a.attnum, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attidentity, pg_get_expr(d.adbin, d.adrelid)"
-			  . " FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum > 0"
-			  . " LEFT JOIN pg_attrdef AS d ON d.adrelid = c.oid AND d.adnum = a.attnum WHERE $ours ORDER BY c.relname, a.attnum",
-			"SELECT c.relname, o.conname, o.contype, o.convalidated, pg_get_constraintdef(o.oid) FROM pg_constraint AS o JOIN pg_class AS c ON c.oid = o.conrelid"
-			  . " JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE $ours ORDER BY 1, 2",
-			"SELECT c.relname, pg_get_indexdef(c.oid) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.relkind = 'i' AND $ours ORDER BY 1",
-			"SELECT c.relname, pg_get_viewdef(c.oid) FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.relkind = 'v' AND $ours ORDER BY 1",
-			"SELECT c.relname, t.tgname, pg_get_triggerdef(t.oid) FROM pg_trigger AS t JOIN pg_class AS c ON c.oid = t.tgrelid"
-			  . " JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE NOT t.tgisinternal AND $ours ORDER BY 1, 2",
-			"SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = 'public'::regnamespace ORDER BY oid::regprocedure::text");
 	},
 	set_version => 'UPDATE ruststream_version SET version = %d');
 
@@ -105,12 +78,11 @@ sub of_version_1
 
 	$engine->{empty}->();
 	ask(text_of("schema_1/$engine->{driver}.sql"));
-	my $order = $engine->{driver} eq 'postgres' ? 'retry_after NULLS FIRST, id' : 'retry_after, id';
-	ask((map { ("CREATE TABLE $_ ($columns)", "CREATE INDEX claim_$_ ON $_ ($order)") } qw(jobs mails)), 'CREATE TABLE effect (id INTEGER, payload VARCHAR(50))',
+	ask((map { ("CREATE TABLE $_ ($columns)", "CREATE INDEX claim_$_ ON $_ (retry_after, id)") } qw(jobs mails)), 'CREATE TABLE effect (id INTEGER, payload VARCHAR(50))',
 		(map { "INSERT INTO ruststream_queue $queue VALUES ('$_', 'id', 'payload', 'attempt', 'retry_after', 'locked_until')" } qw(jobs mails)),
 		"INSERT INTO ruststream_subscription (name, queue, handler, transactional, workers, backoff) VALUES ('s', 'jobs',"
 		  . " 'INSERT INTO effect (id, payload) VALUES (:id, :payload)', 'on', 2, 'linear')",
-		"INSERT INTO ruststream_subscription (name, queue, program, paused) VALUES ('p', 'mails', 'cat', " . ($engine->{driver} eq 'postgres' ? 'true' : 1) . ')',
+		"INSERT INTO ruststream_subscription (name, queue, program, paused) VALUES ('p', 'mails', 'cat', 1)",
 		"INSERT INTO ruststream_failure (at, subscription, queue, id, attempt, message) VALUES ('2026-01-02 03:04:05', 's', 'jobs', '1', 3, 'so it was')",
 		"INSERT INTO ruststream_counter (subscription, acked, failed) VALUES ('s', 7, 3)",
 		"INSERT INTO jobs (id, payload, attempt) VALUES (1, 'a', 3), (2, 'b', 0)", "INSERT INTO mails (id, payload) VALUES (1, 'c')");
@@ -236,53 +208,18 @@ sub one_at_a_time
 	my ($fresh) = @_;
 	of_version_1();
 	my $rows = rows();
-	my $reader = $engine->{driver} eq 'mysql' ? $mysql->session : $pg->session('postgres');
+	my $reader = $mysql->session;
 	$reader->do('BEGIN');
 	$reader->do('SELECT COUNT(*) FROM ruststream_subscription');
 	my $first = start({}, 'install', $engine->{url});
-	if ($engine->{driver} eq 'mysql')
-	{
-		ok(becomes("SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'Waiting for table metadata lock'", 1), 'an installation is at work');
-		my ($code, undef, $err) = install();
-		is($code, 6, '.. another one does nothing');
-		like($err, qr/another installation is running/, '.. and says why');
-		$reader->do('COMMIT');
-	}
-	else
-	{
-		my $waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND locktype =";
-		ok(becomes("$waiting 'relation'", 1), 'an installation is at work');
-		my $second = start({}, 'install', $engine->{url});
-		ok(becomes("$waiting 'advisory'", 1), '.. another one waits for it');
-		$reader->do('COMMIT');
-		is((finish($second))[0], 0, '.. and then has nothing to do');
-	}
+	ok(becomes("SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'Waiting for table metadata lock'", 1), 'an installation is at work');
+	my ($code, undef, $err) = install();
+	is($code, 6, '.. another one does nothing');
+	like($err, qr/another installation is running/, '.. and says why');
+	$reader->do('COMMIT');
 	is((finish($first))[0], 0, '.. the first goes well');
 	$reader->close;
 	is_upgraded($fresh, $rows, '.. in the end');
-	return;
-}
-
-# Run by a role that does not own the tables.
-sub needs_ownership
-{
-	my ($fresh) = @_;
-	my $url = $engine->{url} =~ s/postgres@/works@/r;
-	of_version_1();
-	my $old = catalog();
-	ask('CREATE ROLE works LOGIN', 'GRANT ALL ON SCHEMA public TO works', 'GRANT ALL ON ALL TABLES IN SCHEMA public TO works');
-	my ($code, undef, $err) = run('install', $url);
-	isnt($code, 0, 'who does not own the tables cannot bring them up to date');
-	like($err, qr/must be owner of table ruststream_subscription\n.*has to be their owner/, '.. and is told so');
-	is(catalog(), $old, '.. and nothing has changed');
-	ask('CREATE ROLE owns LOGIN', map({ "ALTER TABLE $_ OWNER TO owns" } @TABLES, 'ruststream_version'), 'ALTER VIEW ruststream_status OWNER TO owns',
-		map({ "ALTER FUNCTION $_ OWNER TO owns" } split /\n/, ask("SELECT oid::regprocedure FROM pg_proc WHERE pronamespace = 'public'::regnamespace")),
-		'GRANT CREATE, USAGE ON SCHEMA public TO owns');
-	($code, undef, $err) = run('install', $engine->{url} =~ s/postgres@/owns@/r);
-	is($code, 0, '.. their owner can') or diag($err);
-	is_upgraded($fresh, undef, '.. so');
-	is(ask("SELECT DISTINCT proowner::regrole FROM pg_proc WHERE pronamespace = 'public'::regnamespace"), 'owns', '.. all is its owner\'s still');
-	ask('DROP OWNED BY works, owns', 'DROP ROLE works, owns');
 	return;
 }
 
@@ -327,7 +264,7 @@ sub needs_rights
 	return;
 }
 
-for my $each (\%sqlite, \%postgres, \%mysql)
+for my $each (\%sqlite, \%mysql)
 {
 	$engine = $each;
 	subtest $engine->{name} => sub {
@@ -343,13 +280,6 @@ for my $each (\%sqlite, \%postgres, \%mysql)
 		works();
 		fails_as_a_whole(["CREATE TRIGGER ruststream_spoil BEFORE UPDATE ON ruststream_version BEGIN SELECT RAISE(ABORT, 'not today'); END"],
 			['DROP TRIGGER ruststream_spoil'], qr/not today/) if $engine->{driver} eq 'sqlite';
-		if ($engine->{driver} eq 'postgres')
-		{
-			fails_as_a_whole(['ALTER FUNCTION ruststream_wake(text, boolean) RENAME TO kept', "CREATE FUNCTION ruststream_wake(queue text, wake boolean) RETURNS integer LANGUAGE sql AS 'SELECT 1'"],
-				['DROP FUNCTION ruststream_wake(text, boolean)', 'ALTER FUNCTION kept(text, boolean) RENAME TO ruststream_wake'], qr/cannot change return type/);
-			one_at_a_time($fresh);
-			needs_ownership($fresh);
-		}
 		if ($engine->{driver} eq 'mysql')
 		{
 			one_at_a_time($fresh);
@@ -361,7 +291,6 @@ for my $each (\%sqlite, \%postgres, \%mysql)
 		refuses_later($fresh);
 	};
 	$mysql->stop if $mysql;
-	undef $pg;
 	undef $mysql;
 }
 done_testing();
