@@ -1,13 +1,15 @@
 """The client: processes of "ruststream work" that serve a SQLite file or a MariaDB server."""
 
+import contextlib
 import random
+import signal
 import sqlite3
 import subprocess
 import time
 
 import pymysql
-from server import kill
-from subject import Subject, Trace, examine
+from process import Service, Trace, frozen
+from subject import WORKER, Subject, examine
 
 LEASE = ['--locked-until', 'locked_until']
 KEY = ['--lock-key', 'torture-{id}']
@@ -16,9 +18,9 @@ PARTITION_KEY = ['--partition-key', 'partition_key']
 
 # A queue's name, the options of describe that belong to it, and the number of processes that serve it.
 SQLITE = {
-	'lease': (LEASE, 4),
+	'lease': (LEASE, 2),
 	'lease_fifo': (LEASE + FIFO, 2),
-	'lease_partition_keys': (LEASE + PARTITION_KEY, 4),
+	'lease_partition_keys': (LEASE + PARTITION_KEY, 2),
 	'advisory_lock': (KEY, 1),
 }
 MARIADB = {
@@ -29,198 +31,168 @@ MARIADB = {
 	'advisory_lock': (KEY, 2),
 }
 
-# The handler of SQLite and MariaDB, and how a task asks for another attempt there.
-HANDLER = """INSERT INTO effect (queue, id, attempt, group_key, turn) SELECT '{queue}', :id, :attempt, NULLIF(:payload, ''), 1 + COALESCE(MAX(turn), 0)
-	FROM effect WHERE queue = '{queue}' AND group_key = :payload; """
-SQLITE_RETRY = 'SELECT ruststream_retry() WHERE :attempt = 1 AND :id % 50 = 0'
-MARIADB_RETRY = "SET @ruststream_outcome = IF(:attempt = 1 AND :id % 50 = 0, 'retry', NULL)"
+# effect.sql explains the columns.
+HANDLER = """INSERT INTO effect (queue, id, times, attempt, group_key, turn)
+	SELECT '{queue}', :id, 1, :attempt, NULLIF(:payload, ''), 1 + COALESCE(MAX(e.turn), 0)
+	FROM effect AS e WHERE e.queue = '{queue}' AND e.group_key = :payload """
+
+SERVER = 'the server'
 
 
-class Worker:
-	"""A process that serves one queue, and is started again whenever it was killed."""
-
-	def __init__(self, place, number, command):
-		self.output = f'{place}/worker-{number}'
-		self.command = command
-		self.start()
-		self.trace = Trace(self.output, b'()')
-
-	def start(self):
-		with open(self.output, 'ab') as output:
-			self.process = subprocess.Popen(self.command, stdout=output, stderr=output)
-
-	def has_called(self):
-		"""Return true if a handler was called since the last time.  Start the process again if it found no server."""
-		if self.process.poll() is not None:
-			self.start()
-		return bool(self.trace.read()[1])
+class Worker(Service):
+	def __init__(self, queue, command, log):
+		super().__init__(command, log)
+		self.queue = queue
+		self.trace = Trace(log, '()')
 
 	def step(self):
-		return self.trace.step.get(b'')
+		return self.trace.steps.get(0)
 
 
 class Client(Subject):
-	kinds = {'a worker': 1}
-	killers = 8
-	queues = SQLITE
-	retry = SQLITE_RETRY
-	identity = 'INTEGER PRIMARY KEY AUTOINCREMENT'
-	time_type = 'TEXT'
+	kinds = {WORKER: 1}
+	pause = 0.03
+	workers = ()
 
-	def __init__(self, seconds, place, program):
-		super().__init__(seconds)
-		self.place = place
-		self.program = program
-		self.url = self.start_engine()
-		self.execute('CREATE TABLE published (queue VARCHAR(40), id BIGINT, PRIMARY KEY (queue, id))',
-			'CREATE TABLE effect (queue VARCHAR(40), id BIGINT, attempt INT, group_key VARCHAR(40), turn BIGINT)',
+	def set_up(self):
+		# The kills (kind, time, queue) after which the queue has had no delivery yet.
+		self.open_kills = []
+		self.url = self.start_engine(self.disk or self.place)
+		self.sql('CREATE TABLE published (queue VARCHAR(40), id BIGINT, PRIMARY KEY (queue, id))',
+			'CREATE TABLE effect (queue VARCHAR(40), id BIGINT, times INT, attempt INT, group_key VARCHAR(40), turn BIGINT, UNIQUE (queue, id))',
 			'CREATE INDEX effect_turn ON effect (queue, group_key, turn)')
 		self.call('install')
-		self.workers = []
 		for name, (roles, processes) in self.queues.items():
-			self.execute(f"""CREATE TABLE {name} (id {self.identity}, group_name VARCHAR(40), partition_key VARCHAR(40), payload VARCHAR(40) NOT NULL,
+			self.sql(f"""CREATE TABLE {name} (id {self.identity}, group_name VARCHAR(40), partition_key VARCHAR(40), payload VARCHAR(40) NOT NULL,
 				attempt INT, retry_after {self.time_type}, locked_until {self.time_type})""")
 			self.call('describe', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
 				'--delete-finished', '--create-index', *roles)
-			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.retry, '--lease', '1s', '--poll-interval', '20ms')
-			for _ in range(processes):
-				self.workers.append(Worker(place, len(self.workers), [program, 'work', self.url, name, '--trace']))
+			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.handler_end, '--lease', '1s', '--poll-interval', '100ms')
+			for number in range(processes):
+				worker = Worker(name, [self.options.client, 'work', self.url, name, '--trace'], f'{self.place}/{name}-{number}')
+				self.workers += (worker,)
+				self.cleanup.callback(worker.end)
+		self.repeat(self.publish, 0.1)
 
 	def call(self, command, *arguments):
-		subprocess.run([self.program, command, self.url, *arguments], check=True)
+		subprocess.run([self.options.client, command, self.url, *arguments], check=True, stdout=subprocess.DEVNULL)
 
-	def execute(self, *statements):
+	def sql(self, *statements):
 		"""Execute statements in one transaction.  Return the rows of the last one."""
-		connection = self.connect()
-		try:
+		with contextlib.closing(self.until(self.connect, 'a connection', 0.05)) as connection:
 			cursor = connection.cursor()
 			for statement in statements:
 				cursor.execute(statement)
 			rows = cursor.fetchall()
 			connection.commit()
 			return rows
-		finally:
-			connection.close()
 
-	def add_tasks(self, connection, name):
-		"""Add ten tasks if fewer than 50 wait."""
-		cursor = connection.cursor()
+	def publish(self):
+		if connection := self.connect():
+			with contextlib.suppress(sqlite3.OperationalError, pymysql.OperationalError), contextlib.closing(connection):
+				for name in self.queues:
+					self.add_tasks(connection.cursor(), name)
+					connection.commit()
+
+	@staticmethod
+	def add_tasks(cursor, name):
+		"""Add five tasks if fewer than 50 wait."""
 		cursor.execute(f'SELECT COUNT(*) FROM {name}')
-		if cursor.fetchone()[0] < 50:
-			for _ in range(10):
+		if cursor.fetchall()[0][0] < 50:
+			for _ in range(5):
 				# The client serves one FIFO group per subscription.
 				key = name if 'fifo' in name else f'key {random.randrange(10)}'
 				payload = key if 'fifo' in name or 'keys' in name else ''
 				cursor.execute(f"INSERT INTO {name} (group_name, partition_key, payload) VALUES ('{name}', '{key}', '{payload}')")
 				cursor.execute(f"INSERT INTO published VALUES ('{name}', {cursor.lastrowid})")
-		connection.commit()
 
-	def publish(self):
-		while not self.is_over:
-			try:
-				connection = self.connect()
-				while not self.is_over:
-					for name in self.queues:
-						self.add_tasks(connection, name)
-					time.sleep(0.02)
-			except (sqlite3.OperationalError, pymysql.MySQLError):
-				time.sleep(0.02)
+	def look(self):
+		for worker in self.workers:
+			self.has_met_full_disk |= ' is full' in worker.trace.read()
+			if worker.trace.callers:
+				worker.trace.callers.clear()
+				for kind, killed_at, queue in self.open_kills:
+					if queue == worker.queue:
+						self.times[kind].append(time.monotonic() - killed_at)
+				self.open_kills = [each for each in self.open_kills if each[2] != worker.queue]
+			if (status := worker.keep_running()) is not None:
+				worker.trace.clear()
+				if status < 0:
+					self.problems.append(f'A worker of {worker.queue} crashed with {signal.Signals(-status).name}.')
 
-	def strike(self, kind):
-		with self.lock:
-			worker = self.workers.pop(random.randrange(len(self.workers)))
-		kill(worker.process.pid)
-		killed_at = time.monotonic()
-		worker.process.wait()
-		worker.trace.read()
-		step = worker.step()
-		worker.start()
-		while not worker.has_called():
-			time.sleep(0.002)
-			if time.monotonic() > killed_at + 60:
-				self.problems.append(f'no delivery within a minute after a kill of {kind}')
-				break
-		seconds = time.monotonic() - killed_at
-		with self.lock:
-			self.workers.append(worker)
-		return [step], seconds
+	def strike(self, kind, steps):
+		workers = [worker for worker in self.workers if worker.step() in steps]
+		if not workers:
+			return None
+		worker = random.choice(workers)
+		with frozen(worker.pid) as is_alive:
+			self.look()
+			step = worker.step()
+			if not is_alive or step not in steps:
+				return None
+			self.open_kills.append((kind, time.monotonic(), worker.queue))
+			victim = worker if kind == WORKER else self.server
+			victim.end()
+		victim.start()
+		for interrupted in [worker] if kind == WORKER else self.workers:
+			interrupted.trace.read()
+			interrupted.trace.clear()
+		if kind == SERVER:
+			self.sql('SELECT 1')
+		return step
 
 	def finish(self):
-		results = []
-		until = time.monotonic() + 60
-		for name in self.queues:
-			while (rows := self.execute(f'SELECT id FROM {name} LIMIT 1')) and time.monotonic() < until:
-				time.sleep(0.1)
-			self.problems += [f'{name}: row {row} waits' for row, in rows]
-			published = {row for row, in self.execute(f"SELECT id FROM published WHERE queue = '{name}'")}
-			effects = self.execute(f"SELECT id, attempt, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn")
-			results.append([name, *examine(published, effects, set(), 'fifo' in name)])
-		return results
+		return list(map(self.result, self.queues))
 
-	def stop(self):
-		for worker in self.workers:
-			worker.process.kill()
-			worker.process.wait()
+	def result(self, name):
+		with self.reported():
+			self.until(lambda: not self.sql(f'SELECT id FROM {name} LIMIT 1'), f'the last tasks of {name}', 0.1)
+		published = {row for row, in self.sql(f"SELECT id FROM published WHERE queue = '{name}'")}
+		return examine(name, published, self.sql(f"SELECT id, times, attempt, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn"))
 
 
-class SqliteClient(Client):
-	name = 'The client on SQLite'
+class Sqlite(Client):
+	name = f'The client, SQLite {sqlite3.sqlite_version}'
+	queues = SQLITE
+	handler_end = 'ON CONFLICT (queue, id) DO UPDATE SET times = times + 1; SELECT ruststream_retry() WHERE :attempt = 1 AND :id % 50 = 0'
+	identity = 'INTEGER PRIMARY KEY AUTOINCREMENT'
+	time_type = 'TEXT'
 
-	def start_engine(self):
-		self.execute('PRAGMA journal_mode = wal')
-		return f'sqlite:{self.place}/queue.db'
+	def start_engine(self, directory):
+		self.file = f'{directory}/queue.db'
+		self.sql('PRAGMA journal_mode = wal')
+		return f'sqlite:{self.file}'
 
 	def connect(self):
-		return sqlite3.connect(f'{self.place}/queue.db', timeout=30)
+		return sqlite3.connect(self.file, timeout=30)
 
 
-class MariadbClient(Client):
-	name = 'The client on MariaDB'
-	kinds = {'a worker': 15, 'the server': 1}
+class Mariadb(Client):
+	name = 'The client, MariaDB'
+	kinds = {WORKER: 99, SERVER: 1}
 	queues = MARIADB
-	retry = MARIADB_RETRY
+	handler_end = """ON DUPLICATE KEY UPDATE times = effect.times + 1;
+		SET @ruststream_outcome = IF(:attempt = 1 AND :id % 50 = 0, 'retry', NULL)"""
 	identity = 'BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY'
 	time_type = 'DATETIME(6)'
+	database = None
 
-	def start_engine(self):
-		subprocess.run(['mariadb-install-db', '--no-defaults', '--auth-root-authentication-method=normal', '--skip-test-db', '--force',
-			f'--datadir={self.place}/data'], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-		self.start_server()
-		while True:
-			try:
-				pymysql.connect(unix_socket=f'{self.place}/socket', user='root').cursor().execute('CREATE DATABASE app')
-				return f'mysql://root@/app?socket={self.place}/socket'
-			except pymysql.OperationalError:
-				time.sleep(0.1)
-
-	def start_server(self):
-		with open(f'{self.place}/log', 'ab') as log:
-			self.server = subprocess.Popen(['/usr/sbin/mariadbd', '--no-defaults', f'--datadir={self.place}/data', f'--tmpdir={self.place}',
-				f'--socket={self.place}/socket', '--skip-networking'], stdout=log, stderr=log)
+	def start_engine(self, directory):
+		settings = ['--no-defaults', f'--datadir={directory}/data', f'--tmpdir={self.place}', '--innodb-log-file-size=8M']
+		subprocess.run(['mariadb-install-db', *settings, '--auth-root-authentication-method=normal', '--skip-test-db', '--force'],
+			check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+		self.server = Service(['/usr/sbin/mariadbd', *settings, f'--socket={self.place}/socket', '--skip-networking'], f'{self.place}/log')
+		self.cleanup.callback(self.server.end)
+		self.name += ' ' + self.sql('CREATE DATABASE app', 'SELECT VERSION()')[0][0].split('-')[0]
+		self.database = 'app'
+		return f'mysql://root@/app?socket={self.place}/socket'
 
 	def connect(self):
-		return pymysql.connect(unix_socket=f'{self.place}/socket', user='root', database='app')
+		"""Return a connection, or None if the server is not there."""
+		with contextlib.suppress(pymysql.OperationalError):
+			return pymysql.connect(unix_socket=f'{self.place}/socket', user='root', database=self.database)
+		return None
 
-	def strike(self, kind):
-		if kind == 'a worker':
-			return super().strike(kind)
-		with self.lock:
-			worker = random.choice(self.workers)
-			worker.trace.read()
-			kill(self.server.pid)
-			killed_at = time.monotonic()
-			self.server.wait()
-			worker.trace.read()
-			step = worker.step()
-			self.start_server()
-			while not worker.has_called():
-				time.sleep(0.002)
-				if time.monotonic() > killed_at + 60:
-					self.problems.append(f'no delivery within a minute after a kill of {kind}')
-					break
-			return [step], time.monotonic() - killed_at
-
-	def stop(self):
-		super().stop()
-		self.server.kill()
-		self.server.wait()
+	def look(self):
+		self.server.keep_running()
+		super().look()

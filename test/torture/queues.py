@@ -1,186 +1,220 @@
-"""The queues of a PostgreSQL server, which both editions serve."""
+"""The two editions, with handlers that run inside the server."""
 
-import collections
 import random
-import sys
-import threading
 import time
 
-import psycopg
-from server import Server, kill
-from subject import Subject, Trace, examine
+from process import Service, frozen, kill, state_of
+from server import FAIL_OVER, POSTMASTER, Postgres
+from subject import WORKER, Result, examine, read_file
 
 # A queue's name, further arguments of create_queue, and settings of its subscription.
 QUEUES = {
 	'row lock': ('', ''),
+	'row lock, dead letters': ('', "dead_letter => 'dead_rows'"),
 	'row lock, shared commits': ('', 'deliveries_per_commit => 20'),
 	'row lock, batches': ('', 'batch_size => 10'),
 	'row lock, FIFO groups': ('groups => true, fifo => true', "group_name => '*', on_error => 'retry'"),
 	'row lock, partition keys': ('partition_key => true', ''),
 	'lease': ("form => 'lease'", "lease => '1 s'"),
+	'lease, dead letters': ("form => 'lease'", "lease => '1 s', max_attempts => 2, dead_letter => 'dead_leases'"),
 	'lease, FIFO groups': ("form => 'lease', groups => true, fifo => true", "lease => '1 s', group_name => '*', on_error => 'retry'"),
 	'lease, partition keys': ("form => 'lease', partition_key => true", "lease => '1 s'"),
 	'advisory lock': ("form => 'advisory_lock', lock_key => 'torture {id}'", ''),
 	'advisory lock, partition keys': ("form => 'advisory_lock', lock_key => 'torture {id}', partition_key => true", ''),
 }
+DEAD_LETTERS = {'row lock, dead letters': 'dead_rows', 'lease, dead letters': 'dead_leases'}
 
-WORKER = 'a worker'
 ALL_WORKERS = 'all workers at once'
-POSTMASTER = 'the postmaster'
-FAIL_OVER = 'all processes, and a standby takes over'
 CLOCK = 'the clock jumped'
-FULL_DISK = 'the disk was full'
+TIMEOUT = 'a handler timed out'
 
 
-class Queues(Subject):
-	"""Each subclass installs one edition, and has
+class Queues(Postgres):
+	"""Each subclass installs one edition, and has these attributes:
 
 	worker: the title of the processes that deliver
-	server_settings, settings: further settings of the server, and of every subscription
-	handlers: SQL that changes the handlers of queues.sql
-	accidents: statements by which things happen to queues
+	settings: further settings of every subscription
 	"""
 
-	def __init__(self, seconds, place, options):
-		super().__init__(seconds)
-		with open(options.settings, encoding='utf-8') as file:
-			server = Server(place, options.programs, file.read() + self.server_settings, options.clock, options.disk)
-		self.options = options
-		self.server = server
-		self.stop = server.stop
-		self.trace = Trace(server.log, rb'(\d+)\|[^|\n]*\|LOG:  ')
-		self.set_aside = collections.defaultdict(set)
-		server.run('postgres', 'CREATE ROLE app LOGIN', 'GRANT CREATE ON DATABASE postgres TO app', 'CREATE SCHEMA app AUTHORIZATION app')
+	settings = ''
+	accidents = {
+		CLOCK: None,
+		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
+		'settings changed': "SELECT ruststream.alter_subscription('{queue}', workers => {number}, poll_interval => '{number} s')",
+	}
+
+	def set_up(self):
+		super().set_up()
 		self.install()
-		server.run('app', self.read_file('queues.sql'), self.handlers, 'CREATE TABLE held ()')
+		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
+		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
+			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
-		server.run('app', "SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true)")
 		# This transaction stays open for the whole run, through all crashes.
-		server.run('app', 'BEGIN', 'INSERT INTO held DEFAULT VALUES', "PREPARE TRANSACTION 'held'")
-
-	@staticmethod
-	def read_file(name):
-		with open(f'{sys.path[0]}/{name}', encoding='utf-8') as file:
-			return file.read()
+		self.sql('BEGIN', 'CREATE TABLE held ()', "PREPARE TRANSACTION 'held'")
+		self.sql(*(f"SELECT publish('{name}')" for name in QUEUES), 'SELECT change_articles()')
+		self.repeat(self.publish, 0.5)
+		self.repeat(self.have_accident, 1)
 
 	def create(self, name, queue, subscription):
-		run = self.server.run
 		handler = 'handle'
-		run('app', f"""SELECT ruststream.create_queue('"{name}"' {queue and ',' + queue})""")
+		self.sql(f"""SELECT ruststream.create_queue('"{name}"' {queue and ',' + queue})""")
+		if name in DEAD_LETTERS:
+			self.sql(f'CREATE TABLE {DEAD_LETTERS[name]} (LIKE "{name}")')
 		if 'batch_size' in subscription:
 			handler = 'handle_rows'
-			run('app', f"""CREATE FUNCTION handle_rows(tasks "{name}"[]) RETURNS void LANGUAGE sql AS
-				$$ SELECT leave_effect('{name}', id, attempt, NULL) FROM unnest(tasks) $$""")
-		run('app', f"""SELECT ruststream.subscribe('{name}', '"{name}"', '{handler}', workers => 2, retry_delay => '10 ms',
+			self.sql(f"""CREATE FUNCTION handle_rows(tasks "{name}"[]) RETURNS void LANGUAGE sql AS
+				$$ SELECT leave_effect('{name}', id, seconds => 0.001) FROM unnest(tasks) $$""")
+		self.sql(f"""SELECT ruststream.subscribe('{name}', '"{name}"', '{handler}', workers => 2, retry_delay => '10 ms',
 			max_retry_delay => '100 ms' {self.settings} {subscription and ',' + subscription})""")
 
-	# --------------------------------------------------------- work and accidents
-
 	def publish(self):
-		accidents = threading.Thread(target=self.repeat, args=[self.have_accident, 0.3], daemon=True)
-		accidents.start()
-		self.repeat(self.fill, 0.05)
-		accidents.join()
+		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles()')
 
-	def repeat(self, work, pause):
-		"""Call a function with a connection again and again, whatever happens to the server."""
-		while not self.is_over:
-			try:
-				with self.server.connect('app') as connection:
-					while not self.is_over:
-						work(connection)
-						time.sleep(pause)
-			except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
-				pass  # the server has ended, or is a standby still
-			except psycopg.Error as error:
-				self.problems.append(str(error))
-				return
-
-	def fill(self, connection):
-		for name in QUEUES:
-			connection.execute('SELECT publish(%s)', [name])
-
-	def have_accident(self, connection):
-		what = random.choice([*self.accidents, CLOCK])
-		if self.server.disk and random.random() < 0.01:
-			self.server.fill_disk(2)
-			self.accident_counts[FULL_DISK] += 1
-		elif what == CLOCK:
-			self.server.set_clock(random.uniform(-10, 10))
-			self.accident_counts[what] += 1
-		else:
-			statement = self.accidents[what].format(queue=random.choice(list(QUEUES)), number=random.randint(1, 3))
-			self.accident_counts[what] += abs(connection.execute(statement).rowcount)
+	def have_accident(self):
+		what = random.choice([what for what in self.accidents if not self.events[what]] or list(self.accidents))
+		if what == CLOCK:
+			self.set_clock(random.uniform(-5, 5))
+			self.events[what] += 1
+		elif cursor := self.attempt(self.accidents[what].format(queue=random.choice(list(QUEUES)), number=random.randint(1, 3))):
+			self.events[what] += cursor.rowcount != 0
 
 	# ----------------------------------------------------------------------- kills
 
-	def read_trace(self):
-		"""Return the processes that have called a handler since the last time."""
-		return set(map(int, self.trace.read()[1]))
+	def victims(self, kind, worker):
+		if kind == WORKER:
+			return [worker]
+		if kind == ALL_WORKERS:
+			return self.processes(self.worker)
+		if kind in (POSTMASTER, FAIL_OVER):
+			return [self.server.pid]
+		return self.processes('ruststream ' + kind.removeprefix('the '))[:1]
 
-	def strike(self, kind):
-		self.read_trace()
-		processes = self.server.processes()
-		workers = [pid for pid, title in processes.items() if title.startswith(self.worker)]
+	def strike(self, kind, steps):
+		# The trace has no word for the end of a commit, but a worker that sleeps has finished it.
+		workers = [pid for pid, step in self.trace.steps.items() if step in steps and (step != 'commit' or state_of(pid) == 'R')]
 		if not workers:
-			return [], 0
-		# The end of any process stops the whole server, and so a delivery of another one.
-		hit = [random.choice(workers)]
-		if kind == FAIL_OVER:
-			killed_at = self.server.fail_over()
-		else:
-			if kind == ALL_WORKERS:
-				hit = victims = workers
-			elif kind == WORKER:
-				victims = hit
-			elif kind == POSTMASTER:
-				victims = [self.server.process.pid]
-			else:
-				victims = [pid for pid, title in processes.items() if title.startswith('ruststream ' + kind.split()[-1])][:1]
-			if not victims:
-				return [], 0
-			for pid in victims:
-				kill(pid)
+			return None
+		worker = random.choice(workers)
+		if worker not in self.processes():
+			del self.trace.steps[worker]
+			return None
+		with frozen(worker) as is_alive:
+			self.look()
+			step = self.trace.steps.get(worker)
+			victims = self.victims(kind, worker)
+			if not (is_alive and step in steps and victims):
+				return None
+			old = set(self.processes())
+			self.trace.clear()
 			killed_at = time.monotonic()
-		while not self.read_trace() - processes.keys():
-			self.server.keep_running()
-			time.sleep(0.001)
-			if time.monotonic() > killed_at + 60:
-				self.problems.append(f'no delivery within a minute after a kill of {kind}')
-				break
-		return [self.trace.step.get(b'%d' % pid) for pid in hit], time.monotonic() - killed_at
+			if kind == FAIL_OVER:
+				self.fail_over()
+			else:
+				for pid in victims:
+					kill(pid)
+		self.until(lambda: self.trace.callers - old, f'a delivery after a kill of {kind}', 0.005)
+		self.times[kind].append(time.monotonic() - killed_at)
+		return step
 
 	# --------------------------------------------------------------------- results
 
-	def end_accidents(self):
-		self.server.set_clock(0)
-		self.server.run('app', "ROLLBACK PREPARED 'held'", "SELECT ruststream.unschedule('schedule')")
+	def set_aside(self, name):
+		return self.ids(f"""SELECT unnest(set_aside) FROM ruststream.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
 
-	def wait_for_end(self, names):
-		"""Wait until these tables are empty, for a minute at most."""
-		until = time.monotonic() + 60
-		for name in names:
-			while (rows := self.server.run('app', f'SELECT id FROM "{name}" LIMIT 1')) and time.monotonic() < until:
-				time.sleep(0.1)
-			self.problems += [f'{name}: row {row} waits. {self.why(name, row)}' for row, in rows]
+	def wait_for_end(self, name):
+		"""Wait until a queue has only rows that are set aside.  Return their ids."""
 
-	def why(self, name, row):
-		return ''
+		def waiting():
+			return self.ids(f'SELECT id FROM "{name}"') - self.set_aside(name)
+
+		with self.reported():
+			self.until(lambda: not waiting(), f'the last tasks of "{name}"', 0.3)
+		for row in sorted(waiting())[:1]:
+			self.problems.append(self.sql(f"""SELECT explanation FROM ruststream.why('"{name}"', '{row}')""")[0][0])
+		return self.set_aside(name)
 
 	def finish(self):
-		self.end_accidents()
-		self.wait_for_end(QUEUES)
-		return [*map(self.result, QUEUES), self.result_of_schedule()]
+		# No lease and no delay ends later than this.
+		self.set_clock(6)
+		# The queues must become empty without help.  Only then are the tasks delivered that were set aside.
+		set_aside = {name: self.wait_for_end(name) for name in [*QUEUES, 'count_articles_changes']}
+		self.sql('SELECT ruststream.resume(subscription) FROM ruststream.status')
+		for name in filter(set_aside.get, set_aside):
+			self.wait_for_end(name)
+		results = [examine(name, self.published(name), self.effects(name), set_aside[name], self.dead_letters(name)) for name in QUEUES]
+		results += [self.result_of_schedule(), self.result_of_changes(set_aside['count_articles_changes'])]
+		# This fails if the transaction has not lasted.
+		self.sql("ROLLBACK PREPARED 'held'")
+		return results
 
-	def effects(self, name):
-		return self.server.run('app', f"SELECT id, attempt, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn")
-
-	def result(self, name):
-		published = {row for row, in self.server.run('app', f"SELECT id FROM published WHERE queue = '{name}'")}
-		return [name, *examine(published, self.effects(name), self.set_aside[name], 'FIFO' in name)]
+	def dead_letters(self, name):
+		return self.ids(f'SELECT id FROM {DEAD_LETTERS[name]}') if name in DEAD_LETTERS else set()
 
 	def result_of_schedule(self):
-		"""Each second is a task."""
+		"""Treat each second as a task."""
+		now = int(time.time())
+		self.until(lambda: self.sql(f"SELECT id FROM effect WHERE queue = 'schedule' AND id >= {now}"), 'the schedule to catch up', 0.3)
 		effects = self.effects('schedule')
-		return ['schedule', *examine(set(range(effects[0][0], effects[-1][0] + 1)), effects, set(), True)]
+		return examine('schedule', set(range(min(effects)[0], max(effects)[0] + 1)), effects)
+
+	def result_of_changes(self, set_aside):
+		"""Treat each category as a task, which is lost if its number of articles is wrong."""
+		sizes = self.sql("""SELECT coalesce(a.count, 0) <> coalesce(c.articles, 0) FROM category_size AS c
+			FULL JOIN (SELECT category_id, count(*) FROM article GROUP BY category_id) AS a USING (category_id)""")
+		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), 0, 0, len(set_aside), 0)
+
+
+class Extension(Queues):
+	name = 'The extension'
+	kinds = {WORKER: 600, ALL_WORKERS: 200, 'the heartbeat': 50, 'the supervisor': 50, 'the launcher': 50, POSTMASTER: 45, FAIL_OVER: 5}
+	worker = 'ruststream worker'
+	server_settings = """
+shared_preload_libraries = 'ruststream'
+ruststream.max_workers = 4
+ruststream.crash_restart_delay = 0
+"""
+	settings = ", timeout => '200 ms'"
+	accidents = {
+		**Queues.accidents,
+		'a handler was cancelled': """SELECT FROM (SELECT * FROM ruststream.running_delivery
+			ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)""",
+		'a worker was terminated': """SELECT FROM (SELECT pid FROM ruststream.stat_worker ORDER BY random() LIMIT 1) AS w
+			WHERE pg_terminate_backend(pid)""",
+	}
+
+	def install(self):
+		self.sql('CREATE EXTENSION ruststream', role='postgres')
+
+	def read_log(self, text):
+		super().read_log(text)
+		self.events[TIMEOUT] += text.count('cancelled after its timeout')
+
+
+class Plain(Queues):
+	name = 'The plain SQL edition'
+	kinds = {WORKER: 70, ALL_WORKERS: 20, POSTMASTER: 9, FAIL_OVER: 1}
+	worker = 'app postgres [local] CALL'
+	# This edition's trace consists of notices.
+	server_settings = """
+log_min_messages = notice
+client_min_messages = error
+"""
+	pause = 0.5
+	sessions = ()
+
+	def install(self):
+		self.sql(read_file(self.options.plain))
+
+	def set_up(self):
+		super().set_up()
+		command = [f'{self.options.bindir}/psql', '-X', '-h', self.host, '-c', "CALL ruststream.work('59 s')", 'postgres', 'app']
+		self.sessions = [Service(command, f'{self.place}/sessions') for _ in range(3)]
+		for session in self.sessions:
+			self.cleanup.callback(session.end)
+
+	def look(self):
+		super().look()
+		for session in self.sessions:
+			session.keep_running()

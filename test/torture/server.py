@@ -1,125 +1,151 @@
-"""A private PostgreSQL server that can be broken in every way."""
+"""A subject with a private PostgreSQL server."""
 
 import contextlib
-import itertools
 import os
+import re
 import shutil
 import signal
 import subprocess
 import tempfile
-import threading
-import time
 
 import psycopg
+from process import Service, Trace, kill, state_of
+from subject import Subject, read_file
 
+POSTMASTER = 'the postmaster'
+FAIL_OVER = 'all server processes, and a standby is promoted'
+
+# A small server recovers quickly.  fsync makes no difference, because the operating system survives the kills.
 SETTINGS = """
 listen_addresses = ''
-unix_socket_directories = '{place}'
-max_worker_processes = 20
+max_connections = 40
+max_worker_processes = 12
 max_prepared_transactions = 1
-shared_buffers = 64MB
-max_wal_size = 256MB
-log_line_prefix = '%p|%a|'
+shared_buffers = 16MB
+max_wal_size = 64MB
+wal_keep_size = 32MB
+fsync = off
+jit = off
+dynamic_shared_memory_type = mmap
+log_line_prefix = '%p|%e|'
+log_error_verbosity = terse
+log_min_error_statement = panic
 """
 
-
-def kill(pid):
-	with contextlib.suppress(ProcessLookupError):
-		os.kill(pid, signal.SIGKILL)
+# Crashes that no kill has caused, and findings of the sanitizers.  A full disk causes a PANIC, and so signal 6.
+DEFECT = re.compile(r'(?:terminated by signal (?![369]:)|PANIC:(?!.*No space left)|TRAP:|ERROR: \w+Sanitizer|runtime error:).*')
 
 
-class Server:
-	"""clock: the library that shifts the clock; disk: a small file system for the data, if there is one that may be filled."""
+class Postgres(Subject):
+	server_settings = ''
 
-	def __init__(self, place, programs, settings, clock, disk):
-		self.place = place
-		self.programs = programs
-		self.disk = tempfile.mkdtemp(dir=disk) if disk else None
-		# A standby needs space.
-		self.disk_lock = threading.Lock()
-		self.log = f'{place}/log'
-		self.ports = itertools.count(5432)
-		self.port = next(self.ports)
+	def set_up(self):
+		self.log = f'{self.place}/log'
+		# Clients find the current primary through this link.
+		self.host = f'{self.place}/primary'
 		self.set_clock(0)
-		self.environment = {**os.environ, 'LD_PRELOAD': clock, 'TORTURE_CLOCK': f'{place}/clock'}
-		self.call('initdb', '-D', self.data(self.port), '-U', 'postgres', '-A', 'trust', '-E', 'UTF8', '--locale=C', '--no-sync')
-		with open(f'{self.data(self.port)}/postgresql.conf', 'a', encoding='utf-8') as file:
-			file.write(SETTINGS.format(place=place) + settings)
-		self.process = self.start(self.port)
+		home = self.make_directory()
+		data = f'{home}/data'
+		self.call('initdb', '-D', data, '-U', 'postgres', '-A', 'trust', '-E', 'UTF8', '--locale=C', '--no-sync', '--wal-segsize=1')
+		with open(f'{data}/postgresql.conf', 'a', encoding='utf-8') as file:
+			file.write(SETTINGS + self.server_settings + (read_file(self.options.settings) if self.options.settings else ''))
+		self.server = self.start_server(home)
+		os.symlink(home, self.host)
+		self.trace = Trace(self.log, r'(\d+)\|00000\|(?:LOG|NOTICE):  ')
+		self.sql('CREATE ROLE app LOGIN', 'GRANT CREATE ON DATABASE postgres TO app', 'CREATE SCHEMA app AUTHORIZATION app', role='postgres')
+		self.sql(read_file('effect.sql'))
+		self.name += f", PostgreSQL {self.sql('SHOW server_version')[0][0].split()[0]}"
 
-	def data(self, port):
-		return f'{self.disk or self.place}/data-{port}'
+	def make_directory(self):
+		"""Create a directory for the socket and the data of a server."""
+		return tempfile.mkdtemp(dir=self.disk or self.place)
 
 	def call(self, program, *arguments):
-		subprocess.run([f'{self.programs}/{program}', *arguments], check=True, stdout=subprocess.DEVNULL)
+		subprocess.run([f'{self.options.bindir}/{program}', *arguments], check=True, stdout=subprocess.DEVNULL, process_group=0)
 
-	def start(self, port):
-		with open(self.log, 'ab') as log:
-			return subprocess.Popen([f'{self.programs}/postgres', '-D', self.data(port), '-p', str(port)], stdout=log, stderr=log, env=self.environment)
-
-	def keep_running(self):
-		"""Start the server again if it has ended.  It refuses to start while an old process is left."""
-		if self.process.poll() is not None:
-			self.process = self.start(self.port)
-
-	def stop(self):
-		self.process.send_signal(signal.SIGQUIT)
-		self.process.wait()
-
-	def connect(self, role):
-		"""Connect, as soon as the server is there."""
-		while True:
-			with contextlib.suppress(psycopg.OperationalError):
-				return psycopg.connect(host=self.place, port=self.port, user=role, dbname='postgres', autocommit=True)
-			time.sleep(0.1)
-
-	def run(self, role, *statements):
-		"""Execute statements.  Return the last one's rows."""
-		with self.connect(role) as connection:
-			for statement in statements:
-				cursor = connection.execute(statement)
-			return cursor.fetchall() if cursor.description else []
-
-	def processes(self):
-		"""Return the titles of the server's processes by their ids."""
-		pid = self.process.pid
-		titles = {}
-		with contextlib.suppress(OSError), open(f'/proc/{pid}/task/{pid}/children', encoding='ascii') as children:
-			for child in children.read().split():
-				with contextlib.suppress(OSError), open(f'/proc/{child}/cmdline', encoding='utf-8') as title:
-					titles[int(child)] = title.read().removeprefix('postgres: ')
-		return titles
+	def start_server(self, home):
+		server = Service([f'{self.options.bindir}/postgres', '-D', f'{home}/data', '-k', home], self.log,
+			LD_PRELOAD=self.options.preload, TORTURE_CLOCK=f'{self.place}/clock')
+		self.cleanup.callback(server.end, signal.SIGQUIT)
+		return server
 
 	def set_clock(self, seconds):
-		"""Set the clock of all processes so many seconds ahead of the machine's."""
+		"""Set the clock of all server processes so many seconds ahead of the machine's."""
 		file = os.open(f'{self.place}/clock', os.O_WRONLY | os.O_CREAT)
 		os.pwrite(file, int(seconds * 1_000_000).to_bytes(8, 'little', signed=True), 0)
 		os.close(file)
 
-	def fill_disk(self, seconds):
-		"""Leave no space on the disk for some time."""
-		ballast = f'{self.disk}/ballast'
-		until = time.monotonic() + seconds
-		with self.disk_lock, open(ballast, 'wb') as file:
-			while time.monotonic() < until:
+	def look(self):
+		self.server.keep_running()
+		self.read_log(self.trace.read())
+
+	def read_log(self, text):
+		self.problems += DEFECT.findall(text)
+		self.has_met_full_disk |= 'No space left' in text
+
+	# ------------------------------------------------------------------ statements
+
+	def attempt(self, *statements, role='app'):
+		"""Execute statements in a new session.  Return the last one's cursor, or None if the server could not serve them."""
+		with contextlib.suppress(psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
+			with psycopg.connect(host=self.host, user=role, dbname='postgres', autocommit=True) as connection:
+				return [connection.execute(statement) for statement in statements][-1]
+		return None
+
+	def sql(self, *statements, role='app'):
+		"""Execute statements as soon as the server is there.  Return the last one's rows."""
+		cursor = self.until(lambda: self.attempt(*statements, role=role), f'the server to execute {statements[-1][:100]}', 0.05)
+		return cursor.fetchall() if cursor.description else []
+
+	def ids(self, query, role='app'):
+		return {int(row) for row, in self.sql(query, role=role)}
+
+	def published(self, queue):
+		return self.ids(f"SELECT id FROM published WHERE queue = '{queue}'")
+
+	def effects(self, queue):
+		return self.sql(f"SELECT id, times, attempt, group_key, turn FROM effect WHERE queue = '{queue}' ORDER BY turn")
+
+	# ----------------------------------------------------------------------- kills
+
+	def processes(self, title=''):
+		"""Return the ids of the postmaster's children whose title begins like this."""
+		found = []
+		with contextlib.suppress(OSError):
+			for child in read_file(f'/proc/{self.server.pid}/task/{self.server.pid}/children').split():
 				with contextlib.suppress(OSError):
-					os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, max(shutil.disk_usage(self.disk).free, 8192))
-				time.sleep(0.01)
-			os.unlink(ballast)
+					if not title or read_file(f'/proc/{child}/cmdline').startswith(f'postgres: {title}'):
+						found.append(int(child))
+		return found
+
+	def prepare(self, kind):
+		if kind == FAIL_OVER:
+			self.sql('SELECT')
+			self.standby_home = self.make_directory()
+			self.call('pg_basebackup', '-h', os.readlink(self.host), '-U', 'postgres', '-D', f'{self.standby_home}/data', '-R', '-c', 'fast', '--no-sync')
+			self.standby = self.start_server(self.standby_home)
+			self.until(lambda: self.sql("SELECT pid FROM pg_stat_replication WHERE state = 'streaming'", role='postgres'), 'the standby', 0.05)
 
 	def fail_over(self):
-		"""Kill all processes of the server, and promote a standby in its place.  Return the time of the kill."""
-		port = next(self.ports)
-		with self.disk_lock:
-			self.call('pg_basebackup', '-h', self.place, '-p', str(self.port), '-U', 'postgres', '-D', self.data(port), '-R', '-c', 'fast')
-		standby = self.start(port)
-		while not self.run('postgres', "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'"):
-			time.sleep(0.01)
-		for pid in [self.process.pid, *self.processes()]:
+		"""Kill all processes of the server, and promote the standby."""
+		children = self.processes()
+		for pid in [self.server.pid, *children]:
 			kill(pid)
-		killed_at = time.monotonic()
-		self.process.wait()
-		shutil.rmtree(self.data(self.port))
-		self.port, self.process = port, standby
-		self.call('pg_ctl', 'promote', '-D', self.data(port))
-		return killed_at
+		self.server.end()
+		self.server = self.standby
+		old = os.readlink(self.host)
+		self.remove_shared_memory(f'{old}/data')
+		os.unlink(self.host)
+		os.symlink(self.standby_home, self.host)
+		self.call('pg_ctl', 'promote', '--no-wait', '-D', f'{self.standby_home}/data')
+		self.wait_for_exit(children)
+		shutil.rmtree(old, ignore_errors=True)
+
+	@staticmethod
+	def remove_shared_memory(data):
+		"""Remove the System V segment of a killed server that will not start again."""
+		segment = read_file(f'{data}/postmaster.pid').splitlines()[6].split()[1]
+		subprocess.run(['ipcrm', '--shmem-id', segment], check=True)
+
+	def wait_for_exit(self, pids):
+		self.until(lambda: all(state_of(pid) in 'ZX' for pid in pids), "the exit of the server's old processes")

@@ -1,130 +1,168 @@
-"""What all subjects have in common: one is served by processes that are killed while they deliver tasks."""
+"""The course of a run, and the counting of tasks.  Both are the same for all subjects."""
 
 import collections
 import contextlib
+import itertools
+import os
 import random
-import re
+import shutil
+import sys
 import threading
 import time
 import traceback
 
-STEPS = ('claim', 'handler', 'settlement', 'commit')
+from process import STEPS
+
+WORKER = 'a worker'
+FULL_DISK = 'the disk was full, and a write failed'
+
+# A subject that makes no progress for so many seconds has failed.
+PATIENCE = 120
+
+Result = collections.namedtuple('Result', 'queue tasks lost repeated out_of_order set_aside dead_letters')
 
 
-def next_step(step, word):
-	"""Return the step of the delivery after a word of ruststream's trace.  None: there is no delivery."""
-	if word == b'CLAIM 0':
-		return None
-	if word == b'HANDLER':
-		return 'handler'
-	if word in (b'ROLLBACK', b'SETTLE'):
-		return 'settlement'
-	# A settlement may have a transaction of its own, and so has the claim of a lease.
-	if word == b'COMMIT':
-		return 'commit' if step == 'settlement' else step
-	return 'settlement' if step == 'settlement' else 'claim'
+def read_file(name):
+	with open(os.path.join(sys.path[0], name), encoding='utf-8') as file:
+		return file.read()
 
 
-class Trace:
-	"""Follows a file to which processes write each step of each delivery."""
-
-	def __init__(self, path, prefix):
-		self.file = open(path, 'rb')
-		self.line = re.compile(b'^' + prefix + rb'(BEGIN|CLAIM 0|HANDLER|ROLLBACK|SETTLE|COMMIT)\b', re.M)
-		self.tail = b''
-		self.step = {}
-
-	def read(self):
-		"""Read what is new.  Return it, and the processes that have called a handler."""
-		text = self.tail + self.file.read()
-		end = text.rfind(b'\n') + 1
-		text, self.tail = text[:end], text[end:]
-		called = set()
-		for process, word in self.line.findall(text):
-			self.step[process] = next_step(self.step.get(process), word)
-			if word == b'HANDLER':
-				called.add(process)
-		return text, called
-
-
-def examine(published, effects, set_aside, is_fifo):
-	"""Compare the ids that were published with the effects (id, attempt, key, turn), which are in the order of their turns.
-
-	Return the numbers of tasks, and of those that are lost, repeated, out of order and set aside.
-	"""
-	counts = collections.Counter(effect[0] for effect in effects)
-	lost = len(published - counts.keys())
-	repeated = len(effects) - len(published & counts.keys())
+def examine(queue, published, effects, set_aside=frozenset(), dead=frozenset()):
+	"""Compare the published ids with the effects (id, times, attempt, key, turn), which are sorted by turn."""
+	done = {effect[0] for effect in effects}
+	# A dead letter must have no effect.
+	repeated = sum(effect[1] for effect in effects) - len(done & published - dead)
 	out_of_order = 0
 	last = {}
-	for row, attempt, key, turn in effects:
+	for row, _, attempt, key, turn in effects:
 		if key is None:
 			continue
 		last_row, last_turn = last.get(key, (0, 0))
 		out_of_order += turn == last_turn
-		# A task may overtake one that has failed or was set aside, except in a FIFO group.
-		if row not in set_aside and (attempt == 1 or is_fifo):
+		# A task may overtake one that was set aside.  Except in a FIFO group, it may also overtake one that has failed.
+		if row not in set_aside and (attempt == 1 or 'fifo' in queue.lower()):
 			out_of_order += row < last_row
 			last_row = row
 		last[key] = (last_row, turn)
-	return len(published), lost, repeated, out_of_order, len(set_aside)
+	return Result(queue, len(published), len(published - done - dead), repeated, out_of_order, len(set_aside), len(dead))
 
 
 class Subject(threading.Thread):
-	"""Kills processes for some seconds.  Each subclass has these methods:
+	"""Something that delivers tasks while its processes are killed.  Each subclass has these methods:
 
-	publish: publish tasks until is_over
-	strike: kill processes of a kind.  Return the steps of the deliveries that this has hit, and the seconds until a handler was called again
-	finish: wait until all tasks have ended.  Return each queue's name with its numbers from examine
+	set_up: start the servers and workers
+	look: read the traces, and start the processes that have ended
+	strike: kill processes of a kind if a delivery is in one of the given steps.  Return that step, or None
+	finish: wait until all tasks have ended, and return a Result for each queue
 	"""
 
-	# How often a process of each kind is killed, relative to the others, and how many threads kill.
+	# How often a process of each kind is killed, relative to the others.
 	kinds = {}
-	killers = 1
+	# A run with a number of kills continues until each of these has happened.
+	accidents = {}
+	# The longest time between a recovery and the next kill, in seconds.
+	pause = 0.1
+	# False if the subject promises only that each task runs at least once.
+	is_ours = True
 
-	def __init__(self, seconds):
+	def __init__(self, options, place, disk):
 		super().__init__(daemon=True)
-		self.seconds = seconds
-		self.is_stopped = False
-		self.lock = threading.Lock()
+		self.options = options
+		self.place = place
+		self.disk = disk
+		self.cleanup = contextlib.ExitStack()
+		self.threads = []
+		self.is_over = threading.Event()
+		self.has_met_full_disk = False
 		self.kills = collections.Counter()
 		self.times = collections.defaultdict(list)
-		self.accident_counts = collections.Counter()
+		self.events = collections.Counter()
 		self.problems = []
 		self.results = []
-		self.is_over = False
 
 	def run(self):
-		publisher = threading.Thread(target=self.publish, daemon=True)
-		publisher.start()
-		killers = [threading.Thread(target=self.kill, args=[time.monotonic() + self.seconds], daemon=True) for _ in range(self.killers)]
-		for killer in killers:
-			killer.start()
-		for killer in killers:
-			killer.join()
-		self.is_over = True
-		publisher.join()
-		with self.reported():
+		with self.reported(), self.cleanup:
+			self.set_up()
+			with self.reported():
+				self.torture()
+			self.is_over.set()
+			self.until(lambda: not any(thread.is_alive() for thread in self.threads), 'the last publication', 0.05)
 			self.results = self.finish()
+
+	def has_failed(self):
+		return bool(self.problems) or any(result.lost or result.out_of_order or (result.repeated and self.is_ours) for result in self.results)
 
 	@contextlib.contextmanager
 	def reported(self):
 		"""Report an exception as a problem."""
 		try:
 			yield
+		except TimeoutError as error:
+			self.problems.append(str(error))
 		except Exception:
 			self.problems.append(traceback.format_exc())
 
-	def kill(self, until):
-		seconds = 0.1
-		with self.reported():
-			while time.monotonic() < until and not self.is_stopped:
-				# The slower the machine, the longer it takes until all queues are served again.
-				time.sleep(random.random() * min(max(2 * seconds, 0.1), 2))
-				kind = random.choices(list(self.kinds), self.kinds.values())[0]
-				steps, seconds = self.strike(kind)
-				# A kill counts only if it has hit a delivery.
-				with self.lock:
-					self.kills.update((kind, step) for step in steps if step)
-				if any(steps):
-					self.times[kind].append(seconds)
+	def repeat(self, work, pause):
+		"""Call a function in the background, again and again, until the kills are over."""
+
+		def loop():
+			with self.reported():
+				work()
+				while not self.is_over.wait(pause):
+					work()
+
+		self.threads.append(threading.Thread(target=loop, daemon=True))
+		self.threads[-1].start()
+
+	def watch(self, seconds, condition=lambda: False, interval=0.003):
+		"""Keep the subject running until a function returns a true value, or the time is over.  Return its last value."""
+		end = time.monotonic() + seconds
+		while True:
+			self.look()
+			if (value := condition()) or time.monotonic() >= end:
+				return value
+			time.sleep(interval)
+
+	def until(self, condition, what, interval=0.003):
+		if value := self.watch(PATIENCE, condition, interval):
+			return value
+		raise TimeoutError(f'Waited {PATIENCE} seconds for {what}.')
+
+	def torture(self):
+		end = time.monotonic() + self.options.time
+		# Subjects with the same kinds get the same sequence of kills.  A short run has each kind, too.
+		dice = random.Random(0)
+		drawn = iter(lambda: dice.choices(list(self.kinds), self.kinds.values())[0], None)
+		for number, kind in enumerate(itertools.chain(self.kinds, drawn)):
+			is_complete = number >= self.options.kills and all(self.events[what] for what in self.accidents)
+			if is_complete or time.monotonic() > end or self.is_over.is_set():
+				return
+			if self.disk and number % 500 == 10:
+				self.fill_disk()
+			self.prepare(kind)
+			# An occasional long pause lets leases and timeouts expire.
+			self.watch(dice.random() * (1.5 if number % 50 == 7 else self.pause), interval=0.01)
+			self.kills[kind, self.aim(kind)] += 1
+
+	def prepare(self, kind):
+		"""Prepare a kill of this kind."""
+
+	def aim(self, kind):
+		"""Kill during a delivery, and return its step.  Wait briefly for a chosen step, because some steps are very short."""
+		chosen = [random.choice(STEPS)]
+		return (self.watch(0.03, lambda: self.strike(kind, chosen), 0.001)
+			or self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}'))
+
+	def fill_disk(self):
+		"""Leave no space on the disk, until a second after a write has failed."""
+		with open(f'{self.disk}/ballast', 'wb') as file:
+			os.unlink(file.name)
+
+			def take_space():
+				with contextlib.suppress(OSError):
+					os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, min(shutil.disk_usage(self.disk).free, 1 << 25))
+
+			self.has_met_full_disk = False
+			if self.watch(10, lambda: take_space() or self.has_met_full_disk, 0.01):
+				self.events[FULL_DISK] += 1
+				self.watch(1, take_space, 0.01)

@@ -1,85 +1,81 @@
 #!/usr/bin/python3
-"""Kill processes while ruststream delivers tasks, and count the tasks that were lost or repeated.
+"""Kill processes while they deliver tasks, and count the tasks that were lost or repeated.
 
-script/torture builds what this program needs, and calls it.
+script/torture builds the files that this program needs, and calls it.
 """
 
 import argparse
-import contextlib
+import math
+import os
 import signal
 import sys
 import tempfile
 
-from client import MariadbClient, SqliteClient
-from extension import Extension
-from plain import Plain
-from subject import STEPS
+from client import Mariadb, Sqlite
+from process import STEPS
+from programs import PROGRAMS
+from queues import Extension, Plain
 
-EDITIONS = {'extension': Extension, 'plain': Plain}
-CLIENTS = {'sqlite': SqliteClient, 'mariadb': MariadbClient}
+SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, **PROGRAMS}
 
 
 def print_table(head, rows):
 	print('\n| ' + ' | '.join(head) + ' |\n| --- |' + ' ---: |' * (len(head) - 1))
 	for row in rows:
-		print('| ' + ' | '.join(f'{cell:,}' if isinstance(cell, int) else str(cell) for cell in row) + ' |')
+		print('| ' + ' | '.join(f'{cell:,}' if isinstance(cell, int) else cell for cell in row) + ' |')
 
 
-def milliseconds(times, share):
-	"""Return the time below which this share of the times lies."""
-	return f'{sorted(times)[int(len(times) * share)] * 1000:,.0f} ms' if times else ''
+def percentiles(times):
+	"""Return the median and the 99th percentile."""
+	return [f'{sorted(times)[math.ceil(len(times) * share) - 1] * 1000:,.0f} ms' if times else '' for share in (0.5, 0.99)]
 
 
-def report(subject):
-	print(f'\n## {subject.name}')
-	print_table(['queue', 'tasks', 'lost', 'repeated', 'out of order', 'set aside'], subject.results)
-	print_table(['`kill -9` of', *STEPS, 'next delivery, median', '99th percentile'],
-		[[kind, *(subject.kills[kind, step] for step in STEPS), milliseconds(subject.times[kind], 0.5), milliseconds(subject.times[kind], 0.99)]
-			for kind in subject.kinds])
-	print(f'\n{subject.kills.total():,} kills')
-	for what, count in subject.accident_counts.items():
-		print(f'- {count:,} times, {what}')
-	for problem in subject.problems:
-		print(f'- {problem}')
+def report(subjects):
+	counts = ['tasks', 'lost', 'repeated', 'out of order', 'set aside', 'dead letters']
+	times = ['next delivery, median', '99th percentile']
+	for subject in subjects:
+		print(f'\n### {subject.name}')
+		print_table(['queue', *counts], subject.results)
+		print_table(['`kill -9` of', *STEPS, *times],
+			[[kind, *(subject.kills[kind, step] for step in STEPS), *percentiles(subject.times[kind])] for kind in subject.kinds])
+		if +subject.events:
+			print_table(['event', 'times'], sorted((+subject.events).items()))
+		for problem in subject.problems:
+			print(f'\nProblem: {problem}')
+	print('\n### Summary')
+	print_table(['subject', 'kills', *counts, *times],
+		[[subject.name, subject.kills.total(), *map(sum, list(zip(*subject.results))[1:]), *percentiles(sum(subject.times.values(), []))]
+			for subject in subjects if subject.results])
 
 
 def main():
 	parser = argparse.ArgumentParser(description=__doc__)
-	parser.add_argument('subjects', nargs='*', metavar='subject', choices=[*EDITIONS, *CLIENTS, []], help='what is killed; by default the extension')
-	parser.add_argument('--time', type=float, default=60, help='how many seconds to kill')
-	parser.add_argument('--programs', help="the directory of PostgreSQL's programs")
+	parser.add_argument('subjects', nargs='+', choices=SUBJECTS)
+	parser.add_argument('--time', type=float, default=math.inf, help='end after so many seconds')
+	parser.add_argument('--kills', type=int, default=math.inf, help='end after so many kills per subject')
+	parser.add_argument('--bindir', help="the directory of PostgreSQL's programs")
 	parser.add_argument('--settings', help='a file with settings by which the server finds the extension')
-	parser.add_argument('--clock', help='the library of clock.c')
+	parser.add_argument('--preload', default='', help="the server's LD_PRELOAD, with the library of clock.c")
 	parser.add_argument('--plain', help='the script of the plain SQL edition')
 	parser.add_argument('--client', help='the command line of the client')
-	parser.add_argument('--disk', help='a directory on a small file system, which may be filled')
+	parser.add_argument('--disks', help='a directory with a small file system for each subject, which may be filled')
 	options = parser.parse_args()
 
-	subjects = []
-
 	def stop(*_):
-		"""End the kills early."""
 		for subject in subjects:
-			subject.is_stopped = True
+			subject.is_over.set()
 
+	# The caller removes TMPDIR, or keeps it for the logs.
+	subjects = [SUBJECTS[name](options, tempfile.mkdtemp(prefix=f'{name}.'), options.disks and os.path.join(options.disks, name))
+		for name in options.subjects]
 	signal.signal(signal.SIGTERM, stop)
 	signal.signal(signal.SIGINT, stop)
-	with contextlib.ExitStack() as stack:
-		for name in options.subjects or ['extension']:
-			place = stack.enter_context(tempfile.TemporaryDirectory(prefix='torture.'))
-			if name in CLIENTS:
-				subject = CLIENTS[name](options.time, place, options.client)
-			else:
-				subject = EDITIONS[name](options.time, place, options)
-			subjects.append(subject)
-			stack.callback(subject.stop)
-		for subject in subjects:
-			subject.start()
-		for subject in subjects:
-			subject.join()
 	for subject in subjects:
-		report(subject)
-	return 1 if any(subject.problems or any(any(result[2:5]) for result in subject.results) for subject in subjects) else 0
+		subject.start()
+	for subject in subjects:
+		subject.join()
+	report(subjects)
+	return int(any(subject.has_failed() for subject in subjects))
 
 
 if __name__ == '__main__':

@@ -1,0 +1,9 @@
+# Break src/backend/delivery/settle.c: in the lease and advisory lock forms, commit the handler's writes
+# some time before the settlement.
+/case RS_STEP_SETTLE:/ a\
+if (!engine->one_transaction)\
+{\
+	rs_engine_commit(engine, false);\
+	pg_usleep(20000);\
+	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);\
+}

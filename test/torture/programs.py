@@ -1,0 +1,175 @@
+"""Workers that are programs outside the server: those of examples/workers, and those of other queues.
+
+All of them get the same kills and have the same handler, which runs for two tasks in parallel.  It prints
+"ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".
+"""
+
+import random
+import signal
+import subprocess
+import sys
+import time
+
+from process import STEPS, Service, Trace, frozen, kill
+from server import FAIL_OVER, POSTMASTER, Postgres
+from subject import WORKER, examine, read_file
+
+HERE = f'{sys.path[0]}/programs'
+SESSION = "a worker's session in the server"
+LEFT_LOCKED = 'a task was still locked after all others had ended'
+
+
+class Program(Postgres):
+	"""Each subclass has these attributes:
+
+	command: starts the worker
+	add: a statement that adds a task for each row of "new", and returns their ids
+	unfinished: a query of the id of each unfinished task, and whether the task is_locked beyond the end of its worker
+	"""
+
+	kinds = {WORKER: 85, SESSION: 10, POSTMASTER: 4, FAIL_OVER: 1}
+	pause = 0.4
+	worker = None
+
+	def __init__(self, options, place, _disk):
+		super().__init__(options, place, None)
+
+	def set_up(self):
+		super().set_up()
+		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.host}&application_name=worker', 'PYTHONPATH': f'{HERE}/build/python'}
+		self.install()
+		self.worker = Service(self.command, f'{self.place}/worker', **self.environment)
+		self.cleanup.callback(self.worker.end)
+		self.tasks = Trace(self.worker.log, r'(\d+) ')
+		self.repeat(self.publish, 0.5)
+
+	def install(self):
+		"""Let the program create its tables.  It prints its version."""
+		version = subprocess.check_output([*self.command, 'install'], env=self.environment, text=True).split()[-1]
+		self.name = self.name.format(version)
+
+	def publish(self):
+		self.attempt(f"""WITH new AS (SELECT FROM generate_series(1, 100) WHERE (SELECT count(*) < 100 FROM ({self.unfinished}) AS t WHERE NOT is_locked)),
+			task (id) AS ({self.add}) INSERT INTO published SELECT 'tasks', id FROM task""")
+
+	def look(self):
+		super().look()
+		if self.worker:
+			self.tasks.read()
+			if self.worker.keep_running() is not None:
+				self.tasks.clear()
+
+	def aim(self, kind):
+		"""Prefer no step, because aiming at the settlement would exaggerate the repetitions of other queues."""
+		return self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}')
+
+	def strike(self, kind, _steps):
+		if not self.tasks.steps:
+			return None
+		with frozen(self.worker.pid) as is_alive:
+			self.look()
+			# Only the database knows whether a settlement has ended.
+			(unfinished, sessions), = self.sql(f"""SELECT ARRAY(SELECT id FROM ({self.unfinished}) AS t),
+				ARRAY(SELECT pid FROM pg_stat_activity WHERE application_name = 'worker')""")
+			steps = [self.tasks.steps[task] for task in unfinished if task in self.tasks.steps]
+			self.tasks.clear()
+			if not (is_alive and steps and sessions):
+				return None
+			old = self.processes()
+			killed_at = time.monotonic()
+			if kind == WORKER:
+				self.worker.end()
+				self.worker.start()
+			elif kind == FAIL_OVER:
+				self.fail_over()
+			else:
+				kill(self.server.pid if kind == POSTMASTER else random.choice(sessions))
+		if kind != WORKER:
+			# Tasks that were claimed before the crash are not the next delivery.
+			self.wait_for_exit(old)
+			self.tasks.clear()
+		self.until(lambda: self.tasks.callers, f'a delivery after a kill of {kind}', 0.005)
+		self.times[kind].append(time.monotonic() - killed_at)
+		return random.choice(steps)
+
+	def count(self, condition):
+		return self.sql(f'SELECT count(*) FROM ({self.unfinished}) AS t WHERE {condition}')[0][0]
+
+	def finish(self):
+		self.until(lambda: not self.count('NOT is_locked'), 'the last tasks', 0.3)
+		self.worker.end(signal.SIGTERM)
+		# Other queues release the tasks of killed workers after minutes or hours.  This argument shortens the wait.
+		self.worker.command = [*self.command, 'release']
+		self.events[LEFT_LOCKED] = self.attempt(f'SELECT FROM ({self.unfinished}) AS t').rowcount
+		self.until(lambda: not self.count('true'), 'the tasks that were locked', 0.3)
+		return [examine('tasks', self.published('tasks'), self.effects('tasks'))]
+
+
+class Example(Program):
+	server_settings = "shared_preload_libraries = 'ruststream'\n"
+	add = "INSERT INTO tasks (payload) SELECT '{}' FROM new RETURNING id"
+	unfinished = 'SELECT id, false AS is_locked FROM tasks'
+
+	def install(self):
+		self.sql('CREATE EXTENSION ruststream', role='postgres')
+		self.sql("SELECT ruststream.create_queue('tasks')", "SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL)")
+
+
+class Python(Example):
+	name = 'The worker in Python'
+	command = ['env', f'PYTHONPATH={HERE}/../../../examples/workers/python', sys.executable, f'{HERE}/ours.py']
+
+
+class TypeScript(Example):
+	name = 'The worker in TypeScript'
+	command = ['node', f'{HERE}/ours.mjs']
+
+
+class Go(Example):
+	name = 'The worker in Go'
+	command = [f'{HERE}/build/go/worker']
+
+
+class Peer(Program):
+	is_ours = False
+
+
+class Pgmq(Peer):
+	name = 'pgmq {}'
+	command = [sys.executable, f'{HERE}/with_pgmq.py']
+	add = "SELECT pgmq.send('tasks', '{}') FROM new"
+	unfinished = 'SELECT msg_id AS id, vt > now() AS is_locked FROM pgmq.q_tasks'
+
+	def install(self):
+		self.sql(read_file(f'{HERE}/build/python/pgmq/sql/pgmq.sql'), "SELECT pgmq.create('tasks')")
+		self.name = self.name.format(read_file(f'{HERE}/build/python/pgmq/sql/VERSION').strip())
+
+
+class GraphileWorker(Peer):
+	name = 'graphile-worker {}'
+	command = ['node', f'{HERE}/build/node/graphile.cjs']
+	add = "SELECT (graphile_worker.add_job('task')).id FROM new"
+	unfinished = 'SELECT id, locked_at IS NOT NULL AS is_locked FROM graphile_worker.jobs'
+
+
+class Procrastinate(Peer):
+	name = 'Procrastinate {}'
+	command = [sys.executable, f'{HERE}/with_procrastinate.py']
+	add = "INSERT INTO procrastinate_jobs (queue_name, task_name) SELECT 'default', 'task' FROM new RETURNING id"
+	unfinished = "SELECT id, status = 'doing' AS is_locked FROM procrastinate_jobs WHERE status IN ('todo', 'doing')"
+
+
+class River(Peer):
+	name = 'River {}'
+	command = [f'{HERE}/build/river']
+	add = "INSERT INTO river_job (kind, args, max_attempts) SELECT 'task', '{}', 25 FROM new RETURNING id"
+	unfinished = "SELECT id, state = 'running' AS is_locked FROM river_job WHERE finalized_at IS NULL"
+
+
+class RiverTx(River):
+	name = 'River {} with `JobCompleteTx`'
+	command = [*River.command, '-transactional']
+
+
+PROGRAMS = {'python': Python, 'typescript': TypeScript, 'go': Go,
+	'pgmq': Pgmq, 'graphile-worker': GraphileWorker, 'procrastinate': Procrastinate, 'river': River, 'river-tx': RiverTx}

@@ -1,0 +1,35 @@
+# Build the programs of the SUBJECTS, and install the packages that they need into the directory build.
+
+EXAMPLES = ../../../examples/workers
+PIP = /usr/bin/python3 -m pip install --quiet --root-user-action=ignore --target build/python
+NPM_FLAGS = --loglevel=error --no-audit --no-fund
+
+BUILT = typescript go pgmq graphile-worker procrastinate river river-tx
+.PHONY: all $(BUILT)
+all: $(filter $(BUILT),$(SUBJECTS))
+
+typescript:
+	cd $(EXAMPLES)/typescript && npm ci $(NPM_FLAGS) && npm run --silent build
+
+go:
+	mkdir -p build/go
+	cp ours.go $(addprefix $(EXAMPLES)/go/,worker.go go.mod go.sum) build/go
+	cd build/go && go build -o worker .
+
+# The Python client of pgmq contains its SQL script.
+pgmq:
+	$(PIP) --no-deps pgmq==1.1.4
+
+# Later versions need Node.js 22.
+graphile-worker:
+	npm install $(NPM_FLAGS) --prefix build/node graphile-worker@0.17.3
+	cp graphile.cjs build/node
+
+procrastinate:
+	$(PIP) procrastinate==3.10.0
+
+# River needs the version of Go that river/go.mod names.
+river:
+	cd river && go build -o ../build/river .
+
+river-tx: river

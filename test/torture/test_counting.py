@@ -1,0 +1,46 @@
+"""The report must show each kind of defect, and must not count the kill of an idle worker."""
+
+import functools
+import unittest
+
+from process import next_step
+from subject import examine
+
+
+def defects(*effects, queue='keys', **more):
+	"""Return the numbers of lost, repeated and misordered tasks among the tasks 1 and 2 of one key."""
+	return examine(queue, {1, 2}, [(row, times, attempt, 'key', turn) for row, times, attempt, turn in effects], **more)[2:5]
+
+
+class Counting(unittest.TestCase):
+	def test_lost(self):
+		self.assertEqual(defects((1, 1, 1, 1)), (1, 0, 0))
+		self.assertEqual(defects((1, 1, 1, 1), dead={2}), (0, 0, 0))
+
+	def test_repeated(self):
+		self.assertEqual(defects((1, 3, 1, 1), (2, 1, 1, 2)), (0, 2, 0))
+		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 2), dead={2}), (0, 1, 0))
+
+	def test_at_the_same_time(self):
+		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 1)), (0, 0, 1))
+
+	def test_overtaken(self):
+		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 1, 2)), (0, 0, 1))
+		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 1, 2), set_aside={1}), (0, 0, 0))
+		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2)), (0, 0, 0))
+		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2), queue='FIFO'), (0, 0, 1))
+
+	def test_steps(self):
+		for words, step in {
+			'BEGIN': None,
+			'BEGIN,CLAIM 0,COMMIT': None,
+			'BEGIN,CLAIM,COMMIT,LOCK 0': None,
+			'BEGIN,CLAIM,COMMIT,BEGIN': 'claim',
+			'HANDLER,ROLLBACK,BEGIN': 'settlement',
+			'HANDLER,SETTLE,COMMIT': 'commit',
+			'HANDLER,SETTLE,COMMIT,BEGIN': None,
+		}.items():
+			self.assertEqual(functools.reduce(next_step, words.split(','), None), step, words)
+
+
+unittest.main()
