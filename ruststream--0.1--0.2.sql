@@ -295,7 +295,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
 
 GRANT EXECUTE ON FUNCTION ruststream.subscribe, ruststream.alter_subscription TO PUBLIC;
 COMMENT ON FUNCTION ruststream.subscribe(text, regclass, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean) IS 'register a function as the handler of a queue';
-COMMENT ON FUNCTION ruststream.alter_subscription(text, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean, text[]) IS 'change settings of a subscription; NULL keeps, reset names what returns to its default';
+COMMENT ON FUNCTION ruststream.alter_subscription(text, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean, text[]) IS 'change settings of a subscription; NULL keeps a setting, and reset lists the settings that return to their defaults';
 
 CREATE TABLE ruststream.schedule (
 	id text PRIMARY KEY, -- the name; for a run that run_now has added, the name and the time

@@ -694,7 +694,7 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_resume';
 
 COMMENT ON FUNCTION ruststream.subscribe(text, regclass, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean) IS 'register a function as the handler of a queue';
-COMMENT ON FUNCTION ruststream.alter_subscription(text, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean, text[]) IS 'change settings of a subscription; NULL keeps, reset names what returns to its default';
+COMMENT ON FUNCTION ruststream.alter_subscription(text, text, text, boolean, integer, integer, integer, text, text, text, interval, text, interval, interval, interval, interval, integer, interval, boolean, text[]) IS 'change settings of a subscription; NULL keeps a setting, and reset lists the settings that return to their defaults';
 COMMENT ON FUNCTION ruststream.unsubscribe(text) IS 'delete a subscription and its failure history';
 COMMENT ON FUNCTION ruststream.pause(text) IS 'stop the deliveries of a subscription until it is resumed';
 COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a paused or copied subscription';

@@ -41,13 +41,13 @@ define_settings(void)
 	 * PGC_POSTMASTER.  Such a setting cannot be defined after the server's start.  In a
 	 * session that loads the library later, the setting has no effect.
 	 */
-	DefineCustomIntVariable("ruststream.max_workers",
-							"Sets how many workers may run at once in all databases together.",
-							"By default half of max_worker_processes, less one.", &rs_max_workers,
-							Max(max_worker_processes / 2 - 1, 1), 0, 1024,
-							process_shared_preload_libraries_in_progress ? PGC_POSTMASTER
-																		 : PGC_SIGHUP,
-							0, NULL, NULL, NULL);
+	DefineCustomIntVariable(
+		"ruststream.max_workers",
+		"Sets how many workers may run at the same time in all databases together.",
+		"The default is half of max_worker_processes, minus one.", &rs_max_workers,
+		Max(max_worker_processes / 2 - 1, 1), 0, 1024,
+		process_shared_preload_libraries_in_progress ? PGC_POSTMASTER : PGC_SIGHUP, 0, NULL, NULL,
+		NULL);
 
 	/* This setting also determines the size of shared memory. */
 	DefineCustomIntVariable(

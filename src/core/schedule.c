@@ -193,7 +193,7 @@ read_item(word item, const field *of, uint64_t *bits, rs_schedule_problem *probl
 		word given = {.text = slash + 1, .length = item.length - range.length - 1};
 
 		if (!read_number(given, &step) || step == 0)
-			return refuse(problem, given, "A step is a number from 1 on.");
+			return refuse(problem, given, "A step is a positive number.");
 	}
 	for (int64_t value = first; value <= last; value += step)
 		*bits |= UINT64_C(1) << value;

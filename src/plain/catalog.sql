@@ -96,7 +96,7 @@ BEGIN
 	IF found_subscription.id IS NULL THEN
 		RAISE undefined_object USING
 			MESSAGE = format('subscription "%s" does not exist', name),
-			HINT = 'The view ruststream.status lists the subscriptions.';
+			HINT = 'Look up the name in the view ruststream.status.';
 	END IF;
 	RETURN found_subscription;
 END $$;

@@ -46,7 +46,7 @@ BEGIN
 	IF s.source_key = '{}' OR s.source_columns = '{}' THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('%s cannot have 0 columns', CASE WHEN s.source_key = '{}' THEN 'key' ELSE 'columns' END),
-			HINT = 'Name at least one column, or leave it out.';
+			HINT = 'Name at least one column, or leave out the argument.';
 	END IF;
 	s.source_key_numbers := '{}';
 	s.source_column_numbers := CASE WHEN s.source_columns IS NOT NULL THEN '{}'::smallint[] END;
@@ -78,7 +78,7 @@ BEGIN
 			RAISE datatype_mismatch USING
 				MESSAGE = format('column "%s" cannot be part of the key: it is of type %s', wanted.name, format_type(wanted.atttypid, NULL)),
 				DETAIL = 'Equal values of this type or collation may have different texts.',
-				HINT = 'The columns of a key are integers, text, varchar, char(n), uuid, boolean, dates, timestamps or enums.';
+				HINT = 'Use columns that are integers, text, varchar, char(n), uuid, boolean, dates, timestamps or enums.';
 		END IF;
 	END LOOP;
 	RETURN s;
@@ -244,11 +244,11 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', class.relname);
 	ELSIF class.relkind NOT IN ('r', 'p') THEN
 		RAISE wrong_object_type USING
-			MESSAGE = format('%s is not a table', label), HINT = 'Follow the tables that its rows come from.';
+			MESSAGE = format('%s is not a table', label), HINT = 'Follow the underlying tables instead.';
 	ELSIF class.relpersistence = 't' THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s is temporary', label),
-			HINT = 'Other sessions cannot see it: use a permanent or unlogged table.';
+			HINT = 'Use a permanent or unlogged table, which other sessions can see.';
 	ELSIF class.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits AS i WHERE i.inhparent = source) THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s has inheritance children', label),
@@ -310,7 +310,7 @@ BEGIN
 	IF s.source_key IS NULL THEN
 		RAISE undefined_object USING
 			MESSAGE = format('table %s has no primary key', ruststream.internal_label(source)),
-			HINT = 'Name the columns that the function takes in key.';
+			HINT = 'Set key to the columns that the function takes.';
 	END IF;
 	s := ruststream.internal_find_columns(s);
 
@@ -340,7 +340,7 @@ BEGIN
 		RAISE NOTICE USING
 			MESSAGE = format('every update of table %s is followed', ruststream.internal_label(source)),
 			DETAIL = 'If a trigger changes a column in each update, such as updated_at, then handlers that write to this table may wake each other forever.',
-			HINT = 'Name the columns that the function reads in columns.';
+			HINT = 'Name the columns that the function reads: columns => ..';
 	END IF;
 	RETURN s.name;
 END $$;
@@ -410,7 +410,7 @@ BEGIN
 	ELSIF s.source IS NULL THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('subscription "%s" does not follow the changes of a table', subscription),
-			HINT = 'Only subscriptions of ruststream.on_change can be waited for.';
+			HINT = 'Name a subscription that ruststream.on_change has created.';
 	END IF;
 	RETURN s.queue;
 END $$;

@@ -62,7 +62,7 @@ BEGIN
 	ELSIF form = 'lease' AND ruststream.internal_coalesces(s) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
-			DETAIL = 'It coalesces, and a lease does not say which rows share a run.',
+			DETAIL = 'With "coalesce", several rows share a run, and a lease does not show which ones.',
 			HINT = 'Use the row lock form, or subscribe without "coalesce".';
 	ELSIF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
 		AND current_setting('transaction_isolation') NOT IN ('read committed', 'read uncommitted')
@@ -190,7 +190,7 @@ DECLARE
 	found_rows bigint;
 BEGIN
 	IF queue.locked_until_column IS NULL THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'They are locked until the transaction ends.';
+		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
 	END IF;
 	EXECUTE format('UPDATE %s AS q SET %I = $1 WHERE q.%I = %L AND q.%2$I = $2', ruststream.internal_label(queue.relation),
 		queue.locked_until_column, queue.id_column, id) USING extended, ruststream.internal_lease_of(lease);

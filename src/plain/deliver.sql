@@ -42,7 +42,7 @@ BEGIN
 	-- A statement_timeout does not fire a second time, so the session must not continue.
 	IF state.canceled IS NOT NULL THEN
 		RAISE query_canceled USING MESSAGE = state.canceled,
-			DETAIL = 'The delivery that was running has failed, and is settled as such.';
+			DETAIL = 'The running delivery counts as failed.';
 	END IF;
 END $$;
 

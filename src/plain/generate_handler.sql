@@ -222,7 +222,7 @@ BEGIN
 		OR EXISTS (SELECT FROM unnest(answers) AS a WHERE a.action IS NULL)
 	THEN
 		RAISE array_subscript_error USING
-			MESSAGE = format('the handler did not answer each of its %s rows', expected),
+			MESSAGE = format('the handler did not return an outcome for each of its %s rows', expected),
 			HINT = 'Return one outcome for each row, in the order of the rows.';
 	END IF;
 	RETURN ruststream.ack();

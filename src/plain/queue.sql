@@ -132,7 +132,7 @@ BEGIN
 	END IF;
 	IF queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL THEN
 		RAISE invalid_parameter_value USING
-			MESSAGE = 'a queue is either of the lease or of the advisory lock form',
+			MESSAGE = 'a queue cannot have both a lease column and a lock key',
 			HINT = 'Leave out locked_until_column or lock_key.';
 	END IF;
 	IF queue.fifo AND queue.group_column IS NULL THEN
@@ -175,12 +175,12 @@ BEGIN
 			RAISE datatype_mismatch USING
 				MESSAGE = format('column "%s" cannot be the %s column: it is of type %s',
 					role.column_name, role.name, format_type(role.atttypid, role.atttypmod)),
-				HINT = format('This role needs a column of type %s.', array_to_string(role.types, ', '));
+				HINT = format('Use a column of type %s.', array_to_string(role.types, ', '));
 		END IF;
 		IF role.attgenerated <> '' AND role.name IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until') THEN
 			RAISE generated_always USING
 				MESSAGE = format('column "%s" cannot be the %s column: it is a generated column', role.column_name, role.name),
-				HINT = 'This role needs a column that can be written.';
+				HINT = 'Use a column that can be written.';
 		END IF;
 		IF role.attnotnull AND role.name IN ('processed_at', 'locked_until') THEN
 			RAISE not_null_violation USING
@@ -207,7 +207,7 @@ BEGIN
 			WHERE c.name IS NOT NULL GROUP BY c.name HAVING count(*) > 1)
 	THEN
 		RAISE invalid_parameter_value USING
-			MESSAGE = 'one column cannot play two roles', HINT = 'Name another column for one of them.';
+			MESSAGE = 'one column cannot have two roles', HINT = 'Name another column for one of them.';
 	END IF;
 END $$;
 
@@ -250,7 +250,7 @@ BEGIN
 		ELSIF type <> ALL ('{int2,int4,int8,uuid,text,varchar,bool}'::regtype[]) THEN
 			RAISE datatype_mismatch USING
 				MESSAGE = format('column "%s" cannot be part of the lock key: it is of type %s', piece, type),
-				HINT = 'The columns of a lock key are integers, text, uuid or boolean.';
+				HINT = 'Use columns of type integer, text, uuid or boolean.';
 		END IF;
 		pieces := pieces || format('q.%I', piece);
 	END LOOP;
@@ -351,13 +351,13 @@ BEGIN
 	IF (ruststream.internal_queue_of(queue.relation)).relation IS NOT NULL THEN
 		RAISE duplicate_object USING
 			MESSAGE = format('table %s is already a queue', queue.relation),
-			HINT = 'To describe it anew, detach it first. This deletes its subscriptions.';
+			HINT = 'Detach it before you change its description. This deletes its subscriptions.';
 	END IF;
 	PERFORM ruststream.internal_store_queue(queue);
 	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
 		RAISE NOTICE USING
 			MESSAGE = format('queue %s has no index that serves its claims', ruststream.internal_label(queue.relation)),
-			HINT = format('Before anything can subscribe, run %s.', missing);
+			HINT = format('Before you subscribe, run %s.', missing);
 	END LOOP;
 END $$;
 

@@ -57,7 +57,7 @@ BEGIN
 	origins := ARRAY(SELECT DISTINCT s.queue FROM ruststream.internal_of_dead_letter(source, source_table) AS s);
 	IF origins = '{}' THEN
 		RAISE undefined_object USING
-			MESSAGE = format('"%s" is not the dead letter of a subscription that you own', source),
+			MESSAGE = format('"%s" is not the dead_letter of a subscription that you own', source),
 			HINT = 'Name a dead-letter group, or a dead-letter table.';
 	END IF;
 

@@ -42,7 +42,7 @@ BEGIN
 			END IF;
 		END IF;
 		IF wrong IS NULL AND (step !~ '^[0-9]{1,9}$' OR step ~ '^0+$') THEN
-			wrong := 'A step is a number from 1 on.';
+			wrong := 'A step is a positive number.';
 		END IF;
 		IF wrong IS NOT NULL THEN
 			RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not valid in a schedule', item), DETAIL = wrong;
@@ -163,7 +163,7 @@ BEGIN
 	IF s.queue IS DISTINCT FROM 'ruststream.schedule'::regclass THEN
 		RAISE undefined_object USING
 			MESSAGE = format('schedule "%s" does not exist', name),
-			HINT = 'The view ruststream.schedules lists the schedules.';
+			HINT = 'Look up the name in the view ruststream.schedules.';
 	END IF;
 END $$;
 

@@ -51,7 +51,7 @@ BEGIN
 	ELSIF s.handler_oid = 0 THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" has no handler', s.name),
-			HINT = 'Its workers claim rows with ruststream.claim.';
+			HINT = 'Claim its rows with ruststream.claim.';
 	END IF;
 END $$;
 
@@ -172,7 +172,7 @@ BEGIN
 		RETURN ruststream.internal_note_lost(state, report);
 	ELSIF outcome = 'stuck' THEN
 		RAISE WARNING 'row % of subscription "%" cannot be settled: %', report.id, state.subscription, report.message
-			USING HINT = 'This session skips the row. Fix the reported cause.';
+			USING HINT = 'Fix the reported cause. This session skips the row.';
 		state.held := state.held || report.id;
 		state.held_until := state.held_until || 'infinity'::timestamptz;
 	ELSIF outcome = 'retry' AND report.cause NOT IN ('answer', 'transient') THEN

@@ -130,7 +130,7 @@ BEGIN
 		report.state := '55000';
 		report.message := format('the handler answered dead_letter, but subscription "%s" has none', s.name);
 		report.detail := 'Its reason: ' || answer.reason;
-		report.hint := format('ruststream.alter_subscription(%L, dead_letter => ..) gives it one.', s.name);
+		report.hint := format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name);
 	END IF;
 	IF outcome IN ('retry', 'retry_after') AND report.attempt >= s.max_attempts AND report.cause NOT IN ('stays', 'transient') THEN
 		outcome := 'dead_letter';

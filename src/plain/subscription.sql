@@ -46,7 +46,7 @@ BEGIN
 	SELECT f.* INTO p FROM pg_proc AS f WHERE f.oid = handler;
 	IF p.prokind = 'p' THEN
 		IF ruststream.internal_form(queue) = 'row_lock' THEN
-			RETURN 'It is a procedure: a COMMIT inside it would drop the lock on the row.';
+			RETURN 'It is a procedure. A COMMIT inside it would release the lock on the row.';
 		END IF;
 		RETURN 'It is a procedure, which only the extension can call.';
 	END IF;
@@ -129,8 +129,8 @@ BEGIN
 			HINT = format(CASE WHEN s.source IS NOT NULL
 				THEN 'Write a function that takes the columns of the key (%2$s), optionally a ruststream.delivery, and returns ruststream.outcome or void.'
 				WHEN s.batch_size IS NOT NULL
-				THEN 'A batch handler takes an array of rows (%s[]), optionally a ruststream.delivery[], and returns ruststream.outcome[], ruststream.outcome or void.'
-				ELSE 'A handler takes the row (%s) or its payload, optionally a ruststream.delivery, and returns ruststream.outcome or void.'
+				THEN 'Write a function that takes an array of rows (%s[]), optionally a ruststream.delivery[], and returns ruststream.outcome[], ruststream.outcome or void.'
+				ELSE 'Write a function that takes the row (%s) or its payload, optionally a ruststream.delivery, and returns ruststream.outcome or void.'
 				END, queue.relation, array_to_string(ruststream.internal_key_types(s), ', '));
 	ELSIF cardinality(fitting) > 1 THEN
 		RAISE ambiguous_function USING
@@ -174,7 +174,7 @@ BEGIN
 		WHERE v.value NOT BETWEEN v.min AND v.max
 	LOOP
 		problem := format('%s cannot be %s', setting.name, setting.value);
-		hint := format('It is a number from %s to %s.', setting.min, setting.max);
+		hint := format('Use a number from %s to %s.', setting.min, setting.max);
 	END LOOP;
 	FOR setting IN SELECT * FROM (VALUES
 			('retry_delay', s.retry_delay, interval '0', interval '100 years'),
@@ -185,7 +185,7 @@ BEGIN
 		WHERE v.value NOT BETWEEN v.min AND v.max
 	LOOP
 		problem := format('%s cannot be %s', setting.name, setting.value);
-		hint := format('It is an interval from %s to %s.', setting.min, setting.max);
+		hint := format('Use an interval from %s to %s.', setting.min, setting.max);
 	END LOOP;
 	FOR setting IN SELECT * FROM (VALUES ('on_error', s.on_error), ('on_decode_error', s.on_decode_error)) AS v (name, value)
 		WHERE v.value IS NOT NULL
@@ -203,7 +203,7 @@ BEGIN
 		hint := 'It is "constant", "linear" or "exponential".';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
 		problem := 'max_attempts needs a dead_letter';
-		hint := 'Set dead_letter to a group or table for rows that have reached it.';
+		hint := 'Set dead_letter to a group or table for rows that reach the limit.';
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';
 		hint := 'Attach the queue with attempt_column.';
@@ -211,7 +211,7 @@ BEGIN
 		problem := format('queue %s has no groups', label);
 		hint := 'Leave out group_name, or attach the queue with group_column.';
 	ELSIF group_name = '*' AND queue.group_column IS NOT NULL AND NOT queue.fifo THEN
-		problem := format('group_name "*" reads every group of a fifo queue, which %s is not', label);
+		problem := format('group_name "*" needs a fifo queue, which %s is not', label);
 		hint := 'Subscribe once for each group, or attach the queue with fifo => true.';
 	ELSIF s.dead_letter_group IN (group_name, '*') THEN
 		problem := format('dead_letter cannot be the group "%s"', s.dead_letter_group);
@@ -295,7 +295,7 @@ BEGIN
 			(SELECT p.proowner FROM pg_proc AS p WHERE p.oid = s.handler_oid)))
 	THEN
 		RAISE insufficient_privilege USING
-			MESSAGE = 'a superuser can only subscribe to tables and with handlers owned by superusers',
+			MESSAGE = 'a superuser can only subscribe if superusers own the table and the handler',
 			HINT = 'Subscribe as the table''s owner.';
 	END IF;
 END $$;
@@ -350,7 +350,7 @@ BEGIN
 			IF s.dead_letter_table IS NULL THEN
 				RAISE undefined_table USING
 					MESSAGE = format('dead_letter is not a table: "%s" does not exist', settings ->> 'dead_letter'),
-					HINT = format('The queue has no groups, so dead_letter names a table: make it with CREATE TABLE .. (LIKE %s).',
+					HINT = format('Create it with CREATE TABLE .. (LIKE %s). The queue has no groups, so dead_letter must be a table.',
 						queue.relation);
 			END IF;
 		END IF;
@@ -414,7 +414,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF s.name = '' OR octet_length(s.name) > 63 THEN
-		RAISE invalid_name USING MESSAGE = 'the name of a subscription has 1 to 63 bytes';
+		RAISE invalid_name USING MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
 	ELSIF (ruststream.internal_subscription_of(s.name)).id IS NOT NULL THEN
 		PERFORM ruststream.internal_note_pause(s.name, false);
 	END IF;

@@ -142,8 +142,8 @@ BEGIN
 		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain]
 		WHEN s.handler_oid = 0 THEN ARRAY['ready',
-			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks that go before it.', task.id), NULL]
-		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks that go before it.', task.id), drain]
+			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL]
+		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain]
 	END;
 END $$;
 

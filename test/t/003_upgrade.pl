@@ -162,14 +162,14 @@ is($node->safe_psql('from_plain', $members), $fresh, 'after replacing the plain 
 sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
 from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET title = 'changed' WHERE id = 1});
 from_plain(q{CALL ruststream.wait_for('index_article')});
-is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new', 'changes are handled, from before and after it');
+is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new', 'changes from before and after the replacement are handled');
 is(from_plain(q{SELECT state, ready > 0 FROM ruststream.status WHERE subscription = 'paused'}), 'paused|t', 'a paused subscription stays paused');
 wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
 wait_for($node, q{SELECT string_agg(id::text, ',') = '3' FROM app.run}, 'rows that coalesce share a run', 't', 'from_plain');
 is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "\n0",
-	'workers in other languages go on');
+	'workers in other languages can still claim');
 from_plain('DROP TABLE app.article');
 is(from_plain(q{SELECT to_regclass('app.index_article_changes'), count(*) FROM ruststream.status WHERE subscription IN ('index_article', 'paused')}), '|0',
-	'a followed table takes its change queues with it');
+	'dropping a followed table drops its change queues');
 
 done_testing();

@@ -271,9 +271,9 @@ $node->safe_psql('postgres', 'ALTER TABLE app.jobs OWNER TO app');
 
 # A superuser does not deliver from a table of another role.
 $node->safe_psql('postgres', 'ALTER ROLE app SUPERUSER; ALTER TABLE app.jobs OWNER TO neighbour');
-stops('app', '%superuser%', 'a superuser and a table of somebody else');
+stops('app', '%superuser%', 'a superuser and a table of another role');
 $node->safe_psql('postgres', 'ALTER TABLE app.jobs OWNER TO app; ALTER ROLE app NOSUPERUSER');
-recovers('app', 'a superuser and a table of somebody else');
+recovers('app', 'a superuser and a table of another role');
 
 # ------------------------------------------------- handler, columns and index
 

@@ -98,7 +98,7 @@ CREATE FUNCTION root_handle(job root_jobs) RETURNS void LANGUAGE sql AS $$
 SQL
 sql(q{SET SESSION AUTHORIZATION root; SELECT ruststream.subscribe('root', 'root_jobs', 'root_handle')});
 sql(q{INSERT INTO root_jobs (payload) VALUES ('{}')});
-wait_for_empty($node, 'root_jobs', 'a superuser delivers, although his settings choose another role');
+wait_for_empty($node, 'root_jobs', 'a superuser delivers, although its settings choose another role');
 is(sql('SELECT DISTINCT who FROM root_done'), 'root root', 'the handler runs as the superuser');
 
 # The owner changes while a worker is idle.  The supervisor is stopped, so it cannot tell the
@@ -171,7 +171,7 @@ for my $table ('parts_all', 'dead_all')
 	wait_for($node, "SELECT broken FROM ruststream.internal_counters() AS c JOIN ruststream.subscription AS s"
 		  . " ON s.id = c.subscription_id WHERE s.name = 'parts'",
 		'the supervisor starts no other worker', qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
-		  . " the owner of table public.$table is not");
+		  . " but the owner of table public.$table is not");
 	is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 	sql("ALTER TABLE $table OWNER TO CURRENT_USER");
 	wait_for_empty($node, 'parts', "the task is delivered when a superuser owns $table again");

@@ -100,7 +100,7 @@ sub start_slow
 	is(ask("SELECT ready, running, in_work FROM ruststream.status WHERE subscription = '$queue'"), '0|8|8',
 		"$queue: status counts all of its rows");
 	is(ask("SELECT ready, running, in_work FROM ruststream.stat_queue WHERE queue = '$queue'::regclass"), '0|8|8',
-		"$queue: so does stat_queue");
+		"$queue: stat_queue counts all of its rows");
 	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }
 

@@ -79,11 +79,11 @@ is(run_as('app', q{SELECT string_agg(sqlstate, ',' ORDER BY at) FROM ruststream.
 
 (undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(cancel c)), q{CALL ruststream.drain('jobs')});
 like($error, qr/ERROR:  query_canceled/, 'a cancel ends the drain');
-is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'cancel', 'but its row waits, and the next drain goes on');
+is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'cancel', 'the cancelled row waits, and the next drain continues');
 
 (undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(sleep d)), q{SET statement_timeout = '1 s'}, q{CALL ruststream.drain('jobs')});
-like($error, qr/ERROR:  canceling statement due to statement timeout/, 'so does statement_timeout');
-is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'sleep', 'and its row waits');
+like($error, qr/ERROR:  canceling statement due to statement timeout/, 'statement_timeout ends the drain');
+is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'sleep', 'the row that timed out waits');
 
 run_as('app', 'DELETE FROM app.jobs', <<'SQL', insert(qw(stuck e f)));
 CREATE FUNCTION app.refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'stays as it is'; END$$;
@@ -92,7 +92,7 @@ CREATE CONSTRAINT TRIGGER refuse AFTER UPDATE OR DELETE ON app.jobs DEFERRABLE I
 SQL
 (undef, $error) = run_as('app', q{CALL ruststream.drain('jobs')});
 like($error, qr/WARNING:  row \d+ of subscription "jobs" cannot be settled: stays as it is/, 'a drain says that it skips a row that cannot be settled');
-is(run_as('app', $waiting), 'stuck', 'and delivers the others');
+is(run_as('app', $waiting), 'stuck', 'that drain delivers the other rows');
 run_as('app', 'DROP TRIGGER refuse ON app.jobs', 'DELETE FROM app.jobs', 'TRUNCATE app.done');
 
 run_as('app', insert('delete next', 'deleted', 'g'), q{CALL ruststream.drain('jobs')});
@@ -117,7 +117,7 @@ run_as('app', insert('h'), 'ALTER TABLE app.jobs ADD COLUMN more text', 'ALTER T
 is(run_as('app', 'SELECT string_agg(word, \',\') FROM app.done'), 'h', 'a changed table is served');
 
 run_as('app', insert('i'), q{SET default_transaction_isolation = 'repeatable read'}, q{CALL ruststream.drain('jobs')});
-is(run_as('app', $waiting), '', 'at another default level, too');
+is(run_as('app', $waiting), '', 'the table is also served at another default level');
 
 my $again = q{CREATE FUNCTION app.handle(job app.jobs) RETURNS void LANGUAGE sql AS $$INSERT INTO app.done VALUES (job.id, 'again')$$};
 (undef, $error) = run_as('app', insert('k'), 'DROP FUNCTION app.handle', q{CALL ruststream.drain('jobs')}, q{CALL ruststream.work('0 s')}, $again,
@@ -154,13 +154,13 @@ SQL
 is(run_as('app', q{SELECT count(*), min(headers ->> 'ruststream-reason') FROM app.dead}), '3|no address', 'dead letters say why');
 is(run_as('app', 'SET search_path = app', q{SELECT ruststream.redrive('dead', 2), ruststream.redrive('lost')},
 	'SELECT string_agg(headers::text, \',\') FROM mail', 'SELECT group_name, count(*) FROM grouped GROUP BY 1'),
-	qq{2|3\n{"kept": "yes"},{"kept": "yes"}\nletters|3}, 'and go back where they came from');
+	qq{2|3\n{"kept": "yes"},{"kept": "yes"}\nletters|3}, 'redrive moves dead letters back to their origin');
 is(run_as('app', 'SET search_path = app', q{SELECT ruststream.alter_subscription('letters', dead_letter => 'later')},
 	q{UPDATE grouped SET group_name = 'later'}, q{SELECT ruststream.redrive('later', id => max(id)::text) FROM grouped},
 	q{SELECT ruststream.redrive('dead', id => id::text) FROM dead}, 'SELECT group_name, count(*) FROM grouped GROUP BY 1 ORDER BY 1',
-	'SELECT count(*) FROM mail'), "\n1\n1\nlater|2\nletters|1\n3", 'one by one, if an id is given');
+	'SELECT count(*) FROM mail'), "\n1\n1\nlater|2\nletters|1\n3", 'redrive with an id moves one dead letter');
 (undef, $error) = run_as('stranger', q{SELECT ruststream.redrive('lost')});
-like($error, qr/is not the dead letter of a subscription that you own/, 'but not for strangers');
+like($error, qr/is not the dead_letter of a subscription that you own/, 'a stranger has no access to dead letters');
 
 # ------------------------------------------------------------------ schedules
 
@@ -210,7 +210,7 @@ is(run_as('app', 'SET TimeZone = UTC', sprintf($why, 4)),
 is(run_as('app', q{SELECT ruststream.pause('asked')}, sprintf($why, 2), q{SELECT ruststream.resume('asked')}),
 	qq{\npaused|Subscription asked is paused.|SELECT ruststream.resume('asked')\n}, 'a paused subscription');
 is(run_as('app', sprintf($why, 2)), 'group|Task 2 waits for task 1, which has the same FIFO group. Task 1 is due. '
-	  . q{The next session that delivers takes it after the tasks that go before it.|CALL ruststream.drain('asked')}, 'a task behind another one');
+	  . q{The next session that delivers takes it after the tasks ahead of it.|CALL ruststream.drain('asked')}, 'a task behind another one');
 my $locker = $node->background_psql('plain', extra_params => [ '-U', 'app' ]);
 $locker->query_safe('BEGIN; SELECT FROM app.asked WHERE id = 1 FOR UPDATE');
 my $pid = run_as('app', q{SELECT pid FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '1'});
@@ -219,12 +219,12 @@ is(run_as('app', sprintf($why, 1), q{SELECT running, ready FROM ruststream.statu
 $locker->quit;
 is(run_as('app', q{SELECT outcome, error, changes FROM ruststream.rehearse('asked', '2')}, q{SELECT outcome, error FROM ruststream.rehearse('asked', '3')},
 	'SELECT count(*) FROM app.seen'), qq{ack||{"app.seen": {"deleted": 0, "updated": 0, "inserted": 1}}\nretry_after|division by zero\n0},
-	'a rehearsal tells the outcome, and leaves nothing');
+	'a rehearsal reports the outcome, and has no effect');
 run_as('app', q{CALL ruststream.drain('asked')});
 like(run_as('app', sprintf($why, 1), sprintf($why, 3)), qr/^finished\|.*\nnot_due\|.*It failed at .*: division by zero/, 'a finished task, and one that failed');
 is(run_as('stranger', 'SELECT count(*) FROM ruststream.internal_counters()'), '0', 'the counters of others are not shown');
 (undef, $error) = run_as('stranger', sprintf($why, 1));
-like($error, qr/permission denied/, 'nor are their tasks explained');
+like($error, qr/permission denied/, 'the tasks of other roles are not explained');
 
 # ------------------------------------------------------ several sessions, a kill
 
@@ -251,7 +251,7 @@ my @sessions = map { IPC::Run::start([ 'psql', '-XqAt', '-U', 'app', '-d', $node
 wait_for($node, 'SELECT count(*) > 20 FROM app.effect', 'several sessions deliver', 't', 'plain');
 run_as('app', q{SELECT pg_terminate_backend(min(pid)) FROM pg_stat_activity WHERE query LIKE 'CALL%' AND usename = 'app'});
 wait_for($node, 'SELECT count(*) = 0 FROM (SELECT FROM app.locked UNION ALL SELECT FROM app.lent UNION ALL SELECT FROM app.shared'
-	  . ' UNION ALL SELECT FROM app.grouped_rows UNION ALL SELECT FROM app.parted) AS q', 'until nothing is left, also after one was terminated', 't', 'plain');
+	  . ' UNION ALL SELECT FROM app.grouped_rows UNION ALL SELECT FROM app.parted) AS q', 'all tasks end, although one session was terminated', 't', 'plain');
 run_as('app', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'CALL%' AND usename = 'app'});
 IPC::Run::finish($_) for @sessions;
 is(run_as('app', 'SELECT count(*), count(DISTINCT (queue, id)) FROM app.effect'), '300|300', 'each task has one effect');
@@ -265,12 +265,12 @@ for my $statement (q{CALL ruststream.drain('jobs')}, q{SELECT ruststream.pause('
 	like($error, qr/must be a member of the owner of subscription "jobs"/, "a stranger cannot: $statement");
 }
 (undef, $error) = run_as('stranger', q{SELECT ruststream.detach_queue('app.jobs')});
-like($error, qr/permission denied|must be owner/, 'nor detach the queue');
+like($error, qr/permission denied|must be owner/, 'a stranger cannot detach the queue');
 (undef, $error) = run_as('stranger', 'SELECT * FROM ruststream.subscription');
-like($error, qr/permission denied/, 'nor read the tables');
+like($error, qr/permission denied/, 'a stranger cannot read the tables');
 (undef, $error) = run_as('stranger', q{SELECT ruststream.internal_forget(1)});
-like($error, qr/permission denied/, 'nor write them');
-is(run_as('stranger', 'SELECT count(*) FROM ruststream.status'), '0', 'and sees nothing of the subscription');
+like($error, qr/permission denied/, 'a stranger cannot write the tables');
+is(run_as('stranger', 'SELECT count(*) FROM ruststream.status'), '0', 'a stranger sees nothing of the subscription');
 
 # ------------------------------- one role's code in the session of another
 
@@ -297,11 +297,11 @@ CREATE FUNCTION pause_too() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM s
 CREATE TRIGGER pause_too BEFORE DELETE ON refers FOR EACH ROW EXECUTE FUNCTION pause_too();
 SQL
 (undef, $error) = run_as('app', 'DELETE FROM app.referred', 'REVOKE USAGE ON SCHEMA app FROM stranger');
-like($error, $refused, "nor can a trigger of a table that refers to the owner's");
+like($error, $refused, "a trigger of a referencing table cannot pause the subscription");
 
 (undef, $error) = run_as('stranger', q{SELECT ruststream.internal_subscription_of('jobs', 'app')}, q{SELECT ruststream.internal_subscription_of('jobs', NULL)},
 	'CREATE TABLE stranger.kept (caller ruststream.internal_role)');
-like($error, qr/ERROR:  value for domain ruststream.internal_role violates check.*$refused.*ERROR:  permission denied for type/s, 'and nobody names another role as the caller');
+like($error, qr/ERROR:  value for domain ruststream.internal_role violates check.*$refused.*ERROR:  permission denied for type/s, 'a role cannot name another role as the caller');
 
 run_as('stranger', <<'SQL');
 SET search_path = stranger;
@@ -322,8 +322,8 @@ is(run_as('postgres', q{SELECT ready FROM ruststream.status WHERE subscription =
 	'the status calls no cast of a column');
 
 (undef, $error) = run_as('postgres', 'SELECT count(ready) FROM ruststream.status');
-is($error, '', 'nor a function in an index');
-is(run_as('stranger', q{SELECT ready FROM ruststream.status WHERE subscription = 'folded'}), '0', 'but its owner sees the counts');
+is($error, '', 'the status calls no function in an index');
+is(run_as('stranger', q{SELECT ready FROM ruststream.status WHERE subscription = 'folded'}), '0', 'the owner still sees the counts');
 
 for my $become ('SET ROLE app', 'SET SESSION AUTHORIZATION app')
 {
@@ -338,7 +338,7 @@ CREATE TABLE dead_x (LIKE "x(id)" INCLUDING ALL);
 SELECT ruststream.subscribe('x', '"x(id)"', NULL, dead_letter => 'dead_x');
 INSERT INTO dead_x (payload, headers) VALUES ('1', '{"ruststream-origin-queue": "app.x(id)"}');
 SQL
-is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FROM app."x(id)"'), "1\n1", 'the name of a queue in a header is no SQL');
+is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FROM app."x(id)"'), "1\n1", 'the name of a queue in a header is not executed as SQL');
 
 (undef, $error) = run_as('app', 'SET client_min_messages = warning', 'DROP TABLE app.jobs CASCADE', q{SELECT ruststream.create_queue('app.jobs')}, q{SET search_path = app},
 	q{SELECT count(*) FROM ruststream.status});

@@ -93,7 +93,7 @@ $gate->query_safe("INSERT INTO q$_ (payload) VALUES ('{}'); LOCK TABLE q$_") for
 $node->safe_psql('postgres', q(INSERT INTO q9 (id, payload) OVERRIDING SYSTEM VALUE VALUES (3000, '{}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q9' AND id = 3000", 'no worker waits for a locked table', '1');
 $gate->query_safe('COMMIT');
-wait_for_empty($node, "q$_", 'unlocked, it goes on') for 1 .. $most + 1;
+wait_for_empty($node, "q$_", 'deliveries resume when the table is unlocked') for 1 .. $most + 1;
 is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure"), '0', 'no deliveries have overlapped');
 
 # Two workers are idle.  One of them knows when the next row is due, and then becomes busy.
@@ -178,7 +178,7 @@ $roles->safe_psql('other', 'CREATE EXTENSION ruststream');
 new_role($roles, 'elsewhere', 'SELECT', 'other');
 wait_for($roles, 'SELECT NOT EXISTS (SELECT FROM elsewhere.jobs)', 'a role in another database also gets a worker', 't', 'other');
 $roles->safe_psql('postgres', 'DROP TABLE endless');
-wait_for_empty($roles, "busy$_.jobs", 'each comes to its end') for 1 .. 6;
+wait_for_empty($roles, "busy$_.jobs", 'all tasks end') for 1 .. 6;
 $roles->stop;
 
 done_testing();

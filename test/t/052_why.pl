@@ -81,7 +81,7 @@ sub is_cause
 	$node->poll_query_until('postgres', "SELECT cause = '$cause' FROM ruststream.why('$name', '$id')");
 	my $why = why($name, $id, $role);
 	is($why->{cause}, $cause, "$name: $cause");
-	like($why->{explanation}, $like, "$name: .. and it says more") if defined $like;
+	like($why->{explanation}, $like, "$name: the explanation has the details") if defined $like;
 	note("$why->{explanation}  ", $why->{remedy} // '');
 	return $why;
 }
@@ -126,7 +126,7 @@ my $gated = '{"gate": 1}';
 # ------------------------------------------------------------------ the task itself
 
 make('plain', "keep_processed => true");
-is(is_cause('plain', 1, 'gone')->{remedy}, undef, 'nothing helps a task that does not exist');
+is(is_cause('plain', 1, 'gone')->{remedy}, undef, 'a task that does not exist has no remedy');
 
 my $session = session("BEGIN; INSERT INTO plain (payload) VALUES ('{}')");
 is_cured('plain', 1, 'uncommitted', session => $session, like => qr/^Process \d+ has inserted task 1/);
@@ -208,11 +208,11 @@ as('other', "SELECT ruststream.subscribe('secret', 'secret', 'handler', poll_int
 $id = publish('secret');
 is(why('secret', $id, 'other')->{cause}, 'gone', 'a role that does not see a task does not learn of it');
 sql('REVOKE UPDATE ON secret FROM other');
-is(why('secret', $id, 'other')->{cause}, 'gone', '.. nor if its subscription is broken');
+is(why('secret', $id, 'other')->{cause}, 'gone', 'a broken subscription does not reveal a hidden task');
 sql('GRANT UPDATE ON secret TO other');
 $session = session("BEGIN; INSERT INTO secret (id, payload) OVERRIDING SYSTEM VALUE VALUES (100, '{}')");
-is(why('secret', 100, 'other')->{cause}, 'gone', '.. nor before it is committed');
-is(why('secret', 100)->{cause}, 'uncommitted', '.. but the owner of the table does');
+is(why('secret', 100, 'other')->{cause}, 'gone', 'an uncommitted task is not revealed');
+is(why('secret', 100)->{cause}, 'uncommitted', 'the owner of the table learns of the task');
 $session->query_safe('ROLLBACK');
 is_cured('secret', $id, 'hidden');
 
@@ -256,7 +256,7 @@ sql("SELECT ruststream.resume('plain')");
 $sharer->query_safe('COMMIT');
 $why = is_cause('plain', $id, 'locked', qr/^Process \d+ has locked task $id/);
 unlike($why->{explanation}, qr/KEY SHARE/, 'a query that the server hides is not shown');
-like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*KEY SHARE/, '.. but to those who may see it');
+like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*KEY SHARE/, 'the query is shown to roles that may see it');
 $node->safe_psql('postgres', $why->{remedy});
 has_started('plain', $id);
 

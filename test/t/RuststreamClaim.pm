@@ -49,7 +49,7 @@ SQL
 		q{SELECT ruststream.publish('checked', '1')}, 'BEGIN', q{SELECT id FROM ruststream.claim('checked')}, 'SAVEPOINT s', 'INSERT INTO month VALUES (1)',
 		q{SELECT ruststream.settle('checked', '1')}, 'ROLLBACK TO s', q{SELECT ruststream.settle('checked', '1', ruststream.failed('twice', '23505'))}, 'COMMIT');
 	like($error, qr/duplicate key value violates unique constraint "month_pkey"/, 'a settlement checks the deferred constraints of the handler');
-	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'so that the worker can report the violation');
+	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
 	# Claim one row of each group.  Another session then finds no row, and its claim keeps no guards.
 	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('lines', 10)}, q{SELECT count(*) FROM ruststream.claim('lines', 10)},

@@ -68,33 +68,34 @@ typedef struct RoleRule
 
 static const RoleRule role_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = {.types = {INTEGER_TYPES, UUIDOID, TEXT_TYPES},
-					.hint = "An id is of type smallint, integer, bigint, uuid, text or varchar."},
+					.hint =
+						"Use a column of type smallint, integer, bigint, uuid, text or varchar."},
 	[RS_ROLE_GROUP] = {.types = {TEXT_TYPES},
-					   .hint = "A group is of type text or varchar.",
+					   .hint = "Use a column of type text or varchar.",
 					   .settled = true},
 	[RS_ROLE_PRIORITY] = {.types = {INTEGER_TYPES},
-						  .hint = "A priority is of type smallint, integer or bigint."},
+						  .hint = "Use a column of type smallint, integer or bigint."},
 	[RS_ROLE_PARTITION_KEY] = {.types = {INTEGER_TYPES, UUIDOID, TEXT_TYPES, BOOLOID},
-							   .hint = "A partition key is of an integer type, uuid, text, varchar "
+							   .hint = "Use a column of an integer type, uuid, text, varchar "
 									   "or boolean."},
 	[RS_ROLE_RETRY_AFTER] = {.types = {TIMESTAMPTZOID},
-							 .hint = "This role needs a column of type timestamp with time zone.",
+							 .hint = "Use a column of type timestamp with time zone.",
 							 .settled = true},
 	[RS_ROLE_ATTEMPT] = {.types = {INTEGER_TYPES},
-						 .hint = "An attempt is of type smallint, integer or bigint.",
+						 .hint = "Use a column of type smallint, integer or bigint.",
 						 .settled = true},
 	[RS_ROLE_PROCESSED_AT] = {.types = {TIMESTAMPTZOID},
-							  .hint = "This role needs a column of type timestamp with time zone.",
+							  .hint = "Use a column of type timestamp with time zone.",
 							  .settled = true,
 							  .cleared = true},
 	[RS_ROLE_LOCKED_UNTIL] = {.types = {TIMESTAMPTZOID},
-							  .hint = "This role needs a column of type timestamp with time zone.",
+							  .hint = "Use a column of type timestamp with time zone.",
 							  .settled = true,
 							  .cleared = true},
 	[RS_ROLE_HEADERS] = {.types = {JSONBOID, JSONOID},
-						 .hint = "Headers are of type jsonb or json."},
+						 .hint = "Use a column of type jsonb or json."},
 	[RS_ROLE_PUBLISHED_AT] = {.types = {TIMESTAMPTZOID},
-							  .hint = "This role needs a column of type timestamp with time zone."},
+							  .hint = "Use a column of type timestamp with time zone."},
 };
 
 static const Oid lock_key_types[MAX_ROLE_TYPES] = {INTEGER_TYPES, UUIDOID, TEXT_TYPES, BOOLOID};
@@ -165,20 +166,20 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 					   rs_relation_label(RelationGetRelid(relation)), rs_role_word(role),
 					   format_type_with_typemod(attribute->atttypid, attribute->atttypmod)),
 				errdetail("It rounds stored times, and a lease is recognized by its exact time."),
-				errhint("This role needs a column of type timestamp with time zone, without a "
+				errhint("Use a column of type timestamp with time zone, without a "
 						"precision."));
 
 	if (rule->settled && attribute->attgenerated != '\0')
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
 				errmsg("column \"%s\" cannot be the %s column: it is a generated column", name,
 					   rs_role_word(role)),
-				errhint("This role needs a column that can be written."));
+				errhint("Use a column that can be written."));
 	if (rule->settled && attribute->attidentity == ATTRIBUTE_IDENTITY_ALWAYS)
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
 				errmsg("column \"%s\" cannot be the %s column: it is an identity column defined as "
 					   "GENERATED ALWAYS",
 					   name, rs_role_word(role)),
-				errhint("This role needs a column that can be written."));
+				errhint("Use a column that can be written."));
 	if (rule->cleared && attribute->attnotnull)
 		ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 				errmsg("column \"%s\" cannot be the %s column: it is NOT NULL", name,
@@ -463,7 +464,7 @@ check_relation(Relation relation)
 				errhint("Use an ordinary or partitioned table, because deliveries lock its rows."));
 	if (relation->rd_rel->relpersistence == RELPERSISTENCE_TEMP)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("table %s is temporary", label),
-				errhint("Other sessions cannot see it: use a permanent or unlogged table."));
+				errhint("Use a permanent or unlogged table, which other sessions can see."));
 	if (relid < FirstNormalObjectId || IsCatalogRelation(relation))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("%s is a system table", label),
 				errhint("Use a table of your own."));

@@ -185,7 +185,8 @@ refuse_other_version(void)
 {
 	ereport(
 		ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-		errmsg("extension \"ruststream\" in this database has another version than its library"),
+		errmsg(
+			"extension \"ruststream\" in this database does not match the version of its library"),
 		errdetail("The library has version %s.", RUSTSTREAM_VERSION),
 		errhint("Run ALTER EXTENSION ruststream UPDATE."));
 }
@@ -271,7 +272,7 @@ rs_subscription_id(const char *name, bool missing_ok)
 	if (!missing_ok)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("subscription \"%s\" does not exist", name),
-				errhint("The view ruststream.status lists the subscriptions."));
+				errhint("Look up the name in the view ruststream.status."));
 	return 0;
 }
 

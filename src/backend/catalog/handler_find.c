@@ -252,14 +252,14 @@ refuse(const RsHandlerUse *use, const char *text, const char *detail)
 				   quote_qualified_identifier(queue->table.schema, queue->table.name)),
 			errdetail_internal("%s", detail),
 			use->batch
-				? errhint("A batch handler takes an array of rows (%s[]), optionally a "
+				? errhint("Write a function that takes an array of rows (%s[]), optionally a "
 						  "ruststream.delivery[], and returns ruststream.outcome[], one for each "
 						  "row, or one ruststream.outcome for all, or void.",
 						  format_type_be(queue->row_type))
 			: is_schedule(queue)
-				? errhint("The handler of a schedule takes no argument or the scheduled time "
+				? errhint("Write a function that takes no argument or the scheduled time "
 						  "(timestamptz), and returns ruststream.outcome or void.")
-				: errhint("A handler takes the row (%s) or its payload, optionally a "
+				: errhint("Write a function that takes the row (%s) or its payload, optionally a "
 						  "ruststream.delivery, and returns ruststream.outcome or void.",
 						  format_type_be(queue->row_type)));
 }

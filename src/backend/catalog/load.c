@@ -130,8 +130,8 @@ bind_commit(const RsRow *row, RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("batch_size and deliveries_per_commit cannot be combined"),
 				errdetail("A batch is one delivery of several rows, with a commit of its own."),
-				errhint("Leave out deliveries_per_commit, or batch_size for a handler that takes "
-						"one row at a time."));
+				errhint("Leave out deliveries_per_commit. If the handler takes one row at a time, "
+						"leave out batch_size instead."));
 	if (rs_table_form(&subscription->queue.table) != RS_FORM_ROW_LOCK)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("deliveries_per_commit needs a queue of the row lock form"),
@@ -444,6 +444,6 @@ rs_subscription_load(int32 id, bool missing_ok, MemoryContext parent)
 	if (!missing_ok)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("subscription %d does not exist", id),
-				errhint("The view ruststream.status lists the subscriptions."));
+				errhint("Look up the name in the view ruststream.status."));
 	return NULL;
 }

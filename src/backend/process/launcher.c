@@ -392,12 +392,11 @@ recover_from_crash(void)
 						  errdetail("Attempt " INT64_FORMAT ", process %d, database %u.",
 									crashed->attempt, (int) crashed->pid, crashed->database)));
 		ereport(LOG,
-				(errmsg_plural("ruststream starts again in %ld ms, after %d crash of the server",
-							   "ruststream starts again in %ld ms, after %d crashes of the server "
-							   "in a row",
-							   crash->in_a_row,
-							   TimestampDifferenceMilliseconds(now, rs_shared->quiet_until),
-							   crash->in_a_row)));
+				(errmsg_plural(
+					"ruststream starts again in %ld ms, after %d crash of the server",
+					"ruststream starts again in %ld ms, after %d consecutive crashes of the server",
+					crash->in_a_row, TimestampDifferenceMilliseconds(now, rs_shared->quiet_until),
+					crash->in_a_row)));
 	}
 
 	while (rs_steady_now() < rs_shared->quiet_until)

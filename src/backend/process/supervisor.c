@@ -82,13 +82,15 @@ check_superuser(RsSupervised *subscription, Oid relid, const char *owner)
 	if (!OidIsValid(table))
 		return true;
 	if (table == subscription->queue)
-		snprintf(subscription->problem, RS_REASON_BYTES,
-				 "its owner \"%s\" is a superuser or may become one, the owner of its queue is not",
-				 owner);
+		snprintf(
+			subscription->problem, RS_REASON_BYTES,
+			"its owner \"%s\" is a superuser or may become one, but the owner of its queue is not",
+			owner);
 	else
-		snprintf(subscription->problem, RS_REASON_BYTES,
-				 "its owner \"%s\" is a superuser or may become one, the owner of table %s is not",
-				 owner, rs_relation_label(table));
+		snprintf(
+			subscription->problem, RS_REASON_BYTES,
+			"its owner \"%s\" is a superuser or may become one, but the owner of table %s is not",
+			owner, rs_relation_label(table));
 	return false;
 }
 

@@ -76,9 +76,10 @@ get_counters(int32 subscription)
 	if (counters == NULL)
 	{
 		if (!rs_shared->subscriptions_full_logged)
-			ereport(LOG, (errmsg("ruststream counts for no more than %d subscriptions of a server",
-								 RS_MAX_SUBSCRIPTIONS),
-						  errdetail("Further subscriptions work, but show no counters.")));
+			ereport(LOG,
+					(errmsg("ruststream keeps counters for at most %d subscriptions per server",
+							RS_MAX_SUBSCRIPTIONS),
+					 errdetail("Further subscriptions work, but show no counters.")));
 		rs_shared->subscriptions_full_logged = true;
 		return NULL;
 	}

@@ -59,9 +59,9 @@ rs_database_get(Oid dboid)
 	if (database == NULL)
 	{
 		if (!rs_shared->databases_full_logged)
-			ereport(LOG, (errmsg("ruststream serves no more than %d databases of a server",
-								 RS_MAX_DATABASES),
-						  errdetail("Subscriptions of further databases get no workers.")));
+			ereport(LOG,
+					(errmsg("ruststream serves at most %d databases per server", RS_MAX_DATABASES),
+					 errdetail("Subscriptions of further databases get no workers.")));
 		rs_shared->databases_full_logged = true;
 		return NULL;
 	}

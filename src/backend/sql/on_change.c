@@ -57,7 +57,7 @@ check_source(Relation relation)
 				errhint("Follow the underlying tables instead."));
 	if (relation->rd_rel->relpersistence == RELPERSISTENCE_TEMP)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("table %s is temporary", label),
-				errhint("Other sessions cannot see it: use a permanent or unlogged table."));
+				errhint("Use a permanent or unlogged table, which other sessions can see."));
 	rs_refuse_inheritance(RelationGetRelid(relation));
 }
 
@@ -83,7 +83,7 @@ primary_key(Relation relation)
 		ereport(
 			ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 			errmsg("table %s has no primary key", rs_relation_label(RelationGetRelid(relation))),
-			errhint("Name the columns that the function takes in key."));
+			errhint("Set key to the columns that the function takes."));
 	return rs_array(NAMEOID, names, count);
 }
 

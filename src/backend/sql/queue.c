@@ -120,7 +120,7 @@ rs_refuse_inheritance(Oid relid)
 		find_inheritance_children(relid, NoLock) != NIL)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("table %s has inheritance children", rs_relation_label(relid)),
-				errhint("Use a partitioned table, or each child."));
+				errhint("Use a partitioned table, or use each child table separately."));
 }
 
 /* Return true if two descriptions have the same value in a column.  Its type is text or name. */
@@ -493,7 +493,7 @@ rs_sql_detach_queue(PG_FUNCTION_ARGS)
 	if (rs_queue_row(relid) == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("table %s is not a queue", rs_relation_label(relid)),
-				errhint("The view ruststream.stat_queue lists the queues."));
+				errhint("Look up the queue in the view ruststream.stat_queue."));
 
 	subscriptions = subscriptions_of(relid);
 	delete_queue(relid);

@@ -156,7 +156,7 @@ find_targets(Redrive *redrive, const char *subscription)
 		if (named == NULL)
 			ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 					errmsg("subscription \"%s\" does not exist", subscription),
-					errhint("The view ruststream.status lists the subscriptions."));
+					errhint("Look up the name in the view ruststream.status."));
 		if (!may_redrive(named))
 			ereport(
 				ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),

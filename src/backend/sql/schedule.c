@@ -507,7 +507,7 @@ check_schedule(const char *name)
 	if (!OidIsValid(owner))
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("schedule \"%s\" does not exist", name),
-				errhint("The view ruststream.schedules lists the schedules."));
+				errhint("Look up the name in the view ruststream.schedules."));
 	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 			errmsg("must be a member of the owner of schedule \"%s\"", name));
 }

@@ -198,7 +198,7 @@ is_uncommitted(Why *why)
 					  psprintf("COMMIT PREPARED %s", quote_literal_cstr(holder.gid)));
 	return answer(why,
 				  psprintf("Process %s has inserted task %s and has not committed. It is a "
-						   "session%s. The remedy is for that session.",
+						   "session%s. Run the remedy in that session.",
 						   holder.pid, why->task.id_text, holder.details),
 				  "COMMIT");
 }
@@ -645,8 +645,7 @@ static bool
 is_ready(Why *why)
 {
 	return answer(why,
-				  psprintf("Task %s is due. A worker%s takes it after the tasks that go before "
-						   "it.",
+				  psprintf("Task %s is due. A worker%s takes it after the tasks ahead of it.",
 						   why->task.id_text,
 						   is_claimed(why) ? " that calls ruststream.claim" : ""),
 				  NULL);
@@ -711,10 +710,10 @@ known_subscriptions(const Why *why)
 			result = lappend(result, lfirst(cell));
 	}
 	if (!why->sees_all && result == NIL)
-		ereport(
-			ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-			errmsg("permission denied for table %s", why->label),
-			errhint("Be a member of the role that owns the table or one of its subscriptions."));
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("permission denied for table %s", why->label),
+				errhint("Use a role that is a member of the owner of the table or of one of its "
+						"subscriptions."));
 	return result;
 }
 
