@@ -45,7 +45,6 @@ nav:
       - Installing: docs/installing.md
       - Functions that run after a change: docs/on-change.md
       - The plain SQL edition: docs/plain-sql.md
-      - After a change: docs/on-change.md
       - Schedules: docs/schedules.md
       - Recipes: examples/README.md
   - Workers in your language:
@@ -60,7 +59,6 @@ nav:
       - Leases: docs/leases.md
       - Advisory locks: docs/advisory-locks.md
   - Operating:
-      - Plain SQL edition: docs/plain-sql.md
       - Operations: docs/operations.md
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md
@@ -82,4 +80,5 @@ nav:
       - Conformance: docs/conformance.md
   - Source:
       - The source: src/README.md
+      - The conformance suite: test/conformance/README.md
       - Contributing: CONTRIBUTING.md

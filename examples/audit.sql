@@ -1,5 +1,5 @@
 /*
- * Audit: record every attempt, also the failed ones.
+ * Audit: record every attempt, including failed ones.
  *
  * If a payment fails, its writes are undone.  ruststream.autonomous commits the
  * record separately, so the record remains.
@@ -11,7 +11,7 @@ INSERT INTO account VALUES ('ada', 100), ('grace', 0);
 
 CREATE FUNCTION pay(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    PERFORM ruststream.autonomous(format('INSERT INTO audit VALUES (%L, %s)', delivery.id, delivery.attempt));
+    PERFORM ruststream.autonomous('INSERT INTO audit VALUES ($1, $2)', delivery.id, delivery.attempt);
 
     UPDATE account SET balance = balance + (task ->> 'amount')::numeric WHERE name = task ->> 'to';
     UPDATE account SET balance = balance - (task ->> 'amount')::numeric WHERE name = task ->> 'from';

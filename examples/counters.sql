@@ -6,6 +6,7 @@
  * group share a run.
  */
 CREATE TABLE member (member_id bigint PRIMARY KEY, team text);
+CREATE INDEX ON member (team);
 CREATE TABLE team_size (team text PRIMARY KEY, members bigint NOT NULL);
 
 CREATE FUNCTION count_members(changed_team text) RETURNS void LANGUAGE sql AS $$

@@ -1,9 +1,9 @@
 /*
  * Embeddings: send many texts to a model in one request.
  *
- * The handler receives up to 100 rows.  The queue uses leases, so no transaction is
- * open while the model works: the handler is a procedure, and writes at the end.
- * Replace the function embed by a call to your model.
+ * The handler receives up to 100 rows.  The queue uses leases, so no row is locked
+ * while the model works.  The call still holds a snapshot, like every SQL
+ * statement.  Replace the function embed by a call to your model.
  */
 CREATE TABLE document (document_id bigint PRIMARY KEY, content text, embedding real[]);
 SELECT ruststream.create_queue('embedding', form => 'lease');
@@ -20,7 +20,7 @@ DECLARE
 BEGIN
     SELECT array_agg(document_id), array_agg(content) INTO ids, texts
         FROM document WHERE document_id IN (SELECT (payload ->> 'document')::bigint FROM unnest(tasks));
-    COMMIT;     -- ends the transaction before the long call
+    COMMIT;     -- a procedure may commit between its steps
 
     UPDATE document SET embedding = vector
         FROM embed(texts) WHERE document_id = ids[place];

@@ -4,6 +4,7 @@
  * The page reads a single row instead of joining and sorting all orders.
  */
 CREATE TABLE customer_order (order_id bigint PRIMARY KEY, customer text, total numeric, ordered_on date);
+CREATE INDEX ON customer_order (customer);
 CREATE TABLE customer_page (customer text PRIMARY KEY, orders bigint, revenue numeric, last_order date);
 
 CREATE FUNCTION refresh_page(changed_customer text) RETURNS void LANGUAGE sql AS $$

@@ -5,7 +5,8 @@
 # with "<!-- sql", which prepare what a page assumes.  The lines that begin with "--"
 # directly below a statement are its expected output.  Workers may need a moment, so
 # the statement is repeated until its output is the expected one.  The extension exists
-# already, so a block that only creates it does not run.
+# already, so a block that only creates it does not run.  Other blocks that begin with
+# CREATE EXTENSION run as a superuser.
 use strict;
 use warnings;
 
@@ -31,7 +32,7 @@ sub anchors
 }
 
 my @broken;
-foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*.md')
+foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*.md', 'examples/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{
@@ -43,9 +44,16 @@ foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*
 }
 is_deeply(\@broken, [], 'all links between the pages are valid');
 
+my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/*.md';
+is_deeply(
+	[ sort(slurp_file(source_dir() . '/mkdocs.yml') =~ m{: docs/(\S+)$}mg) ],
+	[ sort map { m{/docs/([^/]+)\z} } @pages ],
+	"the website's navigation lists each page once");
+is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
+	[], 'all blocks of SQL are marked as such, so that they run');
+
 # The reference prints signatures of functions.  The SQL in the client's manual is for other databases, too.
-my @files = grep { !m{docs/(?:sql-reference|client)\.md$} }
-  map { glob(source_dir() . "/$_") } 'README.md', 'docs/*.md', 'examples/*.sql';
+my @files = grep { !m{docs/(?:sql-reference|client)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
@@ -58,7 +66,7 @@ sub run_sql
 	my ($output, $error) = ('', '');
 
 	my $status = $node->psql($database, "\\pset format aligned\n\\pset tuples_only off\n\\pset footer off\n$sql",
-		stdout => \$output, stderr => \$error, on_error_stop => 1, extra_params => [ '-U', 'app' ]);
+		stdout => \$output, stderr => \$error, on_error_stop => 1, extra_params => $sql =~ /\ACREATE EXTENSION/ ? [] : [ '-U', 'app' ]);
 	return ($status, $output, $error);
 }
 
