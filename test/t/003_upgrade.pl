@@ -74,8 +74,8 @@ INSERT INTO ruststream.queue (relation, id_column, fifo, locked_until_column, wa
 	VALUES ('leased', 'id', false, 'locked_until', false);
 INSERT INTO ruststream.subscription (name, queue, handler, handler_oid, owner, owner_name, database, system_identifier, paused,
 		workers, retry_delay, backoff, max_retry_delay, lease, poll_interval, deliveries_per_commit, max_commit_wait)
-	SELECT 'leased', 'leased', 'public.handle(leased)', 0, u.usesysid, u.usename, d.oid, 0, true,
-		0, '1 s', 'constant', '1 s', '30 s', '5 s', $deliveries_per_commit, '10 ms'
+	SELECT 'leased', 'leased', 'public.handle(leased)', 'handle'::regproc, u.usesysid, u.usename, d.oid,
+		(pg_control_system()).system_identifier, false, 1, '1 s', 'constant', '1 s', '30 s', '5 s', $deliveries_per_commit, '10 ms'
 	FROM pg_user AS u, pg_database AS d WHERE u.usename = current_user AND d.datname = current_database();
 SQL
 	return;
@@ -95,11 +95,14 @@ for my $version (grep { $_ ne $current } @old)
 	$node->safe_psql('postgres', "CREATE DATABASE $database");
 	$node->safe_psql($database, "CREATE EXTENSION ruststream VERSION '$version'");
 	subscribe_to_leases($database, 5);
+
+	# Follow docs/installing.md.  The subscription stays enabled, and writers continue.
+	$node->restart;
+	$node->safe_psql($database, 'INSERT INTO leased VALUES (4)');
 	$node->safe_psql($database, 'ALTER EXTENSION ruststream UPDATE');
 	is($node->safe_psql($database, 'SELECT deliveries_per_commit FROM ruststream.subscription'), '1',
 		"subscriptions to lease queues claim one row at a time after an update from $version");
-	$node->safe_psql($database, "SELECT ruststream.resume('leased'), ruststream.alter_subscription('leased', workers => 1)");
-	wait_for($node, 'SELECT count(*) = 3 FROM handled', "workers deliver the tasks that were there before an update from $version", 't', $database);
+	wait_for($node, 'SELECT count(*) = 4 FROM handled', "workers deliver the tasks that were there before an update from $version", 't', $database);
 	is($node->safe_psql($database, $members), $fresh, "after an update from $version, the catalog is that of a new installation");
 }
 
