@@ -5,7 +5,7 @@ ARG DEBIAN=trixie
 
 FROM postgres:$PG_MAJOR-$DEBIAN AS build
 ARG PG_MAJOR
-RUN apt-get update && apt-get install -y --no-install-recommends gcc make "postgresql-server-dev-$PG_MAJOR"
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make "postgresql-server-dev-$PG_MAJOR"
 COPY . /source
 RUN make -C /source && make -C /source install DESTDIR=/stage && \
 	mkdir -p /image/lib /image/share && \

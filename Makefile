@@ -84,15 +84,18 @@ $(DATA_built): src/plain/replace ruststream--$(EXTVERSION).sql $(PLAIN_SOURCES)
 install-client uninstall-client clean-client:
 	$(MAKE) -C src/client $(@:-client=)
 
+# The directory for packages and archives.
+DIST = dist
+
 # Debian packages of the extension and of the client.
 deb:
-	script/deb
+	script/deb $(DIST)
 
 # The archive of the last commit for PGXN.
 pgxn: pgxn_name = ruststream-$(shell sed -n 's/^    "version": "\(.*\)",/\1/p' META.json)
 pgxn:
-	mkdir -p dist
-	git archive --format=zip --prefix=$(pgxn_name)/ -o dist/$(pgxn_name).zip HEAD
+	mkdir -p $(DIST)
+	git archive --format=zip --prefix=$(pgxn_name)/ -o $(DIST)/$(pgxn_name).zip HEAD
 
 # Every object depends on every header, because there are few files.
 $(OBJS): $(RS_HEADERS) ruststream.control
