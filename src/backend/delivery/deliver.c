@@ -90,6 +90,14 @@ claim_rows(RsClaim *claim)
 		claim->stage = RS_STAGE_DECODE;
 		if (lane->keep != NULL)
 			lane->keep(claim->rows, claim->count);
+		/* A batch shows the lease of its first row, which was unknown when it was decoded. */
+		if (claim->batch.delivery.rows > 0)
+		{
+			RsDelivery *batch = &claim->batch.delivery;
+
+			batch->token = batch->row[0]->token;
+			batch->lease_number = batch->row[0]->lease_number;
+		}
 		RS_FAILPOINT(claim->rows->delivery.key != NULL ? "after_take" : "after_claim_commit");
 	}
 	/* The guards of groups and keys are locks of this session, but no handler's. */
