@@ -4,6 +4,7 @@ All of them get the same kills and have the same handler, which runs for two tas
 "ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".
 """
 
+import os
 import random
 import signal
 import subprocess
@@ -36,7 +37,8 @@ class Program(Postgres):
 
 	def set_up(self):
 		super().set_up()
-		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.host}&application_name=worker', 'PYTHONPATH': f'{HERE}/build/python'}
+		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.host}&application_name=worker',
+			'PYTHONPATH': f'{HERE}:{HERE}/build/python:{HERE}/../../../examples/workers/python'}
 		self.install()
 		self.worker = Service(self.command, f'{self.place}/worker', **self.environment)
 		self.cleanup.callback(self.worker.end)
@@ -45,7 +47,7 @@ class Program(Postgres):
 
 	def install(self):
 		"""Let the program create its tables.  It prints its version."""
-		version = subprocess.check_output([*self.command, 'install'], env=self.environment, text=True).split()[-1]
+		version = subprocess.check_output([*self.command, 'install'], env=os.environ | self.environment, text=True).split()[-1]
 		self.name = self.name.format(version)
 
 	def publish(self):
@@ -85,10 +87,10 @@ class Program(Postgres):
 			else:
 				kill(self.server.pid if kind == POSTMASTER else random.choice(sessions))
 		if kind != WORKER:
-			# Tasks that were claimed before the crash are not the next delivery.
 			self.wait_for_exit(old)
 			self.tasks.clear()
-		self.until(lambda: self.tasks.callers, f'a delivery after a kill of {kind}', 0.005)
+		# Wait for a handler's write, because a worker may call handlers before it notices that the server is gone.
+		self.until(lambda: 'settlement' in self.tasks.steps.values(), f'a delivery after a kill of {kind}', 0.005)
 		self.times[kind].append(time.monotonic() - killed_at)
 		return random.choice(steps)
 
@@ -117,7 +119,7 @@ class Example(Program):
 
 class Python(Example):
 	name = 'The worker in Python'
-	command = ['env', f'PYTHONPATH={HERE}/../../../examples/workers/python', sys.executable, f'{HERE}/ours.py']
+	command = [sys.executable, f'{HERE}/ours.py']
 
 
 class TypeScript(Example):
@@ -154,7 +156,8 @@ class GraphileWorker(Peer):
 
 class Procrastinate(Peer):
 	name = 'Procrastinate {}'
-	command = [sys.executable, f'{HERE}/with_procrastinate.py']
+	# Procrastinate advises against an application in the main module.
+	command = [sys.executable, '-c', 'import with_procrastinate']
 	add = "INSERT INTO procrastinate_jobs (queue_name, task_name) SELECT 'default', 'task' FROM new RETURNING id"
 	unfinished = "SELECT id, status = 'doing' AS is_locked FROM procrastinate_jobs WHERE status IN ('todo', 'doing')"
 

@@ -1,7 +1,7 @@
 # Build the programs of the SUBJECTS, and install the packages that they need into the directory build.
 
 EXAMPLES = ../../../examples/workers
-PIP = /usr/bin/python3 -m pip install --quiet --root-user-action=ignore --target build/python
+PIP = /usr/bin/python3 -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
 NPM_FLAGS = --loglevel=error --no-audit --no-fund
 
 BUILT = typescript go pgmq graphile-worker procrastinate river river-tx
