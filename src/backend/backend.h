@@ -415,7 +415,7 @@ typedef struct RsEngine
 	int32 subscription_id;
 	Oid queue; /* a worker only tries to lock it; InvalidOid: wait for it */
 	RsSubscription *subscription;
-	bool one_transaction; /* row lock form: claim, handler and settlement share it */
+	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler has transactions of its own, which keep its writes */
 	uint64 generation;  /* the catalog's generation at the last load */

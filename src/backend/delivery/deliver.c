@@ -48,12 +48,6 @@
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
-static const RsLane *const lanes[RS_FORM_COUNT] = {
-	[RS_FORM_ROW_LOCK] = &rs_row_lock_lane,
-	[RS_FORM_LEASE] = &rs_lease_lane,
-	[RS_FORM_ADVISORY_LOCK] = &rs_advisory_lock_lane,
-};
-
 /* -------------------------------------------------------------------- claiming */
 
 /* Claim rows.  Returns false, without a transaction, if there is nothing to deliver. */
@@ -61,7 +55,7 @@ static bool
 claim_rows(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
-	const RsLane *lane = lanes[rs_table_form(&engine->subscription->queue.table)];
+	const RsLane *lane = engine->lane;
 	int limit = rs_claim_limit(engine);
 
 	/* If the claim fails, rs_recover releases the keys of all these rows. */
@@ -84,7 +78,7 @@ claim_rows(RsClaim *claim)
 		engine->delivered = claim->count;
 		rs_decode_batch(claim);
 	}
-	if (!engine->one_transaction)
+	if (!engine->lane->one_transaction)
 	{
 		rs_engine_commit(engine, true);
 		claim->stage = RS_STAGE_DECODE;
@@ -120,7 +114,7 @@ settle_row(RsClaim *claim, RsWork *row)
 	claim->settling = row;
 	for (const rs_step *step = row->settlement.steps; *step != RS_STEP_END; step++)
 	{
-		if (engine->one_transaction && *step == RS_STEP_COMMIT)
+		if (engine->lane->one_transaction && *step == RS_STEP_COMMIT)
 			break;
 		if (!rs_take_step(claim, row, *step))
 		{
@@ -130,7 +124,7 @@ settle_row(RsClaim *claim, RsWork *row)
 		}
 	}
 	claim->settling = NULL;
-	if (!engine->one_transaction)
+	if (!engine->lane->one_transaction)
 		rs_conclude(row);
 }
 
@@ -143,9 +137,8 @@ settle_apart(RsClaim *claim, RsWork *row)
 {
 	ErrorData *error = row->error;
 	volatile bool settled = false;
-	volatile int tries = 0;
 
-	while (tries++ < RS_TRANSIENT_LIMIT)
+	for (volatile int tries = 0; tries < RS_TRANSIENT_LIMIT; tries++)
 	{
 		row->error = error;
 		PG_TRY();
@@ -168,16 +161,15 @@ settle_apart(RsClaim *claim, RsWork *row)
 	rs_recover_row(row);
 }
 
-/* Settle the rows that the handler took, or those of a batch that could not be decoded. */
+/* Settle the rows of a batch that failed to decode if "undecoded", else the call's other rows. */
 static void
-settle_call(RsClaim *claim, bool is_handled)
+settle_call(RsClaim *claim, bool undecoded)
 {
 	for (int i = 0; i < claim->called_count; i++)
 	{
 		RsWork *row = &claim->called[i];
-		bool did_not_decode = claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR;
 
-		if (did_not_decode == is_handled)
+		if (undecoded != (claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR))
 			continue;
 		if (claim->engine->handler_apart)
 			settle_apart(claim, row);
@@ -310,7 +302,7 @@ conclude(const RsClaim *claim)
 		RsWork *row = &claim->rows[i];
 
 		all_ended &= row->settlement.operation == RS_OP_ACK && row->error == NULL;
-		if (engine->one_transaction)
+		if (engine->lane->one_transaction)
 			rs_conclude(row);
 	}
 	if (all_ended && engine->subscription->queue.wake && !claim->has_inserted &&
@@ -340,14 +332,14 @@ deliver(RsClaim *claim)
 		begin_call(claim);
 		/* The handler takes only those rows of a batch that could be decoded. */
 		if (claim->is_batch)
-			settle_call(claim, false);
+			settle_call(claim, true);
 		if (!claim->is_batch || claim->batch.delivery.rows > 0)
 		{
 			rs_handle(claim);
 			/* If so, commit the deliveries before it, and claim this row again. */
 			if (must_be_first(claim))
 				break;
-			settle_call(claim, true);
+			settle_call(claim, false);
 		}
 		claim->delivered += claim->called_count;
 		claim->subtransactions =
@@ -355,7 +347,7 @@ deliver(RsClaim *claim)
 	} while (may_go_on(claim));
 
 	engine->delivered = claim->delivered;
-	if (engine->one_transaction)
+	if (engine->lane->one_transaction)
 	{
 		rs_adapt_limit(claim);
 		(void) rs_take_step(claim, claim->rows, RS_STEP_COMMIT);

@@ -74,6 +74,7 @@ typedef struct RsClaim
  */
 typedef struct RsLane
 {
+	bool one_transaction; /* the claim, the handler and the settlement share a transaction */
 	int (*claim)(RsEngine *engine, RsWork *rows, int limit);
 	void (*keep)(RsWork *rows, int count);
 } RsLane;
@@ -83,6 +84,18 @@ extern const RsLane rs_lease_lane;
 extern const RsLane rs_advisory_lock_lane;
 
 /* ---------------------------------------------------------------- engine.c */
+
+/* Have the engine serve a loaded subscription, and have it forget that one, to load it again. */
+extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription);
+extern void rs_engine_forget_subscription(RsEngine *engine);
+
+/*
+ * Begin the claim's transaction with a subscription that is up to date.  Returns false, without a
+ * transaction, if nothing can be claimed: progress says why.  Otherwise it is "nothing" so far.
+ */
+extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
+
+/* ----------------------------------------------------------- transaction.c */
 
 /* Report a step in the contract's words, if ruststream.trace is on. */
 extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
@@ -105,12 +118,9 @@ extern bool rs_is_transient(const ErrorData *error);
  * comes to its end.
  */
 extern void rs_engine_begin(RsEngine *engine, rs_isolation isolation);
+extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);
 extern void rs_engine_commit(RsEngine *engine, bool is_claim);
 extern void rs_engine_rollback(RsEngine *engine);
-
-/* Have the engine serve a loaded subscription, and have it forget that one, to load it again. */
-extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription);
-extern void rs_engine_forget_subscription(RsEngine *engine);
 
 /* Return true if something that the subscription was loaded from has changed. */
 extern bool rs_engine_is_outdated(const RsEngine *engine);
@@ -120,12 +130,6 @@ extern void rs_fire_deferred_constraints(void);
 
 /* Leave nothing of the handler's, or of a trigger's, to be run by the commit. */
 extern void rs_end_user_code(const RsSession *session);
-
-/*
- * Begin the claim's transaction with a subscription that is up to date.  Returns false, without a
- * transaction, if nothing can be claimed: progress says why.  Otherwise it is "nothing" so far.
- */
-extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 
 /* Begin it again if it would keep a snapshot that it already has. */
 extern void rs_engine_renew(RsEngine *engine);

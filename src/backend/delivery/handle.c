@@ -247,7 +247,7 @@ rs_handle(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	const RsSession *session = engine->session;
 
-	if (engine->one_transaction)
+	if (engine->lane->one_transaction)
 	{
 		rs_trace_step(engine, RS_STEP_SAVEPOINT, "");
 		BeginInternalSubTransaction("ruststream_claim");

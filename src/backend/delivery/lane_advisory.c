@@ -23,8 +23,6 @@
 
 #include "backend/delivery/delivery.h"
 
-#include "utils/builtins.h"
-
 /* ---------------------------------------------------------------------- keys */
 
 /* Lock the key of a row, and the guard of its partition key, without waiting. */
@@ -97,12 +95,10 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
 static int
 take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candidates, int count)
 {
-	char text[12];
 	int next = 0;
 	int taken = 0;
 
-	pg_ltoa(count, text);
-	rs_trace_step(engine, RS_STEP_CLAIM, text);
+	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	rs_engine_commit(engine, true);
 	while (taken == 0 && next < count)
 	{

@@ -27,19 +27,6 @@
 #include "utils/guc.h"
 #include "utils/rel.h"
 
-/* ------------------------------------------------------------------ the lane */
-
-static int
-claim(RsEngine *engine, RsWork *rows, int limit)
-{
-	/* No more rows than can be extended. */
-	int count = rs_row_lock_lane.claim(engine, rows, rs_lease_reserve(limit));
-
-	if (count == 0)
-		rs_lease_unreserve();
-	return count;
-}
-
 /*
  * The rows that this process has leased, if it is a worker.  If it is terminated before they
  * are settled, it releases them, so that they need not wait for the end of their
@@ -48,56 +35,6 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 static RsWork *leased;
 static int leased_count;
 static int leased_left; /* so many of them are not settled */
-
-static void release_at_exit(int code, Datum arg);
-
-static void
-keep(RsWork *rows, int count)
-{
-	static bool registered = false;
-	const RsEngine *engine = rows[0].engine;
-
-	if (!registered)
-		before_shmem_exit(release_at_exit, (Datum) 0);
-	registered = true;
-
-	/* The rows are leased already, and what follows may fail. */
-	for (int i = 0; i < count; i++)
-	{
-		RsDelivery *delivery = &rows[i].delivery;
-
-		delivery->token = delivery->announced = delivery->claimed_at + engine->subscription->lease;
-		delivery->is_extended = delivery->is_leased = true;
-	}
-	leased_left = leased_count = count;
-	leased = engine->session->is_process ? rows : NULL;
-	for (int i = 0; i < count; i++)
-		rs_lease_start(engine->subscription, &rows[i].delivery);
-	rs_lease_unreserve();
-}
-
-const RsLane rs_lease_lane = {.claim = claim, .keep = keep};
-
-void
-rs_stop_lease(RsDelivery *delivery)
-{
-	if (!delivery->is_extended)
-		return;
-	rs_lease_stop(delivery);
-	delivery->is_extended = false;
-}
-
-void
-rs_forget_lease(RsDelivery *delivery)
-{
-	if (!delivery->is_leased)
-		return;
-	delivery->is_leased = false;
-	if (--leased_left == 0)
-		leased = NULL;
-}
-
-/* ----------------------------------------------------------- release at exit */
 
 /* Release the rows that still have our tokens, without waiting for any lock. */
 static void
@@ -152,4 +89,61 @@ release_at_exit(int code, Datum arg)
 	session->begin(RS_ISOLATION_READ_COMMITTED);
 	release_rows(rows, count);
 	session->commit();
+}
+
+static int
+claim(RsEngine *engine, RsWork *rows, int limit)
+{
+	/* No more rows than can be extended. */
+	int count = rs_row_lock_lane.claim(engine, rows, rs_lease_reserve(limit));
+
+	if (count == 0)
+		rs_lease_unreserve();
+	return count;
+}
+
+static void
+keep(RsWork *rows, int count)
+{
+	static bool registered = false;
+	const RsEngine *engine = rows[0].engine;
+
+	if (!registered)
+		before_shmem_exit(release_at_exit, (Datum) 0);
+	registered = true;
+
+	/* The rows are leased already, and what follows may fail. */
+	for (int i = 0; i < count; i++)
+	{
+		RsDelivery *delivery = &rows[i].delivery;
+
+		delivery->token = delivery->announced = delivery->claimed_at + engine->subscription->lease;
+		delivery->is_extended = delivery->is_leased = true;
+	}
+	leased_left = leased_count = count;
+	leased = engine->session->is_process ? rows : NULL;
+	for (int i = 0; i < count; i++)
+		rs_lease_start(engine->subscription, &rows[i].delivery);
+	rs_lease_unreserve();
+}
+
+const RsLane rs_lease_lane = {.claim = claim, .keep = keep};
+
+void
+rs_stop_lease(RsDelivery *delivery)
+{
+	if (!delivery->is_extended)
+		return;
+	rs_lease_stop(delivery);
+	delivery->is_extended = false;
+}
+
+void
+rs_forget_lease(RsDelivery *delivery)
+{
+	if (!delivery->is_leased)
+		return;
+	delivery->is_leased = false;
+	if (--leased_left == 0)
+		leased = NULL;
 }

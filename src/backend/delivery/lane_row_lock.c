@@ -16,7 +16,6 @@
 
 #include "backend/delivery/delivery.h"
 
-#include "utils/builtins.h"
 #include "utils/typcache.h"
 
 /* Compare two rows in claim order. */
@@ -48,10 +47,8 @@ rs_find_rows(RsEngine *engine, RsWork *rows, int limit)
 	int count = rs_table_series(&queue->table) != RS_SERIES_NONE
 					? rs_claim_groups(engine, rows, limit)
 					: rs_find_first(engine, false, rows, limit);
-	char text[12];
 
-	pg_ltoa(count, text);
-	rs_trace_step(engine, RS_STEP_CLAIM, text);
+	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	/* No statement promises the order of RETURNING, and series have their own turns. */
 	if (count > 1)
 		qsort_arg(rows, count, sizeof(RsWork), compare_rows, unconstify(RsQueue *, queue));
@@ -72,4 +69,4 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	return count;
 }
 
-const RsLane rs_row_lock_lane = {.claim = claim};
+const RsLane rs_row_lock_lane = {.one_transaction = true, .claim = claim};

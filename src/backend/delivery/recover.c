@@ -273,7 +273,7 @@ rs_recover(RsClaim *claim)
 		return after_failed_claim(engine, claim->error, is_transient);
 	}
 
-	if (engine->one_transaction && !claim->is_batch && claim->count > 1)
+	if (engine->lane->one_transaction && !claim->is_batch && claim->count > 1)
 	{
 		/* Several deliveries shared the transaction: as many now go one at a time. */
 		engine->single_rows = claim->count;
@@ -286,7 +286,7 @@ rs_recover(RsClaim *claim)
 		give_all_back(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
-	if (!is_transient && engine->one_transaction && claim->is_batch && claim->count > 1)
+	if (!is_transient && engine->lane->one_transaction && claim->is_batch && claim->count > 1)
 	{
 		/*
 		 * Settle the row at fault, if it is known.  The others are claimed again, in smaller

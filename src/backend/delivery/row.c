@@ -38,7 +38,7 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 {
 	const RsSubscription *subscription = engine->subscription;
 	/* A claim with a transaction of its own has counted the attempt already. */
-	bool counted = !engine->one_transaction;
+	bool counted = !engine->lane->one_transaction;
 
 	set_common_values(subscription, values);
 	if (delivery->has_series)
@@ -134,7 +134,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	Oid headers_type =
 		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
 	/* The handler may run in another transaction than the claim. */
-	Datum (*fetch)(int, int, Oid, bool *) = engine->one_transaction ? rs_fetch : fetch_whole;
+	Datum (*fetch)(int, int, Oid, bool *) = engine->lane->one_transaction ? rs_fetch : fetch_whole;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 	bool isnull;
 
@@ -148,12 +148,12 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	delivery->priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->priority_isnull));
 	delivery->due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
 	delivery->was_delayed = !isnull;
-	if (engine->one_transaction)
+	if (engine->lane->one_transaction)
 	{
 		delivery->place_table = DatumGetObjectId(rs_fetch(row, 7, OIDOID, &isnull));
 		delivery->place = *(ItemPointer) DatumGetPointer(rs_fetch(row, 8, TIDOID, &isnull));
 	}
-	if (SPI_tuptable->tupdesc->natts > (engine->one_transaction ? 8 : 6))
+	if (SPI_tuptable->tupdesc->natts > (engine->lane->one_transaction ? 8 : 6))
 	{
 		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
 
