@@ -612,7 +612,7 @@ typedef enum RsCounter
 	X(RS_WORKER_CLAIMING, "claiming")                                                              \
 	X(RS_WORKER_IDLE, "idle")                                                                      \
 	X(RS_WORKER_DELIVERING, "delivering")                                                          \
-	X(RS_WORKER_HOLDING, "holding")
+	X(RS_WORKER_SKIPPING, "skipping")
 
 typedef enum RsWorkerState
 {
@@ -795,7 +795,7 @@ extern PGDLLEXPORT void rs_autonomous_main(Datum arg);
 
 /* Return our wait events.  From PostgreSQL 17 on, they have names. */
 extern uint32 rs_wait_event_idle(void);
-extern uint32 rs_wait_event_hold(void);
+extern uint32 rs_wait_event_skip(void);
 extern uint32 rs_wait_event_autonomous(void);
 
 /* ------------------------------------------------------------ failpoint.c */

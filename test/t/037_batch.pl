@@ -185,14 +185,14 @@ CREATE FUNCTION fail(bare[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'no
 INSERT INTO bare SELECT i FROM generate_series(1, 1500) AS i;
 SELECT ruststream.subscribe('bare', 'bare', 'fail', batch_size => 1500, retry_delay => '1 h', poll_interval => '10 ms');
 SQL
-my $holding = "SELECT bool_or(state = 'holding') FROM ruststream.stat_worker WHERE subscription = 'bare'";
-wait_for($node, $holding, 'the worker rests after its rows have failed');
+my $skipping = "SELECT bool_or(state = 'skipping') FROM ruststream.stat_worker WHERE subscription = 'bare'";
+wait_for($node, $skipping, 'the worker rests after its rows have failed');
 ask('INSERT INTO bare VALUES (0)');
 is(ask("SELECT deliveries = failed, deliveries / 1500 <= (SELECT count(*) FROM pg_stat_activity"
 		  . " WHERE backend_type = 'ruststream worker') FROM ruststream.stat_subscription WHERE subscription = 'bare'"), 't|t',
 	'no worker has delivered a row twice');
 is(ask('SELECT count(*) FROM bare'), '1501', 'no row is lost');
-is(ask($holding), 't', 'a wake-up does not end the rest');
+is(ask($skipping), 't', 'a wake-up does not end the rest');
 
 $node->stop;
 done_testing();

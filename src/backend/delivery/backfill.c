@@ -71,7 +71,7 @@ select_sql(Oid source, const RsRecorder *recorder, bool begins)
 					rs_relation_label(source), conditions.data, columns.data, PORTION);
 }
 
-/* Record the keys that were selected.  Returns the last one. */
+/* Record the keys that were selected.  Return the last one. */
 static char *
 record_keys(RsRecorder *recorder, FullTransactionId transaction)
 {

@@ -28,7 +28,7 @@ rs_claim_limit(const RsEngine *engine)
 		return 1;
 	if (engine->limit > 0)
 		limit = Min(limit, engine->limit);
-	/* One row of each group or key, whose guard is held. */
+	/* Each row belongs to another series, and needs the guard of that series. */
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
 	if (engine->delivery_limit > 0)
@@ -55,7 +55,7 @@ rs_adapt_limit(const RsClaim *claim)
 	time = (double) (GetCurrentTimestamp() - claim->rows[0].delivery.claimed_at) / claim->delivered;
 	if (time * limit > (double) subscription->max_commit_wait)
 		limit = (double) subscription->max_commit_wait / time;
-	/* At least two, or we would not notice that a handler needs fewer now. */
+	/* Claim at least two, or we would not notice when handlers need fewer subtransactions. */
 	if (claim->subtransactions > 0)
 		limit = Min(limit, Max(RS_MAX_SUBTRANSACTIONS / claim->subtransactions, 2));
 	engine->limit = Max((int) limit, 1);
@@ -152,7 +152,7 @@ rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)
 	MemoryContextSwitchTo(save);
 }
 
-/* Let a search begin behind the mark.  Returns false if there is none, or if it has expired. */
+/* Let a search begin behind the mark.  Return false if there is none, or if it has expired. */
 static bool
 use_mark(RsEngine *engine, RsValues *values)
 {

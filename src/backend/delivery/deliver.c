@@ -15,20 +15,16 @@
  *							[ROLLBACK TO SAVEPOINT ruststream_claim,] SETTLE ..
  *		COMMIT
  *
- * In the other forms the claim has its own transaction, and so has each row.
+ * In the lease and advisory lock forms, the claim commits first.  The handler and its ack then
+ * share a second transaction.  An ack deletes the row, or sets its processed_at.
  *
  * The place where an error is raised decides what it means.  An error of the handler, or of the
  * deferred constraints of its writes, undoes these writes, and the subscription's policy
  * settles the row.  Any other error, and a transient one anywhere, rolls back the whole
  * transaction: see recover.c.
  *
- * Sharing a commit
- * ----------------
- *
- * With deliveries_per_commit, several deliveries share a claim and a commit.  They must not
- * notice anything of each other except their effects, and other sessions must not
- * wait for long.  may_go_on says when the commit has to come early.  Claimed rows whose
- * delivery has not begun are then released unchanged.
+ * With deliveries_per_commit, several deliveries share a claim and a commit.  may_go_on decides
+ * when the commit must come early.  That commit releases the remaining claimed rows unchanged.
  *
  *-------------------------------------------------------------------------
  */
@@ -50,7 +46,7 @@
 
 /* -------------------------------------------------------------------- claiming */
 
-/* Claim rows.  Returns false, without a transaction, if there is nothing to deliver. */
+/* Claim rows.  If there are none, end the transaction and return false. */
 static bool
 claim_rows(RsClaim *claim)
 {
@@ -94,7 +90,7 @@ claim_rows(RsClaim *claim)
 		}
 		RS_FAILPOINT(claim->rows->delivery.key != NULL ? "after_take" : "after_claim_commit");
 	}
-	/* The guards of groups and keys are locks of this session, but no handler's. */
+	/* Keep the cleanup between two handlers from releasing the guards that the claim has locked. */
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
 		rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE)
 		engine->session->remember_claimed(engine->claim_context);
@@ -103,7 +99,7 @@ claim_rows(RsClaim *claim)
 
 /* -------------------------------------------------------------------- settling */
 
-/* Take the steps that settle a row, up to a commit that it shares with others. */
+/* Settle a row.  If the claim's transaction is still open, deliver() commits it later. */
 static void
 settle_row(RsClaim *claim, RsWork *row)
 {
@@ -129,8 +125,8 @@ settle_row(RsClaim *claim, RsWork *row)
 }
 
 /*
- * Settle a row whose handler's writes are committed already.  A failure concerns no other row.
- * After a transient one the settlement is repeated, because the handler has done its part.
+ * Settle a row of a non-transactional handler, whose writes are already committed.  After a
+ * transient failure, repeat only the settlement, so that the handler does not run twice.
  */
 static void
 settle_apart(RsClaim *claim, RsWork *row)
@@ -202,11 +198,10 @@ violates_deferrable(const ErrorData *error)
 }
 
 /*
- * Return true if the delivery has to begin again, as the first of a transaction.
+ * Return true if the failed delivery must be repeated as the first one of a transaction.
  *
- * Once deferred constraints have been fired, they are immediate for the rest of the
- * transaction; only a rollback undoes that.  A handler that has violated one may have
- * counted on repairing it before its end.
+ * An earlier delivery has made all deferred constraints immediate for the rest of this transaction.
+ * A handler that violated such a constraint may succeed while it is still deferred.
  */
 static bool
 must_be_first(RsClaim *claim)
@@ -221,10 +216,7 @@ must_be_first(RsClaim *claim)
 	return true;
 }
 
-/*
- * Return true if the row is as it was claimed.  This transaction has locked it, so only a
- * handler before it, or a trigger of a settlement, can have changed it.
- */
+/* Return true if no earlier delivery of this transaction has changed the claimed row. */
 static bool
 is_as_claimed(const RsDelivery *delivery)
 {
@@ -239,13 +231,11 @@ is_as_claimed(const RsDelivery *delivery)
 }
 
 /*
- * Return true if the next row may be delivered in the transaction of those before it.
+ * Return true if the next claimed row may be delivered in this transaction.
  *
- * The commit comes first if the last row comes back immediately, because it is then the next
- * in claim order; if the next row has been changed; if a handler has left something in the session
- * that only the end of the transaction removes; if the subscription has changed; if this process
- * has to leave; after max_commit_wait, because the rows stay locked until the commit; and if the
- * session could not advertise the subtransactions of another delivery.
+ * Commit first if the last row is retried immediately, because that row is next in claim order.
+ * Also commit after max_commit_wait, because claimed rows stay locked, and before the
+ * subtransactions overflow the cache in MyProc, because that would slow down all sessions.
  */
 static bool
 may_go_on(const RsClaim *claim)
@@ -259,7 +249,7 @@ may_go_on(const RsClaim *claim)
 	if (claim->delivered == claim->count ||
 		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
 		return false;
-	/* Rows that fail and come back immediately are skipped from the commit on. */
+	/* The list of skipped rows must have room for each failed row of this transaction. */
 	for (int i = 0; i < claim->delivered; i++)
 		skipped += claim->rows[i].settlement.outcome == RS_OUTCOME_RETRY;
 	return skipped < RS_MAX_SKIPPED &&
@@ -272,7 +262,7 @@ may_go_on(const RsClaim *claim)
 
 /* -------------------------------------------------------------------- the loop */
 
-/* Turn to the next row, free the memory of the last call, and show the delivery. */
+/* Move to the next row, free the memory of the last call, and show the delivery in the views. */
 static void
 begin_call(RsClaim *claim)
 {
@@ -287,7 +277,7 @@ begin_call(RsClaim *claim)
 	rs_stats_delivery_begin(&claim->call->delivery);
 }
 
-/* Everything is committed: report and count the rows, and say where the next claim begins. */
+/* Report and count the committed rows, and set the mark where the next claim begins (claim.c). */
 static void
 conclude(const RsClaim *claim)
 {
@@ -310,7 +300,7 @@ conclude(const RsClaim *claim)
 		rs_claim_mark(engine, last);
 }
 
-/* Claim rows, deliver them, and commit.  Raises the errors that rs_recover answers. */
+/* Claim rows, deliver them, and commit.  rs_deliver catches the errors and calls rs_recover. */
 static RsProgress
 deliver(RsClaim *claim)
 {
@@ -322,7 +312,7 @@ deliver(RsClaim *claim)
 	/* This worker is busy now, so another one looks for more rows. */
 	rs_wake_neighbour(engine->may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);
-	/* Without a transaction of ours around it, a handler inserts without our knowledge. */
+	/* If the handler commits separately, we cannot see whether it inserts into the queue. */
 	claim->has_inserted = engine->handler_apart;
 
 	do
@@ -330,13 +320,13 @@ deliver(RsClaim *claim)
 		int advertised = MyProc->subxidStatus.count;
 
 		begin_call(claim);
-		/* The handler takes only those rows of a batch that could be decoded. */
+		/* Settle a batch's rows that failed to decode first, because the handler omits them. */
 		if (claim->is_batch)
 			settle_call(claim, true);
 		if (!claim->is_batch || claim->batch.delivery.rows > 0)
 		{
 			rs_handle(claim);
-			/* If so, commit the deliveries before it, and claim this row again. */
+			/* In this case, commit the earlier deliveries.  The next claim takes this row again. */
 			if (must_be_first(claim))
 				break;
 			settle_call(claim, false);
@@ -362,10 +352,10 @@ rs_deliver(RsEngine *engine)
 	RsClaim state = {.engine = engine};
 	RsClaim *const claim = &state;
 	volatile RsProgress progress = RS_PROGRESS_QUIET;
-	/* Ask before the claim, because skipped rows may come due while it searches. */
+	/* Check this before the claim, because a skipped row may come due during the search. */
 	bool skips = rs_skipped_until(engine) != 0;
 
-	/* While so many rows are skipped, another one might fail as well. */
+	/* Claim nothing during a rest, or if the list of skipped rows is full. */
 	if (engine->rest_until > rs_steady_now() || engine->skipped_count == RS_MAX_SKIPPED)
 		return RS_PROGRESS_SKIPPED;
 	MemoryContextReset(engine->delivery_context);
@@ -393,17 +383,16 @@ rs_deliver(RsEngine *engine)
 	if (progress == RS_PROGRESS_NOTHING && skips)
 		progress = RS_PROGRESS_SKIPPED;
 	engine->was_rolled_back = progress == RS_PROGRESS_TRANSIENT;
-	/* Count down the rows that are delivered one at a time, because one of them has failed. */
+	/* After a failure among several rows, single_rows rows are claimed one at a time. */
 	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0 &&
 		--engine->single_rows == 0)
 		rs_ends_forget_all(engine->subscription_id, true);
 	rs_stats_delivery_end();
 	if (progress == RS_PROGRESS_DELIVERED)
 		rs_wake_waiting();
-	/* Still in the delivery's memory, which the next delivery resets. */
+	/* Remove the cursors, locks and temporary tables that the handler has left in the session. */
 	if (progress == RS_PROGRESS_DELIVERED || progress == RS_PROGRESS_TRANSIENT)
 	{
-		/* A cancel comes afterwards, or what the handler has left would stay. */
 		HOLD_CANCEL_INTERRUPTS();
 		engine->session->clean();
 		RESUME_CANCEL_INTERRUPTS();

@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * engine.c
- *	  The engine of a worker or a drain: its subscription, kept up to date, and its
- *	  transactions.
+ *	  Load the subscription of a worker or a drain, and keep it up to date.
  *
  *-------------------------------------------------------------------------
  */
@@ -57,7 +56,7 @@ rs_engine_free(RsEngine *engine)
 	MemoryContextDelete(engine->context);
 }
 
-/* A worker only tries a lock, because it has other subscriptions to serve. */
+/* Lock a table.  A worker does not wait, because it has other subscriptions to serve. */
 static bool
 lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 {
@@ -103,10 +102,7 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->plans = rs_plans_create(queue, &subscription->destination, engine->context);
 }
 
-/*
- * Load the subscription in a transaction of its own; an error is the caller's.  Returns false
- * if its queue is locked.
- */
+/* Load the subscription in a separate transaction.  Return false if its queue is locked. */
 static bool
 load_subscription(RsEngine *engine)
 {
@@ -120,7 +116,7 @@ load_subscription(RsEngine *engine)
 		engine->session->commit();
 		return false;
 	}
-	/* Before the load: what changes during it must be seen as a change. */
+	/* Read this before the load, so that a change during the load is noticed. */
 	engine->generation = rs_catalog_generation();
 	PushActiveSnapshot(GetTransactionSnapshot());
 	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
@@ -133,7 +129,7 @@ load_subscription(RsEngine *engine)
 		return true;
 
 	rs_stats_attach(engine->subscription);
-	/* One of a batch's rows is to blame: find it by delivering each on its own. */
+	/* If a batch has ended its process, deliver single rows to find the responsible one. */
 	engine->single_rows = Max(engine->single_rows, rs_ends_of_batches(engine->subscription_id));
 	rs_stats_broken(engine->subscription_id, NULL);
 	if (engine->session->loaded != NULL)
@@ -141,10 +137,6 @@ load_subscription(RsEngine *engine)
 	return true;
 }
 
-/*
- * The level must be known before the first snapshot, and whether the catalogs have changed is
- * known only inside a transaction.  So look, and begin again if they have.
- */
 bool
 rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
 {
@@ -160,7 +152,7 @@ rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
 			return false;
 		}
 
-		/* Not when it is loaded: the server's default may change at any time. */
+		/* Check this for each claim, because the server's default may change at any time. */
 		rs_subscription_check_level(engine->subscription);
 		rs_engine_begin_untraced(engine, engine->claim_isolation);
 		if (!lock_queue(engine))
@@ -168,6 +160,7 @@ rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
 			engine->session->rollback();
 			return false;
 		}
+		/* Changes of the catalogs are noticed only inside a transaction. */
 		if (!rs_engine_is_outdated(engine))
 			break;
 		engine->session->rollback();

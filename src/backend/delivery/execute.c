@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * execute.c
- *	  The only door to SPI for statements of the catalogue: keeps them
- *	  prepared, and says which of them is executed, for planner.c.
+ *	  Prepare, keep and execute the statements of the core's catalogue.  planner.c learns from this
+ *	  file which statement is being executed.
  *
  *-------------------------------------------------------------------------
  */
@@ -74,7 +74,7 @@ rs_value_set(RsValues *values, rs_parameter parameter, Datum value)
 	values->isnull[parameter] = false;
 }
 
-/* The type a parameter is passed as. */
+/* Return the type in which a parameter is passed. */
 static Oid
 parameter_type(const RsQueue *queue, rs_parameter parameter)
 {
@@ -157,7 +157,7 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	plan->plan = prepared;
 }
 
-/* The values of a statement that is prepared, in the order of its parameters. */
+/* Collect the values of a prepared statement in the order of its parameters. */
 static void
 list_values(const RsPlan *plan, const RsValues *values, Datum *value, char *nulls)
 {
@@ -198,7 +198,7 @@ rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 		rs_planner_own_text = plan->text;
 		PG_TRY();
 		{
-			/* A snapshot of its own: there is no portal to lend us one. */
+			/* Take a snapshot, because there is no portal that provides one. */
 			rc = SPI_execute_snapshot(plan->plan, value, nulls, GetTransactionSnapshot(),
 									  InvalidSnapshot, false, true, 0);
 		}

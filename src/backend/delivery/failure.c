@@ -3,9 +3,9 @@
  * failure.c
  *	  The history of failures: ruststream.failure_history.
  *
- * A failure is recorded in the transaction that settles it, so that there is
- * one record per failed delivery, neither more nor fewer, and as the owner of
- * our catalogs, since a subscription's owner has no right to write there.
+ * A failure is recorded in the transaction that settles its row, so each failed delivery has
+ * exactly one record.  The owner of our catalogs writes it, because the subscription's owner has no
+ * privileges on that table.
  *
  *-------------------------------------------------------------------------
  */

@@ -45,24 +45,24 @@
 /* How many series a portion of the walk has. */
 #define PORTION 32
 
-/* How many turns others have after a portion without anything to take. */
+/* The number of turns for which the walk pauses after a portion without a due row. */
 #define REST 8
 
 #define MAX_KNOWN (2 * PORTION)
 
 struct RsSeriesList
 {
-	Oid type; /* of their names, which are in the subscription's memory, as this is */
+	Oid type; /* the type of the names, which are in the subscription's memory */
 	int16 length;
 	bool byval;
 
 	NullableDatum series[MAX_KNOWN]; /* NULL: the rows without a partition key, in no series */
 	int count;
-	int next;  /* whose turn it is */
-	int tried; /* so many before it have had their turn in the last claim */
-	int turns; /* so many come before the walk goes on */
+	int next;  /* the index of the series that is tried next */
+	int tried; /* the number of series before "next" that the last claim tried */
+	int turns; /* the number of turns until the walk continues */
 
-	bool has_cursor; /* the last series that the walk has seen; false: it begins */
+	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
 	Datum cursor;
 };
 
@@ -97,7 +97,7 @@ free_name(const RsSeriesList *list, NullableDatum series)
 		pfree(DatumGetPointer(series.value));
 }
 
-/* Add a series, so many places behind the next one.  Returns false if it is known already. */
+/* Insert a series "behind" places after the next one.  Return false if it is in the list. */
 static bool
 add_series(RsEngine *engine, int behind, NullableDatum series)
 {
@@ -139,7 +139,7 @@ guard_of(RsEngine *engine, Datum name)
 
 /*
  * Note when the series can go on: when the first row of its FIFO group is due, or a lease ends.
- * Returns true if there is such a lease.
+ * Return true if there is such a lease.
  */
 static bool
 note_waits(RsEngine *engine, const RsValues *values)
@@ -185,16 +185,14 @@ typedef struct Search
 } Search;
 
 /*
- * Take the first row of a series, or the first rows that belong to no series.  Returns false if
- * there is none.  If another session has the guard, there may be one.
- *
- * The guard of a claimed row stays locked.  That of a candidate is released, because the session
- * locks it again before it takes the row.
+ * Take the first row of a series, or the first rows that belong to no series.  Return false if
+ * there certainly is none.  The guard of a claimed row stays locked.  The guard of a candidate is
+ * released, because the session locks it again before it takes the row.
  */
 static bool
 try_series(Search *search, NullableDatum series)
 {
-	/* Those of no series, the first of one, or all of one. */
+	/* The searches for rows without a series, for the first row of one, and for all its rows. */
 	static const rs_operation operations[3][3] = {
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_LOOSE_CANDIDATE},
 		{RS_OP_CLAIM_SERIES_ROW, RS_OP_CLAIM_SERIES_PAYLOAD, RS_OP_SERIES_CANDIDATE},
@@ -321,7 +319,7 @@ static void
 search_series(Search *search)
 {
 	RsSeriesList *list = list_of(search->engine);
-	bool has_begun = false; /* the walk, with the first series */
+	bool has_begun = false; /* the walk has passed the first series */
 
 	if (search->engine->was_rolled_back && list->count > 0)
 	{
@@ -360,7 +358,7 @@ search_keys(Search *search)
 	bool has_loose = false;
 	RsValues values;
 
-	/* The keys of the first due rows, and the rows without a key. */
+	/* Try the keys of the first due rows, and the rows without a key. */
 	engine->may_be_more = false;
 	for (int i = 0; i < count; i++)
 	{

@@ -18,10 +18,10 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
-/* The number is that of hashtextextended with any deterministic collation. */
 void
 rs_guard_add(RsGuard *guard, const char *name)
 {
+	/* This equals hashtextextended with any deterministic collation. */
 	uint64 hash = hash_bytes_extended((const unsigned char *) name, strlen(name), 0);
 
 	Assert(guard->count < (int) lengthof(guard->tags));

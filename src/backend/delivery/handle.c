@@ -68,7 +68,7 @@ keep_handler_error(RsClaim *claim, RsWork *work)
 					  : RS_CAUSE_ERROR;
 }
 
-/* Raise an error again that no settlement can answer, so that everything is rolled back. */
+/* Raise a transient error or a cancel again, so that the whole transaction is rolled back. */
 static void
 raise_unless_failure(const RsWork *work)
 {
@@ -178,7 +178,7 @@ run_handler(RsClaim *claim)
 	error_context_stack = callback.previous;
 }
 
-/* Whatever a function sets, role and search_path included, ends with it. */
+/* Call a function, and then restore all settings, including the role and search_path. */
 static void
 call_function(RsClaim *claim)
 {
@@ -218,7 +218,7 @@ call_apart(RsClaim *claim)
 	session->commit();
 }
 
-/* Give each row of a batch its part of what the handler has answered, or raised. */
+/* Copy the handler's outcome or error to each row of a batch. */
 static void
 distribute_answers(RsClaim *claim)
 {

@@ -1,12 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * handler.c
- *	  A subscription's handler: what it is given, and what it has answered.
+ *	  Decode a handler's arguments, call it, and read its outcome.
  *
- * A handler is looked up anew for each delivery (fmgr_info in the delivery's
- * memory): that costs about a microsecond, and leaves nothing behind that
- * CREATE OR REPLACE FUNCTION, or an error in the middle of a call, could make
- * wrong.
+ * Each delivery looks up the handler again (fmgr_info in the delivery's memory), which costs about
+ * a microsecond.  So there is no cached state that CREATE OR REPLACE FUNCTION, or an error during a
+ * call, could invalidate.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,7 +38,7 @@ const RsSubscription *rs_subscription_in_handler;
 
 /* ----------------------------------------------------- decoding the payload */
 
-/* The text of a document, in the server's encoding. */
+/* Return the text of a document in the server's encoding. */
 static char *
 document_text(Datum value, Oid type)
 {
@@ -112,7 +111,7 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 		delivery->input_isnull = false;
 		return;
 	}
-	/* A handler that is told its headers takes them as well. */
+	/* A handler that takes a ruststream.delivery also needs the headers. */
 	if (handler->takes_delivery && !delivery->headers_isnull)
 		(void) headers_as_jsonb(subscription, delivery);
 	if (handler->input == RS_INPUT_KEY && delivery->has_series)
@@ -144,7 +143,7 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 
 /* ------------------------------------------------------- calling the handler */
 
-/* The delivery as a value of type ruststream.delivery. */
+/* Return the delivery as a value of type ruststream.delivery. */
 Datum
 rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delivery)
 {
@@ -171,7 +170,7 @@ rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delive
 	return HeapTupleGetDatum(tuple);
 }
 
-/* An answer's delay in microseconds, a month being 30 days; never negative. */
+/* Return an outcome's delay in microseconds, at least 0.  A month counts as 30 days. */
 static int64
 delay_microseconds(const Interval *interval)
 {
@@ -287,7 +286,7 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	if (handler->input == RS_INPUT_KEY && !delivery->has_series)
 		return rs_backfill(subscription, delivery);
 
-	/* Rights may have changed since the subscription was loaded. */
+	/* Privileges may have changed since the subscription was loaded. */
 	if (rs_proc_aclcheck(handler->function, GetUserId(), ACL_EXECUTE) != ACLCHECK_OK)
 		aclcheck_error(ACLCHECK_NO_PRIV, OBJECT_FUNCTION, get_func_name(handler->function));
 	InvokeFunctionExecuteHook(handler->function);
@@ -295,7 +294,7 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	/* The caller ends this nest level after the deferred triggers of the handler's writes. */
 	rs_handler_search_path(subscription, GUC_ACTION_SAVE);
 	fmgr_info_cxt(handler->function, &flinfo, CurrentMemoryContext);
-	/* It may have been replaced since it was looked at. */
+	/* The function may have been replaced since the subscription was loaded. */
 	if (flinfo.fn_strict && delivery->input_isnull)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("the payload is null, and the handler is declared STRICT"));
@@ -334,10 +333,7 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	return rs_handler_answer(handler, delivery, result, fcinfo->isnull);
 }
 
-/*
- * ruststream.attempt() returns integer: which attempt the delivery in work is,
- * the first being 1; NULL outside a handler.
- */
+/* Return the attempt of the running delivery, starting at 1, or NULL outside a handler. */
 Datum
 rs_sql_attempt(PG_FUNCTION_ARGS)
 {
@@ -346,7 +342,7 @@ rs_sql_attempt(PG_FUNCTION_ARGS)
 	PG_RETURN_INT32((int32) Min(rs_delivery_in_handler->attempt, PG_INT32_MAX));
 }
 
-/* ruststream.delivery(): the delivery in work; NULL outside a handler. */
+/* Return the running delivery, or NULL outside a handler. */
 Datum
 rs_sql_delivery(PG_FUNCTION_ARGS)
 {

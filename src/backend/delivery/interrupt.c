@@ -1,21 +1,17 @@
 /*-------------------------------------------------------------------------
  *
  * interrupt.c
- *	  A handler's end before its time: the timeout of its subscription, and
- *	  ruststream.cancel.
+ *	  Cancel a handler after its subscription's timeout, or for ruststream.cancel.
  *
- * Both cancel what runs as the server's own timeouts do, and only while the
- * handler runs: neither may reach the settlement, the next delivery, or another
- * process.  So a timer is armed around the call alone; and a cancel is two steps,
- * to mark the run in the slot and to send SIGINT, of which the first succeeds
- * only while that very run is under way.  A process that leaves the run and finds it
- * marked has the signal arrive first.  The handler's language may have taken over
- * SIGINT: then the run ends by itself, and counts as cancelled all the same.
+ * A cancel must hit only the running handler, never the settlement, the next delivery or another
+ * process.  So the timer is armed only during the call.  ruststream.cancel first marks the run in
+ * the worker's slot, which succeeds only while that run lasts, and then sends SIGINT.  If a process
+ * finds its run marked at the end, it receives that signal before it continues.  If the handler's
+ * language has taken over SIGINT, the handler finishes, but still counts as cancelled.
  *
- * SIGINT may also be the session's own cancel: pg_cancel_backend, or
- * statement_timeout.  While a handler runs the signal comes here first, since a
- * handler may turn a cancel into an error of its own, whose origin nobody could
- * tell afterwards.
+ * pg_cancel_backend and statement_timeout also send SIGINT.  While a handler runs, this file
+ * receives the signal first and notes its origin, because the handler may turn the cancel into
+ * another error.
  *
  *-------------------------------------------------------------------------
  */
@@ -34,7 +30,7 @@
 #include "utils/builtins.h"
 #include "utils/timeout.h"
 
-/* What has cancelled the run that is under way, or was last. */
+/* The reason why the current or last run was cancelled. */
 typedef enum Cause
 {
 	CAUSE_NONE,
@@ -59,7 +55,7 @@ static struct sigaction session_action;
 static void
 cancel_run(Cause by)
 {
-	/* With no cancel pending, an earlier one of the session's has had its effect. */
+	/* If no cancel is pending, an earlier cancel of the session has been processed. */
 	if (!QueryCancelPending)
 		session_cancelled = false;
 	if (cause == CAUSE_NONE)
@@ -98,7 +94,7 @@ run_signalled(int signal_number)
 
 /* ------------------------------------------------------------------------ the run */
 
-/* Have SIGINT come to us; previous may be NULL. */
+/* Install our handler of SIGINT.  "previous" may be NULL. */
 static void
 take_signal(struct sigaction *previous)
 {
@@ -121,7 +117,7 @@ enter_run(const RsSubscription *subscription)
 		last_run += RS_RUN_STEP;
 		if (last_run == 0)
 			last_run = RS_RUN_STEP;
-		/* A full barrier: whoever sees the number sees which row it is. */
+		/* This is a full barrier, so a process that sees the number also sees the row. */
 		(void) pg_atomic_exchange_u32(&rs_my_slot->run, last_run);
 	}
 	if (subscription->timeout > 0)
@@ -148,7 +144,7 @@ receive_cancel(void)
 		cause = CAUSE_CANCEL;
 }
 
-/* From here on nothing cancels it any more, nor what comes after it. */
+/* End the run.  No cancel of it can hit later steps. */
 static void
 leave_run(const RsSubscription *subscription)
 {
@@ -183,7 +179,7 @@ rs_is_session_cancel(const ErrorData *error)
 		   (session_cancelled || is_interrupt(error));
 }
 
-/* Make the error of a run that was cancelled of the one it has ended with. */
+/* Turn the error with which a cancelled run ended into one that names the cancel. */
 static void
 word_error(const RsSubscription *subscription, ErrorData *error)
 {
@@ -233,7 +229,7 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 	PG_END_TRY();
 	leave_run(subscription);
 
-	/* It has caught the cancel, or came to its end at the same moment. */
+	/* The handler has caught the cancel, or has finished at the same moment. */
 	if (cause != CAUSE_NONE)
 	{
 		ErrorData returned = {0};

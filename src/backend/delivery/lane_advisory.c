@@ -56,7 +56,7 @@ rs_unlock_key(const RsEngine *engine, RsDelivery *delivery)
 
 /* -------------------------------------------------------------------- taking */
 
-/* Take the rows whose keys are locked, if they can still be claimed.  Returns their number. */
+/* Take the rows whose keys are locked, if they can still be claimed.  Return their number. */
 static int
 take_rows(RsEngine *engine, RsWork *rows, int count)
 {
@@ -80,7 +80,7 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
 		rows[i] = rows[taken];
 		rows[taken++] = row;
 	}
-	/* The transaction stays open if there are any. */
+	/* If a row was taken, the delivery loop commits. */
 	if (taken == 0)
 		rs_engine_commit(engine, true);
 	for (int i = taken; i < count; i++)
@@ -108,7 +108,7 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
 		{
 			const RsDelivery *candidate = &candidates[next].delivery;
 
-			/* The earlier one goes first. */
+			/* Of two rows with one key, take only the earlier one. */
 			if (rs_is_repeated(candidates, next))
 				continue;
 			if (lock_key(engine, candidate))
@@ -125,8 +125,8 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
 /* ------------------------------------------------------------------ the lane */
 
 /*
- * Take a row of another partition key than the first ones, of which there may be a million rows.
- * Bounded, because the guard of a partition key may be free although the key of its row is not.
+ * Take a row of another partition key, because the keys of the first rows are busy.  Try only a few
+ * times, because the guard of a partition key may be free while the key of its row is locked.
  */
 static int
 take_of_other_key(RsEngine *engine, RsWork *rows)

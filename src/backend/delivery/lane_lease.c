@@ -27,14 +27,10 @@
 #include "utils/guc.h"
 #include "utils/rel.h"
 
-/*
- * The rows that this process has leased, if it is a worker.  If it is terminated before they
- * are settled, it releases them, so that they need not wait for the end of their
- * leases.  NULL when all are settled.
- */
+/* The leased rows that a worker releases if it is terminated, or NULL if all are settled. */
 static RsWork *leased;
 static int leased_count;
-static int leased_left; /* so many of them are not settled */
+static int leased_left; /* the number of unsettled rows */
 
 /* Release the rows that still have our tokens, without waiting for any lock. */
 static void
@@ -94,7 +90,7 @@ release_at_exit(int code, Datum arg)
 static int
 claim(RsEngine *engine, RsWork *rows, int limit)
 {
-	/* No more rows than can be extended. */
+	/* Claim only as many rows as the heartbeat can extend. */
 	int count = rs_row_lock_lane.claim(engine, rows, rs_lease_reserve(limit));
 
 	if (count == 0)

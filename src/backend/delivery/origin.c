@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * origin.c
- *	  Where a dead letter came from, and why: the headers that its move adds, and
- *	  that ruststream.redrive reads and takes away again.
+ *	  The headers that say where a dead letter came from, and why.  Its move adds them, and
+ *	  ruststream.redrive reads and removes them.
  *
  *	ruststream-origin-queue			the queue, schema and name quoted where needed
- *	ruststream-origin-group			the group it was in, where the queue has groups
+ *	ruststream-origin-group			the group it was in, if the queue has groups
  *	ruststream-origin-subscription	the subscription that gave it up
  *	ruststream-reason				the error's message, or the reason that the handler gave
- *	ruststream-sqlstate				the error's code; absent where the handler answered
+ *	ruststream-sqlstate				the error's code; absent if the handler answered
  *	ruststream-dead-lettered-at		when, as ISO 8601 in UTC
  *
  * The group is the row's own, so the statement adds it; the statement that looks

@@ -1,26 +1,20 @@
 /*-------------------------------------------------------------------------
  *
  * planner.c
- *	  How our statements are planned: the same way, whatever the statistics say.
+ *	  Plan our statements the same way, whatever the statistics say.
  *
- * A queue is now empty, now a million rows long, and a worker lives through
- * both with one plan.  So the plan must not depend on what was known of the table
- * when it was made.  Our statements are planned
+ * A worker keeps one plan while its queue grows from zero to a million rows.  So the plan must not
+ * depend on the table's state at the time of planning:
  *
- * - with sequential scans, bitmap scans and sorts disabled, which leaves the
- *	 indexes that serve the claims, and without hash and merge joins, which leaves one
- *	 way to stamp what was found: by its id, in the order it was found in;
- * - at the usual costs, as if every table were long, and nothing known of its
- *	 columns: of two indexes in the right order the one is taken that has more of the
- *	 conditions in it.  Where all rows are of one partition key, say, statistics would
- *	 have it that the index without the key does as well, up to the day when it does not.
+ * - Sequential scans, bitmap scans and sorts are disabled, so claims use their indexes.  Hash and
+ *   merge joins are disabled, so the rows that were found are updated by id, in order.
+ * - The planner uses the default costs, assumes large tables, and sees no statistics.  Of two
+ *   indexes in the right order, it then takes the one that covers more conditions.  With
+ *   statistics, it could ignore the index on partition keys while all rows have one key.
  *
- * A planner hook does it, and not a SET around each execution, because a cached
- * plan is also remade at times of PostgreSQL's choosing, and because a plan
- * that is already there then costs nothing.  The hook tells our statements by
- * the address of their text: a query of a user's trigger that happens to be
- * planned while a statement of ours runs has another text, and its own
- * settings.
+ * A planner hook applies these settings, because PostgreSQL can rebuild a cached plan at any time,
+ * and because a SET around each execution would be expensive.  The hook recognizes our statements
+ * by the address of their text, so the queries of a user's trigger keep the user's settings.
  *
  *-------------------------------------------------------------------------
  */

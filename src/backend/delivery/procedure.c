@@ -3,10 +3,10 @@
  * procedure.c
  *	  Calling a handler that is a procedure, which may COMMIT as it goes.
  *
- * A statement that ends its own transaction lives in a portal, which the commit
- * spares, and which lends it a snapshot afterwards.  So the CALL is run as a
+ * A statement that ends its own transaction needs a portal, which survives the
+ * commit and then provides a new snapshot.  So the CALL is run as a
  * client's would be: parsed, and put into a portal of its own.  Everything it
- * uses is in the delivery's memory, since the transaction's goes with each COMMIT.
+ * uses is in the delivery's memory, because each COMMIT frees the transaction's memory.
  *
  *-------------------------------------------------------------------------
  */

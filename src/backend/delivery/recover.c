@@ -1,11 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * recover.c
- *	  What becomes of rows whose transaction is lost.
+ *	  Settle or release rows whose transaction was rolled back.
  *
- * After a transient failure the rows are claimed again, unless one of them has had too
- * many.  After any other one, the row at fault is settled in a new transaction.  If that
- * row is not known, the next claims take fewer rows, until it is.
+ * After a transient failure, the rows are claimed again.  After any other failure, the responsible
+ * row is settled in a new transaction.  While that row is unknown, claims take fewer rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -13,7 +12,7 @@
 
 #include "backend/delivery/delivery.h"
 
-/* Raise the cancel again, without what the handler has left in the session. */
+/* Clean the session, and raise the cancel again. */
 static void
 rethrow_cancel(RsEngine *engine, ErrorData *error)
 {
@@ -25,15 +24,13 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
 /* --------------------------------------------------------- settling one row */
 
 /*
- * Take row->settlement and record the row's failure, in a new transaction at READ COMMITTED.
- * Returns false if that fails.
+ * Apply row->settlement if "settles", and record the failure if "records", in a new transaction.
+ * Return false if that transaction fails.
  *
- * The row may have been free in between, so it is locked again first.  If another session has it,
- * or has moved it on, that session settles it.  Then, or if settles is false, the row stays
- * unsettled, and only its failure is recorded.
+ * The row was free in between.  If another session has locked or changed it, it stays unsettled.
  */
 static bool
-try_afresh(RsWork *row, bool settles, bool records)
+try_to_settle(RsWork *row, bool settles, bool records)
 {
 	RsEngine *engine = row->engine;
 	ErrorData *volatile error = NULL;
@@ -63,7 +60,7 @@ try_afresh(RsWork *row, bool settles, bool records)
 	}
 	PG_END_TRY();
 
-	/* A lease is left to end, so that no second cancel can meet us here. */
+	/* Let a lease expire, because a second cancel could interrupt its release. */
 	if (error != NULL && rs_is_callers_cancel(engine, error))
 	{
 		rs_unlock_key(engine, &row->delivery);
@@ -84,12 +81,12 @@ decide_without_cap(RsWork *row, rs_outcome outcome)
 }
 
 void
-rs_give_back(RsWork *row)
+rs_release_row(RsWork *row)
 {
 	if (row->delivery.is_leased)
 	{
 		decide_without_cap(row, RS_OUTCOME_RETRY);
-		(void) try_afresh(row, true, false);
+		(void) try_to_settle(row, true, false);
 		rs_forget_lease(&row->delivery);
 	}
 	rs_unlock_key(row->engine, &row->delivery);
@@ -104,24 +101,24 @@ rs_give_back(RsWork *row)
  * leave the row unchanged.
  */
 static void
-settle_afresh(RsWork *row, rs_cause cause)
+settle_after_rollback(RsWork *row, rs_cause cause)
 {
 	const RsSubscription *subscription = row->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
 
 	row->settlement = rs_settle(table, &subscription->policy, cause, RS_OUTCOME_ACK, false,
 								row->delivery.attempt);
-	if (!try_afresh(row, true, true))
+	if (!try_to_settle(row, true, true))
 	{
 		bool is_set_aside =
 			row->settlement.outcome == RS_OUTCOME_DEAD_LETTER && rs_give_up_dead_letter(row);
 
 		decide_without_cap(row, is_set_aside ? RS_OUTCOME_RETRY : rs_default_on_error(table));
-		if (!try_afresh(row, true, true))
-			(void) try_afresh(row, false, true);
+		if (!try_to_settle(row, true, true))
+			(void) try_to_settle(row, false, true);
 	}
 	/* Release the key, and a lease that no settlement has ended. */
-	rs_give_back(row);
+	rs_release_row(row);
 	rs_conclude(row);
 }
 
@@ -162,10 +159,10 @@ rs_lose(RsWork *row)
 	 */
 	if (rs_lock_key_again(row->engine, &row->delivery))
 	{
-		settle_afresh(row, RS_CAUSE_SETTLE_ERROR);
+		settle_after_rollback(row, RS_CAUSE_SETTLE_ERROR);
 		return;
 	}
-	(void) try_afresh(row, false, true);
+	(void) try_to_settle(row, false, true);
 	rs_unlock_key(row->engine, &row->delivery);
 	rs_conclude(row);
 }
@@ -175,27 +172,27 @@ rs_recover_row(RsWork *row)
 {
 	if (rs_is_callers_cancel(row->engine, row->error))
 	{
-		rs_give_back(row);
+		rs_release_row(row);
 		rethrow_cancel(row->engine, row->error);
 	}
 	if (!rs_is_transient(row->error))
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	row->is_reported = false;
-	settle_afresh(row, RS_CAUSE_SETTLE_ERROR);
+	settle_after_rollback(row, RS_CAUSE_SETTLE_ERROR);
 }
 
 /* ------------------------------------------------------------ the whole claim */
 
 static void
-give_all_back(RsClaim *claim)
+release_all(RsClaim *claim)
 {
 	for (int i = 0; i < claim->count; i++)
-		rs_give_back(&claim->rows[i]);
+		rs_release_row(&claim->rows[i]);
 }
 
-/* Count a transient failure of the call.  Returns true if one of its rows has had too many. */
+/* Count a transient failure of the call.  Return true if one of its rows has had too many. */
 static bool
-is_hopeless(RsClaim *claim)
+count_transient(RsClaim *claim)
 {
 	bool result = false;
 
@@ -206,8 +203,7 @@ is_hopeless(RsClaim *claim)
 	return result;
 }
 
-/* Settle the rows that may be at fault.  If they are not one, the error is reported once for all.
- */
+/* Settle the rows of the failed call.  Report the error only once. */
 static void
 settle_called(RsClaim *claim, rs_cause cause)
 {
@@ -226,16 +222,16 @@ settle_called(RsClaim *claim, rs_cause cause)
 			continue;
 		if (claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR)
 		{
-			settle_afresh(row, RS_CAUSE_DECODE_ERROR);
+			settle_after_rollback(row, RS_CAUSE_DECODE_ERROR);
 			continue;
 		}
 		row->is_reported = !is_one;
 		row->error = claim->error;
-		settle_afresh(row, cause);
+		settle_after_rollback(row, cause);
 	}
 }
 
-/* The claim has failed, because of no row in particular. */
+/* Handle an error of the claim itself, which no particular row has caused. */
 static RsProgress
 after_failed_claim(RsEngine *engine, ErrorData *error, bool is_transient)
 {
@@ -262,37 +258,33 @@ rs_recover(RsClaim *claim)
 
 	if (rs_is_callers_cancel(engine, claim->error))
 	{
-		give_all_back(claim);
+		release_all(claim);
 		rethrow_cancel(engine, claim->error);
 	}
 	if (is_transient)
 		rs_stats_count(RS_COUNT_TRANSIENT);
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
-		give_all_back(claim);
+		release_all(claim);
 		return after_failed_claim(engine, claim->error, is_transient);
 	}
 
 	if (engine->lane->one_transaction && !claim->is_batch && claim->count > 1)
 	{
-		/* Several deliveries shared the transaction: as many now go one at a time. */
+		/* Several deliveries shared the transaction, so repeat them one at a time. */
 		engine->single_rows = claim->count;
-		/* A handler that fails transiently is known, and may fail so in every commit. */
+		/* If a handler has failed, its row is known, so count that failure below. */
 		if (!in_handler)
 			return RS_PROGRESS_TRANSIENT;
 	}
-	if (is_transient && !is_hopeless(claim))
+	if (is_transient && !count_transient(claim))
 	{
-		give_all_back(claim);
+		release_all(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
 	if (!is_transient && engine->lane->one_transaction && claim->is_batch && claim->count > 1)
 	{
-		/*
-		 * Settle the row at fault, if it is known.  The others are claimed again, in smaller
-		 * batches.  So many such rows cost no more than a few batches, and one that is not known
-		 * is found.
-		 */
+		/* Settle the responsible row if it is known.  Claim the others again in halves. */
 		engine->limit = claim->count / 2;
 		claim->called = claim->settling;
 		engine->delivered = claim->called_count = claim->settling != NULL;

@@ -53,7 +53,7 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->key));
 }
 
-/* The rows that a claim skips, for a while or until resume, as an array. */
+/* Return the ids of the rows that are skipped or set aside, as an array. */
 static Datum
 skipped_ids(const RsEngine *engine)
 {
@@ -84,7 +84,6 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 
 /* ------------------------------------------------------------------ results */
 
-/* An ALTER TABLE may have changed the column since the subscription was loaded. */
 Datum
 rs_fetch(int row, int column, Oid type, bool *isnull)
 {
@@ -92,6 +91,7 @@ rs_fetch(int row, int column, Oid type, bool *isnull)
 	Form_pg_attribute attribute = TupleDescAttr(descriptor, column - 1);
 	Datum value;
 
+	/* An ALTER TABLE may have changed the column since the subscription was loaded. */
 	if (attribute->atttypid != type)
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column %d of a claim is of type %s, not %s", column,
@@ -163,7 +163,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	MemoryContextSwitchTo(save);
 }
 
-/* Fill in a candidate: its id, its keys and their locks alone. */
+/* Read a candidate's id and keys, and compute their locks. */
 static void
 read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 {

@@ -45,11 +45,10 @@ rs_decide(RsWork *row)
 /* ------------------------------------------------------------------- writing */
 
 /*
- * Return true if the row is rightly not there any more, after a settlement that changed nothing.
+ * Return true if a settlement that changed nothing is acceptable, because the row is gone.
  *
- * A lease may be lost to another claim.  In the advisory lock form, any session can delete the row
- * during the run.  In the row lock form, a handler that has ended its own row has done what an ack
- * would do, and after another outcome its writes must have been kept.
+ * Without a row lock, another session can claim or delete the row during the delivery.  With a row
+ * lock, only the handler can have ended it, and only if the handler's writes are kept.
  */
 static bool
 is_gone(const RsWork *row, const RsValues *values)
@@ -162,8 +161,8 @@ rs_record_failure(const RsWork *row)
 }
 
 /*
- * Settle the row in the current transaction.  Triggers run here, too.  Their settings and their
- * deferred part end here, so that the next delivery of the transaction does not meet them.
+ * Settle the row in the current transaction.  Then fire deferred triggers and restore settings, so
+ * that the settlement's triggers do not affect the next delivery of the transaction.
  */
 static bool
 settle(const RsClaim *claim, RsWork *row)
@@ -297,7 +296,7 @@ rs_conclude(RsWork *row)
 	}
 	engine->transient_claims = 0;
 	(void) rs_count_transient(engine, row->delivery.id_text, false);
-	/* Also if it was given up, because it may come back. */
+	/* Do this also for a row that was given up, because it may be redriven or resumed. */
 	rs_ends_forget(engine->subscription->id, row->delivery.id_text);
 
 	rs_stats_count(RS_COUNT_DELIVERIES);

@@ -10,8 +10,8 @@
  * first delivery, and restores them after the handlers of tasks have run.
  *
  * If a process ends in the middle of a delivery, the delivery is to blame, with two
- * exceptions: somebody else has sent SIGTERM, or the postmaster has sent SIGQUIT,
- * because another process has crashed.  So these two come here first.
+ * exceptions: another process has sent SIGTERM, or the postmaster has sent SIGQUIT,
+ * because another process has crashed.  So this file receives these two signals first.
  *
  *-------------------------------------------------------------------------
  */

@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * transaction.c
- *	  The engine of a worker or a drain: its subscription, kept up to date, and its
- *	  transactions.
+ *	  Begin, end and trace the transactions of deliveries, and describe their errors.
  *
  *-------------------------------------------------------------------------
  */
@@ -92,21 +91,16 @@ rs_engine_begin(RsEngine *engine, rs_isolation isolation)
 	rs_engine_begin_untraced(engine, isolation);
 }
 
-/*
- * Never AfterTriggerFireDeferred() here: in a subtransaction, with earlier
- * events pending outside it, it loses track of them when a rollback follows.
- */
 void
 rs_fire_deferred_constraints(void)
 {
-	/* SET CONSTRAINTS ALL IMMEDIATE */
+	/*
+	 * Do SET CONSTRAINTS ALL IMMEDIATE.  AfterTriggerFireDeferred() would lose the events outside
+	 * the savepoint if a rollback follows.
+	 */
 	AfterTriggerSetState(makeNode(ConstraintsSetStmt));
 }
 
-/*
- * What a commit would run of it: deferred triggers, and the query of each cursor
- * WITH HOLD, which goes unread.
- */
 void
 rs_end_user_code(const RsSession *session)
 {
@@ -118,10 +112,7 @@ void
 rs_engine_commit(RsEngine *engine, bool is_claim)
 {
 	rs_trace_step(engine, RS_STEP_COMMIT, "");
-	/*
-	 * User code runs in a settlement, too: it must not be left to run behind the
-	 * end of what it may set.
-	 */
+	/* Finish the settlement's triggers first, so that their settings are restored, too. */
 	rs_end_user_code(engine->session);
 	AtEOXact_GUC(false, engine->nest_level);
 	if (is_claim && engine->subscription->policy.max_attempts == 0)

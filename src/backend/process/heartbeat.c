@@ -157,22 +157,22 @@ wait_until(TimestampTz until)
 /* ------------------------------------------------------------------------ main */
 
 /*
- * Announce the time of the next check.  Return false if leases were taken since holds was read,
- * because this process may not have seen them.
+ * Announce the time of the next check.  Return false if leases were taken since leases_taken was
+ * read, because this process may not have seen them.
  */
 static bool
-publish(TimestampTz until, bool busy, uint32 holds)
+publish(TimestampTz until, bool busy, uint32 leases_taken)
 {
 	pg_atomic_write_u32(&me->busy, busy ? 1 : 0);
 	pg_atomic_write_u64(&me->looks_at, (uint64) until);
 	pg_memory_barrier();
-	return pg_atomic_read_u32(&me->holds) == holds;
+	return pg_atomic_read_u32(&me->leases_taken) == leases_taken;
 }
 
 static void
 beat(void)
 {
-	uint32 holds = pg_atomic_read_u32(&me->holds);
+	uint32 leases_taken = pg_atomic_read_u32(&me->leases_taken);
 	TimestampTz now;
 	const RsSeenLease *chosen;
 	TimestampTz until;
@@ -189,7 +189,7 @@ beat(void)
 	if (chosen == NULL)
 	{
 		until = next_due();
-		if (publish(until, false, holds))
+		if (publish(until, false, leases_taken))
 			wait_until(until);
 		return;
 	}
@@ -199,7 +199,7 @@ beat(void)
 
 	/* From here on, a cancel applies to this attempt.  No code before it checks for interrupts. */
 	rs_extend_begin();
-	if (publish(until, true, holds))
+	if (publish(until, true, leases_taken))
 		rs_extend(chosen, until, lock_msec);
 	else
 		rs_extend_end();

@@ -391,13 +391,13 @@ wait_until(TimestampTz until)
 	pg_memory_barrier();
 	if (timeout > 0 && !rs_wake_pending())
 	{
-		bool holds = current != NULL && rs_skipped_until(&current->engine) != 0;
+		bool skips = current != NULL && rs_skipped_until(&current->engine) != 0;
 
-		rs_stats_state(holds ? RS_WORKER_HOLDING : RS_WORKER_IDLE);
+		rs_stats_state(skips ? RS_WORKER_SKIPPING : RS_WORKER_IDLE);
 		pgstat_report_activity(STATE_IDLE, NULL);
 		pgstat_report_stat(true);
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
-						 holds ? rs_wait_event_hold() : rs_wait_event_idle());
+						 skips ? rs_wait_event_skip() : rs_wait_event_idle());
 		pgstat_report_activity(STATE_RUNNING, activity);
 	}
 	ResetLatch(MyLatch);

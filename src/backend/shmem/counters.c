@@ -324,13 +324,13 @@ rs_wait_event_idle(void)
 }
 
 uint32
-rs_wait_event_hold(void)
+rs_wait_event_skip(void)
 {
 #if PG_VERSION_NUM >= 170000
 	static uint32 event = 0;
 
 	if (event == 0)
-		event = WaitEventExtensionNew("RuststreamHold");
+		event = WaitEventExtensionNew("RuststreamSkip");
 	return event;
 #else
 	return PG_WAIT_EXTENSION;

@@ -167,7 +167,7 @@ call_heartbeat(Oid owner, TimestampTz due, TimestampTz serve_by)
 	heartbeat = rs_heartbeat_find(owner);
 	if (heartbeat == NULL)
 		return;
-	(void) pg_atomic_fetch_add_u32(&heartbeat->holds, 1);
+	(void) pg_atomic_fetch_add_u32(&heartbeat->leases_taken, 1);
 
 	looks_at = (TimestampTz) pg_atomic_read_u64(&heartbeat->looks_at);
 	latch = heartbeat->entry.latch;

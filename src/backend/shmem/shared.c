@@ -206,7 +206,7 @@ shmem_startup(void)
 			RsHeartbeat *heartbeat = &rs_shared->heartbeat[i];
 
 			pg_atomic_init_u32(&heartbeat->entry.stop, 0);
-			pg_atomic_init_u32(&heartbeat->holds, 0);
+			pg_atomic_init_u32(&heartbeat->leases_taken, 0);
 			pg_atomic_init_u32(&heartbeat->busy, 0);
 			pg_atomic_init_u64(&heartbeat->looks_at, 0);
 		}

@@ -223,9 +223,9 @@ typedef struct RsHeartbeat
 	 */
 	RsEntry entry;
 
-	pg_atomic_uint32 holds;    /* counts the leases that were taken */
-	pg_atomic_uint32 busy;     /* 1: it is extending a lease, at most until looks_at */
-	pg_atomic_uint64 looks_at; /* the time at which it reads the leases again */
+	pg_atomic_uint32 leases_taken; /* counts the leases that were taken */
+	pg_atomic_uint32 busy;         /* 1: it is extending a lease, at most until looks_at */
+	pg_atomic_uint64 looks_at;     /* the time at which it reads the leases again */
 } RsHeartbeat;
 
 #define RS_NO_SLOT (-1)

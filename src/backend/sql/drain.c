@@ -252,7 +252,7 @@ wait_until(TimestampTz until)
 
 	if (timeout > 0)
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
-						 rs_wait_event_hold());
+						 rs_wait_event_skip());
 	ResetLatch(MyLatch);
 }
 
