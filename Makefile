@@ -150,4 +150,4 @@ walls:
 # Check the order of the directories in src/backend, and that no files depend on each other in a
 # circle.
 layers: $(OBJS)
-	test/layers
+	test/walls backend
