@@ -700,11 +700,14 @@ extern void rs_wake_pruner_at_commit(void);
 
 /* ------------------------------------------------------------------ duty.c */
 
+/* Let another worker serve the other duties, because this one is busy from now on. */
+extern void rs_wake_neighbour(void);
+
 /*
- * This worker is busy from now on, so let another one serve the other duties.  may_be_more is true
- * if it has claimed a row, and there may be further rows.
+ * Do the same after a claim that has found rows.  Another worker also looks for more rows of this
+ * duty: immediately if may_be_more is true, otherwise only if the delivery takes long.
  */
-extern void rs_wake_neighbour(bool may_be_more);
+extern void rs_duty_claimed(bool may_be_more);
 
 /*
  * Mark this worker as idle, so that publishers can wake it.  Call this before the last look for due

@@ -51,14 +51,15 @@ BEGIN
 END \$\$;
 SQL
 }
-publish_everywhere(10);
-wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 10);
+publish_everywhere(100);
+wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 100);
 cmp_ok($node->safe_psql('postgres', 'SHOW ruststream.max_workers'), '<', 8, 'fewer than 8 workers have delivered the tasks');
 wait_for($node, "SELECT count(*) $workers", 'one worker remains', '1');
 is($node->safe_psql('postgres', "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status"), 'running',
 	'no subscription waits for a slot');
 is($node->safe_psql('postgres', "SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)"),
-	'0', 'the remaining worker is in no transaction and holds no locks');
+	'0', 'the remaining worker is in no transaction');
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid IN (SELECT pid $workers)", 'it holds no locks', '0');
 
 # --------------------------------------------------------------------- busy workers
 
@@ -88,8 +89,12 @@ $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for_empty($node, 'q1', 'the next delivery begins when the first one has ended');
 
 # More tables are locked than there are workers.  The workers must serve other subscriptions.
-$gate->query_safe('BEGIN');
-$gate->query_safe("INSERT INTO q$_ (payload) VALUES ('{}'); LOCK TABLE q$_") for 1 .. $most + 1;
+# Their rows come due only after the tables are locked.
+my $locked = join ', ', map { "q$_" } 1 .. $most + 1;
+my $due = $node->safe_psql('postgres', "SELECT clock_timestamp() + '1 s'");
+$gate->query_safe("INSERT INTO q$_ (payload, retry_after) VALUES ('{}', '$due')") for 1 .. $most + 1;
+$gate->query_safe("BEGIN; LOCK TABLE $locked");
+wait_for($node, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'", 'rows of locked tables are overdue');
 $node->safe_psql('postgres', q(INSERT INTO q9 (id, payload) OVERRIDING SYSTEM VALUE VALUES (3000, '{}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q9' AND id = 3000", 'no worker waits for a locked table', '1');
 $gate->query_safe('COMMIT');
@@ -111,7 +116,42 @@ $node->safe_psql('postgres',
 wait_for($node, $idle, 'both workers wait for the delayed row');
 $node->safe_psql('postgres', q(INSERT INTO q1 (payload) VALUES ('{"gate": 1}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q150' AND id = 1001", 'the other worker delivers the delayed row', '1');
+$gate->query_safe('SELECT pg_advisory_unlock(1)');
+
+# A claim sees only rows of the key that it takes.  Its long delivery must not delay other keys.
+$node->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION handle_key(task jsonb) RETURNS void LANGUAGE sql
+	AS $$ SELECT pg_advisory_xact_lock_shared((task ->> 'gate')::bigint) $$;
+SELECT ruststream.create_queue('keyed', partition_key => true);
+SELECT ruststream.subscribe('keyed', 'keyed', 'handle_key', workers => 2, poll_interval => '1 h');
+SQL
+for my $case ([ 'comes due later', 1, "clock_timestamp() + '0.5 s'" ], [ 'stands behind many rows', 30, 'NULL' ])
+{
+	my ($what, $rows, $retry_after) = @$case;
+
+	wait_for($node, $idle, 'the workers are idle');
+	$gate->query_safe('SELECT pg_advisory_lock(1)');
+	$node->safe_psql('postgres', <<"SQL");
+BEGIN;
+INSERT INTO keyed (partition_key, payload) SELECT 'slow', '{"gate": 1}' FROM generate_series(1, $rows);
+INSERT INTO keyed (partition_key, payload, retry_after) VALUES ('quick', '{}', $retry_after);
+COMMIT;
+SQL
+	wait_for($node, "SELECT count(*) FROM keyed WHERE partition_key = 'quick'",
+		"a key that $what starts during the delivery of another key", '0');
+	$gate->query_safe('SELECT pg_advisory_unlock(1)');
+	wait_for_empty($node, 'keyed');
+}
 $gate->quit;
+
+# Polls that find nothing are not work, however frequent they are.
+$node->safe_psql('postgres',
+	"SELECT ruststream.alter_subscription('s' || i, poll_interval => '20 ms') FROM generate_series(1, 20) AS i");
+$node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1s');
+$node->reload;
+wait_for($node, "SELECT count(*) $workers", 'workers that only poll exit, except one', '1');
+$node->safe_psql('postgres',
+	"SELECT ruststream.alter_subscription('s' || i, poll_interval => '1 h') FROM generate_series(1, 20) AS i");
 $node->stop;
 
 # --------------------------------------------------------------------- killed workers
@@ -137,6 +177,32 @@ ok(poll_until($node, 'SELECT count(*) FROM done', $count * 50), 'after several k
 is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE message = 'overlap'"), '0',
 	'no two deliveries of a subscription have overlapped');
 $node->stop;
+
+# ---------------------------------------------------------------------------- memory
+
+# One worker serves more subscriptions than it keeps plans for.
+my $single = new_node('single', conf => 'ruststream.max_workers = 1');
+$single->safe_psql('postgres', <<'SQL');
+SELECT ruststream.create_queue('jobs', groups => true);
+CREATE TABLE memory (round int, engines int, bytes bigint);
+CREATE FUNCTION measure(task jsonb) RETURNS void LANGUAGE sql AS $$
+	INSERT INTO memory SELECT (task ->> 'round')::int, count(*) FILTER (WHERE name = 'ruststream engine'), sum(total_bytes)
+	FROM pg_backend_memory_contexts HAVING task ? 'round'
+$$;
+SELECT ruststream.subscribe('g' || i, 'jobs', 'measure', poll_interval => '1 h') FROM generate_series(1, 300) AS i;
+SQL
+for my $round (1 .. 3)
+{
+	$single->safe_psql('postgres',
+		"SELECT ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 300) AS i");
+	wait_for_empty($single, 'jobs');
+	$single->safe_psql('postgres', qq(SELECT ruststream.publish('jobs', '{"round": $round}', group_name => 'g1')));
+	wait_for_empty($single, 'jobs');
+}
+is($single->safe_psql('postgres', 'SELECT max(engines) FROM memory'), '256', 'a worker keeps the plans of 256 subscriptions');
+cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FROM memory'),
+	'<', 1.3, 'its memory does not grow when it loads them again and again');
+$single->stop;
 
 # ------------------------------------------------------------ more roles than workers
 

@@ -310,7 +310,7 @@ deliver(RsClaim *claim)
 	if (!rs_engine_begin_claim(engine, &progress) || !claim_rows(claim))
 		return progress;
 	/* This worker is busy now, so another one looks for more rows. */
-	rs_wake_neighbour(engine->may_be_more);
+	rs_duty_claimed(engine->may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);
 	/* If the handler commits separately, we cannot see whether it inserts into the queue. */
 	claim->has_inserted = engine->handler_apart;

@@ -109,7 +109,7 @@ load_subscription(RsEngine *engine)
 	RsSubscription *subscription;
 
 	/* This may wait for locks of other tables. */
-	rs_wake_neighbour(false);
+	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_DEFAULT);
 	if (!lock_queue(engine))
 	{

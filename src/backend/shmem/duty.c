@@ -11,7 +11,7 @@
  *	 none, it wakes the supervisor, which may start one.
  * - A worker clears "announced" before it takes the snapshot of its claim.  Before it sleeps,
  *	 it marks itself as idle, and then checks all duties once more.
- * - A worker that has claimed a row sets "announced" again, because there may be more rows.
+ * - A worker that has claimed a row makes the duty due again, because there may be more rows.
  *
  * A duty has a place for each worker that may serve it at the same time.  If all places are
  * taken, a publisher wakes no worker.  The worker that releases a place checks all duties
@@ -47,6 +47,12 @@ static TimestampTz next_at;
 
 /* A delivery that takes longer than this counts like one of this length. */
 #define LONGEST_TURN USECS_PER_SEC
+
+/*
+ * A claim that finds a row sees only the first due rows, and not the rows that come due later.  So
+ * if its delivery takes longer than this, another worker looks for more rows in any case.
+ */
+#define LONG_DELIVERY INT64CONST(10000) /* microseconds */
 
 /* -------------------------------------------------------------- waiting duties */
 
@@ -219,20 +225,10 @@ is_watched(Oid owner, TimestampTz at)
 }
 
 void
-rs_wake_neighbour(bool may_be_more)
+rs_wake_neighbour(void)
 {
-	TimestampTz at = others_waiting > 0 ? 0 : next_at;
-
-	if (my_duty == NULL)
-		return;
-	if (may_be_more)
-	{
-		pg_atomic_write_u32(&my_duty->announced, 1);
-		pg_memory_barrier();
-		if (has_place(my_duty))
-			at = 0;
-	}
-	if (!is_watched(my_duty->owner, at) && !wake_worker(my_duty->owner))
+	if (my_duty != NULL && !is_watched(my_duty->owner, others_waiting > 0 ? 0 : next_at) &&
+		!wake_worker(my_duty->owner))
 		call_supervisor(my_duty);
 }
 
@@ -423,6 +419,20 @@ lower(pg_atomic_uint64 *time, TimestampTz to)
 
 	while (to < (TimestampTz) found && !pg_atomic_compare_exchange_u64(time, &found, (uint64) to))
 		;
+}
+
+void
+rs_duty_claimed(bool may_be_more)
+{
+	TimestampTz at = may_be_more ? 0 : taken_at + LONG_DELIVERY;
+
+	if (my_duty == NULL)
+		return;
+	lower(&my_duty->due_at, at);
+	pg_memory_barrier();
+	if (has_place(my_duty))
+		next_at = Min(next_at, at);
+	rs_wake_neighbour();
 }
 
 void
