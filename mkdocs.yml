@@ -60,6 +60,7 @@ nav:
       - Advisory locks: docs/advisory-locks.md
   - Operating:
       - Operations: docs/operations.md
+      - Privileges: docs/privileges.md
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md
       - Security: SECURITY.md
