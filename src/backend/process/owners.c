@@ -162,9 +162,14 @@ reap_workers(Owner *owner, TimestampTz now)
 	{
 		RsChild *worker = lfirst(cell);
 		const RsSlot *slot = (const RsSlot *) worker->entry;
-		bool connected = slot->connected == worker->cookie;
+		bool is_gone = rs_child_is_gone(worker);
+		/*
+		 * Read this second, because the worker can connect and exit in between.  A larger cookie
+		 * belongs to the slot's next worker, and then nothing shows that this one has failed.
+		 */
+		bool connected = slot->connected >= worker->cookie;
 
-		if (!rs_child_is_gone(worker))
+		if (!is_gone)
 		{
 			if (connected)
 				owner->starts = (Starts){0};
