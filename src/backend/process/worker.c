@@ -56,6 +56,9 @@ static int64 uses = 0;
 /* The engine that is in use, or was used last. */
 static Engine *current = NULL;
 
+/* The end of the last delivery.  A poll that finds nothing does not keep the worker alive. */
+static TimestampTz busy_at;
+
 /* The name that pg_stat_activity shows. */
 static char our_name[NAMEDATALEN];
 
@@ -326,6 +329,7 @@ serve(RsEngine *engine)
 	{
 		case RS_PROGRESS_DELIVERED:
 		case RS_PROGRESS_TRANSIENT:
+			busy_at = rs_steady_now();
 			pgstat_report_stat(false);
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			break;
@@ -407,9 +411,9 @@ wait_until(TimestampTz until)
 static void
 work(void)
 {
-	TimestampTz busy_at = rs_steady_now();
-	TimestampTz replaced_at = TimestampTzPlusMilliseconds(busy_at, WORKER_LIFE_MSEC);
+	TimestampTz replaced_at = TimestampTzPlusMilliseconds(rs_steady_now(), WORKER_LIFE_MSEC);
 
+	busy_at = rs_steady_now();
 	for (;;)
 	{
 		TimestampTz now;
@@ -452,7 +456,6 @@ work(void)
 			end_failed_turn();
 		}
 		PG_END_TRY();
-		busy_at = rs_steady_now();
 	}
 }
 
