@@ -144,7 +144,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 				PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
 				IF FOUND THEN
 					RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
-						HINT = 'A trigger or a row-level security policy of the table may keep its owner from ending the row.';
+						HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending the row.';
 				END IF;
 			END IF;
 			SET CONSTRAINTS ALL IMMEDIATE;

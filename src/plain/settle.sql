@@ -323,7 +323,7 @@ BEGIN
 		IF changed OPERATOR(pg_catalog.=) 0 AND settlement.must_change THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = pg_catalog.format('the settlement of row %s changed nothing', report.id),
-				HINT = 'A trigger or a row-level security policy of the table may keep its owner from ending or changing the row.';
+				HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending or changing the row.';
 		END IF;
 	END LOOP;
 	IF settlement.of_others IS NOT NULL THEN

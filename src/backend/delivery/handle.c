@@ -59,8 +59,8 @@ keep_handler_error(RsClaim *claim, RsWork *work)
 	ErrorData *error = rs_keep_error(claim->engine, NULL);
 
 	if (error->sqlerrcode == ERRCODE_INVALID_TRANSACTION_TERMINATION && error->hint == NULL)
-		error->hint = "A handler works inside its delivery's transaction, which is not its to "
-					  "end: return an outcome instead.";
+		error->hint = "Return an outcome instead, because a handler must not end the transaction "
+					  "of its delivery.";
 	work->error = error;
 	/* A cancel may come while the row is decoded, and says nothing about the row. */
 	work->cause = claim->stage == RS_STAGE_DECODE && error->sqlerrcode != ERRCODE_QUERY_CANCELED

@@ -135,10 +135,10 @@ loss(const RsWork *row)
 		row->engine->subscription->policy.transactional
 			? "Everything the handler wrote in its delivery's transaction is undone."
 			: "What the handler has written is kept.",
-		key == NULL ? "Another claim took the row after its lease had ended, or the handler has "
-					  "changed it."
-					: "A handler must not release advisory locks that it has not taken, as "
-					  "pg_advisory_unlock_all() does.");
+		key == NULL
+			? "Check that the heartbeat runs, and that the handler does not change its row's lease."
+			: "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "
+			  "has taken.");
 
 	if (row->error != NULL)
 		rs_add_detail(row->engine, error,

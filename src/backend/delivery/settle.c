@@ -36,7 +36,7 @@ rs_decide(RsWork *row)
 			psprintf("the handler answered dead_letter, but subscription \"%s\" has none",
 					 subscription->name),
 			row->answer.reason != NULL ? psprintf("Its reason: %s", row->answer.reason) : NULL,
-			psprintf("ruststream.alter_subscription(%s, dead_letter => ..) gives it one.",
+			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
 					 quote_literal_cstr(subscription->name)));
 	if (row->is_given_up)
 		row->error = rs_give_up_error(row);
@@ -131,7 +131,7 @@ rs_write_settlement(RsWork *row)
 		if (!is_gone(row, &values))
 			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 					errmsg("the settlement of row %s changed nothing", delivery->id_text),
-					errhint("A trigger or a row-level security policy of the table may keep its "
+					errhint("Check whether a trigger or a row-level security policy keeps the "
 							"owner from ending or changing the row."));
 		if (delivery->token != 0)
 			return false;
