@@ -37,6 +37,7 @@ HANDLER = """INSERT INTO effect (queue, id, times, attempt, group_key, turn)
 	FROM effect AS e WHERE e.queue = '{queue}' AND e.group_key = :payload """
 
 SERVER = 'the server'
+ALTER = 'ALTER TABLE added or dropped a column of a queue'
 
 
 class Worker(Service):
@@ -51,6 +52,7 @@ class Worker(Service):
 
 class Client(Subject):
 	kinds = {WORKER: 1}
+	accidents = [ALTER]
 	pause = 0.03
 	workers = ()
 
@@ -67,15 +69,20 @@ class Client(Subject):
 				attempt INT, retry_after {self.time_type}, locked_until {self.time_type})""")
 			self.call('describe', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
 				'--delete-finished', '--create-index', *roles)
-			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.handler_end, '--lease', '1s', '--poll-interval', '100ms')
+			# Only the policy "retry" keeps a row's place in its FIFO group.
+			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.handler_end, '--lease', '1s', '--poll-interval', '100ms',
+				*(['--on-error', 'retry'] if 'fifo' in name else []))
 			for number in range(processes):
 				worker = Worker(name, [self.options.client, 'work', self.url, name, '--trace'], f'{self.place}/{name}-{number}')
 				self.workers += (worker,)
 				self.cleanup.callback(worker.end)
-		self.repeat(self.publish, 0.1)
+		self.repeat(lambda: self.attempt(self.publish), 0.05)
+		self.repeat(lambda: self.attempt(self.alter_table), 2)
 
 	def call(self, command, *arguments):
-		subprocess.run([self.options.client, command, self.url, *arguments], check=True, stdout=subprocess.DEVNULL)
+		result = subprocess.run([self.options.client, command, self.url, *arguments], check=False, capture_output=True, text=True)
+		if result.returncode != 0:
+			raise RuntimeError(result.stderr)
 
 	def sql(self, *statements):
 		"""Execute statements in one transaction.  Return the rows of the last one."""
@@ -87,12 +94,23 @@ class Client(Subject):
 			connection.commit()
 			return rows
 
-	def publish(self):
+	def attempt(self, work):
+		"""Call a function with a connection.  Ignore a killed server and a full disk."""
 		if connection := self.connect():
-			with contextlib.suppress(sqlite3.OperationalError, pymysql.OperationalError), contextlib.closing(connection):
-				for name in self.queues:
-					self.add_tasks(connection.cursor(), name)
-					connection.commit()
+			with contextlib.suppress(sqlite3.OperationalError, pymysql.OperationalError, pymysql.InternalError), contextlib.closing(connection):
+				work(connection)
+
+	def alter_table(self, connection):
+		name = random.choice(list(self.queues))
+		cursor = connection.cursor()
+		cursor.execute(f'SELECT * FROM {name} LIMIT 0')
+		cursor.execute(f'ALTER TABLE {name} ' + ('DROP note' if cursor.description[-1][0] == 'note' else 'ADD note INT'))
+		self.events[ALTER] += 1
+
+	def publish(self, connection):
+		for name in self.queues:
+			self.add_tasks(connection.cursor(), name)
+			connection.commit()
 
 	@staticmethod
 	def add_tasks(cursor, name):

@@ -154,7 +154,7 @@ class Subject(threading.Thread):
 			or self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}'))
 
 	def fill_disk(self):
-		"""Leave no space on the disk, until a second after a write has failed."""
+		"""Leave no space on the disk, until a second after a write has failed.  A database may have enough space in its files."""
 		with open(f'{self.disk}/ballast', 'wb') as file:
 			os.unlink(file.name)
 
@@ -162,6 +162,8 @@ class Subject(threading.Thread):
 				with contextlib.suppress(OSError):
 					os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, min(shutil.disk_usage(self.disk).free, 1 << 25))
 
+			while shutil.disk_usage(self.disk).free:
+				take_space()
 			self.has_met_full_disk = False
 			if self.watch(10, lambda: take_space() or self.has_met_full_disk, 0.01):
 				self.events[FULL_DISK] += 1
