@@ -106,7 +106,7 @@ SKIP:
 	my $listener = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1') or skip 'no socket', 1;
 	my $place = '127.0.0.1:' . $listener->sockport;
 	my %shown = ("mysql://u:s3cret\@$place/d" => "mysql://u:xxxxxx\@$place/d",
-		"postgres://u:s3\@cret\@$place/d?password=s3cret&connect_timeout=60" => "postgres://u:xxxxxxx\@$place/d?password=xxxxxx&connect_timeout=60");
+		"postgres://u:s3:cret\@$place/d?password=s3cret&connect_timeout=60" => "postgres://u:xxxxxxx\@$place/d?password=xxxxxx&connect_timeout=60");
 	for my $secret (sort keys %shown)
 	{
 		my ($engine) = $secret =~ /^(\w+)/;
