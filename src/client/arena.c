@@ -14,13 +14,13 @@
 
 #define BLOCK_SIZE ((size_t) 8192)
 
-struct rs_block
+typedef struct rs_block
 {
-	rs_block *next;
+	struct rs_block *next;
 	size_t size;
 	size_t used;
 	max_align_t data[];
-};
+} rs_block;
 
 static void *
 new_block(rs_arena *arena, size_t size)
@@ -82,8 +82,8 @@ rs_copy(rs_arena *arena, const char *text)
 }
 
 /* The same text as with "%lld", but faster, because each delivery needs the text of its id. */
-char *
-rs_copy_integer(rs_arena *arena, int64_t number)
+static char *
+copy_integer(rs_arena *arena, int64_t number)
 {
 	char text[20];
 	char *at = text + sizeof(text);
@@ -166,30 +166,23 @@ rs_arena_free(rs_arena *arena)
 		free(arena->blocks);
 		arena->blocks = next;
 	}
+	arena->is_exhausted = false;
 }
 
 /* ----------------------------------------------------------------- values */
 
 rs_value
-rs_value_of_integer(int64_t integer)
+rs_integer(int64_t integer)
 {
 	return (rs_value){.kind = RS_INTEGER, .integer = integer};
 }
 
 rs_value
-rs_value_of_text(const char *text)
+rs_text(const char *text)
 {
 	if (text == NULL)
 		return RS_VALUE_NULL;
 	return (rs_value){.kind = RS_TEXT, .text = text, .length = strlen(text)};
-}
-
-rs_value
-rs_value_of_bytes(const void *bytes, size_t length)
-{
-	if (bytes == NULL)
-		return RS_VALUE_NULL;
-	return (rs_value){.kind = RS_BYTES, .text = bytes, .length = length};
 }
 
 bool
@@ -211,26 +204,18 @@ rs_value_equal(const rs_value *a, const rs_value *b)
 	}
 }
 
-char *
-rs_text_of(rs_arena *arena, const rs_value *value)
-{
-	if (value->kind == RS_INTEGER)
-		return rs_print(arena, "%lld", (long long) value->integer);
-	if (value->kind != RS_TEXT && value->kind != RS_BYTES)
-		return NULL;
-	return rs_copy_bytes(arena, value->text, value->length);
-}
-
 rs_value
 rs_copy_value(rs_arena *arena, const rs_value *value)
 {
 	rs_value copy = *value;
 
 	if (value->kind == RS_TEXT || value->kind == RS_BYTES)
-	{
 		copy.text = rs_copy_bytes(arena, value->text, value->length);
-		if (copy.text == NULL)
-			return RS_VALUE_NULL;
+	else if (value->kind != RS_NULL)
+	{
+		copy.text = value->kind == RS_INTEGER ? copy_integer(arena, value->integer)
+											  : rs_print(arena, "%.17g", value->real);
+		copy.length = copy.text != NULL ? strlen(copy.text) : 0;
 	}
 	return copy;
 }

@@ -14,14 +14,15 @@
 #include <sys/random.h>
 #include <time.h>
 
-static const rs_driver *const rs_drivers[] = {
+static const rs_driver *const drivers[RS_DIALECT_COUNT] = {
+	[RS_DIALECT_POSTGRESQL] = NULL,
 #ifdef RS_WITH_SQLITE
-	&rs_sqlite_driver,
+	[RS_DIALECT_SQLITE] = &rs_sqlite_driver,
 #endif
 #ifdef RS_WITH_MYSQL
-	&rs_mysql_driver,
+	[RS_DIALECT_MYSQL] = &rs_mysql_driver,
 #endif
-	NULL};
+};
 
 const char *
 ruststream_version(void)
@@ -49,89 +50,51 @@ ruststream_drivers(void)
 
 /* ----------------------------------------------------------------- errors */
 
-void
+bool
 rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
 			 const char *format, ...)
 {
+	rs_error made = {.code = code, .kind = RS_FAILED};
 	va_list arguments;
 
-	error->code = code;
-	(void) snprintf(error->state, sizeof(error->state), "%s", state != NULL ? state : "");
-	(void) snprintf(error->hint, sizeof(error->hint), "%s", hint != NULL ? hint : "");
+	(void) snprintf(made.state, sizeof(made.state), "%s", state != NULL ? state : "");
+	(void) snprintf(made.hint, sizeof(made.hint), "%s", hint != NULL ? hint : "");
 	va_start(arguments, format);
-	(void) vsnprintf(error->message, sizeof(error->message), format, arguments);
+	(void) vsnprintf(made.message, sizeof(made.message), format, arguments);
 	va_end(arguments);
 	/* These texts are stored.  They may have been truncated, or come from a program. */
-	rs_make_utf8(error->message);
-	rs_make_utf8(error->hint);
+	rs_make_utf8(made.message);
+	rs_make_utf8(made.hint);
+	*error = made;
+	return false;
 }
 
-ruststream_code
-rs_begin_call_in_handler(ruststream *handle)
+bool
+rs_in_handler(const ruststream *handle)
 {
-	memset(&handle->error, 0, sizeof(handle->error));
+	return handle->session != NULL && handle->session->handles;
+}
+
+bool
+rs_enter(ruststream *handle, int needs)
+{
 	if (handle->session == NULL)
-		return rs_fail(handle, RUSTSTREAM_UNAVAILABLE, NULL, "the database is not open");
-	return RUSTSTREAM_OK;
-}
-
-/* The call's transaction would end the delivery's. */
-ruststream_code
-rs_begin_call(ruststream *handle)
-{
-	ruststream_code code = rs_begin_call_in_handler(handle);
-
-	if (code == RUSTSTREAM_OK && handle->in_handler)
-		return rs_fail(handle, RUSTSTREAM_MISUSE, "Use another handle.",
-					   "a handler can use its delivery's handle only to publish");
-	return code;
+		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "", NULL,
+							"the database is not open");
+	if ((needs & RS_NEEDS_NO_HANDLER) != 0 && rs_in_handler(handle))
+		return rs_error_set(&handle->error, RUSTSTREAM_MISUSE, "", "Use another handle.",
+							"a handler can use its delivery's handle only to publish");
+	return (needs & RS_NEEDS_TABLES) == 0 || rs_check_version(handle->session);
 }
 
 ruststream_code
-rs_take_error(ruststream *handle)
+rs_leave(ruststream *handle, rs_arena *arena, bool succeeded)
 {
-	handle->error = handle->session->error;
-	if (handle->error.code == RUSTSTREAM_OK)
-		handle->error.code = RUSTSTREAM_DATABASE;
+	if (arena != NULL)
+		rs_arena_free(arena);
+	if (succeeded)
+		handle->error = (rs_error){.code = RUSTSTREAM_OK};
 	return handle->error.code;
-}
-
-ruststream_code
-rs_fail(ruststream *handle, ruststream_code code, const char *hint, const char *format, ...)
-{
-	va_list arguments;
-	char message[sizeof(handle->error.message)];
-
-	va_start(arguments, format);
-	(void) vsnprintf(message, sizeof(message), format, arguments);
-	va_end(arguments);
-	rs_error_set(&handle->error, code, "", hint, "%s", message);
-	return code;
-}
-
-ruststream_code
-rs_fail_problem(ruststream *handle, rs_problem problem)
-{
-	const char *text = rs_problem_text(problem.code);
-	const char *hole = strstr(text, "%s");
-
-	if (hole == NULL)
-		return rs_fail(handle, RUSTSTREAM_REFUSED, rs_problem_hint(problem.code), "%s", text);
-	return rs_fail(handle, RUSTSTREAM_REFUSED, rs_problem_hint(problem.code), "%.*s%s%s",
-				   (int) (hole - text), text, problem.subject, hole + 2);
-}
-
-rs_result
-rs_session_no_memory(rs_session *session)
-{
-	rs_error_set(&session->error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory");
-	return RS_FAILED;
-}
-
-ruststream_code
-rs_no_memory(ruststream *handle)
-{
-	return rs_fail(handle, RUSTSTREAM_NO_MEMORY, NULL, "out of memory");
 }
 
 void
@@ -188,78 +151,52 @@ ruststream_on_trace(ruststream *handle, ruststream_notice_callback callback, voi
 
 /* ------------------------------------------------------------ connections */
 
-static const rs_driver *
-find_driver(rs_dialect dialect)
+bool
+rs_connect(ruststream *handle)
 {
-	for (int i = 0; rs_drivers[i] != NULL; i++)
-	{
-		if (rs_drivers[i]->dialect == dialect)
-			return rs_drivers[i];
-	}
-	return NULL;
+	rs_session_close(handle->session);
+	handle->session = rs_session_open(handle->driver, &handle->url, false, &handle->error);
+	return handle->session != NULL;
 }
 
-static ruststream_code
-connect_handle(ruststream *handle)
+static bool
+open_handle(ruststream *handle, const char *text)
 {
-	rs_error error = {0};
+	rs_url *url = &handle->url;
 
-	if (handle->driver->open(&handle->url, false, &handle->session, &error) != RS_DONE)
-	{
-		handle->error = error;
-		return error.code;
-	}
-	return RUSTSTREAM_OK;
-}
-
-ruststream_code
-ruststream_open(const char *url, ruststream **result)
-{
-	ruststream *handle = calloc(1, sizeof(ruststream));
-
-	*result = handle;
-	if (handle == NULL)
-		return RUSTSTREAM_NO_MEMORY;
-	if (!rs_url_parse(url, &handle->arena, &handle->url, &handle->error))
-		return handle->error.code;
-	if (handle->url.password == NULL && handle->url.dialect != RS_DIALECT_SQLITE)
-	{
-		const char *password = getenv("RUSTSTREAM_PASSWORD");
-
-		handle->url.password = rs_copy(&handle->arena, password);
-		if (password != NULL && handle->url.password == NULL)
-			return rs_no_memory(handle);
-	}
-
-	if (handle->url.dialect == RS_DIALECT_POSTGRESQL)
-		return rs_fail(handle, RUSTSTREAM_UNAVAILABLE,
-					   "Call the SQL functions of the schema ruststream.",
-					   "the library does not serve PostgreSQL");
-	handle->driver = find_driver(handle->url.dialect);
+	if (!rs_url_parse(text, &handle->arena, url, &handle->error))
+		return false;
+	if (url->password == NULL && url->dialect != RS_DIALECT_SQLITE)
+		url->password = rs_copy(&handle->arena, getenv("RUSTSTREAM_PASSWORD"));
+	if (handle->arena.is_exhausted)
+		return rs_out_of_memory(&handle->error);
+	if (url->dialect == RS_DIALECT_POSTGRESQL)
+		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "",
+							"Call the SQL functions of the schema ruststream.",
+							"the library does not serve PostgreSQL");
+	handle->driver = drivers[url->dialect];
 	if (handle->driver == NULL)
-		return rs_fail(handle, RUSTSTREAM_UNAVAILABLE,
-					   "Build with the development files of its client library installed.",
-					   "this build of ruststream does not support %s; it supports: %s",
-					   handle->url.display, ruststream_drivers());
-	return connect_handle(handle);
+		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "",
+							"Build with the development files of its client library installed.",
+							"this build of ruststream does not support %s; it supports: %s",
+							url->display, ruststream_drivers());
+	return rs_connect(handle);
 }
 
 ruststream_code
-rs_reconnect(ruststream *handle)
+ruststream_open(const char *url, ruststream **handle)
 {
-	if (handle->session != NULL)
-		handle->driver->close(handle->session);
-	handle->session = NULL;
-	return connect_handle(handle);
+	*handle = calloc(1, sizeof(ruststream));
+	return *handle != NULL ? rs_leave(*handle, NULL, open_handle(*handle, url))
+						   : RUSTSTREAM_NO_MEMORY;
 }
 
 void
 ruststream_close(ruststream *handle)
 {
-	if (handle == NULL || handle->in_handler)
+	if (handle == NULL || rs_in_handler(handle))
 		return;
-	if (handle->session != NULL)
-		handle->driver->close(handle->session);
+	rs_session_close(handle->session);
 	rs_arena_free(&handle->arena);
 	free(handle);
 }
@@ -267,7 +204,7 @@ ruststream_close(ruststream *handle)
 void *
 ruststream_connection(ruststream *handle)
 {
-	return handle->session != NULL ? handle->driver->native(handle->session) : NULL;
+	return handle->session != NULL ? handle->session->native : NULL;
 }
 
 /* ----------------------------------------------------------------- clocks */
@@ -279,6 +216,14 @@ rs_monotonic(void)
 
 	(void) clock_gettime(CLOCK_MONOTONIC, &now);
 	return (int64_t) now.tv_sec * RS_SECOND + now.tv_nsec / 1000;
+}
+
+int64_t
+rs_microseconds(int64_t milliseconds)
+{
+	if (milliseconds > RS_MAX_MILLISECONDS)
+		milliseconds = RS_MAX_MILLISECONDS;
+	return milliseconds > 0 ? milliseconds * RS_MILLISECOND : 0;
 }
 
 /* Only jitter uses these numbers, so the clock is sufficient if there is no entropy yet. */

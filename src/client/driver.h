@@ -1,27 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * driver.h
- *	  What an engine's driver does for the library: connections, transactions,
- *	  statements, keys, and calling a handler that is SQL.
+ *	  Sessions, and the interface between the library and the driver of a database.
  *
- * The library (worker.c, deliver.c, catalog.c) decides nothing by engine.  The
- * statements come from the core's catalogue of the driver's dialect, the
- * catalogs' statements and schema from the driver.  A driver is a const rs_driver in
- * driver_<engine>.c, and the files beside it, which alone include that engine's header; it is
- * listed in rs_drivers (client.c) under RS_WITH_<ENGINE>, which the Makefile defines where the
- * library is found.
+ * The library decides nothing by database.  The statements on queues come from the core's
+ * catalogue for the driver's dialect.  Only the files driver_<database>* include the header of that
+ * database.  The Makefile defines RS_WITH_<DATABASE> if it finds the client library.
  *
- * What a driver owes
- * ------------------
- *
- * - Nothing prints, exits, or leaks; every call that does not return RS_DONE
- *   leaves session->error filled in (rs_error_set).
- * - RS_TRANSIENT is for what contract.md, section 2 calls transient: the whole transaction
- *   must be rolled back, and the same may succeed the next time.  RS_LOST: the
- *   session is of no more use; the library closes it and opens another one.
- *   RS_FAILED: anything else; the transaction can be rolled back.
- * - Values given to a row callback last for that callback.
- * - A session is used by one thread at a time, rs_driver.interrupt aside.
+ * Unless its comment says otherwise, a function that returns bool returns false after it has set
+ * the session's error.  One thread at a time uses a session, except for rs_driver.interrupt.
  *
  *-------------------------------------------------------------------------
  */
@@ -31,28 +18,47 @@
 #include "core/core.h"
 #include "client/ruststream.h"
 
-typedef enum rs_result
+/* ----------------------------------------------------------------- errors */
+
+typedef enum rs_failure
 {
-	RS_DONE,
-	RS_FAILED,
-	RS_TRANSIENT,
-	RS_LOST
-} rs_result;
+	RS_FAILED,    /* an ordinary error; the transaction can be rolled back */
+	RS_TRANSIENT, /* the whole transaction must be rolled back, and may succeed the next time */
+	RS_LOST       /* the session must be closed */
+} rs_failure;
 
 /* An error with fixed memory, so that reporting it cannot fail. */
 typedef struct rs_error
 {
 	ruststream_code code;
+	rs_failure kind;
 	char state[24];
 	char message[1024];
 	char hint[768];
 } rs_error;
 
-/* Set an error.  Long messages are truncated. hint may be NULL. */
-extern void rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
+/*
+ * Set an ordinary error and return false.  Long messages are truncated.  hint may be NULL.  The
+ * arguments may point into the error.
+ */
+extern bool rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
 						 const char *format, ...) __attribute__((format(printf, 5, 6)));
 
+#define rs_raise(session, ...) rs_error_set((session)->error, __VA_ARGS__)
+#define rs_refuse(session, ...) rs_raise(session, RUSTSTREAM_REFUSED, "", __VA_ARGS__)
+#define rs_out_of_memory(error) rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory")
+
 /* ----------------------------------------------------------------- values */
+
+/*
+ * Memory that is freed all at once, with one arena per lifetime.  A failed allocation returns NULL
+ * and is remembered, so the caller can check a series of calls once.
+ */
+typedef struct rs_arena
+{
+	struct rs_block *blocks;
+	bool is_exhausted; /* an allocation has failed since the last reset */
+} rs_arena;
 
 typedef enum rs_kind
 {
@@ -63,72 +69,36 @@ typedef enum rs_kind
 	RS_BYTES
 } rs_kind;
 
-/* A value that is sent to or received from a database.  Its text need not be terminated. */
+/* A value for or from a database.  In a result, each value except NULL has a terminated text. */
 typedef struct rs_value
 {
 	rs_kind kind;
 	int64_t integer;
 	double real;
-	const char *text; /* of RS_TEXT and RS_BYTES */
+	const char *text;
 	size_t length;
 } rs_value;
 
 #define RS_VALUE_NULL ((rs_value){.kind = RS_NULL})
-extern rs_value rs_value_of_integer(int64_t integer);
-extern rs_value rs_value_of_text(const char *text); /* NULL gives RS_NULL */
-extern rs_value rs_value_of_bytes(const void *bytes, size_t length);
-extern bool rs_value_equal(const rs_value *a, const rs_value *b);
 
-/* Receive a row of a result.  Returning false ends the statement early, which is no error. */
-typedef bool (*rs_row_callback)(void *arg, const rs_value *columns, int count);
-
-/*
- * A statement.  If it is executed often, it has a slot, in which the session keeps it prepared
- * while its text stays the same.  Plans of several tables share the slots.  Slot -1 means that it
- * is prepared for one execution.
- */
-typedef struct rs_command
+/* Rows that statements have returned.  The caller sets the arena, and each statement appends. */
+typedef struct rs_rows
 {
-	const char *text;
-	int slot;
-	int parameter_count;
-	rs_parameter parameters[RS_MAX_PARAMETERS]; /* of a catalogue's statement */
-} rs_command;
+	rs_arena *arena;
+	rs_value **row;
+	int count;
+	int room;
+} rs_rows;
 
-/* One slot for each statement of each operation.  Drivers add their own slots behind them. */
-#define RS_SLOT(operation, index) ((int) (operation) *4 + (index))
-#define RS_SLOT_COUNT (RS_OPERATION_COUNT * 4 + 32)
+#define RS_MAX_COLUMNS 32
+
+/* A time in the form of the database's parameters and columns. */
+typedef struct rs_time_text
+{
+	char text[RS_TIME_SIZE + 8];
+} rs_time_text;
 
 /* --------------------------------------------------------------- sessions */
-
-/* The rows that a worker skips for now, because they have just failed. */
-#define RS_MAX_HELD 64
-typedef struct rs_held
-{
-	int count;
-	rs_value ids[RS_MAX_HELD];  /* the worker owns their text */
-	int64_t until[RS_MAX_HELD]; /* on the monotonic clock, microseconds */
-} rs_held;
-
-/* Skip one more row, while its text exists.  If there is no room for it, nothing changes. */
-static inline void
-rs_leave_out(rs_held *held, const rs_value *id)
-{
-	if (held->count < RS_MAX_HELD)
-		held->ids[held->count++] = *id;
-}
-
-/* The first part of each driver's session structure. */
-typedef struct rs_session
-{
-	const struct rs_driver *driver;
-	rs_error error;        /* of the last call that did not return RS_DONE */
-	const rs_table *table; /* the worker's queue, or NULL */
-	const rs_held *held;   /* the rows that claims skip, or NULL */
-	const rs_value
-		*passed; /* candidates that were already found, and are skipped by the next search, .. */
-	int passed_count; /* .. if a search finds one at a time */
-} rs_session;
 
 typedef struct rs_url
 {
@@ -144,62 +114,68 @@ typedef struct rs_url
 	char *display; /* the URL without the password, for messages */
 } rs_url;
 
-/* Return the value of a URL's parameter, or NULL. */
-extern const char *rs_url_parameter(const rs_url *url, const char *name);
+/* The rows that a worker skips for now, because they have just failed. */
+#define RS_MAX_HELD 64
+typedef struct rs_held
+{
+	int count;
+	rs_value ids[RS_MAX_HELD];  /* the worker owns their text */
+	int64_t until[RS_MAX_HELD]; /* on the monotonic clock, microseconds */
+} rs_held;
+
+/* A statement that a session keeps prepared. */
+#define RS_MAX_KEPT 48
+typedef struct rs_kept
+{
+	char *text;
+	size_t length;
+	void *prepared;
+} rs_kept;
+
+/* The first part of each driver's session structure. */
+typedef struct rs_session
+{
+	const struct rs_driver *driver;
+	const rs_url *url;
+	void *native;    /* the connection of the database's client library */
+	rs_error *error; /* belongs to the caller of rs_session_open */
+
+	int64_t found;  /* the rows that the last statement returned, or matched for a change */
+	int64_t number; /* its first value if that is an integer, otherwise 0 */
+	rs_kept kept[RS_MAX_KEPT];
+	int next_kept; /* the entry that is replaced next */
+
+	/* Set during a claim. */
+	const rs_table *table;
+	const rs_held *held;
+	rs_rows passed; /* candidates that the next search skips, too */
+
+	bool handles; /* a handler runs .. */
+	bool guards;  /* .. in a transaction of ours */
+} rs_session;
+
+/* Set the kind of the session's error, and return false. */
+extern bool rs_fail_as(rs_session *session, rs_failure kind);
+
+/* The hint if a driver could not log in. */
+#define RS_HINT_PASSWORD                                                                           \
+	"The password comes from the URL, or from the environment variable RUSTSTREAM_PASSWORD."
+
+/* The advisory key of a partition key: schema, table, value. */
+#define RS_PARTITION_LOCK "%s.%s:key:%s"
 
 /* The purpose of a transaction. */
 typedef enum rs_purpose
 {
-	RS_FOR_US,       /* a claim of the lease or advisory lock form, or a settlement: READ COMMITTED,
-					  * on SQLite IMMEDIATE */
-	RS_FOR_DELIVERY, /* the queue's own level or mode */
-	RS_FOR_ANOTHER_TRY /* the same after a transient failure: SQLite takes the write lock first, so
-						  the snapshot cannot become stale */
+	RS_FOR_US,         /* without a handler: READ COMMITTED, on SQLite IMMEDIATE */
+	RS_FOR_DELIVERY,   /* the queue's own level or mode */
+	RS_FOR_ANOTHER_TRY /* the same, but SQLite takes the write lock before it reads */
 } rs_purpose;
-
-/* Set the session's error and return RS_FAILED. */
-extern rs_result rs_session_no_memory(rs_session *session);
-
-/* ------------------------------------------------------ looking at a table */
-
-typedef struct rs_column
-{
-	const char *name;
-	const char *type; /* as declared */
-	bool is_generated;
-	bool is_nullable;
-} rs_column;
-
-/* A table's structure, as a driver reads it.  It is allocated in the arena. */
-typedef struct rs_look
-{
-	const char *schema;    /* the name in statements */
-	const char *name;      /* the engine's spelling */
-	const char *full_name; /* the name in our tables, or NULL if it is the same */
-	bool only;             /* a plain table, without the rows of tables that inherit from it */
-	rs_column *columns;
-	int column_count;
-	int column_room;                /* of columns: rs_look_add's */
-	bool id_is_unique;              /* unique by itself, with no partial or deferred index */
-	bool reuses_ids;                /* SQLite: a new row may get the id of a deleted one */
-	const char *claim_index;        /* its name, if claims must be forced to use it, or NULL */
-	bool has_index[RS_INDEX_COUNT]; /* a suitable index exists, or none is needed */
-	bool payload_is_bytes;          /* its column stores bytes, not text */
-	bool headers_are_json;          /* PostgreSQL: of type json, not jsonb */
-} rs_look;
-
-/* The message if a driver could not log in. */
-#define RS_HINT_PASSWORD                                                                           \
-	"The password comes from the URL, or from the environment variable RUSTSTREAM_PASSWORD."
-
-typedef struct rs_arena rs_arena; /* arena.c */
-
-/* ----------------------------------------------------------------- handlers */
 
 /* The answer of a handler. */
 typedef struct rs_answer
 {
-	bool failed; /* an error: ignore the outcome and see rs_session.error */
+	bool failed; /* an error: ignore the outcome and see the session's error */
 	bool undecodable;
 	rs_outcome outcome;
 	bool has_delay;
@@ -207,194 +183,119 @@ typedef struct rs_answer
 	char reason[1024];
 } rs_answer;
 
-/* ---------------------------------------------------------------- catalogs */
+/* --------------------------------------------------------------- a driver */
 
-/*
- * The statements on our own tables. rs_portable_catalog (catalog_text.c) has their texts, with
- * their parameters and result columns.  A driver uses these texts, or its own with the same
- * meaning.
- */
-typedef enum rs_catalog_statement
+/* The version of our tables that this library uses. */
+#define RS_SCHEMA_VERSION 2
+
+/* A parameter of URLs.  Its value is one of the words, or a number in the range, or any text. */
+typedef struct rs_url_rule
 {
-	RS_CATALOG_QUEUE,
-	RS_CATALOG_QUEUE_UPDATE,
-	RS_CATALOG_QUEUE_INSERT,
-	RS_CATALOG_QUEUE_DELETE,
-	RS_CATALOG_QUEUE_READERS,
-	RS_CATALOG_SUBSCRIPTION,
-	RS_CATALOG_SUBSCRIPTION_UPDATE,
-	RS_CATALOG_SUBSCRIPTION_INSERT,
-	RS_CATALOG_SUBSCRIPTION_DELETE,
-	RS_CATALOG_SUBSCRIPTION_PAUSE,
-	RS_CATALOG_SUBSCRIPTIONS,
-	RS_CATALOG_FAILURE_INSERT,
-	RS_CATALOG_FAILURE_PRUNE,
-	RS_CATALOG_FAILURE_DELETE,
-	RS_CATALOG_COUNTER_ADD,
-	RS_CATALOG_COUNTER_INSERT,
-	RS_CATALOG_COUNTER_DELETE,
-	RS_CATALOG_WORKER_INSERT,
-	RS_CATALOG_WORKER_SEEN,
-	RS_CATALOG_WORKER_DELETE,
-	RS_CATALOG_WORKER_PRUNE,
-	RS_CATALOG_STATUS,
-	RS_CATALOG_COUNT
-} rs_catalog_statement;
-
-extern const char *const rs_portable_catalog[RS_CATALOG_COUNT];
-
-/* ------------------------------------------------------------------ a driver */
+	const char *name;
+	const char *words; /* separated by spaces */
+	long least;
+	long most;
+} rs_url_rule;
 
 struct rs_plan;
+struct rs_binding;
 
+/* The members that may be NULL say so. */
 typedef struct rs_driver
 {
-	const char *name; /* "sqlite", .. */
 	rs_dialect dialect;
+	size_t session_size;
+	rs_url_rule url_rules[4];
+	const char *url_hint; /* names these parameters */
 
 	/*
-	 * Connect.  On failure, set only error; *session is then NULL. is_brief: the session executes
-	 * short statements in addition to a worker's session.  It gives up if they take long, for
-	 * example because the worker's transaction holds a lock.
+	 * Connect.  A brief session executes short statements in addition to a worker's session.  It
+	 * gives up if they take long, for example because the worker's transaction holds a lock.
 	 */
-	rs_result (*open)(const rs_url *url, bool is_brief, rs_session **session, rs_error *error);
-	void (*close)(rs_session *session); /* rolls back what is open */
-	void *(*native)(rs_session *session);
+	bool (*open)(rs_session *session, bool is_brief);
+	void (*close)(rs_session *session); /* also called after open has failed */
 
 	/*
-	 * Transactions. rollback is also called if none is open.  It returns RS_LOST if the session
-	 * does not answer or cannot be used any more, and RS_DONE otherwise. savepoint and rollback_to
-	 * (both for ruststream_claim) are NULL if the engine has no row lock form.
+	 * Transactions.  rollback is also called if none is open, and fails only if the session is
+	 * lost. savepoint and rollback_to are NULL if the database has no row lock form.
 	 */
-	rs_result (*begin)(rs_session *session, rs_purpose purpose, const rs_table *table);
-	rs_result (*commit)(rs_session *session);
-	rs_result (*rollback)(rs_session *session);
-	rs_result (*savepoint)(rs_session *session);
-	rs_result (*rollback_to)(rs_session *session);
+	bool (*begin)(rs_session *session, rs_purpose purpose, const rs_table *table);
+	bool (*commit)(rs_session *session);
+	bool (*rollback)(rs_session *session);
+	bool (*savepoint)(rs_session *session);
+	bool (*rollback_to)(rs_session *session);
 
 	/*
-	 * Execute one statement with one value per parameter. row may be NULL. *affected is the number
-	 * of returned rows, or else of found rows, even if they did not change; affected may be NULL.
+	 * Execute a statement, and prepare it first if *prepared is NULL.  Pass each row of its result
+	 * to rs_receive_row.  If it has no result, set the session's found.
 	 */
-	rs_result (*execute)(rs_session *session, const rs_command *command, const rs_value *values,
-						 int count, rs_row_callback row, void *arg, int64_t *affected);
-	/* The plan has changed: prepared statements are no longer needed. */
-	void (*forget_statements)(rs_session *session);
+	bool (*execute)(rs_session *session, void **prepared, const char *text, const rs_value *values,
+					int count, rs_rows *rows);
+	void (*drop)(void *prepared);
 
-	/* Return the database's running clock, in microseconds since 1970 UTC. */
-	rs_result (*now)(rs_session *session, int64_t *now);
-	/*
-	 * Convert a time to the form of parameters and columns, and back.  A token has the form in
-	 * which the column stores it.
-	 */
-	void (*format_time)(int64_t time, bool is_token, char buffer[RS_TIME_SIZE + 8]);
-	bool (*parse_time)(const char *text, size_t length, int64_t *time);
+	/* Read the database's running clock, in microseconds since 1970 UTC. */
+	bool (*now)(rs_session *session, int64_t *now);
+	/* Convert a time.  A token gets the form in which the column stores it. */
+	rs_time_text (*format_time)(int64_t time, bool is_token);
 
 	/*
-	 * Claim rows inside a transaction.  The callback receives the id, the attempt (before the
-	 * claim), the headers and the payload of each row.  If this is NULL, the single statement
-	 * RS_OP_CLAIM_* does everything.  Otherwise, the driver executes guards, locking reads and
-	 * updates with rs_plan_run. rs_parameter is the index of values[], in which now, token, group
-	 * and limit are set.
+	 * Find up to limit rows in claim order, in the open transaction.  In the advisory lock form
+	 * they are candidates: id, key, partition key.  In the other forms they are locked or leased:
+	 * id, attempt before the claim, headers, payload.
 	 */
-	rs_result (*claim)(rs_session *session, struct rs_plan *plan, rs_value *values,
-					   rs_row_callback row, void *arg);
-
+	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*
-	 * The same for candidates of the advisory lock form.  The callback receives the id, the key and
-	 * the partition key; values[] contains now, group and limit.  If this is NULL, the single
-	 * statement RS_OP_CANDIDATES does everything.
+	 * Append the id of the first due row with the partition key of row :id, if there is one.  The
+	 * key is locked.  NULL if RS_OP_TAKE_ROW takes no other row anyway.
 	 */
-	rs_result (*candidates)(rs_session *session, struct rs_plan *plan, rs_value *values,
-							rs_row_callback row, void *arg);
+	bool (*find_head)(struct rs_binding *with, rs_rows *head);
 
-	/*
-	 * Return whether a candidate is the first due row of its partition key.  This is called inside
-	 * the transaction that takes the candidate, while both keys are locked; values[] contains id,
-	 * now, group and partition key.  If this is NULL, RS_OP_TAKE_* checks it.
-	 */
-	rs_result (*is_head)(rs_session *session, struct rs_plan *plan, rs_value *values,
-						 bool *is_head);
-
-	/*
-	 * Lock an advisory key for this session, without waiting.  *locked tells whether it succeeded.
-	 */
-	rs_result (*lock_key)(rs_session *session, const char *key, bool *locked);
+	/* Advisory keys.  lock_key does not wait.  prepare_keys checks that they work; may be NULL. */
+	bool (*prepare_keys)(rs_session *session);
+	bool (*lock_key)(rs_session *session, const char *key, bool *locked);
 	void (*unlock_key)(rs_session *session, const char *key);
-	bool (*key_is_held)(rs_session *session, const char *key);
-	/*
-	 * Check before the first key whether advisory locks work on this connection.  NULL: they always
-	 * do.
-	 */
-	rs_result (*prepare_keys)(rs_session *session);
+	bool (*key_is_held)(rs_session *session, const char *key); /* false is no error */
 
 	/*
-	 * Read a table's structure.  Return RS_FAILED with RUSTSTREAM_NOT_FOUND if it does not exist.
+	 * Read the structure of a table.  The columns of the results are:
+	 *
+	 *	table	schema, name.  A missing or unsuitable table is an error
+	 *	columns	name, type in lower case, may be NULL, is generated, reuses the values of deleted
+	 *rows indexes	name, is unique, column (NULL unless whole and ascending), CREATE INDEX if
+	 *			partial; ordered by index and position
 	 */
-	rs_result (*look)(rs_session *session, const rs_table *table, rs_arena *arena, rs_look *look);
+	bool (*look)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
+				 rs_rows *indexes);
+	/* Check that this server can serve a subscription.  May be NULL. */
+	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
 	/*
-	 * Check that this engine and connection can serve a subscription.  *warning is a constant to
-	 * report, or NULL. If this is NULL, they can serve all.
+	 * Check an SQL handler as far as possible without running it, and run it.  rs_argument is the
+	 * index of arguments.  The session keeps the handler's statements until forget_handler.
 	 */
-	rs_result (*check_plan)(rs_session *session, const struct rs_plan *plan, const char **warning);
-
-	/*
-	 * Check the SQL handler, as far as possible without running it; and run it.  If the handler
-	 * fails, answer->failed is set, session->error contains its error, and the result is RS_DONE.
-	 * RS_TRANSIENT and RS_LOST have their usual meaning.  The delivery is the one that a callback
-	 * would get, with the id and the payload as the database returned them.  For a batch, the id is
-	 * missing and the payload is a JSON array.
-	 */
-	rs_result (*check_handler)(rs_session *session, const char *handler);
-	rs_result (*call_handler)(rs_session *session, const char *handler,
-							  const ruststream_delivery *delivery, const rs_value *id,
-							  const rs_value *payload, bool transactional, rs_answer *answer);
-	/*
-	 * Return why a callback has failed: a transient failure, a lost connection, or (RS_FAILED)
-	 * another reason.  NULL: always another reason.
-	 */
-	rs_result (*judge_failure)(rs_session *session);
-	/*
-	 * Return the SQLSTATE of the failure if a handler outside our transactions has left a
-	 * transaction open, and NULL otherwise.
-	 */
+	bool (*check_handler)(rs_session *session, const char *handler);
+	bool (*call_handler)(rs_session *session, const char *handler, const rs_value *arguments,
+						 rs_answer *answer);
+	void (*forget_handler)(rs_session *session);
+	/* Fail if the last error of a callback that has failed was transient.  May be NULL. */
+	bool (*check_failure)(rs_session *session);
+	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
+	bool (*check_writes)(rs_session *session);
+	/* Return an SQLSTATE if a handler has left a transaction of its own open, otherwise NULL. */
 	const char *(*left_open)(rs_session *session);
-	/*
-	 * Called before and after a callback or a program.  In between, the driver refuses forbidden
-	 * statements.  May be NULL.
-	 */
-	void (*guard_handler)(rs_session *session, bool on, bool transactional);
-	/*
-	 * Check deferred constraints after a transactional handler and before the settlement.  Return
-	 * RS_FAILED if they fail, or if the handler has ended the transaction.  May be NULL.
-	 */
-	rs_result (*check_writes)(rs_session *session);
 	/* Cancel the running statement, if any.  Called from another thread. */
 	void (*interrupt)(rs_session *session);
 
-	/* Wait for ms milliseconds, until stop_fd becomes readable, or until there may be new rows. */
-	rs_result (*wait)(rs_session *session, int stop_fd, int64_t ms);
+	/* Return true if another session has committed since the last call.  May be NULL. */
+	bool (*has_news)(rs_session *session);
 
-	const char *const *catalog; /* RS_CATALOG_COUNT statements; NULL means the portable one */
-	/* Create or upgrade our tables. */
-	rs_result (*install)(rs_session *session, bool with_wal, ruststream_notice_callback notice,
-						 void *arg);
-	/*
-	 * Read the version of our tables.  It is 0 if they do not exist, or if their installation was
-	 * interrupted.
-	 */
-	rs_result (*find_version)(rs_session *session, int64_t *version);
+	/* Create or upgrade our tables with rs_make_tables, while other installations wait or fail. */
+	bool (*install)(ruststream *handle, bool with_wal);
+	/* Set the session's number to their version; 0 if they are missing or incomplete. */
+	bool (*find_version)(rs_session *session);
 } rs_driver;
 
-#ifdef RS_WITH_SQLITE
 extern const rs_driver rs_sqlite_driver;
-#endif
-#ifdef RS_WITH_MYSQL
 extern const rs_driver rs_mysql_driver;
-#endif
-#ifdef RS_WITH_POSTGRES
-extern const rs_driver rs_postgres_driver;
-#endif
 
 #endif /* RUSTSTREAM_DRIVER_H */

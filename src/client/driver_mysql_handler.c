@@ -1,441 +1,306 @@
 /*-------------------------------------------------------------------------
  *
  * driver_mysql_handler.c
- *	  The driver for MySQL and MariaDB: handlers that are SQL.
+ *	  The driver for MySQL and MariaDB: SQL handlers.
  *
- * A handler is the name of a stored procedure, or one or more statements, separated by ";".
- * In statements :id, :payload, :attempt and :headers are the delivery's.  A procedure is called
- * with what its parameters are named after: id, payload, attempt, headers, and, to
- * answer, outcome, delay and reason.
+ * A handler is the name of a stored procedure, or one or more statements, separated by ";".  In
+ * statements, :id, :payload, :attempt and :headers are the delivery's.  A procedure gets these
+ * values in its parameters of the same names.
  *
- * It answers in the variables @ruststream_outcome ('ack', 'retry', 'retry_after', 'discard',
- * 'dead_letter' or 'undecodable'; NULL is ack), @ruststream_delay (seconds) and @ruststream_reason,
- * which a procedure's parameters outcome, delay and reason are.  Whatever result sets it
- * returns are read to their end and dropped; an error among them, SIGNAL included, is
- * its failure.
+ * The handler answers in the variables @ruststream_outcome (NULL is ack), @ruststream_delay
+ * (seconds) and @ruststream_reason, or in a procedure's parameters outcome, delay and reason.  Its
+ * result sets are read to their end and dropped.  An error among them is its failure.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/driver_mysql.h"
 
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-
-/* ------------------------------------------------------------- preparing */
-
-void
-rs_mysql_forget_handler(rs_mysql_session *session)
+/* A statement of a handler, in the form in which it is prepared, with ? for each argument. */
+typedef struct rs_mysql_statement
 {
-	for (int i = 0; i < session->handler_count; i++)
-		rs_mysql_drop(&session->handler_statements[i].statement);
-	session->handler_count = 0;
-	free(session->handler);
-	session->handler = NULL;
+	struct rs_mysql_statement *next;
+	const char *text;
+	rs_argument *arguments;
+	rs_value *values;
+	int count;
+	bool commits;
+	bool is_text; /* run as text, because the server does not prepare it */
+	void *prepared;
+} statement;
+
+/* ---------------------------------------------------------------- reading */
+
+/* If the handler is "name" or "schema.name", return the number of these parts, otherwise 0. */
+static int
+read_name(const char *handler, char parts[2][RS_NAME_SIZE])
+{
+	for (int n = 0; n < 2 && rs_token_name(rs_scan(RS_DIALECT_MYSQL, &handler), parts[n]); n++)
+	{
+		if (*handler == '\0')
+			return n + 1;
+		if (*handler++ != '.')
+			break;
+	}
+	return 0;
+}
+
+/* If the handler names a procedure, replace it by a CALL according to the parameters' names. */
+static bool
+make_call(rs_session *base, rs_arena *arena, const char **handler)
+{
+	static const char query[] =
+		"SELECT LOWER(p.PARAMETER_NAME) FROM information_schema.ROUTINES AS r"
+		" LEFT JOIN information_schema.PARAMETERS AS p ON p.SPECIFIC_SCHEMA = r.ROUTINE_SCHEMA"
+		" AND p.SPECIFIC_NAME = r.SPECIFIC_NAME AND p.ROUTINE_TYPE = 'PROCEDURE'"
+		" WHERE r.ROUTINE_SCHEMA = COALESCE(?, DATABASE()) AND r.ROUTINE_NAME = ?"
+		" AND r.ROUTINE_TYPE = 'PROCEDURE' ORDER BY p.ORDINAL_POSITION";
+	char parts[2][RS_NAME_SIZE];
+	int count = read_name(*handler, parts);
+	rs_rows parameters = {.arena = arena};
+	const char *list = "";
+
+	if (count == 0)
+		return true;
+	if (!rs_query(base, &parameters, query,
+				  RS_VALUES(rs_text(count == 2 ? parts[0] : NULL), rs_text(parts[count - 1]))))
+		return false;
+	if (parameters.count == 0)
+		return rs_refuse(base,
+						 "Create it, or grant EXECUTE on it. If the handler is SQL text, write "
+						 "complete statements.",
+						 "there is no procedure \"%.200s\"", *handler);
+	for (int i = 0; i < parameters.count && parameters.row[i][0].text != NULL && list != NULL; i++)
+	{
+		const char *name = parameters.row[i][0].text;
+		bool is_answer = rs_is_among(name, "outcome delay reason");
+
+		if (!is_answer && !rs_is_among(name, "id payload attempt headers"))
+			return rs_refuse(base,
+							 "Use the names id, payload, attempt, headers, outcome, delay and "
+							 "reason, or write the complete CALL.",
+							 "unknown parameter \"%s\" of procedure \"%s\"", name, *handler);
+		list = rs_print(arena, "%s%s%s%s", list, i > 0 ? ", " : "",
+						is_answer ? "@ruststream_" : ":", name);
+	}
+	if (list != NULL)
+		*handler = rs_print(arena, "CALL %s(%s)", *handler, list);
+	return rs_check_memory(base, arena);
+}
+
+/* Read one statement, and move the position behind it.  An empty one gets no text. */
+static bool
+read_statement(rs_session *base, rs_arena *arena, const char **cursor, statement *into)
+{
+	const char *start = *cursor;
+	char *text = rs_copy(arena, start);
+	int room = 0;
+
+	while (rs_check_memory(base, arena))
+	{
+		rs_token token = rs_scan(RS_DIALECT_MYSQL, cursor);
+		char *copy = text + (token.start - start);
+
+		if (*copy == '\0' || *copy == ';')
+		{
+			*copy = '\0';
+			into->commits = rs_mysql_commits(text);
+			into->values = rs_alloc(arena, sizeof(rs_value) * (size_t) into->count);
+			return rs_check_memory(base, arena);
+		}
+		into->text = text;
+		if (token.kind != RS_TOKEN_ARGUMENT && *copy != '?')
+			continue;
+		into->arguments = rs_grow(arena, into->arguments, into->count, &room, sizeof(rs_argument));
+		if (into->arguments != NULL &&
+			!rs_find_argument(base, token.start, token.length, &into->arguments[into->count++]))
+			break;
+		memset(copy, ' ', token.length);
+		*copy = '?';
+	}
+	return false;
+}
+
+/* Return the handler's statements, or NULL on failure.  The handler is not empty. */
+static statement *
+read_handler(rs_session *base, rs_arena *arena, const char *handler)
+{
+	statement *first = NULL;
+	statement **last = &first;
+
+	if (!make_call(base, arena, &handler))
+		return NULL;
+	while (*handler != '\0')
+	{
+		statement *next = rs_alloc(arena, sizeof(statement));
+
+		if (!read_statement(base, arena, &handler, next))
+			return NULL;
+		if (next->text == NULL)
+			continue;
+		*last = next;
+		last = &next->next;
+	}
+	return first;
 }
 
 /*
  * MySQL cannot prepare some statements, such as those that start a transaction or a savepoint;
- * MariaDB can.  Such a statement has no parameters and returns at most one result, so it is run as
- * text.
+ * MariaDB can.  Such a statement has no parameters and at most one result, so it is run as text.
  */
 static bool
-is_unpreparable(const rs_mysql_session *session, rs_result result, int argument_count)
+prepare(rs_session *base, statement *one)
 {
-	return result == RS_FAILED && session->code == RS_MYSQL_UNPREPARABLE && argument_count == 0;
+	if (one->is_text || rs_mysql_prepare(base, &one->prepared, one->text))
+		return true;
+	one->is_text = rs_mysql_of(base)->code == ER_UNSUPPORTED_PS && one->count == 0;
+	return one->is_text;
 }
 
-/*
- * Read the statements.  If prepares is true, prepare the first one and keep them.  Later statements
- * may need the effects of the first one.
- */
-static rs_result
-read_handler(rs_mysql_session *session, const char *handler, bool prepares)
-{
-	char *called = NULL;
-	rs_mysql_reading into = {.text = NULL};
-	const char *cursor = handler;
-	int count = 0;
-	rs_result result = RS_DONE;
-
-	if (rs_mysql_is_procedure_name(handler))
-	{
-		result = rs_mysql_make_call(session, handler, &called);
-		cursor = called;
-	}
-	if (result == RS_DONE)
-	{
-		into.text = malloc(strlen(cursor) + 1);
-		if (into.text == NULL)
-			result = rs_mysql_no_memory(session);
-	}
-	while (result == RS_DONE && *cursor != '\0')
-	{
-		rs_mysql_handler_statement *kept = &session->handler_statements[count];
-
-		result = rs_mysql_read_statement(session, &cursor, &into);
-		if (result != RS_DONE || into.is_empty)
-			continue;
-		if (count == RS_MYSQL_MAX_HANDLER_STATEMENTS)
-		{
-			result = rs_mysql_refuse(session, "Use a stored procedure instead.",
-									 "the handler has more than %d statements",
-									 RS_MYSQL_MAX_HANDLER_STATEMENTS);
-			continue;
-		}
-		into.text[into.length] = '\0';
-		count++;
-		if (!prepares)
-		{
-			rs_mysql_statement tried = {0};
-
-			if (count == 1)
-				result = rs_mysql_prepare(session, &tried, into.text, into.length);
-			if (is_unpreparable(session, result, into.argument_count))
-				result = RS_DONE;
-			rs_mysql_drop(&tried);
-			continue;
-		}
-		kept->statement.text = strdup(into.text);
-		kept->is_text = false;
-		memcpy(kept->arguments, into.arguments, sizeof(kept->arguments));
-		kept->argument_count = into.argument_count;
-		session->handler_count = count;
-		if (kept->statement.text == NULL)
-			result = rs_mysql_no_memory(session);
-	}
-	if (result == RS_DONE && count == 0)
-		result = rs_mysql_refuse(session, "Write at least one statement.", "the handler is empty");
-	free(into.text);
-	free(called);
-	return result;
-}
-
-rs_result
+/* Only the first statement must be valid now.  Later ones may depend on its effects. */
+bool
 rs_mysql_check_handler(rs_session *base, const char *handler)
 {
-	rs_result result = read_handler(rs_mysql_of(base), handler, false);
+	rs_arena arena = {0};
+	statement *first = read_handler(base, &arena, handler);
+	bool done = first != NULL && prepare(base, first);
 
-	if (result == RS_FAILED)
-		base->error.code = RUSTSTREAM_REFUSED;
-	return result;
+	if (done)
+		rs_mysql_drop(first->prepared);
+	rs_arena_free(&arena);
+	return done;
 }
 
-/* Read the handler's statements.  Each of them is prepared when it first runs. */
-static rs_result
-take_up(rs_mysql_session *session, const char *handler)
+void
+rs_mysql_forget_handler(rs_session *base)
 {
-	rs_result result;
+	rs_mysql_session *session = rs_mysql_of(base);
 
-	if (session->handler != NULL && strcmp(session->handler, handler) == 0)
-		return RS_DONE;
-	rs_mysql_forget_handler(session);
-	result = read_handler(session, handler, true);
-	if (result == RS_DONE)
-	{
-		session->handler = strdup(handler);
-		if (session->handler == NULL)
-			result = rs_mysql_no_memory(session);
-	}
-	if (result != RS_DONE)
-		rs_mysql_forget_handler(session);
-	return result;
+	for (; session->statements != NULL; session->statements = session->statements->next)
+		rs_mysql_drop(session->statements->prepared);
+	rs_arena_free(&session->handler_arena);
 }
 
-/* --------------------------------------------------------------- running */
+/* ---------------------------------------------------------------- running */
 
 /* Read all result sets row by row, so that no error is missed. */
-static rs_result
-drain(rs_mysql_session *session, MYSQL_STMT *prepared)
+static bool
+drain(rs_session *base, MYSQL_STMT *prepared)
 {
 	int code;
 
 	do
 	{
-		if (mysql_stmt_field_count(prepared) > 0)
+		if (mysql_stmt_field_count(prepared) == 0)
+			continue;
+		while ((code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA)
 		{
-			while ((code = mysql_stmt_fetch(prepared)) == 0 || code == MYSQL_DATA_TRUNCATED)
-				continue;
 			if (code == 1)
-				return rs_mysql_fail_statement(session, prepared);
-			(void) mysql_stmt_free_result(prepared);
+				return rs_mysql_fail(base, prepared);
 		}
-		code = mysql_stmt_next_result(prepared);
-	} while (code == 0);
-	return code > 0 ? rs_mysql_fail_statement(session, prepared) : RS_DONE;
+		(void) mysql_stmt_free_result(prepared);
+	} while ((code = mysql_stmt_next_result(prepared)) == 0);
+	return code < 0 || rs_mysql_fail(base, prepared);
 }
 
-/* Prepare a statement at its first run, unless it is run as text. */
-static rs_result
-prepare_statement(rs_mysql_session *session, rs_mysql_handler_statement *statement)
-{
-	char *text = statement->statement.text;
-	rs_result result;
-
-	statement->statement.text = NULL;
-	result = rs_mysql_prepare(session, &statement->statement, text, strlen(text));
-	if (result == RS_DONE)
-	{
-		free(text);
-		return RS_DONE;
-	}
-	statement->statement.text = text;
-	statement->is_text = is_unpreparable(session, result, statement->argument_count);
-	return statement->is_text ? RS_DONE : result;
-}
-
-static rs_result
-run_statement(rs_mysql_session *session, rs_mysql_handler_statement *statement,
-			  const rs_value given[RS_ARGUMENT_COUNT])
-{
-	rs_value values[RS_MYSQL_MAX_ARGUMENTS];
-	rs_result result = RS_DONE;
-
-	/* The writes of the earlier statements would stay, and the next attempt would repeat them. */
-	if (session->in_transaction && rs_mysql_commits(statement->statement.text))
-		return rs_mysql_refuse_end(session, "would end");
-	if (statement->statement.prepared == NULL && !statement->is_text)
-		result = prepare_statement(session, statement);
-	if (result == RS_DONE && statement->is_text)
-		return rs_mysql_run(session, statement->statement.text);
-	for (int i = 0; i < statement->argument_count; i++)
-		values[i] = given[statement->arguments[i]];
-	if (result == RS_DONE)
-		result = rs_mysql_bind(session, &statement->statement, values, statement->argument_count);
-	if (result != RS_DONE)
-		return result;
-	if (mysql_stmt_execute(statement->statement.prepared) != 0)
-		return rs_mysql_fail_statement(session, statement->statement.prepared);
-	return drain(session, statement->statement.prepared);
-}
-
-static rs_result
-run_handler(rs_mysql_session *session, const rs_value given[RS_ARGUMENT_COUNT])
-{
-	rs_result result = RS_DONE;
-
-	for (int n = 0; n < session->handler_count && result == RS_DONE; n++)
-		result = run_statement(session, &session->handler_statements[n], given);
-	return result;
-}
-
-/* -------------------------------------------------------------- answers */
-
-typedef struct read_answer
-{
-	rs_mysql_session *session;
-	rs_answer *answer;
-	bool is_read;
-	bool is_set;
-	bool needs_set_up;
-} read_answer;
-
-/* outcome, delay in microseconds, reason, settings */
+/* Each statement is prepared when it first runs. */
 static bool
-take_answer(void *arg, const rs_value *columns, int count)
+run_statement(rs_session *base, statement *one, const rs_value *arguments)
 {
-	read_answer *into = arg;
-	rs_answer *answer = into->answer;
-	char outcome[32] = "";
-
-	(void) count;
-	into->is_read = true;
-	into->is_set =
-		columns[0].kind != RS_NULL || columns[1].kind != RS_NULL || columns[2].kind != RS_NULL;
-	into->needs_set_up = columns[3].kind == RS_NULL ||
-						 strlen(into->session->settings) != columns[3].length ||
-						 memcmp(into->session->settings, columns[3].text, columns[3].length) != 0;
-	if (columns[2].kind != RS_NULL)
-		(void) snprintf(answer->reason, sizeof(answer->reason), "%.*s", (int) columns[2].length,
-						columns[2].text);
-	if (columns[0].kind == RS_NULL)
+	/* The writes of the earlier statements would stay, and the next attempt would repeat them. */
+	if (base->guards && one->commits)
+		return rs_mysql_refuse_end(base, "would end");
+	if (!prepare(base, one))
 		return false;
-	(void) snprintf(outcome, sizeof(outcome), "%.*s", (int) columns[0].length, columns[0].text);
-	if (strcmp(outcome, "undecodable") == 0)
-	{
-		answer->failed = answer->undecodable = true;
-		rs_error_set(&into->session->base.error, RUSTSTREAM_DATABASE, "", NULL, "%s",
-					 answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
-		return false;
-	}
-	if (!rs_outcome_find(outcome, &answer->outcome))
-	{
-		answer->failed = true;
-		rs_error_set(&into->session->base.error, RUSTSTREAM_DATABASE, "22023",
-					 "Outcomes are ack, retry, retry_after, discard, dead_letter and undecodable.",
-					 "the handler returned \"%s\", which is no outcome", outcome);
-		return false;
-	}
-	if (answer->outcome != RS_OUTCOME_RETRY_AFTER || columns[1].kind == RS_NULL)
-		return false;
-	answer->has_delay = true;
-	answer->delay = columns[1].integer;
-	if (columns[1].kind != RS_INTEGER || columns[1].integer < 0)
-	{
-		answer->failed = true;
-		rs_error_set(&into->session->base.error, RUSTSTREAM_DATABASE, "22023",
-					 "The delay is a number of seconds.",
-					 "the handler returned retry_after with an invalid delay");
-	}
-	return false;
-}
-
-#define FORGET_ANSWER                                                                              \
-	"SET @ruststream_outcome = NULL, @ruststream_delay = NULL, @ruststream_reason = NULL"
-
-/*
- * One query reads the answer and the session's settings.  In sums, a text that is no number counts
- * as 0.
- */
-static rs_result
-ask(rs_mysql_session *session, read_answer *into)
-{
-	char text[1024];
-	const rs_command command = {.text = text, .slot = RS_MYSQL_SLOT_ANSWER};
-
-	(void) snprintf(text, sizeof(text),
-					"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR "
-					"CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$', "
-					"CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason, %s",
-					rs_mysql_settings(session));
-	return rs_mysql_execute(&session->base, &command, NULL, 0, take_answer, into, NULL);
+	if (one->is_text)
+		return rs_mysql_run(base, one->text);
+	for (int i = 0; i < one->count; i++)
+		one->values[i] = arguments[one->arguments[i]];
+	return rs_mysql_start(base, one->prepared, one->values, one->count) &&
+		   drain(base, one->prepared);
 }
 
 /*
- * Restore the settings on which our statements depend.  Limits on the duration of statements and on
- * the number of rows come first, because they would affect this query, too.
+ * Read the outcome, the delay in microseconds and the reason.  Restore the settings on which our
+ * statements depend, if the handler has changed them or they make this query fail.
  */
-static rs_result
-ask_answer(rs_mysql_session *session, rs_answer *answer)
-{
-	read_answer into = {.session = session, .answer = answer};
-	rs_result result = ask(session, &into);
-
-	if (result == RS_FAILED || (result == RS_DONE && !into.is_read))
-	{
-		session->needs_set_up = true;
-		result = rs_mysql_set_up(session);
-		if (result == RS_DONE)
-			result = ask(session, &into);
-	}
-	if (result == RS_DONE && into.is_set)
-		result = rs_mysql_run(session, FORGET_ANSWER);
-	if (result == RS_DONE && into.needs_set_up)
-	{
-		session->needs_set_up = true;
-		result = rs_mysql_set_up(session);
-	}
-	return result;
-}
-
-/*
- * Check whether the handler has ended its transaction.  Its writes would then not belong to the
- * delivery.
- */
-static rs_result
-check_transaction(rs_mysql_session *session)
-{
-	rs_result result;
-
-	if (!session->has_savepoint)
-		return RS_DONE;
-	result = rs_mysql_run(session, "RELEASE SAVEPOINT ruststream_claim");
-	session->has_savepoint = false;
-	return result == RS_FAILED && session->code == RS_MYSQL_NO_SUCH_SAVEPOINT_OR_ROUTINE
-			   ? rs_mysql_refuse_end(session, "has ended")
-			   : result;
-}
-
-/*
- * The same holds if the handler has released its partition key, because another session may have
- * taken it.
- */
-rs_result
-rs_mysql_check_writes(rs_session *base)
+static bool
+read_variables(rs_session *base, rs_rows *rows)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	rs_result result = check_transaction(session);
+	char query[1024];
+	bool done;
 
-	if (result != RS_DONE || session->guard == NULL || rs_mysql_key_is_held(base, session->guard))
-		return result;
-	if (session->is_lost)
-		return RS_LOST;
-	rs_error_set(&base->error, RUSTSTREAM_DATABASE, "55000",
-				 "A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() "
-				 "does.",
-				 "the handler has released the lock of its partition key");
-	return RS_FAILED;
+	/* In a product, a text that is no number would count as 0. */
+	(void) snprintf(
+		query, sizeof(query),
+		"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR "
+		"CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$', "
+		"CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason, %s LIMIT 1",
+		session->settings);
+	done = rs_execute(base, rows, query, NULL, 0);
+	if (done ? rs_value_equal(&rows->row[0][3], &session->ours) : base->error->kind != RS_FAILED)
+		return done;
+	session->needs_set_up = true;
+	rows->count = 0;
+	return rs_mysql_set_up(base) && rs_execute(base, rows, query, NULL, 0);
 }
 
-const char *
-rs_mysql_left_open(rs_session *base)
+static bool
+take_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 {
-	const rs_mysql_session *session = rs_mysql_of(base);
+	const char *outcome = variables[0].text;
+	const char *reason = variables[2].text;
 
-	return !session->in_transaction && (session->db->server_status & SERVER_STATUS_IN_TRANS) != 0
-			   ? "25000"
-			   : NULL;
+	rs_mysql_of(base)->has_answer = outcome != NULL || variables[1].text != NULL || reason != NULL;
+	if (reason != NULL)
+		(void) snprintf(answer->reason, sizeof(answer->reason), "%s", reason);
+	answer->undecodable = outcome != NULL && strcmp(outcome, "undecodable") == 0;
+	if (outcome != NULL && !answer->undecodable && !rs_outcome_find(outcome, &answer->outcome))
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, "22023",
+			"Outcomes are ack, retry, retry_after, discard, dead_letter and undecodable.",
+			"the handler returned \"%.31s\", which is no outcome", outcome);
+	answer->has_delay = answer->outcome == RS_OUTCOME_RETRY_AFTER && variables[1].kind != RS_NULL;
+	answer->delay = variables[1].integer;
+	return !answer->has_delay || (variables[1].kind == RS_INTEGER && answer->delay >= 0) ||
+		   rs_raise(base, RUSTSTREAM_DATABASE, "22023", "The delay is a number of seconds.",
+					"the handler returned retry_after with an invalid delay");
 }
 
-/* The settings are also restored after a failed handler.  Its answer is ignored. */
-static rs_result
-after_failure(rs_mysql_session *session, rs_answer *answer)
+/* Restore the settings after a failed handler, too, and keep its error. */
+static void
+clean_up(rs_session *base, rs_rows *variables)
 {
-	rs_error error = session->base.error;
-	rs_answer unread = {.failed = false};
-	rs_result result;
+	rs_error error = *base->error;
 
 	/* The procedure's parameters may have changed, or the statements may be outdated. */
-	rs_mysql_forget_handler(session);
-	answer->failed = true;
-	result = session->in_transaction ? RS_DONE : rs_mysql_run(session, "ROLLBACK");
-	if (result == RS_DONE)
-		result = ask_answer(session, &unread);
-	session->base.error = error;
-	return result == RS_FAILED ? RS_DONE : result;
+	rs_mysql_forget_handler(base);
+	if ((!base->guards && !rs_mysql_run(base, "ROLLBACK")) || !read_variables(base, variables))
+		error.kind = base->error->kind;
+	*base->error = error;
 }
 
-rs_result
-rs_mysql_call_handler(rs_session *base, const char *handler, const ruststream_delivery *delivery,
-					  const rs_value *id, const rs_value *payload, bool transactional,
+bool
+rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 					  rs_answer *answer)
 {
+	static const char clear[] =
+		"SET @ruststream_outcome = NULL, @ruststream_delay = NULL, @ruststream_reason = NULL";
 	rs_mysql_session *session = rs_mysql_of(base);
-	const rs_value given[RS_ARGUMENT_COUNT] = {
-		[RS_ARGUMENT_ID] = *id,
-		[RS_ARGUMENT_PAYLOAD] = *payload,
-		/* A batch has no id.  Its rows contain their attempts. */
-		[RS_ARGUMENT_ATTEMPT] =
-			delivery->id != NULL ? rs_value_of_integer(delivery->attempt) : RS_VALUE_NULL,
-		[RS_ARGUMENT_HEADERS] = rs_value_of_text(delivery->headers),
-	};
-	rs_result result = take_up(session, handler);
+	rs_arena arena = {0};
+	rs_rows variables = {.arena = &arena};
+	bool done;
 
-	*answer = (rs_answer){.outcome = RS_OUTCOME_ACK};
-	/* Clear the answer that a failed handler may have left. */
-	if (result == RS_DONE && session->has_answer)
-		result = rs_mysql_run(session, FORGET_ANSWER);
-	if (result == RS_DONE)
-	{
-		session->may_be_open = true;
-		session->has_answer = true;
-		result = run_handler(session, given);
-	}
-	if (result == RS_FAILED)
-		return after_failure(session, answer);
-	if (result == RS_DONE)
-		result = ask_answer(session, answer);
-	if (result == RS_DONE)
-	{
-		session->has_answer = false;
-		if (session->in_transaction && !transactional && !answer->failed)
-			result = check_transaction(session);
-	}
-	if (result == RS_FAILED)
-	{
-		answer->failed = true;
-		answer->undecodable = false;
-		return RS_DONE;
-	}
-	return result;
+	if (session->statements == NULL)
+		session->statements = read_handler(base, &session->handler_arena, handler);
+	done = session->statements != NULL && (!session->has_answer || rs_mysql_run(base, clear));
+	session->may_be_open = session->has_answer = true;
+	for (statement *one = session->statements; done && one != NULL; one = one->next)
+		done = run_statement(base, one, arguments);
+	if (done)
+		done = read_variables(base, &variables) && take_answer(base, variables.row[0], answer);
+	else if (base->error->kind == RS_FAILED)
+		clean_up(base, &variables);
+	rs_arena_free(&arena);
+	return done;
 }

@@ -1,429 +1,293 @@
 /*-------------------------------------------------------------------------
  *
  * driver_mysql_statement.c
- *	  The driver for MySQL and MariaDB: statements that are prepared.
- *
- * A result is read from the server as a whole before its first row is handed over, so that a row's
- * callback may execute other statements.
+ *	  The driver for MySQL and MariaDB: statements, their values and their errors.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/driver_mysql.h"
 
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
+#include <errmsg.h>
+#include <errno.h>
+#include <poll.h>
 
-/* ------------------------------------------------------------- preparing */
+/* Errors of MySQL that the headers of MariaDB do not name. */
+#define MYSQL_SESSION_KILLED 3169
+#define MYSQL_LOCK_NOWAIT 3572
+#define MYSQL_DISCONNECTED 4031
 
-void
-rs_mysql_drop(rs_mysql_statement *statement)
+#define BINARY_CHARACTER_SET 63
+
+/* ----------------------------------------------------------------- errors */
+
+static rs_failure
+kind_of(unsigned code)
 {
-	if (statement->prepared != NULL)
-		(void) mysql_stmt_close(statement->prepared);
-	if (statement->columns != NULL)
-	{
-		for (int i = 0; i < RS_MYSQL_MAX_COLUMNS; i++)
-			free(statement->columns[i].buffer);
-	}
-	free(statement->columns);
-	free(statement->text);
-	memset(statement, 0, sizeof(*statement));
+	if ((code >= CR_MIN_ERROR && code <= CR_MAX_ERROR && code != CR_OUT_OF_MEMORY) ||
+		(code >= CER_MIN_ERROR && code <= CR_MARIADB_LAST_ERROR) || code == ER_SERVER_SHUTDOWN ||
+		code == ER_CONNECTION_KILLED || code == MYSQL_SESSION_KILLED || code == MYSQL_DISCONNECTED)
+		return RS_LOST;
+	if (code == ER_LOCK_DEADLOCK || code == ER_LOCK_WAIT_TIMEOUT || code == ER_CHECKREAD ||
+		code == MYSQL_LOCK_NOWAIT)
+		return RS_TRANSIENT;
+	return RS_FAILED;
 }
 
-rs_result
-rs_mysql_prepare(rs_mysql_session *session, rs_mysql_statement *statement, const char *text,
-				 size_t length)
+static const char *
+hint_of(unsigned code)
 {
-	rs_result result = RS_DONE;
-
-	statement->text = strndup(text, length);
-	statement->prepared = mysql_stmt_init(session->db);
-	if (statement->text == NULL || statement->prepared == NULL)
-		result = rs_mysql_no_memory(session);
-	else if (mysql_stmt_prepare(statement->prepared, text, (unsigned long) length) != 0)
-		result = rs_mysql_fail_statement(session, statement->prepared);
-	if (result != RS_DONE)
-		rs_mysql_drop(statement);
-	return result;
+	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
+		return "Claims and settlements run at READ COMMITTED, which the server's binlog_format "
+			   "STATEMENT cannot log. Set it to ROW or MIXED.";
+	if (code == ER_LOCK_WAIT_TIMEOUT)
+		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
+	return code == ER_ACCESS_DENIED_ERROR ? RS_HINT_PASSWORD : NULL;
 }
 
-void
-rs_mysql_forget_statements(rs_session *base)
+/* Report the last error of a statement, or, if it is NULL or has none, that of the connection. */
+bool
+rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
+	bool has_own = prepared != NULL && mysql_stmt_errno(prepared) != 0;
+	unsigned code = has_own ? mysql_stmt_errno(prepared) : mysql_errno(session->db);
+	ruststream_code ours = code == CR_OUT_OF_MEMORY ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE;
 
-	rs_mysql_forget_handler(session);
-	for (int i = 0; i < RS_SLOT_COUNT; i++)
-		rs_mysql_drop(&session->kept[i]);
+	session->code = code;
+	session->is_lost |= kind_of(code) == RS_LOST;
+	rs_raise(base, session->is_lost ? RUSTSTREAM_UNAVAILABLE : ours,
+			 has_own ? mysql_stmt_sqlstate(prepared) : mysql_sqlstate(session->db), hint_of(code),
+			 code == ER_SIGNAL_EXCEPTION ? "%.900s" : "%.900s (error %u)",
+			 has_own ? mysql_stmt_error(prepared) : mysql_error(session->db), code);
+	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
 }
 
-/* ----------------------------------------------------------------- values */
-
-rs_result
-rs_mysql_bind(rs_mysql_session *session, rs_mysql_statement *statement, const rs_value *values,
-			  int count)
+/* Start a statement.  Fail if the session is lost, but keep the error that says why. */
+static bool
+check_usable(rs_session *base)
 {
-	MYSQL_BIND binds[RS_MYSQL_MAX_VALUES];
+	rs_mysql_of(base)->code = 0;
+	if (!rs_mysql_of(base)->is_lost)
+		return true;
+	if (base->error->code != RUSTSTREAM_UNAVAILABLE)
+		rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the connection was lost");
+	return rs_fail_as(base, RS_LOST);
+}
 
-	if (count == 0)
-		return RS_DONE;
-	memset(binds, 0, sizeof(MYSQL_BIND) * (size_t) count);
+/* ----------------------------------------------------- statements as text */
+
+/* Run one statement without parameters, and ignore its result. */
+bool
+rs_mysql_run(rs_session *base, const char *text)
+{
+	if (!check_usable(base))
+		return false;
+	if (mysql_query(base->native, text) == 0 && mysql_field_count(base->native) > 0)
+		mysql_free_result(mysql_store_result(base->native));
+	return mysql_errno(base->native) == 0 || rs_mysql_fail(base, NULL);
+}
+
+/*
+ * The same for a statement that waits for no lock and returns no rows.  If it gets no answer in
+ * time, the connection is lost, for example because a load balancer has dropped it.
+ */
+bool
+rs_mysql_run_promptly(rs_session *base, const char *text)
+{
+	struct pollfd answer = {.fd = (int) mysql_get_socket(base->native), .events = POLLIN};
+	unsigned seconds = 0;
+	int ready;
+
+	if (!check_usable(base))
+		return false;
+	if (mysql_send_query(base->native, text, (unsigned long) strlen(text)) != 0)
+		return rs_mysql_fail(base, NULL);
+	(void) mysql_get_optionv(base->native, MYSQL_OPT_CONNECT_TIMEOUT, &seconds);
+	do
+		ready = poll(&answer, 1, (int) seconds * 1000);
+	while (ready == -1 && errno == EINTR);
+	if (ready != 0)
+		return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
+	rs_mysql_of(base)->is_lost = true;
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the server has not answered for %u s",
+			 seconds);
+	return rs_fail_as(base, RS_LOST);
+}
+
+/* ---------------------------------------------------- prepared statements */
+
+void
+rs_mysql_drop(void *prepared)
+{
+	if (prepared != NULL)
+		(void) mysql_stmt_close(prepared);
+}
+
+/* Prepare a text, unless *prepared is set. */
+bool
+rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
+{
+	if (!check_usable(base))
+		return false;
+	if (*prepared != NULL)
+		return true;
+	*prepared = mysql_stmt_init(base->native);
+	if (*prepared != NULL && mysql_stmt_prepare(*prepared, text, (unsigned long) strlen(text)) == 0)
+		return true;
+	(void) rs_mysql_fail(base, *prepared);
+	rs_mysql_drop(*prepared);
+	*prepared = NULL;
+	return false;
+}
+
+/* Execute a prepared statement.  The caller reads its results. */
+bool
+rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, int count)
+{
+	/* Text has the connection's character set, and bytes have none. */
+	static const enum enum_field_types types[] = {[RS_NULL] = MYSQL_TYPE_NULL,
+												  [RS_INTEGER] = MYSQL_TYPE_LONGLONG,
+												  [RS_REAL] = MYSQL_TYPE_DOUBLE,
+												  [RS_TEXT] = MYSQL_TYPE_STRING,
+												  [RS_BYTES] = MYSQL_TYPE_BLOB};
+	MYSQL_BIND *binds;
+	bool done;
+
+	if (mysql_stmt_param_count(prepared) != (unsigned long) count)
+		return rs_refuse(base, NULL, "a statement has parameters without values");
+	binds = calloc((size_t) count + 1, sizeof(MYSQL_BIND));
+	if (binds == NULL)
+		return rs_out_of_memory(base->error);
 	for (int i = 0; i < count; i++)
 	{
-		MYSQL_BIND *bind = &binds[i];
-
-		switch (values[i].kind)
-		{
-			case RS_NULL:
-				bind->buffer_type = MYSQL_TYPE_NULL;
-				break;
-			case RS_INTEGER:
-				bind->buffer_type = MYSQL_TYPE_LONGLONG;
-				bind->buffer = (void *) &values[i].integer;
-				break;
-			case RS_REAL:
-				bind->buffer_type = MYSQL_TYPE_DOUBLE;
-				bind->buffer = (void *) &values[i].real;
-				break;
-			case RS_TEXT:
-			case RS_BYTES:
-				/* Text has the connection's character set, and bytes have none. */
-				bind->buffer_type = values[i].kind == RS_TEXT ? MYSQL_TYPE_STRING : MYSQL_TYPE_BLOB;
-				bind->buffer = (void *) values[i].text;
-				bind->buffer_length = (unsigned long) values[i].length;
-				break;
-		}
+		binds[i].buffer_type = types[values[i].kind];
+		binds[i].buffer = values[i].kind == RS_INTEGER ? (void *) &values[i].integer
+						  : values[i].kind == RS_REAL  ? (void *) &values[i].real
+													   : (void *) values[i].text;
+		binds[i].buffer_length = (unsigned long) values[i].length;
 	}
-	if (mysql_stmt_bind_param(statement->prepared, binds) != 0)
-		return rs_mysql_fail_statement(session, statement->prepared);
-	return RS_DONE;
+	done = (count == 0 || mysql_stmt_bind_param(prepared, binds) == 0) &&
+		   mysql_stmt_execute(prepared) == 0;
+	free(binds);
+	return done || rs_mysql_fail(base, prepared);
+}
+
+/* ---------------------------------------------------------------- results */
+
+/* The memory for a column of the current row.  A longer text is fetched separately. */
+typedef struct column
+{
+	rs_value value;
+	unsigned long length;
+	my_bool is_null;
+	char text[256];
+} column;
+
+/* Choose the kind of a column's values, and return how they are fetched. */
+static MYSQL_BIND
+bind_column(const MYSQL_FIELD *field, column *into)
+{
+	enum enum_field_types type = field->type;
+	bool is_string = type >= MYSQL_TYPE_TINY_BLOB && type <= MYSQL_TYPE_STRING;
+	bool is_real = type == MYSQL_TYPE_FLOAT || type == MYSQL_TYPE_DOUBLE;
+	MYSQL_BIND bind = {.buffer_type = MYSQL_TYPE_STRING,
+					   .buffer = into->text,
+					   .buffer_length = sizeof(into->text),
+					   .length = &into->length,
+					   .is_null = &into->is_null,
+					   .is_unsigned = (field->flags & UNSIGNED_FLAG) != 0};
+
+	into->value = (rs_value){.kind = RS_TEXT};
+	if (is_real || type == MYSQL_TYPE_TINY || type == MYSQL_TYPE_SHORT ||
+		type == MYSQL_TYPE_INT24 || type == MYSQL_TYPE_LONG || type == MYSQL_TYPE_LONGLONG ||
+		type == MYSQL_TYPE_YEAR)
+	{
+		into->value.kind = is_real ? RS_REAL : RS_INTEGER;
+		bind.buffer_type = is_real ? MYSQL_TYPE_DOUBLE : MYSQL_TYPE_LONGLONG;
+		bind.buffer = is_real ? (void *) &into->value.real : (void *) &into->value.integer;
+	}
+	else if (type == MYSQL_TYPE_BIT || (is_string && field->charsetnr == BINARY_CHARACTER_SET))
+		into->value.kind = RS_BYTES;
+	return bind;
+}
+
+/* Read column n of the current row.  A long text is allocated in the arena. */
+static bool
+read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, column *from,
+		   rs_arena *arena, rs_value *value)
+{
+	*value = from->is_null ? RS_VALUE_NULL : from->value;
+	/* An unsigned integer that does not fit becomes text, which compares exactly, too. */
+	if (value->integer < 0 && bind.is_unsigned)
+		*value = rs_text(rs_print(arena, "%llu", (unsigned long long) value->integer));
+	else if (value->kind == RS_TEXT || value->kind == RS_BYTES)
+	{
+		value->text = from->text;
+		value->length = from->length;
+	}
+	if (value->length > sizeof(from->text))
+	{
+		bind.buffer_length = from->length;
+		value->text = bind.buffer = rs_alloc(arena, value->length);
+		if (bind.buffer != NULL && mysql_stmt_fetch_column(prepared, &bind, (unsigned) n, 0) != 0)
+			return rs_mysql_fail(base, prepared);
+	}
+	return rs_check_memory(base, arena);
 }
 
 static bool
-is_integer(enum enum_field_types type)
+read_rows(rs_session *base, MYSQL_STMT *prepared, int count, rs_rows *rows)
 {
-	return type == MYSQL_TYPE_TINY || type == MYSQL_TYPE_SHORT || type == MYSQL_TYPE_INT24 ||
-		   type == MYSQL_TYPE_LONG || type == MYSQL_TYPE_LONGLONG || type == MYSQL_TYPE_YEAR;
-}
+	MYSQL_BIND binds[RS_MAX_COLUMNS];
+	column columns[RS_MAX_COLUMNS];
+	rs_value values[RS_MAX_COLUMNS];
+	bool done = count <= RS_MAX_COLUMNS || rs_refuse(base, NULL, "a result has too many columns");
 
-static bool
-is_real(enum enum_field_types type)
-{
-	return type == MYSQL_TYPE_FLOAT || type == MYSQL_TYPE_DOUBLE;
-}
-
-/* Return true if the column stores bytes.  JSON always has the same character set. */
-static bool
-is_bytes(const MYSQL_FIELD *field)
-{
-	const unsigned binary = 63;
-
-	switch (field->type)
-	{
-		case MYSQL_TYPE_BIT:
-			return true;
-		case MYSQL_TYPE_STRING:
-		case MYSQL_TYPE_VAR_STRING:
-		case MYSQL_TYPE_TINY_BLOB:
-		case MYSQL_TYPE_BLOB:
-		case MYSQL_TYPE_MEDIUM_BLOB:
-		case MYSQL_TYPE_LONG_BLOB:
-			return field->charsetnr == binary;
-		default:
-			return false;
-	}
-}
-
-#define FIRST_SIZE 256
-
-/* Set the memory for the next row. */
-static rs_result
-bind_columns(rs_mysql_session *session, rs_mysql_statement *statement, unsigned count)
-{
-	MYSQL_BIND binds[RS_MYSQL_MAX_COLUMNS];
-	const MYSQL_FIELD *fields = statement->prepared->fields;
-
-	memset(binds, 0, sizeof(binds));
-	for (unsigned i = 0; i < count; i++)
-	{
-		rs_mysql_column *column = &statement->columns[i];
-		MYSQL_BIND *bind = &binds[i];
-
-		bind->is_null = &column->is_null;
-		bind->length = &column->length;
-		if (is_integer(fields[i].type))
-		{
-			bind->buffer_type = MYSQL_TYPE_LONGLONG;
-			bind->buffer = &column->integer;
-			bind->is_unsigned = (fields[i].flags & UNSIGNED_FLAG) != 0;
-			continue;
-		}
-		if (is_real(fields[i].type))
-		{
-			bind->buffer_type = MYSQL_TYPE_DOUBLE;
-			bind->buffer = &column->real;
-			continue;
-		}
-		if (column->buffer == NULL)
-		{
-			column->buffer = malloc(FIRST_SIZE);
-			if (column->buffer == NULL)
-				return rs_mysql_no_memory(session);
-			column->size = FIRST_SIZE;
-		}
-		bind->buffer_type = MYSQL_TYPE_STRING;
-		bind->buffer = column->buffer;
-		bind->buffer_length = column->size;
-	}
-	if (mysql_stmt_bind_result(statement->prepared, binds) != 0)
-		return rs_mysql_fail_statement(session, statement->prepared);
-	return RS_DONE;
-}
-
-/* Make room for the columns of this row that did not fit, and fetch them again. */
-static rs_result
-fetch_rest(rs_mysql_session *session, rs_mysql_statement *statement, unsigned count)
-{
-	const MYSQL_FIELD *fields = statement->prepared->fields;
-
-	for (unsigned i = 0; i < count; i++)
-	{
-		rs_mysql_column *column = &statement->columns[i];
-		MYSQL_BIND bind = {.buffer_type = MYSQL_TYPE_STRING,
-						   .length = &column->length,
-						   .is_null = &column->is_null};
-		char *buffer;
-
-		if (is_integer(fields[i].type) || is_real(fields[i].type) || column->is_null ||
-			column->length <= column->size)
-			continue;
-		buffer = realloc(column->buffer, column->length);
-		if (buffer == NULL)
-			return rs_mysql_no_memory(session);
-		column->buffer = buffer;
-		column->size = column->length;
-		bind.buffer = buffer;
-		bind.buffer_length = column->size;
-		if (mysql_stmt_fetch_column(statement->prepared, &bind, i, 0) != 0)
-			return rs_mysql_fail_statement(session, statement->prepared);
-	}
-	return bind_columns(session, statement, count);
-}
-
-static rs_value
-value_of(const rs_mysql_column *column, const MYSQL_FIELD *field)
-{
-	rs_value value = RS_VALUE_NULL;
-
-	if (column->is_null)
-		return value;
-	if (is_integer(field->type))
-		return rs_value_of_integer(column->integer);
-	if (is_real(field->type))
-	{
-		value.kind = RS_REAL;
-		value.real = column->real;
-		return value;
-	}
-	value.kind = is_bytes(field) ? RS_BYTES : RS_TEXT;
-	value.text = column->buffer;
-	value.length = column->length;
-	return value;
-}
-
-/* -------------------------------------------------------------- executing */
-
-/* An unsigned integer that does not fit into rs_value becomes text, which compares exactly, too. */
-static void
-widen(rs_value *value, const MYSQL_FIELD *field, char digits[24])
-{
-	if (value->kind != RS_INTEGER || value->integer >= 0 || (field->flags & UNSIGNED_FLAG) == 0)
-		return;
-	(void) snprintf(digits, 24, "%llu", (unsigned long long) value->integer);
-	*value = rs_value_of_text(digits);
-}
-
-static rs_result
-read_rows(rs_mysql_session *session, rs_mysql_statement *statement, rs_row_callback row, void *arg,
-		  int64_t *affected)
-{
-	MYSQL_STMT *prepared = statement->prepared;
-	unsigned count = mysql_stmt_field_count(prepared);
-	rs_result result;
-	int code = 0;
-
-	if (count > RS_MYSQL_MAX_COLUMNS)
-		return rs_mysql_refuse(session, NULL, "a statement returns more than %d columns",
-							   RS_MYSQL_MAX_COLUMNS);
-	if (statement->columns == NULL)
-		statement->columns = calloc(RS_MYSQL_MAX_COLUMNS, sizeof(rs_mysql_column));
-	if (statement->columns == NULL)
-		return rs_mysql_no_memory(session);
-	/* Errors can arrive together with the rows. */
+	/* An error can arrive instead of a row.  Freeing the result would then wait for more rows. */
 	if (mysql_stmt_store_result(prepared) != 0)
-		return rs_mysql_fail_statement(session, prepared);
-	if (affected != NULL)
-		*affected = (int64_t) mysql_stmt_num_rows(prepared);
-	result = bind_columns(session, statement, count);
-	while (result == RS_DONE && row != NULL &&
-		   ((code = mysql_stmt_fetch(prepared)) == 0 || code == MYSQL_DATA_TRUNCATED))
+		return rs_mysql_fail(base, prepared);
+	for (int i = 0; done && i < count; i++)
+		binds[i] = bind_column(&prepared->fields[i], &columns[i]);
+	if (done && mysql_stmt_bind_result(prepared, binds) != 0)
+		done = rs_mysql_fail(base, prepared);
+	for (int code; done && (code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA;)
 	{
-		rs_value values[RS_MYSQL_MAX_COLUMNS];
-		char digits[RS_MYSQL_MAX_COLUMNS][24];
+		rs_arena arena = {0};
 
-		if (code == MYSQL_DATA_TRUNCATED)
-			result = fetch_rest(session, statement, count);
-		if (result != RS_DONE)
-			break;
-		for (unsigned i = 0; i < count; i++)
-		{
-			values[i] = value_of(&statement->columns[i], &prepared->fields[i]);
-			widen(&values[i], &prepared->fields[i], digits[i]);
-		}
-		if (!row(arg, values, (int) count))
-			break;
+		done = code != 1 || rs_mysql_fail(base, prepared);
+		for (int i = 0; done && i < count; i++)
+			done = read_value(base, prepared, i, binds[i], &columns[i], &arena, &values[i]);
+		done = done && rs_receive_row(base, rows, values, count);
+		rs_arena_free(&arena);
 	}
-	if (result == RS_DONE && code == 1)
-		result = rs_mysql_fail_statement(session, prepared);
 	(void) mysql_stmt_free_result(prepared);
-	return result;
+	return done;
 }
 
-/* Return the generated id of an inserted row, as RETURNING does on other engines. */
-static void
-tell_changes(MYSQL_STMT *prepared, rs_row_callback row, void *arg, int64_t *affected)
+/* If the statement must be prepared again because a table has changed, it is repeated once. */
+bool
+rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
+				 int count, rs_rows *rows)
 {
-	my_ulonglong id = mysql_stmt_insert_id(prepared);
+	rs_value id;
 
-	if (affected != NULL)
-		*affected = (int64_t) mysql_stmt_affected_rows(prepared);
-	if (row != NULL && id != 0)
+	for (int tries = 1;
+		 !rs_mysql_prepare(base, prepared, text) || !rs_mysql_start(base, *prepared, values, count);
+		 tries++)
 	{
-		rs_value value = rs_value_of_integer((int64_t) id);
+		unsigned code = rs_mysql_of(base)->code;
 
-		(void) row(arg, &value, 1);
+		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))
+			return false;
+		rs_mysql_drop(*prepared);
+		*prepared = NULL;
 	}
-}
-
-static bool
-is_stale(const rs_mysql_statement *statement)
-{
-	unsigned code = mysql_stmt_errno(statement->prepared);
-
-	return code == RS_MYSQL_NEEDS_PREPARING || code == RS_MYSQL_UNKNOWN_STATEMENT;
-}
-
-/*
- * Execute a statement.  If it must be prepared again because a table has changed, repeat it once.
- */
-static rs_result
-execute_in(rs_mysql_session *session, rs_mysql_statement *statement, const char *text,
-		   const rs_value *values, int count)
-{
-	for (int attempt = 0;; attempt++)
-	{
-		rs_result result = RS_DONE;
-
-		if (statement->prepared == NULL)
-			result = rs_mysql_prepare(session, statement, text, strlen(text));
-		if (result == RS_DONE)
-			result = rs_mysql_bind(session, statement, values, count);
-		if (result != RS_DONE || mysql_stmt_execute(statement->prepared) == 0)
-			return result;
-		if (attempt > 0 || !is_stale(statement))
-			return rs_mysql_fail_statement(session, statement->prepared);
-		rs_mysql_drop(statement);
-	}
-}
-
-static rs_result
-execute(rs_mysql_session *session, int slot, const char *text, const rs_value *values, int count,
-		rs_row_callback row, void *arg, int64_t *affected)
-{
-	rs_mysql_statement own = {0};
-	rs_mysql_statement *statement = slot >= 0 ? &session->kept[slot] : &own;
-	rs_result result;
-
-	if (session->is_lost)
-		return RS_LOST;
-	if (statement->text != NULL && strcmp(statement->text, text) != 0)
-		rs_mysql_drop(statement);
-	result = execute_in(session, statement, text, values, count);
-	if (result == RS_DONE && mysql_stmt_field_count(statement->prepared) > 0)
-		result = read_rows(session, statement, row, arg, affected);
-	else if (result == RS_DONE)
-		tell_changes(statement->prepared, row, arg, affected);
-	rs_mysql_drop(&own);
-	return result;
-}
-
-/* ---------------------------------------------------- rows to leave alone */
-
-/* The comments around the condition for one such row, in the templates of the core. */
-#define HELD "/*held*/"
-
-/*
- * Write the statement, and repeat the condition for each row that the worker skips.  The condition
- * contains the parameters first to last.
- */
-static rs_result
-execute_without_held(rs_mysql_session *session, const rs_command *command, const rs_value *values,
-					 int count, int first, int last, rs_row_callback row, void *arg,
-					 int64_t *affected)
-{
-	const rs_held *held = session->base.held;
-	rs_value all[RS_MYSQL_MAX_VALUES];
-	const char *begin = strstr(command->text, HELD);
-	const char *end = begin != NULL ? strstr(begin + strlen(HELD), HELD) : NULL;
-	size_t length;
-	size_t at;
-	int n = first;
-	char *text;
-	rs_result result;
-
-	if (end == NULL || last - first >= RS_MYSQL_MAX_HELD_VALUES)
-		return rs_mysql_refuse(session, NULL, "a claim has no condition on rows to leave alone");
-	begin += strlen(HELD);
-	length = (size_t) (end - begin);
-	text = malloc(strlen(command->text) + (length + strlen(" OR ")) * (size_t) held->count + 1);
-	if (text == NULL)
-		return rs_mysql_no_memory(session);
-
-	at = (size_t) (begin - command->text);
-	memcpy(text, command->text, at);
-	memcpy(all, values, sizeof(rs_value) * (size_t) first);
-	for (int i = 0; i < held->count; i++)
-	{
-		at += (size_t) sprintf(text + at, "%s%.*s", i > 0 ? " OR " : "", (int) length, begin);
-		for (int j = first; j <= last; j++)
-			all[n++] = command->parameters[j] == RS_PARAM_SKIPPED ? held->ids[i] : values[j];
-	}
-	memcpy(text + at, end, strlen(end) + 1);
-	memcpy(all + n, values + last + 1, sizeof(rs_value) * (size_t) (count - last - 1));
-	result = execute(session, -1, text, all, n + count - last - 1, row, arg, affected);
-	free(text);
-	return result;
-}
-
-rs_result
-rs_mysql_execute(rs_session *base, const rs_command *command, const rs_value *values, int count,
-				 rs_row_callback row, void *arg, int64_t *affected)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-
-	int first = -1;
-	int last = -1;
-
-	for (int i = 0; i < command->parameter_count && i < RS_MAX_PARAMETERS; i++)
-	{
-		if (command->parameters[i] != RS_PARAM_SKIPPED)
-			continue;
-		first = first < 0 ? i : first;
-		last = i;
-	}
-	if (first >= 0 && base->held != NULL && base->held->count > 0)
-		return execute_without_held(session, command, values, count, first, last, row, arg,
-									affected);
-	return execute(session, command->slot, command->text, values, count, row, arg, affected);
+	if (mysql_stmt_field_count(*prepared) > 0)
+		return read_rows(base, *prepared, (int) mysql_stmt_field_count(*prepared), rows);
+	/* Return the generated id of an inserted row, as RETURNING does in other databases. */
+	id = rs_integer((int64_t) mysql_stmt_insert_id(*prepared));
+	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))
+		return false;
+	base->found = (int64_t) mysql_stmt_affected_rows(*prepared);
+	return true;
 }

@@ -1,121 +1,167 @@
 /*-------------------------------------------------------------------------
  *
  * driver_sqlite.c
- *	  The SQLite driver: connections, transactions, and waiting for locks.
+ *	  The SQLite driver: connections, statements, transactions and the structure of tables.
  *
- * One writer at a time has the whole database.  A lock that is held elsewhere is waited for,
- * at random intervals, up to busy_timeout; what could not be had by then is a transient
- * failure, as is SQLITE_BUSY_SNAPSHOT, which comes at once when a transaction that has read
- * wants to write after somebody else has.  Transactions of ours begin with IMMEDIATE, so
- * they never meet the latter.
+ * One writer at a time has the whole database.  A session waits for a lock at random intervals, up
+ * to busy_timeout, and then reports a transient failure.  SQLITE_BUSY_SNAPSHOT is transient, too.
+ * It occurs immediately if a transaction reads, another one writes, and the first one then wants to
+ * write.  Our own transactions begin with IMMEDIATE, so it does not concern them.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/driver_sqlite.h"
 
-#include <errno.h>
 #include <limits.h>
-#include <poll.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <time.h>
+#include <unistd.h>
 
-#define DEFAULT_BUSY_TIMEOUT 10000
-#define BRIEF_BUSY_TIMEOUT 1000
-/* The interval at which an idle worker looks for commits of other connections. */
-#define WAIT_SLICE_MS 20
+#include "schema_sqlite.h" /* made of schema_sqlite.sql */
+#include "upgrade_sqlite_2.h"
 
-static rs_sqlite_session *
-of(rs_session *base)
-{
-	return (rs_sqlite_session *) base;
-}
+/* The oldest version with RETURNING. */
+#define OLDEST_VERSION 3035000
 
 /* ----------------------------------------------------------------- errors */
 
-static const char *
-name_of(int code)
+static bool
+is_busy(const rs_session *base)
 {
-	switch (code & 0xFF)
-	{
-		case SQLITE_BUSY:
-			return "SQLITE_BUSY";
-		case SQLITE_LOCKED:
-			return "SQLITE_LOCKED";
-		case SQLITE_CONSTRAINT:
-			return "SQLITE_CONSTRAINT";
-		case SQLITE_READONLY:
-			return "SQLITE_READONLY";
-		case SQLITE_INTERRUPT:
-			return "SQLITE_INTERRUPT";
-		case SQLITE_IOERR:
-			return "SQLITE_IOERR";
-		case SQLITE_CORRUPT:
-			return "SQLITE_CORRUPT";
-		case SQLITE_FULL:
-			return "SQLITE_FULL";
-		case SQLITE_CANTOPEN:
-			return "SQLITE_CANTOPEN";
-		case SQLITE_NOTADB:
-			return "SQLITE_NOTADB";
-		case SQLITE_AUTH:
-			return "SQLITE_AUTH";
-		case SQLITE_NOMEM:
-			return "SQLITE_NOMEM";
-		case SQLITE_TOOBIG:
-			return "SQLITE_TOOBIG";
-		case SQLITE_MISMATCH:
-			return "SQLITE_MISMATCH";
-		case SQLITE_SCHEMA:
-			return "SQLITE_SCHEMA";
-		default:
-			return "SQLITE_ERROR";
-	}
+	int code = sqlite3_errcode(base->native) & 0xFF;
+
+	return code == SQLITE_BUSY || code == SQLITE_LOCKED;
 }
 
-/* The connection's last error. */
-rs_result
-rs_sqlite_fail(rs_sqlite_session *session)
+/* Report the connection's last error. */
+bool
+rs_sqlite_fail(rs_session *base)
 {
-	int code = sqlite3_extended_errcode(session->db);
-	int kind = code & 0xFF;
-	rs_error *error = &session->base.error;
+#define NAMED(code) [SQLITE_##code] = "SQLITE_" #code
+	static const char *const names[256] = {
+		NAMED(BUSY),  NAMED(LOCKED),  NAMED(CONSTRAINT), NAMED(READONLY), NAMED(INTERRUPT),
+		NAMED(IOERR), NAMED(CORRUPT), NAMED(FULL),       NAMED(CANTOPEN), NAMED(NOTADB),
+		NAMED(AUTH),  NAMED(NOMEM),   NAMED(TOOBIG),     NAMED(MISMATCH), NAMED(SCHEMA)};
+	int code = sqlite3_errcode(base->native) & 0xFF;
+	const char *name = names[code] != NULL ? names[code] : "SQLITE_ERROR";
 
-	if (kind == SQLITE_BUSY || kind == SQLITE_LOCKED)
-	{
-		rs_error_set(error, RUSTSTREAM_BUSY, name_of(code),
-					 "Another transaction holds the write lock of the database. A delivery holds "
-					 "it from its first write to its end.",
-					 "the database stayed locked: %s", sqlite3_errmsg(session->db));
-		return RS_TRANSIENT;
-	}
-	if (kind == SQLITE_AUTH && session->denied_setting)
-		rs_error_set(error, RUSTSTREAM_DATABASE, name_of(code),
-					 "Set foreign_keys and busy_timeout in the URL, and other settings through "
-					 "another connection.",
-					 "a handler must not change the settings of its connection");
-	else if (kind == SQLITE_AUTH)
-		rs_error_set(
-			error, RUSTSTREAM_DATABASE, name_of(code),
+	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_setting)
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"Set foreign_keys and busy_timeout in the URL, and other settings through "
+						"another connection.",
+						"a handler must not change the settings of its connection");
+	if (code == SQLITE_AUTH)
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, name,
 			"A handler must not end its delivery's transaction. Return an outcome instead.",
 			"a handler must not begin or end a transaction");
-	else
-		rs_error_set(error, kind == SQLITE_NOMEM ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE,
-					 name_of(code), "", "%s", sqlite3_errmsg(session->db));
-	return RS_FAILED;
+	if (!is_busy(base))
+		return rs_raise(
+			base, code == SQLITE_NOMEM ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE, name,
+			code == SQLITE_CANTOPEN ? "The file must exist, unless the URL says ?mode=rwc." : NULL,
+			"%s", sqlite3_errmsg(base->native));
+	rs_raise(base, RUSTSTREAM_BUSY, name,
+			 "Another transaction holds the write lock of the database. A delivery holds it from "
+			 "its first write to its end.",
+			 "the database stayed locked: %s", sqlite3_errmsg(base->native));
+	return rs_fail_as(base, RS_TRANSIENT);
 }
 
-/* ----------------------------------------------------------- waiting for locks */
+static bool
+check_failure(rs_session *base)
+{
+	return !is_busy(base) || rs_sqlite_fail(base);
+}
+
+/* ------------------------------------------------------------- statements */
+
+/* Bind parameter number n.  The value must exist until the bindings are cleared. */
+bool
+rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value)
+{
+	int code = SQLITE_OK;
+
+	if (value->kind == RS_INTEGER)
+		code = sqlite3_bind_int64(statement, n, value->integer);
+	else if (value->kind == RS_REAL)
+		code = sqlite3_bind_double(statement, n, value->real);
+	else if (value->kind == RS_TEXT)
+		code = sqlite3_bind_text64(statement, n, value->text, value->length, SQLITE_STATIC,
+								   SQLITE_UTF8);
+	else if (value->kind == RS_BYTES)
+		code = sqlite3_bind_blob64(statement, n, value->text, value->length, SQLITE_STATIC);
+	return code == SQLITE_OK || rs_sqlite_fail(base);
+}
+
+/* Convert an argument or a column.  Columns need no copy, because connections have no mutex. */
+rs_value
+rs_sqlite_value(sqlite3_value *value)
+{
+	int type = sqlite3_value_type(value);
+	rs_value result = {.kind = type == SQLITE_TEXT ? RS_TEXT : RS_BYTES};
+
+	if (type == SQLITE_NULL)
+		return RS_VALUE_NULL;
+	if (type == SQLITE_INTEGER)
+		return rs_integer(sqlite3_value_int64(value));
+	if (type == SQLITE_FLOAT)
+		return (rs_value){.kind = RS_REAL, .real = sqlite3_value_double(value)};
+	result.text = type == SQLITE_TEXT ? sqlite3_value_text(value) : sqlite3_value_blob(value);
+	result.length = result.text != NULL ? (size_t) sqlite3_value_bytes(value) : 0;
+	return result;
+}
+
+static bool
+step_through(rs_session *base, sqlite3_stmt *statement, rs_rows *rows)
+{
+	int code;
+
+	while ((code = sqlite3_step(statement)) == SQLITE_ROW)
+	{
+		rs_value values[RS_MAX_COLUMNS];
+		int count = 0;
+
+		for (; count < sqlite3_column_count(statement) && count < RS_MAX_COLUMNS; count++)
+			values[count] = rs_sqlite_value(sqlite3_column_value(statement, count));
+		if (!rs_receive_row(base, rows, values, count))
+			return false;
+	}
+	if (sqlite3_column_count(statement) == 0)
+		base->found = sqlite3_changes(base->native);
+	return code == SQLITE_DONE || rs_sqlite_fail(base);
+}
+
+static bool
+execute(rs_session *base, void **prepared, const char *text, const rs_value *values, int count,
+		rs_rows *rows)
+{
+	sqlite3_stmt *statement = *prepared;
+	bool done = true;
+
+	if (statement == NULL && sqlite3_prepare_v3(base->native, text, -1, SQLITE_PREPARE_PERSISTENT,
+												&statement, NULL) != SQLITE_OK)
+		return rs_sqlite_fail(base);
+	*prepared = statement;
+	for (int i = 0; i < count && done; i++)
+		done = rs_sqlite_bind(base, statement, i + 1, &values[i]);
+	done = done && step_through(base, statement, rows);
+	(void) sqlite3_reset(statement);
+	(void) sqlite3_clear_bindings(statement);
+	return done;
+}
 
 static void
-sleep_for(int64_t microseconds)
+drop(void *prepared)
 {
-	struct timespec time = {.tv_sec = (time_t) (microseconds / RS_SECOND),
-							.tv_nsec = (long) (microseconds % RS_SECOND) * 1000};
-
-	(void) nanosleep(&time, NULL);
+	(void) sqlite3_finalize(prepared);
 }
+
+static bool
+run_script(rs_session *base, const char *text)
+{
+	return sqlite3_exec(base->native, text, NULL, NULL, NULL) == SQLITE_OK || rs_sqlite_fail(base);
+}
+
+/* ------------------------------------------------------------ connections */
 
 /*
  * Wait for a short random time, so that waiting connections do not all return at once.  The time
@@ -132,306 +178,145 @@ on_busy(void *arg, int times)
 		session->busy_until = now + session->busy_limit;
 	if (now >= session->busy_until)
 		return 0;
-	sleep_for(100 + (int64_t) (rs_random() % (uint32_t) most));
+	(void) usleep(100 + rs_random() % (uint32_t) most);
 	return 1;
 }
 
-/* ------------------------------------------------------------ connections */
-
-rs_result
-rs_sqlite_run(rs_sqlite_session *session, const char *text)
-{
-	return sqlite3_exec(session->db, text, NULL, NULL, NULL) == SQLITE_OK ? RS_DONE
-																		  : rs_sqlite_fail(session);
-}
-
-/* Return the flags for the URL's mode, or 0 if the mode is invalid. */
-static int
-flags_of(const rs_url *url)
-{
-	const char *mode = rs_url_parameter(url, "mode");
-
-	if (mode == NULL || strcmp(mode, "rw") == 0)
-		return SQLITE_OPEN_READWRITE;
-	if (strcmp(mode, "rwc") == 0)
-		return SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE;
-	if (strcmp(mode, "ro") == 0)
-		return SQLITE_OPEN_READONLY;
-	return 0;
-}
-
-static bool
-parse_ms(const char *text, int64_t *result)
-{
-	char *end;
-	long long number = strtoll(text, &end, 10);
-
-	if (end == text || *end != '\0' || number < 0 || number > INT_MAX)
-		return false;
-	*result = number;
-	return true;
-}
-
-static bool
-check_parameters(const rs_url *url, int64_t *busy_timeout, bool *foreign_keys, rs_error *error)
-{
-	*busy_timeout = DEFAULT_BUSY_TIMEOUT;
-	*foreign_keys = true;
-	for (int i = 0; i < url->parameter_count; i++)
-	{
-		const char *name = url->parameter_names[i];
-		const char *value = url->parameter_values[i];
-		bool known = true;
-		bool fine = true;
-
-		if (strcmp(name, "mode") == 0)
-			fine = flags_of(url) != 0;
-		else if (strcmp(name, "busy_timeout") == 0)
-			fine = parse_ms(value, busy_timeout);
-		else if (strcmp(name, "foreign_keys") == 0)
-		{
-			*foreign_keys = strcmp(value, "off") != 0;
-			fine = strcmp(value, "on") == 0 || strcmp(value, "off") == 0;
-		}
-		else
-			known = false;
-		if (known && fine)
-			continue;
-		rs_error_set(error, RUSTSTREAM_MISUSE, "",
-					 "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS and "
-					 "foreign_keys=on|off.",
-					 known ? "invalid value for the URL's parameter \"%s\": \"%.100s\""
-						   : "the URL has an unknown parameter \"%s\"",
-					 name, value);
-		return false;
-	}
-	return true;
-}
-
-/* The settings on which our own statements depend.  Handlers may read them. */
-static bool
-is_setting(const char *name)
-{
-	static const char *const settings[] = {"busy_timeout", "foreign_keys", "journal_mode",
-										   "locking_mode", "query_only",   "synchronous"};
-
-	for (size_t i = 0; i < sizeof(settings) / sizeof(settings[0]); i++)
-	{
-		if (sqlite3_stricmp(name, settings[i]) == 0)
-			return true;
-	}
-	return false;
-}
-
+/* Keep handlers from ending our transaction, and from changing the settings that we depend on. */
 static int
 authorize(void *arg, int action, const char *first, const char *second, const char *database,
 		  const char *trigger)
 {
+	static const char *const settings[] = {"busy_timeout", "foreign_keys", "journal_mode",
+										   "locking_mode", "query_only",   "synchronous"};
 	rs_sqlite_session *session = arg;
+	bool sets = action == SQLITE_PRAGMA && session->base.handles && second != NULL;
 
 	(void) database;
 	(void) trigger;
-	session->denied_setting =
-		action == SQLITE_PRAGMA && session->handles && second != NULL && is_setting(first);
-	return session->denied_setting || (action == SQLITE_TRANSACTION && session->guards)
-			   ? SQLITE_DENY
-			   : SQLITE_OK;
+	session->denied_setting = false;
+	for (int i = 0; sets && i < RS_COUNT_OF(settings); i++)
+		session->denied_setting |= sqlite3_stricmp(first, settings[i]) == 0;
+	if (session->denied_setting || (action == SQLITE_TRANSACTION && session->base.guards))
+		return SQLITE_DENY;
+	return SQLITE_OK;
+}
+
+static bool
+open_session(rs_session *base, bool is_brief)
+{
+	const char *mode = rs_session_option(base, "mode", "rw");
+	int flags = (strchr(mode, 'w') != NULL ? SQLITE_OPEN_READWRITE : SQLITE_OPEN_READONLY) |
+				(strchr(mode, 'c') != NULL ? SQLITE_OPEN_CREATE : 0);
+	int64_t limit = atoi(rs_session_option(base, "busy_timeout", "10000")) * RS_MILLISECOND;
+	int foreign_keys = strcmp(rs_session_option(base, "foreign_keys", "on"), "on") == 0;
+	sqlite3 *db = NULL;
+	int code;
+
+	if (sqlite3_libversion_number() < OLDEST_VERSION)
+		return rs_refuse(base, "Use SQLite 3.35 or later.", "SQLite %s is too old",
+						 sqlite3_libversion());
+	if (strcmp(base->url->database, ":memory:") == 0)
+		return rs_raise(base, RUSTSTREAM_MISUSE, "", "Name a file.",
+						"a database in memory cannot contain queues, because it belongs to a "
+						"single connection");
+	rs_sqlite_of(base)->busy_limit = is_brief && limit > RS_SECOND ? RS_SECOND : limit;
+	/* One thread at a time uses a connection.  sqlite3_interrupt may be called from any thread. */
+	code = sqlite3_open_v2(base->url->database, &db, flags | SQLITE_OPEN_NOMUTEX, NULL);
+	base->native = db;
+	if (code != SQLITE_OK || !rs_sqlite_register_claims(base) || !rs_sqlite_register_outcomes(base))
+		return rs_sqlite_fail(base);
+	(void) sqlite3_extended_result_codes(db, 1);
+	(void) sqlite3_busy_handler(db, on_busy, base);
+	(void) sqlite3_set_authorizer(db, authorize, base);
+	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys, (int *) NULL);
+	/* This reads the start of the file, so it fails if the file is no database. */
+	return run_script(base, "SELECT 1 FROM sqlite_schema LIMIT 1");
 }
 
 static void
 close_session(rs_session *base)
 {
-	rs_sqlite_session *session = of(base);
-
-	if (session == NULL)
-		return;
-	rs_sqlite_forget_handler(session);
-	for (int i = 0; i < RS_SLOT_COUNT; i++)
-		(void) sqlite3_finalize(session->kept[i]);
-	/* Close the connection last, because it frees the statements that a callback has left. */
-	(void) sqlite3_close_v2(session->db);
-	if (session->keys != NULL)
-		rs_keys_close(session->keys, session);
-	free(session);
-}
-
-static rs_result
-set_up(rs_sqlite_session *session, bool foreign_keys)
-{
-	rs_result result;
-
-	(void) sqlite3_extended_result_codes(session->db, 1);
-	(void) sqlite3_busy_handler(session->db, on_busy, session);
-	(void) sqlite3_set_authorizer(session->db, authorize, session);
-	if (!rs_sqlite_register_functions(session))
-		return rs_sqlite_fail(session);
-	result = rs_sqlite_run(session,
-						   foreign_keys ? "PRAGMA foreign_keys = on" : "PRAGMA foreign_keys = off");
-	/* This reads the start of the file, so it fails if the file is no database. */
-	return result == RS_DONE ? rs_sqlite_run(session, "SELECT 1 FROM sqlite_schema LIMIT 1")
-							 : result;
-}
-
-static rs_result
-open_session(const rs_url *url, bool is_brief, rs_session **result, rs_error *error)
-{
-	rs_sqlite_session *session;
-	int64_t busy_timeout;
-	bool foreign_keys;
-
-	*result = NULL;
-	if (sqlite3_libversion_number() < RS_SQLITE_OLDEST)
-	{
-		rs_error_set(error, RUSTSTREAM_UNAVAILABLE, "", "Use SQLite 3.35 or later.",
-					 "SQLite %s is too old", sqlite3_libversion());
-		return RS_FAILED;
-	}
-	if (!check_parameters(url, &busy_timeout, &foreign_keys, error))
-		return RS_FAILED;
-	if (strcmp(url->database, ":memory:") == 0)
-	{
-		rs_error_set(error, RUSTSTREAM_MISUSE, "", "Name a file.",
-					 "a database in memory cannot contain queues, because it belongs to a single "
-					 "connection");
-		return RS_FAILED;
-	}
-	session = calloc(1, sizeof(rs_sqlite_session));
-	if (session == NULL)
-	{
-		rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory");
-		return RS_FAILED;
-	}
-	session->base.driver = &rs_sqlite_driver;
-	if (is_brief && busy_timeout > BRIEF_BUSY_TIMEOUT)
-		busy_timeout = BRIEF_BUSY_TIMEOUT;
-	session->busy_limit = busy_timeout * RS_MILLISECOND;
-	/*
-	 * Only one thread at a time uses a connection. sqlite3_interrupt may be called from any thread.
-	 */
-	if (sqlite3_open_v2(url->database, &session->db, flags_of(url) | SQLITE_OPEN_NOMUTEX, NULL) !=
-		SQLITE_OK)
-	{
-		rs_error_set(error, RUSTSTREAM_UNAVAILABLE,
-					 session->db != NULL ? name_of(sqlite3_errcode(session->db)) : "",
-					 "The file must exist, unless the URL says ?mode=rwc.", "%s: %s", url->display,
-					 session->db != NULL ? sqlite3_errmsg(session->db) : "out of memory");
-		close_session(&session->base);
-		return RS_FAILED;
-	}
-	if (set_up(session, foreign_keys) != RS_DONE)
-	{
-		*error = session->base.error;
-		error->code = RUSTSTREAM_UNAVAILABLE;
-		(void) snprintf(error->message, sizeof(error->message), "%s: %.900s", url->display,
-						session->base.error.message);
-		close_session(&session->base);
-		return RS_FAILED;
-	}
-	*result = &session->base;
-	return RS_DONE;
-}
-
-static void *
-native(rs_session *base)
-{
-	return of(base)->db;
-}
-
-/* ----------------------------------------------------------- transactions */
-
-/* Slots behind those of the catalogue. */
-enum
-{
-	SLOT_BEGIN = RS_OPERATION_COUNT * 4,
-	SLOT_BEGIN_IMMEDIATE,
-	SLOT_BEGIN_EXCLUSIVE,
-	SLOT_COMMIT,
-	SLOT_ROLLBACK
-};
-
-/* A statement in one of these slots always has the same text, and no values. */
-static rs_result
-run_kept(rs_session *base, int slot, const char *text)
-{
-	rs_sqlite_session *session = of(base);
-	rs_result result = RS_DONE;
-
-	if (session->kept[slot] == NULL &&
-		sqlite3_prepare_v3(session->db, text, -1, SQLITE_PREPARE_PERSISTENT, &session->kept[slot],
-						   NULL) != SQLITE_OK)
-		return rs_sqlite_fail(session);
-	if (sqlite3_step(session->kept[slot]) != SQLITE_DONE)
-		result = rs_sqlite_fail(session);
-	(void) sqlite3_reset(session->kept[slot]);
-	return result;
+	(void) sqlite3_close_v2(base->native);
+	rs_sqlite_close_keys(base);
 }
 
 /*
  * Do not serve a file that was renamed or removed while it is open.  Publishers would use another
  * file with its name, and the journals of the two files would be mixed up.
  */
-rs_result
-rs_sqlite_check_file(rs_session *base)
+static bool
+check_file(rs_session *base)
 {
 	int has_moved = 0;
 
-	if (sqlite3_file_control(of(base)->db, "main", SQLITE_FCNTL_HAS_MOVED, &has_moved) !=
-			SQLITE_OK ||
-		has_moved == 0)
-		return RS_DONE;
-	rs_error_set(&base->error, RUSTSTREAM_UNAVAILABLE, "SQLITE_READONLY",
-				 "Stop all programs that use a database before you replace its file.",
-				 "the database's file was renamed or removed");
-	return RS_LOST;
+	rs_sqlite_of(base)->next_file_check = rs_monotonic() + 100 * RS_MILLISECOND;
+	(void) sqlite3_file_control(base->native, "main", SQLITE_FCNTL_HAS_MOVED, &has_moved);
+	if (has_moved == 0)
+		return true;
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "SQLITE_READONLY",
+			 "Stop all programs that use a database before you replace its file.",
+			 "the database's file was renamed or removed");
+	return rs_fail_as(base, RS_LOST);
 }
 
-/*
- * Check this only a few times per second, because the system call takes a twentieth of a delivery's
- * time.
- */
-static rs_result
-check_file_again(rs_sqlite_session *session)
+/* A connection does not see its own commits here, but it is not idle when it makes them. */
+static bool
+has_news(rs_session *base)
 {
-	int64_t now = rs_monotonic();
+	int64_t before = rs_sqlite_of(base)->data_version;
 
-	if (now < session->next_file_check)
-		return RS_DONE;
-	session->next_file_check = now + 100 * RS_MILLISECOND;
-	return rs_sqlite_check_file(&session->base);
+	(void) rs_execute(base, NULL, "PRAGMA data_version", NULL, 0);
+	rs_sqlite_of(base)->data_version = base->number;
+	return base->number != before;
 }
 
-static rs_result
+static void
+interrupt(rs_session *base)
+{
+	sqlite3_interrupt(base->native);
+}
+
+/* ------------------------------------------------- transactions and times */
+
+static bool
 begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 {
-	if (purpose == RS_FOR_US && check_file_again(of(base)) != RS_DONE)
-		return RS_LOST;
+	const char *text = "BEGIN";
+
+	/* Check only a few times per second, because it takes a twentieth of a delivery's time. */
+	if (purpose == RS_FOR_US && rs_monotonic() >= rs_sqlite_of(base)->next_file_check &&
+		!check_file(base))
+		return false;
 	if (purpose != RS_FOR_US && table->mode == RS_MODE_EXCLUSIVE)
-		return run_kept(base, SLOT_BEGIN_EXCLUSIVE, "BEGIN EXCLUSIVE");
-	if (purpose != RS_FOR_DELIVERY || table->mode == RS_MODE_IMMEDIATE)
-		return run_kept(base, SLOT_BEGIN_IMMEDIATE, "BEGIN IMMEDIATE");
-	return run_kept(base, SLOT_BEGIN, "BEGIN");
+		text = "BEGIN EXCLUSIVE";
+	else if (purpose != RS_FOR_DELIVERY || table->mode == RS_MODE_IMMEDIATE)
+		text = "BEGIN IMMEDIATE";
+	return rs_execute(base, NULL, text, NULL, 0);
 }
 
-static rs_result
+static bool
 commit(rs_session *base)
 {
-	return run_kept(base, SLOT_COMMIT, "COMMIT");
+	return rs_execute(base, NULL, "COMMIT", NULL, 0);
 }
 
-static rs_result
+static const char *
+left_open(rs_session *base)
+{
+	return sqlite3_get_autocommit(base->native) == 0 ? "SQLITE_ERROR" : NULL;
+}
+
+static bool
 rollback(rs_session *base)
 {
-	rs_sqlite_session *session = of(base);
-
 	/* Some errors have already rolled the transaction back. */
-	if (sqlite3_get_autocommit(session->db) == 0)
-		(void) run_kept(base, SLOT_ROLLBACK, "ROLLBACK");
-	return sqlite3_get_autocommit(session->db) != 0 ? RS_DONE : RS_LOST;
+	if (left_open(base) != NULL)
+		(void) rs_execute(base, NULL, "ROLLBACK", NULL, 0);
+	return left_open(base) == NULL || rs_fail_as(base, RS_LOST);
 }
 
-/* ------------------------------------------------------------------ times */
-
-static rs_result
+static bool
 now(rs_session *base, int64_t *result)
 {
 	struct timespec time;
@@ -439,163 +324,120 @@ now(rs_session *base, int64_t *result)
 	(void) base;
 	(void) clock_gettime(CLOCK_REALTIME, &time);
 	*result = (int64_t) time.tv_sec * RS_SECOND + time.tv_nsec / 1000;
-	return RS_DONE;
+	return true;
 }
 
-static void
-format_time(int64_t time, bool is_token, char buffer[RS_TIME_SIZE + 8])
+static rs_time_text
+format_time(int64_t time, bool is_token)
 {
+	rs_time_text result;
+
 	(void) is_token;
-	rs_time_format(time, buffer);
+	rs_time_format(time, result.text);
+	return result;
 }
 
-/* ------------------------------------------------------------------- keys */
+/* ----------------------------------------------------------------- tables */
 
-static rs_result
-prepare_keys(rs_session *base)
+/* A primary key without an index of its own is the rowid, by which the table itself is ordered. */
+#define IS_ROWID "(pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
+
+static bool
+look(rs_session *base, const char *name, rs_rows *table, rs_rows *columns, rs_rows *indexes)
 {
-	rs_sqlite_session *session = of(base);
-	const char *path = sqlite3_db_filename(session->db, "main");
-	pid_t pid;
+	static const char of_table[] = "SELECT 'main', name, type = 'view' FROM sqlite_schema"
+								   " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')";
+	static const char of_columns[] = "SELECT name, lower(type), NOT (\"notnull\" OR " IS_ROWID
+									 "), hidden, " IS_ROWID " FROM pragma_table_xinfo(?1)";
+	static const char of_indexes[] =
+		"SELECT l.name, l.\"unique\", iif(x.desc AND l.origin <> 'pk', NULL, x.name),"
+		" (SELECT sql FROM sqlite_schema WHERE l.partial AND type = 'index' AND name = l.name),"
+		" x.seqno FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x WHERE x.key"
+		" UNION ALL SELECT '', 1, name, NULL, 0 FROM pragma_table_xinfo(?1) WHERE " IS_ROWID
+		" ORDER BY 1, 5";
+	rs_value value = rs_text(name);
 
-	if (session->keys != NULL)
-		return RS_DONE;
-	switch (rs_keys_open(path, &session->keys, &pid))
+	if (!rs_execute(base, table, of_table, &value, 1) || !rs_check_found(base, "table", name))
+		return false;
+	if (table->row[0][2].integer != 0)
+		return rs_refuse(base, NULL, "\"%s\" is a view, but a queue must be a table", name);
+	if (!rs_execute(base, columns, of_columns, &value, 1))
+		return false;
+	/* Without AUTOINCREMENT, SQLite gives a new row the rowid after the largest existing one. */
+	for (int i = 0; i < columns->count; i++)
 	{
-		case RS_KEY_DONE:
-			return RS_DONE;
-		case RS_KEY_OTHER_PROCESS:
-			rs_error_set(&base->error, RUSTSTREAM_BUSY, "",
-						 "Advisory locks exist only inside one process. Use one process with "
-						 "several workers, or the lease form.",
-						 "process %ld already serves the advisory lock queues of this file",
-						 (long) pid);
-			return RS_FAILED;
-		case RS_KEY_LINKED:
-			rs_error_set(&base->error, RUSTSTREAM_REFUSED, "",
-						 "Remove its other hard links, because SQLite's journal and the lock file "
-						 "depend on the name.",
-						 "the database's file has more than one name");
-			return RS_FAILED;
-		case RS_KEY_NO_MEMORY:
-			return rs_session_no_memory(base);
-		case RS_KEY_SYSTEM:
-			break;
+		int is_automatic = 0;
+
+		(void) sqlite3_table_column_metadata(base->native, "main", name, columns->row[i][0].text,
+											 NULL, NULL, NULL, NULL, &is_automatic);
+		columns->row[i][4].integer &= !is_automatic;
 	}
-	rs_error_set(&base->error, RUSTSTREAM_SYSTEM, "",
-				 "The advisory lock form needs a lock file beside the database.",
-				 "the lock file \"%.700s-ruststream\" cannot be created: %s", path,
-				 strerror(errno));
-	return RS_FAILED;
-}
-
-static rs_result
-lock_key(rs_session *base, const char *key, bool *locked)
-{
-	rs_sqlite_session *session = of(base);
-
-	if (rs_keys_lock(session->keys, key, session, locked) == RS_KEY_DONE)
-		return RS_DONE;
-	return rs_session_no_memory(base);
-}
-
-static void
-unlock_key(rs_session *base, const char *key)
-{
-	rs_keys_unlock(of(base)->keys, key, of(base));
+	return rs_execute(base, indexes, of_indexes, &value, 1);
 }
 
 static bool
-key_is_held(rs_session *base, const char *key)
+find_version(rs_session *base)
 {
-	return rs_keys_held(of(base)->keys, key, strlen(key), of(base));
-}
+	static const char exists[] =
+		"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'ruststream_version'";
 
-/* ---------------------------------------------------------------- waiting */
+	return check_file(base) && rs_query(base, NULL, exists, NULL, 0) &&
+		   (base->found == 0 ||
+			rs_query(base, NULL, "SELECT max(version) FROM ruststream_version", NULL, 0));
+}
 
 static bool
-read_number(void *arg, const rs_value *columns, int count)
+make_tables(rs_session *base, void *scripts)
 {
-	(void) count;
-	*(int64_t *) arg = columns[0].integer;
-	return false;
+	return rs_make_tables(base, scripts, run_script);
 }
 
-/*
- * Return true if another connection has committed since the last call.  The first call returns
- * true.
- */
-static int64_t
-data_version(rs_session *base)
+static bool
+install(ruststream *handle, bool with_wal)
 {
-	static const rs_command command = {.text = "PRAGMA data_version", .slot = SLOT_ROLLBACK + 1};
-	int64_t version = 0;
+	const char *scripts[] = {rs_schema_sqlite, rs_upgrade_sqlite_2};
+	rs_session *base = handle->session;
 
-	(void) rs_sqlite_execute(base, &command, NULL, 0, read_number, &version, NULL);
-	return version;
-}
-
-/*
- * Wait in slices, and check after each whether another connection has committed.  This connection
- * does not see its own commits, but it is not idle when it makes them.
- */
-static rs_result
-wait_idle(rs_session *base, int stop_fd, int64_t ms)
-{
-	rs_sqlite_session *session = of(base);
-	struct pollfd stop = {.fd = stop_fd, .events = POLLIN};
-
-	while (ms > 0)
-	{
-		int slice = ms < WAIT_SLICE_MS ? (int) ms : WAIT_SLICE_MS;
-		int64_t version = data_version(base);
-
-		if (version != session->data_version)
-		{
-			session->data_version = version;
-			return RS_DONE;
-		}
-		if (poll(&stop, 1, slice) != 0)
-			return RS_DONE;
-		ms -= slice;
-	}
-	return RS_DONE;
-}
-
-static void
-interrupt(rs_session *base)
-{
-	sqlite3_interrupt(of(base)->db);
+	if ((with_wal && !run_script(base, "PRAGMA journal_mode = wal")) ||
+		!rs_query(base, NULL, "SELECT journal_mode = 'wal' FROM pragma_journal_mode", NULL, 0))
+		return false;
+	if (base->number == 0)
+		rs_tell(handle, with_wal ? "write-ahead logging could not be turned on for this database"
+								 : "write-ahead logging is off, so readers and writers wait for "
+								   "each other; install --wal turns it on");
+	return rs_transact(base, 1, make_tables, scripts);
 }
 
 const rs_driver rs_sqlite_driver = {
-	.name = "sqlite",
 	.dialect = RS_DIALECT_SQLITE,
+	.session_size = sizeof(rs_sqlite_session),
+	.url_rules = {{"mode", .words = "ro rw rwc"},
+				  {"busy_timeout", .most = INT_MAX},
+				  {"foreign_keys", .words = "on off"}},
+	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS and foreign_keys=on|off.",
 	.open = open_session,
 	.close = close_session,
-	.native = native,
 	.begin = begin,
 	.commit = commit,
 	.rollback = rollback,
-	.execute = rs_sqlite_execute,
-	.forget_statements = rs_sqlite_forget_statements,
+	.execute = execute,
+	.drop = drop,
 	.now = now,
 	.format_time = format_time,
-	.parse_time = rs_time_parse,
-	.lock_key = lock_key,
-	.unlock_key = unlock_key,
-	.key_is_held = key_is_held,
-	.prepare_keys = prepare_keys,
-	.look = rs_sqlite_look,
+	.search = rs_sqlite_search,
+	.prepare_keys = rs_sqlite_prepare_keys,
+	.lock_key = rs_sqlite_lock_key,
+	.unlock_key = rs_sqlite_unlock_key,
+	.key_is_held = rs_sqlite_key_is_held,
+	.look = look,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
-	.left_open = rs_sqlite_left_open,
-	.judge_failure = rs_sqlite_judge_failure,
-	.guard_handler = rs_sqlite_guard,
+	.forget_handler = rs_sqlite_forget_handler,
+	.check_failure = check_failure,
 	.check_writes = rs_sqlite_check_writes,
+	.left_open = left_open,
 	.interrupt = interrupt,
-	.wait = wait_idle,
-	.catalog = rs_portable_catalog,
-	.install = rs_sqlite_install,
-	.find_version = rs_sqlite_find_version,
+	.has_news = has_news,
+	.install = install,
+	.find_version = find_version,
 };

@@ -1,265 +1,78 @@
 /*-------------------------------------------------------------------------
  *
  * driver_sqlite_handler.c
- *	  The SQLite driver: handlers that are SQL, and the functions that it may use.
+ *	  The SQLite driver: SQL handlers, and the functions that return their outcomes.
  *
- * A handler is one or more statements.  :id, :payload, :attempt and :headers are the
- * delivery's; ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds),
- * ruststream_discard() and ruststream_dead_letter() answer it, each of them with a reason as its
- * last argument if there is one; the last answer counts, and none at all is ack.
+ * A handler is one or more statements.  :id, :payload, :attempt and :headers are the delivery's.
+ * ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds), ruststream_discard(),
+ * ruststream_dead_letter() and ruststream_undecodable() answer it.  Except for ack, a reason may be
+ * the last argument.  The last answer counts, and no answer means ack.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/driver_sqlite.h"
 
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-
 /* --------------------------------------------------------------- outcomes */
 
-/* A function for an outcome, and the positions of its arguments. */
-typedef struct outcome_function
+static const char *
+word_of(rs_outcome outcome)
 {
-	const char *name;
-	int arguments;
-	rs_outcome outcome;
-	int delay_argument;  /* -1: none */
-	int reason_argument; /* -1: none */
-	bool undecodable;
-} outcome_function;
+	return outcome == RS_OUTCOME_COUNT ? "undecodable" : rs_outcome_word(outcome);
+}
 
-static const outcome_function outcome_functions[] = {
-	{"ruststream_ack", 0, RS_OUTCOME_ACK, -1, -1, false},
-	{"ruststream_retry", 0, RS_OUTCOME_RETRY, -1, -1, false},
-	{"ruststream_retry", 1, RS_OUTCOME_RETRY, -1, 0, false},
-	{"ruststream_retry_after", 0, RS_OUTCOME_RETRY_AFTER, -1, -1, false},
-	{"ruststream_retry_after", 1, RS_OUTCOME_RETRY_AFTER, 0, -1, false},
-	{"ruststream_retry_after", 2, RS_OUTCOME_RETRY_AFTER, 0, 1, false},
-	{"ruststream_discard", 0, RS_OUTCOME_DISCARD, -1, -1, false},
-	{"ruststream_discard", 1, RS_OUTCOME_DISCARD, -1, 0, false},
-	{"ruststream_dead_letter", 0, RS_OUTCOME_DEAD_LETTER, -1, -1, false},
-	{"ruststream_dead_letter", 1, RS_OUTCOME_DEAD_LETTER, -1, 0, false},
-	{"ruststream_undecodable", 0, RS_OUTCOME_RETRY, -1, -1, true},
-	{"ruststream_undecodable", 1, RS_OUTCOME_RETRY, -1, 0, true},
-};
-
-/*
- * The user data of these functions is the description above.  Another function returns the session.
- */
-typedef struct registered
-{
-	const outcome_function *function;
-	rs_sqlite_session *session;
-} registered;
-
+/* Return false if the value is neither NULL nor a number of seconds. */
 static bool
-take_delay(sqlite3_context *context, sqlite3_value *value, rs_answer *answer)
+take_delay(sqlite3_value *value, rs_answer *answer)
 {
 	int type = sqlite3_value_numeric_type(value);
 	double seconds = sqlite3_value_double(value);
 
-	if (type == SQLITE_NULL)
-		return true;
-	if ((type != SQLITE_INTEGER && type != SQLITE_FLOAT) || !(seconds >= 0 && seconds < 3.2e9))
-	{
-		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
-		return false;
-	}
-	answer->has_delay = true;
-	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
-	return true;
+	answer->has_delay =
+		(type == SQLITE_INTEGER || type == SQLITE_FLOAT) && seconds >= 0 && seconds < 3.2e9;
+	answer->delay = answer->has_delay ? (int64_t) (seconds * (double) RS_SECOND) : 0;
+	return answer->has_delay || type == SQLITE_NULL;
 }
 
 static void
-answer(sqlite3_context *context, int count, sqlite3_value **values)
+give_answer(sqlite3_context *context, int count, sqlite3_value **values)
 {
-	const registered *call = sqlite3_user_data(context);
-	const outcome_function *function = call->function;
-	rs_answer given = {.outcome = function->outcome, .undecodable = function->undecodable};
+	const rs_sqlite_outcome *call = sqlite3_user_data(context);
+	bool undecodable = call->outcome == RS_OUTCOME_COUNT;
+	rs_answer given = {.outcome = undecodable ? RS_OUTCOME_RETRY : call->outcome,
+					   .undecodable = undecodable};
+	int delays = call->outcome == RS_OUTCOME_RETRY_AFTER && count > 0;
+	const char *reason = count > delays ? (const char *) sqlite3_value_text(values[delays]) : NULL;
 
-	(void) count;
+	if (reason != NULL)
+		(void) snprintf(given.reason, sizeof(given.reason), "%s", reason);
 	if (call->session->answer == NULL)
-	{
 		sqlite3_result_error(context, "outcomes can only be returned inside a handler", -1);
-		return;
-	}
-	if (function->delay_argument >= 0 &&
-		!take_delay(context, values[function->delay_argument], &given))
-		return;
-	if (function->reason_argument >= 0)
+	else if (delays > 0 && !take_delay(values[0], &given))
+		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
+	else
 	{
-		const unsigned char *reason = sqlite3_value_text(values[function->reason_argument]);
-
-		if (reason != NULL)
-			(void) snprintf(given.reason, sizeof(given.reason), "%s", (const char *) reason);
+		*call->session->answer = given;
+		sqlite3_result_text(context, word_of(call->outcome), -1, SQLITE_STATIC);
 	}
-	given.failed = given.undecodable;
-	*call->session->answer = given;
-	sqlite3_result_text(context,
-						function->undecodable ? "undecodable" : rs_outcome_word(function->outcome),
-						-1, SQLITE_STATIC);
-}
-
-/* ------------------------------------------------- what our claims ask for */
-
-static rs_value
-value_of(sqlite3_value *value)
-{
-	rs_value result = RS_VALUE_NULL;
-
-	switch (sqlite3_value_type(value))
-	{
-		case SQLITE_INTEGER:
-			return rs_value_of_integer(sqlite3_value_int64(value));
-		case SQLITE_FLOAT:
-			result.kind = RS_REAL;
-			result.real = sqlite3_value_double(value);
-			return result;
-		case SQLITE_TEXT:
-			result.kind = RS_TEXT;
-			result.text = (const char *) sqlite3_value_text(value);
-			break;
-		case SQLITE_BLOB:
-			result.kind = RS_BYTES;
-			result.text = sqlite3_value_blob(value);
-			break;
-		default:
-			return result;
-	}
-	result.length = (size_t) sqlite3_value_bytes(value);
-	return result;
-}
-
-/* ruststream_is_held(id) */
-static void
-is_held(sqlite3_context *context, int count, sqlite3_value **values)
-{
-	const rs_sqlite_session *session = sqlite3_user_data(context);
-	const rs_held *held = session->base.held;
-	int result = 0;
-
-	(void) count;
-	if ((held != NULL && held->count > 0) || session->base.passed_count > 0)
-	{
-		rs_value id = value_of(values[0]);
-
-		for (int i = 0; held != NULL && i < held->count; i++)
-			result |= rs_value_equal(&id, &held->ids[i]);
-		for (int i = 0; i < session->base.passed_count; i++)
-			result |= rs_value_equal(&id, &session->base.passed[i]);
-	}
-	sqlite3_result_int(context, result);
-}
-
-/* ruststream_held_id(n) */
-static void
-held_id(sqlite3_context *context, int count, sqlite3_value **values)
-{
-	const rs_sqlite_session *session = sqlite3_user_data(context);
-	const rs_held *held = session->base.held;
-	int n = sqlite3_value_int(values[0]);
-
-	(void) count;
-	if (held == NULL || n >= held->count)
-	{
-		sqlite3_result_null(context);
-		return;
-	}
-	switch (held->ids[n].kind)
-	{
-		case RS_INTEGER:
-			sqlite3_result_int64(context, held->ids[n].integer);
-			break;
-		case RS_REAL:
-			sqlite3_result_double(context, held->ids[n].real);
-			break;
-		case RS_TEXT:
-			sqlite3_result_text(context, held->ids[n].text, (int) held->ids[n].length,
-								SQLITE_TRANSIENT);
-			break;
-		case RS_BYTES:
-			sqlite3_result_blob(context, held->ids[n].text, (int) held->ids[n].length,
-								SQLITE_TRANSIENT);
-			break;
-		case RS_NULL:
-			sqlite3_result_null(context);
-			break;
-	}
-}
-
-/* ruststream_key_is_held(key) */
-static void
-key_is_held(sqlite3_context *context, int count, sqlite3_value **values)
-{
-	const rs_sqlite_session *session = sqlite3_user_data(context);
-	const char *key = (const char *) sqlite3_value_text(values[0]);
-
-	(void) count;
-	/* The key ends at its first zero byte, as it does when it is locked. */
-	sqlite3_result_int(context, session->keys != NULL && key != NULL &&
-									rs_keys_held(session->keys, key, strlen(key), NULL));
-}
-
-/* ruststream_partition_is_held(partition_key): see keep_candidate in deliver.c */
-static void
-partition_is_held(sqlite3_context *context, int count, sqlite3_value **values)
-{
-	const rs_sqlite_session *session = sqlite3_user_data(context);
-	const rs_table *table = session->base.table;
-	const char *text = (const char *) sqlite3_value_text(values[0]);
-	char *key;
-
-	(void) count;
-	if (text == NULL || table == NULL || session->keys == NULL)
-	{
-		sqlite3_result_int(context, 0);
-		return;
-	}
-	key = sqlite3_mprintf("%s.%s:key:%s", table->schema, table->name, text);
-	if (key == NULL)
-	{
-		sqlite3_result_error_nomem(context);
-		return;
-	}
-	sqlite3_result_int(context, rs_keys_held(session->keys, key, strlen(key), NULL));
-	sqlite3_free(key);
 }
 
 bool
-rs_sqlite_register_functions(rs_sqlite_session *session)
+rs_sqlite_register_outcomes(rs_session *base)
 {
-	static const struct
+	for (rs_outcome outcome = 0; outcome <= RS_OUTCOME_COUNT; outcome++)
 	{
-		const char *name;
-		void (*call)(sqlite3_context *, int, sqlite3_value **);
-	} asked[] = {
-		{"ruststream_is_held", is_held},
-		{"ruststream_held_id", held_id},
-		{"ruststream_key_is_held", key_is_held},
-		{"ruststream_partition_is_held", partition_is_held},
-	};
+		rs_sqlite_outcome *call = &rs_sqlite_of(base)->outcomes[outcome];
+		int most = outcome == RS_OUTCOME_ACK ? 0 : outcome == RS_OUTCOME_RETRY_AFTER ? 2 : 1;
+		char name[32];
 
-	for (size_t i = 0; i < sizeof(asked) / sizeof(asked[0]); i++)
-	{
-		if (sqlite3_create_function_v2(session->db, asked[i].name, 1,
-									   SQLITE_UTF8 | SQLITE_DIRECTONLY, session, asked[i].call,
-									   NULL, NULL, NULL) != SQLITE_OK)
-			return false;
-	}
-	for (size_t i = 0; i < sizeof(outcome_functions) / sizeof(outcome_functions[0]); i++)
-	{
-		registered *call = malloc(sizeof(registered));
-
-		if (call == NULL)
-			return false;
-		call->function = &outcome_functions[i];
-		call->session = session;
-		/* SQLite frees the memory, even on failure. */
-		if (sqlite3_create_function_v2(session->db, outcome_functions[i].name,
-									   outcome_functions[i].arguments, SQLITE_UTF8, call, answer,
-									   NULL, NULL, free) != SQLITE_OK)
-			return false;
+		*call = (rs_sqlite_outcome){rs_sqlite_of(base), outcome};
+		(void) snprintf(name, sizeof(name), "ruststream_%s", word_of(outcome));
+		for (int count = 0; count <= most; count++)
+		{
+			if (sqlite3_create_function(base->native, name, count, SQLITE_UTF8, call, give_answer,
+										NULL, NULL) != SQLITE_OK)
+				return false;
+		}
 	}
 	return true;
 }
@@ -267,245 +80,120 @@ rs_sqlite_register_functions(rs_sqlite_session *session)
 /* --------------------------------------------------------------- handlers */
 
 void
-rs_sqlite_forget_handler(rs_sqlite_session *session)
+rs_sqlite_forget_handler(rs_session *base)
 {
-	for (int i = 0; i < session->handler_count; i++)
-		(void) sqlite3_finalize(session->handler_statements[i].statement);
-	session->handler_count = 0;
-	free(session->handler);
-	session->handler = NULL;
+	rs_sqlite_session *session = rs_sqlite_of(base);
+
+	while (session->statement_count > 0)
+		(void) sqlite3_finalize(session->statements[--session->statement_count]);
+	free(session->statements);
+	session->statements = NULL;
+	session->prepared_length = 0;
 }
 
-void
-rs_sqlite_guard(rs_session *base, bool on, bool transactional)
+/* Bind the arguments that a statement names, and refuse other parameters. */
+static bool
+bind_arguments(rs_session *base, sqlite3_stmt *statement, const rs_value *arguments)
 {
-	rs_sqlite_session *session = (rs_sqlite_session *) base;
-
-	session->handles = on;
-	session->guards = on && transactional;
-}
-
-/* Return the first unknown parameter of a handler's statement, or NULL. */
-static const char *
-unknown_name(sqlite3_stmt *statement)
-{
-	static const char *const known[] = {":id", ":payload", ":attempt", ":headers"};
-
-	for (int n = 1; n <= sqlite3_bind_parameter_count(statement); n++)
+	for (int n = sqlite3_bind_parameter_count(statement); n > 0; n--)
 	{
 		const char *name = sqlite3_bind_parameter_name(statement, n);
-		bool is_known = false;
+		rs_argument argument;
 
-		for (size_t i = 0; name != NULL && i < sizeof(known) / sizeof(known[0]); i++)
-			is_known = is_known || strcmp(name, known[i]) == 0;
-		if (!is_known)
-			return name != NULL ? name : "?";
+		name = name != NULL ? name : "?";
+		if (!rs_find_argument(base, name, strlen(name), &argument) ||
+			!rs_sqlite_bind(base, statement, n, &arguments[argument]))
+			return false;
 	}
-	return NULL;
+	return true;
 }
 
-/* Check the first statement.  Later ones may depend on the effects of earlier ones. */
-rs_result
+/* Only the first statement must be valid now.  Later ones may depend on its effects. */
+bool
 rs_sqlite_check_handler(rs_session *base, const char *handler)
 {
-	rs_sqlite_session *session = (rs_sqlite_session *) base;
+	static const rs_value none[RS_ARGUMENT_COUNT];
 	bool is_empty = true;
+	bool done = true;
 
-	for (const char *rest = handler; *rest != '\0';)
+	while (done && *handler != '\0')
 	{
-		sqlite3_stmt *statement = NULL;
-		int code = sqlite3_prepare_v2(session->db, rest, -1, &statement, &rest);
-		const char *unknown = code == SQLITE_OK ? unknown_name(statement) : NULL;
-		bool made;
+		sqlite3_stmt *statement;
 
-		if (unknown != NULL)
-			rs_error_set(&base->error, RUSTSTREAM_REFUSED, "",
-						 "It may name :id, :payload, :attempt and :headers.",
-						 "the handler names \"%s\"", unknown);
-		made = statement != NULL;
+		if (sqlite3_prepare_v2(base->native, handler, -1, &statement, &handler) != SQLITE_OK)
+			return !is_empty || rs_sqlite_fail(base);
+		is_empty &= statement == NULL;
+		done = bind_arguments(base, statement, none);
 		(void) sqlite3_finalize(statement);
-		if (unknown != NULL)
-			return RS_FAILED;
-		if (code != SQLITE_OK && is_empty)
-		{
-			rs_result result = rs_sqlite_fail(session);
+	}
+	return done;
+}
 
-			base->error.code = RUSTSTREAM_REFUSED;
-			return result;
-		}
-		if (code != SQLITE_OK)
-			break;
-		is_empty = is_empty && !made;
-	}
-	if (is_empty)
-	{
-		rs_error_set(&base->error, RUSTSTREAM_REFUSED, "", "Write at least one statement.",
-					 "the handler is empty");
-		return RS_FAILED;
-	}
-	return RS_DONE;
+/* Prepare the handler's next statement.  It is NULL if only a comment remains. */
+static bool
+prepare_next(rs_sqlite_session *session, const char *handler)
+{
+	const char *rest = handler + session->prepared_length;
+	sqlite3_stmt **all =
+		realloc(session->statements, sizeof(*all) * (size_t) (session->statement_count + 1));
+
+	if (all == NULL)
+		return rs_out_of_memory(session->base.error);
+	session->statements = all;
+	if (sqlite3_prepare_v3(session->base.native, rest, -1, SQLITE_PREPARE_PERSISTENT,
+						   &all[session->statement_count], &rest) != SQLITE_OK)
+		return rs_sqlite_fail(&session->base);
+	session->statement_count++;
+	session->prepared_length = (size_t) (rest - handler);
+	return true;
 }
 
 /* Execute a statement completely, and ignore its result rows. */
-static int
-run_statement(const rs_sqlite_handler_statement *run, const ruststream_delivery *delivery,
-			  const rs_value *id, const rs_value *payload)
+static bool
+run_statement(rs_session *base, sqlite3_stmt *statement, const rs_value *arguments)
 {
-	sqlite3_stmt *statement = run->statement;
-	int code;
+	bool done = bind_arguments(base, statement, arguments);
+	int code = SQLITE_ROW;
 
-	if (run->id != 0)
-		(void) rs_sqlite_bind(statement, run->id, id);
-	if (run->payload != 0)
-		(void) rs_sqlite_bind(statement, run->payload, payload);
-	/* A batch has no id.  Its rows contain their attempts. */
-	if (run->attempt != 0 && delivery->id != NULL)
-		(void) sqlite3_bind_int64(statement, run->attempt, delivery->attempt);
-	if (run->headers != 0)
-		(void) sqlite3_bind_text(statement, run->headers, delivery->headers, -1, SQLITE_STATIC);
-	do
+	while (done && code == SQLITE_ROW)
 		code = sqlite3_step(statement);
-	while (code == SQLITE_ROW);
-	return code;
+	done = done && (code == SQLITE_DONE || rs_sqlite_fail(base));
+	(void) sqlite3_reset(statement);
+	(void) sqlite3_clear_bindings(statement);
+	return done;
 }
 
-/*
- * Return statement number n of the handler, which is prepared when it first runs.  *text is its
- * start, and moves behind it.  If there is no such statement, the result is SQLITE_OK without a
- * statement.
- */
-static rs_sqlite_handler_statement
-next_statement(rs_sqlite_session *session, int n, const char **text, int *code)
+/* Each statement is prepared when it first runs. */
+bool
+rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
+					   rs_answer *answer)
 {
-	rs_sqlite_handler_statement next = {NULL, 0, 0, 0, 0, 0};
+	rs_sqlite_session *session = rs_sqlite_of(base);
+	bool done = true;
 
-	*code = SQLITE_OK;
-	if (n < session->handler_count)
+	session->answer = answer;
+	for (int n = 0;
+		 done && (n < session->statement_count || handler[session->prepared_length] != '\0'); n++)
 	{
-		*text = session->handler + session->handler_statements[n].end;
-		return session->handler_statements[n];
+		done = n < session->statement_count || prepare_next(session, handler);
+		if (done && session->statements[n] != NULL)
+			done = run_statement(base, session->statements[n], arguments);
 	}
-	while (next.statement == NULL && **text != '\0' && *code == SQLITE_OK)
-		*code = sqlite3_prepare_v3(session->db, *text, -1, SQLITE_PREPARE_PERSISTENT,
-								   &next.statement, text);
-	if (next.statement == NULL)
-		return next;
-	next.end = (size_t) (*text - session->handler);
-	next.id = sqlite3_bind_parameter_index(next.statement, ":id");
-	next.payload = sqlite3_bind_parameter_index(next.statement, ":payload");
-	next.attempt = sqlite3_bind_parameter_index(next.statement, ":attempt");
-	next.headers = sqlite3_bind_parameter_index(next.statement, ":headers");
-	return next;
-}
-
-static rs_result
-run_handler(rs_sqlite_session *session, const ruststream_delivery *delivery, const rs_value *id,
-			const rs_value *payload)
-{
-	const char *text = session->handler;
-	int code = SQLITE_OK;
-	rs_result result = RS_DONE;
-
-	for (int n = 0; result == RS_DONE; n++)
-	{
-		rs_sqlite_handler_statement run = next_statement(session, n, &text, &code);
-		bool is_kept = n < session->handler_count;
-
-		if (run.statement == NULL && code == SQLITE_OK)
-			break;
-		if (run.statement != NULL)
-			code = run_statement(&run, delivery, id, payload);
-		if (code != SQLITE_DONE)
-			result = rs_sqlite_fail(session);
-		/* Statements are kept in order, so the first one that cannot be kept ends the list. */
-		if (!is_kept && run.statement != NULL && n == session->handler_count &&
-			n < RS_MAX_HANDLER_STATEMENTS)
-		{
-			session->handler_statements[n] = run;
-			session->handler_count++;
-			is_kept = true;
-		}
-		if (is_kept)
-		{
-			(void) sqlite3_reset(run.statement);
-			(void) sqlite3_clear_bindings(run.statement);
-		}
-		else
-			(void) sqlite3_finalize(run.statement);
-	}
-	return result;
-}
-
-const char *
-rs_sqlite_left_open(rs_session *base)
-{
-	return sqlite3_get_autocommit(((rs_sqlite_session *) base)->db) == 0 ? "SQLITE_ERROR" : NULL;
-}
-
-rs_result
-rs_sqlite_call_handler(rs_session *base, const char *handler, const ruststream_delivery *delivery,
-					   const rs_value *id, const rs_value *payload, bool transactional,
-					   rs_answer *given)
-{
-	rs_sqlite_session *session = (rs_sqlite_session *) base;
-	rs_result result;
-
-	if (session->handler == NULL || strcmp(session->handler, handler) != 0)
-	{
-		rs_sqlite_forget_handler(session);
-		session->handler = strdup(handler);
-	}
-	if (session->handler == NULL)
-		return rs_session_no_memory(base);
-
-	*given = (rs_answer){.outcome = RS_OUTCOME_ACK};
-	session->answer = given;
-	rs_sqlite_guard(base, true, transactional);
-	result = run_handler(session, delivery, id, payload);
-	rs_sqlite_guard(base, false, transactional);
 	session->answer = NULL;
-	if (result == RS_FAILED)
-	{
-		given->failed = true;
-		given->undecodable = false;
-		return RS_DONE;
-	}
-	if (result == RS_DONE && given->undecodable)
-		rs_error_set(&base->error, RUSTSTREAM_DATABASE, "", NULL, "%s",
-					 given->reason[0] != '\0' ? given->reason : "the payload does not decode");
-	return result;
+	return done;
 }
 
-rs_result
+bool
 rs_sqlite_check_writes(rs_session *base)
 {
-	rs_sqlite_session *session = (rs_sqlite_session *) base;
 	int unresolved = 0;
 	int unused = 0;
 
-	if (sqlite3_get_autocommit(session->db) != 0)
-	{
-		rs_error_set(&base->error, RUSTSTREAM_DATABASE, "SQLITE_AUTH",
-					 "A handler must not end its delivery's transaction.",
-					 "the handler has ended its delivery's transaction");
-		return RS_FAILED;
-	}
-	if (sqlite3_db_status(session->db, SQLITE_DBSTATUS_DEFERRED_FKS, &unresolved, &unused, 0) ==
-			SQLITE_OK &&
-		unresolved != 0)
-	{
-		rs_error_set(&base->error, RUSTSTREAM_DATABASE, "SQLITE_CONSTRAINT", "",
-					 "FOREIGN KEY constraint failed");
-		return RS_FAILED;
-	}
-	return RS_DONE;
-}
-
-rs_result
-rs_sqlite_judge_failure(rs_session *base)
-{
-	rs_sqlite_session *session = (rs_sqlite_session *) base;
-	int code = sqlite3_errcode(session->db) & 0xFF;
-
-	return code == SQLITE_BUSY || code == SQLITE_LOCKED ? rs_sqlite_fail(session) : RS_FAILED;
+	if (sqlite3_get_autocommit(base->native) != 0)
+		return rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_AUTH",
+						"A handler must not end its delivery's transaction.",
+						"the handler has ended its delivery's transaction");
+	(void) sqlite3_db_status(base->native, SQLITE_DBSTATUS_DEFERRED_FKS, &unresolved, &unused, 0);
+	return unresolved == 0 || rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_CONSTRAINT", NULL,
+									   "FOREIGN KEY constraint failed");
 }

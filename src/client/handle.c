@@ -1,73 +1,46 @@
 /*-------------------------------------------------------------------------
  *
  * handle.c
- *	  The handler's part of a delivery: decoding what it gets, calling it, and
- *	  telling a failure of its own from what is more than that.
+ *	  Decode the rows of a claim, call the handler, and give each row its answer.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
-#include "client/failpoint.h"
+#include "client/engine.h"
 
-#include <stdio.h>
-#include <string.h>
-
-bool
-rs_decode_payload(rs_work *work)
+/* Check that the payload has the form that the subscription requires, or fail the row. */
+static void
+decode_row(rs_row *row, const char *form)
 {
-	rs_decode wanted = work->worker->plan.decode;
-	const char *payload = work->delivery.payload;
-	size_t length = work->delivery.payload_length;
+	const rs_value *payload = &row->payload;
 	size_t problem;
 
-	if (wanted == RS_DECODE_ANY)
-		return true;
-	if (payload == NULL)
-	{
-		rs_work_fail(work, "", NULL, "the payload is NULL");
-		return false;
-	}
-	if (!rs_is_utf8(payload, length))
-	{
-		rs_work_fail(work, "", NULL, "the payload is not UTF-8");
-		return false;
-	}
-	if (wanted == RS_DECODE_TEXT || rs_is_json(payload, length, &problem))
-		return true;
-	rs_work_fail(work, "", NULL, "the payload is not JSON from byte %zu on", problem + 1);
-	return false;
+	if (strcmp(form, "any") == 0)
+		return;
+	if (payload->text == NULL)
+		rs_fail_row(row, "", NULL, "the payload is NULL");
+	else if (!rs_is_utf8(payload->text, payload->length))
+		rs_fail_row(row, "", NULL, "the payload is not UTF-8");
+	else if (strcmp(form, "json") == 0 && !rs_is_json(payload->text, payload->length, &problem))
+		rs_fail_row(row, "", NULL, "the payload is not JSON from byte %zu on", problem + 1);
 }
 
+/* Choose the rows that the handler gets. */
 void
-ruststream_delay(ruststream_delivery *delivery, int64_t delay)
+rs_decode(rs_claim *claim)
 {
-	rs_work *work = (rs_work *) ((char *) delivery - offsetof(rs_work, delivery));
-
-	work->answer.has_delay = true;
-	work->answer.delay = delay <= 0                           ? 0
-						 : delay > INT64_MAX / RS_MILLISECOND ? INT64_MAX
-															  : delay * RS_MILLISECOND;
+	rs_each_row (row, claim)
+	{
+		decode_row(row, claim->worker->plan.subscription.decode);
+		row->is_refused = row->answer.undecodable = row->has_error;
+		if (!row->is_refused)
+			claim->given[claim->given_count++] = &row->delivery;
+	}
 }
 
-void
-ruststream_reason(ruststream_delivery *delivery, const char *reason)
-{
-	rs_work *work = (rs_work *) ((char *) delivery - offsetof(rs_work, delivery));
+/* -------------------------------------------------------------- callbacks */
 
-	(void) snprintf(work->answer.reason, sizeof(work->answer.reason), "%s",
-					reason != NULL ? reason : "");
-}
-
-bool
-ruststream_is_cancelled(const ruststream_delivery *delivery)
-{
-	const rs_work *work = (const rs_work *) ((const char *) delivery - offsetof(rs_work, delivery));
-
-	return rs_watch_is_cancelled(&work->worker->watch);
-}
-
-bool
-rs_take_outcome(rs_answer *answer, ruststream_outcome outcome)
+static void
+take_outcome(rs_answer *answer, ruststream_outcome outcome)
 {
 	static const rs_outcome outcomes[] = {
 		[RUSTSTREAM_ACK] = RS_OUTCOME_ACK,
@@ -78,174 +51,268 @@ rs_take_outcome(rs_answer *answer, ruststream_outcome outcome)
 	};
 
 	answer->undecodable = outcome == RUSTSTREAM_UNDECODABLE;
-	answer->failed = (unsigned) outcome >= sizeof(outcomes) / sizeof(outcomes[0]);
+	answer->failed = (unsigned) outcome >= RS_COUNT_OF(outcomes);
 	if (!answer->failed)
 		answer->outcome = outcomes[outcome];
-	return !answer->failed;
 }
 
-static rs_result
-call_callback(rs_work *work)
+void
+ruststream_answer(ruststream_delivery *delivery, ruststream_outcome outcome)
 {
-	rs_session *session = work->worker->handle->session;
-	ruststream_outcome answer;
-	const char *reason = work->answer.reason;
-	rs_result result = RS_FAILED;
-
-	work->delivery.handle->in_handler = true;
-	answer = work->worker->handler(&work->delivery, work->worker->handler_arg);
-	work->delivery.handle->in_handler = false;
-	if (rs_take_outcome(&work->answer, answer))
-		return RS_DONE;
-	if (answer == RUSTSTREAM_FAIL && session->driver->judge_failure != NULL)
-		result = session->driver->judge_failure(session);
-	if (result != RS_FAILED)
-		return result;
-	if (reason[0] == '\0')
-		reason = answer == RUSTSTREAM_UNDECODABLE ? "the handler could not decode the payload"
-				 : answer == RUSTSTREAM_FAIL      ? "the handler failed"
-												  : "the handler returned no outcome";
-	rs_error_set(&session->error, RUSTSTREAM_DATABASE, "", NULL, "%s", reason);
-	return RS_DONE;
+	take_outcome(&((rs_row *) delivery)->answer, outcome);
+	((rs_row *) delivery)->is_answered = true;
 }
 
-rs_result
-rs_check_left(rs_session *session, rs_answer *answer)
+void
+ruststream_delay(ruststream_delivery *delivery, int64_t delay)
 {
-	const char *state = session->driver->left_open(session);
-	rs_error said = session->error;
+	rs_answer *answer = &((rs_row *) delivery)->answer;
 
-	if (state == NULL)
-		return RS_DONE;
-	if (session->driver->rollback(session) == RS_LOST)
-		return RS_LOST;
-	session->error = said;
-	if (answer->failed)
-		return RS_DONE;
-	answer->failed = true;
-	answer->undecodable = false;
-	rs_error_set(
-		&session->error, RUSTSTREAM_DATABASE, state,
-		"The subscription is not transactional, so the handler must end its own transactions.",
-		"the handler has left a transaction open");
-	return RS_DONE;
+	answer->has_delay = true;
+	answer->delay = rs_microseconds(delay);
 }
 
-/* Run the handler, whatever its kind.  The answer contains its error. */
-static rs_result
-call_handler(rs_work *work)
+void
+ruststream_reason(ruststream_delivery *delivery, const char *reason)
 {
-	ruststream_worker *worker = work->worker;
-	rs_session *session = worker->handle->session;
-	const rs_driver *driver = session->driver;
-	bool transactional = worker->plan.policy.transactional;
-	rs_result result = RS_DONE;
+	rs_answer *answer = &((rs_row *) delivery)->answer;
 
-	work->delivery.connection = driver->native(session);
-	if (worker->handler == NULL && worker->plan.subscription.handler != NULL)
-		result = driver->call_handler(session, worker->plan.subscription.handler, &work->delivery,
-									  &work->id, &work->payload, transactional, &work->answer);
-	else
-	{
-		if (driver->guard_handler != NULL)
-			driver->guard_handler(session, true, transactional);
-		if (worker->handler != NULL)
-			result = call_callback(work);
-		else
-			rs_program_run(worker->plan.subscription.program, &work->delivery, NULL, &worker->watch,
-						   &work->answer, &session->error);
-		if (driver->guard_handler != NULL)
-			driver->guard_handler(session, false, transactional);
-	}
-	return transactional || result != RS_DONE ? result : rs_check_left(session, &work->answer);
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", reason != NULL ? reason : "");
 }
 
 bool
-rs_runs_program(const ruststream_worker *worker)
+ruststream_is_cancelled(const ruststream_delivery *delivery)
 {
-	return worker->handler == NULL && worker->batch_handler == NULL &&
-		   worker->plan.subscription.program != NULL;
+	return rs_watch_is_cancelled(&((const rs_row *) delivery)->worker->watch);
+}
+
+/* Return the message for an answer that is a failure. */
+static const char *
+failure_of(const rs_answer *answer)
+{
+	if (answer->reason[0] != '\0')
+		return answer->reason;
+	return answer->undecodable ? "the handler could not decode the payload" : "the handler failed";
+}
+
+/* ------------------------------------------------------ kinds of handlers */
+
+/* Each of these sets the answer for all rows, and returns false if the whole call has failed. */
+
+static bool
+call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
+{
+	ruststream_worker *worker = claim->worker;
+	ruststream_outcome outcome =
+		claim->is_batch
+			? worker->batch_handler(claim->given, (size_t) claim->given_count, worker->handler_arg)
+			: worker->handler(claim->given[0], worker->handler_arg);
+
+	take_outcome(answer, outcome);
+	/* Like an outcome, undecodable applies to the rows without an answer of their own. */
+	if (!answer->failed || answer->undecodable)
+		return true;
+	if (outcome != RUSTSTREAM_FAIL)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "the handler returned no outcome");
+	if (session->driver->check_failure != NULL && !session->driver->check_failure(session))
+		return false;
+	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s", failure_of(answer));
+}
+
+/* A batch has only a payload, which is a JSON array whatever the type of the column. */
+static bool
+call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *answer)
+{
+	rs_value arguments[RS_ARGUMENT_COUNT] = {[RS_ARGUMENT_PAYLOAD] = rs_text(batch)};
+
+	if (batch == NULL)
+	{
+		arguments[RS_ARGUMENT_ID] = claim->rows->id;
+		arguments[RS_ARGUMENT_PAYLOAD] = claim->rows->payload;
+		arguments[RS_ARGUMENT_ATTEMPT] = rs_integer(claim->rows->attempt);
+		arguments[RS_ARGUMENT_HEADERS] = rs_text(claim->rows->delivery.headers);
+	}
+	if (!session->driver->call_handler(session, claim->worker->plan.subscription.handler, arguments,
+									   answer))
+	{
+		answer->undecodable = false;
+		return false;
+	}
+	return !answer->undecodable ||
+		   rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s",
+					answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
 }
 
 static bool
-runs_sql(const ruststream_worker *worker)
+call_program(rs_claim *claim, rs_session *session, rs_program_batch *batch, rs_answer *answer)
 {
-	return worker->handler == NULL && worker->batch_handler == NULL && !rs_runs_program(worker);
+	ruststream_worker *worker = claim->worker;
+
+	rs_program_run(worker->plan.subscription.program, claim->given[0],
+				   claim->is_batch ? batch : NULL, &worker->watch, answer, session->error);
+	return !answer->failed && (batch->output == NULL || rs_read_outcomes(claim, batch->output));
 }
 
+static bool
+call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
+{
+	rs_handler_kind kind = claim->worker->kind;
+	rs_program_batch batch = {.rows = claim->given_count};
+	char *rows = NULL;
+	bool done;
+
+	if (kind == RS_HANDLER_CALLBACK)
+		return call_callback(claim, session, answer);
+	if (claim->is_batch)
+	{
+		batch.input = rows = rs_rows_as_json(claim, kind == RS_HANDLER_SQL, &batch.length);
+		if (rows == NULL)
+			return rs_out_of_memory(session->error);
+	}
+	done = kind == RS_HANDLER_SQL ? call_sql(claim, session, rows, answer)
+								  : call_program(claim, session, &batch, answer);
+	free(batch.output);
+	free(rows);
+	return done;
+}
+
+/* ---------------------------------------------------------------- calling */
+
+/* Return true if the worker's handlers run in a transaction of ours. */
+static bool
+in_transaction(const ruststream_worker *worker)
+{
+	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
+}
+
+/* Return true if a rollback does not undo the handler's work, so it must not run again needlessly.
+ */
 bool
 rs_is_beyond_rollback(const ruststream_worker *worker)
 {
-	return rs_runs_program(worker) || (!worker->plan.policy.transactional &&
-									   rs_table_form(&worker->plan.table) != RS_FORM_ROW_LOCK);
+	return worker->kind == RS_HANDLER_PROGRAM || !in_transaction(worker);
 }
 
-bool
-rs_was_cut_short(ruststream_worker *worker, const rs_answer *answer)
-{
-	return rs_watch_is_cancelled(&worker->watch) &&
-		   (answer->failed || runs_sql(worker) || !rs_is_beyond_rollback(worker));
-}
-
-/* Programs do not write through the delivery's transaction. */
+/*
+ * Fail a handler that has left a transaction of its own open.  Its writes would be lost, and our
+ * next transaction could not start.  done is the result of the call so far.
+ */
 static bool
-has_writes_to_check(const rs_work *work)
+check_left_open(rs_session *session, bool done)
 {
-	return work->worker->plan.policy.transactional && !rs_runs_program(work->worker) &&
-		   work->answer.outcome == RS_OUTCOME_ACK;
+	const char *state = session->driver->left_open(session);
+
+	if (state == NULL)
+		return done;
+	if (done)
+		rs_raise(
+			session, RUSTSTREAM_DATABASE, state,
+			"The subscription is not transactional, so the handler must end its own transactions.",
+			"the handler has left a transaction open");
+	if (!rs_roll_back(session))
+		session->error->kind = RS_LOST;
+	return false;
 }
 
-rs_result
-rs_handle(rs_work *work)
+/* Call the handler under the watch, and check what it has left.  Fail if the whole call failed. */
+static bool
+call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
-	ruststream_worker *worker = work->worker;
-	rs_session *session = worker->handle->session;
-	rs_result result;
+	ruststream_worker *worker = claim->worker;
+	int64_t timeout = worker->plan.subscription.timeout;
+	bool done;
 
-	if (!rs_decode_payload(work))
-	{
-		work->answer.undecodable = true;
-		return RS_DONE;
-	}
-	rs_worker_trace(worker, RS_STEP_HANDLER, "");
-	if (!rs_watch_begin(&worker->watch, session, &work->id,
-						work->token[0] != '\0' ? work->token : NULL, worker->plan.lease,
-						worker->plan.timeout))
-	{
-		rs_work_fail(work, "", NULL, "no thread could be started to watch the handler");
-		return RS_DONE;
-	}
-	work->holds_lease = work->token[0] != '\0';
-	worker->has_handled = true;
-	result = call_handler(work);
-	rs_make_utf8(work->answer.reason);
-	rs_watch_handler_ended(&worker->watch);
+	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout)))
+		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
+						"no thread could be started to watch the handler");
+	worker->has_handled = session->handles = true;
+	session->guards = in_transaction(worker);
+	done = call_handler(claim, session, answer);
+	session->handles = session->guards = false;
+	(void) rs_watch_handler(&worker->watch, NULL, 0);
+	if (!in_transaction(worker))
+		done = check_left_open(session, done);
 	RS_FAILPOINT("after_handler");
 
-	if (rs_was_cut_short(worker, &work->answer))
+	/*
+	 * The answer of a cancelled handler that finished anyway counts if its work cannot be undone.
+	 * SQL is the exception, because an interrupted statement such as SLEEP may raise no error.
+	 */
+	if (rs_watch_is_cancelled(&worker->watch) &&
+		(!done || worker->kind == RS_HANDLER_SQL || !rs_is_beyond_rollback(worker)))
 	{
-		work->is_interrupted = atomic_load(&worker->interrupts);
-		if (work->is_interrupted)
-			return RS_DONE;
-		rs_work_fail(work, "57014", NULL, "the handler was cancelled after its timeout of %lld ms",
-					 (long long) (worker->plan.timeout / RS_MILLISECOND));
-		return result == RS_LOST ? RS_LOST : RS_DONE;
+		claim->is_interrupted = atomic_load(&worker->interrupts);
+		answer->undecodable = false;
+		if (!done && session->error->kind == RS_LOST)
+			return false;
+		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+						"the handler was cancelled after its timeout of %lld ms",
+						(long long) timeout);
 	}
-	if (result != RS_DONE)
-		return result;
-	if (work->answer.failed)
+	/* If the handler's writes are to be committed, their errors count as the handler's. */
+	if (!done || rs_is_beyond_rollback(worker) || (answer->failed && !claim->is_batch) ||
+		(worker->plan.policy.transactional && answer->outcome != RS_OUTCOME_ACK))
+		return done;
+	done = session->driver->check_writes(session);
+	answer->undecodable &= done;
+	return done;
+}
+
+/* Give a row the answer for all rows.  A callback may have set its delay or its reason anyway. */
+static void
+inherit(rs_answer *own, const rs_answer *common)
+{
+	own->outcome = common->outcome;
+	own->undecodable = common->undecodable;
+	own->failed = common->failed;
+	if (common->has_delay)
 	{
-		work->error = session->error;
-		work->has_error = true;
+		own->has_delay = true;
+		own->delay = common->delay;
 	}
-	else if (has_writes_to_check(work) && session->driver->check_writes != NULL)
+	if (common->reason[0] != '\0')
+		memcpy(own->reason, common->reason, sizeof(own->reason));
+}
+
+/*
+ * Call the handler.  Afterwards, each row that it got has an answer or an error.  Return false if
+ * the worker was interrupted, or after a transient failure or a lost connection.
+ */
+bool
+rs_handle(rs_claim *claim)
+{
+	rs_session *session = claim->worker->handle->session;
+	rs_answer common = {0};
+	bool done;
+
+	rs_trace(claim->worker, RS_STEP_HANDLER, NULL);
+	for (int i = 0; i < claim->given_count; i++)
 	{
-		result = session->driver->check_writes(session);
-		if (result != RS_FAILED)
-			return result;
-		work->error = session->error;
-		work->has_error = true;
-		result = RS_DONE;
+		rs_row *row = (rs_row *) claim->given[i];
+
+		/* An earlier call may have ended with a transient failure. */
+		row->answer = common;
+		row->is_answered = row->has_error = false;
+		row->delivery.connection = session->native;
 	}
-	return result;
+	done = call_watched(claim, session, claim->is_batch ? &common : &claim->rows->answer);
+	if (claim->is_interrupted || (!done && session->error->kind != RS_FAILED))
+		return false;
+	claim->may_undo |= !done;
+	if (!done && claim->is_batch)
+		rs_report_batch(claim, session->error);
+	for (int i = 0; i < claim->given_count; i++)
+	{
+		rs_row *row = (rs_row *) claim->given[i];
+
+		if (claim->is_batch && (!done || !row->is_answered))
+			inherit(&row->answer, &common);
+		rs_make_utf8(row->answer.reason);
+		if (!done)
+			*rs_error_of(row) = *session->error;
+		else if (row->answer.failed)
+			rs_fail_row(row, "", NULL, "%s", failure_of(&row->answer));
+		row->is_told = !done && claim->is_batch;
+	}
+	return true;
 }

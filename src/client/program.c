@@ -24,7 +24,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/engine.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -1,15 +1,17 @@
 /*-------------------------------------------------------------------------
  *
  * recover.c
- *	  When a delivery's transaction is lost: claim anew, or settle afresh.
+ *	  Recover after a transaction of a claim has failed.
+ *
+ * The transaction is rolled back.  After a transient failure or a lost connection, the handler
+ * runs again, unless it has finished work that no rollback undoes.  Then only the settlements are
+ * repeated.  After any other failure, the rows are settled as failed in new transactions.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/engine.h"
 
 #include <poll.h>
-#include <stdlib.h>
-#include <string.h>
 
 /* This number of consecutive transient failures counts as an ordinary failure. */
 #define TRANSIENT_LIMIT 10
@@ -17,355 +19,354 @@
 /* The interval between attempts to connect to an unavailable server. */
 #define RECONNECT_MS 100
 
-static bool
-is_there(void *arg, const rs_value *columns, int count)
-{
-	(void) columns;
-	(void) count;
-	*(bool *) arg = true;
-	return false;
-}
-
 /*
- * Settle the row and record the failure in one new transaction.  The row may have been free in
- * between, so look for it first.  If another session has taken it, leave the settlement to that
- * session.  If settlement is NULL, only record the failure, if there is one.
- */
-static rs_result
-settle_once(rs_work *work, const rs_settlement *settlement, bool records, rs_afresh *came)
-{
-	ruststream_worker *worker = work->worker;
-	rs_session *session = worker->handle->session;
-	rs_value values[RS_PARAM_COUNT];
-	bool is_ours = false;
-	rs_result result = rs_work_begin(work, RS_FOR_US);
-
-	*came = RS_AFRESH_TAKEN;
-	if (result == RS_DONE && settlement != NULL &&
-		(work->key == NULL || session->driver->key_is_held(session, work->key)))
-	{
-		rs_values_of(work, values);
-		result =
-			rs_plan_run(session, &worker->plan, RS_OP_RECLAIM, 0, values, is_there, &is_ours, NULL);
-	}
-	if (result == RS_DONE && is_ours)
-	{
-		switch (rs_settle_row(work, settlement, &result))
-		{
-			case RS_SETTLED:
-				*came = RS_AFRESH_SETTLED;
-				break;
-			case RS_SETTLED_LOST:
-			case RS_SETTLED_FAILED:
-				break;
-		}
-	}
-	if (result == RS_DONE && records)
-		result = rs_record_failure(work);
-	if (result == RS_DONE)
-		result = rs_work_commit(work);
-	if (result != RS_DONE)
-		rs_work_rollback(work);
-	return result;
-}
-
-/* Open a session that replaces a lost one. */
-bool
-rs_have_new_session(ruststream_worker *worker)
-{
-	worker->is_loaded =
-		false; /* the session gets its other fields when the worker starts to use it */
-	if (rs_reconnect(worker->handle) != RUSTSTREAM_OK)
-		return false;
-	worker->handle->session->table = &worker->plan.table;
-	worker->handle->session->held = &worker->held;
-	return true;
-}
-
-static bool
-have_key(rs_session *session, const char *key)
-{
-	bool locked = false;
-
-	return key == NULL || session->driver->key_is_held(session, key) ||
-		   (session->driver->lock_key(session, key, &locked) == RS_DONE && locked);
-}
-
-/*
- * Lock a row's keys again after its handler has released them, or its session has ended.  Return
- * false if another session has one of them, or the row has none.
- */
-bool
-rs_lock_again(rs_work *work)
-{
-	rs_session *session = work->worker->handle->session;
-	bool locked;
-
-	if (work->key == NULL || session == NULL)
-		return false;
-	locked = have_key(session, work->partition) && have_key(session, work->key);
-	rs_worker_trace(work->worker, RS_STEP_LOCK, locked ? "" : "0");
-	return locked;
-}
-
-/* A lease outlives its session, and keys do not. */
-static bool
-have_new_session(rs_work *work)
-{
-	if (!rs_have_new_session(work->worker))
-		return false;
-	(void) rs_lock_again(work);
-	return true;
-}
-
-/*
- * Repeat this for the duration of a lease, for example while the server restarts.  The watch
- * extends the lease in the meantime.
+ * Replace a lost session, and keep trying for this many microseconds.  Leases outlive a session,
+ * but the keys of the remaining rows must be locked again.
  */
 static bool
-wait_for_new_session(rs_work *work)
+reconnect(rs_claim *claim, int64_t patience)
 {
-	const ruststream_worker *worker = work->worker;
-	int64_t until = rs_monotonic() + worker->plan.lease;
+	ruststream_worker *worker = claim->worker;
+	int64_t until = rs_monotonic() + patience;
 
-	while (!have_new_session(work))
+	worker->is_loaded = false;
+	while (!rs_connect(worker->handle))
 	{
 		if (atomic_load(&worker->interrupts) || rs_monotonic() >= until)
 			return false;
 		(void) poll(NULL, 0, RECONNECT_MS);
 	}
+	for (int i = 0; i < claim->count; i++)
+		(void) rs_lock_again(&claim->rows[i]);
 	return true;
 }
 
-/* Repeat a settlement for a while after transient failures and lost connections. */
-rs_afresh
-rs_settle_afresh(rs_work *work, const rs_settlement *settlement, bool records)
+/* ------------------------------------------ settling in a new transaction */
+
+typedef enum afresh
 {
-	ruststream_worker *worker = work->worker;
-	rs_afresh came = RS_AFRESH_TAKEN;
-	rs_result result = RS_TRANSIENT;
+	SETTLED,
+	TAKEN, /* another session has the row, so only the failure was recorded */
+	FAILED
+} afresh;
 
-	rs_stop_lease(work);
-	for (int i = 0; i < TRANSIENT_LIMIT && result != RS_DONE; i++)
-	{
-		if ((result == RS_LOST || worker->handle->session == NULL) && !have_new_session(work))
-			return RS_AFRESH_FAILED;
-		result = settle_once(work, settlement, records, &came);
-		if (result == RS_FAILED)
-			return RS_AFRESH_FAILED;
-	}
-	return result == RS_DONE ? came : RS_AFRESH_FAILED;
-}
-
-void
-rs_give_back(rs_work *work)
+/* The row may have been free in between, so look for it first. */
+static afresh
+settle_once(rs_row *row, bool settles)
 {
-	ruststream_worker *worker = work->worker;
+	rs_binding with = rs_binding_of_row(row);
 
-	if (work->has_row && work->token[0] != '\0')
-	{
-		rs_policy uncapped = worker->plan.policy;
-		rs_settlement settlement;
-
-		uncapped.max_attempts = 0;
-		settlement = rs_settle(&worker->plan.table, &uncapped, RS_CAUSE_ANSWER, RS_OUTCOME_RETRY,
-							   false, work->attempt);
-		(void) rs_settle_afresh(work, &settlement, false);
-	}
-	rs_unlock_keys(work);
+	if (!rs_begin(row->worker, RS_FOR_US))
+		return FAILED;
+	settles = settles && rs_holds_keys(row);
+	if (settles && !rs_run(&with, RS_OP_RECLAIM, NULL))
+		return FAILED;
+	settles = settles && with.session->found > 0;
+	if (settles && !rs_write_settlement(row) && !row->is_lost)
+		return FAILED;
+	if (!rs_record_failure(row) || !rs_commit(row->worker))
+		return FAILED;
+	return settles && !row->is_lost ? SETTLED : TAKEN;
 }
 
 /*
- * Settle a delivery whose transaction has been rolled back.  Apply the subscription's policy.  If
- * that fails too, make the row available again.  If even that fails, leave the row unchanged.  If
- * the row is due again immediately, this worker skips it for the retry delay.
+ * Record the row's failure in a new transaction, together with its settlement if settles is true.
+ * Repeat this for a while after transient failures and lost connections.
  */
-void
-rs_settle_by_policy(rs_work *work, rs_cause cause)
+static afresh
+settle_afresh(rs_claim *claim, rs_row *row, bool settles)
 {
-	ruststream_worker *worker = work->worker;
-	rs_policy uncapped = worker->plan.policy;
-	rs_settlement settlement = rs_settle(&worker->plan.table, &worker->plan.policy, cause,
-										 RS_OUTCOME_ACK, false, work->attempt);
-	rs_afresh came = rs_settle_afresh(work, &settlement, true);
+	const ruststream *handle = claim->worker->handle;
+	bool is_lost = handle->session == NULL;
 
-	if (came == RS_AFRESH_FAILED)
+	for (int i = 0; i < TRANSIENT_LIMIT && (!is_lost || reconnect(claim, 0)); i++)
 	{
-		if (worker->handle->session != NULL)
-			rs_fail_settlement(work);
-		uncapped.max_attempts = 0;
-		settlement = rs_settle(&worker->plan.table, &uncapped, RS_CAUSE_ANSWER,
-							   rs_default_on_error(&worker->plan.table), false, work->attempt);
-		came = rs_settle_afresh(work, &settlement, true);
+		afresh result = settle_once(row, settles);
+
+		if (result != FAILED)
+			return result;
+		(void) rs_undo(claim->worker);
+		if (handle->error.kind == RS_FAILED)
+			break;
+		is_lost = handle->error.kind == RS_LOST;
 	}
-	if (came == RS_AFRESH_FAILED)
-		(void) rs_settle_afresh(work, NULL, true);
-	if (came == RS_AFRESH_FAILED || settlement.outcome == RS_OUTCOME_RETRY)
-		rs_hold(work);
-	rs_unlock_keys(work);
-	rs_report(work);
-	rs_count_settlement(work, came == RS_AFRESH_SETTLED ? &settlement : NULL);
-	worker->transient_count = 0;
+	return FAILED;
+}
+
+/* Set a settlement that makes the row available again, whatever max_attempts says. */
+static void
+decide_to_return(rs_row *row, rs_outcome outcome)
+{
+	const rs_plan *plan = &row->worker->plan;
+	rs_policy uncapped = plan->policy;
+
+	uncapped.max_attempts = 0;
+	row->settlement =
+		rs_settle(&plan->table, &uncapped, RS_CAUSE_ANSWER, outcome, false, row->attempt);
+}
+
+/* Give the row an error.  The handler's own error, if there is one, follows it. */
+static void
+add_error(rs_row *row, const rs_error *error)
+{
+	if (!row->has_error)
+		*rs_error_of(row) = *error;
+	else if (strstr(row->error.message, error->message) == NULL)
+		rs_fail_row(row, error->state, error->hint, "%.500s; the handler had failed before: %.450s",
+					error->message, row->error.message);
+}
+
+/* Record a failure and leave the row unchanged.  It may be due immediately, as after a retry. */
+static void
+leave_unchanged(rs_claim *claim, rs_row *row)
+{
+	(void) settle_afresh(claim, row, false);
+	decide_to_return(row, RS_OUTCOME_RETRY);
+	rs_conclude(row, false);
 }
 
 /*
- * Return true if this is the row of the last transient failure.  Failures of a claim belong to no
- * row.
+ * Apply the subscription's policy to a failed row.  If that fails too, make the row available
+ * again.  If even that fails, leave the row unchanged.
+ */
+static void
+settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
+{
+	const rs_plan *plan = &claim->worker->plan;
+	afresh result;
+
+	row->settlement =
+		rs_settle(&plan->table, &plan->policy, cause, RS_OUTCOME_ACK, false, row->attempt);
+	result = settle_afresh(claim, row, true);
+	if (result == FAILED)
+	{
+		add_error(row, &claim->worker->handle->error);
+		decide_to_return(row, rs_default_on_error(&plan->table));
+		result = settle_afresh(claim, row, true);
+	}
+	if (result == FAILED)
+		leave_unchanged(claim, row);
+	else
+		rs_conclude(row, result == SETTLED);
+}
+
+/* Release the remaining rows, without recording a failure. */
+static void
+give_back(rs_claim *claim)
+{
+	for (int i = 0; i < claim->count; i++)
+	{
+		rs_row *row = &claim->rows[i];
+
+		if (!row->is_over && claim->worker->plan.form == RS_FORM_LEASE)
+		{
+			row->has_error = false;
+			row->answer.reason[0] = '\0';
+			decide_to_return(row, RS_OUTCOME_RETRY);
+			(void) settle_afresh(claim, row, true);
+		}
+		rs_unlock_keys(row);
+	}
+}
+
+/* ------------------------------------------------------ kinds of failures */
+
+/* End the delivery of a row that it no longer owns. */
+static void
+lose(rs_claim *claim, rs_row *row)
+{
+	const char *because = row->has_error ? "; it had failed before: " : "";
+	const char *before = row->has_error ? row->error.message : "";
+
+	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
+	if (claim->worker->plan.form == RS_FORM_LEASE)
+		rs_fail_row(
+			row, "55000",
+			"Another claim took the row after its lease had ended, or the handler has changed it.",
+			"the lease was lost before the delivery was settled%s%s", because, before);
+	else if (claim->one_transaction)
+		rs_fail_row(row, "55000",
+					"The row was free after the connection was lost, and another claim took it.",
+					"the row's lock was lost before the delivery was settled%s%s", because, before);
+	else if (rs_holds_keys(row))
+		rs_fail_row(
+			row, "55000", "Sessions that do not lock the queue's keys must not change its rows.",
+			"another session ended the row, though key \"%.200s\" was locked", row->keys[0]);
+	else
+		rs_fail_row(row, "55000", "A handler must not release keys that it has not taken.",
+					"the lock on key \"%.200s\" was lost before the delivery was settled",
+					row->keys[0]);
+	claim->worker->counts[RS_COUNT_LEASE_LOST]++;
+	/* With its keys, this is an ordinary failure, so that the row ends at max_attempts. */
+	if (rs_lock_again(row))
+		settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+	else
+		leave_unchanged(claim, row);
+}
+
+/*
+ * Repeat the settlements of the failed transaction, each in a transaction of its own.  Wait for a
+ * server that restarts for the duration of a lease.
+ */
+static void
+repeat_settlements(rs_claim *claim, rs_failure kind)
+{
+	ruststream_worker *worker = claim->worker;
+	/* The COMMIT may have succeeded.  A handler may also end its row while it holds the key. */
+	bool may_be_done = claim->stage == RS_STAGE_COMMIT ||
+					   (worker->plan.form == RS_FORM_ADVISORY_LOCK && kind != RS_LOST);
+
+	worker->counts[RS_COUNT_TRANSIENT]++;
+	if (kind == RS_LOST && !reconnect(claim, worker->plan.lease))
+		return;
+	rs_each_row (row, claim)
+	{
+		afresh result;
+
+		if (!claim->one_transaction && row != claim->settling)
+			continue;
+		rs_decide(row);
+		result = settle_afresh(claim, row, true);
+		if (worker->handle->session == NULL)
+			return;
+		if (result == FAILED)
+		{
+			add_error(row, &worker->handle->error);
+			settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+		}
+		else if (result == SETTLED || may_be_done)
+			rs_conclude(row, result == SETTLED);
+		else
+			lose(claim, row);
+	}
+}
+
+/*
+ * Count a transient failure, and return true if it is to be treated as one.  The first row
+ * represents a batch.  Failures of a claim belong to no row.
  */
 static bool
-is_same_row(ruststream_worker *worker, const char *id)
+count_transient(const rs_claim *claim)
 {
-	if (worker->transient_count == 0)
-		return false;
-	if (id == NULL || worker->transient_id == NULL)
-		return id == worker->transient_id;
-	return strcmp(id, worker->transient_id) == 0;
-}
+	ruststream_worker *worker = claim->worker;
+	const char *id = claim->count > 0 ? claim->rows->delivery.id : NULL;
+	char *last = worker->transient_id;
 
-bool
-rs_count_transient(ruststream_worker *worker, const char *id)
-{
 	worker->counts[RS_COUNT_TRANSIENT]++;
-	if (!is_same_row(worker, id))
+	if (id == NULL || last == NULL ? id != last : strcmp(id, last) != 0)
 	{
-		free(worker->transient_id);
+		free(last);
 		worker->transient_id = id != NULL ? strdup(id) : NULL;
 		worker->transient_count = 0;
 	}
-	return ++worker->transient_count >= TRANSIENT_LIMIT;
+	worker->transient_count = (worker->transient_count + 1) % TRANSIENT_LIMIT;
+	return worker->transient_count != 0;
 }
 
+/* Call the handler again if the claim still has its rows.  Otherwise, let them be claimed again. */
 static rs_progress
-after_transient_failure(rs_work *work)
+try_again(rs_claim *claim)
 {
-	ruststream_worker *worker = work->worker;
-	const char *id = work->has_row ? work->delivery.id : NULL;
-
-	if (!rs_count_transient(worker, id))
+	if (claim->stage == RS_STAGE_CLAIM || !rs_claim_again(claim))
 	{
-		if (work->stage != RS_STAGE_CLAIM && rs_claim_again(work))
-			return RS_PROGRESS_AGAIN;
-		rs_give_back(work);
+		give_back(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
-	if (id == NULL)
-	{
-		/* The claim itself keeps failing, not a certain row, so report it. */
-		rs_give_back(work);
-		worker->transient_count = 0;
-		worker->handle->error = work->error;
-		return RS_PROGRESS_BROKEN;
-	}
-	rs_settle_by_policy(work,
-						work->stage == RS_STAGE_SETTLE ? RS_CAUSE_SETTLE_ERROR : RS_CAUSE_ERROR);
-	return RS_PROGRESS_DELIVERED;
+	claim->is_handled = false;
+	claim->purpose = RS_FOR_ANOTHER_TRY;
+	rs_wait_out(claim->worker);
+	return RS_PROGRESS_AGAIN;
 }
 
-void
-rs_lose(rs_work *work)
+/* Settle all remaining rows as failed.  Report the error of a batch only once. */
+static rs_progress
+fail_rows(rs_claim *claim, const rs_error *error)
 {
-	bool had_failed = work->has_error;
-	char before[sizeof(work->error.message)];
+	rs_cause cause = claim->stage == RS_STAGE_HANDLER ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR;
 
-	rs_worker_trace(work->worker, RS_STEP_LEASE_LOST, "");
-	memcpy(before, work->error.message, sizeof(before));
-	if (work->key == NULL)
-		rs_work_fail(
-			work, "55000",
-			work->token[0] != '\0'
-				? "Another claim took the row after its lease had ended, or the handler has "
-				  "changed it."
-				: "The row was free after the connection was lost, and another claim took it.",
-			"the %s was lost before the delivery was settled%s%.900s",
-			work->token[0] != '\0' ? "lease" : "row's lock",
-			had_failed ? "; it had failed before: " : "", had_failed ? before : "");
-	else if (work->worker->handle->session != NULL && rs_holds_keys(work))
-		rs_work_fail(work, "55000",
-					 "Sessions that do not lock the queue's keys must not change its rows.",
-					 "another session ended the row, though key \"%.200s\" was locked", work->key);
-	else
-		rs_work_fail(work, "55000", "A handler must not release keys that it has not taken.",
-					 "the lock on key \"%.200s\" was lost before the delivery was settled",
-					 work->key);
-	work->worker->counts[RS_COUNT_LEASE_LOST]++;
-	if (rs_lock_again(work))
+	if (claim->is_batch)
+		rs_report_batch(claim, error);
+	rs_each_row (row, claim)
 	{
-		/* Treat this as an ordinary failure, so that the row ends at max_attempts. */
-		rs_settle_by_policy(work, RS_CAUSE_SETTLE_ERROR);
-		return;
+		if (row->is_over)
+			continue;
+		if (!row->is_refused)
+			add_error(row, error);
+		row->is_told = claim->is_batch && !row->is_refused;
+		settle_by_policy(claim, row, row->is_refused ? RS_CAUSE_DECODE_ERROR : cause);
 	}
-	(void) rs_settle_afresh(work, NULL, true);
-	/* The row may be due immediately, and be lost again. */
-	rs_hold(work);
-	rs_unlock_keys(work);
-	rs_report(work);
-	rs_count_settlement(work, NULL);
-	work->worker->transient_count = 0;
+	return RS_PROGRESS_DELIVERED;
 }
 
 /*
- * Settle a delivery whose handler has finished, after the settlement has failed.  The handler's
- * work cannot be rolled back, so claiming the row again would repeat it.  So settle the row in a
- * new transaction if this worker still has it.
- *
- * may_be_done means that the connection was lost during the COMMIT. Return RS_PROGRESS_BROKEN if
- * there is no connection.
+ * Handle an ordinary error of a settlement or its COMMIT.  Other rows of the transaction are
+ * delivered again in smaller batches, so that an unknown cause is found.
  */
-rs_progress
-rs_finish_afresh(rs_work *work, const rs_settlement *settlement, rs_result result, bool may_be_done)
+static void
+fail_settlement(rs_claim *claim, const rs_error *error)
 {
-	ruststream_worker *worker = work->worker;
-
-	worker->counts[RS_COUNT_TRANSIENT]++;
-	if (result == RS_LOST && !wait_for_new_session(work))
+	if (claim->one_transaction)
+		claim->worker->limit = claim->count > 1 ? claim->count / 2 : 1;
+	if (claim->settling == NULL)
+		rs_report_batch(claim, error);
+	else
 	{
-		rs_stop_lease(work);
-		return RS_PROGRESS_BROKEN;
+		add_error(claim->settling, error);
+		settle_by_policy(claim, claim->settling, RS_CAUSE_SETTLE_ERROR);
 	}
-	switch (rs_settle_afresh(work, settlement, true))
-	{
-		case RS_AFRESH_SETTLED:
-			rs_unlock_keys(work);
-			rs_conclude(work, settlement);
-			break;
-		case RS_AFRESH_TAKEN:
-			/* A handler may have ended its row itself while it held the key. */
-			if (!may_be_done && (work->key == NULL || result == RS_LOST))
-				rs_lose(work);
-			rs_unlock_keys(work);
-			break;
-		case RS_AFRESH_FAILED:
-			if (worker->handle->session == NULL)
-				return RS_PROGRESS_BROKEN;
-			rs_fail_settlement(work);
-			rs_settle_by_policy(work, RS_CAUSE_SETTLE_ERROR);
-			break;
-	}
-	return RS_PROGRESS_DELIVERED;
 }
 
-rs_progress
-rs_recover(rs_work *work, rs_result result)
+/* Release the rows, because the worker was interrupted. */
+static rs_progress
+release(rs_claim *claim)
 {
-	if (result == RS_LOST)
-	{
-		rs_stop_lease(work);
-		if (have_new_session(work))
-			return after_transient_failure(work);
-		work->worker->handle->error = work->error;
-		return RS_PROGRESS_BROKEN;
-	}
-	if (result == RS_TRANSIENT)
-		return after_transient_failure(work);
+	ruststream_worker *worker = claim->worker;
 
-	/* Without a row, the subscription itself has a problem. */
-	if (!work->has_row)
+	give_back(claim);
+	if (claim->is_batch)
+		rs_tell(worker->handle,
+				"subscription \"%s\": released a batch of %d rows, starting with row %s",
+				worker->name, claim->count, claim->rows->delivery.id);
+	else
+		rs_tell(worker->handle, "subscription \"%s\": released row %s (attempt %lld)", worker->name,
+				claim->rows->delivery.id, (long long) claim->rows->attempt);
+	return RS_PROGRESS_RELEASED;
+}
+
+/* Roll back after a failure of a claim or of its delivery.  The handle's error is the reason. */
+rs_progress
+rs_recover(rs_claim *claim)
+{
+	ruststream *handle = claim->worker->handle;
+	bool was_settling = claim->stage >= RS_STAGE_SETTLE;
+	bool is_finished = was_settling && rs_is_beyond_rollback(claim->worker) &&
+					   (claim->is_handled || !claim->one_transaction);
+	rs_error error;
+
+	(void) rs_undo(claim->worker);
+	error = handle->error;
+	if (claim->is_interrupted)
+		return release(claim);
+	if (was_settling && claim->settling != NULL && claim->settling->is_lost)
+		lose(claim, claim->settling);
+	else if (is_finished &&
+			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))
+		repeat_settlements(claim, error.kind);
+	else if (was_settling && error.kind == RS_FAILED)
+		fail_settlement(claim, &error);
+	else
 	{
-		rs_unlock_keys(work);
-		work->worker->handle->error = work->error;
-		return RS_PROGRESS_BROKEN;
+		bool has_session = error.kind != RS_LOST || reconnect(claim, 0);
+
+		if (has_session && error.kind != RS_FAILED && count_transient(claim))
+			return try_again(claim);
+		handle->error = error;
+		/* Without a row, the subscription itself has a problem. */
+		return has_session && claim->count > 0 ? fail_rows(claim, &error) : RS_PROGRESS_BROKEN;
 	}
-	rs_settle_by_policy(work,
-						work->stage == RS_STAGE_HANDLER ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR);
-	return RS_PROGRESS_DELIVERED;
+	if (handle->session == NULL)
+		return RS_PROGRESS_BROKEN;
+	if (!claim->one_transaction)
+		return RS_PROGRESS_AGAIN;
+	return is_finished || claim->settling != NULL ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
 }

@@ -1,65 +1,82 @@
 /*-------------------------------------------------------------------------
  *
  * settle_row.c
- *	  Carrying a settlement out, and telling of it.
+ *	  Decide how a row is settled, write the settlement, and report it.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/engine.h"
 
-#include <stdlib.h>
-#include <string.h>
+#include <jansson.h>
 
+/* Mark a row as failed, and return the error for the caller to set. */
+rs_error *
+rs_error_of(rs_row *row)
+{
+	row->has_error = true;
+	row->is_told = false;
+	return &row->error;
+}
+
+/* Set the row's settlement according to its handler's result. */
 void
-rs_stop_lease(rs_work *work)
+rs_decide(rs_row *row)
 {
-	if (!work->holds_lease)
-		return;
-	rs_watch_stop(&work->worker->watch, work->lease_number, work->token, work->announced);
-	work->holds_lease = false;
+	const rs_plan *plan = &row->worker->plan;
+	const rs_answer *answer = &row->answer;
+	rs_cause failure = answer->undecodable ? RS_CAUSE_DECODE_ERROR : RS_CAUSE_ERROR;
+
+	row->settlement =
+		rs_settle(&plan->table, &plan->policy, row->has_error ? failure : RS_CAUSE_ANSWER,
+				  answer->outcome, answer->has_delay, row->attempt);
+	if (row->settlement.lacks_dead_letter)
+		rs_fail_row(row, "55000", "Subscribe again with a dead letter.",
+					"the handler returned dead_letter, but subscription \"%s\" has none%s%s",
+					row->worker->name, answer->reason[0] != '\0' ? "; its reason: " : "",
+					answer->reason);
 }
 
-void
-rs_values_of(rs_work *work, rs_value values[RS_PARAM_COUNT])
-{
-	const rs_subscription *subscription = &work->worker->plan.subscription;
-	bool counted = rs_table_form(&work->worker->plan.table) != RS_FORM_ROW_LOCK;
+/* ---------------------------------------------------------------- writing */
 
-	for (int i = 0; i < RS_PARAM_COUNT; i++)
-		values[i] = RS_VALUE_NULL;
-	values[RS_PARAM_ID] = work->id;
-	values[RS_PARAM_GROUP] = rs_value_of_text(subscription->group_name);
-	values[RS_PARAM_DEAD_GROUP] = rs_value_of_text(subscription->dead_letter);
-	/* Return the current attempt of the row. */
-	values[RS_PARAM_ATTEMPT] = rs_value_of_integer(work->attempt + (counted ? 1 : 0));
-	values[RS_PARAM_KEY] = rs_value_of_text(work->key);
-	if (work->token[0] != '\0')
-		values[RS_PARAM_TOKEN] = rs_value_of_text(work->token);
-	if (work->announced[0] != '\0')
-		values[RS_PARAM_ANNOUNCED] = rs_value_of_text(work->announced);
-	else
-		values[RS_PARAM_ANNOUNCED] = values[RS_PARAM_TOKEN];
+/* Stop extending the row's lease, and return the values for statements on the row. */
+rs_binding
+rs_binding_of_row(rs_row *row)
+{
+	ruststream_worker *worker = row->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+	rs_watch_stop(&worker->watch, row);
+	with.value[RS_PARAM_ID] = row->id;
+	/* Except in the row lock form, the claim has counted the attempt. */
+	with.value[RS_PARAM_ATTEMPT] =
+		rs_integer(row->attempt + (worker->plan.form != RS_FORM_ROW_LOCK));
+	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
+	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
+	return with;
 }
 
-/* Return the delay of the row in microseconds. */
-static int64_t
-delay_of(const rs_work *work, const rs_settlement *settlement)
-{
-	const rs_policy *policy = &work->worker->plan.policy;
-
-	if (settlement->delay_is_given)
-		return work->answer.delay;
-	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
-							work->attempt, rs_random());
-}
-
+/* Bind the headers that say where a dead letter came from.  The statement adds the row's group. */
 static bool
-is_there(void *arg, const rs_value *columns, int count)
+bind_origin(const rs_row *row, rs_binding *with)
 {
-	(void) columns;
-	(void) count;
-	*(bool *) arg = true;
-	return false;
+	const char *reason = row->has_error ? row->error.message : row->answer.reason;
+	bool has_state = row->has_error && row->error.state[0] != '\0';
+	char at[RS_TIME_SIZE];
+	json_t *object;
+	char *text;
+
+	if (!rs_bind_now(with))
+		return false;
+	rs_time_format(with->now, at);
+	object = json_pack("{ss, ss, ss*, ss*, ss}", "ruststream-origin-queue", row->delivery.queue,
+					   "ruststream-origin-subscription", row->worker->name, "ruststream-reason",
+					   reason[0] != '\0' ? reason : NULL, "ruststream-sqlstate",
+					   has_state ? row->error.state : NULL, "ruststream-dead-lettered-at", at);
+	text = json_dumps(object, JSON_COMPACT);
+	with->value[RS_PARAM_ORIGIN] = rs_text(rs_copy(&row->worker->arena, text));
+	free(text);
+	json_decref(object);
+	return with->value[RS_PARAM_ORIGIN].kind == RS_TEXT || rs_out_of_memory(with->session->error);
 }
 
 /*
@@ -67,20 +84,16 @@ is_there(void *arg, const rs_value *columns, int count)
  * because the delivery's own handler has ended the row.
  */
 static bool
-is_there_for_others(rs_work *work, const rs_value *values)
+is_there_for_others(rs_binding with)
 {
-	ruststream_worker *worker = work->worker;
-	ruststream *handle = worker->handle;
-	rs_session *other;
-	rs_error error;
-	bool found = false;
+	int last = rs_count_statements(&with, RS_OP_UNSETTLED) - 1;
+	rs_error ignored;
+	bool found;
 
-	if (handle->driver->open(&handle->url, true, &other, &error) != RS_DONE)
-		return false;
-	(void) rs_plan_run(other, &worker->plan, RS_OP_UNSETTLED,
-					   rs_plan_count(&worker->plan, RS_OP_UNSETTLED) - 1, values, is_there, &found,
-					   NULL);
-	handle->driver->close(other);
+	with.session = rs_session_open(with.session->driver, with.session->url, true, &ignored);
+	found = with.session != NULL && rs_run_one(&with, RS_OP_UNSETTLED, last, NULL) &&
+			with.session->found > 0;
+	rs_session_close(with.session);
 	return found;
 }
 
@@ -92,204 +105,161 @@ is_there_for_others(rs_work *work, const rs_value *values)
  * The advisory lock form locks a key and not the row.  So a session with another key, such as a
  * worker with a newer description of the queue, may have delivered the row too.
  */
-static rs_settled
-judge_nothing(rs_work *work, const rs_settlement *settlement, const rs_value *values,
-			  rs_result *result)
+static bool
+judge_nothing(rs_row *row, rs_binding *with)
 {
-	ruststream_worker *worker = work->worker;
-	rs_session *session = worker->handle->session;
-	bool is_lease = rs_table_form(&worker->plan.table) == RS_FORM_LEASE;
-	bool may_be_gone =
-		settlement->outcome == RS_OUTCOME_ACK || !worker->plan.policy.transactional || is_lease;
-	bool found = false;
+	bool is_lease = with->plan->form == RS_FORM_LEASE;
+	bool transactional = with->plan->policy.transactional;
+	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK || !transactional || is_lease;
 
-	*result =
-		rs_plan_run(session, &worker->plan, RS_OP_UNSETTLED, 0, values, is_there, &found, NULL);
-	if (*result != RS_DONE)
-		return RS_SETTLED_FAILED;
-	if (found || !may_be_gone)
-	{
-		*result = RS_FAILED;
-		rs_error_set(&session->error, RUSTSTREAM_DATABASE, "55000",
-					 "A trigger of the table may keep it from being ended or changed.",
-					 "the settlement of row %s changed nothing", work->delivery.id);
-		return RS_SETTLED_FAILED;
-	}
-	if (is_lease)
-		return RS_SETTLED_LOST;
-	return work->key != NULL && worker->plan.policy.transactional &&
-				   !is_there_for_others(work, values)
-			   ? RS_SETTLED_LOST
-			   : RS_SETTLED;
+	if (!rs_run_one(with, RS_OP_UNSETTLED, 0, NULL))
+		return false;
+	if (with->session->found > 0 || !may_be_gone)
+		return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
+						"A trigger of the table may keep it from being ended or changed.",
+						"the settlement of row %s changed nothing", row->delivery.id);
+	row->is_lost =
+		is_lease || (row->keys[0] != NULL && transactional && !is_there_for_others(*with));
+	return !row->is_lost;
 }
 
-rs_settled
-rs_settle_row(rs_work *work, const rs_settlement *settlement, rs_result *result)
+/* Return the delay of the row in microseconds. */
+static int64_t
+delay_of(const rs_row *row)
 {
-	ruststream_worker *worker = work->worker;
-	rs_session *session = worker->handle->session;
-	rs_value values[RS_PARAM_COUNT];
-	char now_text[RS_TIME_SIZE + 8];
-	char until[RS_TIME_SIZE + 8];
-	bool is_delayed = settlement->outcome == RS_OUTCOME_RETRY_AFTER;
-	bool has_origin = settlement->outcome == RS_OUTCOME_DEAD_LETTER &&
-					  worker->plan.table.column[RS_ROLE_HEADERS] != NULL;
-	int64_t now = 0;
-	int64_t found = 1;
-	int count = rs_plan_count(&worker->plan, settlement->operation);
+	const rs_policy *policy = &row->worker->plan.policy;
 
-	rs_worker_trace(worker, RS_STEP_SETTLE, rs_outcome_word(settlement->outcome));
-	rs_stop_lease(work);
-	rs_values_of(work, values);
-	/* Deleting a row needs no time. */
-	if (is_delayed || has_origin ||
-		rs_plan_takes(&worker->plan, settlement->operation, RS_PARAM_NOW))
-	{
-		*result = session->driver->now(session, &now);
-		if (*result != RS_DONE)
-			return RS_SETTLED_FAILED;
-		session->driver->format_time(now, false, now_text);
-		values[RS_PARAM_NOW] = rs_value_of_text(now_text);
-		if (is_delayed)
-		{
-			int64_t delay = delay_of(work, settlement);
-
-			session->driver->format_time(delay > INT64_MAX - now ? INT64_MAX : now + delay, false,
-										 until);
-			values[RS_PARAM_UNTIL] = rs_value_of_text(until);
-		}
-	}
-	if (has_origin && !rs_origin(work, now, &values[RS_PARAM_ORIGIN]))
-	{
-		rs_error_set(&session->error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory");
-		*result = RS_FAILED;
-		return RS_SETTLED_FAILED;
-	}
-	for (int i = 0; i < count; i++)
-	{
-		*result = rs_plan_run(session, &worker->plan, settlement->operation, i, values, NULL, NULL,
-							  &found);
-		if (*result != RS_DONE)
-			return RS_SETTLED_FAILED;
-	}
-	return found == 0 ? judge_nothing(work, settlement, values, result) : RS_SETTLED;
+	if (row->settlement.delay_is_given)
+		return row->answer.delay;
+	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
+							row->attempt, rs_random());
 }
 
-rs_result
-rs_record_failure(rs_work *work)
+/* Write the row's settlement in the open transaction.  Fail without an error if the row is_lost. */
+bool
+rs_write_settlement(rs_row *row)
 {
-	rs_session *session = work->worker->handle->session;
-	bool answered = !work->has_error && work->answer.outcome != RS_OUTCOME_ACK &&
-					work->answer.reason[0] != '\0';
-	char at[RS_TIME_SIZE + 8];
-	rs_result result;
+	rs_outcome outcome = row->settlement.outcome;
+	rs_operation operation = row->settlement.operation;
+	rs_binding with = rs_binding_of_row(row);
 
-	if (!work->has_error && !answered)
-		return RS_DONE;
-	result = rs_now_text(session, at);
-	if (result == RS_DONE)
-	{
-		const rs_value values[] = {
-			rs_value_of_text(at),
-			rs_value_of_text(work->worker->name),
-			rs_value_of_text(work->worker->plan.subscription.queue),
-			rs_value_of_text(work->delivery.id),
-			rs_value_of_integer(work->attempt),
-			rs_value_of_text(answered ? "00000" : work->error.state),
-			rs_value_of_text(answered ? work->answer.reason : work->error.message),
-			rs_value_of_text(work->has_error && work->error.hint[0] != '\0' ? work->error.hint
-																			: NULL),
-		};
-
-		result = rs_catalog(session, RS_CATALOG_FAILURE_INSERT, values,
-							(int) (sizeof(values) / sizeof(values[0])), NULL, NULL, NULL);
-	}
-	return result;
+	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
+	row->is_lost = false;
+	if (outcome == RS_OUTCOME_RETRY_AFTER && !rs_bind_until(&with, delay_of(row)))
+		return false;
+	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL &&
+		!bind_origin(row, &with))
+		return false;
+	if (rs_count_statements(&with, operation) == 0)
+		return true;
+	return rs_run(&with, operation, NULL) && (with.session->found > 0 || judge_nothing(row, &with));
 }
 
-void
-rs_report(rs_work *work)
+/* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
+bool
+rs_record_failure(const rs_row *row)
 {
-	if (work->is_told)
-		return;
-	rs_tell(work->worker->handle,
-			"subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
-			work->worker->name, work->delivery.id, (long long) work->attempt, work->error.message,
-			work->error.hint[0] != '\0' ? ". " : "", work->error.hint);
+	const rs_error *error = row->has_error ? &row->error : NULL;
+	rs_binding with;
+
+	if (error == NULL && (row->answer.outcome == RS_OUTCOME_ACK || row->answer.reason[0] == '\0'))
+		return true;
+	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
+	return rs_bind_now(&with) &&
+		   rs_execute(
+			   with.session, NULL,
+			   "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
+			   " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+			   RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
+						 rs_text(row->delivery.queue), rs_text(row->delivery.id),
+						 rs_integer(row->attempt), rs_text(error != NULL ? error->state : "00000"),
+						 rs_text(error != NULL ? error->message : row->answer.reason),
+						 rs_text(error != NULL && error->hint[0] != '\0' ? error->hint : NULL)));
 }
 
-void
-rs_count_settlement(rs_work *work, const rs_settlement *settlement)
-{
-	static const int counter[RS_OUTCOME_COUNT] = {
-		[RS_OUTCOME_ACK] = RS_COUNT_ACKED,
-		[RS_OUTCOME_RETRY] = RS_COUNT_RETRIED,
-		[RS_OUTCOME_RETRY_AFTER] = RS_COUNT_DELAYED,
-		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
-		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
-	};
+/* ----------------------------------------------------------- skipped rows */
 
-	if (settlement != NULL)
-		work->worker->counts[counter[settlement->outcome]]++;
-	if (work->has_error)
-	{
-		work->worker->counts[RS_COUNT_FAILED]++;
-		work->worker->failed++;
-	}
-}
-
-/* ------------------------------------------------------- rows left alone */
-
-static void
-let_go(rs_held *held, int n)
-{
-	if (held->ids[n].kind == RS_TEXT || held->ids[n].kind == RS_BYTES)
-		free((char *) held->ids[n].text);
-	held->count--;
-	memmove(&held->ids[n], &held->ids[n + 1], sizeof(rs_value) * (size_t) (held->count - n));
-	memmove(&held->until[n], &held->until[n + 1], sizeof(int64_t) * (size_t) (held->count - n));
-}
-
+/* Stop skipping the rows whose time is over.  Return when the next one is over, or INT64_MAX. */
 int64_t
-rs_let_go(ruststream_worker *worker, int64_t now)
+rs_let_go(rs_held *held, int64_t now)
 {
-	rs_held *held = &worker->held;
 	int64_t next = INT64_MAX;
+	int count = held->count;
 
-	for (int n = held->count - 1; n >= 0; n--)
+	held->count = 0;
+	for (int n = 0; n < count; n++)
 	{
 		if (held->until[n] <= now)
-			let_go(held, n);
-		else if (held->until[n] < next)
-			next = held->until[n];
+		{
+			free((char *) held->ids[n].text);
+			continue;
+		}
+		next = held->until[n] < next ? held->until[n] : next;
+		held->ids[held->count] = held->ids[n];
+		held->until[held->count++] = held->until[n];
 	}
 	return next;
 }
 
 /*
  * Skip a failed row that is due again immediately for the retry delay.  Other workers may take it.
- * If there are too many such rows, forget the oldest one.
+ * If there are too many such rows, stop skipping the oldest one.
  */
-void
-rs_hold(rs_work *work)
+static void
+hold(const rs_row *row)
 {
-	ruststream_worker *worker = work->worker;
-	rs_held *held = &worker->held;
-	rs_value id = work->id;
+	rs_held *held = &row->worker->held;
+	char *text = malloc(row->id.length + 1);
 
-	if (id.kind == RS_TEXT || id.kind == RS_BYTES)
-	{
-		char *text = malloc(id.length + 1);
-
-		if (text == NULL)
-			return;
-		memcpy(text, id.text, id.length);
-		text[id.length] = '\0';
-		id.text = text;
-	}
+	if (text == NULL)
+		return;
 	if (held->count == RS_MAX_HELD)
-		let_go(held, 0);
-	held->ids[held->count] = id;
-	held->until[held->count] = rs_monotonic() + worker->plan.policy.retry_delay;
-	held->count++;
+		(void) rs_let_go(held, held->until[0]);
+	held->ids[held->count] = row->id;
+	held->ids[held->count].text = memcpy(text, row->id.text, row->id.length + 1);
+	held->until[held->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
+}
+
+/* -------------------------------------------------------------- reporting */
+
+/* Report one line for a batch whose rows have failed together. */
+void
+rs_report_batch(const rs_claim *claim, const rs_error *error)
+{
+	bool was_given = claim->given_count > 0;
+
+	rs_tell(
+		claim->worker->handle,
+		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
+		claim->worker->name, was_given ? claim->given_count : claim->count,
+		was_given ? claim->given[0]->id : claim->rows->delivery.id, error->message,
+		error->hint[0] != '\0' ? ". " : "", error->hint);
+}
+
+/* End the delivery of a row, with or without a committed settlement: report it and count it. */
+void
+rs_conclude(rs_row *row, bool is_settled)
+{
+	ruststream_worker *worker = row->worker;
+
+	rs_unlock_keys(row);
+	row->is_over = true;
+	worker->delivered++;
+	worker->transient_count = 0;
+	worker->counts[row->settlement.outcome] += is_settled;
+	if (is_settled && row->settlement.lacks_retry_after)
+		rs_tell(worker->handle,
+				"row %s returns at once: queue \"%s\" has no column for retry_after",
+				row->delivery.id, worker->plan.table.name);
+	if (!row->has_error)
+		return;
+	worker->counts[RS_COUNT_FAILED]++;
+	worker->failed++;
+	if (!row->is_told)
+		rs_tell(worker->handle,
+				"subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
+				worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
+				row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
+	if (row->settlement.outcome == RS_OUTCOME_RETRY)
+		hold(row);
 }

@@ -11,8 +11,6 @@
 
 #include "core.h"
 
-#define RS_MAX_STATEMENTS 2
-
 /* The tables for which an operation exists, as bits; 0: all tables. */
 #define RS_IN_FORM(form) (1u << (form))
 #define RS_WITH_SERIES(series) (1u << (series))

@@ -269,6 +269,73 @@ extern rs_problem rs_table_check(const rs_table *table);
 /* Check whether a dialect's engine supports a description that has passed rs_table_check. */
 extern rs_problem rs_table_check_dialect(rs_dialect dialect, const rs_table *table);
 
+/* ----------------------------------------------------------------- role.c */
+
+/*
+ * Return NULL if a column of this type may play the role, or be part of a lock key.  Otherwise,
+ * return a hint.  The type is named as in the database's catalog, in lower case.
+ */
+extern const char *rs_role_refuses_type(rs_dialect dialect, rs_role role, const char *type);
+extern const char *rs_key_refuses_type(rs_dialect dialect, const char *type);
+
+/* Return true if a payload of this type of SQLite or MySQL is bytes, not text. */
+extern bool rs_type_stores_bytes(rs_dialect dialect, const char *type);
+
+/* Return true if settlements write the role's column, or if it must allow NULL. */
+extern bool rs_role_is_written(rs_role role);
+extern bool rs_role_needs_null(rs_role role);
+
+/* ----------------------------------------------------------------- scan.c */
+
+typedef enum rs_token_kind
+{
+	RS_TOKEN_END,
+	RS_TOKEN_WORD,     /* a keyword, a name or a number */
+	RS_TOKEN_QUOTED,   /* a name in quotes */
+	RS_TOKEN_ARGUMENT, /* a colon and a word */
+	RS_TOKEN_OTHER     /* a string, or one character */
+} rs_token_kind;
+
+typedef struct rs_token
+{
+	rs_token_kind kind;
+	const char *start;
+	size_t length;
+} rs_token;
+
+/* Return the next token after spaces and comments, and move the cursor behind it. */
+extern rs_token rs_scan(rs_dialect dialect, const char **cursor);
+
+/* Write a token without its quotes.  Return false if it is no name, or too long. */
+#define RS_NAME_SIZE 512
+extern bool rs_token_name(rs_token token, char name[RS_NAME_SIZE]);
+
+/* Return true if the word is one of the words, which are separated by spaces. */
+extern bool rs_is_among(const char *word, const char *words);
+
+/* The values that an SQL handler can name. */
+typedef enum rs_argument
+{
+	RS_ARGUMENT_ID,
+	RS_ARGUMENT_PAYLOAD,
+	RS_ARGUMENT_ATTEMPT,
+	RS_ARGUMENT_HEADERS,
+	RS_ARGUMENT_COUNT
+} rs_argument;
+
+/* Return the argument with a name such as ":id", or RS_ARGUMENT_COUNT. */
+extern rs_argument rs_argument_find(const char *name, size_t length);
+
+/* Return true if the text contains no statement. */
+extern bool rs_is_empty_sql(rs_dialect dialect, const char *text);
+
+/* Return true if MySQL ends the open transaction when it executes this statement. */
+extern bool rs_mysql_commits(const char *text);
+
+/* If the condition of SQLite's CREATE INDEX is "column IS NULL", write the column and return true.
+ */
+extern bool rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE]);
+
 /* -------------------------------------------------------------- isolation.c */
 
 /*
@@ -381,6 +448,8 @@ typedef enum rs_operation
 	RS_OPERATIONS(RS_ENUM_MEMBER) RS_OPERATION_COUNT
 } rs_operation;
 
+#define RS_MAX_STATEMENTS 2
+
 extern const char *rs_operation_word(rs_operation operation);
 
 /*
@@ -477,11 +546,12 @@ extern bool rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_ind
  * roles[], in order, and returns their number, which is at most RS_ROLE_COUNT. All columns are
  * ascending. priority and retry_after are NULLS FIRST, as in the claim order.  The index of leases
  * contains only leased rows.  The others contain only unprocessed rows, if the table has
- * processed_at.
+ * processed_at.  MySQL has no partial indexes, so processed_at is one of the columns there.
  */
 extern rs_statement rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index,
 									char *buffer, size_t size);
-extern int rs_index_columns(const rs_table *table, rs_index index, rs_role *roles);
+extern int rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index,
+							rs_role *roles);
 
 /* ----------------------------------------------------------------- settle.c */
 

@@ -135,17 +135,20 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 		return false;
 	if (index == RS_INDEX_SERIES)
 		return series == RS_SERIES_PARTITION_KEY;
+	/* MySQL counts the leases of a FIFO group while it locks the group's rows. */
+	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL && series == RS_SERIES_GROUP)
+		return false;
 	if (index == RS_INDEX_LEASE)
 		return series != RS_SERIES_NONE && rs_table_form(table) == RS_FORM_LEASE;
 	return true;
 }
 
 int
-rs_index_columns(const rs_table *table, rs_index index, rs_role *roles)
+rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_role *roles)
 {
-	static const rs_role order[] = {RS_ROLE_GROUP,    RS_ROLE_PARTITION_KEY,
-									RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER,
-									RS_ROLE_ID,       RS_ROLE_LOCKED_UNTIL};
+	static const rs_role order[] = {
+		RS_ROLE_GROUP,       RS_ROLE_PROCESSED_AT, RS_ROLE_PARTITION_KEY, RS_ROLE_PRIORITY,
+		RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL};
 	static const unsigned has[RS_INDEX_COUNT] = {
 		[RS_INDEX_CLAIM] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PRIORITY |
 						   1u << RS_ROLE_RETRY_AFTER | 1u << RS_ROLE_ID,
@@ -156,7 +159,11 @@ rs_index_columns(const rs_table *table, rs_index index, rs_role *roles)
 	unsigned wanted = has[index];
 	int count = 0;
 
-	if (index == RS_INDEX_LEASE && table->fifo)
+	if (index == RS_INDEX_LEASE && dialect != RS_DIALECT_POSTGRESQL)
+		wanted = 1u << RS_ROLE_LOCKED_UNTIL;
+	else if (dialect == RS_DIALECT_MYSQL)
+		wanted |= 1u << RS_ROLE_PROCESSED_AT;
+	else if (index == RS_INDEX_LEASE && table->fifo)
 		wanted |= 1u << RS_ROLE_GROUP;
 	for (size_t i = 0; i < sizeof(order) / sizeof(order[0]); i++)
 	{

@@ -44,46 +44,36 @@ value_json(const rs_value *value)
 	}
 }
 
-typedef struct reading
+/* Return a row as an object.  The names of its columns are separated by commas. */
+static json_t *
+row_json(const char *names, const rs_value *columns)
 {
-	const char *names; /* of the columns, separated by commas */
-	json_t *rows;
-} reading;
-
-static bool
-read_row(void *arg, const rs_value *columns, int count)
-{
-	const reading *into = arg;
-	const char *name = into->names;
 	json_t *row = json_object();
 
-	for (int i = 0; i < count; i++)
+	while (*names != '\0')
 	{
 		char key[32];
-		int length = (int) strcspn(name, ",");
+		int length = (int) strcspn(names, ",");
 
-		(void) snprintf(key, sizeof(key), "%.*s", length, name);
-		json_object_set_new(row, key, value_json(&columns[i]));
-		name += length + (name[length] != '\0');
+		(void) snprintf(key, sizeof(key), "%.*s", length, names);
+		json_object_set_new(row, key, value_json(columns++));
+		names += length + (names[length] != '\0');
 	}
-	json_array_append_new(into->rows, row);
-	return true;
+	return row;
 }
 
-/* Execute a query whose columns have these names.  Returns its rows; NULL: it has failed. */
+/* Execute a query whose columns have these names.  Return its rows, or NULL if it has failed. */
 static json_t *
 query(const tables *me, const char *names, const char *text, const rs_value *values, int count)
 {
-	const rs_command statement = {.text = text, .slot = -1, .parameter_count = count};
-	reading into = {.names = names, .rows = json_array()};
-	rs_session *session = me->db->session;
+	rs_arena arena = {0};
+	rs_rows rows = {.arena = &arena};
+	json_t *result = rs_query(me->db->session, &rows, text, values, count) ? json_array() : NULL;
 
-	if (session->driver->execute(session, &statement, values, count, read_row, &into, NULL) ==
-		RS_DONE)
-		return into.rows;
-	(void) rs_take_error(me->db);
-	json_decref(into.rows);
-	return NULL;
+	for (int i = 0; result != NULL && i < rows.count; i++)
+		json_array_append_new(result, row_json(names, rows.row[i]));
+	rs_arena_free(&arena);
+	return result;
 }
 
 static json_t *
@@ -104,8 +94,8 @@ seconds_since(const tables *me, const char *text)
 	int64_t time;
 	int64_t now;
 
-	if (text == NULL || !session->driver->parse_time(text, strlen(text), &time) ||
-		session->driver->now(session, &now) != RS_DONE)
+	if (text == NULL || !rs_time_parse(text, strlen(text), &time) ||
+		!session->driver->now(session, &now))
 		return json_null();
 	return json_real((double) (now - time) / 1000000);
 }
@@ -165,7 +155,7 @@ answer_overview(tables *me)
 	}
 	json_decref(counters);
 	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
-					 me->db->driver->name, "subscriptions", rows);
+					 rs_dialect_word(me->db->url.dialect), "subscriptions", rows);
 }
 
 /* --------------------------------------------------------------- a subscription */
@@ -204,12 +194,11 @@ static const char *const dead_table_template[] = {
  * may lack columns of the queue.
  */
 static json_t *
-find_tasks(const tables *me, const rs_plan *plan, const char *const *template)
+find_tasks(const tables *me, rs_plan *plan, const char *const *template)
 {
 	rs_table table = plan->table;
-	char now[RS_TIME_SIZE + 8];
 	char text[4096];
-	rs_value values[RS_PARAM_COUNT] = {{RS_NULL, 0, 0, NULL, 0}};
+	rs_binding with = rs_binding_of(me->db->session, plan);
 	rs_value bound[RS_MAX_PARAMETERS];
 	rs_statement statement;
 
@@ -222,15 +211,12 @@ find_tasks(const tables *me, const rs_plan *plan, const char *const *template)
 		if (!is_there)
 			table.column[role] = NULL;
 	}
-	statement =
-		rs_template_render(plan->dialect, &table, &plan->destination, template, text, sizeof(text));
-	if (statement.length >= sizeof(text) || rs_now_text(me->db->session, now) != RS_DONE)
+	statement = rs_template_render(me->db->url.dialect, &table, &plan->destination, template, text,
+								   sizeof(text));
+	if (statement.length >= sizeof(text) || !rs_bind_now(&with))
 		return NULL;
-	values[RS_PARAM_NOW] = rs_value_of_text(now);
-	values[RS_PARAM_GROUP] = rs_value_of_text(plan->subscription.group_name);
-	values[RS_PARAM_DEAD_GROUP] = rs_value_of_text(plan->subscription.dead_letter);
 	for (int i = 0; i < statement.parameter_count; i++)
-		bound[i] = values[statement.parameters[i]];
+		bound[i] = with.value[statement.parameters[i]];
 	return query(me, "id,attempt,payload,headers", text, bound, statement.parameter_count);
 }
 
@@ -238,19 +224,15 @@ find_tasks(const tables *me, const rs_plan *plan, const char *const *template)
 static bool
 bind(tables *me, const char *name, rs_plan *plan)
 {
-	rs_subscription loaded;
-
-	return name != NULL && rs_begin_call(me->db) == RUSTSTREAM_OK &&
-		   rs_load_subscription(me->db, name, plan->arena, &loaded) == RUSTSTREAM_OK &&
-		   rs_bind_subscription(me->db, plan, &loaded) == RUSTSTREAM_OK;
+	return name != NULL && rs_load_subscription(me->db->session, plan, name) &&
+		   rs_bind_subscription(me->db->session, plan);
 }
 
 static json_t *
 answer_subscription(tables *me, const char *name)
 {
-	rs_arena arena = {0};
-	rs_plan plan = {.arena = &arena};
-	rs_value value = rs_value_of_text(name);
+	rs_plan plan = {0};
+	rs_value value = rs_text(name);
 	json_t *settings = query(me, SETTINGS, settings_query, &value, 1);
 	json_t *failures = query(me, "count,at,id,sqlstate,message,hint", failures_query, &value, 1);
 	json_t *running = NULL;
@@ -267,7 +249,7 @@ answer_subscription(tables *me, const char *name)
 	}
 	json_decref(settings);
 	json_decref(failures);
-	rs_arena_free(&arena);
+	rs_arena_free(&plan.arena);
 	return answer;
 }
 
@@ -286,8 +268,7 @@ add_origin(json_t *letter)
 static json_t *
 answer_dead_letters(tables *me, const char *name)
 {
-	rs_arena arena = {0};
-	rs_plan plan = {.arena = &arena};
+	rs_plan plan = {0};
 	json_t *letters = NULL;
 	json_t *letter;
 	size_t i;
@@ -299,7 +280,7 @@ answer_dead_letters(tables *me, const char *name)
 								   plan.policy.dead_letter_is_table ? dead_table_template
 																	: dead_group_template);
 	json_array_foreach(letters, i, letter) add_origin(letter);
-	rs_arena_free(&arena);
+	rs_arena_free(&plan.arena);
 	return letters != NULL ? json_pack("{s:o}", "dead_letters", letters) : error_answer(me);
 }
 
@@ -309,9 +290,9 @@ static json_t *
 ask(source *base, const char *question, bool is_action, const char *name, const char *id)
 {
 	tables *me = (tables *) base;
-	ruststream_code code = rs_begin_call(me->db);
+	ruststream_code code;
 
-	if (code != RUSTSTREAM_OK)
+	if (!rs_enter(me->db, 0))
 		return error_answer(me);
 	if (!is_action)
 		return strcmp(question, "overview") == 0       ? answer_overview(me)

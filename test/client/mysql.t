@@ -642,7 +642,8 @@ sub work_together
 	my ($processes) = @_;
 	my @all = map { start_worker() } 1 .. $processes;
 	my $emptied = wait_for('SELECT COUNT(*) FROM jobs', 0);
-	my @wrong = grep { (stop_worker($_))[0] != 0 } @all;
+	my @wrong = grep { $_->[0] != 0 } map { [stop_worker($_)] } @all;
+	diag("@$_") for @wrong;
 	return $emptied && !@wrong;
 }
 

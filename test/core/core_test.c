@@ -399,7 +399,7 @@ print_statements(rs_dialect dialect, const rs_table *table)
 		if (!rs_index_is_needed(dialect, table, (rs_index) index))
 			continue;
 		printf("  index:");
-		count = rs_index_columns(table, (rs_index) index, roles);
+		count = rs_index_columns(dialect, table, (rs_index) index, roles);
 		for (int i = 0; i < count; i++)
 			printf(" %s", rs_role_word(roles[i]));
 		printf("\n");
@@ -1097,6 +1097,56 @@ test_buffer(void)
 	}
 }
 
+/* --------------------------------------------------------------- scanning */
+
+static void
+test_scan(void)
+{
+	static const char *const texts[] = {"SELECT ':id;', :id, @a:=1; `a``b`",
+										"'a\\';' x",
+										"1--1 # x",
+										"[a b] \"c\"\"d\" /* ; */ e",
+										" ; /* open",
+										"`",
+										"'open\\"};
+	static const char *const statements[] = {"commit",
+											 "/* x */ CREATE TABLE t (a int)",
+											 "create or replace temporary table t (a int)",
+											 "ROLLBACK WORK TO s",
+											 "ROLLBACK",
+											 "RENAME TABLE a TO b",
+											 "DROP TABLE temporary",
+											 "SELECT 'COMMIT'"};
+	static const char *const indexes[] = {
+		"ON t (a) WHERE (\"done at\" is null)", "ON t (a) WHERE nowhere ISNULL",
+		"ON t (a) WHERE b IS NOT NULL", "ON t (a) WHERE b IS NULL AND a > 0",
+		"ON t (a) -- WHERE b IS NULL"};
+	char name[RS_NAME_SIZE];
+
+	for (size_t i = 0; i < 2 * COUNT_OF(texts); i++)
+	{
+		rs_dialect dialect = i % 2 == 0 ? RS_DIALECT_SQLITE : RS_DIALECT_MYSQL;
+		const char *at = texts[i / 2];
+
+		printf("%s: %s ->%s", rs_dialect_word(dialect), at,
+			   rs_is_empty_sql(dialect, at) ? " empty" : "");
+		for (rs_token token; (token = rs_scan(dialect, &at)).kind != RS_TOKEN_END;)
+		{
+			if (rs_token_name(token, name))
+				printf(" name<%s>", name);
+			else
+				printf(" %s<%.*s>", token.kind == RS_TOKEN_ARGUMENT ? "argument" : "",
+					   (int) token.length, token.start);
+		}
+		printf("\n");
+	}
+	for (size_t i = 0; i < COUNT_OF(statements); i++)
+		printf("%s -> %s\n", statements[i],
+			   rs_mysql_commits(statements[i]) ? "ends the transaction" : "no");
+	for (size_t i = 0; i < COUNT_OF(indexes); i++)
+		printf("%s -> %s\n", indexes[i], rs_sqlite_null_condition(indexes[i], name) ? name : "no");
+}
+
 /* ------------------------------------------------------------------- main */
 
 int
@@ -1117,6 +1167,7 @@ main(int argc, char **argv)
 		{"buffer", test_buffer},
 		{"time", test_time},
 		{"schedule", test_schedule},
+		{"scan", test_scan},
 		{"statement_sqlite", test_statement_sqlite},
 		{"statement_mysql", test_statement_mysql},
 	};

@@ -17,6 +17,7 @@
 #include "access/htup_details.h"
 #include "access/relation.h"
 #include "access/table.h"
+#include "access/transam.h"
 #include "catalog/catalog.h"
 #include "catalog/pg_am_d.h"
 #include "catalog/pg_attribute.h"
@@ -49,66 +50,19 @@ static const AttrNumber role_attribute[RS_ROLE_COUNT] = {
 	[RS_ROLE_PUBLISHED_AT] = RS_QUEUE_PUBLISHED_AT_COLUMN,
 };
 
-#define MAX_ROLE_TYPES 8
-
-/*
- * The types that the column of a role may have; an empty list means any type.  Domains count as
- * their base types, except for headers, because their reader needs the exact type.
- */
-typedef struct RoleRule
+/* Return the name of a built-in type, or "" for any other type, whatever it is called. */
+static const char *
+builtin_name(Oid type)
 {
-	Oid types[MAX_ROLE_TYPES];
-	const char *hint;
-	bool settled; /* settlements write it */
-	bool cleared; /* NULL has a meaning, so the column must allow it */
-} RoleRule;
+	HeapTuple tuple =
+		type < FirstNormalObjectId ? SearchSysCache1(TYPEOID, ObjectIdGetDatum(type)) : NULL;
+	const char *name;
 
-#define INTEGER_TYPES INT2OID, INT4OID, INT8OID
-#define TEXT_TYPES TEXTOID, VARCHAROID
-
-static const RoleRule role_rules[RS_ROLE_COUNT] = {
-	[RS_ROLE_ID] = {.types = {INTEGER_TYPES, UUIDOID, TEXT_TYPES},
-					.hint =
-						"Use a column of type smallint, integer, bigint, uuid, text or varchar."},
-	[RS_ROLE_GROUP] = {.types = {TEXT_TYPES},
-					   .hint = "Use a column of type text or varchar.",
-					   .settled = true},
-	[RS_ROLE_PRIORITY] = {.types = {INTEGER_TYPES},
-						  .hint = "Use a column of type smallint, integer or bigint."},
-	[RS_ROLE_PARTITION_KEY] = {.types = {INTEGER_TYPES, UUIDOID, TEXT_TYPES, BOOLOID},
-							   .hint = "Use a column of an integer type, uuid, text, varchar "
-									   "or boolean."},
-	[RS_ROLE_RETRY_AFTER] = {.types = {TIMESTAMPTZOID},
-							 .hint = "Use a column of type timestamp with time zone.",
-							 .settled = true},
-	[RS_ROLE_ATTEMPT] = {.types = {INTEGER_TYPES},
-						 .hint = "Use a column of type smallint, integer or bigint.",
-						 .settled = true},
-	[RS_ROLE_PROCESSED_AT] = {.types = {TIMESTAMPTZOID},
-							  .hint = "Use a column of type timestamp with time zone.",
-							  .settled = true,
-							  .cleared = true},
-	[RS_ROLE_LOCKED_UNTIL] = {.types = {TIMESTAMPTZOID},
-							  .hint = "Use a column of type timestamp with time zone.",
-							  .settled = true,
-							  .cleared = true},
-	[RS_ROLE_HEADERS] = {.types = {JSONBOID, JSONOID},
-						 .hint = "Use a column of type jsonb or json."},
-	[RS_ROLE_PUBLISHED_AT] = {.types = {TIMESTAMPTZOID},
-							  .hint = "Use a column of type timestamp with time zone."},
-};
-
-static const Oid lock_key_types[MAX_ROLE_TYPES] = {INTEGER_TYPES, UUIDOID, TEXT_TYPES, BOOLOID};
-
-static bool
-type_is_among(Oid type, const Oid *types)
-{
-	for (int i = 0; i < MAX_ROLE_TYPES && OidIsValid(types[i]); i++)
-	{
-		if (types[i] == type)
-			return true;
-	}
-	return false;
+	if (!HeapTupleIsValid(tuple))
+		return "";
+	name = pstrdup(NameStr(((Form_pg_type) GETSTRUCT(tuple))->typname));
+	ReleaseSysCache(tuple);
+	return name;
 }
 
 /* Return the column with this name, or raise an error. */
@@ -144,11 +98,12 @@ precision_of(Form_pg_attribute attribute)
 static void
 check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 {
-	const RoleRule *rule = &role_rules[role];
 	const char *name = NameStr(attribute->attname);
+	/* A domain counts as its base type, except for headers, whose reader needs the exact type. */
 	Oid type = role == RS_ROLE_HEADERS ? attribute->atttypid : getBaseType(attribute->atttypid);
+	const char *hint = rs_role_refuses_type(RS_DIALECT_POSTGRESQL, role, builtin_name(type));
 
-	if (OidIsValid(rule->types[0]) && !type_is_among(type, rule->types))
+	if (hint != NULL)
 		ereport(
 			ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 			errmsg("column \"%s\" of table %s cannot be the %s column: it is of type %s", name,
@@ -157,7 +112,7 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 			type == TIMESTAMPOID
 				? errdetail("Its meaning depends on the time zone of the session that reads it.")
 				: 0,
-			errhint("%s", rule->hint));
+			errhint("%s", hint));
 
 	/* If the column rounded the token, settlements would not find it. */
 	if (role == RS_ROLE_LOCKED_UNTIL && precision_of(attribute) < MAX_TIMESTAMP_PRECISION)
@@ -169,18 +124,18 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 				errhint("Use a column of type timestamp with time zone, without a "
 						"precision."));
 
-	if (rule->settled && attribute->attgenerated != '\0')
+	if (rs_role_is_written(role) && attribute->attgenerated != '\0')
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
 				errmsg("column \"%s\" cannot be the %s column: it is a generated column", name,
 					   rs_role_word(role)),
 				errhint("Use a column that can be written."));
-	if (rule->settled && attribute->attidentity == ATTRIBUTE_IDENTITY_ALWAYS)
+	if (rs_role_is_written(role) && attribute->attidentity == ATTRIBUTE_IDENTITY_ALWAYS)
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
 				errmsg("column \"%s\" cannot be the %s column: it is an identity column defined as "
 					   "GENERATED ALWAYS",
 					   name, rs_role_word(role)),
 				errhint("Use a column that can be written."));
-	if (rule->cleared && attribute->attnotnull)
+	if (rs_role_needs_null(role) && attribute->attnotnull)
 		ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 				errmsg("column \"%s\" cannot be the %s column: it is NOT NULL", name,
 					   rs_role_word(role)),
@@ -197,13 +152,14 @@ check_lock_key_columns(Relation relation, const char *lock_key)
 	for (int i = 0; rs_key_column(lock_key, i, &start, &length); i++)
 	{
 		Form_pg_attribute attribute = find_column(relation, pnstrdup(start, length), "lock_key");
+		const char *hint = rs_key_refuses_type(RS_DIALECT_POSTGRESQL,
+											   builtin_name(getBaseType(attribute->atttypid)));
 
-		if (!type_is_among(getBaseType(attribute->atttypid), lock_key_types))
+		if (hint != NULL)
 			ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 					errmsg("column \"%s\" cannot be part of the lock key: it is of type %s",
 						   NameStr(attribute->attname), format_type_be(attribute->atttypid)),
-					errhint("Use columns of type integer, text, uuid or boolean. The text of other "
-							"types depends on settings."));
+					errhint("%s", hint));
 	}
 }
 
@@ -301,7 +257,7 @@ static bool
 index_serves_claims(Relation index, rs_index which, Relation relation, const RsQueue *queue)
 {
 	rs_role roles[RS_ROLE_COUNT];
-	int count = rs_index_columns(&queue->table, which, roles);
+	int count = rs_index_columns(RS_DIALECT_POSTGRESQL, &queue->table, which, roles);
 
 	if (!index_is_usable(index) || index->rd_index->indnkeyatts != count ||
 		!index_predicate_fits(index, which, queue))

@@ -1,0 +1,258 @@
+/*-------------------------------------------------------------------------
+ *
+ * engine.h
+ *	  Workers and their deliveries.  deliver.c describes the loop.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ENGINE_H
+#define RUSTSTREAM_ENGINE_H
+
+#include <pthread.h>
+#include <stdatomic.h>
+
+#include "client/client.h"
+#include "client/failpoint.h"
+
+/* The delivery of one row.  Its memory is the worker's arena. */
+typedef struct rs_row
+{
+	ruststream_delivery delivery; /* first, so that a callback's delivery leads to its row */
+	ruststream_worker *worker;
+	rs_value id;
+	rs_value payload;
+	int64_t attempt;
+
+	/* Lease form.  The watch's mutex guards these until rs_watch_stop. */
+	rs_time_text token;
+	rs_time_text announced; /* equal to the token unless a new one is being written */
+	int64_t next_extension; /* monotonic; 0: the watch does not extend the lease */
+
+	/* Advisory lock form: the locked key, and that of the partition key; or NULL. */
+	const char *keys[2];
+
+	rs_answer answer;
+	bool is_answered; /* a row of a batch with an answer of its own */
+	bool is_refused;  /* it did not decode, so the handler does not get it */
+	bool has_error;
+	bool is_told;   /* the error is reported for the whole batch */
+	bool is_lost;   /* its settlement found that this delivery no longer owns the row */
+	bool is_over;   /* nothing remains to be done for it */
+	rs_error error; /* of the handler, or of the settlement */
+	rs_settlement settlement;
+} rs_row;
+
+/* How far a claim has come.  This decides what a failure means. */
+typedef enum rs_stage
+{
+	RS_STAGE_CLAIM,
+	RS_STAGE_HANDLER,
+	RS_STAGE_SETTLE,
+	RS_STAGE_COMMIT
+} rs_stage;
+
+/* The rows of one claim, which one call handles.  A single row is a batch of one. */
+typedef struct rs_claim
+{
+	ruststream_worker *worker;
+	bool is_batch;        /* the handler takes an array */
+	bool one_transaction; /* row lock form: the claim's transaction lasts until all are settled */
+	rs_row *rows;
+	int count;
+	ruststream_delivery **given; /* the rows that the handler gets */
+	int given_count;
+
+	rs_stage stage;
+	rs_purpose purpose;  /* of the handler's transaction */
+	rs_row *settling;    /* the row that a failure concerns, if it is known */
+	bool is_handled;     /* the handler has returned */
+	bool may_undo;       /* a settlement may roll back to the savepoint */
+	bool is_interrupted; /* by the worker's stop, so the rows are released */
+	bool has_missed;     /* other workers have taken all candidates */
+} rs_claim;
+
+#define rs_each_row(row, claim)                                                                    \
+	for (rs_row *row = (claim)->rows; row < (claim)->rows + (claim)->count; row++)
+
+/*
+ * The watch is a thread with a connection of its own.  It extends the leases of a claim, and ends
+ * handlers that exceed their timeout.
+ *
+ * The thread announces a new token before it writes it.  So the row always contains either the
+ * current or the announced token.  A settlement stops the watch first (rs_watch_stop), and accepts
+ * both tokens.  It does not wait for a running extension, because that one will find neither token
+ * and change nothing.  If it is unclear whether a token was written, the thread writes it again
+ * before it announces another one.
+ */
+typedef struct rs_watch
+{
+	const ruststream *handle;
+	rs_session *own; /* the thread's session, opened when it is first needed */
+	rs_error error;  /* of that session */
+
+	pthread_mutex_t mutex; /* guards everything below */
+	pthread_cond_t changed;
+	pthread_t thread;
+	bool is_started;
+	bool quits;
+	int64_t sleeps_until; /* monotonic; INT64_MAX: until it is woken */
+
+	const rs_claim *claim; /* with leases, or NULL */
+	const rs_command *extend;
+	uint64_t generation; /* changes with the claim */
+
+	rs_session *session; /* in which a handler runs, or NULL */
+	int64_t deadline;    /* of that handler, like sleeps_until */
+	bool timed_out;
+	bool cancels; /* the worker was interrupted */
+} rs_watch;
+
+/* The columns of ruststream_counter: one per outcome, and then these. */
+enum
+{
+	RS_COUNT_FAILED = RS_OUTCOME_COUNT,
+	RS_COUNT_LEASE_LOST,
+	RS_COUNT_TRANSIENT,
+	RS_COUNTERS
+};
+
+typedef enum rs_handler_kind
+{
+	RS_HANDLER_CALLBACK,
+	RS_HANDLER_SQL,
+	RS_HANDLER_PROGRAM
+} rs_handler_kind;
+
+struct ruststream_worker
+{
+	ruststream *handle;
+	ruststream_handler handler; /* both NULL: the subscription's own */
+	ruststream_batch_handler batch_handler;
+	void *handler_arg;
+	bool needs_transaction;
+
+	rs_plan plan;
+	rs_handler_kind kind;
+	bool is_loaded;
+	bool has_handled; /* a handler has run in the session */
+
+	rs_arena arena; /* reset before each claim */
+	rs_held held;
+	rs_watch watch;
+
+	char *transient_id;  /* the last row with a transient failure; NULL: a claim */
+	int transient_count; /* its consecutive ones */
+	int limit;           /* of a claim; below batch_size after a batch could not be settled */
+	int miss_count;      /* consecutive claims that found candidates but could take none */
+
+	atomic_bool stops;
+	atomic_bool interrupts;
+	int stop_pipe[2]; /* becomes readable when the worker must stop */
+
+	int64_t counts[RS_COUNTERS]; /* not yet written to our tables */
+	_Atomic int64_t delivered;   /* read by all threads, like the next one */
+	_Atomic int64_t failed;
+	char id[96];     /* host, pid and number */
+	char state[256]; /* "running", or the reason why not */
+	bool is_registered;
+	int64_t next_flush; /* monotonic, as the following */
+	int64_t next_look;
+	int64_t next_seen;
+	char name[]; /* of the subscription */
+};
+
+/* The result of an attempt to deliver. */
+typedef enum rs_progress
+{
+	RS_PROGRESS_NOTHING,
+	RS_PROGRESS_HELD, /* nothing, except rows that this worker skips */
+	RS_PROGRESS_DELIVERED,
+	RS_PROGRESS_TRANSIENT, /* claim again */
+	RS_PROGRESS_AGAIN,     /* only from rs_recover: continue with the claim's remaining rows */
+	RS_PROGRESS_RELEASED,  /* interrupted: the rows were released */
+	RS_PROGRESS_BROKEN     /* the handle's error says why */
+} rs_progress;
+
+/* The functions are described where they are defined. */
+
+/* worker.c */
+extern void rs_wait_out(ruststream_worker *worker);
+
+/* deliver.c */
+extern rs_progress rs_deliver(ruststream_worker *worker);
+extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix);
+extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
+extern bool rs_commit(ruststream_worker *worker);
+extern bool rs_undo(ruststream_worker *worker);
+
+/* claim.c */
+extern bool rs_claim_rows(rs_claim *claim);
+extern bool rs_claim_again(rs_claim *claim);
+extern bool rs_holds_keys(const rs_row *row);
+extern bool rs_lock_again(const rs_row *row);
+extern void rs_unlock_keys(rs_row *row);
+
+/* handle.c */
+extern void rs_decode(rs_claim *claim);
+extern bool rs_handle(rs_claim *claim);
+extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
+
+/* batch_text.c */
+extern char *rs_rows_as_json(const rs_claim *claim, bool as_array, size_t *length);
+extern bool rs_read_outcomes(rs_claim *claim, char *output);
+
+/* settle_row.c */
+extern rs_error *rs_error_of(rs_row *row);
+#define rs_fail_row(row, ...)                                                                      \
+	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
+extern void rs_decide(rs_row *row);
+extern rs_binding rs_binding_of_row(rs_row *row);
+extern bool rs_write_settlement(rs_row *row);
+extern bool rs_record_failure(const rs_row *row);
+extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
+extern void rs_conclude(rs_row *row, bool is_settled);
+extern int64_t rs_let_go(rs_held *held, int64_t now);
+
+/* recover.c */
+extern rs_progress rs_recover(rs_claim *claim);
+
+/* watch.c */
+extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
+extern void rs_watch_destroy(rs_watch *watch);
+extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend);
+extern void rs_watch_stop(rs_watch *watch, rs_row *row);
+extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout);
+extern void rs_watch_cancel(rs_watch *watch);
+extern bool rs_watch_is_cancelled(rs_watch *watch);
+
+/* -------------------------------------------------------------- program.c */
+
+/* The input of a program for a batch, and its output, which the caller frees. */
+typedef struct rs_program_batch
+{
+	int rows;
+	const char *input;
+	size_t length;
+	char *output; /* terminated; NULL: nothing */
+} rs_program_batch;
+
+/*
+ * Run a program as the handler.  The answer contains its errors.  If batch is not NULL, the
+ * delivery describes its first row.
+ */
+extern void rs_program_run(const char *program, const ruststream_delivery *delivery,
+						   rs_program_batch *batch, rs_watch *watch, rs_answer *answer,
+						   rs_error *error);
+
+/*
+ * Return true if the process ignores SIGCHLD.  The system then drops the exit status of each child,
+ * so a program that succeeded looks like one that failed.
+ */
+extern bool rs_program_ends_unseen(void);
+
+/*
+ * Read the answer's delay, a number of seconds up to a hundred years, and return the text after it.
+ */
+extern char *rs_program_delay(char *text, rs_answer *answer);
+
+#endif /* RUSTSTREAM_ENGINE_H */

@@ -1,0 +1,103 @@
+/*-------------------------------------------------------------------------
+ *
+ * role.c
+ *	  Decides which columns may play which role.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "core.h"
+
+#include <string.h>
+
+/* The types that a column may have, and the hint for others.  Without a rule, any type fits. */
+typedef struct type_rule
+{
+	const char *types;
+	const char *hint;
+} type_rule;
+
+#define PG_INTEGERS "int2 int4 int8"
+#define PG_KEYS PG_INTEGERS " uuid text varchar bool"
+#define PG_TIME "timestamptz", "Use a column of type timestamp with time zone."
+
+#define MYSQL_INTEGERS "tinyint smallint mediumint int bigint"
+#define MYSQL_KEYS MYSQL_INTEGERS " char varchar tinytext text mediumtext longtext uuid enum"
+#define MYSQL_TIME "datetime timestamp", "Times are DATETIME, or TIMESTAMP, in UTC."
+
+static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
+	[RS_ROLE_ID] = {PG_INTEGERS " uuid text varchar",
+					"Use a column of type smallint, integer, bigint, uuid, text or varchar."},
+	[RS_ROLE_GROUP] = {"text varchar", "Use a column of type text or varchar."},
+	[RS_ROLE_PRIORITY] = {PG_INTEGERS, "Use a column of type smallint, integer or bigint."},
+	[RS_ROLE_PARTITION_KEY] = {PG_KEYS,
+							   "Use a column of an integer type, uuid, text, varchar or boolean."},
+	[RS_ROLE_RETRY_AFTER] = {PG_TIME},
+	[RS_ROLE_ATTEMPT] = {PG_INTEGERS, "Use a column of type smallint, integer or bigint."},
+	[RS_ROLE_PROCESSED_AT] = {PG_TIME},
+	[RS_ROLE_LOCKED_UNTIL] = {PG_TIME},
+	[RS_ROLE_HEADERS] = {"jsonb json", "Use a column of type jsonb or json."},
+	[RS_ROLE_PUBLISHED_AT] = {PG_TIME},
+};
+
+static const type_rule mysql_rules[RS_ROLE_COUNT] = {
+	[RS_ROLE_ID] = {MYSQL_INTEGERS " char varchar binary varbinary uuid inet4 inet6",
+					"An id is an integer, CHAR, VARCHAR, BINARY, VARBINARY or UUID."},
+	[RS_ROLE_PRIORITY] = {MYSQL_INTEGERS, "A priority is an integer."},
+	[RS_ROLE_PARTITION_KEY] = {MYSQL_KEYS, "A partition key is an integer, text or UUID."},
+	[RS_ROLE_RETRY_AFTER] = {MYSQL_TIME},
+	[RS_ROLE_ATTEMPT] = {MYSQL_INTEGERS, "An attempt is an integer."},
+	[RS_ROLE_PROCESSED_AT] = {MYSQL_TIME},
+	[RS_ROLE_LOCKED_UNTIL] = {MYSQL_TIME},
+	[RS_ROLE_HEADERS] = {"json text mediumtext longtext",
+						 "Headers are JSON, TEXT, MEDIUMTEXT or LONGTEXT."},
+};
+
+static const type_rule lock_key_rules[RS_DIALECT_COUNT] = {
+	[RS_DIALECT_POSTGRESQL] = {PG_KEYS, "Use columns of type integer, text, uuid or boolean. The "
+										"text of other types depends on settings."},
+	[RS_DIALECT_MYSQL] =
+		{MYSQL_KEYS, "The text of other types than integers, text and UUID depends on settings."},
+};
+
+static const char *
+hint_of(const type_rule *rule, const char *type)
+{
+	return rule->types == NULL || rs_is_among(type, rule->types) ? NULL : rule->hint;
+}
+
+const char *
+rs_role_refuses_type(rs_dialect dialect, rs_role role, const char *type)
+{
+	/* A column of SQLite stores any value, whatever its declared type. */
+	if (dialect == RS_DIALECT_SQLITE)
+		return NULL;
+	return hint_of(dialect == RS_DIALECT_MYSQL ? &mysql_rules[role] : &postgresql_rules[role],
+				   type);
+}
+
+const char *
+rs_key_refuses_type(rs_dialect dialect, const char *type)
+{
+	return hint_of(&lock_key_rules[dialect], type);
+}
+
+bool
+rs_type_stores_bytes(rs_dialect dialect, const char *type)
+{
+
+	return strstr(type, "blob") != NULL ||
+		   (dialect == RS_DIALECT_MYSQL && rs_is_among(type, "binary varbinary"));
+}
+
+bool
+rs_role_needs_null(rs_role role)
+{
+	return role == RS_ROLE_PROCESSED_AT || role == RS_ROLE_LOCKED_UNTIL;
+}
+
+bool
+rs_role_is_written(rs_role role)
+{
+	return rs_role_needs_null(role) || role == RS_ROLE_GROUP || role == RS_ROLE_RETRY_AFTER ||
+		   role == RS_ROLE_ATTEMPT;
+}

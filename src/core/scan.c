@@ -1,0 +1,219 @@
+/*-------------------------------------------------------------------------
+ *
+ * scan.c
+ *	  Splits the SQL text of SQLite and MySQL into tokens, and recognises some phrases.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "core.h"
+
+#include <string.h>
+
+static bool
+is_space(char character)
+{
+	return character == ' ' || (character >= '\t' && character <= '\r');
+}
+
+static char
+lower(char character)
+{
+	return character >= 'A' && character <= 'Z' ? (char) (character - 'A' + 'a') : character;
+}
+
+/* Return true if the character can be part of an unquoted name. */
+static bool
+is_name(char character)
+{
+	return (lower(character) >= 'a' && lower(character) <= 'z') ||
+		   (character >= '0' && character <= '9') || character == '_' || character == '$' ||
+		   (unsigned char) character >= 0x80;
+}
+
+/* Return the position after spaces and comments. */
+static const char *
+skip_space(bool is_mysql, const char *at)
+{
+	for (;;)
+	{
+		if (is_space(*at))
+			at++;
+		else if (at[0] == '/' && at[1] == '*')
+		{
+			const char *end = strstr(at + 2, "*/");
+
+			at = end != NULL ? end + 2 : at + strlen(at);
+		}
+		/* In MySQL, 1--1 is a subtraction. */
+		else if ((is_mysql && at[0] == '#') ||
+				 (at[0] == '-' && at[1] == '-' && (!is_mysql || at[2] == '\0' || is_space(at[2]))))
+			at += strcspn(at, "\n");
+		else
+			return at;
+	}
+}
+
+static char
+closing_quote(char opening)
+{
+	return opening == '[' ? ']' : opening;
+}
+
+/* Return the position after a quoted text.  A doubled quote is a part of the text. */
+static const char *
+skip_quoted(const char *at, bool has_backslashes)
+{
+	char quote = closing_quote(*at);
+
+	for (at++; *at != '\0'; at++)
+	{
+		if (*at == quote && at[1] != quote)
+			return at + 1;
+		if (*at == quote || (has_backslashes && *at == '\\' && at[1] != '\0'))
+			at++;
+	}
+	return at;
+}
+
+rs_token
+rs_scan(rs_dialect dialect, const char **cursor)
+{
+	bool is_mysql = dialect == RS_DIALECT_MYSQL;
+	const char *at = skip_space(is_mysql, *cursor);
+	rs_token token = {.kind = RS_TOKEN_OTHER, .start = at};
+
+	if (*at == '\0')
+		token.kind = RS_TOKEN_END;
+	else if (*at == '`' || (!is_mysql && (*at == '"' || *at == '[')))
+	{
+		token.kind = RS_TOKEN_QUOTED;
+		at = skip_quoted(at, false);
+	}
+	else if (*at == '\'' || *at == '"')
+		at = skip_quoted(at, is_mysql);
+	else if (is_name(*at) || (*at == ':' && is_name(at[1])))
+	{
+		token.kind = *at == ':' ? RS_TOKEN_ARGUMENT : RS_TOKEN_WORD;
+		for (at++; is_name(*at);)
+			at++;
+	}
+	else
+		at++;
+	token.length = (size_t) (at - token.start);
+	*cursor = at;
+	return token;
+}
+
+bool
+rs_token_name(rs_token token, char name[RS_NAME_SIZE])
+{
+	bool is_quoted = token.kind == RS_TOKEN_QUOTED;
+	size_t length = 0;
+
+	if ((!is_quoted && token.kind != RS_TOKEN_WORD) || token.length >= RS_NAME_SIZE)
+		return false;
+	for (size_t i = is_quoted; i + is_quoted < token.length; i++)
+	{
+		name[length++] = token.start[i];
+		i += is_quoted && token.start[i] == closing_quote(token.start[0]);
+	}
+	name[length] = '\0';
+	return true;
+}
+
+/* ---------------------------------------------------------------- phrases */
+
+bool
+rs_is_among(const char *word, const char *words)
+{
+	while (*words != '\0')
+	{
+		size_t length = strcspn(words, " ");
+
+		if (strncmp(word, words, length) == 0 && word[length] == '\0')
+			return true;
+		words += length + (words[length] == ' ');
+	}
+	return false;
+}
+
+/* Return true if the token is one of these keywords, which are given in lower case. */
+static bool
+is_keyword(rs_token token, const char *keywords)
+{
+	char word[RS_NAME_SIZE];
+
+	if (token.kind != RS_TOKEN_WORD || !rs_token_name(token, word))
+		return false;
+	for (char *at = word; *at != '\0'; at++)
+		*at = lower(*at);
+	return rs_is_among(word, keywords);
+}
+
+rs_argument
+rs_argument_find(const char *name, size_t length)
+{
+	static const char *const names[RS_ARGUMENT_COUNT] = {":id", ":payload", ":attempt", ":headers"};
+	int i = 0;
+
+	while (i < RS_ARGUMENT_COUNT &&
+		   (strncmp(names[i], name, length) != 0 || names[i][length] != '\0'))
+		i++;
+	return (rs_argument) i;
+}
+
+bool
+rs_is_empty_sql(rs_dialect dialect, const char *text)
+{
+	rs_token token;
+
+	do
+		token = rs_scan(dialect, &text);
+	while (*token.start == ';');
+	return token.kind == RS_TOKEN_END;
+}
+
+bool
+rs_mysql_commits(const char *text)
+{
+	rs_token first = rs_scan(RS_DIALECT_MYSQL, &text);
+	/* The exceptions are ROLLBACK [WORK] TO, CREATE [OR REPLACE] TEMPORARY and DROP TEMPORARY. */
+	const char *exception = is_keyword(first, "rollback") ? "to" : "temporary";
+	rs_token next;
+
+	do
+		next = rs_scan(RS_DIALECT_MYSQL, &text);
+	while (is_keyword(next, "work or replace"));
+	return !is_keyword(next, exception) &&
+		   is_keyword(first, "alter analyze begin cache commit create drop flush grant lock "
+							 "optimize rename repair revoke rollback start truncate");
+}
+
+/* Return SQLite's next token that is no parenthesis. */
+static rs_token
+next_in_condition(const char **cursor)
+{
+	rs_token token;
+
+	do
+		token = rs_scan(RS_DIALECT_SQLITE, cursor);
+	while (*token.start == '(' || *token.start == ')');
+	return token;
+}
+
+bool
+rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE])
+{
+	rs_token token;
+
+	do
+		token = rs_scan(RS_DIALECT_SQLITE, &index);
+	while (token.kind != RS_TOKEN_END && !is_keyword(token, "where"));
+	if (!rs_token_name(next_in_condition(&index), column))
+		return false;
+	token = next_in_condition(&index);
+	if (!is_keyword(token, "isnull") &&
+		!(is_keyword(token, "is") && is_keyword(next_in_condition(&index), "null")))
+		return false;
+	return next_in_condition(&index).kind == RS_TOKEN_END;
+}
