@@ -153,18 +153,25 @@ class Subject(threading.Thread):
 		return (self.watch(0.03, lambda: self.strike(kind, chosen), 0.001)
 			or self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}'))
 
+	def resize_disk(self, size):
+		"""Ask with_disks for another size, and wait for it."""
+		before = shutil.disk_usage(self.disk).total
+		os.write(3, f'{os.path.basename(self.disk)} {size}\n'.encode())
+		self.until(lambda: shutil.disk_usage(self.disk).total != before, "the disk's new size")
+
 	def fill_disk(self):
 		"""Leave no space on the disk, until a second after a write has failed.  A database may have enough space in its files."""
+		usage = shutil.disk_usage(self.disk)
+		self.resize_disk(usage.used + (1 << 24))
 		with open(f'{self.disk}/ballast', 'wb') as file:
 			os.unlink(file.name)
 
 			def take_space():
 				with contextlib.suppress(OSError):
-					os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, min(shutil.disk_usage(self.disk).free, 1 << 25))
+					os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, shutil.disk_usage(self.disk).free)
 
-			while shutil.disk_usage(self.disk).free:
-				take_space()
 			self.has_met_full_disk = False
 			if self.watch(10, lambda: take_space() or self.has_met_full_disk, 0.01):
 				self.events[FULL_DISK] += 1
 				self.watch(1, take_space, 0.01)
+		self.resize_disk(usage.total)

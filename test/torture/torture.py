@@ -58,7 +58,7 @@ def main():
 	parser.add_argument('--preload', default='', help="the server's LD_PRELOAD, with the library of clock.c")
 	parser.add_argument('--plain', help='the script of the plain SQL edition')
 	parser.add_argument('--client', help='the command line of the client')
-	parser.add_argument('--disks', help='a directory with a small file system for each subject, which may be filled')
+	parser.add_argument('--disks', help='the directory in which with_disks has mounted a file system for each subject')
 	options = parser.parse_args()
 
 	def stop(*_):
