@@ -330,9 +330,11 @@ INSERT INTO broken VALUES ('hasty');
 INSERT INTO hasty VALUES (1, '{}');
 SELECT ruststream.subscribe('hasty', 'hasty', 'handler', retry_delay => '1 h');
 SQL
-is_cause('hasty', 1, 'failed', qr/the handler is broken/);
+# Ask before the handler is fixed, because another worker may take the task at any time.
+my $failed = is_cause('hasty', 1, 'failed', qr/the handler is broken/);
 sql('DELETE FROM broken');
-is_cured('hasty', 1, 'failed');
+as('app', $failed->{remedy});
+has_started('hasty', 1);
 
 close_gate();
 publish('leased', undef, $gated);
