@@ -128,7 +128,7 @@ BEGIN
 		outcome := coalesce(s.on_error, try_again);
 		report.cause := 'error';
 		report.state := '55000';
-		report.message := format('the handler answered dead_letter, but subscription "%s" has none', s.name);
+		report.message := format('the handler returned dead_letter, but subscription "%s" has none', s.name);
 		report.detail := 'Its reason: ' || answer.reason;
 		report.hint := format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name);
 	END IF;

@@ -180,7 +180,7 @@ delay_microseconds(const Interval *interval)
 	if (pg_mul_s64_overflow(days, USECS_PER_DAY, &result) ||
 		pg_add_s64_overflow(result, interval->time, &result))
 		ereport(ERROR, errcode(ERRCODE_DATETIME_VALUE_OUT_OF_RANGE),
-				errmsg("the delay that the handler answered is out of range"));
+				errmsg("the delay that the handler returned is out of range"));
 	return Max(result, 0);
 }
 

@@ -33,7 +33,7 @@ rs_decide(RsWork *row)
 	if (row->settlement.lacks_dead_letter)
 		row->error = rs_make_error(
 			row->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-			psprintf("the handler answered dead_letter, but subscription \"%s\" has none",
+			psprintf("the handler returned dead_letter, but subscription \"%s\" has none",
 					 subscription->name),
 			row->answer.reason != NULL ? psprintf("Its reason: %s", row->answer.reason) : NULL,
 			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
