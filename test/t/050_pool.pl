@@ -202,6 +202,17 @@ for my $round (1 .. 3)
 is($single->safe_psql('postgres', 'SELECT max(engines) FROM memory'), '256', 'a worker keeps the plans of 256 subscriptions');
 cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FROM memory'),
 	'<', 1.3, 'its memory does not grow when it loads them again and again');
+
+# The worker learns of a pause before the supervisor does.
+$single->safe_psql('postgres', "SELECT ruststream.unsubscribe('g' || i) FROM generate_series(3, 300) AS i");
+my ($supervisor) = backends_of($single, 'ruststream supervisor');
+wait_for($single, "SELECT state = 'idle' FROM pg_stat_activity WHERE pid = $supervisor", 'the supervisor is idle');
+kill 'STOP', $supervisor;
+$single->safe_psql('postgres', "SELECT ruststream.pause('g1'), ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 2) AS i");
+wait_for($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $workers", 'the worker has seen the pause');
+kill 'CONT', $supervisor;
+$single->safe_psql('postgres', "SELECT ruststream.resume('g1')");
+wait_for_empty($single, 'jobs', 'it delivers again after resume');
 $single->stop;
 
 # ------------------------------------------------------------ more roles than workers

@@ -343,9 +343,10 @@ serve(RsEngine *engine)
 			break;
 		case RS_PROGRESS_QUIET:
 			/*
-			 * The supervisor removes the duty, or announces it again when the subscription is
-			 * resumed.
+			 * The supervisor announces the duty again when the subscription is resumed.  The engine
+			 * must then load it again, because it checks only enabled subscriptions for changes.
 			 */
+			rs_engine_forget_subscription(engine);
 			rs_duty_release(false, DT_NOEND, DT_NOEND);
 			break;
 	}
