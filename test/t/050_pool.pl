@@ -152,6 +152,16 @@ $node->reload;
 wait_for($node, "SELECT count(*) $workers", 'workers that only poll exit, except one', '1');
 $node->safe_psql('postgres',
 	"SELECT ruststream.alter_subscription('s' || i, poll_interval => '1 h') FROM generate_series(1, 20) AS i");
+
+$node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 0');
+$node->restart;
+$gate = $node->background_psql('postgres');
+$gate->query_safe('SELECT pg_advisory_lock(1)');
+$node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 1 .. 2;
+wait_for($node, "SELECT count(*) $workers AND wait_event = 'advisory'", 'the pool also grows with idle_timeout = 0', '2');
+$gate->quit;
+wait_for_empty($node, "q$_") for 1 .. 2;
+$node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1s');
 $node->stop;
 
 # --------------------------------------------------------------------- killed workers

@@ -425,26 +425,25 @@ work(void)
 		rs_process_interrupts();
 		now = rs_steady_now();
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
-		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at ||
-			(now >= leaves_at && rs_slot_can_be_spared()))
+		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
 			proc_exit(0);
 
 		duty = rs_duty_take(now, &until);
 		if (duty == NULL)
 		{
 			/*
-			 * From here on, publishers wake this worker.  Find rows that they have announced
-			 * before.
+			 * From here on, publishers wake this worker.  Look for their earlier announcements, but
+			 * take no duty while marked as idle, because that could swallow a wake-up.
 			 */
 			rs_wake_idle(true);
-			duty = rs_duty_take(now, &until);
-			if (duty == NULL && rs_slot_gives_way(true, now))
-				proc_exit(0);
-			if (duty == NULL)
+			if (!rs_duty_is_waiting(GetSessionUserId(), true, now, &until))
+			{
+				if (rs_slot_gives_way(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
+					proc_exit(0);
 				wait_until(Min(until, now < leaves_at ? Min(leaves_at, replaced_at) : replaced_at));
+			}
 			rs_wake_idle(false);
-			if (duty == NULL)
-				continue;
+			continue;
 		}
 
 		turn_to(duty);
