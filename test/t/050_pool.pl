@@ -223,6 +223,24 @@ wait_for($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $wo
 kill 'CONT', $supervisor;
 $single->safe_psql('postgres', "SELECT ruststream.resume('g1')");
 wait_for_empty($single, 'jobs', 'it delivers again after resume');
+
+# A session has locked one partition of a queue, and the worker looks at another partition's row.
+$single->safe_psql('postgres', <<'SQL');
+CREATE TABLE parted (id int PRIMARY KEY, payload jsonb) PARTITION BY LIST (id);
+CREATE TABLE part1 PARTITION OF parted FOR VALUES IN (1);
+CREATE TABLE part2 PARTITION OF parted FOR VALUES IN (2);
+SELECT ruststream.attach_queue('parted', id_column => 'id', payload_column => 'payload', delete_finished => true);
+SELECT ruststream.subscribe('parted', 'parted', 'measure', poll_interval => '1 h');
+INSERT INTO parted VALUES (2, '{}');
+SQL
+wait_for_empty($single, 'parted');
+$gate = $single->background_psql('postgres');
+$gate->query_safe('BEGIN; LOCK TABLE part1');
+$single->safe_psql('postgres', "INSERT INTO parted VALUES (2, '{}')");
+$single->safe_psql('postgres', "SELECT ruststream.publish('jobs', '{}', group_name => 'g1')");
+wait_for_empty($single, 'jobs', 'the only worker does not wait for a locked partition');
+$gate->quit;
+wait_for_empty($single, 'parted');
 $single->stop;
 
 # ------------------------------------------------------------ more roles than workers

@@ -9,6 +9,7 @@
 
 #include "backend/delivery/delivery.h"
 
+#include "catalog/pg_inherits.h"
 #include "storage/lmgr.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -80,6 +81,15 @@ lock_queue(RsEngine *engine)
 	/* A worker tries again as if another session held a guard. */
 	engine->was_blocked = (OidIsValid(source) && !lock_table(engine, source, AccessShareLock)) ||
 						  (OidIsValid(queue) && !lock_table(engine, queue, RowExclusiveLock));
+	if (!engine->was_blocked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
+	{
+		List *partitions = find_all_inheritors(queue, NoLock, NULL);
+		ListCell *cell;
+
+		foreach (cell, partitions)
+			engine->was_blocked |= !lock_table(engine, lfirst_oid(cell), RowExclusiveLock);
+		list_free(partitions);
+	}
 	return !engine->was_blocked;
 }
 
