@@ -142,6 +142,15 @@ SQL
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($node, 'keyed');
 }
+
+# The same holds for rows without a partition key in the advisory lock form.
+$gate->query_safe('SELECT pg_advisory_lock(1)');
+$node->safe_psql('postgres', <<'SQL');
+SELECT ruststream.create_queue('loose', form => 'advisory_lock', lock_key => 'loose-{id}', partition_key => true);
+SELECT ruststream.subscribe('loose', 'loose', 'handle_key', workers => 2, poll_interval => '1 h');
+INSERT INTO loose (payload, retry_after) VALUES ('{"gate": 1}', NULL), ('{}', clock_timestamp() + '0.5 s');
+SQL
+wait_for($node, 'SELECT count(*) FROM loose', 'a delayed row starts while the key of another row is locked', '1');
 $gate->quit;
 
 # Polls that find nothing are not work, however frequent they are.

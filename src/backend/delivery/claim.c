@@ -180,13 +180,16 @@ rs_note_due(RsEngine *engine, TimestampTz due)
 }
 
 void
-rs_look_ahead(RsEngine *engine, const RsValues *values)
+rs_look_ahead(RsEngine *engine, TimestampTz since)
 {
+	RsValues values;
 	bool isnull;
 
+	rs_claim_values(engine, 1, &values);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(since));
 	SPI_tuptable = NULL;
 	/* There is no such statement for a table without delays; NULL is 0. */
-	if (rs_query(engine->plans, RS_OP_NEXT_DUE, values) == 1)
+	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
 		rs_note_due(engine, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
 	SPI_freetuptable(SPI_tuptable);
 }
@@ -217,6 +220,6 @@ rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit)
 		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_MARK_LIFE,
 				  (TimestampTz) RS_MARK_MAX_LIFE);
 	if (found == 0)
-		rs_look_ahead(engine, &values);
+		rs_look_ahead(engine, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
 	return found;
 }

@@ -355,14 +355,14 @@ rs_deliver(RsEngine *engine)
 	/* Check this before the claim, because a skipped row may come due during the search. */
 	bool skips = rs_skipped_until(engine) != 0;
 
+	engine->next_due = 0;
+	engine->was_blocked = false;
 	/* Claim nothing during a rest, or if the list of skipped rows is full. */
 	if (engine->rest_until > rs_steady_now() || engine->skipped_count == RS_MAX_SKIPPED)
 		return RS_PROGRESS_SKIPPED;
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
 	engine->delivered = 1;
-	engine->next_due = 0;
-	engine->was_blocked = false;
 	engine->may_be_more = true;
 	rs_stats_state(RS_WORKER_CLAIMING);
 

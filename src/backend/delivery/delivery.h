@@ -175,7 +175,7 @@ extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
 /* Find the first due rows.  If there are none, lower engine->next_due to the next due time. */
 extern int rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit);
-extern void rs_look_ahead(RsEngine *engine, const RsValues *values);
+extern void rs_look_ahead(RsEngine *engine, TimestampTz since);
 extern void rs_note_due(RsEngine *engine, TimestampTz due);
 
 /* ------------------------------------------------------------ dead_pages.c */

@@ -356,7 +356,6 @@ search_keys(Search *search)
 	RsWork candidates[RS_MAX_CANDIDATES] = {0};
 	int count = rs_find_first(engine, true, candidates, RS_MAX_CANDIDATES);
 	bool has_loose = false;
-	RsValues values;
 
 	/* Try the keys of the first due rows, and the rows without a key. */
 	engine->may_be_more = false;
@@ -379,9 +378,7 @@ search_keys(Search *search)
 	if (count == 0 || search->found > 0)
 		return;
 	/* All keys with due rows are busy, but a row of another key may have come due, or will. */
-	rs_claim_values(engine, 1, &values);
-	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(began));
-	rs_look_ahead(engine, &values);
+	rs_look_ahead(engine, began);
 }
 
 int

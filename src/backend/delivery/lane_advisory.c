@@ -129,7 +129,7 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
  * times, because the guard of a partition key may be free while the key of its row is locked.
  */
 static int
-take_of_other_key(RsEngine *engine, RsWork *rows)
+take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)
 {
 	for (int i = 0; i < RS_MAX_CANDIDATES; i++)
 	{
@@ -139,6 +139,8 @@ take_of_other_key(RsEngine *engine, RsWork *rows)
 
 		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 		found = rs_find_group_candidate(engine, &candidate);
+		if (!found)
+			rs_look_ahead(engine, began);
 		taken = take_candidates(engine, rows, 1, &candidate, found);
 		if (taken > 0 || !found)
 			return taken;
@@ -162,6 +164,7 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	/* If the first rows belong to busy partition keys, all others may, too. */
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsWork *candidates = palloc0(sizeof(RsWork) * sought);
+	TimestampTz began = GetCurrentTimestamp();
 	int count = rs_find_first(engine, true, candidates, sought);
 	int taken = take_candidates(engine, rows, most, candidates, count);
 	RsValues values;
@@ -169,13 +172,13 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	if (count == 0 || taken > 0)
 		return taken;
 	if (has_keys)
-		return take_of_other_key(engine, rows);
+		return take_of_other_key(engine, rows, began);
 
 	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 	rs_claim_values(engine, sought, &values);
 	count = rs_find(engine, free_candidates, true, &values, candidates);
 	if (count == 0)
-		rs_look_ahead(engine, &values);
+		rs_look_ahead(engine, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
 	return take_candidates(engine, rows, most, candidates, count);
 }
 
