@@ -194,12 +194,18 @@ release_all(RsClaim *claim)
 static bool
 count_transient(RsClaim *claim)
 {
+	uint64 first = rs_id_hash(claim->called->delivery.id_text) % RS_MAX_TRANSIENT;
 	bool result = false;
 
 	/* The first rows of a large batch stand for all, because there is no room to count all. */
 	for (int i = 0; i < Min(claim->called_count, RS_MAX_TRANSIENT / 10); i++)
-		result |= rs_count_transient(claim->engine, claim->called[i].delivery.id_text, true) >=
-				  RS_TRANSIENT_LIMIT;
+	{
+		const char *id = claim->called[i].delivery.id_text;
+
+		/* Two rows that share a counter would reset each other's count forever. */
+		if (i == 0 || rs_id_hash(id) % RS_MAX_TRANSIENT != first)
+			result |= rs_count_transient(claim->engine, id, true) >= RS_TRANSIENT_LIMIT;
+	}
 	return result;
 }
 
