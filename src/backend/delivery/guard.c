@@ -33,16 +33,15 @@ rs_guard_add(RsGuard *guard, const char *name)
 void
 rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name)
 {
-	const char *schema = queue->table.schema;
-	const char *table = queue->table.name;
+	const rs_table *table = &queue->table;
+	bool is_key = rs_table_series(table) == RS_SERIES_PARTITION_KEY;
+	char *text = psprintf("%s.%s:%s%s", table->schema, table->name, is_key ? "key:" : "", name);
 
-	if (rs_table_series(&queue->table) == RS_SERIES_PARTITION_KEY)
-	{
-		rs_guard_add(guard, psprintf("%s.%s:key:%s", schema, table, name));
-		return;
-	}
-	rs_guard_add(guard, psprintf("%s.%s:%s", schema, table, name));
-	rs_guard_add(guard, psprintf("%s:%s", table, name));
+	rs_guard_add(guard, text);
+	/* The guard of a FIFO group has a second lock, whose name omits the schema. */
+	if (!is_key)
+		rs_guard_add(guard, text + strlen(table->schema) + 1);
+	pfree(text);
 }
 
 bool
