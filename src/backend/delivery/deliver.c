@@ -4,9 +4,10 @@
  *	  The delivery loop: claim rows, call the handler, settle them.
  *
  * A claim takes one row, or several.  The handler is called for each row, or once for all rows if
- * it takes batches (RsClaim.call).  Each row is settled by its own outcome.
+ * it takes batches (RsClaim.call).  Settling a row applies its outcome: the row ends, is retried,
+ *is delayed, or becomes a dead letter.
  *
- * The forms differ in their transactions (see the lanes).  In the row lock form the claim,
+ * The forms differ in their transactions (see lane_*.c).  In the row lock form the claim,
  * the handlers and the settlements share one transaction, and each handler runs below a
  * savepoint:
  *
@@ -16,12 +17,13 @@
  *		COMMIT
  *
  * In the lease and advisory lock forms, the claim commits first.  The handler and its ack then
- * share a second transaction.  An ack deletes the row, or sets its processed_at.
+ * share a second transaction.  An ack deletes the row, or sets its processed_at.  Only a
+ * non-transactional handler commits before its settlement.
  *
  * The place where an error is raised decides what it means.  An error of the handler, or of the
  * deferred constraints of its writes, undoes these writes, and the subscription's policy
- * settles the row.  Any other error, and a transient one anywhere, rolls back the whole
- * transaction: see recover.c.
+ * settles the row.  Any other error rolls back the whole transaction, and so does a transient
+ * failure (a serialization failure or a deadlock) in any place: see recover.c.
  *
  * With deliveries_per_commit, several deliveries share a claim and a commit.  may_go_on decides
  * when the commit must come early.  That commit releases the remaining claimed rows unchanged.
@@ -54,7 +56,7 @@ claim_rows(RsClaim *claim)
 	const RsLane *lane = engine->lane;
 	int limit = rs_claim_limit(engine);
 
-	/* If the claim fails, rs_recover releases the keys of all these rows. */
+	/* Set count now, so that rs_recover releases the advisory locks if the claim fails. */
 	claim->count = limit;
 	claim->rows = MemoryContextAllocZero(engine->claim_context, sizeof(RsWork) * limit);
 	for (int i = 0; i < limit; i++)
@@ -67,8 +69,8 @@ claim_rows(RsClaim *claim)
 	claim->outer_owner = CurrentResourceOwner;
 	claim->is_batch = engine->subscription->batch_size > 0;
 	claim->call = claim->is_batch ? &claim->batch : claim->rows;
-	claim->called = claim->rows;
-	claim->called_count = claim->is_batch ? claim->count : 1;
+	claim->call_rows = claim->rows;
+	claim->call_row_count = claim->is_batch ? claim->count : 1;
 	if (claim->is_batch)
 	{
 		engine->delivered = claim->count;
@@ -76,7 +78,7 @@ claim_rows(RsClaim *claim)
 	}
 	if (!engine->lane->one_transaction)
 	{
-		rs_engine_commit(engine, true);
+		rs_engine_commit(engine, /* is_claim */ true);
 		claim->stage = RS_STAGE_DECODE;
 		if (lane->keep != NULL)
 			lane->keep(claim->rows, claim->count);
@@ -90,7 +92,7 @@ claim_rows(RsClaim *claim)
 		}
 		RS_FAILPOINT(claim->rows->delivery.key != NULL ? "after_take" : "after_claim_commit");
 	}
-	/* Keep the cleanup between two handlers from releasing the guards that the claim has locked. */
+	/* Record the claim's guards, so that the cleanup after each handler keeps them. */
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
 		rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE)
 		engine->session->remember_claimed(engine->claim_context);
@@ -114,6 +116,7 @@ settle_row(RsClaim *claim, RsWork *row)
 			break;
 		if (!rs_take_step(claim, row, *step))
 		{
+			/* The delivery has lost its lease or its advisory lock. */
 			rs_engine_rollback(engine);
 			rs_lose(row);
 			return;
@@ -157,13 +160,16 @@ settle_apart(RsClaim *claim, RsWork *row)
 	rs_recover_row(row);
 }
 
-/* Settle the rows of a batch that failed to decode if "undecoded", else the call's other rows. */
+/*
+ * Settle the rows of the current call.  A batch needs two passes: its undecoded rows before the
+ * handler runs, and the other rows afterwards.
+ */
 static void
 settle_call(RsClaim *claim, bool undecoded)
 {
-	for (int i = 0; i < claim->called_count; i++)
+	for (int i = 0; i < claim->call_row_count; i++)
 	{
-		RsWork *row = &claim->called[i];
+		RsWork *row = &claim->call_rows[i];
 
 		if (undecoded != (claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR))
 			continue;
@@ -198,7 +204,7 @@ violates_deferrable(const ErrorData *error)
 }
 
 /*
- * Return true if the failed delivery must be repeated as the first one of a transaction.
+ * Undo a failed handler, and return true if it must be repeated as the first of a transaction.
  *
  * An earlier delivery has made all deferred constraints immediate for the rest of this transaction.
  * A handler that violated such a constraint may succeed while it is still deferred.
@@ -231,7 +237,7 @@ is_as_claimed(const RsDelivery *delivery)
 }
 
 /*
- * Return true if the next claimed row may be delivered in this transaction.
+ * Clean the session, and return true if the next row may be delivered in this transaction.
  *
  * Commit first if the last row is retried immediately, because that row is next in claim order.
  * Also commit after max_commit_wait, because claimed rows stay locked, and before the
@@ -244,7 +250,7 @@ may_go_on(const RsClaim *claim)
 	const RsWork *last = claim->call;
 	const RsDelivery *next = &claim->rows[claim->delivered].delivery;
 	int skipped = engine->skipped_count;
-	int advertised = MyProc->subxidStatus.count;
+	int used_subxids = MyProc->subxidStatus.count;
 
 	if (claim->delivered == claim->count ||
 		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
@@ -254,8 +260,8 @@ may_go_on(const RsClaim *claim)
 		skipped += claim->rows[i].settlement.outcome == RS_OUTCOME_RETRY;
 	return skipped < RS_MAX_SKIPPED &&
 		   GetCurrentTimestamp() - next->claimed_at < engine->subscription->max_commit_wait &&
-		   advertised < RS_MAX_SUBTRANSACTIONS &&
-		   advertised + claim->subtransactions <= PGPROC_MAX_CACHED_SUBXIDS &&
+		   used_subxids < RS_MAX_SUBTRANSACTIONS &&
+		   used_subxids + claim->subtransactions <= PGPROC_MAX_CACHED_SUBXIDS &&
 		   !MyProc->subxidStatus.overflowed && !rs_slot_stop_requested() &&
 		   engine->session->clean_within() && !rs_engine_is_outdated(engine) && is_as_claimed(next);
 }
@@ -271,7 +277,7 @@ begin_call(RsClaim *claim)
 	if (claim->delivered > 0)
 	{
 		MemoryContextReset(engine->delivery_context);
-		claim->call = claim->called = &claim->rows[claim->delivered];
+		claim->call = claim->call_rows = &claim->rows[claim->delivered];
 	}
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&claim->call->delivery);
@@ -295,6 +301,7 @@ conclude(const RsClaim *claim)
 		if (engine->lane->one_transaction)
 			rs_conclude(row);
 	}
+	/* Set the mark only if this claim has left no due row in front of it. */
 	if (all_ended && engine->subscription->queue.wake && !claim->has_inserted &&
 		!last->was_delayed && !last->has_others)
 		rs_claim_mark(engine, last);
@@ -315,9 +322,10 @@ deliver(RsClaim *claim)
 	/* If the handler commits separately, we cannot see whether it inserts into the queue. */
 	claim->has_inserted = engine->handler_apart;
 
+	/* Only deliveries that share a commit repeat this loop. */
 	do
 	{
-		int advertised = MyProc->subxidStatus.count;
+		int used_subxids = MyProc->subxidStatus.count;
 
 		begin_call(claim);
 		/* Settle a batch's rows that failed to decode first, because the handler omits them. */
@@ -331,9 +339,9 @@ deliver(RsClaim *claim)
 				break;
 			settle_call(claim, false);
 		}
-		claim->delivered += claim->called_count;
+		claim->delivered += claim->call_row_count;
 		claim->subtransactions =
-			Max(claim->subtransactions, MyProc->subxidStatus.count - advertised);
+			Max(claim->subtransactions, MyProc->subxidStatus.count - used_subxids);
 	} while (may_go_on(claim));
 
 	engine->delivered = claim->delivered;
@@ -357,12 +365,12 @@ rs_deliver(RsEngine *engine)
 
 	engine->next_due = 0;
 	engine->was_blocked = false;
-	/* Claim nothing during a rest, or if the list of skipped rows is full. */
+	/* Claim nothing while backing off after a full disk or repeated failures. */
 	if (engine->rest_until > rs_steady_now() || engine->skipped_count == RS_MAX_SKIPPED)
 		return RS_PROGRESS_SKIPPED;
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
-	engine->delivered = 1;
+	engine->delivered = 1; /* the count if rs_recover settles a row */
 	engine->may_be_more = true;
 	rs_stats_state(RS_WORKER_CLAIMING);
 
@@ -383,13 +391,16 @@ rs_deliver(RsEngine *engine)
 	if (progress == RS_PROGRESS_NOTHING && skips)
 		progress = RS_PROGRESS_SKIPPED;
 	engine->was_rolled_back = progress == RS_PROGRESS_TRANSIENT;
-	/* After a failure among several rows, single_rows rows are claimed one at a time. */
+	/*
+	 * After a failure among several rows, single_rows rows are claimed one at a time.  When all of
+	 * them are done, forget the process ends that were counted for their batch.
+	 */
 	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0 &&
 		--engine->single_rows == 0)
 		rs_ends_forget_all(engine->subscription_id, true);
 	rs_stats_delivery_end();
 	if (progress == RS_PROGRESS_DELIVERED)
-		rs_wake_waiting();
+		rs_wake_waiting(); /* sessions in ruststream.wait_for */
 	/* Remove the cursors, locks and temporary tables that the handler has left in the session. */
 	if (progress == RS_PROGRESS_DELIVERED || progress == RS_PROGRESS_TRANSIENT)
 	{

@@ -41,13 +41,13 @@ typedef struct RsClaim
 	RsEngine *engine;
 	RsStage stage;
 	int count;
-	RsWork *rows;   /* in claim order, in the claim's memory */
-	int delivered;  /* the number of rows that are handled and settled */
-	bool is_batch;  /* the handler takes all rows in one call */
-	RsWork batch;   /* represents all rows in that call */
-	RsWork *call;   /* what the handler is called with: a row, or the batch */
-	RsWork *called; /* the rows of this call: one, or all */
-	int called_count;
+	RsWork *rows;      /* in claim order, in the claim's memory */
+	int delivered;     /* the number of rows that are handled and settled */
+	bool is_batch;     /* the handler takes all rows in one call */
+	RsWork batch;      /* represents all rows in that call */
+	RsWork *call;      /* what the handler is called with: a row, or the batch */
+	RsWork *call_rows; /* the rows of this call: one, or all */
+	int call_row_count;
 	RsWork *settling; /* the row whose settlement is under way */
 	ErrorData *error; /* why the current transaction was lost */
 

@@ -194,13 +194,13 @@ release_all(RsClaim *claim)
 static bool
 count_transient(RsClaim *claim)
 {
-	uint64 first = rs_id_hash(claim->called->delivery.id_text) % RS_MAX_TRANSIENT;
+	uint64 first = rs_id_hash(claim->call_rows->delivery.id_text) % RS_MAX_TRANSIENT;
 	bool result = false;
 
 	/* The first rows of a large batch stand for all, because there is no room to count all. */
-	for (int i = 0; i < Min(claim->called_count, RS_MAX_TRANSIENT / 10); i++)
+	for (int i = 0; i < Min(claim->call_row_count, RS_MAX_TRANSIENT / 10); i++)
 	{
-		const char *id = claim->called[i].delivery.id_text;
+		const char *id = claim->call_rows[i].delivery.id_text;
 
 		/* Two rows that share a counter would reset each other's count forever. */
 		if (i == 0 || rs_id_hash(id) % RS_MAX_TRANSIENT != first)
@@ -213,16 +213,16 @@ count_transient(RsClaim *claim)
 static void
 settle_called(RsClaim *claim, rs_cause cause)
 {
-	bool is_one = claim->called_count == 1;
+	bool is_one = claim->call_row_count == 1;
 
 	if (!is_one)
 	{
 		claim->batch.error = claim->error;
 		rs_report_failure(&claim->batch);
 	}
-	for (int i = 0; i < claim->called_count; i++)
+	for (int i = 0; i < claim->call_row_count; i++)
 	{
-		RsWork *row = &claim->called[i];
+		RsWork *row = &claim->call_rows[i];
 
 		if (row->is_over)
 			continue;
@@ -292,11 +292,11 @@ rs_recover(RsClaim *claim)
 	{
 		/* Settle the responsible row if it is known.  Claim the others again in halves. */
 		engine->limit = claim->count / 2;
-		claim->called = claim->settling;
-		engine->delivered = claim->called_count = claim->settling != NULL;
+		claim->call_rows = claim->settling;
+		engine->delivered = claim->call_row_count = claim->settling != NULL;
 	}
 	if (!is_transient)
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	settle_called(claim, in_handler ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR);
-	return claim->called_count > 0 ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
+	return claim->call_row_count > 0 ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
 }
