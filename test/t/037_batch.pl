@@ -194,5 +194,15 @@ is(ask("SELECT deliveries = failed, deliveries / 1500 <= (SELECT count(*) FROM p
 is(ask('SELECT count(*) FROM bare'), '1501', 'no row is lost');
 is(ask($skipping), 't', 'a wake-up does not end the rest');
 
+# A worker counts transient failures in 1,000 counters.  The two rows of this batch share one.
+$node->safe_psql('postgres', <<'SQL');
+SELECT ruststream.create_queue('twins');
+INSERT INTO twins (id, payload) OVERRIDING SYSTEM VALUE
+SELECT i, '{}' FROM generate_series(1, 100000) AS i WHERE hashtextextended(i::text, 0) % 1000 = 1 LIMIT 2;
+CREATE FUNCTION conflict(tasks twins[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE serialization_failure; END $$;
+SELECT ruststream.subscribe('twins', 'twins', 'conflict', batch_size => 2, on_error => 'discard');
+SQL
+wait_for_empty($node, 'twins', 'the tenth transient failure of such a batch counts as a failure');
+
 $node->stop;
 done_testing();
