@@ -199,7 +199,7 @@ typedef struct RsDuty
 	Oid owner;    /* InvalidOid: no worker may serve it */
 	Oid queue;
 	int32 subscription;
-	int places; /* how many workers may serve it at once */
+	int places; /* how many workers may serve it in parallel */
 
 	pg_atomic_uint32 taken;       /* how many workers serve it now */
 	pg_atomic_uint32 announced;   /* 1: rows may be due */
