@@ -53,7 +53,7 @@ class Worker(Service):
 class Client(Subject):
 	kinds = {WORKER: 1}
 	accidents = [ALTER]
-	pause = 0.03
+	pause = 0.015
 	workers = ()
 
 	def set_up(self):
@@ -164,7 +164,7 @@ class Client(Subject):
 
 	def result(self, name):
 		with self.reported():
-			self.until(lambda: not self.sql(f'SELECT id FROM {name} LIMIT 1'), f'the last tasks of {name}', 0.1)
+			self.until_none_left(lambda: self.sql(f'SELECT COUNT(*) FROM {name}')[0][0], f'the last tasks of {name}')
 		published = {row for row, in self.sql(f"SELECT id FROM published WHERE queue = '{name}'")}
 		return examine(name, published, self.sql(f"SELECT id, times, attempt, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn"))
 

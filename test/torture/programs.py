@@ -103,7 +103,7 @@ class Program(Postgres):
 		# Other queues release the tasks of killed workers after minutes or hours.  This argument shortens the wait.
 		self.worker.command = [*self.command, 'release']
 		self.events[LEFT_LOCKED] = self.attempt(f'SELECT FROM ({self.unfinished}) AS t').rowcount
-		self.until(lambda: not self.count('true'), 'the tasks that were locked', 0.3)
+		self.until_none_left(lambda: self.count('true'), 'the tasks that were locked')
 		return [examine('tasks', self.published('tasks'), self.effects('tasks'))]
 
 

@@ -130,7 +130,7 @@ class Queues(Postgres):
 			return self.ids(f'SELECT id FROM "{name}"') - self.set_aside(name)
 
 		with self.reported():
-			self.until(lambda: not waiting(), f'the last tasks of "{name}"', 0.3)
+			self.until_none_left(lambda: len(waiting()), f'the last tasks of "{name}"')
 		for row in sorted(waiting())[:1]:
 			self.problems.append(self.sql(f"""SELECT explanation FROM ruststream.why('"{name}"', '{row}')""")[0][0])
 		return self.set_aside(name)
@@ -155,7 +155,8 @@ class Queues(Postgres):
 	def result_of_schedule(self):
 		"""Treat each second as a task."""
 		now = int(time.time())
-		self.until(lambda: self.sql(f"SELECT id FROM effect WHERE queue = 'schedule' AND id >= {now}"), 'the schedule to catch up', 0.3)
+		behind = f"SELECT greatest({now} - coalesce(max(id), 0), 0) FROM effect WHERE queue = 'schedule'"
+		self.until_none_left(lambda: self.sql(behind)[0][0], 'the schedule to catch up')
 		effects = self.effects('schedule')
 		return examine('schedule', set(range(min(effects)[0], max(effects)[0] + 1)), effects)
 

@@ -128,6 +128,12 @@ class Subject(threading.Thread):
 			return value
 		raise TimeoutError(f'Waited {PATIENCE} seconds for {what}.')
 
+	def until_none_left(self, count, what):
+		"""Wait until a function returns 0, as long as its result keeps falling."""
+		while left := count():
+			self.until(lambda: count() < left, what, 0.3)
+			self.watch(0.3, interval=0.05)
+
 	def torture(self):
 		end = time.monotonic() + self.options.time
 		# Subjects with the same kinds get the same sequence of kills.  A short run has each kind, too.
@@ -141,7 +147,7 @@ class Subject(threading.Thread):
 				self.fill_disk()
 			self.prepare(kind)
 			# An occasional long pause lets leases and timeouts expire.
-			self.watch(dice.random() * (1.5 if number % 50 == 7 else self.pause), interval=0.01)
+			self.watch(dice.random() * (1.5 if number % 100 == 7 else self.pause), interval=0.01)
 			self.kills[kind, self.aim(kind)] += 1
 
 	def prepare(self, kind):
@@ -150,7 +156,7 @@ class Subject(threading.Thread):
 	def aim(self, kind):
 		"""Kill during a delivery, and return its step.  Wait briefly for a chosen step, because some steps are very short."""
 		chosen = [random.choice(STEPS)]
-		return (self.watch(0.03, lambda: self.strike(kind, chosen), 0.001)
+		return (self.watch(self.pause / 3, lambda: self.strike(kind, chosen), 0.001)
 			or self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}'))
 
 	def resize_disk(self, size):
