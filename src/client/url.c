@@ -13,306 +13,161 @@
  */
 #include "client/client.h"
 
-#include <string.h>
+#include <ctype.h>
 
-static const struct
+/*
+ * The following functions cut a copy of the text into its parts.  If the text is invalid, they set
+ * *problem to the reason.
+ */
+
+/* Decode the %XX of a part in place, and return it.  NULL is allowed. */
+static char *
+decode(char *part, const char **problem)
 {
-	const char *scheme;
-	rs_dialect dialect;
-} schemes[] = {
-	{"sqlite", RS_DIALECT_SQLITE},         {"mysql", RS_DIALECT_MYSQL},
-	{"mariadb", RS_DIALECT_MYSQL},         {"postgres", RS_DIALECT_POSTGRESQL},
-	{"postgresql", RS_DIALECT_POSTGRESQL},
-};
+	char *out = part;
 
-#define FORMS                                                                                      \
-	"Write sqlite:PATH, mysql://user@host/database or postgres://user@host/database; "             \
-	"write special characters as %XX."
-
-/* A part of the URL's text. */
-typedef struct part
-{
-	const char *start;
-	const char *end;
-} part;
-
-typedef struct parsing
-{
-	rs_arena *arena;
-	rs_url *url;
-	rs_error *error;
-} parsing;
-
-/* The message does not contain the text, which may include a password. */
-static bool
-refuse(const parsing *state, const char *what)
-{
-	rs_error_set(state->error, RUSTSTREAM_MISUSE, "", FORMS, "invalid database URL: %s", what);
-	return false;
-}
-
-static bool
-out_of_memory(const parsing *state)
-{
-	rs_error_set(state->error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory");
-	return false;
-}
-
-static const char *
-find(part in, char character)
-{
-	return in.start == in.end ? NULL : memchr(in.start, character, (size_t) (in.end - in.start));
-}
-
-/* Use the last @, because a password may contain others. */
-static const char *
-find_last(part in, char character)
-{
-	for (const char *at = in.end; at > in.start; at--)
+	if (part == NULL)
+		return NULL;
+	for (const char *at = part; *at != '\0'; at++)
 	{
-		if (at[-1] == character)
-			return at - 1;
+		if (*at != '%')
+			*out++ = *at;
+		else if (!isxdigit((unsigned char) at[1]) || !isxdigit((unsigned char) at[2]))
+			*problem = "a % is not followed by two hexadecimal digits";
+		else if (at[1] == '0' && at[2] == '0')
+			*problem = "it contains %00";
+		else
+		{
+			*out++ = (char) strtol((char[]){at[1], at[2], '\0'}, NULL, 16);
+			at += 2;
+		}
 	}
-	return NULL;
+	*out = '\0';
+	return part;
+}
+
+/* Decode a part that counts as not given if it is empty. */
+static char *
+decode_optional(char *part, const char **problem)
+{
+	return part != NULL && *part != '\0' ? decode(part, problem) : NULL;
 }
 
 static int
-hex_digit(char digit)
+parse_port(const char *digits, const char **problem)
 {
-	if (digit >= '0' && digit <= '9')
-		return digit - '0';
-	if (digit >= 'a' && digit <= 'f')
-		return digit - 'a' + 10;
-	if (digit >= 'A' && digit <= 'F')
-		return digit - 'A' + 10;
-	return -1;
+	long port = strtol(digits, NULL, 10);
+
+	if (*digits == '\0')
+		*problem = "its port is empty";
+	else if (digits[strspn(digits, "0123456789")] != '\0' || port < 1 || port > 65535)
+		*problem = "its port is not a number from 1 to 65535";
+	return (int) port;
 }
 
-/* Copy a part and decode its %XX. */
-static bool
-decode(const parsing *state, part from, char **result)
+/* Read user[:password]@host[:port]. */
+static void
+parse_authority(char *rest, rs_url *url, const char **problem)
 {
-	char *out = rs_alloc(state->arena, (size_t) (from.end - from.start) + 1);
-
-	if (out == NULL)
-		return out_of_memory(state);
-	*result = out;
-	for (const char *at = from.start; at < from.end; at++)
-	{
-		int high;
-		int low;
-
-		if (*at != '%')
-		{
-			*out++ = *at;
-			continue;
-		}
-		high = from.end - at > 2 ? hex_digit(at[1]) : -1;
-		low = high >= 0 ? hex_digit(at[2]) : -1;
-		if (low < 0)
-			return refuse(state, "a % is not followed by two hexadecimal digits");
-		if (high == 0 && low == 0)
-			return refuse(state, "it contains %00");
-		*out++ = (char) (high * 16 + low);
-		at += 2;
-	}
-	*out = '\0';
-	return true;
-}
-
-static bool
-parse_scheme(const parsing *state, part scheme)
-{
-	size_t length = (size_t) (scheme.end - scheme.start);
-
-	for (size_t i = 0; i < sizeof(schemes) / sizeof(schemes[0]); i++)
-	{
-		if (strlen(schemes[i].scheme) == length &&
-			memcmp(schemes[i].scheme, scheme.start, length) == 0)
-		{
-			state->url->dialect = schemes[i].dialect;
-			return true;
-		}
-	}
-	return refuse(state, "its scheme is unknown");
-}
-
-static bool
-parse_port(const parsing *state, part digits)
-{
-	int port = 0;
-
-	if (digits.start == digits.end)
-		return refuse(state, "its port is empty");
-	for (const char *at = digits.start; at < digits.end; at++)
-	{
-		if (*at < '0' || *at > '9' || port > 65535)
-			return refuse(state, "its port is not a number from 1 to 65535");
-		port = port * 10 + (*at - '0');
-	}
-	if (port < 1 || port > 65535)
-		return refuse(state, "its port is not a number from 1 to 65535");
-	state->url->port = port;
-	return true;
-}
-
-static bool
-parse_host(const parsing *state, part host)
-{
-	const char *colon;
-
-	if (host.start < host.end && *host.start == '[')
-	{
-		const char *bracket = find(host, ']');
-
-		if (bracket == NULL)
-			return refuse(state, "a [ has no ]");
-		if (bracket + 1 != host.end && bracket[1] != ':')
-			return refuse(state, "the text after ] is not a port");
-		if (bracket + 1 != host.end && !parse_port(state, (part){bracket + 2, host.end}))
-			return false;
-		return decode(state, (part){host.start + 1, bracket}, &state->url->host);
-	}
-	colon = find(host, ':');
-	if (colon != NULL)
-	{
-		if (!parse_port(state, (part){colon + 1, host.end}))
-			return false;
-		host.end = colon;
-	}
-	return host.start == host.end || decode(state, host, &state->url->host);
-}
-
-/* user[:password]@host[:port] */
-static bool
-parse_authority(const parsing *state, part authority)
-{
-	const char *at = find_last(authority, '@');
+	/* Use the last @, because a password may contain others. */
+	char *at = strrchr(rest, '@');
 
 	if (at != NULL)
 	{
-		part user = {authority.start, at};
-		const char *colon = find(user, ':');
-
-		if (colon != NULL)
-		{
-			if (!decode(state, (part){colon + 1, at}, &state->url->password))
-				return false;
-			user.end = colon;
-		}
-		if (user.start != user.end && !decode(state, user, &state->url->user))
-			return false;
-		authority.start = at + 1;
+		*at = '\0';
+		url->user = decode_optional(strsep(&rest, ":"), problem);
+		url->password = decode(rest, problem);
+		rest = at + 1;
 	}
-	return parse_host(state, authority);
-}
-
-static int
-count_parameters(part query)
-{
-	int count = query.start < query.end ? 1 : 0;
-
-	for (const char *at = query.start; at < query.end; at++)
-		count += *at == '&';
-	return count;
-}
-
-static bool
-parse_query(const parsing *state, part query)
-{
-	rs_url *url = state->url;
-	size_t room = (size_t) count_parameters(query) * sizeof(char *);
-
-	if (room == 0)
-		return true;
-	url->parameter_names = rs_alloc(state->arena, room);
-	url->parameter_values = rs_alloc(state->arena, room);
-	if (url->parameter_names == NULL || url->parameter_values == NULL)
-		return out_of_memory(state);
-
-	for (;;)
+	if (*rest == '[')
 	{
-		const char *ampersand = find(query, '&');
-		part one = {query.start, ampersand != NULL ? ampersand : query.end};
-		const char *equals = find(one, '=');
-		int n = url->parameter_count;
+		url->host = decode(strsep(&rest, "]") + 1, problem);
+		if (rest == NULL)
+			*problem = "a [ has no ]";
+		else if (*strsep(&rest, ":") != '\0')
+			*problem = "the text after ] is not a port";
+	}
+	else
+		url->host = decode_optional(strsep(&rest, ":"), problem);
+	if (rest != NULL)
+		url->port = parse_port(rest, problem);
+}
 
-		if (equals == NULL || equals == one.start)
-			return refuse(state, "a parameter is not written as name=value");
-		if (!decode(state, (part){one.start, equals}, &url->parameter_names[n]) ||
-			!decode(state, (part){equals + 1, one.end}, &url->parameter_values[n]))
-			return false;
-		url->parameter_count = n + 1;
-		if (ampersand == NULL)
-			return true;
-		query.start = ampersand + 1;
+static void
+parse_query(char *rest, rs_url *url, const char **problem)
+{
+	if (rest != NULL && *rest == '\0')
+		*problem = "nothing follows the ?";
+	while (rest != NULL && *problem == NULL)
+	{
+		char *value = strsep(&rest, "&");
+		char *name = strsep(&value, "=");
+
+		if (value == NULL || *name == '\0')
+			*problem = "a parameter is not written as name=value";
+		url->parameter_names[url->parameter_count] = decode(name, problem);
+		url->parameter_values[url->parameter_count++] = decode(value, problem);
 	}
 }
 
-/* Write the URL for messages, without the password and other secrets. */
-static bool
-make_display(const parsing *state, const char *scheme, size_t scheme_length)
+/* Read a whole URL.  Return the reason why it is invalid, or NULL. */
+static const char *
+parse(char *rest, rs_arena *arena, rs_url *url)
 {
-	rs_url *url = state->url;
-	const char *path = url->database != NULL ? url->database : "";
+	const char *problem = NULL;
+	const char *scheme = strsep(&rest, ":");
+	char *path = strsep(&rest, "?");
+	bool has_slashes;
 
-	if (url->dialect == RS_DIALECT_SQLITE)
-		url->display = rs_print(state->arena, "sqlite:%s", path);
-	else
-		url->display = rs_print(state->arena, "%.*s://%s%s%s/%s", (int) scheme_length, scheme,
-								url->user != NULL ? url->user : "", url->user != NULL ? "@" : "",
-								url->host != NULL ? url->host : "", path);
-	return url->display != NULL || out_of_memory(state);
+	if (path == NULL)
+		return "it has no scheme";
+	has_slashes = strncmp(path, "//", 2) == 0;
+	if (has_slashes)
+		path += 2;
+	parse_query(rest, url, &problem);
+	if (strcmp(scheme, "sqlite") == 0)
+	{
+		if (*path == '\0')
+			return "it names no file";
+		url->dialect = RS_DIALECT_SQLITE;
+		url->database = decode(path, &problem);
+		url->display = rs_print(arena, "sqlite:%s", url->database);
+		return problem;
+	}
+	if (strcmp(scheme, "mysql") != 0 && strcmp(scheme, "mariadb") != 0)
+		return "its scheme is unknown";
+	if (!has_slashes)
+		return "no // follows its scheme";
+	url->dialect = RS_DIALECT_MYSQL;
+	parse_authority(strsep(&path, "/"), url, &problem);
+	url->database = decode_optional(path, &problem);
+	url->display = rs_print(arena, "%s://%s%s%s/%s", scheme, url->user != NULL ? url->user : "",
+							url->user != NULL ? "@" : "", url->host != NULL ? url->host : "",
+							url->database != NULL ? url->database : "");
+	return problem;
 }
 
 bool
 rs_url_parse(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
 {
-	parsing state = {.arena = arena, .url = url, .error = error};
-	part rest = {text, text + strlen(text)};
-	const char *colon = find(rest, ':');
-	const char *mark;
-	size_t scheme_length;
+	char *copy = rs_copy(arena, text);
+	/* A URL has fewer parameters than characters. */
+	size_t room = strlen(text) * sizeof(char *);
+	const char *problem = NULL;
 
-	memset(url, 0, sizeof(*url));
-	if (colon == NULL)
-		return refuse(&state, "it has no scheme");
-	scheme_length = (size_t) (colon - text);
-	if (!parse_scheme(&state, (part){text, colon}))
-		return false;
-	rest.start = colon + 1;
-
-	mark = find(rest, '?');
-	if (mark != NULL)
-	{
-		if (mark + 1 == rest.end)
-			return refuse(&state, "nothing follows the ?");
-		if (!parse_query(&state, (part){mark + 1, rest.end}))
-			return false;
-		rest.end = mark;
-	}
-
-	if (rest.end - rest.start >= 2 && rest.start[0] == '/' && rest.start[1] == '/')
-		rest.start += 2;
-	else if (url->dialect != RS_DIALECT_SQLITE)
-		return refuse(&state, "no // follows its scheme");
-	if (url->dialect == RS_DIALECT_SQLITE)
-	{
-		if (rest.start == rest.end)
-			return refuse(&state, "it names no file");
-	}
-	else
-	{
-		const char *slash = find(rest, '/');
-		part authority = {rest.start, slash != NULL ? slash : rest.end};
-
-		if (!parse_authority(&state, authority))
-			return false;
-		rest.start = slash != NULL ? slash + 1 : rest.end;
-	}
-	if (rest.start != rest.end && !decode(&state, rest, &url->database))
-		return false;
-	return make_display(&state, text, scheme_length);
+	*url = (rs_url){.parameter_names = rs_alloc(arena, room),
+					.parameter_values = rs_alloc(arena, room)};
+	if (!arena->is_exhausted)
+		problem = parse(copy, arena, url);
+	/* The message does not contain the text, which may include a password. */
+	if (problem != NULL)
+		rs_error_set(error, RUSTSTREAM_MISUSE, "",
+					 "Write sqlite:PATH or mysql://user@host/database, with special characters as "
+					 "%XX. On PostgreSQL, use the SQL functions or ruststream work postgres://..",
+					 "invalid database URL: %s", problem);
+	else if (arena->is_exhausted)
+		rs_out_of_memory(error);
+	return problem == NULL && !arena->is_exhausted;
 }
 
 const char *
