@@ -130,7 +130,7 @@ cppcheck:
 		--inline-suppr --suppressions-list=test/cppcheck.suppressions \
 		--error-exitcode=1 --quiet --library=posix -Isrc -D_GNU_SOURCE \
 		-DRS_WITH_SQLITE -DRS_WITH_MYSQL -DRS_WITH_POSTGRES -DRS_WITH_HTTP -DRUSTSTREAM_FAILPOINTS \
-		-DRUSTSTREAM_VERSION='"$(EXTVERSION)"' $(CLIENT_SOURCES)
+		-DRUSTSTREAM_VERSION='"$(EXTVERSION)"' -DRS_ENGINES='""' -DRS_DRIVERS='""' $(CLIENT_SOURCES)
 
 # Compile with clang to get its warnings, and remove the result.  Ignore warnings in the server's
 # headers.

@@ -72,6 +72,7 @@ nav:
       - SQLite: docs/client-sqlite.md
       - MySQL and MariaDB: docs/client-mysql.md
       - PostgreSQL: docs/client-postgresql.md
+      - HTTP handlers: docs/http.md
   - Choosing:
       - Comparison: docs/comparison.md
       - Migrating: docs/migrating.md

@@ -4,17 +4,14 @@
  * The call is a task that commits together with the order.  A worker outside the
  * server makes the call, so no transaction is open while the service answers:
  *
- *     ruststream install postgres:///shop
- *     ruststream describe postgres:///shop outbox --id id --payload payload --headers headers \
- *         --priority priority --attempt attempt --retry-after retry_after --delete-finished
- *     ruststream subscribe postgres:///shop webhook outbox --timeout 30 \
- *         --exec 'curl --fail --json @- -H "Idempotency-Key: $RUSTSTREAM_ID" https://example.com/orders'
- *     ruststream work postgres:///shop
+ *     export RUSTSTREAM_HTTP_SECRET=..
+ *     ruststream work postgres:///shop webhook --url https://example.com/orders --batch-size 20
  *
- * If curl fails, the worker tries again after a growing delay.  A call can arrive
- * twice, for example after a crash, so the service should remember the keys.
+ * If a call fails, the worker tries again after a growing delay.  A call can arrive
+ * twice, for example after a crash, so the service should remember each Idempotency-Key.
  */
-SELECT ruststream.create_queue('outbox');
+SELECT ruststream.create_queue('outbox', form => 'lease');
+SELECT ruststream.subscribe('webhook', 'outbox', handler => NULL);
 
 CREATE TABLE orders (order_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, total numeric);
 

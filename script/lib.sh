@@ -153,6 +153,8 @@ want_build_tools() {
 want_client_tools() {
 	want pkg-config /usr/bin/pkg-config
 	want libjansson-dev /usr/include/jansson.h
+	want libcurl4-openssl-dev /usr/include/*/curl/curl.h
+	want libssl-dev /usr/include/openssl/hmac.h
 }
 
 # The packages for the web page of "ruststream serve", and a browser to test it.

@@ -34,16 +34,18 @@ define_sqlite = -DRS_WITH_SQLITE
 define_mysql = -DRS_WITH_MYSQL
 define_postgres = -DRS_WITH_POSTGRES
 
-# Those that have a driver here and a library on this machine.
+# Those that have a library on this machine.  Only the command line serves PostgreSQL.
 DRIVERS ?= $(foreach name,sqlite mysql postgres,$(shell $(PKG_CONFIG) --exists $(package_$(name)) && echo $(name)))
-PACKAGES = jansson $(foreach name,$(DRIVERS),$(package_$(name)))
+library_drivers = $(filter-out postgres,$(DRIVERS))
+PACKAGES = jansson libcurl libcrypto $(foreach name,$(library_drivers),$(package_$(name)))
 # "ruststream serve" needs a web server.
 HTTP ?= $(shell $(PKG_CONFIG) --exists libmicrohttpd && echo libmicrohttpd)
+program_packages = $(PACKAGES) $(HTTP) $(package_$(filter postgres,$(DRIVERS)))
 
 sources := $(notdir $(wildcard $(source)/core/*.c)) \
-	$(filter-out main%.c driver_%.c,$(notdir $(wildcard $(here)/*.c))) \
+	$(filter-out main%.c work_postgres.c driver_%.c,$(notdir $(wildcard $(here)/*.c))) \
 	$(foreach name,$(DRIVERS),$(notdir $(wildcard $(here)/driver_$(name).c $(here)/driver_$(name)_*.c)))
-program := $(notdir $(wildcard $(here)/main*.c)) \
+program := $(notdir $(wildcard $(here)/main*.c $(DRIVERS:%=$(here)/work_%.c))) \
 	$(filter-out $(if $(HTTP),,serve_serve.c) $(if $(filter postgres,$(DRIVERS)),,serve_postgres.c), \
 		$(patsubst $(serve)/%,serve_%,$(wildcard $(serve)/*.c)))
 headers := $(wildcard $(source)/core/*.h $(here)/*.h)
@@ -55,8 +57,9 @@ serve_headers := $(wildcard $(serve)/*.h) \
 WARNINGS = -Wall -Wextra -pedantic -Wmissing-prototypes -Wstrict-prototypes -Wshadow
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE $(WARNINGS) $(CFLAGS) -fPIC -fvisibility=hidden -pthread \
 	-I$(source) -I$(BUILD) -DRUSTSTREAM_VERSION='"$(VERSION)"' \
+	-DRS_ENGINES='"$(strip $(DRIVERS))"' -DRS_DRIVERS='"$(library_drivers)"' \
 	$(foreach name,$(DRIVERS),$(define_$(name))) $(if $(HTTP),-DRS_WITH_HTTP) \
-	$(shell $(PKG_CONFIG) --cflags $(PACKAGES) $(HTTP)) $(CLIENT_CFLAGS)
+	$(shell $(PKG_CONFIG) --cflags $(program_packages)) $(CLIENT_CFLAGS)
 LIBRARIES = $(shell $(PKG_CONFIG) --libs $(PACKAGES)) -pthread
 
 objects = $(sources:%.c=$(BUILD)/%.o)
@@ -115,8 +118,8 @@ $(BUILD)/libruststream.a: $(objects)
 
 # Against the archive, so that the program runs from where it was built.
 $(BUILD)/ruststream: $(program_objects) $(BUILD)/libruststream.a
-	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) $(LDFLAGS) -o $@ $(program_objects) $(BUILD)/libruststream.a $(LIBRARIES) \
-		$(if $(HTTP),$(shell $(PKG_CONFIG) --libs $(HTTP)))
+	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) $(LDFLAGS) -o $@ $(program_objects) $(BUILD)/libruststream.a \
+		$(shell $(PKG_CONFIG) --libs $(program_packages)) -pthread
 
 # Each time: it has PREFIX in it, which may be another one at install.
 $(BUILD)/ruststream.pc: $(here)/ruststream.pc.in always | $(BUILD)

@@ -17,7 +17,9 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/engine.h"
+#include "client/outside.h"
+
+#include <openssl/evp.h>
 
 /* ----------------------------------------------------------- rows as JSON */
 
@@ -50,18 +52,12 @@ write_json(FILE *out, const char *text, size_t length)
 static void
 write_base64(FILE *out, const unsigned char *bytes, size_t length)
 {
-	static const char digits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+	unsigned char digits[5];
 
 	for (size_t i = 0; i < length; i += 3)
 	{
-		size_t left = length - i;
-		unsigned n = (unsigned) bytes[i] << 16 | (left > 1 ? (unsigned) bytes[i + 1] << 8 : 0) |
-					 (left > 2 ? bytes[i + 2] : 0);
-
-		fputc(digits[n >> 18], out);
-		fputc(digits[n >> 12 & 63], out);
-		fputc(left > 1 ? digits[n >> 6 & 63] : '=', out);
-		fputc(left > 2 ? digits[n & 63] : '=', out);
+		(void) EVP_EncodeBlock(digits, bytes + i, length - i < 3 ? (int) (length - i) : 3);
+		fputs((char *) digits, out);
 	}
 }
 
@@ -94,9 +90,8 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 
 /* Return the rows for the handler, which the caller frees, or NULL if memory is exhausted. */
 char *
-rs_rows_as_json(const rs_claim *claim, bool as_array, size_t *length)
+rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 {
-	bool is_json = strcmp(claim->worker->plan.subscription.decode, "json") == 0;
 	char *text = NULL;
 	FILE *out = open_memstream(&text, length);
 	bool failed;
@@ -104,10 +99,10 @@ rs_rows_as_json(const rs_claim *claim, bool as_array, size_t *length)
 	if (out == NULL)
 		return NULL;
 	fputs(as_array ? "[" : "", out);
-	for (int i = 0; i < claim->given_count; i++)
+	for (int i = 0; i < call->count; i++)
 	{
-		write_row(out, claim->given[i], is_json);
-		fputc(!as_array ? '\n' : i + 1 < claim->given_count ? ',' : ']', out);
+		write_row(out, call->tasks[i], call->has_json);
+		fputc(!as_array ? '\n' : i + 1 < call->count ? ',' : ']', out);
 	}
 	failed = ferror(out) != 0;
 	if (fclose(out) == 0 && !failed)
@@ -160,26 +155,20 @@ read_line(char *line, rs_answer *answer)
 
 /* Read the output of a program: nothing, or an outcome for each row. */
 bool
-rs_read_outcomes(rs_claim *claim, char *output)
+rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 {
 	static const char hint[] =
 		"Print one line with an outcome for each row, in the order of the rows, or print nothing.";
-	rs_session *session = claim->worker->handle->session;
 	int count = 0;
 
 	for (char *line; (line = next_line(&output)) != NULL; count++)
 	{
-		rs_row *row = count < claim->given_count ? (rs_row *) claim->given[count] : NULL;
-
-		if (row == NULL)
-			continue;
-		if (!read_line(line, &row->answer))
-			return rs_raise(session, RUSTSTREAM_DATABASE, "", hint,
-							"the program's output for row %.80s is no outcome: \"%.80s\"",
-							row->delivery.id, line);
-		row->is_answered = true;
+		if (count < call->count && !read_line(line, call->answers[count]))
+			return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
+								"the program's output for row %.80s is no outcome: \"%.80s\"",
+								call->tasks[count]->id, line);
 	}
-	return count == 0 || count == claim->given_count ||
-		   rs_raise(session, RUSTSTREAM_DATABASE, "", hint,
-					"the program printed %d outcomes for %d rows", count, claim->given_count);
+	return count == 0 || count == call->count ||
+		   rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
+						"the program printed %d outcomes for %d rows", count, call->count);
 }

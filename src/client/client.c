@@ -8,9 +8,6 @@
 #include "client/client.h"
 
 #include <stdarg.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <sys/random.h>
 #include <time.h>
 
@@ -33,19 +30,7 @@ ruststream_version(void)
 const char *
 ruststream_drivers(void)
 {
-	static const char names[] = ""
-#ifdef RS_WITH_SQLITE
-								" sqlite"
-#endif
-#ifdef RS_WITH_MYSQL
-								" mysql"
-#endif
-#ifdef RS_WITH_POSTGRES
-								" postgres"
-#endif
-		;
-
-	return names[0] == ' ' ? names + 1 : names;
+	return RS_DRIVERS;
 }
 
 /* ----------------------------------------------------------------- errors */
@@ -170,10 +155,6 @@ open_handle(ruststream *handle, const char *text)
 		url->password = rs_copy(&handle->arena, getenv("RUSTSTREAM_PASSWORD"));
 	if (handle->arena.is_exhausted)
 		return rs_out_of_memory(&handle->error);
-	if (url->dialect == RS_DIALECT_POSTGRESQL)
-		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "",
-							"Call the SQL functions of the schema ruststream.",
-							"the library does not serve PostgreSQL");
 	handle->driver = drivers[url->dialect];
 	if (handle->driver == NULL)
 		return rs_error_set(&handle->error, RUSTSTREAM_UNAVAILABLE, "",

@@ -11,8 +11,8 @@
 #include <pthread.h>
 #include <stdatomic.h>
 
-#include "client/client.h"
 #include "client/failpoint.h"
+#include "client/outside.h"
 
 /* The delivery of one row.  Its memory is the worker's arena. */
 typedef struct rs_row
@@ -34,6 +34,7 @@ typedef struct rs_row
 	rs_answer answer;
 	bool is_answered; /* a row of a batch with an answer of its own */
 	bool is_refused;  /* it did not decode, so the handler does not get it */
+	bool is_released; /* its request was interrupted, so it returns whatever max_attempts says */
 	bool has_error;
 	bool is_told;   /* the error is reported for the whole batch */
 	bool is_lost;   /* its settlement found that this delivery no longer owns the row */
@@ -120,7 +121,7 @@ typedef enum rs_handler_kind
 {
 	RS_HANDLER_CALLBACK,
 	RS_HANDLER_SQL,
-	RS_HANDLER_PROGRAM
+	RS_HANDLER_PROGRAM /* or a URL */
 } rs_handler_kind;
 
 struct ruststream_worker
@@ -133,6 +134,7 @@ struct ruststream_worker
 
 	rs_plan plan;
 	rs_handler_kind kind;
+	void *connections; /* to the subscription's URL */
 	bool is_loaded;
 	bool has_handled; /* a handler has run in the session */
 
@@ -197,10 +199,6 @@ extern void rs_decode(rs_claim *claim);
 extern bool rs_handle(rs_claim *claim);
 extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 
-/* batch_text.c */
-extern char *rs_rows_as_json(const rs_claim *claim, bool as_array, size_t *length);
-extern bool rs_read_outcomes(rs_claim *claim, char *output);
-
 /* settle_row.c */
 extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
@@ -224,35 +222,5 @@ extern void rs_watch_stop(rs_watch *watch, rs_row *row);
 extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
-
-/* -------------------------------------------------------------- program.c */
-
-/* The input of a program for a batch, and its output, which the caller frees. */
-typedef struct rs_program_batch
-{
-	int rows;
-	const char *input;
-	size_t length;
-	char *output; /* terminated; NULL: nothing */
-} rs_program_batch;
-
-/*
- * Run a program as the handler.  The answer contains its errors.  If batch is not NULL, the
- * delivery describes its first row.
- */
-extern void rs_program_run(const char *program, const ruststream_delivery *delivery,
-						   rs_program_batch *batch, rs_watch *watch, rs_answer *answer,
-						   rs_error *error);
-
-/*
- * Return true if the process ignores SIGCHLD.  The system then drops the exit status of each child,
- * so a program that succeeded looks like one that failed.
- */
-extern bool rs_program_ends_unseen(void);
-
-/*
- * Read the answer's delay, a number of seconds up to a hundred years, and return the text after it.
- */
-extern char *rs_program_delay(char *text, rs_answer *answer);
 
 #endif /* RUSTSTREAM_ENGINE_H */

@@ -143,35 +143,73 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 					answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
 }
 
+/* Return true if a program or the requests to a URL must end.  Requests have their own timeouts. */
 static bool
-call_program(rs_claim *claim, rs_session *session, rs_program_batch *batch, rs_answer *answer)
+is_cancelled(void *arg)
 {
-	ruststream_worker *worker = claim->worker;
+	ruststream_worker *worker = arg;
 
-	rs_program_run(worker->plan.subscription.program, claim->given[0],
-				   claim->is_batch ? batch : NULL, &worker->watch, answer, session->error);
-	return !answer->failed && (batch->output == NULL || rs_read_outcomes(claim, batch->output));
+	return rs_is_http(worker->plan.subscription.program) ? atomic_load(&worker->interrupts)
+														 : rs_watch_is_cancelled(&worker->watch);
+}
+
+static bool
+call_outside(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
+{
+	call->answers = rs_alloc(&worker->arena, sizeof(void *) * (size_t) call->count);
+	if (call->answers == NULL)
+		return rs_out_of_memory(error);
+	for (int i = 0; i < call->count; i++)
+	{
+		call->answers[i] = &((rs_row *) call->tasks[i])->answer;
+		((rs_row *) call->tasks[i])->is_answered = true;
+	}
+	if (!rs_is_http(call->program))
+	{
+		answer->failed = !rs_program_run(call, error);
+		answer->undecodable = call->answers[0]->undecodable;
+		return !answer->failed;
+	}
+	rs_http_send(call, &worker->connections);
+	for (int i = 0; i < call->count; i++)
+	{
+		rs_row *row = (rs_row *) call->tasks[i];
+
+		row->is_released = row->answer.failed && is_cancelled(worker);
+		if (!row->is_released)
+			continue;
+		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
+		rs_tell(worker->handle, "subscription \"%s\": released row %s", worker->name,
+				row->delivery.id);
+	}
+	return true;
 }
 
 static bool
 call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
-	rs_handler_kind kind = claim->worker->kind;
-	rs_program_batch batch = {.rows = claim->given_count};
+	ruststream_worker *worker = claim->worker;
+	rs_call call = {
+		.program = worker->plan.subscription.program,
+		.tasks = claim->given,
+		.count = claim->given_count,
+		.is_batch = claim->is_batch,
+		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
+		.timeout = worker->plan.subscription.timeout,
+		.is_cancelled = is_cancelled,
+		.arg = worker,
+	};
 	char *rows = NULL;
+	size_t length;
 	bool done;
 
-	if (kind == RS_HANDLER_CALLBACK)
+	if (worker->kind == RS_HANDLER_CALLBACK)
 		return call_callback(claim, session, answer);
-	if (claim->is_batch)
-	{
-		batch.input = rows = rs_rows_as_json(claim, kind == RS_HANDLER_SQL, &batch.length);
-		if (rows == NULL)
-			return rs_out_of_memory(session->error);
-	}
-	done = kind == RS_HANDLER_SQL ? call_sql(claim, session, rows, answer)
-								  : call_program(claim, session, &batch, answer);
-	free(batch.output);
+	if (worker->kind == RS_HANDLER_PROGRAM)
+		return call_outside(worker, &call, session->error, answer);
+	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)
+		return rs_out_of_memory(session->error);
+	done = call_sql(claim, session, rows, answer);
 	free(rows);
 	return done;
 }

@@ -11,8 +11,6 @@
  */
 #include "client/client.h"
 
-#include <string.h>
-
 /* No database accepts deeper nesting. */
 #define MAX_DEPTH 10000
 

@@ -11,6 +11,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
+#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -18,12 +19,17 @@
 
 /* --------------------------------------------------------------- commands */
 
+/* Return the exit code for a call of the library, and print its error. */
+static int
+finish(const request *asked, const ruststream *db, ruststream_code code)
+{
+	return code == RUSTSTREAM_OK ? EXIT_DONE : show_error(asked, db);
+}
+
 static int
 run_install(const request *asked, ruststream *db)
 {
-	return ruststream_install(db, option_flag(asked, "wal")) == RUSTSTREAM_OK
-			   ? EXIT_DONE
-			   : show_error(asked, db);
+	return finish(asked, db, ruststream_install(db, option_flag(asked, "wal")));
 }
 
 static const option_text install_options[] = {
@@ -54,7 +60,7 @@ run_describe(const request *asked, ruststream *db)
 
 	if (queue.id_column == NULL)
 		return complain(asked, "describe needs --id COLUMN");
-	return ruststream_describe(db, &queue) == RUSTSTREAM_OK ? EXIT_DONE : show_error(asked, db);
+	return finish(asked, db, ruststream_describe(db, &queue));
 }
 
 static const option_text describe_options[] = {
@@ -80,8 +86,7 @@ static const option_text describe_options[] = {
 static int
 run_forget(const request *asked, ruststream *db)
 {
-	return ruststream_forget(db, asked->words[0]) == RUSTSTREAM_OK ? EXIT_DONE
-																   : show_error(asked, db);
+	return finish(asked, db, ruststream_forget(db, asked->words[0]));
 }
 
 /*
@@ -109,7 +114,6 @@ run_subscribe(const request *asked, ruststream *db)
 		.name = asked->words[0],
 		.queue = asked->words[1],
 		.handler = option_value(asked, "handler"),
-		.program = option_value(asked, "exec"),
 		.group_name = option_value(asked, "group"),
 		.transactional = option_value(asked, "transactional"),
 		.dead_letter = option_value(asked, "dead-letter"),
@@ -119,7 +123,8 @@ run_subscribe(const request *asked, ruststream *db)
 		.backoff = option_value(asked, "backoff"),
 	};
 
-	if (!option_number(asked, "workers", 1, 64, &workers) ||
+	if (!option_program(asked, &subscription.program) ||
+		!option_number(asked, "workers", 1, 64, &workers) ||
 		!option_number(asked, "max-attempts", 1, 1000000, &max_attempts) ||
 		!option_number(asked, "batch-size", 1, 10000, &batch_size) ||
 		!option_setting(asked, "retry-delay", &subscription.retry_delay) ||
@@ -131,13 +136,13 @@ run_subscribe(const request *asked, ruststream *db)
 	subscription.workers = (int) workers;
 	subscription.max_attempts = (int) max_attempts;
 	subscription.batch_size = (int) batch_size;
-	return ruststream_subscribe(db, &subscription) == RUSTSTREAM_OK ? EXIT_DONE
-																	: show_error(asked, db);
+	return finish(asked, db, ruststream_subscribe(db, &subscription));
 }
 
 static const option_text subscribe_options[] = {
 	{"handler", "SQL", "SQL that runs for each row; on MySQL also the name of a procedure"},
 	{"exec", "COMMAND", "a program that gets the payload as input and returns an exit status"},
+	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
 	{"group", "NAME", "the group to read; by default the subscription's name"},
 	{"transactional", "on|off",
 	 "off: keep the handler's writes for every outcome; default on, for programs off"},
@@ -159,22 +164,19 @@ static const option_text subscribe_options[] = {
 static int
 run_unsubscribe(const request *asked, ruststream *db)
 {
-	return ruststream_unsubscribe(db, asked->words[0]) == RUSTSTREAM_OK ? EXIT_DONE
-																		: show_error(asked, db);
+	return finish(asked, db, ruststream_unsubscribe(db, asked->words[0]));
 }
 
 static int
 run_pause(const request *asked, ruststream *db)
 {
-	return ruststream_pause(db, asked->words[0]) == RUSTSTREAM_OK ? EXIT_DONE
-																  : show_error(asked, db);
+	return finish(asked, db, ruststream_pause(db, asked->words[0]));
 }
 
 static int
 run_resume(const request *asked, ruststream *db)
 {
-	return ruststream_resume(db, asked->words[0]) == RUSTSTREAM_OK ? EXIT_DONE
-																   : show_error(asked, db);
+	return finish(asked, db, ruststream_resume(db, asked->words[0]));
 }
 
 static int
@@ -194,37 +196,19 @@ static char *
 read_input(size_t *length)
 {
 	char *text = NULL;
-	size_t room = 0;
+	FILE *copy = open_memstream(&text, length);
+	char buffer[65536];
+	size_t got;
 
-	*length = 0;
-	for (;;)
-	{
-		char *larger;
-		size_t got;
-
-		if (room - *length < 2)
-		{
-			room = room == 0 ? 65536 : room * 2;
-			larger = realloc(text, room);
-			if (larger == NULL)
-			{
-				free(text);
-				return NULL;
-			}
-			text = larger;
-		}
-		got = fread(text + *length, 1, room - *length - 1, stdin);
-		*length += got;
-		if (got == 0)
-			break;
-	}
-	if (ferror(stdin))
-	{
-		free(text);
+	if (copy == NULL)
 		return NULL;
-	}
-	text[*length] = '\0';
-	return text;
+	while ((got = fread(buffer, 1, sizeof(buffer), stdin)) > 0 &&
+		   fwrite(buffer, 1, got, copy) == got)
+		continue;
+	if (fclose(copy) == 0 && got == 0 && !ferror(stdin))
+		return text;
+	free(text);
+	return NULL;
 }
 
 static int
@@ -275,6 +259,11 @@ static const option_text work_options[] = {
 	{"grace", "TIME", "time for running handlers after SIGTERM; default 30s"},
 	{"trace", NULL, "print each step of each delivery"},
 	{"progress", NULL, "with --drain: report the progress each second; default on a terminal"},
+	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},
+	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
+	{"workers", "N", "PostgreSQL: number of sessions, for each name; default 1"},
+	{"batch-size", "N", "PostgreSQL: tasks per program, or parallel requests per session"},
+	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
 	{NULL, NULL, NULL}};
 
 #ifndef RS_WITH_HTTP
@@ -298,38 +287,45 @@ static const option_text no_options[] = {{NULL, NULL, NULL}};
 
 static const command commands[] = {
 	{"install", "", 0, 0, "create or upgrade ruststream's tables in a database",
-	 "install sqlite:app.db --wal", install_options, run_install, false},
+	 "install sqlite:app.db --wal", install_options, run_install,
+	 "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
 	{"describe", "TABLE", 1, 1, "make a table a queue, and name its columns",
 	 "describe sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
 	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",
-	 describe_options, run_describe, false},
+	 describe_options, run_describe, "SELECT ruststream.attach_queue('TABLE', 'ID COLUMN', ..)"},
 	{"forget", "TABLE", 1, 1, "delete the description of a table; the table remains",
-	 "forget sqlite:app.db email", no_options, run_forget, false},
+	 "forget sqlite:app.db email", no_options, run_forget,
+	 "SELECT ruststream.detach_queue('TABLE')"},
 	{"subscribe", "NAME TABLE", 2, 2, "register a handler for the rows of a table",
 	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent VALUES (:payload)\"\n"
 	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
-	 "  ruststream subscribe postgres://app@/shop mailer email --exec ./send-mail --timeout 1m",
-	 subscribe_options, run_subscribe, false},
+	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
+	 subscribe_options, run_subscribe,
+	 "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL)"},
 	{"unsubscribe", "NAME", 1, 1, "delete a subscription; the rows remain",
-	 "unsubscribe sqlite:app.db mailer", no_options, run_unsubscribe, false},
+	 "unsubscribe sqlite:app.db mailer", no_options, run_unsubscribe,
+	 "SELECT ruststream.unsubscribe('NAME')"},
 	{"pause", "NAME", 1, 1, "stop the deliveries of a subscription", "pause sqlite:app.db mailer",
-	 no_options, run_pause, false},
+	 no_options, run_pause, "SELECT ruststream.pause('NAME')"},
 	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
-	 "resume sqlite:app.db mailer", no_options, run_resume, false},
+	 "resume sqlite:app.db mailer", no_options, run_resume, "SELECT ruststream.resume('NAME')"},
 	{"redrive", "NAME [ID]", 1, 2,
 	 "move a subscription's dead letters, or one, back into its queue",
-	 "redrive sqlite:app.db mailer", no_options, run_redrive, false},
-	{"work", "[NAME ..]", 0, MAX_WORDS, "run workers until SIGTERM or SIGINT",
-	 "work @/etc/shop/database-url mailer --grace 1m", work_options, run_work, true},
+	 "redrive sqlite:app.db mailer", no_options, run_redrive,
+	 "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
+	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
+	 "work @/etc/shop/database-url mailer --grace 1m\n"
+	 "  ruststream work postgres://app@/shop mailer --exec ./send-mail --workers 4",
+	 work_options, run_work, NULL},
 	{"publish", "TABLE [PAYLOAD]", 1, 2, "insert a row (- reads the payload from standard input)",
 	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
-	 run_publish, false},
+	 run_publish, "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
-	 "status sqlite:app.db", no_options, show_status, false},
+	 "status sqlite:app.db", no_options, show_status, "SELECT * FROM ruststream.status"},
 	{"serve", "", 0, 0, "show the subscriptions on a web page, and to monitoring",
-	 "serve postgres://shop@/shop --allow-actions", serve_options, run_serve, true},
+	 "serve postgres://shop@/shop --allow-actions", serve_options, run_serve, NULL},
 	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
-	 no_options, run_top, true},
+	 no_options, run_top, NULL},
 };
 
 #define COMMAND_COUNT ((int) (sizeof(commands) / sizeof(commands[0])))
@@ -358,7 +354,7 @@ print_help(const char *program)
 		   "Exit status: 0 success; 1 an error of the database or the system; 2 wrong usage;\n3 "
 		   "not found; 4 invalid description or setting; 5 no connection, or not installed;\n6 the "
 		   "database stayed locked.\n",
-		   ruststream_drivers());
+		   RS_ENGINES);
 }
 
 static void
@@ -381,14 +377,11 @@ print_command_help(const char *program, const command *one)
 	printf("\nExample:\n  %s %s\n", program, one->example);
 	if (strcmp(one->name, "subscribe") == 0)
 		printf(
-			"\nSQL may use :id, :payload, :attempt and :headers. No answer is ack; others are, on "
-			"SQLite\n"
-			"  and PostgreSQL, SELECT ruststream_retry_after(30) (also ruststream_retry, "
-			"_discard,\n"
-			"  _dead_letter, _undecodable; a reason may be the last argument), and on MySQL\n"
-			"  SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a procedure's "
-			"OUT\n"
-			"  parameters outcome, delay and reason.\n"
+			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"
+			"  SQLite: SELECT ruststream_retry_after(30), or ruststream_retry, _discard,\n"
+			"  _dead_letter or _undecodable; a reason may be the last argument.\n"
+			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
+			"  procedure's OUT parameters outcome, delay and reason.\n"
 			"With --batch-size :payload is an array in JSON of the rows' id, attempt, headers and\n"
 			"  payload; a program gets these on a line each, and may print an outcome for each.\n"
 			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
@@ -480,6 +473,28 @@ option_number(const request *asked, const char *name, int64_t least, int64_t mos
 	return false;
 }
 
+bool
+option_program(const request *asked, const char **result)
+{
+	const char *url = option_value(asked, "url");
+
+	*result = url != NULL ? url : option_value(asked, "exec");
+	if (url != NULL && option_flag(asked, "exec"))
+		(void) complain(asked, "--exec and --url cannot be combined");
+	else if (url != NULL && strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
+		(void) complain(asked, "--url must begin with http:// or https://");
+	else
+		return true;
+	return false;
+}
+
+bool
+is_postgres(const request *asked)
+{
+	return strncmp(asked->url, "postgres://", 11) == 0 ||
+		   strncmp(asked->url, "postgresql://", 13) == 0;
+}
+
 /* The result of getopt_long for --json, which is no letter. */
 #define JSON 999
 
@@ -533,15 +548,8 @@ parse(request *asked, int argc, char **argv, int *result)
 	}
 	if (optind < argc)
 		asked->url = argv[optind++];
-	for (; optind < argc; optind++)
-	{
-		if (asked->word_count == MAX_WORDS)
-		{
-			*result = complain(asked, "too many arguments");
-			return false;
-		}
-		asked->words[asked->word_count++] = argv[optind];
-	}
+	asked->words = argv + optind;
+	asked->word_count = argc - optind;
 	if (asked->url == NULL)
 		*result = complain(asked, "%s needs a database's URL", asked->command->name);
 	else if (asked->word_count < asked->command->least_words)
@@ -615,7 +623,19 @@ run(request *asked)
 	ruststream *db = NULL;
 	int result;
 
-	if (asked->command->opens_by_itself)
+	if (is_postgres(asked) && asked->command->sql != NULL)
+	{
+		print_error(asked, EXIT_USAGE, "on PostgreSQL, use SQL instead of this command",
+					asked->command->sql, "");
+		return EXIT_USAGE;
+	}
+#ifndef RS_WITH_POSTGRES
+	if (is_postgres(asked))
+		return fail_with(
+			asked, EXIT_NO_DATABASE,
+			"this program was built without libpq: install libpq-dev and build it again");
+#endif
+	if (asked->command->sql == NULL)
 		return asked->command->run(asked, NULL);
 	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK)
 		result = show_error(asked, db);
@@ -682,7 +702,7 @@ main(int argc, char **argv)
 		asked.json |= strcmp(argv[i], "--json") == 0;
 	if (strcmp(name, "--version") == 0 || strcmp(name, "version") == 0)
 	{
-		printf("ruststream %s (%s)\n", ruststream_version(), ruststream_drivers());
+		printf("ruststream %s (%s)\n", ruststream_version(), RS_ENGINES);
 		return end(&asked, EXIT_DONE);
 	}
 	if (strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 || strcmp(name, "-h") == 0)

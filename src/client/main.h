@@ -2,7 +2,7 @@
  *
  * main.h
  *	  What the files of the command line share.  They know the library by
- *	  ruststream.h alone.
+ *	  ruststream.h alone, except that work_postgres.c uses outside.h.
  *
  *	main.c		the commands, their options and their help
  *	main_work.c	work: threads and signals
@@ -12,6 +12,9 @@
  */
 #ifndef RUSTSTREAM_MAIN_H
 #define RUSTSTREAM_MAIN_H
+
+#include <pthread.h>
+#include <stdatomic.h>
 
 #include "client/ruststream.h"
 
@@ -36,7 +39,6 @@ typedef struct option_text
 } option_text;
 
 #define MAX_OPTIONS 32
-#define MAX_WORDS 64
 
 /* What was asked for. */
 typedef struct request
@@ -44,7 +46,7 @@ typedef struct request
 	const struct command *command;
 	const char *program;
 	const char *url;
-	const char *words[MAX_WORDS]; /* behind the URL */
+	char *const *words; /* behind the URL */
 	int word_count;
 	const char *values[MAX_OPTIONS]; /* by the command's options; NULL: not given */
 	bool json;
@@ -60,7 +62,8 @@ typedef struct command
 	const char *example; /* without the program's name; lines */
 	const option_text *options;
 	int (*run)(const request *asked, ruststream *db);
-	bool opens_by_itself; /* db is NULL */
+	const char
+		*sql; /* replaces the command on PostgreSQL; NULL: it connects itself and gets no db */
 } command;
 
 /* Return an option's value, "" for a flag, or NULL if it is not given. */
@@ -70,8 +73,14 @@ extern bool option_flag(const request *asked, const char *name);
 extern bool option_duration(const request *asked, const char *name, int64_t *result);
 extern bool option_number(const request *asked, const char *name, int64_t least, int64_t most,
 						  int64_t *result);
+/* Read --exec or --url, or NULL if neither is given. */
+extern bool option_program(const request *asked, const char **result);
+extern bool is_postgres(const request *asked);
 
 /* main_show.c */
+/* Print an error as text or as JSON.  hint and state may be empty. */
+extern void print_error(const request *asked, int code, const char *message, const char *hint,
+						const char *state);
 extern int exit_code(ruststream_code code);
 /* Print the handle's error and return its exit code. */
 extern int show_error(const request *asked, const ruststream *db);
@@ -92,7 +101,34 @@ extern int complain(const request *asked, const char *format, ...)
 	__attribute__((format(printf, 2, 3)));
 
 /* main_work.c */
+typedef enum work_stage
+{
+	STAGE_RUNNING,
+	STAGE_STOPPING, /* handlers may finish */
+	STAGE_INTERRUPTED
+} work_stage;
+
+typedef struct work_thread
+{
+	struct work_thread *next;
+	const request *asked;
+	pthread_t thread;
+	bool is_started;
+	int code;                  /* its exit code */
+	char problem[1024];        /* the last one that it has reported */
+	ruststream_worker *worker; /* SQLite and MySQL: while it runs */
+	_Atomic int64_t delivered; /* in addition to the counts of that worker */
+	_Atomic int64_t failed;
+	char name[]; /* of the subscription; on PostgreSQL, "" means all */
+} work_thread;
+
+extern _Atomic work_stage stage;
 extern int run_work(const request *asked, ruststream *db);
+/* Remember a thread's problem, and return true if it differs from the previous one. */
+extern bool is_new_problem(work_thread *me, const char *message);
+
+/* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
+extern int work_postgres(work_thread *thread, bool only_checks);
 
 /* src/serve */
 extern int run_serve(const request *asked, ruststream *db);

@@ -87,8 +87,7 @@ print_json(FILE *to, json_t *value)
 	json_decref(value);
 }
 
-/* Print an error as text or as JSON. hint and state may be empty. */
-static void
+void
 print_error(const request *asked, int code, const char *message, const char *hint,
 			const char *state)
 {

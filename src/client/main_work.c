@@ -1,382 +1,324 @@
 /*-------------------------------------------------------------------------
  *
  * main_work.c
- *	  ruststream work: a thread, with a handle of its own, for each worker of each
- *	  subscription.
+ *	  ruststream work: a thread with a connection of its own for each worker.
  *
- * The main thread takes the signals.  The first SIGTERM, SIGINT or SIGHUP stops claiming and lets
- * handlers finish; after the grace period, or at the second, they are interrupted and their rows
- * released.  What then does not end within half a minute, or by the third signal, is left.  A
- * thread that is done wakes the main one by a signal, too.
+ * The main thread receives the signals.  The first SIGTERM, SIGINT or SIGHUP stops claiming and
+ * lets handlers finish.  After the grace period, or at the second signal, the handlers are
+ * interrupted and their rows released.  The process exits half a minute later, or at the third
+ * signal, even if workers are still running.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/main.h"
 
-#include <errno.h>
 #include <malloc.h>
-#include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/time.h>
 #include <sys/wait.h>
-#include <time.h>
 #include <unistd.h>
 
 #define DEFAULT_GRACE 30000
-#define TICK_MS 100
 /* The time that interrupted workers have to end, including killed programs and waits for locks. */
 #define LEAVE_SECONDS 30
 /* A worker's thread reports to the main thread that it has finished. */
 #define SIGNAL_DONE SIGUSR1
 
-struct crew;
+/* The list does not change while the threads run. */
+static work_thread *threads;
+static bool has_several_subscriptions;
+static atomic_int running_count;
+/* Guards the field worker of all threads. */
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 
-typedef struct hand
-{
-	struct crew *crew;
-	pthread_t thread;
-	bool is_started;
-	char *name; /* the subscription */
+_Atomic work_stage stage;
 
-	/* The crew's mutex guards these fields. */
-	ruststream_worker *worker; /* while it runs */
-	bool is_done;
-	int code; /* its exit code */
-	int64_t delivered;
-	int64_t failed;
-} hand;
-
-typedef struct crew
-{
-	const request *asked;
-	pthread_t overseer; /* the main thread */
-	bool drains;
-	bool names_subscriptions; /* for the trace, if there are several subscriptions */
-	hand *hands;
-	int count;
-	int room;
-	bool is_exhausted;
-	sigset_t signals; /* the signals that end the process; they are blocked, and the main thread
-						 waits for them */
-
-	pthread_mutex_t mutex; /* guards the following fields, and some of each hand */
-	bool stops;
-	bool interrupts;
-} crew;
-
-/* ------------------------------------------------------------------- hands */
+/* --------------------------------------------------------------- a worker */
 
 static void
 print_trace(void *arg, const char *text)
 {
-	const hand *me = arg;
+	const work_thread *me = arg;
 
-	if (me->crew->names_subscriptions)
+	if (has_several_subscriptions)
 		printf("%s: %s\n", me->name, text);
 	else
 		printf("%s\n", text);
 	fflush(stdout);
 }
 
+/* Register this thread's worker so that it can be stopped.  NULL unregisters it. */
 static void
-print_notice(void *arg, const char *text)
+set_worker(work_thread *me, ruststream_worker *worker)
 {
-	const hand *me = arg;
+	int64_t delivered = 0;
+	int64_t failed = 0;
 
-	show_notice((void *) (uintptr_t) me->crew->asked, text);
-}
-
-/*
- * Register this thread's worker so that it can be stopped.  If a stop was already requested, stop
- * it now.  NULL unregisters it.
- */
-static void
-show_worker(hand *me, ruststream_worker *worker)
-{
-	pthread_mutex_lock(&me->crew->mutex);
-	if (worker == NULL && me->worker != NULL)
-		ruststream_worker_counts(me->worker, &me->delivered, &me->failed);
+	pthread_mutex_lock(&mutex);
+	if (me->worker != NULL)
+		ruststream_worker_counts(me->worker, &delivered, &failed);
+	me->delivered += delivered;
+	me->failed += failed;
 	me->worker = worker;
-	if (worker != NULL && me->crew->stops)
-		ruststream_worker_stop(worker);
-	if (worker != NULL && me->crew->interrupts)
-		ruststream_worker_interrupt(worker);
-	pthread_mutex_unlock(&me->crew->mutex);
+	pthread_mutex_unlock(&mutex);
 }
 
-static bool
-is_stopping(crew *all)
+bool
+is_new_problem(work_thread *me, const char *message)
 {
-	bool stops;
+	bool is_new = strcmp(me->problem, message) != 0;
 
-	pthread_mutex_lock(&all->mutex);
-	stops = all->stops;
-	pthread_mutex_unlock(&all->mutex);
-	return stops;
+	(void) snprintf(me->problem, sizeof(me->problem), "%s", message);
+	return is_new;
 }
 
-/* Open a worker and run it once.  Return the exit code. */
+/* Connect, and deliver until the worker is stopped or cannot continue.  Return the exit code. */
 static int
-work_once(hand *me, char *said, size_t size)
+work_once(work_thread *me)
 {
-	const request *asked = me->crew->asked;
 	ruststream *db;
 	ruststream_worker *worker = NULL;
-	ruststream_code code = ruststream_open(asked->url, &db);
-	int result = EXIT_DONE;
+	ruststream_code code;
 
+#ifdef RS_WITH_POSTGRES
+	if (is_postgres(me->asked))
+		return work_postgres(me, false);
+#endif
+	code = ruststream_open(me->asked->url, &db);
 	if (db == NULL)
-		return EXIT_FAILED;
-	ruststream_on_notice(db, print_notice, me);
-	if (option_flag(asked, "trace"))
+		return show_error(me->asked, NULL);
+	ruststream_on_notice(db, show_notice, (void *) (uintptr_t) me->asked);
+	if (option_flag(me->asked, "trace"))
 		ruststream_on_trace(db, print_trace, me);
 	if (code == RUSTSTREAM_OK)
 		code = ruststream_worker_open(db, me->name, NULL, NULL, &worker);
-	if (code == RUSTSTREAM_OK)
-	{
-		show_worker(me, worker);
-		code =
-			ruststream_worker_run(worker, me->crew->drains ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER);
-	}
-	if (code != RUSTSTREAM_OK && strcmp(said, ruststream_message(db)) != 0)
-	{
-		result = show_error(asked, db);
-		(void) snprintf(said, size, "%s", ruststream_message(db));
-	}
-	else
-		result = exit_code(code);
-	show_worker(me, NULL);
+	set_worker(me, worker);
+	if (code == RUSTSTREAM_OK && stage == STAGE_RUNNING)
+		code = ruststream_worker_run(worker, option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN
+																			 : RUSTSTREAM_FOREVER);
+	if (code != RUSTSTREAM_OK && is_new_problem(me, ruststream_message(db)))
+		(void) show_error(me->asked, db);
+	set_worker(me, NULL);
 	ruststream_worker_close(worker);
 	ruststream_close(db);
-	return result;
+	return exit_code(code);
 }
 
-/* Report a problem once, and try again each second. */
+/* Run a worker.  After a problem, try again each second. */
 static void *
-work_on(void *arg)
+run_thread(void *arg)
 {
-	hand *me = arg;
-	char said[1024] = "";
-	int code = work_once(me, said, sizeof(said));
+	work_thread *me = arg;
 
-	while (code != EXIT_DONE && code != EXIT_NOT_FOUND && !me->crew->drains &&
-		   !is_stopping(me->crew))
+	while (stage == STAGE_RUNNING)
 	{
-		const struct timespec second = {.tv_sec = 1};
-
-		(void) nanosleep(&second, NULL);
-		if (!is_stopping(me->crew))
-			code = work_once(me, said, sizeof(said));
+		me->code = work_once(me);
+		if (me->code == EXIT_DONE || me->code == EXIT_NOT_FOUND || option_flag(me->asked, "drain"))
+			break;
+		(void) sleep(1);
 	}
-	pthread_mutex_lock(&me->crew->mutex);
-	me->code = code;
-	me->is_done = true;
-	pthread_mutex_unlock(&me->crew->mutex);
-	(void) pthread_kill(me->crew->overseer, SIGNAL_DONE);
+	running_count--;
+	(void) kill(getpid(), SIGNAL_DONE);
 	return NULL;
 }
 
-/* --------------------------------------------------------------- the crew */
+/* -------------------------------------------------------- choosing workers */
 
 static void
-add_hands(void *arg, const char *name, int workers)
+add_threads(const request *asked, const char *name, int64_t count)
 {
-	crew *all = arg;
-	bool wanted = all->asked->word_count == 0;
-
-	for (int i = 0; i < all->asked->word_count; i++)
-		wanted = wanted || strcmp(all->asked->words[i], name) == 0;
-	/*
-	 * 0 means that the subscription is only drained.  A negative number means that another program
-	 * serves it with a callback.
-	 */
-	if (workers == 0 && all->drains)
-		workers = 1;
-	if (workers <= 0 && all->asked->word_count > 0)
-		workers = 1;
-	for (int i = 0; wanted && i < workers; i++)
+	has_several_subscriptions |= threads != NULL && count > 0;
+	for (; count > 0; count--)
 	{
-		if (all->count == all->room)
-		{
-			int room = all->room == 0 ? 16 : all->room * 2;
-			hand *hands = realloc(all->hands, sizeof(hand) * (size_t) room);
+		work_thread *one = calloc(1, sizeof(work_thread) + strlen(name) + 1);
 
-			if (hands == NULL)
-			{
-				all->is_exhausted = true;
-				return;
-			}
-			all->hands = hands;
-			all->room = room;
-		}
-		memset(&all->hands[all->count], 0, sizeof(hand));
-		all->hands[all->count].name = strdup(name);
-		if (all->hands[all->count].name == NULL)
-		{
-			all->is_exhausted = true;
-			return;
-		}
-		all->count++;
+		if (one == NULL)
+			exit(show_error(asked, NULL));
+		strcpy(one->name, name);
+		one->asked = asked;
+		one->next = threads;
+		threads = one;
 	}
-}
-
-/* Read from the database which subscriptions need workers. */
-static int
-gather(crew *all)
-{
-	ruststream *db;
-	int result = EXIT_DONE;
-
-	if (ruststream_open(all->asked->url, &db) != RUSTSTREAM_OK ||
-		ruststream_each_subscription(db, add_hands, all) != RUSTSTREAM_OK)
-		result = show_error(all->asked, db);
-	ruststream_close(db);
-	if (result == EXIT_DONE && all->is_exhausted)
-		return show_error(all->asked, NULL);
-	for (int n = 0; n < all->asked->word_count && result == EXIT_DONE; n++)
-	{
-		bool found = false;
-
-		for (int i = 0; i < all->count; i++)
-			found = found || strcmp(all->hands[i].name, all->asked->words[n]) == 0;
-		if (!found)
-			result = fail_with(all->asked, EXIT_NOT_FOUND, "there is no subscription \"%s\"",
-							   all->asked->words[n]);
-	}
-	for (int i = 1; i < all->count; i++)
-		all->names_subscriptions |= strcmp(all->hands[i].name, all->hands[0].name) != 0;
-	return result;
-}
-
-static void
-stop_all(crew *all, bool interrupts)
-{
-	pthread_mutex_lock(&all->mutex);
-	all->stops = true;
-	all->interrupts |= interrupts;
-	for (int i = 0; i < all->count; i++)
-	{
-		if (all->hands[i].worker == NULL)
-			continue;
-		if (interrupts)
-			ruststream_worker_interrupt(all->hands[i].worker);
-		else
-			ruststream_worker_stop(all->hands[i].worker);
-	}
-	pthread_mutex_unlock(&all->mutex);
-}
-
-/* Print the progress.  Return true if all workers have finished. */
-static bool
-take_stock(crew *all, int64_t *delivered, int64_t *failed)
-{
-	bool done = true;
-
-	*delivered = 0;
-	*failed = 0;
-	pthread_mutex_lock(&all->mutex);
-	for (int i = 0; i < all->count; i++)
-	{
-		hand *one = &all->hands[i];
-
-		if (one->worker != NULL)
-			ruststream_worker_counts(one->worker, &one->delivered, &one->failed);
-		*delivered += one->delivered;
-		*failed += one->failed;
-		done = done && (one->is_done || !one->is_started);
-	}
-	pthread_mutex_unlock(&all->mutex);
-	return done;
-}
-
-static int64_t
-clock_ms(void)
-{
-	struct timespec now;
-
-	(void) clock_gettime(CLOCK_MONOTONIC, &now);
-	return (int64_t) now.tv_sec * 1000 + now.tv_nsec / 1000000;
 }
 
 /*
- * Interrupt all workers in a separate thread, because this can block if a server does not answer.
- * The thread ends with the process.
+ * Add the threads of a subscription if it is to be served.  0 workers means that it is only
+ * drained, and a negative number that another program serves it with a callback.
  */
-static void *
-leave_at_last(void *arg)
+static void
+add_subscription(void *arg, const char *name, int workers)
 {
-	const crew *all = arg;
-	const struct timespec limit = {.tv_sec = LEAVE_SECONDS};
+	const request *asked = arg;
+	bool is_named = false;
 
-	while (sigtimedwait(&all->signals, NULL, &limit) == -1 && errno == EINTR)
-		continue;
-	fprintf(stderr,
-			"%s: exiting before all workers have ended; uncommitted work is undone, and leases "
-			"expire\n",
-			all->asked->program);
+	for (int i = 0; i < asked->word_count; i++)
+		is_named |= strcmp(asked->words[i], name) == 0;
+	if (is_named)
+		add_threads(asked, name, workers > 0 ? workers : 1);
+	else if (asked->word_count == 0)
+		add_threads(asked, name, workers == 0 && option_flag(asked, "drain") ? 1 : workers);
+}
+
+/* Read from our tables which subscriptions need workers.  Return an exit code. */
+static int
+choose_from_tables(const request *asked)
+{
+	static const char *const settings[] = {"exec", "url", "workers", "batch-size", "timeout"};
+	ruststream *db;
+	int result = EXIT_DONE;
+
+	for (size_t i = 0; i < sizeof(settings) / sizeof(settings[0]); i++)
+	{
+		if (option_flag(asked, settings[i]))
+			return complain(asked, "on SQLite and MySQL, --%s is an option of subscribe",
+							settings[i]);
+	}
+	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK ||
+		ruststream_each_subscription(db, add_subscription, (void *) (uintptr_t) asked) !=
+			RUSTSTREAM_OK)
+		result = show_error(asked, db);
+	ruststream_close(db);
+	for (int i = 0; i < asked->word_count && result == EXIT_DONE; i++)
+	{
+		const work_thread *one = threads;
+
+		while (one != NULL && strcmp(one->name, asked->words[i]) != 0)
+			one = one->next;
+		if (one == NULL)
+			result = fail_with(asked, EXIT_NOT_FOUND, "there is no subscription \"%s\"",
+							   asked->words[i]);
+	}
+	return result;
+}
+
+/* On PostgreSQL, the arguments choose the workers.  Check them, and return an exit code. */
+static int
+choose_from_arguments(const request *asked)
+{
+	int64_t workers = 1;
+	int result = option_number(asked, "workers", 1, 64, &workers) ? EXIT_DONE : EXIT_USAGE;
+
+	for (int i = 0; (i == 0 || i < asked->word_count) && result == EXIT_DONE; i++)
+	{
+		add_threads(asked, asked->word_count > 0 ? asked->words[i] : "", workers);
+#ifdef RS_WITH_POSTGRES
+		result = work_postgres(threads, true);
+#endif
+	}
+	return result;
+}
+
+/* --------------------------------------------------------- the main thread */
+
+static void
+set_stage(work_stage next)
+{
+	pthread_mutex_lock(&mutex);
+	stage = next;
+	for (work_thread *one = threads; one != NULL; one = one->next)
+	{
+		if (one->worker != NULL && next == STAGE_INTERRUPTED)
+			ruststream_worker_interrupt(one->worker);
+		else if (one->worker != NULL)
+			ruststream_worker_stop(one->worker);
+	}
+	pthread_mutex_unlock(&mutex);
+}
+
+static void
+print_counts(const request *asked, bool is_final)
+{
+	int64_t all_delivered = 0;
+	int64_t all_failed = 0;
+
+	/* Only the server knows the deliveries of its own functions. */
+	if (is_postgres(asked) && !option_flag(asked, "exec") && !option_flag(asked, "url"))
+		return;
+	pthread_mutex_lock(&mutex);
+	for (const work_thread *one = threads; one != NULL; one = one->next)
+	{
+		int64_t delivered = 0;
+		int64_t failed = 0;
+
+		if (one->worker != NULL)
+			ruststream_worker_counts(one->worker, &delivered, &failed);
+		all_delivered += one->delivered + delivered;
+		all_failed += one->failed + failed;
+	}
+	pthread_mutex_unlock(&mutex);
+	if (is_final)
+		show_counts(asked, all_delivered, all_failed);
+	else
+		fprintf(stderr, "%s: %lld delivered so far, %lld failed\n", asked->program,
+				(long long) all_delivered, (long long) all_failed);
+}
+
+/* Wait for a signal.  Return false if all workers have finished first. */
+static bool
+await_signal(const request *asked, sigset_t signals)
+{
+	const struct timespec second = {.tv_sec = 1};
+	bool shows_progress = option_flag(asked, "drain") && !asked->json &&
+						  (option_flag(asked, "progress") || isatty(STDERR_FILENO));
+
+	sigaddset(&signals, SIGNAL_DONE);
+	while (running_count > 0)
+	{
+		int caught = sigtimedwait(&signals, NULL, &second);
+
+		if (caught > 0 && caught != SIGNAL_DONE)
+			return true;
+		if (caught < 0 && shows_progress)
+			print_counts(asked, false);
+	}
+	return false;
+}
+
+static void
+leave(int caught)
+{
+	static const char text[] = "ruststream: exiting before all workers have ended; uncommitted "
+							   "work is undone, and leases expire\n";
+
+	(void) caught;
+	(void) !write(STDERR_FILENO, text, sizeof(text) - 1);
 	_exit(EXIT_FAILED);
 }
 
+/* Take the workers through the stages.  SIGALRM ends a stage like each of the other signals. */
 static void
-interrupt_all(crew *all)
+oversee(const request *asked, const sigset_t *signals, int64_t grace)
 {
-	pthread_t leaving;
+	/* A timer of zero would never expire. */
+	const struct itimerval timer = {.it_value = {grace / 1000, grace % 1000 * 1000 + 1}};
 
-	if (pthread_create(&leaving, NULL, leave_at_last, all) == 0)
-		(void) pthread_detach(leaving);
-	stop_all(all, true);
-}
+	if (!await_signal(asked, *signals))
+		return;
+	set_stage(STAGE_STOPPING);
+	fprintf(stderr, "%s: stopping; handlers have %lld ms to finish\n", asked->program,
+			(long long) grace);
+	(void) setitimer(ITIMER_REAL, &timer, NULL);
+	if (!await_signal(asked, *signals))
+		return;
 
-/* Wait for signals, and for the end of all workers. */
-static void
-oversee(crew *all, int64_t grace)
-{
-	const struct timespec tick = {.tv_nsec = TICK_MS * 1000000L};
-	bool shows_progress = all->drains && !all->asked->json &&
-						  (option_flag(all->asked, "progress") || isatty(STDERR_FILENO));
-	int64_t deadline = 0;
-	int64_t next_progress = clock_ms() + 1000;
-	int64_t delivered;
-	int64_t failed;
-	sigset_t any = all->signals;
-	sigset_t done;
-
-	sigaddset(&any, SIGNAL_DONE);
-	sigemptyset(&done);
-	sigaddset(&done, SIGNAL_DONE);
-	while (!take_stock(all, &delivered, &failed))
+	/* Use a signal handler, because interrupting blocks if a server does not answer. */
+	(void) alarm(LEAVE_SECONDS);
+	for (int number = 1; number < NSIG; number++)
 	{
-		/* Another thread handles the following signals. */
-		int caught = sigtimedwait(all->interrupts ? &done : &any, NULL, &tick);
-
-		if (caught == SIGNAL_DONE)
-			continue;
-		if (caught > 0 && deadline == 0)
-		{
-			fprintf(stderr, "%s: stopping; handlers have %lld ms to finish\n", all->asked->program,
-					(long long) grace);
-			stop_all(all, false);
-			deadline = clock_ms() + grace;
-		}
-		else if (!all->interrupts && (caught > 0 || (deadline != 0 && clock_ms() >= deadline)))
-			interrupt_all(all);
-		if (shows_progress && clock_ms() >= next_progress)
-		{
-			fprintf(stderr, "%s: %lld delivered so far, %lld failed\n", all->asked->program,
-					(long long) delivered, (long long) failed);
-			next_progress += 1000;
-		}
+		if (sigismember(signals, number) == 1)
+			(void) signal(number, leave);
 	}
+	pthread_sigmask(SIG_UNBLOCK, signals, NULL);
+	set_stage(STAGE_INTERRUPTED);
 }
 
 static int
-start_and_oversee(crew *all, int64_t grace)
+run_threads(const request *asked, int64_t grace)
 {
-	int64_t delivered;
-	int64_t failed;
-	sigset_t blocked;
+	sigset_t signals;
 	struct sigaction hangup;
 	int result = EXIT_DONE;
 
@@ -387,41 +329,34 @@ start_and_oversee(crew *all, int64_t grace)
 	 */
 	(void) mallopt(M_TRIM_THRESHOLD, 16 * 1024 * 1024);
 #endif
-	sigemptyset(&all->signals);
-	sigaddset(&all->signals, SIGTERM);
-	sigaddset(&all->signals, SIGINT);
+	sigemptyset(&signals);
+	sigaddset(&signals, SIGTERM);
+	sigaddset(&signals, SIGINT);
+	sigaddset(&signals, SIGALRM);
 	/* The terminal was closed. nohup makes the process ignore this signal. */
 	if (sigaction(SIGHUP, NULL, &hangup) == 0 && hangup.sa_handler != SIG_IGN)
-		sigaddset(&all->signals, SIGHUP);
-	blocked = all->signals;
-	sigaddset(&blocked, SIGNAL_DONE);
-	all->overseer = pthread_self();
-	/* Some supervisors ignore this signal.  Then the exit status of programs would be lost. */
-	(void) signal(SIGCHLD, SIG_DFL);
+		sigaddset(&signals, SIGHUP);
 	/* Block the signals for all threads.  The main thread receives them when it is ready. */
-	pthread_sigmask(SIG_BLOCK, &blocked, NULL);
-	for (int i = 0; i < all->count; i++)
+	sigaddset(&signals, SIGNAL_DONE);
+	pthread_sigmask(SIG_BLOCK, &signals, NULL);
+	sigdelset(&signals, SIGNAL_DONE);
+	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
-		hand *one = &all->hands[i];
-
-		one->crew = all;
-		one->is_started = pthread_create(&one->thread, NULL, work_on, one) == 0;
-		if (!one->is_started)
-		{
-			fprintf(stderr, "%s: cannot start a thread\n", all->asked->program);
-			one->code = EXIT_FAILED;
-		}
+		one->is_started = pthread_create(&one->thread, NULL, run_thread, one) == 0;
+		if (one->is_started)
+			running_count++;
+		else
+			one->code = fail_with(asked, EXIT_FAILED, "cannot start a thread");
 	}
-	oversee(all, grace);
-	for (int i = 0; i < all->count; i++)
+	oversee(asked, &signals, grace);
+	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
-		if (all->hands[i].is_started)
-			pthread_join(all->hands[i].thread, NULL);
-		if (all->hands[i].code != EXIT_DONE)
-			result = all->hands[i].code;
+		if (one->is_started)
+			pthread_join(one->thread, NULL);
+		if (one->code != EXIT_DONE)
+			result = one->code;
 	}
-	(void) take_stock(all, &delivered, &failed);
-	show_counts(all->asked, delivered, failed);
+	print_counts(asked, true);
 	return result;
 }
 
@@ -449,7 +384,6 @@ become_init(void)
 		(void) sigprocmask(SIG_SETMASK, &before, NULL);
 		return;
 	}
-	(void) signal(SIGCHLD, SIG_DFL);
 	for (;;)
 	{
 		int caught = sigwaitinfo(&all, NULL);
@@ -469,24 +403,20 @@ become_init(void)
 int
 run_work(const request *asked, ruststream *db)
 {
-	crew all = {.asked = asked, .drains = option_flag(asked, "drain")};
 	int64_t grace = DEFAULT_GRACE;
 	int result;
 
 	(void) db;
 	if (!option_duration(asked, "grace", &grace))
 		return EXIT_USAGE;
+	/* Some supervisors ignore this signal.  Then the exit status of children would be lost. */
+	(void) signal(SIGCHLD, SIG_DFL);
 	become_init();
-	if (pthread_mutex_init(&all.mutex, NULL) != 0)
-		return show_error(asked, NULL);
-	result = gather(&all);
-	if (result == EXIT_DONE && all.count == 0)
-		fprintf(stderr, "%s: there are no subscriptions to serve\n", asked->program);
-	else if (result == EXIT_DONE)
-		result = start_and_oversee(&all, grace);
-	for (int i = 0; i < all.count; i++)
-		free(all.hands[i].name);
-	free(all.hands);
-	pthread_mutex_destroy(&all.mutex);
-	return result;
+	result = is_postgres(asked) ? choose_from_arguments(asked) : choose_from_tables(asked);
+	if (result != EXIT_DONE)
+		return result;
+	if (threads != NULL)
+		return run_threads(asked, grace);
+	fprintf(stderr, "%s: there are no subscriptions to serve\n", asked->program);
+	return EXIT_DONE;
 }

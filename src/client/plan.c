@@ -7,7 +7,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/outside.h"
 
 /* ------------------------------------------------------------- statements */
 
@@ -134,6 +134,12 @@ bind_handler(rs_session *session, rs_plan *plan)
 	if (from->handler != NULL && from->program != NULL)
 		return rs_refuse(session, "Give one of them.",
 						 "a subscription has a handler or a program, not both");
+	if (rs_is_http(from->program) && (plan->policy.transactional || plan->form == RS_FORM_ROW_LOCK))
+		return rs_refuse(session,
+						 "Use a queue with leases or advisory locks, and omit transactional.",
+						 RS_HTTP_NEEDS_NO_TRANSACTION);
+	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
+		return false;
 	if (from->batch_size > 0 && plan->policy.transactional)
 		return rs_refuse(session, "Omit transactional, or omit batch_size.",
 						 "a batch subscription cannot be transactional");

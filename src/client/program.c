@@ -16,33 +16,28 @@
  * environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT and
  * RUSTSTREAM_HEADERS.
  *
- * A program of batches gets a line of JSON for each row (batch_handler.c), and RUSTSTREAM_ROWS in
- * place of what is one row's.  With 0 it may print an outcome for each row.
+ * A program of batches gets a line of JSON for each row (batch_text.c), and RUSTSTREAM_ROWS in
+ * place of the variables of a single row.  With 0 it may print an outcome for each row.
  *
  * The command is run by /bin/sh, in a process group of its own, all of which ends with
  * it: when it is cancelled, first by SIGTERM, then by SIGKILL.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/engine.h"
+#include "client/outside.h"
 
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <poll.h>
 #include <signal.h>
 #include <spawn.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
+#include <sys/mman.h>
 #include <sys/wait.h>
-#include <time.h>
 #include <unistd.h>
 
-extern char **environ;
-
-/* The interval of the checks on a silent program, and the time that it has after a SIGTERM. */
-#define LOOK_MS 50
-#define TERM_MS 5000
+/* The time that a program has after a SIGTERM. */
+#define TERM_TIME (5 * RS_SECOND)
 
 /* A status that waitpid never returns. */
 #define STATUS_UNKNOWN (-1)
@@ -50,42 +45,32 @@ extern char **environ;
 /* The default capacity of a pipe. */
 #define PIPE_SIZE 65536
 
-/*
- * Our ends of the pipes to a program, or -1 after they were closed; and its output, up to a limit.
- */
-typedef struct running
+/* The standard output or standard error of a program. */
+typedef struct stream
 {
-	pid_t pid;
-	int input;
-	int output;
-	int errors;
-	const char *payload;
-	size_t left;
-	char *said; /* uses first, unless it needs more */
-	size_t said_length;
-	size_t said_room;
-	size_t said_most; /* more output is discarded */
-	bool said_too_much;
-	char first[1024];
-	char complained[2048]; /* the end of it */
-	size_t complained_length;
-} running;
+	int pipe[2]; /* -1: closed */
+	char *text;  /* terminated; has room for limit + 1 bytes */
+	size_t length;
+	size_t limit;
+	bool keeps_end; /* of a longer text; otherwise its beginning is kept */
+	bool is_cut;
+} stream;
 
 static void
-close_end(int *end)
+close_file(int *file)
 {
-	if (*end >= 0)
-		(void) close(*end);
-	*end = -1;
+	if (*file >= 0)
+		(void) close(*file);
+	*file = -1;
 }
 
 /* --------------------------------------------------------------- starting */
 
 /* Create the environment.  The variables of the delivery come first. */
 static char **
-make_environment(rs_arena *arena, const ruststream_delivery *delivery,
-				 const rs_program_batch *batch)
+make_environment(rs_arena *arena, const rs_call *call)
 {
+	const ruststream_delivery *delivery = call->tasks[0];
 	size_t count = 0;
 	char **result;
 	int n = 0;
@@ -97,8 +82,8 @@ make_environment(rs_arena *arena, const ruststream_delivery *delivery,
 		return NULL;
 	result[n++] = rs_print(arena, "RUSTSTREAM_SUBSCRIPTION=%s", delivery->subscription);
 	result[n++] = rs_print(arena, "RUSTSTREAM_QUEUE=%s", delivery->queue);
-	if (batch != NULL)
-		result[n++] = rs_print(arena, "RUSTSTREAM_ROWS=%d", batch->rows);
+	if (call->is_batch)
+		result[n++] = rs_print(arena, "RUSTSTREAM_ROWS=%d", call->count);
 	else
 	{
 		result[n++] = rs_print(arena, "RUSTSTREAM_ID=%s", delivery->id);
@@ -108,76 +93,70 @@ make_environment(rs_arena *arena, const ruststream_delivery *delivery,
 	}
 	for (size_t i = 0; i < count; i++)
 	{
-		/* Omit the password, which programs do not need. */
+		/* Omit our secrets, which programs do not need. */
 		if (strncmp(environ[i], "RUSTSTREAM_", 11) != 0)
 			result[n++] = environ[i];
 	}
 	return arena->is_exhausted ? NULL : result;
 }
 
-static bool
-make_pipe(int ends[2])
+/*
+ * Return a file in memory with the program's input, or -1.  Unlike a pipe, it raises no SIGPIPE if
+ * the program does not read it, and it is complete even if the worker is killed.
+ */
+static int
+make_input(const rs_call *call)
 {
-	if (pipe2(ends, O_CLOEXEC) == 0)
-		return true;
-	ends[0] = ends[1] = -1;
-	return false;
+	size_t length = call->tasks[0]->payload_length;
+	char *rows = call->is_batch ? rs_rows_as_json(call, false, &length) : NULL;
+	const char *bytes = call->is_batch ? rows : call->tasks[0]->payload;
+	int file = call->is_batch && rows == NULL ? -1 : memfd_create("ruststream", MFD_CLOEXEC);
+
+	for (size_t done = 0; file >= 0 && done < length;)
+	{
+		ssize_t written = pwrite(file, bytes + done, length - done, (off_t) done);
+
+		if (written >= 0)
+			done += (size_t) written;
+		else if (errno != EINTR)
+			close_file(&file);
+	}
+	free(rows);
+	return file;
 }
 
 /*
- * Close all files except the standard ones.  Our own files are closed on exec anyway.  But a
- * library in another thread may have opened a socket, and not yet marked it.
+ * Start the program with its three standard files in a new process group, with no signal blocked.
+ * Return 0 or an error number.
  */
 static int
-close_others(posix_spawn_file_actions_t *actions)
-{
-#if defined(__GLIBC__) && __GLIBC_PREREQ(2, 34)
-	return posix_spawn_file_actions_addclosefrom_np(actions, STDERR_FILENO + 1);
-#else
-	(void) actions;
-	return 0;
-#endif
-}
-
-/* Start the program in a new process group, with no signal blocked or ignored. */
-static int
-spawn(const char *program, char **environment, const int input[2], const int output[2],
-	  const int errors[2], pid_t *pid)
+spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 {
 	char *const arguments[] = {(char *) "sh", (char *) "-c", (char *) program, NULL};
 	posix_spawn_file_actions_t actions;
 	posix_spawnattr_t attributes;
-	sigset_t none;
-	sigset_t defaults;
-	int problem = posix_spawn_file_actions_init(&actions);
+	sigset_t signals;
+	int problem = 0;
 
-	if (problem != 0)
-		return problem;
-	problem = posix_spawnattr_init(&attributes);
-	if (problem != 0)
-	{
-		posix_spawn_file_actions_destroy(&actions);
-		return problem;
-	}
-	sigemptyset(&none);
-	sigemptyset(&defaults);
-	sigaddset(&defaults, SIGPIPE);
-	sigaddset(&defaults, SIGINT);
-	sigaddset(&defaults, SIGTERM);
-	problem = posix_spawn_file_actions_adddup2(&actions, input[0], STDIN_FILENO);
+	/* These calls allocate nothing, and their arguments are valid. */
+	(void) posix_spawn_file_actions_init(&actions);
+	(void) posix_spawnattr_init(&attributes);
+	(void) posix_spawnattr_setflags(&attributes, POSIX_SPAWN_SETPGROUP | POSIX_SPAWN_SETSIGMASK |
+													 POSIX_SPAWN_SETSIGDEF);
+	sigemptyset(&signals);
+	(void) posix_spawnattr_setsigmask(&attributes, &signals);
+	sigaddset(&signals, SIGPIPE);
+	sigaddset(&signals, SIGINT);
+	sigaddset(&signals, SIGTERM);
+	(void) posix_spawnattr_setsigdefault(&attributes, &signals);
+
+	for (int i = 0; i < 3 && problem == 0; i++)
+		problem = posix_spawn_file_actions_adddup2(&actions, files[i], i);
+#if defined(__GLIBC__) && __GLIBC_PREREQ(2, 34)
+	/* A library in another thread may have opened a socket, and not yet set FD_CLOEXEC. */
 	if (problem == 0)
-		problem = posix_spawn_file_actions_adddup2(&actions, output[1], STDOUT_FILENO);
-	if (problem == 0)
-		problem = posix_spawn_file_actions_adddup2(&actions, errors[1], STDERR_FILENO);
-	if (problem == 0)
-		problem = close_others(&actions);
-	if (problem == 0)
-		problem = posix_spawnattr_setflags(
-			&attributes, POSIX_SPAWN_SETPGROUP | POSIX_SPAWN_SETSIGMASK | POSIX_SPAWN_SETSIGDEF);
-	if (problem == 0)
-		problem = posix_spawnattr_setsigmask(&attributes, &none);
-	if (problem == 0)
-		problem = posix_spawnattr_setsigdefault(&attributes, &defaults);
+		problem = posix_spawn_file_actions_addclosefrom_np(&actions, STDERR_FILENO + 1);
+#endif
 	if (problem == 0)
 		problem = posix_spawn(pid, "/bin/sh", &actions, &attributes, arguments, environment);
 	posix_spawnattr_destroy(&attributes);
@@ -185,188 +164,69 @@ spawn(const char *program, char **environment, const int input[2], const int out
 	return problem;
 }
 
-/* Start the program and keep our ends of the pipes.  Return 0 or an error number. */
-static int
-start(const char *program, const ruststream_delivery *delivery, const rs_program_batch *batch,
-	  running *child)
-{
-	rs_arena arena = {0};
-	int input[2];
-	int output[2];
-	int errors[2];
-	bool has_input = make_pipe(input);
-	bool has_output = make_pipe(output);
-	bool has_errors = make_pipe(errors);
-	char **environment = make_environment(&arena, delivery, batch);
-	int problem = 0;
+/* ---------------------------------------------------------------- waiting */
 
-	if (!has_input || !has_output || !has_errors)
-		problem = EMFILE;
-	else if (environment == NULL)
-		problem = ENOMEM;
-	else
-		problem = spawn(program, environment, input, output, errors, &child->pid);
-	rs_arena_free(&arena);
-	close_end(&input[0]);
-	close_end(&output[1]);
-	close_end(&errors[1]);
-	child->input = input[1];
-	child->output = output[0];
-	child->errors = errors[0];
-	if (problem != 0)
-	{
-		close_end(&child->input);
-		close_end(&child->output);
-		close_end(&child->errors);
-		return problem;
-	}
-	(void) fcntl(child->input, F_SETFL, O_NONBLOCK);
-	(void) fcntl(child->output, F_SETFL, O_NONBLOCK);
-	(void) fcntl(child->errors, F_SETFL, O_NONBLOCK);
-	return 0;
-}
-
-/* ---------------------------------------------------------------- talking */
-
-/* A program need not read all its input.  The rest is discarded. */
+/* Read all that is in a readable pipe. */
 static void
-feed(running *child)
+read_stream(stream *from)
 {
-	ssize_t written = write(child->input, child->payload, child->left);
+	char buffer[PIPE_SIZE];
+	ssize_t got = read(from->pipe[0], buffer, sizeof(buffer));
 
-	if (written > 0)
+	if (got == 0 || (got < 0 && errno != EINTR))
+		close_file(&from->pipe[0]);
+	for (ssize_t i = 0; i < got; i++)
 	{
-		child->payload += written;
-		child->left -= (size_t) written;
-	}
-	else if (written < 0 && errno != EAGAIN && errno != EINTR)
-		child->left = 0;
-	if (child->left == 0)
-		close_end(&child->input);
-}
-
-/* Store output, and enlarge the memory up to the limit. */
-static void
-keep_said(running *child, const char *bytes, size_t length)
-{
-	while (child->said_room - 1 - child->said_length < length &&
-		   child->said_room < child->said_most)
-	{
-		size_t room = child->said_room * 2;
-		char *larger = malloc(room);
-
-		if (larger == NULL)
-			break;
-		memcpy(larger, child->said, child->said_length);
-		if (child->said != child->first)
-			free(child->said);
-		child->said = larger;
-		child->said_room = room;
-	}
-	if (length > child->said_room - 1 - child->said_length)
-	{
-		length = child->said_room - 1 - child->said_length;
-		child->said_too_much = true;
-	}
-	memcpy(child->said + child->said_length, bytes, length);
-	child->said_length += length;
-}
-
-/* Read available output.  Return false if there is none. */
-static bool
-listen_to(running *child, int *end, bool is_output)
-{
-	char buffer[4096];
-	ssize_t got = read(*end, buffer, sizeof(buffer));
-	size_t length = got > 0 ? (size_t) got : 0;
-
-	if (got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR))
-		close_end(end);
-	if (is_output)
-	{
-		keep_said(child, buffer, length);
-		return got > 0;
-	}
-	for (size_t i = 0; i < length; i++)
-	{
-		if (child->complained_length == sizeof(child->complained) - 1)
+		if (from->length == from->limit)
 		{
-			/* Keep the end of the output: discard half of it. */
-			child->complained_length /= 2;
-			memmove(child->complained,
-					child->complained + sizeof(child->complained) - 1 - child->complained_length,
-					child->complained_length);
+			from->is_cut = true;
+			if (!from->keeps_end)
+				break;
+			from->length /= 2;
+			memmove(from->text, from->text + from->limit - from->length, from->length);
 		}
-		child->complained[child->complained_length++] = buffer[i];
+		from->text[from->length++] = buffer[i];
 	}
-	return got > 0;
+	from->text[from->length] = '\0';
 }
 
-/*
- * The pipe contains the output from before the program's end.  Processes that it has left running
- * may write forever.
- */
 static void
-hear_out(running *child, int *end, bool is_output)
+read_streams(stream *output, stream *errors, int timeout_ms)
 {
-	for (size_t heard = 0; *end >= 0 && heard < PIPE_SIZE; heard += 4096)
-	{
-		if (!listen_to(child, end, is_output))
-			return;
-	}
-}
+	struct pollfd ends[2] = {{.fd = output->pipe[0], .events = POLLIN},
+							 {.fd = errors->pipe[0], .events = POLLIN}};
 
-/* Exchange input and output for a short time. */
-static void
-talk(running *child)
-{
-	struct pollfd ends[3] = {{.fd = child->input, .events = POLLOUT},
-							 {.fd = child->output, .events = POLLIN},
-							 {.fd = child->errors, .events = POLLIN}};
-
-	if (poll(ends, 3, LOOK_MS) <= 0)
-		return;
+	(void) poll(ends, 2, timeout_ms);
 	if (ends[0].revents != 0)
-		feed(child);
+		read_stream(output);
 	if (ends[1].revents != 0)
-		(void) listen_to(child, &child->output, true);
-	if (ends[2].revents != 0)
-		(void) listen_to(child, &child->errors, false);
+		read_stream(errors);
 }
 
 /* Wait until the program has ended, or end it.  Return its status from waitpid. */
 static int
-converse(running *child, rs_watch *watch)
+await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 {
 	int64_t killed_at = 0;
-	int status = 0;
-	pid_t ended = 0;
+	int status;
+	pid_t ended;
 
-	if (child->left == 0)
-		close_end(&child->input);
-	while (ended == 0)
+	while ((ended = waitpid(pid, &status, WNOHANG)) == 0)
 	{
-		if (child->input >= 0 || child->output >= 0 || child->errors >= 0)
-			talk(child);
-		/*
-		 * Processes that it has left running may keep the pipes open, but we do not wait for them.
-		 */
-		ended = waitpid(child->pid, &status, WNOHANG);
-		if (ended == 0 && child->output < 0 && child->errors < 0)
-			(void) poll(NULL, 0, 2);
-		if (ended != 0 || !rs_watch_is_cancelled(watch))
-			continue;
-		if (killed_at == 0)
+		if (call->is_cancelled(call->arg) && killed_at == 0)
 		{
-			(void) kill(-child->pid, SIGTERM);
+			(void) kill(-pid, SIGTERM);
 			killed_at = rs_monotonic();
 		}
-		else if (rs_monotonic() - killed_at > TERM_MS * RS_MILLISECOND)
-			(void) kill(-child->pid, SIGKILL);
+		else if (killed_at != 0 && rs_monotonic() - killed_at > TERM_TIME)
+			(void) kill(-pid, SIGKILL);
+		/* A program that has closed both pipes is usually about to end. */
+		read_streams(output, errors,
+					 output->pipe[0] < 0 && errors->pipe[0] < 0 ? 2 : RS_CANCEL_INTERVAL_MS);
 	}
-	hear_out(child, &child->output, true);
-	hear_out(child, &child->errors, false);
-	return ended == child->pid ? status : STATUS_UNKNOWN;
+	/* Read only once more, because processes that it has left running may write forever. */
+	read_streams(output, errors, 0);
+	return ended == pid ? status : STATUS_UNKNOWN;
 }
 
 /* -------------------------------------------------------------- its answer */
@@ -398,15 +258,7 @@ last_line(char *text)
 	return text + length;
 }
 
-bool
-rs_program_ends_unseen(void)
-{
-	struct sigaction action;
-
-	return sigaction(SIGCHLD, NULL, &action) == 0 &&
-		   (action.sa_handler == SIG_IGN || (action.sa_flags & SA_NOCLDWAIT) != 0);
-}
-
+/* Read a delay in seconds, up to a hundred years, and return the text after it. */
 char *
 rs_program_delay(char *text, rs_answer *answer)
 {
@@ -420,128 +272,147 @@ rs_program_delay(char *text, rs_answer *answer)
 	return first_line(end);
 }
 
-static void
-fail(rs_answer *answer, rs_error *error, const char *what, int number, const char *why)
-{
-	answer->failed = true;
-	rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "%s%s%s %d", why, why[0] != '\0' ? ": " : "",
-				 what, number);
-}
-
-static void
-read_answer(running *child, int status, rs_answer *answer, rs_error *error)
+/* Turn the program's end into an answer.  Return false, and set the error, if it has failed. */
+static bool
+read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error *error)
 {
 	static const rs_outcome outcomes[] = {RS_OUTCOME_RETRY, RS_OUTCOME_RETRY_AFTER,
 										  RS_OUTCOME_DISCARD, RS_OUTCOME_DEAD_LETTER};
 	int code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
-	char *said;
+	const char *why = last_line(errors);
 
-	child->said[child->said_length] = '\0';
-	child->complained[child->complained_length] = '\0';
 	if (status == STATUS_UNKNOWN)
-	{
-		answer->failed = true;
-		rs_error_set(error, RUSTSTREAM_SYSTEM, "",
-					 "Wait for children by their pids, because waitpid(-1, ..) also collects those "
-					 "of the library.",
-					 "the process itself has collected the program's exit status");
-	}
-	else if (WIFSIGNALED(status))
-		fail(answer, error, "the program was ended by signal", WTERMSIG(status),
-			 last_line(child->complained));
-	else if (code == 0)
-		answer->outcome = RS_OUTCOME_ACK;
-	else if (code >= 10 && code <= 13)
-	{
-		answer->outcome = outcomes[code - 10];
-		said = first_line(child->said);
-		if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
-			said = rs_program_delay(said, answer);
-		(void) snprintf(answer->reason, sizeof(answer->reason), "%s", said);
-	}
-	else
+		return rs_error_set(
+			error, RUSTSTREAM_SYSTEM, "",
+			"Wait for children by their pids, because waitpid(-1, ..) also collects those "
+			"of the library.",
+			"the process itself has collected the program's exit status");
+	if (code != 0 && (code < 10 || code > 13))
 	{
 		answer->undecodable = code == 14;
-		fail(answer, error, "the program ended with status", code, last_line(child->complained));
+		rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "%s%sthe program %s %d", why,
+					 why[0] != '\0' ? ": " : "",
+					 code < 0 ? "was ended by signal" : "ended with status",
+					 code < 0 ? WTERMSIG(status) : code);
+		return false;
 	}
+	answer->outcome = code == 0 ? RS_OUTCOME_ACK : outcomes[code - 10];
+	if (code == 0)
+		return true;
+	output = first_line(output);
+	if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
+		output = rs_program_delay(output, answer);
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", output);
+	return true;
 }
 
-/* The caller reads the output of a batch if it may contain answers. */
-static void
-hand_over_output(running *child, rs_program_batch *batch, rs_answer *answer, rs_error *error)
+/* Run a program.  Return false, and set the error, if it has failed for all tasks. */
+bool
+rs_program_run(const rs_call *call, rs_error *error)
 {
-	if (answer->failed || answer->outcome != RS_OUTCOME_ACK)
-		return;
-	if (child->said_too_much)
-	{
-		answer->failed = true;
-		rs_error_set(error, RUSTSTREAM_DATABASE, "", "Print one outcome for each row, or nothing.",
-					 "the program printed more than the outcomes of %d rows", batch->rows);
-		return;
-	}
-	batch->output = strdup(child->said);
-	if (batch->output == NULL)
-	{
-		answer->failed = true;
-		rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory");
-	}
-}
+	rs_arena arena = {0};
+	char **environment = make_environment(&arena, call);
+	rs_answer answer = {0};
+	size_t limit = (size_t) (call->count + 1) * sizeof(answer.reason);
+	char last_errors[2048] = "";
+	stream output = {.pipe = {-1, -1}, .text = calloc(1, limit + 1), .limit = limit};
+	stream errors = {
+		.pipe = {-1, -1}, .text = last_errors, .limit = sizeof(last_errors) - 1, .keeps_end = true};
+	int input = make_input(call);
+	bool done;
+	int problem = ENOMEM;
+	pid_t pid = 0;
 
-void
-rs_program_run(const char *program, const ruststream_delivery *delivery, rs_program_batch *batch,
-			   rs_watch *watch, rs_answer *answer, rs_error *error)
-{
-	running child = {.payload = delivery->payload,
-					 .left = delivery->payload != NULL ? delivery->payload_length : 0};
-	const struct timespec at_once = {0, 0};
-	sigset_t broken_pipe;
-	sigset_t before;
-	sigset_t pending;
-	bool was_pending;
-	int problem;
-	int status;
+	if (input < 0 || pipe2(output.pipe, O_CLOEXEC) != 0 || pipe2(errors.pipe, O_CLOEXEC) != 0)
+		problem = errno;
+	else if (environment != NULL && output.text != NULL)
+		problem =
+			spawn(call->program, environment, (int[]){input, output.pipe[1], errors.pipe[1]}, &pid);
+	rs_arena_free(&arena);
+	close_file(&input);
+	close_file(&output.pipe[1]);
+	close_file(&errors.pipe[1]);
 
-	child.said = child.first;
-	child.said_room = sizeof(child.first);
-	child.said_most = sizeof(child.first);
-	if (batch != NULL)
-	{
-		child.payload = batch->input;
-		child.left = batch->length;
-		child.said_most = (size_t) (batch->rows + 1) * sizeof(answer->reason);
-	}
-
-	/*
-	 * If the program does not read its input, SIGPIPE must not end this process.  The process's own
-	 * handling of SIGPIPE must not change.
-	 */
-	sigemptyset(&broken_pipe);
-	sigaddset(&broken_pipe, SIGPIPE);
-	sigemptyset(&pending);
-	(void) sigpending(&pending);
-	was_pending = sigismember(&pending, SIGPIPE) == 1;
-	pthread_sigmask(SIG_BLOCK, &broken_pipe, &before);
-
-	problem = start(program, delivery, batch, &child);
 	if (problem != 0)
-		fail(answer, error, "the program could not be started: error", problem, strerror(problem));
-	else
-	{
-		status = converse(&child, watch);
-		close_end(&child.input);
-		close_end(&child.output);
-		close_end(&child.errors);
-		read_answer(&child, status, answer, error);
-		if (batch != NULL)
-			hand_over_output(&child, batch, answer, error);
-	}
-	if (child.said != child.first)
-		free(child.said);
+		rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL, "the program could not be started: %s",
+					 strerror(problem));
+	done = problem == 0 && read_answer(await(pid, &output, &errors, call), output.text, errors.text,
+									   &answer, error);
+	close_file(&output.pipe[0]);
+	close_file(&errors.pipe[0]);
+	for (int i = 0; i < call->count; i++)
+		*call->answers[i] = answer;
 
-	if (!was_pending)
+	/* The output of a batch may contain an outcome for each row. */
+	if (done && call->is_batch && answer.outcome == RS_OUTCOME_ACK)
 	{
-		while (sigtimedwait(&broken_pipe, NULL, &at_once) == -1 && errno == EINTR)
-			continue;
+		if (output.is_cut)
+			rs_error_set(error, RUSTSTREAM_DATABASE, "",
+						 "Print one outcome for each row, or nothing.",
+						 "the program printed more than the outcomes of %d rows", call->count);
+		done = !output.is_cut && rs_read_outcomes(call, output.text, error);
+		for (int i = 0; !done && i < call->count; i++)
+			*call->answers[i] = answer;
 	}
-	pthread_sigmask(SIG_SETMASK, &before, NULL);
+	free(output.text);
+	return done;
+}
+
+/* --------------------------------------------------------------- checking */
+
+/* Return true if a directory of PATH has a program of this name, or the shell has such a command.
+ */
+static bool
+is_known(const char *name)
+{
+	char text[2 * PATH_MAX];
+	FILE *shell;
+
+	/* Search without the shell first, because workers check their programs once per second. */
+	for (const char *at = getenv("PATH"); at != NULL; at = strchr(at, ':'))
+	{
+		at += *at == ':';
+		(void) snprintf(text, sizeof(text), "%.*s/%s", (int) strcspn(at, ":"), at, name);
+		if (access(text, X_OK) == 0)
+			return true;
+	}
+	(void) snprintf(text, sizeof(text), "command -v %s >/dev/null 2>&1", name);
+	shell = popen(text, "re");
+	return shell == NULL || pclose(shell) == 0;
+}
+
+/*
+ * Check that this process can call a command or a URL.  If it cannot, no task is at fault, so the
+ * caller must claim none.  Only a first word without special characters is checked.
+ */
+bool
+rs_program_check(const char *program, rs_error *error)
+{
+	struct sigaction action;
+	char path[PATH_MAX];
+	size_t length;
+
+	if (rs_is_http(program))
+		return rs_http_check(program, true, error);
+	/* The system would drop each exit status, so a success would look like a failure. */
+	if (sigaction(SIGCHLD, NULL, &action) == 0 &&
+		(action.sa_handler == SIG_IGN || (action.sa_flags & SA_NOCLDWAIT) != 0))
+		return rs_error_set(error, RUSTSTREAM_REFUSED, "",
+							"Set SIGCHLD to SIG_DFL, or to a handler, without SA_NOCLDWAIT.",
+							"programs cannot run while this process ignores SIGCHLD");
+	program += strspn(program, " \t\n");
+	length = strcspn(program, " \t\n;|&<>");
+	if (length == 0 || length >= sizeof(path) || strcspn(program, "$`\"'\\*?[]{}()~=#") < length)
+		return true;
+	(void) snprintf(path, length + 1, "%s", program);
+	if (strchr(path, '/') == NULL)
+		return is_known(path) ||
+			   rs_error_set(
+				   error, RUSTSTREAM_REFUSED, "",
+				   "Correct the name, or install the program in a directory of the worker's PATH.",
+				   "the program \"%s\" cannot be started: it is not found", path);
+	return access(path, X_OK) == 0 ||
+		   rs_error_set(error, RUSTSTREAM_REFUSED, "",
+						"Correct the path, or install the program there.",
+						"the program \"%s\" cannot be started: %s", path, strerror(errno));
 }

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * ruststream.h
- *	  Any table of SQLite, MySQL, MariaDB or PostgreSQL as a transactional task
+ *	  Any table of SQLite, MySQL or MariaDB as a transactional task
  *	  queue: the client library.  This header is its reference manual.
  *
  * A minimum:
@@ -104,7 +104,7 @@ typedef enum ruststream_code
 RUSTSTREAM_API const char *ruststream_version(void);
 
 /*
- * Return the engines of this build, separated by spaces: "sqlite mysql postgres", or some of them.
+ * Return the engines of this build, separated by spaces: "sqlite mysql", or one of them.
  * The text is a constant.
  */
 RUSTSTREAM_API const char *ruststream_drivers(void);
@@ -124,7 +124,6 @@ RUSTSTREAM_API const char *ruststream_drivers(void);
  * 				&tls_ca=PATH
  * 				&connect_timeout=SECONDS	10 unless given; also how long the server may take
  * 										to begin a transaction
- * 			postgres://user@host:port/database?parameter=value
  * 			Characters may be written as %XX.  A password may be part of the URL, or
  * 			come from the environment variable RUSTSTREAM_PASSWORD; it is in no message.
  * 	handle	set in any case but RUSTSTREAM_NO_MEMORY (NULL), so that the
@@ -167,7 +166,7 @@ RUSTSTREAM_API void ruststream_on_trace(ruststream *handle, ruststream_notice_ca
 										void *arg);
 
 /*
- * Return the handle's native connection: a sqlite3 *, MYSQL * or PGconn *. Inside the handler of a
+ * Return the handle's native connection: a sqlite3 * or MYSQL *. Inside the handler of a
  * transactional subscription, it is in the delivery's transaction.
  */
 RUSTSTREAM_API void *ruststream_connection(ruststream *handle);
@@ -228,11 +227,10 @@ RUSTSTREAM_API ruststream_code ruststream_forget(ruststream *handle, const char 
 typedef struct ruststream_subscription
 {
 	const char *name;
-	const char *queue;   /* a described table */
-	const char *handler; /* SQL text, or the name of a stored procedure or function */
-	const char
-		*program; /* or a command for /bin/sh; neither for a callback of ruststream_worker_open */
-	const char *group_name;    /* the group to read; by default the subscription's name */
+	const char *queue;      /* a described table */
+	const char *handler;    /* SQL text, or the name of a stored procedure or function */
+	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
+	const char *group_name; /* the group to read; by default the subscription's name */
 	const char *transactional; /* "on" or "off"; NULL: off for programs and batches, on otherwise */
 	int workers;               /* number of threads of the command line; 1 by default */
 	int max_attempts;          /* needs a dead letter and the role attempt */
@@ -370,7 +368,7 @@ typedef struct ruststream_delivery
 	ruststream *handle; /* rows published through it are part of the delivery; other calls return
 						   RUSTSTREAM_MISUSE, and closing it has no effect */
 	const char *subscription;
-	const char *queue;   /* the name in ruststream_queue: on PostgreSQL with its schema */
+	const char *queue;   /* the name in ruststream_queue */
 	const char *id;      /* as text; bytes are \x and hexadecimal digits */
 	int64_t attempt;     /* 1 for the first delivery */
 	const char *headers; /* NULL: none */

@@ -84,73 +84,6 @@ take_up(ruststream_worker *worker, rs_plan *plan)
 	return true;
 }
 
-/* Return true if a directory of PATH has such a program. */
-static bool
-is_on_path(const char *name)
-{
-	const char *directory = getenv("PATH");
-	char file[8192];
-
-	while (directory != NULL && *directory != '\0')
-	{
-		size_t length = strcspn(directory, ":");
-
-		(void) snprintf(file, sizeof(file), "%.*s/%s", (int) length, directory, name);
-		if (access(file, X_OK) == 0)
-			return true;
-		directory += length + strspn(directory + length, ":");
-	}
-	return false;
-}
-
-/* Return true if the shell knows a command of this name, such as one of its own. */
-static bool
-is_shell_command(const char *name)
-{
-	char command[4096 + 64];
-	FILE *shell;
-
-	(void) snprintf(command, sizeof(command), "command -v %s >/dev/null 2>&1", name);
-	shell = popen(command, "r");
-	return shell == NULL || pclose(shell) == 0;
-}
-
-/*
- * Refuse to deliver if the process would not learn how programs end, or if the command begins with
- * a program that cannot be executed.  This is a mistake of the process or the subscription, so no
- * task is claimed, and no attempt is counted, until it is corrected.  What is not a plain word is
- * for the shell to judge.
- */
-static bool
-check_program(rs_session *session, const char *command)
-{
-	char path[4096];
-	size_t length;
-
-	if (rs_program_ends_unseen())
-		return rs_refuse(session, "Set SIGCHLD to SIG_DFL, or to a handler, without SA_NOCLDWAIT.",
-						 "programs cannot run while this process ignores SIGCHLD");
-	command += strspn(command, " \t\n");
-	length = strcspn(command, " \t\n;|&<>");
-	if (length == 0 || length >= sizeof(path) || strcspn(command, "$`\"'\\*?[]{}()~=#") < length)
-		return true;
-	memcpy(path, command, length);
-	path[length] = '\0';
-	if (strchr(path, '/') == NULL)
-	{
-		if (is_on_path(path) || is_shell_command(path))
-			return true;
-		return rs_refuse(session,
-						 "Correct the name, or install the program in a directory of the worker's "
-						 "PATH.",
-						 "the program \"%s\" cannot be started: it is not found", path);
-	}
-	if (access(path, X_OK) == 0)
-		return true;
-	return rs_refuse(session, "Correct the path, or install the program there.",
-					 "the program \"%s\" cannot be started: %s", path, strerror(errno));
-}
-
 /* Make sure that there is a session and the current subscription. */
 static bool
 load(ruststream_worker *worker)
@@ -167,7 +100,7 @@ load(ruststream_worker *worker)
 	worker->is_loaded = rs_load_subscription(handle->session, &plan, worker->name) &&
 						take_up(worker, &plan) &&
 						(worker->kind != RS_HANDLER_PROGRAM ||
-						 check_program(handle->session, worker->plan.subscription.program));
+						 rs_program_check(worker->plan.subscription.program, &handle->error));
 	rs_arena_free(&plan.arena);
 	worker->next_look = rs_monotonic() + LOOK_INTERVAL;
 	return worker->is_loaded;
@@ -364,6 +297,7 @@ ruststream_worker_close(ruststream_worker *worker)
 	if (worker->is_registered)
 		(void) report(worker, say_gone);
 	rs_watch_destroy(&worker->watch);
+	rs_http_close(worker->connections);
 	(void) rs_let_go(&worker->held, INT64_MAX);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);

@@ -7,6 +7,7 @@ use Exporter 'import';
 use File::Basename qw(dirname);
 use File::Temp qw(tempdir);
 use IO::Handle;
+use POSIX qw(WNOHANG);
 use Test::More;
 use Time::HiRes qw(sleep time);
 
@@ -15,6 +16,10 @@ our @EXPORT = qw(new_database run start finish said appears sql refuses wait_for
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/build/library/ruststream';
 my $database = "$directory/queue.db";
+
+# A test that dies must not leave workers behind.  The values are the processes that started them.
+my %running;
+END { local $?; kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) == 0 } keys %running; }
 
 sub program { return $program; }
 sub url { return "sqlite:$database"; }
@@ -59,6 +64,7 @@ sub start
 		open(STDERR, '>', "$files.err") or die;
 		exec { $program } $program, @arguments or die "$program: $!";
 	}
+	$running{$pid} = $$;
 	return { pid => $pid, files => $files };
 }
 
@@ -66,6 +72,7 @@ sub finish
 {
 	my ($child) = @_;
 	waitpid($child->{pid}, 0);
+	delete $running{ $child->{pid} };
 	my $code = $? & 127 ? -($? & 127) : $? >> 8;
 	return ($code, map { contents("$child->{files}.$_") } qw(out err));
 }

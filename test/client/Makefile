@@ -17,7 +17,7 @@ build = build
 client = ../../src/client
 FLAGS = -O1 -g $(SANITIZE) -DRUSTSTREAM_FAILPOINTS -Werror
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -pthread -I../../src $(FLAGS)
-LIBRARIES = $(shell $(PKG_CONFIG) --libs jansson $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(patsubst postgres,libpq,$(shell $(MAKE) -s -C $(client) drivers))))) -pthread
+LIBRARIES = $(shell $(PKG_CONFIG) --libs jansson libcurl libcrypto $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(filter-out postgres,$(engines))))) -pthread
 programs = url_test utf8_test json_test statement_test client_test memory_test
 # Run by a .t, which starts a server for it.
 engines = $(shell $(MAKE) -s -C $(client) drivers)

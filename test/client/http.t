@@ -1,0 +1,192 @@
+# URLs as handlers, on each database.  The test itself is the web server, so it decides when and how each request is
+# answered.  With TEMP_CONFIG, it tests only PostgreSQL, with the extension.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use Digest::SHA qw(hmac_sha256);
+use IO::Socket::INET;
+use MIME::Base64;
+use MysqlServer;
+use POSIX ();
+use ServeTest;
+use Socket qw(SOL_SOCKET SO_LINGER);
+use Test::More;
+
+my $KEY = "a key\0with a zero";
+my $listener = IO::Socket::INET->new(Listen => 200, LocalAddr => '127.0.0.1', Timeout => 60) or die "listen: $!";
+my $target = 'http://127.0.0.1:' . $listener->sockport . '/hook';
+local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_' . encode_base64($KEY, '');
+local $ENV{no_proxy} = '*';
+local $SIG{PIPE} = 'IGNORE';
+
+# Read a request from a connection, by default a new one.  Return its headers, and also line, body and socket.
+sub receive
+{
+	my $socket = $_[0] // $listener->accept // die "no request has arrived\n";
+	my $head = do { local $/ = "\r\n\r\n"; readline $socket };
+	my %request = ($head =~ /^([\w-]+): (.*)\r$/mg, line => $head =~ /\A(.*)\r/, socket => $socket);
+	read($socket, $request{body}, $request{'Content-Length'});
+	return \%request;
+}
+
+# Receive requests without answering any, and return them by their ids.
+sub receive_all { return map { my $one = receive(); ($one->{'Idempotency-Key'} => $one) } 1 .. $_[0]; }
+
+sub answer
+{
+	my ($request, $status, $header, $body) = @_;
+	print { $request->{socket} } join "\r\n", "HTTP/1.1 $status Status", 'Connection: close', $header // (), '', $body // '';
+	close $request->{socket};
+	return;
+}
+
+sub signature { return 'v1,' . encode_base64(hmac_sha256(join('.', @{ $_[0] }{qw(Webhook-Id Webhook-Timestamp body)}), $_[1]), ''); }
+
+my $mysql = has_extension() ? undef : MysqlServer->new;
+my %ENGINE = (
+	sqlite => { url => url(), sql => \&sql, time => 'TEXT', json => 'TEXT', failures => 'ruststream_failure' },
+	mysql => { url => $mysql && $mysql->url, sql => sub { $mysql->sql(@_) }, time => 'DATETIME', json => 'TEXT', failures => 'ruststream_failure',
+		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx' },
+	postgres => { url => server()->url =~ s/postgres@/app@/r, sql => \&app, time => 'timestamptz', json => 'jsonb', failures => 'ruststream.failure',
+		transactions => "SELECT count(xact_start) FROM pg_stat_activity WHERE application_name = 'ruststream'" });
+my ($name, $engine);
+
+sub ask { return $engine->{sql}->(@_) =~ tr/|\t\n/  ,/r; }
+sub failure { return ask("SELECT message FROM $engine->{failures} WHERE id = '$_[0]'"); }
+
+# Replace the tasks, subscribe with a lease of some seconds and with options, and start a worker.
+sub work
+{
+	my ($ids, $lease, @options) = @_;
+	ask('DELETE FROM jobs; INSERT INTO jobs (id, payload, headers) VALUES ' . join ', ', map { qq{('$_', '{"n": 1}', '{"trace": "t"}')} } @$ids);
+	unshift @options, '--url', $target;
+	if ($name eq 'postgres')
+	{
+		ask("SELECT ruststream.subscribe('s', 'jobs', NULL, retry_delay => '1 h', lease => '$lease s')");
+	}
+	else
+	{
+		my ($code, undef, $err) = run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --lease), $lease, splice @options);
+		die $err if $code != 0;
+	}
+	return start({}, 'work', $engine->{url}, qw(s --drain), @options);
+}
+
+sub requests
+{
+	my $worker = work(['a', "b\nEvil: 1"], 1);
+	my $request = receive();
+	is(join(' ', @$request{qw(line body Content-Type Idempotency-Key Ruststream-Attempt Ruststream-Subscription Ruststream-Headers)}),
+		'POST /hook HTTP/1.1 {"n": 1} application/json a 1 s {"trace":"t"}', "$name: the request");
+	is($request->{'Webhook-Signature'}, signature($request, $KEY), '.. is signed');
+	my $lease = ask("SELECT locked_until FROM jobs WHERE id = 'a'");
+	becomes(sub { ask("SELECT id FROM jobs WHERE locked_until > '$lease'") }, 'a', 'the lease of a slow request is extended');
+	print { $request->{socket} } "HTTP/1.1 204 No Content\r\n\r\n";
+	$request = receive($request->{socket});
+	is($request->{'Idempotency-Key'}, 'b%0AEvil%3A%201', 'the connection is used again, and an id cannot add headers');
+
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+	$worker = start({ RUSTSTREAM_HTTP_SECRET => 'plain' }, 'work', $engine->{url}, 's', $name eq 'postgres' ? ('--url', $target) : ());
+	$request = receive();
+	is("@$request{qw(Idempotency-Key Ruststream-Attempt)}", 'b%0AEvil%3A%201 2', 'after a kill, the next attempt has the same key');
+	is($request->{'Webhook-Signature'}, signature($request, 'plain'), 'a secret may be plain text');
+	kill 'TERM', $worker->{pid};
+	said($worker, qr/stopping/);
+	answer($request, 200);
+	finish($worker);
+	is(ask('SELECT COUNT(*) FROM jobs'), 0, '2xx is an ack, also after SIGTERM');
+	return;
+}
+
+sub responses
+{
+	my %response = (
+		accepted => [202, undef, 'x' x 300_000], gone => [410], busy => [503], error => [500, undef, "out of \xffink\nmore"], missing => [404, 'Retry-After: 3000000000'],
+		seconds => [429, 'Retry-After: 3000000000'], date => [503, 'Retry-After: Fri, 01 Jan 2100 12:00:00 GMT'],
+		redirect => [307, "Location: $target"], truncated => [200, 'Content-Length: 100', 'half']);
+	my $worker = work([keys %response, 'reset'], 3600, '--batch-size', 20);
+	my %request = receive_all(1 + keys %response);
+	is(ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0'), 0, "$name: no transaction is open during the requests");
+	answer($request{$_}, @{ $response{$_} }) for keys %response;
+	setsockopt($request{reset}{socket}, SOL_SOCKET, SO_LINGER, pack('ii', 1, 0));
+	close $request{reset}{socket};
+	like((finish($worker))[2], qr/delivered 10, of which 5 failed/, 'each request has its own outcome');
+	is(ask('SELECT id FROM jobs WHERE retry_after IS NOT NULL ORDER BY id'), 'busy,date,error,missing,redirect,reset,seconds,truncated', '.. and only 2xx and 410 end a task');
+	# Newer versions of libcurl limit Retry-After to six hours.  The backoff is about one hour.
+	my $later = POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + 5 * 3600));
+	is(ask("SELECT id FROM jobs WHERE retry_after > '$later' ORDER BY id"), 'date,seconds', '429 and 503 obey Retry-After');
+	is(ask('SELECT discarded FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter')), 1, '410 discards');
+	is(failure('error'), 'HTTP status 500: out of ?ink', 'an error is recorded with its body');
+	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
+	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);
+
+	finish(work(['slow'], 3600, '--timeout', '200ms', '--url', 'http://127.0.0.1:' . (my $silent = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1'))->sockport));
+	like(failure('slow'), qr/timed out|timeout/i, 'a request ends after its timeout');
+	return;
+}
+
+sub parallel
+{
+	my $worker = work([1 .. 100], 3600, '--batch-size', 100);
+	my %request = receive_all(100);
+	is(keys %request, 100, "$name: 100 requests run in parallel");
+	for my $socket (map { $request{$_}{socket} } 2 .. 99)
+	{
+		print $socket "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+		readline $socket;    # the worker closes the connection when it has read the response
+	}
+	kill 'TERM', $worker->{pid};
+	said($worker, qr/stopping/);
+	is(stop($worker), 0, 'a second signal interrupts the worker');
+	is(ask('SELECT COUNT(*), COUNT(locked_until), COUNT(retry_after) FROM jobs'), '2 0 0', '.. which settles the answered tasks, and releases the others');
+	return;
+}
+
+sub refusals
+{
+	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
+	like((finish(work(['a'], 1)))[2], qr/RUSTSTREAM_HTTP_SECRET is missing or invalid/, "$name: a worker needs a secret");
+	is(ask('SELECT COUNT(attempt) FROM jobs'), 0, '.. and claims nothing without one');
+	$ENV{RUSTSTREAM_HTTP_SECRET} = 'plain';
+
+	my @command = $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
+	like((run(@command, '--url', 'file:///etc/passwd'))[2], qr/must begin with http/, 'other schemes are refused');
+	like((run(@command, '--url', 'http://[x'))[2], qr/URL is invalid/, 'so is an invalid URL');
+	ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)",
+		"SELECT ruststream.subscribe('s', 'jobs', NULL)") if $name eq 'postgres';
+	if ($name eq 'mysql')
+	{
+		run('unsubscribe', $engine->{url}, 's');
+		run('describe', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
+	}
+	like((run(@command, '--url', $target, $name eq 'sqlite' ? qw(--transactional on) : ()))[2], qr/in an open transaction/, 'so is an open transaction');
+	return;
+}
+
+for (has_extension() ? 'postgres' : sort keys %ENGINE)
+{
+	($name, $engine) = ($_, $ENGINE{$_});
+	ask("CREATE TABLE jobs (id VARCHAR(40) NOT NULL PRIMARY KEY, payload $engine->{json}, headers $engine->{json}, attempt INTEGER,"
+		  . " retry_after $engine->{time}, locked_until $engine->{time})");
+	my @roles = qw(id payload headers attempt retry_after locked_until);
+	if ($name eq 'postgres')
+	{
+		ask('CREATE INDEX ON jobs (retry_after NULLS FIRST, id)',
+			"SELECT ruststream.attach_queue('jobs', delete_finished => true, " . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
+	}
+	else
+	{
+		run('install', $engine->{url}, $name eq 'sqlite' ? '--wal' : ());
+		run('describe', $engine->{url}, qw(jobs --delete-finished --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
+	}
+	requests();
+	responses();
+	parallel();
+	refusals();
+}
+$mysql->stop if $mysql;
+
+done_testing();

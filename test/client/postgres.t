@@ -1,0 +1,189 @@
+# "ruststream work" on PostgreSQL: functions, programs, kills, signals, and the move from the tables of 0.1.  With
+# TEMP_CONFIG, the server has the extension; otherwise it has the plain SQL edition.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(run start finish said appears);
+use File::Temp qw(tempdir);
+use ServeTest;
+use Test::More;
+
+my $url = server()->url =~ s/postgres@/app@/r;
+my $place = tempdir(CLEANUP => 1);
+my $OURS = "FROM pg_stat_activity WHERE application_name = 'ruststream' AND backend_type = 'client backend'";
+# A program that records its start, and ends when the test allows it.
+my $WAITS = "echo >>$place/\$RUSTSTREAM_ID; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done";
+my $worker;
+
+sub shows { my ($sql, @rest) = @_; return becomes(sub { app($sql) }, @rest); }
+sub let_finish { open(my $go, '>', "$place/go") or die; return; }
+sub publish { return app('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_); }
+sub failures { return app('SELECT message FROM ruststream.failure ORDER BY id'); }
+
+sub fresh
+{
+	my ($form, $handler, $settings) = @_;
+	unlink glob "$place/*";
+	app('SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions', 'DROP TABLE IF EXISTS jobs, dead CASCADE', 'TRUNCATE effect',
+		"SELECT ruststream.create_queue('jobs', '$form'" . ($form eq 'advisory_lock' ? ", lock_key => 'job-{id}')" : ')'), 'CREATE TABLE dead (LIKE jobs)',
+		"SELECT ruststream.subscribe('s', 'jobs', $handler, dead_letter => 'dead', retry_delay => '1 h', poll_interval => '100 ms', " . ($settings // 'workers => 0') . ')');
+	return;
+}
+
+sub exits
+{
+	my ($expected, $message, @arguments) = @_;
+	my ($code, undef, $said) = run(@arguments);
+	return ok($code == $expected && $said =~ $message, "$arguments[0] exits with $expected: $message") || diag("$code: $said");
+}
+
+app('CREATE TABLE effect (n integer)', q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql
+	AS 'INSERT INTO effect VALUES (payload::integer); SELECT pg_advisory_xact_lock_shared(payload::integer)'});
+my $gate = server()->session('postgres');
+
+# ---------------------------------------------------------------------- usage
+
+fresh('row_lock', 'NULL');
+exits(2, qr/hint: .*CREATE EXTENSION/, 'install', $url);
+exits(2, qr/hint: .*ruststream\.attach_queue\(/, 'describe', $url, 'jobs');
+exits(2, qr/hint: .*ruststream\.$_\(/, $_, $url, 's') for qw(pause publish);
+exits(2, qr/need the name/, 'work', $url, '--exec', 'true');
+exits(2, qr/\A(?!.*s3cret).*invalid database URL/s, 'work', $_) for 'postgres://app:s3cret%@/d', 'postgres://app:a@s3cret@localhost/d';
+exits(2, qr/option of subscribe/, 'work', 'sqlite:none', '--exec', 'true');
+exits(3, qr/no subscription "other"/, 'work', $url, 'other');
+exits(4, qr/has no handler/, 'work', $url, 's');
+exits(4, qr/cannot be started/, 'work', $url, 's', '--exec', 'no-such-program');
+exits(5, qr/not installed/, 'work', server()->url('template1'));
+exits(5, qr/does not exist/, 'work', server()->url('none'));
+
+# ------------------------------------------------------------------ functions
+
+for my $form (qw(row_lock advisory_lock))
+{
+	fresh($form, "'handle'");
+	publish(1 .. 10);
+	exits(0, qr/\A\z/, 'work', $url, '--drain');
+	is(app('SELECT count(*) FROM effect'), 10, "$form: --drain runs the functions");
+
+	$gate->do('SELECT pg_advisory_lock(20)');
+	publish(11 .. 40);
+	$worker = start({}, 'work', $url, 's', '--workers', 2);
+	shows("SELECT count(*), count(*) FILTER (WHERE wait_event = 'advisory') $OURS", '2|1', 'one of two sessions is inside the handler');
+	app("SELECT pg_terminate_backend(pid) $OURS");
+	ok(said($worker, qr/connection/), 'the loss of the sessions is reported');
+	$gate->do('SELECT pg_advisory_unlock(20)');
+	shows('SELECT count(*), count(DISTINCT n) FROM effect', '40|40', '.. and each task has one effect');
+	publish(41);
+	shows('SELECT max(n) FROM effect', 41, 'an idle worker finds a new task');
+	is(stop($worker), 0, 'SIGTERM stops it');
+}
+exits(4, qr/already has a handler/, 'work', $url, 's', '--exec', 'true');
+
+for my $case (['1h', '1|2', 'the running function finishes, and no other starts'], ['10ms', '0|3', 'the function is cancelled'])
+{
+	fresh('row_lock', "'handle'");
+	$gate->do('SELECT pg_advisory_lock(1)');
+	publish(1 .. 3);
+	$worker = start({}, 'work', $url, '--drain', '--grace', $case->[0]);
+	shows("SELECT wait_event $OURS", 'advisory', 'a function runs');
+	kill 'TERM', $worker->{pid};
+	said($worker, qr/stopping/);
+	$gate->do('SELECT pg_advisory_unlock_all()') if $case->[0] eq '1h';
+	is((finish($worker))[0], 0, "a stop with a grace of $case->[0]");
+	is(app('SELECT count(*), (SELECT count(*) FROM jobs) FROM effect'), $case->[1], ".. $case->[2]");
+}
+$gate->close;
+
+$worker = start({}, 'work', $url);
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, 'without names, the worker calls work');
+server()->stop('immediate');
+server()->start;
+fresh('row_lock', "'handle'", 'workers => 1');
+publish(1);
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, '.. also after a crash of the server');
+shows('SELECT count(*) FROM effect', 1, '.. and a new subscription is served');
+is(stop($worker), 0, '.. until SIGTERM');
+
+# ------------------------------------------------------------------- programs
+
+for my $form (qw(row_lock lease))
+{
+	fresh($form, 'NULL');
+	publish(0, 3, 10, 11, 12, 13, 14, 0);
+	app('DROP TABLE IF EXISTS keeps', 'CREATE TABLE keeps (id bigint REFERENCES jobs)', 'INSERT INTO keeps VALUES (8)');
+	exits(0, qr/delivered 9, of which 3 failed/, 'work', $url, 's', '--drain', '--exec',
+		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)});
+	is(app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs ORDER BY id"), "3|2|f\n11|2|t\n0|2|f", "$form: exit statuses are outcomes");
+	is(app('SELECT payload FROM dead ORDER BY id'), "13\n14", '.. including dead letters');
+	like(failures(), qr/^w\?hy: the program ended with status 3\n.*foreign key/s, '.. and failures are recorded, also of an ack');
+
+	fresh($form, 'NULL');
+	publish('"ack"', '"retry_after"', '"dead_letter"');
+	exits(0, qr/delivered 3/, 'work', $url, 's', '--drain', '--batch-size', 5, '--exec', q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/'});
+	is(app('SELECT j.id, d.id FROM jobs AS j, dead AS d'), '2|3', 'a batch has an outcome per row');
+	publish(1);
+	exits(0, qr/cancelled after its timeout of 50 ms/, 'work', $url, 's', '--drain', '--exec', $WAITS, '--timeout', '50ms');
+
+	fresh($form, 'NULL', "lease => '1 s'");
+	publish(1 .. 4);
+	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--workers', 3);
+	ok(appears("$place/$_"), "program $_ runs in parallel") for 1 .. 3;
+	kill 'KILL', $worker->{pid};
+	finish($worker);
+	unlink glob "$place/*";
+	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--workers', 4);
+	ok(appears("$place/$_"), "task $_ runs after a kill") for 1 .. 4;
+	kill 'TERM', $worker->{pid};
+	said($worker, qr/stopping/);
+	publish(5);
+	let_finish();
+	is((finish($worker))[0], 0, 'SIGTERM lets programs finish');
+	is(app('SELECT id FROM jobs'), 5, '.. and starts no others');
+
+	fresh($form, 'NULL', "lease => '1 h'");
+	publish(1);
+	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--grace', 0);
+	appears("$place/1");
+	is(stop($worker), 0, 'a program is interrupted after the grace period');
+	is(app('BEGIN', "SELECT id FROM ruststream.claim('s')", 'ROLLBACK') . failures(), 1, '.. and its task is released without a failure');
+
+	fresh($form, 'NULL', "lease => '1 s'");
+	publish(1);
+	$worker = start({}, 'work', $url, 's', '--exec', $WAITS);
+	appears("$place/1");
+	app("SELECT pg_terminate_backend(pid, 60000) $OURS");
+	shows("SELECT locked_until > '" . app('SELECT locked_until FROM jobs') . "' FROM jobs", 't', 'a new session extends the lease') if $form eq 'lease';
+	let_finish();
+	shows('SELECT count(*) FROM jobs', 0, 'the task ends although its session was killed');
+	is(-s "$place/1", $form eq 'lease' ? 1 : 2, '.. and runs again only if it had a row lock');
+	is(stop($worker), 0, '.. and the worker continues');
+}
+
+fresh('lease', 'NULL');
+publish(1);
+$worker = start({}, 'work', $url, 's', '--drain', '--exec', $WAITS);
+appears("$place/1");
+app("UPDATE jobs SET locked_until = now() + '1 day'", "SELECT pg_terminate_backend(pid, 60000) $OURS");
+let_finish();
+like((finish($worker))[2], qr/lease of row 1 is lost/, 'a settlement connects again, and reports a lost lease');
+is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
+
+# ---------------------------------------------------------- the tables of 0.1
+
+server()->sql('postgres', 'GRANT CREATE ON SCHEMA public TO app');
+app("\\i $FindBin::Bin/schema_1/postgres.sql",
+	map({ ("CREATE TABLE $_ (id bigint PRIMARY KEY, body jsonb)", "INSERT INTO $_ VALUES (1, '7')", "SELECT public.ruststream_wake('$_')",
+			"INSERT INTO public.ruststream_queue (name, id_column, payload_column) VALUES ('$_', 'id', 'body')") } qw(mails videos)),
+	"INSERT INTO public.ruststream_subscription (name, queue, handler, paused, retry_delay_ms) VALUES ('mailer', 'mails', 'handle', true, 5000)",
+	"INSERT INTO public.ruststream_subscription (name, queue, program, timeout_ms) VALUES ('encoder', 'videos', 'grep ''^7\$''', 60000)");
+my ($options) = app("\\i $FindBin::Bin/../../examples/upgrade/client-0.1.sql") =~ /ruststream work URL (.*)/;
+is(app("SELECT count(*) FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND refobjid = 'public'::regnamespace"), 0, 'the script drops the old objects');
+is(app("SELECT state, retry_delay FROM ruststream.status JOIN ruststream.subscriptions ON name = subscription WHERE name = 'mailer'"),
+	'paused|00:00:05', '.. and keeps the settings');
+like(`@{[ClientTest::program()]} work '$url' $options --drain 2>&1`, qr/delivered 1, of which 0 failed/, '.. its command runs the program');
+app("SELECT ruststream.resume('mailer')");
+run('work', $url, '--drain');
+shows('SELECT n FROM effect', 7, '.. and the function gets the old task');
+
+done_testing();
