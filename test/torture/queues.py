@@ -202,7 +202,8 @@ class Plain(Queues):
 log_min_messages = notice
 client_min_messages = error
 """
-	pause = 0.5
+	# A new session serves the subscriptions by name, each for 100 ms, so the last one needs this long.
+	pause = 2
 	sessions = ()
 
 	def install(self):
