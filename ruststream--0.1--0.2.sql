@@ -575,6 +575,11 @@ RETURNS text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_extend';
 
+CREATE PROCEDURE ruststream.work(duration interval)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_work';
+COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
+
 CREATE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait';
@@ -584,4 +589,4 @@ COMMENT ON FUNCTION ruststream.settle(text, text, ruststream.outcome, text) IS '
 COMMENT ON FUNCTION ruststream.extend(text, text, text) IS 'extend the lease of a claimed row; returns the new lease';
 COMMENT ON PROCEDURE ruststream.wait(text, interval) IS 'wait until a row may be due';
 GRANT EXECUTE ON FUNCTION ruststream.failed, ruststream.claim, ruststream.settle, ruststream.extend TO PUBLIC;
-GRANT EXECUTE ON PROCEDURE ruststream.wait TO PUBLIC;
+GRANT EXECUTE ON PROCEDURE ruststream.wait, ruststream.work TO PUBLIC;

@@ -835,6 +835,15 @@ AS 'MODULE_PATHNAME', 'rs_sql_drain';
 COMMENT ON PROCEDURE ruststream.drain(text, bigint) IS 'deliver in this session until no row is due';
 
 /*
+ * work: deliver in this session for all subscriptions of its role, in turns, until the time is over.
+ * Errors: 25001 inside a transaction block, 42501 after SET ROLE.
+ */
+CREATE PROCEDURE ruststream.work(duration interval)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_work';
+COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
+
+/*
  * wait_for: return when a subscription of on_change has handled all changes that were committed
  * before the call.  Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 the
  * subscription does not follow a table, 55000 the timeout has passed.

@@ -2,8 +2,11 @@
  * Identify the caller, and read and write the tables ruststream.queue and ruststream.subscription.
  *
  * Users have no privileges on the tables.  The functions that read and write them are SECURITY
- * DEFINER.  They check the caller themselves, touch no user's table, and evaluate nothing that
- * a user has written.
+ * DEFINER.  They check the caller themselves, touch no user's table, and evaluate nothing
+ * that a user has written.
+ *
+ * Functions that each delivery calls are written in PL/pgSQL, which keeps its plans.  PostgreSQL would plan
+ * an SQL function again in each transaction.
  */
 
 /*
@@ -23,11 +26,26 @@ REVOKE ALL ON TYPE ruststream.internal_role FROM PUBLIC;
 -- Return the current user, for functions that are not SECURITY DEFINER.
 CREATE FUNCTION ruststream.internal_caller()
 RETURNS oid
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user;
-$$;
+BEGIN
+	RETURN (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user);
+END $$;
+
+-- Refuse an argument that is null, or below zero if its type has one.
+CREATE FUNCTION ruststream.internal_require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF value IS NULL THEN
+		RAISE null_value_not_allowed USING MESSAGE = format('argument "%s" must not be null', argument);
+	ELSIF value < zero THEN
+		RAISE invalid_parameter_value USING MESSAGE = format('%s must not be negative', argument);
+	END IF;
+END $$;
 
 CREATE FUNCTION ruststream.internal_system_identifier()
 RETURNS bigint
@@ -44,11 +62,12 @@ END $$;
 -- Return the description of a queue, or NULL if the table is not attached.
 CREATE FUNCTION ruststream.internal_queue_of(relation regclass)
 RETURNS ruststream.queue
-LANGUAGE sql STABLE SECURITY DEFINER
+LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT q FROM ruststream.queue AS q WHERE q.relation = $1;
-$$;
+BEGIN
+	RETURN (SELECT q FROM ruststream.queue AS q WHERE q.relation = $1);
+END $$;
 
 -- The same, but raise an error if the table is not attached.
 CREATE FUNCTION ruststream.internal_queue_found(relation regclass)
@@ -107,17 +126,18 @@ END $$;
  */
 CREATE FUNCTION ruststream.internal_may_manage(subscription ruststream.subscription, caller ruststream.internal_role DEFAULT current_user)
 RETURNS boolean
-LANGUAGE sql STABLE SECURITY DEFINER
+LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT coalesce(pg_has_role(caller, coalesce(
-	(SELECT r.oid FROM pg_roles AS r WHERE r.oid = subscription.owner
-		AND (r.rolname = subscription.owner_name OR ruststream.internal_is_here(subscription.database, subscription.system_identifier))),
-	(SELECT r.oid FROM pg_roles AS r WHERE r.rolname = subscription.owner_name
-		AND NOT ruststream.internal_is_here(subscription.database, subscription.system_identifier)),
-	(SELECT c.relowner FROM pg_class AS c WHERE c.oid = subscription.queue),
-	0), 'USAGE'), false);
-$$;
+BEGIN
+	RETURN coalesce(pg_has_role(caller, coalesce(
+		(SELECT r.oid FROM pg_roles AS r WHERE r.oid = subscription.owner
+			AND (r.rolname = subscription.owner_name OR ruststream.internal_is_here(subscription.database, subscription.system_identifier))),
+		(SELECT r.oid FROM pg_roles AS r WHERE r.rolname = subscription.owner_name
+			AND NOT ruststream.internal_is_here(subscription.database, subscription.system_identifier)),
+		(SELECT c.relowner FROM pg_class AS c WHERE c.oid = subscription.queue),
+		0), 'USAGE'), false);
+END $$;
 
 CREATE FUNCTION ruststream.internal_owns_table(relation oid, caller ruststream.internal_role DEFAULT current_user)
 RETURNS boolean

@@ -4,55 +4,99 @@
  *
  *	BEGIN; claim; SAVEPOINT; the handler's writes; settle; COMMIT
  *	if the handler fails: ROLLBACK TO SAVEPOINT; settle with failed(..); COMMIT
+ *
+ * A session remembers the following for subscription N in settings, because these follow savepoints:
+ *
+ *	claimed_N	the rows of this transaction by id, each with its attempt and the other rows of its run; null if it is settled
+ *	skipped_N	rows that have failed and are due again immediately, by id, each with the time until which claims skip it
+ *	mark_N		the id and the priority behind which the next claim begins, and until when
+ *	checked_N	the time until which the generated functions count as current
  */
 
 -- Return a lease as text, because some drivers lose the microseconds of a timestamp.
 CREATE FUNCTION ruststream.internal_lease_text(lease timestamptz)
 RETURNS text
-LANGUAGE sql IMMUTABLE STRICT
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000 + extract(microseconds FROM lease)::bigint % 1000000)::text;
-$$;
-
-CREATE FUNCTION ruststream.internal_lease_of(lease text)
-RETURNS timestamptz
-LANGUAGE sql IMMUTABLE STRICT
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT to_timestamp(0) + make_interval(secs => lease::bigint / 1000000) + lease::bigint % 1000000 * interval '1 us';
-$$;
-
--- Return a payload as JSON.  Text that is not valid JSON becomes a string.
-CREATE FUNCTION ruststream.internal_as_json(payload text)
-RETURNS jsonb
-LANGUAGE plpgsql IMMUTABLE
+LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN payload::jsonb;
-EXCEPTION
-	WHEN data_exception THEN
-		RETURN to_jsonb(payload);
+	RETURN (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000 + extract(microseconds FROM lease)::bigint % 1000000)::text;
 END $$;
 
-CREATE FUNCTION ruststream.internal_claim(subscription text, max_rows integer)
-RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
+CREATE FUNCTION ruststream.internal_lease_of(lease text)
+RETURNS timestamptz
+LANGUAGE plpgsql IMMUTABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN to_timestamp(0) + make_interval(secs => lease::bigint / 1000000) + lease::bigint % 1000000 * interval '1 us';
+END $$;
+
+-- Convert a value to jsonb.  If that is impossible, return its text as a string, because an error would stop all claims.
+CREATE FUNCTION ruststream.internal_as_json(value anyelement)
+RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-#variable_conflict use_column
+BEGIN
+	RETURN CASE
+		WHEN pg_typeof(value) = 'bytea'::regtype THEN convert_from(value::text::bytea, 'UTF8')::jsonb
+		WHEN pg_typeof(value) = ANY ('{text,varchar}'::regtype[]) THEN value::text::jsonb
+		ELSE to_jsonb(value) END;
+EXCEPTION
+	WHEN data_exception THEN
+		RETURN to_jsonb(value::text);
+END $$;
+
+-- Return the expression that reads a column of a claimed row as jsonb.
+CREATE FUNCTION ruststream.internal_reading(queue ruststream.queue, column_name name)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	type regtype := ruststream.internal_column_type(queue.relation, column_name);
+BEGIN
+	RETURN format(CASE WHEN type IS NULL THEN 'NULL::jsonb' WHEN type = 'jsonb'::regtype THEN '(c.task).%I::jsonb'
+		ELSE 'ruststream.internal_as_json((c.task).%I::%s)' END, column_name, format_type(type, -1));
+END $$;
+
+CREATE FUNCTION ruststream.internal_recall(name text, subscription_id integer)
+RETURNS jsonb
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN coalesce(nullif(current_setting(concat('ruststream_session.', name, '_', subscription_id), true), ''), '{}');
+END $$;
+
+CREATE FUNCTION ruststream.internal_remember(name text, subscription_id integer, value jsonb)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN set_config(concat('ruststream_session.', name, '_', subscription_id), value::text, name = 'claimed');
+END $$;
+
+-- Let the commit wait for the disk.  The worker survives a crash of the server, so its lease must survive it, too.
+CREATE FUNCTION ruststream.internal_flush_commit()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off';
+END $$;
+
+-- Refuse queues and isolation levels with which a claim would not be safe.
+CREATE FUNCTION ruststream.internal_check_claim(s ruststream.subscription, queue ruststream.queue, only_looks boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
 	form ruststream.form := ruststream.internal_form(queue);
-	setting text := 'ruststream_session.claimed_' || s.id;
-	refreshed text := 'ruststream_session.refreshed_' || s.id;
-	-- The ids of the claimed rows, each with the other rows of its run.  SKIP LOCKED does not skip this transaction's
-	-- own locks.
-	claimed jsonb := coalesce(nullif(current_setting(setting, true), '')::jsonb, '{}');
-	payload text := '(c.task).' || quote_ident(queue.payload_column);
-	task record;
 BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
@@ -70,94 +114,144 @@ BEGIN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s can only be claimed at read committed', ruststream.internal_label(queue.relation)),
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
+	ELSIF form = 'row_lock' AND queue.isolation = 'repeatable read' AND current_setting('transaction_isolation') LIKE 'read %' AND NOT only_looks THEN
+		RAISE invalid_transaction_state USING
+			MESSAGE = format('rows of queue %s must be claimed at repeatable read', ruststream.internal_label(queue.relation)),
+			DETAIL = 'The queue was attached with this isolation level.',
+			HINT = 'Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the worker''s connections.';
 	END IF;
-	IF s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
+END $$;
+
+-- Lock rows that are due.  In the lease form, the caller writes their leases.  If it only looks, it commits next.
+CREATE FUNCTION ruststream.internal_claim(subscription text, max_rows integer, only_looks boolean)
+RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease timestamptz)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	now timestamptz := clock_timestamp();
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	claimed jsonb := ruststream.internal_recall('claimed', s.id);
+	mark jsonb := ruststream.internal_recall('mark', s.id);
+	others text;
+	next_id text;
+	next_priority bigint;
+BEGIN
+	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks);
+	IF max_rows = 0 OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
 		-- Otherwise, the run of a later row would include the rows of its key that are already claimed.
 		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
 	THEN
 		RETURN;
 	END IF;
 	-- This takes ten times as long as a claim, so do it once per second and session.
-	IF coalesce(nullif(current_setting(refreshed, true), ''), '-infinity')::timestamptz < clock_timestamp() - interval '1 s' THEN
-		PERFORM ruststream.internal_refresh(subscription);
-		PERFORM set_config(refreshed, clock_timestamp()::text, false);
+	IF (ruststream.internal_recall('checked', s.id) ->> 'until')::timestamptz BETWEEN now AND now + interval '1 s' IS NOT TRUE THEN
+		PERFORM ruststream.internal_refresh(subscription), ruststream.internal_remember('checked', s.id, jsonb_build_object('until', now + interval '1 s'));
 	END IF;
-	FOR task IN EXECUTE format('SELECT c.id, c.attempt, c.lease, c.others, %s AS payload, %s AS headers, to_jsonb(c.task) AS task
-			FROM ruststream.internal_claim_%s($1, $2, NULL, NULL) AS %s',
-			CASE ruststream.internal_column_type(queue.relation, queue.payload_column)
-				WHEN 'jsonb'::regtype THEN payload
-				WHEN 'json'::regtype THEN payload || '::jsonb'
-				WHEN 'bytea'::regtype THEN 'ruststream.internal_as_json(convert_from(' || payload || ', ''UTF8''))'
-				WHEN 'text'::regtype THEN 'ruststream.internal_as_json(' || payload || ')'
-				WHEN 'varchar'::regtype THEN 'ruststream.internal_as_json(' || payload || ')'
-				ELSE coalesce('to_jsonb(' || payload || ')', 'NULL::jsonb') END,
-			coalesce('(c.task).' || quote_ident(queue.headers_column) || '::jsonb', 'NULL::jsonb'),
-			s.id, ruststream.internal_claimed_columns(s.queue))
-		USING max_rows, ARRAY(SELECT jsonb_object_keys(claimed))
+	-- The mark of FIFO groups and partition keys does not expire, because it makes them take turns.
+	IF NOT queue.fifo AND queue.partition_key_column IS NULL AND (mark ->> 'until')::timestamptz NOT BETWEEN now AND now + interval '250 ms' THEN
+		mark := '{}';
+	END IF;
+	now := clock_timestamp();
+	FOR id, attempt, lease, others, next_id, next_priority, payload, headers, "row" IN EXECUTE format(
+			'SELECT c.id, c.attempt::integer, c.lease, c.others, c.next_id, c.next_priority, %s, %s, ruststream.internal_as_json(c.task)
+			FROM ruststream.internal_claim_%s($1, $2, $3, $4) AS %s', ruststream.internal_reading(queue, queue.payload_column),
+			ruststream.internal_reading(queue, queue.headers_column), s.id, ruststream.internal_claimed_columns(s.queue))
+		-- SKIP LOCKED does not skip the rows that this transaction has locked.
+		USING max_rows, ARRAY(SELECT jsonb_object_keys(claimed)
+				UNION ALL SELECT k.key FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > now),
+			mark ->> 'id', (mark ->> 'priority')::bigint
 	LOOP
-		claimed := claimed || jsonb_build_object(task.id, task.others);
-		RETURN QUERY SELECT task.id, task.attempt::integer, task.payload, task.headers, task.task, ruststream.internal_lease_text(task.lease);
+		claimed := claimed || jsonb_build_object(id, jsonb_build_object('attempt', attempt, 'others', others));
+		RETURN NEXT;
 	END LOOP;
-	IF form = 'row_lock' THEN
-		PERFORM set_config(setting, claimed::text, true);
+	IF FOUND AND NOT only_looks THEN
+		-- Claims from the front of the index step over all finished rows.  Let them take a tenth of the time.
+		PERFORM ruststream.internal_remember('claimed', s.id, claimed), ruststream.internal_remember('mark', s.id, jsonb_build_object(
+			'id', next_id, 'priority', next_priority,
+			'until', coalesce((mark ->> 'until')::timestamptz, now + least((clock_timestamp() - now) * 10, '250 ms'))));
 	END IF;
 END $$;
 
--- Return the report for a claimed row, with the attempt that the row contains.
-CREATE FUNCTION ruststream.internal_claimed(subscription text, id text, outcome ruststream.outcome, lease text)
+-- Check the arguments of a settlement, and return the report of its row.
+CREATE FUNCTION ruststream.internal_claimed(s ruststream.subscription, id text, outcome ruststream.outcome, lease text)
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	claimed jsonb := coalesce(nullif(current_setting('ruststream_session.claimed_' || s.id, true), '')::jsonb, '{}');
+	claimed jsonb := ruststream.internal_recall('claimed', s.id);
 	report ruststream.internal_report;
 BEGIN
-	IF (queue.locked_until_column IS NOT NULL) <> (lease IS NOT NULL) THEN
+	IF id IS NULL OR outcome.action IS NULL THEN
+		PERFORM ruststream.internal_require('id', id), ruststream.internal_require('outcome', outcome.action);
+	ELSIF outcome.action NOT IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') AND outcome.action NOT LIKE 'failed%' THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = format('unknown outcome "%s"', outcome.action), HINT = 'Use the functions that make an outcome, such as ruststream.ack().';
+	ELSIF (queue.locked_until_column IS NOT NULL) <> (lease IS NOT NULL) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = CASE WHEN lease IS NULL THEN 'the row''s lease is missing' ELSE 'the rows of this queue have no lease' END,
 			HINT = 'Pass the lease that ruststream.claim returned.';
-	END IF;
-	IF lease IS NULL AND NOT claimed ? id THEN
+	ELSIF lease IS NULL AND claimed ->> id IS NULL THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('row %s is not claimed by this transaction', id),
-			HINT = 'Claim and settle in one transaction.';
+			MESSAGE = format(CASE WHEN claimed ? id THEN 'row %s is settled already' ELSE 'row %s is not claimed by this transaction' END, id),
+			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
+	PERFORM ruststream.internal_remember('claimed', s.id, claimed || jsonb_build_object(id, NULL));
 	report.id := id;
-	report.others := claimed ->> id;
+	report.attempt := (claimed -> id ->> 'attempt')::bigint;
+	report.others := claimed -> id ->> 'others';
 	report.lease := ruststream.internal_lease_of(lease);
 	report.answer := outcome;
 	report.cause := 'answer';
 	IF outcome.action LIKE 'failed%' THEN
 		report.cause := 'error';
-		report.state := coalesce(nullif(substr(outcome.action, 8), ''), 'P0001');
+		report.state := coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001');
 		report.message := outcome.reason;
 	END IF;
-	IF queue.attempt_column IS NOT NULL THEN
-		EXECUTE format('SELECT greatest(q.%I, 1) FROM %s AS q WHERE q.%I = %L', queue.attempt_column,
+	-- The claim of a lease has counted the attempt.
+	IF report.attempt IS NULL AND queue.attempt_column IS NOT NULL THEN
+		EXECUTE format('SELECT q.%I - 1 FROM %s AS q WHERE q.%I = %L', queue.attempt_column,
 			ruststream.internal_label(queue.relation), queue.id_column, id) INTO report.attempt;
 	END IF;
-	report.attempt := coalesce(report.attempt, 1) - CASE WHEN lease IS NULL THEN 0 ELSE 1 END;
+	report.attempt := greatest(report.attempt, 1);
 	RETURN report;
+END $$;
+
+-- After a row has stayed in the queue, begin the next claim at the front.  Skip the row if it could fail in a busy loop.
+CREATE FUNCTION ruststream.internal_note_returned(s ruststream.subscription, report ruststream.internal_report)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream.internal_remember('mark', s.id, ruststream.internal_recall('mark', s.id) || '{"until": "-infinity"}');
+	IF report.held IS NOT NULL OR report.outcome = 'stuck' THEN
+		PERFORM ruststream.internal_remember('skipped', s.id,
+				coalesce(jsonb_object_agg(k.key, k.value), '{}') || jsonb_build_object(report.id, clock_timestamp() + s.retry_delay))
+			FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > clock_timestamp();
+	END IF;
 END $$;
 
 --- rs_sql_claim
 LANGUAGE plpgsql
 AS $$
 DECLARE
+	path text := pg_catalog.current_setting('search_path');
 	claimed ruststream.internal_row;
 	rows ruststream.internal_row[];
 BEGIN
-	FOR id, attempt, payload, headers, "row", lease IN SELECT * FROM ruststream.internal_claim(subscription, max_rows) LOOP
+	FOR id, attempt, payload, headers, "row", claimed.lease IN SELECT * FROM ruststream.internal_claim(subscription, max_rows, false) LOOP
 		claimed.id := id;
-		claimed.lease := ruststream.internal_lease_of(lease);
+		lease := ruststream.internal_lease_text(claimed.lease);
 		rows := rows OPERATOR(pg_catalog.||) claimed;
 		RETURN NEXT;
 	END LOOP;
-	IF claimed.lease IS NOT NULL THEN
-		PERFORM ruststream.internal_stamp(ruststream.internal_subscription_found(subscription), rows);
+	IF lease IS NOT NULL THEN
+		PERFORM ruststream.internal_stamp(ruststream.internal_subscription_found(subscription), rows), ruststream.internal_flush_commit();
+		PERFORM pg_catalog.set_config('search_path', path, true);
 	END IF;
 END $$;
 
@@ -165,16 +259,25 @@ END $$;
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	report ruststream.internal_report := ruststream.internal_claimed(subscription, id, outcome, lease);
-	outcome text := ruststream.internal_conclude(subscription, report, false);
+	path text := pg_catalog.current_setting('search_path');
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	report ruststream.internal_report := ruststream.internal_claimed(s, id, outcome, lease);
 BEGIN
-	IF outcome OPERATOR(pg_catalog.=) 'lost' THEN
+	-- Only a failed ack raises its error.  After any other outcome, the worker could only claim the same row again.
+	IF outcome.action OPERATOR(pg_catalog.=) 'ack' THEN
+		report.outcome := ruststream.internal_conclude(subscription, report, false);
+	ELSE
+		report := ruststream.internal_conclude_or_retry(subscription, report, false);
+		PERFORM ruststream.internal_note_returned(s, report);
+	END IF;
+	IF report.outcome OPERATOR(pg_catalog.=) 'lost' THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = pg_catalog.format('the lease of row %s is lost', id),
 			DETAIL = 'Another worker has claimed the row, or its lease was changed.',
 			HINT = 'Roll back, and claim again.';
 	END IF;
-	PERFORM ruststream.internal_count(subscription, pg_catalog.array_remove(ARRAY[outcome, report.cause], 'answer'), 0);
+	-- The queue's triggers have run with the subscription's search path.
+	PERFORM pg_catalog.set_config('search_path', path, true), ruststream.internal_count(subscription, ARRAY[report.outcome, report.cause], 0);
 	-- Here, the worker can still undo the handler's writes and report the error.
 	SET CONSTRAINTS ALL IMMEDIATE;
 END $$;
@@ -199,6 +302,7 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
 	END IF;
+	PERFORM ruststream.internal_flush_commit();
 	RETURN ruststream.internal_lease_text(extended);
 END $$;
 
@@ -209,12 +313,12 @@ DECLARE
 	until timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
 	is_due boolean;
 BEGIN
+	PERFORM ruststream.internal_require('timeout', timeout, interval '0');
 	LOOP
-		-- The claim is undone.
-		is_due := EXISTS (SELECT FROM ruststream.claim(subscription));
-		ROLLBACK;
+		CALL ruststream.internal_end_transaction(false, 'read committed');
+		is_due := EXISTS (SELECT FROM ruststream.internal_claim(subscription, 1, true));
+		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		PERFORM pg_catalog.pg_sleep(0.1);
-		COMMIT;
 	END LOOP;
 END $$;

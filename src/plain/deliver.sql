@@ -7,13 +7,10 @@ CREATE PROCEDURE ruststream.internal_end_transaction(undo boolean, level text)
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	IF undo AND level OPERATOR(pg_catalog.=) 'repeatable read' THEN
+	IF undo THEN
 		ROLLBACK;
-		SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
-	ELSIF undo THEN
-		ROLLBACK;
-		SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-	ELSIF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
+	END IF;
+	IF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
 		COMMIT;
 		SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
 	ELSE
@@ -30,12 +27,15 @@ CREATE PROCEDURE ruststream.internal_run(INOUT state ruststream.internal_state, 
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	form ruststream.form := ruststream.internal_form_of(state.subscription);
+	s ruststream.subscription := ruststream.internal_subscription_of(state.subscription);
+	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	level text := COALESCE(queue.isolation, pg_catalog.current_setting('default_transaction_isolation'));
+	trace boolean := ruststream.internal_is_traced();
 BEGIN
-	IF form OPERATOR(pg_catalog.=) 'row_lock' THEN
-		CALL ruststream.internal_run_together(state, until);
-	ELSIF form IS NOT NULL THEN
-		CALL ruststream.internal_run_apart(state, until);
+	IF queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
+		CALL ruststream.internal_run_apart(state, until, s, level, trace);
+	ELSIF s.id IS NOT NULL THEN
+		CALL ruststream.internal_run_together(state, until, s, level, trace);
 	END IF;
 	state := ruststream.internal_turn(state, state.subscription);
 	COMMIT;
@@ -45,15 +45,6 @@ BEGIN
 			DETAIL = 'The running delivery counts as failed.';
 	END IF;
 END $$;
-
--- Return the form of a subscription's queue.  NULL: there is no such subscription any more.
-CREATE FUNCTION ruststream.internal_form_of(subscription text)
-RETURNS ruststream.form
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ruststream.internal_form(ruststream.internal_queue_of(s.queue)) FROM ruststream.internal_subscription_of(subscription) AS s WHERE s.id IS NOT NULL;
-$$;
 
 -- Return the statement that claims rows of a subscription, as an array.
 CREATE FUNCTION ruststream.internal_claiming(s ruststream.subscription)
@@ -70,13 +61,11 @@ $$;
  * outside a handler, deliver the same number of rows one at a time, to find the row that caused
  * the failure.
  */
-CREATE PROCEDURE ruststream.internal_run_together(INOUT state ruststream.internal_state, until timestamptz)
+CREATE PROCEDURE ruststream.internal_run_together(INOUT state ruststream.internal_state, until timestamptz,
+	s ruststream.subscription, level text, trace boolean)
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(state.subscription);
-	level text := ruststream.internal_level(s.queue);
-	trace boolean := ruststream.internal_is_traced();
 	deliver text := CASE WHEN s.batch_size IS NULL
 		THEN pg_catalog.format('SELECT * FROM ruststream.internal_deliver_%s($1, $2, $3, $4, $5, $6)', s.id)
 		ELSE pg_catalog.format('SELECT * FROM ruststream.internal_deliver_batch(%L, $1, $3, $6)', s.name) END;
@@ -93,8 +82,10 @@ BEGIN
 		IF state.is_at_fault THEN
 			CALL ruststream.internal_end_transaction(true, 'read committed');
 			CALL ruststream.internal_settle_apart(state, report, s.retry_delay, trace, level);
+		ELSIF state.is_undone THEN
+			ROLLBACK AND CHAIN;
 		ELSE
-			CALL ruststream.internal_end_transaction(state.is_undone, level);
+			COMMIT AND CHAIN;
 		END IF;
 		EXIT WHEN state.is_empty OR state.canceled IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 	END LOOP;
@@ -153,65 +144,19 @@ CREATE FUNCTION ruststream.internal_settle_here(
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql
 AS $$
-DECLARE
-	outcome text;
 BEGIN
 	FOR i IN 1 .. pg_catalog.cardinality(rows) LOOP
-		report := ruststream.internal_report_of(report, rows[i], i);
-		BEGIN
-			outcome := ruststream.internal_conclude(subscription, report, trace);
-			SET CONSTRAINTS ALL IMMEDIATE;
-		EXCEPTION
-			WHEN OTHERS OR assert_failure OR query_canceled THEN
-				GET STACKED DIAGNOSTICS report.state = RETURNED_SQLSTATE, report.message = MESSAGE_TEXT,
-					report.detail = PG_EXCEPTION_DETAIL, report.hint = PG_EXCEPTION_HINT, report.context = PG_EXCEPTION_CONTEXT;
-				report.status := CASE WHEN report.state OPERATOR(pg_catalog.~) '^40(001|P01)$' THEN 'failed' ELSE 'at_fault' END;
-				RETURN report;
-		END;
-		IF outcome OPERATOR(pg_catalog.=) 'lost' OR NOT ruststream.internal_holds(rows[i].lock_key) THEN
+		report := ruststream.internal_try_conclude(subscription, ruststream.internal_report_of(report, rows[i], i), trace);
+		IF report.outcome IS NULL THEN
+			report.status := CASE WHEN ruststream.internal_is_transient(report.state) THEN 'failed' ELSE 'at_fault' END;
+			RETURN report;
+		ELSIF report.outcome OPERATOR(pg_catalog.=) 'lost' OR NOT ruststream.internal_holds(rows[i].lock_key) THEN
 			report.status := 'lost';
 			RETURN report;
-		END IF;
-		report.outcomes := report.outcomes OPERATOR(pg_catalog.||) outcome OPERATOR(pg_catalog.||) report.cause;
-		IF outcome OPERATOR(pg_catalog.=) 'retry' AND report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
-			report.held := report.held OPERATOR(pg_catalog.||) report.id;
 		END IF;
 	END LOOP;
 	report.status := 'settled';
 	RETURN report;
-END $$;
-
-/*
- * Settle a row in a transaction of its own.  If that fails, the row is tried again later, and if that
- * cannot be written either, this session skips it.  The table's triggers run with the caller's search
- * path, so this has no SET clause.
- */
-CREATE FUNCTION ruststream.internal_settle_again(
-	state ruststream.internal_state, report ruststream.internal_report, retry_delay interval, trace boolean)
-RETURNS ruststream.internal_state
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	outcome text;
-BEGIN
-	IF report.status OPERATOR(pg_catalog.=) ANY (ARRAY['failed', 'at_fault']) THEN
-		report.cause := 'settle_error';
-	END IF;
-	WHILE outcome IS NULL LOOP
-		BEGIN
-			outcome := ruststream.internal_conclude(state.subscription, report, trace);
-			SET CONSTRAINTS ALL IMMEDIATE;
-		EXCEPTION
-			WHEN OTHERS OR assert_failure THEN
-				outcome := CASE WHEN report.cause OPERATOR(pg_catalog.=) 'stays' THEN 'stuck' END;
-				-- The dead-letter table may have the id already.  Then the row stays in the queue.
-				report.cause := CASE WHEN report.cause OPERATOR(pg_catalog.=) 'settle_error' THEN 'stays' ELSE 'settle_error' END;
-				report.state := SQLSTATE;
-				report.message := SQLERRM;
-				trace := trace AND ruststream.internal_trace('ROLLBACK') AND ruststream.internal_trace('BEGIN');
-		END;
-	END LOOP;
-	RETURN ruststream.internal_settled(state, report, outcome, retry_delay);
 END $$;
 
 -- Settle a row in a transaction of its own.
@@ -222,22 +167,17 @@ AS $$
 BEGIN
 	trace := trace AND ruststream.internal_trace('BEGIN');
 	IF report.status OPERATOR(pg_catalog.=) 'lost' THEN
-		state := ruststream.internal_note_lost(state, report);
+		report.outcome := 'lost';
 	ELSE
-		state := ruststream.internal_settle_again(state, report, retry_delay, trace);
+		IF report.status OPERATOR(pg_catalog.=) ANY (ARRAY['failed', 'at_fault']) THEN
+			report.cause := 'settle_error';
+		END IF;
+		report := ruststream.internal_conclude_or_retry(state.subscription, report, trace);
 	END IF;
+	state := ruststream.internal_settled(state, report, retry_delay);
 	trace := trace AND ruststream.internal_trace('COMMIT');
 	CALL ruststream.internal_end_transaction(false, next_level);
 END $$;
-
--- Return the level of a queue's deliveries.
-CREATE FUNCTION ruststream.internal_level(relation regclass)
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce((ruststream.internal_queue_of(relation)).isolation, current_setting('default_transaction_isolation'));
-$$;
 
 -- Report a step of a delivery.  Tests replace this function to stop a delivery there.
 CREATE FUNCTION ruststream.internal_trace(step text)
@@ -258,10 +198,61 @@ SELECT coalesce(nullif(current_setting('ruststream.trace', true), '')::boolean, 
 $$;
 
 /*
- * Deliver for all subscriptions of the current role, in turns, until the time is over.  Made for
- * pg_cron and other schedulers.
+ * Return the states of the subscriptions that this session works for, and keep those that it has already.
+ *
+ * Procedures that commit cannot catch an error of a claim, so try an empty claim here.  If it fails, leave the
+ * subscription out, so that the others continue.
  */
-CREATE PROCEDURE ruststream.work(duration interval)
+CREATE FUNCTION ruststream.internal_turns(states ruststream.internal_state[])
+RETURNS ruststream.internal_state[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription;
+	state ruststream.internal_state;
+	result ruststream.internal_state[] := '{}';
+BEGIN
+	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() AS k
+		WHERE k.owner = ruststream.internal_caller() AND k.workers > 0 AND k.handler_oid <> 0 AND NOT k.paused
+			AND ruststream.internal_is_here(k.database, k.system_identifier) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = k.queue)
+		ORDER BY k.name
+	LOOP
+		PERFORM ruststream.internal_require_session(s, true);
+		BEGIN
+			state := ruststream.internal_turn((SELECT o FROM unnest(states) AS o WHERE o.subscription = s.name), s.name);
+			EXECUTE ruststream.internal_claiming(s) USING 0, state.held, NULL::text, NULL::bigint;
+			result := result || state;
+		EXCEPTION
+			WHEN OTHERS THEN
+				-- Warn once per CALL.
+				IF states IS NULL OR s.name IN (SELECT o.subscription FROM unnest(states) AS o) THEN
+					RAISE WARNING 'subscription "%" cannot deliver: %', s.name, SQLERRM;
+				END IF;
+		END;
+	END LOOP;
+	RETURN result;
+END $$;
+
+--- rs_sql_drain
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	state ruststream.internal_state := ruststream.internal_turn(NULL, subscription, max_deliveries);
+	wait double precision;
+BEGIN
+	PERFORM ruststream.internal_require('max_deliveries', COALESCE(max_deliveries, 0), 0);
+	LOOP
+		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
+		wait := ruststream.internal_wait(state);
+		COMMIT;
+		EXIT WHEN wait IS NULL;
+		PERFORM pg_catalog.pg_sleep(wait);
+		COMMIT;
+	END LOOP;
+END $$;
+
+--- rs_sql_work
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -270,8 +261,8 @@ DECLARE
 	state ruststream.internal_state;
 	looked timestamptz;
 	is_idle boolean;
-	i integer;
 BEGIN
+	PERFORM ruststream.internal_require('duration', duration, interval '0');
 	LOOP
 		-- Subscriptions may have been added, deleted, paused or resumed.
 		IF looked IS NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) looked OPERATOR(pg_catalog.>) '1 s' THEN
@@ -292,49 +283,6 @@ BEGIN
 			PERFORM pg_catalog.pg_sleep(0.1);
 			COMMIT;
 		END IF;
-	END LOOP;
-END $$;
-COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
-
--- Return a state for each subscription that the session serves.  Keep the existing states.
-CREATE FUNCTION ruststream.internal_turns(states ruststream.internal_state[])
-RETURNS ruststream.internal_state[]
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce(array_agg(ruststream.internal_turn(old, n.name) ORDER BY n.name), '{}')
-FROM unnest(ruststream.internal_subscriptions_here()) AS n (name)
-	LEFT JOIN unnest(states) AS old ON old.subscription = n.name;
-$$;
-
--- Return the subscriptions of the caller that are not paused.
-CREATE FUNCTION ruststream.internal_subscriptions_here(caller ruststream.internal_role DEFAULT current_user)
-RETURNS text[]
-LANGUAGE sql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ARRAY(SELECT s.name FROM ruststream.subscription AS s
-	WHERE s.owner = (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = caller) AND NOT s.paused AND s.workers > 0
-		AND ruststream.internal_is_here(s.database, s.system_identifier)
-		AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
-		AND ruststream.internal_handler_of(s) <> 0
-	ORDER BY s.name);
-$$;
-
---- rs_sql_drain
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	state ruststream.internal_state := ruststream.internal_turn(NULL, subscription, max_deliveries);
-	wait double precision;
-BEGIN
-	LOOP
-		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
-		wait := ruststream.internal_wait(state);
-		COMMIT;
-		EXIT WHEN wait IS NULL;
-		PERFORM pg_catalog.pg_sleep(wait);
-		COMMIT;
 	END LOOP;
 END $$;
 

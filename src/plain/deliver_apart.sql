@@ -23,16 +23,17 @@ END $$;
 
 CREATE FUNCTION ruststream.internal_stamping(s ruststream.subscription)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('UPDATE %s AS q SET %s WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[])', ruststream.internal_label(q.relation),
-	nullif(concat_ws(', ', quote_ident(q.locked_until_column) || ' = $2',
-		quote_ident(q.attempt_column) || ' = GREATEST(q.' || quote_ident(q.attempt_column) || ', 1) OPERATOR(pg_catalog.+) 1'), ''),
-	q.id_column, ruststream.internal_type_name(q, q.id_column))
-FROM ruststream.internal_queue_of(s.queue) AS q
-WHERE q.locked_until_column IS NOT NULL OR q.attempt_column IS NOT NULL;
-$$;
+BEGIN
+	RETURN (SELECT format('UPDATE %s AS q SET %s WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[])', ruststream.internal_label(q.relation),
+			nullif(concat_ws(', ', quote_ident(q.locked_until_column) || ' = $2',
+				quote_ident(q.attempt_column) || ' = GREATEST(q.' || quote_ident(q.attempt_column) || ', 1) OPERATOR(pg_catalog.+) 1'), ''),
+			q.id_column, ruststream.internal_type_name(q, q.id_column))
+		FROM ruststream.internal_queue_of(s.queue) AS q
+		WHERE q.locked_until_column IS NOT NULL OR q.attempt_column IS NOT NULL);
+END $$;
 
 -- Lock the keys of a candidate for this session, without waiting.  Ignore NULL keys.
 CREATE FUNCTION ruststream.internal_lock(key text, guard_key text)
@@ -54,13 +55,14 @@ END $$;
 -- Return true if this session holds a key.  A handler may have unlocked it.
 CREATE FUNCTION ruststream.internal_holds(key text)
 RETURNS boolean
-LANGUAGE sql
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT key IS NULL OR EXISTS (SELECT FROM pg_locks AS l
-	WHERE l.locktype = 'advisory' AND l.pid = pg_backend_pid() AND l.granted AND l.objsubid = 1
-		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(key, 0));
-$$;
+BEGIN
+	RETURN key IS NULL OR EXISTS (SELECT FROM pg_locks AS l
+		WHERE l.locktype = 'advisory' AND l.pid = pg_backend_pid() AND l.granted AND l.objsubid = 1
+			AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(key, 0));
+END $$;
 
 CREATE FUNCTION ruststream.internal_unlock(key text, guard_key text)
 RETURNS void
@@ -75,13 +77,11 @@ $$;
  * The lease and advisory lock forms: claims and settlements have transactions of their own, at read
  * committed.  A single row is a batch of one.
  */
-CREATE PROCEDURE ruststream.internal_run_apart(INOUT state ruststream.internal_state, until timestamptz)
+CREATE PROCEDURE ruststream.internal_run_apart(INOUT state ruststream.internal_state, until timestamptz,
+	s ruststream.subscription, level text, trace boolean)
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(state.subscription);
-	level text := ruststream.internal_level(s.queue);
-	trace boolean := ruststream.internal_is_traced();
 	transactional boolean := COALESCE(s.transactional, s.batch_size IS NULL);
 	claim text := ruststream.internal_claiming(s);
 	handle text := pg_catalog.format('SELECT * FROM ruststream.internal_handle_%s($1, $2)', s.id);

@@ -139,8 +139,7 @@ BEGIN
 		'locked_until', coalesce(locked_until, 'NULL'),
 		'lease', format('interval %L', make_interval(secs => ceil(extract(epoch FROM s.lease))::float8)),
 		'lease_value', CASE WHEN form = 'lease' THEN 'new_lease' ELSE 'NULL::timestamptz' END,
-		'end_rows', quote_literal(format('%s WHERE %s OPERATOR(pg_catalog.=) ANY ($1::%s[])%s',
-			ruststream.internal_ending(queue), id, id_type, unprocessed)));
+		'end_rows', ruststream.internal_ending(queue));
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
@@ -179,19 +178,21 @@ $$;
 -- Return the base type of a column, written in full.  NULL: there is no such column.
 CREATE FUNCTION ruststream.internal_type_name(queue ruststream.queue, column_name name)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_type_text(ruststream.internal_column_type(queue.relation, column_name));
-$$;
+BEGIN
+	RETURN ruststream.internal_type_text(ruststream.internal_column_type(queue.relation, column_name));
+END $$;
 
 CREATE FUNCTION ruststream.internal_type_text(type oid)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type;
-$$;
+BEGIN
+	RETURN (SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type);
+END $$;
 
 -- Return the handler's first argument, made from the row "task".
 CREATE FUNCTION ruststream.internal_handler_input(s ruststream.subscription, queue ruststream.queue)
@@ -257,7 +258,9 @@ BEGIN
 		WHERE v.is_needed
 	LOOP
 		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id),
-			function.signature || CASE WHEN function.name IN ('claim', 'take') THEN planned ELSE '' END, ruststream.internal_fill(function.template, parts));
+			function.signature || CASE WHEN function.name IN ('claim', 'take') THEN planned ELSE '' END,
+			-- The table may have columns with the names of our variables.
+			E'#variable_conflict use_variable\n' || ruststream.internal_fill(function.template, parts));
 	END LOOP;
 END $$;
 

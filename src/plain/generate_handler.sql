@@ -43,7 +43,7 @@ SELECT $template$
 				{take_error}
 		END;
 		-- A serialization failure or deadlock may have left the transaction without its locks.
-		IF report.cause OPERATOR(pg_catalog.<>) 'answer' AND report.state OPERATOR(pg_catalog.~) '^40(001|P01)$' THEN
+		IF report.cause OPERATOR(pg_catalog.<>) 'answer' AND ruststream.internal_is_transient(report.state) THEN
 			report.status := 'transient';
 			RETURN report;
 		END IF;
@@ -73,7 +73,6 @@ DECLARE
 	task {table};
 	input {input_type};
 	answer ruststream.outcome;
-	outcome pg_catalog.text;
 	acked pg_catalog.text[];
 	acks pg_catalog.int4 := 0;
 	settled pg_catalog.int8 := 0;
@@ -81,6 +80,7 @@ DECLARE
 	is_first pg_catalog.bool := true;
 	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 	seqscan pg_catalog.text;
+	planning pg_catalog.text;
 	ignored pg_catalog.text;
 BEGIN
 	report.deliveries := 0;
@@ -108,22 +108,13 @@ $template$ || ruststream.internal_handler_source() || $template$
 		IF {transactional} OR report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
 			trace := trace AND ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
 		END IF;
-		BEGIN
-			outcome := ruststream.internal_conclude({name}, report, trace);
-			SET CONSTRAINTS ALL IMMEDIATE;
-		EXCEPTION
-			WHEN OTHERS OR assert_failure OR query_canceled THEN
-				{take_error}
-				report.status := 'failed';
-				RETURN report;
-		END;
-		report.outcomes := report.outcomes OPERATOR(pg_catalog.||) outcome OPERATOR(pg_catalog.||) report.cause;
-		IF outcome OPERATOR(pg_catalog.=) 'retry' AND report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
-			report.held := report.held OPERATOR(pg_catalog.||) report.id;
+		report := ruststream.internal_try_conclude({name}, report, trace);
+		IF report.outcome IS NULL THEN
+			RETURN report;
 		END IF;
 		settled := ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes;
 		-- Stop after a cancel.  Also stop after a retry, because that row must be delivered next.
-		EXIT WHEN report.state OPERATOR(pg_catalog.=) '57014' OR outcome OPERATOR(pg_catalog.=) 'retry'
+		EXIT WHEN report.state OPERATOR(pg_catalog.=) '57014' OR report.outcome OPERATOR(pg_catalog.=) 'retry'
 			OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.>=) max_wait;
 	END LOOP;
 
@@ -131,30 +122,26 @@ $template$ || ruststream.internal_handler_source() || $template$
 		trace := trace AND ruststream.internal_trace('CLAIM 0');
 	END IF;
 	IF acked IS NOT NULL THEN
-		BEGIN
-			trace := trace AND ruststream.internal_trace('SETTLE ack');
-			-- Plan the statement as if the table were large.
-			seqscan := pg_catalog.current_setting('enable_seqscan');
-			ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
-			EXECUTE {end_rows} USING acked;
-			GET DIAGNOSTICS ended = ROW_COUNT;
-			ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
-			-- A handler may have ended its own row.
-			IF ended OPERATOR(pg_catalog.<) pg_catalog.cardinality(acked) THEN
-				PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
-				IF FOUND THEN
-					RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
-						HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending the row.';
-				END IF;
-			END IF;
-			SET CONSTRAINTS ALL IMMEDIATE;
-		EXCEPTION
-			WHEN OTHERS OR assert_failure OR query_canceled THEN
-				{take_error}
-				report.status := 'failed';
-				RETURN report;
-		END;
 		report.acked := acks;
+		trace := trace AND ruststream.internal_trace('SETTLE ack');
+		-- Plan the statement once, and as if the table were large.
+		seqscan := pg_catalog.current_setting('enable_seqscan');
+		ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
+		planning := pg_catalog.current_setting('plan_cache_mode');
+		ignored := pg_catalog.set_config('plan_cache_mode', 'force_generic_plan', true);
+		{end_rows} WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
+		GET DIAGNOSTICS ended = ROW_COUNT;
+		ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
+		ignored := pg_catalog.set_config('plan_cache_mode', planning, true);
+		-- A handler may have ended its own row.
+		IF ended OPERATOR(pg_catalog.<) pg_catalog.cardinality(acked) THEN
+			PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
+			IF FOUND THEN
+				RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
+					HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending the row.';
+			END IF;
+		END IF;
+		SET CONSTRAINTS ALL IMMEDIATE;
 		-- If all rows of this claim have ended, the next claim may continue behind them.
 		IF report.acked OPERATOR(pg_catalog.=) report.deliveries THEN
 			report.last_id := claimed.next_id;
@@ -162,6 +149,16 @@ $template$ || ruststream.internal_handler_source() || $template$
 		END IF;
 	END IF;
 	RETURN report;
+EXCEPTION
+	-- This is for errors of the acks.  If their block did not include the claim, each row would get a multixact,
+	-- and later claims could not mark its index entry as dead.
+	WHEN OTHERS OR assert_failure OR query_canceled THEN
+		IF report.acked IS NULL THEN
+			RAISE;
+		END IF;
+		{take_error}
+		report.status := 'failed';
+		RETURN report;
 END $template$;
 $$;
 

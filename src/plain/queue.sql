@@ -13,15 +13,16 @@ $$;
 
 CREATE FUNCTION ruststream.internal_form(queue ruststream.queue)
 RETURNS ruststream.form
-LANGUAGE sql IMMUTABLE
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE
-	WHEN queue.locked_until_column IS NOT NULL THEN 'lease'
-	WHEN queue.lock_key IS NOT NULL THEN 'advisory_lock'
-	ELSE 'row_lock'
-END::ruststream.form;
-$$;
+BEGIN
+	RETURN CASE
+		WHEN queue.locked_until_column IS NOT NULL THEN 'lease'
+		WHEN queue.lock_key IS NOT NULL THEN 'advisory_lock'
+		ELSE 'row_lock'
+	END::ruststream.form;
+END $$;
 
 /*
  * Return CREATE INDEX commands for the missing indexes that claims need.  With these indexes, a
@@ -68,13 +69,14 @@ END $$;
 -- Return a table's qualified name, regardless of the search path.
 CREATE FUNCTION ruststream.internal_label(relation oid)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT coalesce((SELECT format('%I.%I', n.nspname, c.relname)
-				 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = relation),
-	relation::text);
-$$;
+BEGIN
+	RETURN coalesce((SELECT format('%I.%I', n.nspname, c.relname)
+					 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = relation),
+		relation::text);
+END $$;
 
 -- Return the types that columns of each role may have.
 CREATE FUNCTION ruststream.internal_roles()

@@ -76,15 +76,14 @@ BEGIN
 	PERFORM ruststream.internal_require_session(s, state.subscription IS NULL);
 	IF state.subscription IS NULL THEN
 		state := ROW(subscription, least(coalesce(s.batch_size, s.deliveries_per_commit), max_deliveries), 0, max_deliveries, '{}', '{}',
-			NULL, NULL, 0, '{}', '{}', 0, false, false, false, coalesce(max_deliveries <= 0, false), NULL);
+			NULL, NULL, 0, '{}', '{}', 0, false, false, false, false, NULL);
 	ELSIF state.acked > 0 OR state.words <> '{}' THEN
 		PERFORM ruststream.internal_count(subscription, state.words, state.acked);
 		state.acked := 0;
 		state.words := '{}';
 	END IF;
-	IF s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
-		state.is_over := true;
-	ELSE
+	state.is_over := coalesce(state.remaining <= 0, false) OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier);
+	IF NOT state.is_over THEN
 		PERFORM ruststream.internal_refresh(subscription);
 		IF s.source IS NOT NULL THEN
 			PERFORM ruststream.internal_follow(s);
@@ -120,7 +119,7 @@ BEGIN
 			state.single_rows := report.deliveries - 1;
 		ELSIF report.deliveries > 1 THEN
 			state.single_rows := report.deliveries;
-		ELSIF report.state ~ '^40(001|P01)$' THEN
+		ELSIF ruststream.internal_is_transient(report.state) THEN
 			state.words := state.words || 'transient'::text;
 			failures := coalesce((state.transients ->> report.id)::integer, 0) + 1;
 			state.transients := state.transients || jsonb_build_object(report.id, failures);
@@ -160,50 +159,31 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Update the state with the outcome of a row that was settled in its own transaction.
-CREATE FUNCTION ruststream.internal_settled(
-	state ruststream.internal_state, report ruststream.internal_report, outcome text, retry_delay interval)
+-- Update the state after a row was settled in a transaction of its own, or was lost to another session.
+CREATE FUNCTION ruststream.internal_settled(state ruststream.internal_state, report ruststream.internal_report, retry_delay interval)
 RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF outcome = 'lost' THEN
-		RETURN ruststream.internal_note_lost(state, report);
-	ELSIF outcome = 'stuck' THEN
-		RAISE WARNING 'row % of subscription "%" cannot be settled: %', report.id, state.subscription, report.message
-			USING HINT = 'Fix the reported cause. This session skips the row.';
+	IF report.outcome = 'lost' THEN
+		report.cause := 'lease_lost';
+		report.state := '55000';
+		report.message := format('the delivery of row %s has lost its row', report.id);
+		report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
+		report.hint := 'Give the subscription a longer lease: this edition does not extend it while a handler runs.';
+		report.context := NULL;
+		PERFORM ruststream.internal_record(state.subscription, report);
+	ELSIF report.outcome = 'stuck' OR report.id = ANY (report.held) THEN
 		state.held := state.held || report.id;
-		state.held_until := state.held_until || 'infinity'::timestamptz;
-	ELSIF outcome = 'retry' AND report.cause NOT IN ('answer', 'transient') THEN
-		state.held := state.held || report.id;
-		state.held_until := state.held_until || clock_timestamp() + retry_delay;
+		state.held_until := state.held_until || CASE report.outcome WHEN 'stuck' THEN 'infinity' ELSE clock_timestamp() + retry_delay END;
 	END IF;
 	IF report.cause <> 'transient' THEN
 		state.transients := state.transients - report.id;
-		state.words := state.words || ARRAY[outcome, report.cause];
+		state.words := state.words || ARRAY[report.outcome, report.cause];
 		state.remaining := state.remaining - 1;
 		state.is_over := coalesce(state.remaining <= 0, false);
 	END IF;
-	RETURN state;
-END $$;
-
--- Record a lost delivery, whose row another session claimed before the settlement.
-CREATE FUNCTION ruststream.internal_note_lost(state ruststream.internal_state, report ruststream.internal_report)
-RETURNS ruststream.internal_state
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	report.state := '55000';
-	report.message := format('the delivery of row %s has lost its row', report.id);
-	report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
-	report.hint := 'Give the subscription a longer lease: this edition does not extend it while a handler runs.';
-	report.context := NULL;
-	PERFORM ruststream.internal_record(state.subscription, report);
-	state.words := state.words || 'lease_lost'::text;
-	state.remaining := state.remaining - 1;
-	state.is_over := coalesce(state.remaining <= 0, false);
 	RETURN state;
 END $$;
 

@@ -26,6 +26,7 @@ CREATE TYPE ruststream.internal_report AS (
 	deliveries integer,
 	acked integer,
 	outcomes text[],
+	outcome text,
 	id text,
 	attempt bigint,
 	others text,
@@ -85,18 +86,27 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return true for a serialization failure or a deadlock.
+CREATE FUNCTION ruststream.internal_is_transient(state text)
+RETURNS boolean
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT state OPERATOR(pg_catalog.=) ANY (ARRAY['40001', '40P01']);
+$$;
+
 -- Return the delay before a row's next attempt.
 CREATE FUNCTION ruststream.internal_backoff(s ruststream.subscription, attempt bigint)
 RETURNS interval
-LANGUAGE sql VOLATILE
+LANGUAGE plpgsql VOLATILE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT make_interval(secs => (1 - random() / 4) * least(extract(epoch FROM s.max_retry_delay)::float8,
-	extract(epoch FROM s.retry_delay)::float8 * CASE s.backoff
-		WHEN 'linear' THEN attempt
-		WHEN 'exponential' THEN 2.0::float8 ^ least(attempt - 1, 100)
-		ELSE 1 END));
-$$;
+BEGIN
+	RETURN make_interval(secs => (1 - random() / 4) * least(extract(epoch FROM s.max_retry_delay)::float8,
+		extract(epoch FROM s.retry_delay)::float8 * CASE s.backoff
+			WHEN 'linear' THEN attempt
+			WHEN 'exponential' THEN 2.0::float8 ^ least(attempt - 1, 100)
+			ELSE 1 END));
+END $$;
 
 /*
  * Decide how a row is settled.  The report says why: the handler's answer, an error, or a settlement
@@ -171,18 +181,19 @@ END $$;
 CREATE FUNCTION ruststream.internal_settling_others(
 	queue ruststream.queue, report ruststream.internal_report, outcome text, until timestamptz)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('%1$s WHERE q.%2$I OPERATOR(pg_catalog.=) ANY (ARRAY(
-		SELECT o.%2$I FROM %3$s AS o WHERE o.%2$I OPERATOR(pg_catalog.=) ANY (%4$L::%5$s[])%6$s FOR UPDATE SKIP LOCKED))',
-	CASE WHEN outcome LIKE 'retry%' THEN format('UPDATE %s AS q SET %I = %L, %I = %L', label, queue.retry_after_column, until,
-		queue.attempt_column, report.attempt + 1) ELSE ruststream.internal_ending(queue) END,
-	queue.id_column, label, report.others, ruststream.internal_type_name(queue, queue.id_column),
-	' AND (o.' || quote_ident(queue.locked_until_column) || ' OPERATOR(pg_catalog.>) pg_catalog.clock_timestamp()) IS NOT TRUE')
-FROM ruststream.internal_label(queue.relation) AS label
-WHERE report.others IS NOT NULL;
-$$;
+BEGIN
+	RETURN (SELECT format('%1$s WHERE q.%2$I OPERATOR(pg_catalog.=) ANY (ARRAY(
+				SELECT o.%2$I FROM %3$s AS o WHERE o.%2$I OPERATOR(pg_catalog.=) ANY (%4$L::%5$s[])%6$s FOR UPDATE SKIP LOCKED))',
+			CASE WHEN outcome LIKE 'retry%' THEN format('UPDATE %s AS q SET %I = %L, %I = %L', label, queue.retry_after_column, until,
+				queue.attempt_column, report.attempt + 1) ELSE ruststream.internal_ending(queue) END,
+			queue.id_column, label, report.others, ruststream.internal_type_name(queue, queue.id_column),
+			' AND (o.' || quote_ident(queue.locked_until_column) || ' OPERATOR(pg_catalog.>) pg_catalog.clock_timestamp()) IS NOT TRUE')
+		FROM ruststream.internal_label(queue.relation) AS label
+		WHERE report.others IS NOT NULL);
+END $$;
 
 -- Return the statements that write an outcome into the row.
 CREATE FUNCTION ruststream.internal_settling(
@@ -333,4 +344,57 @@ BEGIN
 		PERFORM ruststream.internal_record(subscription, settlement.report);
 	END IF;
 	RETURN settlement.outcome;
+END $$;
+
+/*
+ * Settle a row below a savepoint, and add its outcome to the report.  After an error, the report has that error
+ * instead, its outcome is NULL, and its status is "failed".
+ */
+CREATE FUNCTION ruststream.internal_try_conclude(subscription text, report ruststream.internal_report, trace boolean)
+RETURNS ruststream.internal_report
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	report.outcome := ruststream.internal_conclude(subscription, report, trace);
+	SET CONSTRAINTS ALL IMMEDIATE;
+	report.outcomes := report.outcomes OPERATOR(pg_catalog.||) ARRAY[report.outcome, report.cause];
+	IF report.outcome OPERATOR(pg_catalog.=) 'retry' AND report.cause OPERATOR(pg_catalog.<>) ALL (ARRAY['answer', 'transient']) THEN
+		report.held := report.held OPERATOR(pg_catalog.||) report.id;
+	END IF;
+	RETURN report;
+EXCEPTION
+	WHEN OTHERS OR assert_failure OR query_canceled THEN
+		GET STACKED DIAGNOSTICS report.state = RETURNED_SQLSTATE, report.message = MESSAGE_TEXT,
+			report.detail = PG_EXCEPTION_DETAIL, report.hint = PG_EXCEPTION_HINT, report.context = PG_EXCEPTION_CONTEXT;
+		report.outcome := NULL;
+		report.status := 'failed';
+		RETURN report;
+END $$;
+
+/*
+ * Settle a row whose handler has left no writes in this transaction.  If the policy cannot be applied, for example
+ * because the dead-letter table has the id already, try the row again later.  If that fails too, the outcome is "stuck".
+ */
+CREATE FUNCTION ruststream.internal_conclude_or_retry(subscription text, report ruststream.internal_report, trace boolean)
+RETURNS ruststream.internal_report
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	LOOP
+		report := ruststream.internal_try_conclude(subscription, report, trace);
+		EXIT WHEN report.outcome IS NOT NULL;
+		IF report.state OPERATOR(pg_catalog.=) '57014' THEN
+			RAISE query_canceled USING MESSAGE = report.message;
+		END IF;
+		trace := trace AND ruststream.internal_trace('ROLLBACK') AND ruststream.internal_trace('BEGIN');
+		IF report.cause OPERATOR(pg_catalog.=) 'stays' THEN
+			RAISE WARNING 'row % of subscription "%" cannot be settled: %', report.id, subscription, report.message
+				USING HINT = 'Fix the reported cause. This session skips the row.';
+			PERFORM ruststream.internal_record(subscription, report);
+			report.outcome := 'stuck';
+			EXIT;
+		END IF;
+		report.cause := CASE WHEN report.cause OPERATOR(pg_catalog.=) 'settle_error' THEN 'stays' ELSE 'settle_error' END;
+	END LOOP;
+	RETURN report;
 END $$;

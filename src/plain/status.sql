@@ -178,12 +178,13 @@ BEGIN
 END $$;
 
 --- rs_sql_is_here
-LANGUAGE sql
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
-	AND system_identifier = ruststream.internal_system_identifier();
-$$;
+BEGIN
+	RETURN database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
+		AND system_identifier = ruststream.internal_system_identifier();
+END $$;
 
 --- rs_sql_no_workers
 LANGUAGE sql
@@ -239,4 +240,21 @@ END $$;
 LANGUAGE sql
 AS $$
 SELECT * FROM ruststream.internal_count_rows(subscription_id);
+$$;
+
+--- rs_sql_transaction_plan
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT f.form, t.transactional, o.outcome, s.step::integer, s.action
+FROM (VALUES ('row_lock', 'SAVEPOINT ruststream_claim', NULL), ('lease', 'COMMIT', NULL),
+		('advisory_lock', 'COMMIT,LOCK,BEGIN,TAKE,COMMIT', 'UNLOCK')) AS f (form, opening, closing),
+	(VALUES (true), (false)) AS t (transactional),
+	unnest('{ack,retry,retry_after,discard,dead_letter}'::text[]) AS o (outcome),
+	regexp_split_to_table(concat_ws(',', 'BEGIN,CLAIM', f.opening, CASE
+		WHEN f.form = 'row_lock' AND t.transactional AND o.outcome <> 'ack' THEN 'HANDLER,ROLLBACK TO SAVEPOINT ruststream_claim'
+		WHEN f.form = 'row_lock' THEN 'HANDLER'
+		WHEN NOT t.transactional THEN 'HANDLER,BEGIN'
+		WHEN o.outcome = 'ack' THEN 'BEGIN,HANDLER'
+		ELSE 'BEGIN,HANDLER,ROLLBACK,BEGIN' END, 'SETTLE ' || o.outcome, 'COMMIT', f.closing), ',') WITH ORDINALITY AS s (action, step);
 $$;

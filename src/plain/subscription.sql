@@ -7,13 +7,14 @@
 -- Return true if a role's column is of this type, or a domain over it.
 CREATE FUNCTION ruststream.internal_column_type(relation regclass, name name)
 RETURNS regtype
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END::regtype
-FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
-WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped;
-$$;
+BEGIN
+	RETURN (SELECT CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END::regtype
+		FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
+		WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped);
+END $$;
 
 -- Return true if an argument of one type can be passed for a parameter of another.
 CREATE FUNCTION ruststream.internal_fits(argument oid, parameter oid)
@@ -143,11 +144,12 @@ END $$;
 -- Return true if the rows of a partition key share a run.
 CREATE FUNCTION ruststream.internal_coalesces(s ruststream.subscription)
 RETURNS boolean
-LANGUAGE sql IMMUTABLE
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT coalesce(s."coalesce", s.source IS NOT NULL);
-$$;
+BEGIN
+	RETURN coalesce(s."coalesce", s.source IS NOT NULL);
+END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
 CREATE FUNCTION ruststream.internal_check_subscription(s ruststream.subscription, queue ruststream.queue)

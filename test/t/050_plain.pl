@@ -116,6 +116,9 @@ run_as('app', insert('h'), 'ALTER TABLE app.jobs ADD COLUMN more text', 'ALTER T
 	'ALTER TABLE app.jobs RENAME TO tasks', q{CALL ruststream.drain('jobs')}, 'ALTER TABLE app.tasks RENAME TO jobs');
 is(run_as('app', 'SELECT string_agg(word, \',\') FROM app.done'), 'h', 'a changed table is served');
 
+run_as('app', 'ALTER TABLE app.jobs ADD level int, ADD now date, ADD acked bool, ADD q text', insert('named'), q{CALL ruststream.drain('jobs')});
+is(run_as('app', $waiting), '', 'columns may have the names of variables in the generated functions');
+
 run_as('app', insert('i'), q{SET default_transaction_isolation = 'repeatable read'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'the table is also served at another default level');
 
@@ -343,5 +346,8 @@ is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FR
 (undef, $error) = run_as('app', 'SET client_min_messages = warning', 'DROP TABLE app.jobs CASCADE', q{SELECT ruststream.create_queue('app.jobs')}, q{SET search_path = app},
 	q{SELECT count(*) FROM ruststream.status});
 is($error, '', 'a dropped queue can be made again');
+
+run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE SCHEMA AUTHORIZATION lone');
+test_work(\&run_as);
 
 done_testing();

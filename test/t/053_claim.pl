@@ -49,7 +49,6 @@ like(error_of('BEGIN', $claim, "PREPARE TRANSACTION 'p'"), $unsettled, 'a transa
 like(error_of('BEGIN', $claim, 'SAVEPOINT s', settle(1), 'ROLLBACK TO s', 'COMMIT'), $unsettled, 'a settlement that is rolled back does not count');
 like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'SAVEPOINT t', settle(1), 'RELEASE t', 'ROLLBACK TO s', 'COMMIT'), $unsettled,
 	'a settlement in a released savepoint that is rolled back later does not count');
-like(error_of('BEGIN', $claim, settle(1), settle(1)), qr/row 1 is settled already/, 'a row can be settled only once');
 is(run_as('app', 'SELECT count(*) FROM app.jobs'), '6', 'none of these transactions has ended a row');
 is(run_as('app', 'SELECT count(*) FROM app.done WHERE word IS NULL'), '0', 'none of these transactions has kept a write');
 is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $claim, 'SAVEPOINT t', settle(1), 'RELEASE t', 'COMMIT', 'SELECT count(*) FROM app.jobs'),
@@ -142,5 +141,28 @@ is(reports('SELECT count(*) FROM ruststream.failure'), '0', 'no task is handled 
 $_->signal('TERM') foreach @workers;
 $_->finish foreach @workers;
 $pgbouncer->kill_kill;
+
+# ---------------------------------------------------------- workers of both kinds
+
+run_as('app', <<'SQL');
+SELECT ruststream.create_queue('mixed');
+CREATE FUNCTION inside(task mixed) RETURNS void LANGUAGE sql AS $$INSERT INTO app.done VALUES (task.id, 'inside')$$;
+SELECT ruststream.subscribe('mixed', 'mixed', 'inside', workers => 0);
+SELECT ruststream.publish('mixed', '{}') FROM generate_series(1, 3);
+SQL
+my $outside = $node->background_psql('postgres', extra_params => [ '-U', 'app' ]);
+my $inside = q{SELECT string_agg(id::text, ',' ORDER BY id) FROM app.done WHERE word = 'inside'};
+$outside->query_safe(q{BEGIN; SELECT id FROM ruststream.claim('mixed')});
+run_as('app', q{SELECT ruststream.alter_subscription('mixed', workers => 1)});
+wait_for($node, $inside, 'a worker inside the server skips a row that was claimed from outside', '2,3');
+$outside->quit;
+wait_for($node, $inside, 'it delivers the row after the connection is lost', '1,2,3');
+
+# ---------------------------------------------------------------- ruststream.work
+
+$node->append_conf('postgresql.conf', 'ruststream.workers = off');
+$node->restart;
+$node->safe_psql('postgres', 'CREATE ROLE lone LOGIN; CREATE SCHEMA AUTHORIZATION lone');
+test_work(\&run_as);
 
 done_testing();

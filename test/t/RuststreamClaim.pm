@@ -1,4 +1,4 @@
-# Tests of workers outside the server, for the extension and for the plain SQL edition.
+# Tests of workers outside the server and of ruststream.work, for the extension and for the plain SQL edition.
 package RuststreamClaim;
 
 use strict;
@@ -7,7 +7,7 @@ use warnings;
 use Exporter 'import';
 use Test::More;
 
-our @EXPORT = qw(test_claims);
+our @EXPORT = qw(test_claims test_work);
 
 # $run->($role, @statements) executes each statement separately and returns the output of psql.  In
 # list context, it also returns standard error.  The role app owns the schema app with the table
@@ -66,6 +66,102 @@ SQL
 	is($error, '', 'the row can be settled with its extended lease');
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
+	test_refusals($run);
+	test_bad_rows($run);
+	test_sessions($run);
+	return;
+}
+
+# Create a queue with a subscription of the same name, without a handler, and with two tasks.
+sub queue
+{
+	my ($name, $options, $settings) = map { $_ // '' } @_[ 0 .. 2 ];
+	return ('SET search_path = app', "DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
+		  . " INSERT INTO $name (payload) VALUES ('1'), ('2'); END\$\$");
+}
+
+sub test_refusals
+{
+	my ($run) = @_;
+	my @claimed = ('BEGIN', q{SELECT id FROM ruststream.claim('outside')});
+
+	foreach my $case (
+		[ 'max_rows"? must not be null', q{SELECT ruststream.claim('outside', NULL)} ],
+		[ 'max_rows must not be .*negative', q{SELECT ruststream.claim('outside', -1)} ],
+		[ '"timeout" must not be null', q{CALL ruststream.wait('outside', NULL)} ],
+		[ '"outcome" must not be null', @claimed, q{SELECT ruststream.settle('outside', '3', NULL)} ],
+		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL))} ],
+		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
+		[ 'must be claimed at repeatable read', queue('steady', q{, isolation => 'repeatable read'}), q{SELECT ruststream.claim('steady')} ])
+	{
+		my ($message, @statements) = @$case;
+		like(($run->('app', @statements))[1], qr/ERROR: .*$message/, "refused: $message");
+	}
+	is(($run->('app', q{CALL ruststream.wait('steady', '1 h')}, q{SET default_transaction_isolation = 'repeatable read'}, q{CALL ruststream.wait('leased', '1 h')}))[1],
+		'', 'wait works at any isolation level');
+	return;
+}
+
+# No row may stop its queue.
+sub test_bad_rows
+{
+	my ($run) = @_;
+
+	is($run->('app', queue('odd'), q{ALTER TABLE odd ADD more json DEFAULT '"\u0000"', ALTER payload DROP DEFAULT, ALTER payload TYPE bytea USING '\xff'}, 'BEGIN',
+		q{SELECT payload #>> '{}', jsonb_typeof("row") FROM ruststream.claim('odd')}), '\xff|string', 'values that jsonb cannot hold are claimed as strings');
+	is($run->('app', queue('frozen', '', q{, retry_delay => '1 h'}), q{ALTER TABLE frozen ADD CHECK (attempt = 1)},
+		(q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}) x 3,
+		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|\n2|\n23514|2",
+		'a row that cannot be settled is recorded and skipped');
+	return;
+}
+
+sub test_sessions
+{
+	my ($run) = @_;
+
+	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE lines SET retry_after = NULL});
+	# The server's own flushes could hide a missing one, so try several times.
+	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
+		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
+		"t\nt\nt", 'the claim of a lease is flushed without synchronous_commit, too');
+	is($run->('app', 'SET search_path = public', 'BEGIN', q{SELECT ruststream.settle('durable', id, lease => lease) FROM ruststream.claim('durable')}, 'SHOW search_path'),
+		"\npublic", "claim and settle keep the worker's search path");
+	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('lines', id) FROM ruststream.claim('lines')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
+	return;
+}
+
+# The role lone owns the schema lone, and has no subscriptions.  No workers run for it.
+sub test_work
+{
+	my ($run) = @_;
+	my $handled = q{SELECT string_agg(word, ',' ORDER BY word) FROM handled};
+
+	$run->('lone', <<'SQL');
+CREATE TABLE handled (word text);
+CREATE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO lone.handled VALUES (payload #>> '{}')$$;
+SELECT ruststream.subscribe('lone ' || q, ruststream.create_queue(q), CASE WHEN q <> 'outside' THEN 'note' END, workers => (q <> 'manual')::integer),
+	ruststream.publish(q::regclass, to_jsonb(q))
+FROM unnest('{altered,denied,first,manual,outside,paused,second}'::text[]) AS q;
+SELECT ruststream.pause('lone paused');
+ALTER TABLE altered DROP attempt;
+REVOKE ALL ON denied FROM lone;
+SQL
+	my ($out, $error) = $run->('lone', q{CALL ruststream.work('0 s')}, $handled);
+	is($out, 'first,second', 'work delivers for the subscriptions of its role that workers would serve');
+	is(join(',', $error =~ /(WARNING|ERROR):/g), 'WARNING,WARNING', 'it warns of broken subscriptions, and continues');
+
+	# The first handler always has a next task.  The second cancels the CALL as soon as it has a turn.
+	(undef, $error) = $run->('lone', <<'SQL');
+CREATE OR REPLACE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql AS $$
+	SELECT ruststream.publish('lone.first', '1');
+	SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60) WHERE payload = '2'$$;
+SELECT ruststream.publish('first', '1', delay => '100 ms'), ruststream.publish('second', '2', delay => '200 ms');
+CALL ruststream.work('1 h');
+SQL
+	like($error, qr/ERROR:  canceling statement/, 'work waits for tasks, takes turns, and ends at a cancel');
+	like(($run->('lone', 'CALL ruststream.work(NULL)'))[1], qr/"duration" must not be null/, 'work needs a duration');
+	like(($run->('postgres', 'SET ROLE lone', q{CALL ruststream.work('0 s')}))[1], qr/ERROR: .*Connect as/s, 'work is refused after SET ROLE');
 	return;
 }
 

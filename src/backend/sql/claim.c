@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.c
- *	  ruststream.claim, settle, extend and wait: deliveries by workers outside the server.
+ *	  ruststream.claim, settle and extend: deliveries by workers outside the server.
  *
  * A worker in any language claims rows, handles them and settles them through its own connection.
  * These functions reuse parts of the delivery loop, but the worker controls the transactions:
@@ -20,7 +20,6 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 #include "backend/sql/claim.h"
-#include "backend/sql/drain.h"
 #include "backend/sql/task.h"
 
 #include "access/xact.h"
@@ -36,7 +35,6 @@
 PG_FUNCTION_INFO_V1(rs_sql_claim);
 PG_FUNCTION_INFO_V1(rs_sql_settle);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
-PG_FUNCTION_INFO_V1(rs_sql_wait);
 
 /* ------------------------------------------------------------------- the engines */
 
@@ -120,6 +118,23 @@ check_queue(const RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("rows of queue %s can only be claimed at read committed", label),
 				errhint("Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED."));
+}
+
+/* Refuse a transaction below the queue's level, because its handlers may rely on that level. */
+static void
+check_declared_level(const RsQueue *queue)
+{
+	rs_isolation level = queue->table.isolation;
+
+	if (rs_table_form(&queue->table) == RS_FORM_ROW_LOCK &&
+		((level == RS_ISOLATION_REPEATABLE_READ && !IsolationUsesXactSnapshot()) ||
+		 (level == RS_ISOLATION_SERIALIZABLE && !IsolationIsSerializable())))
+		ereport(ERROR, errcode(ERRCODE_INVALID_TRANSACTION_STATE),
+				errmsg("rows of queue %s must be claimed at %s", rs_relation_label(queue->relid),
+					   rs_isolation_word(level)),
+				errdetail("The queue was attached with this isolation level."),
+				errhint("Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the "
+						"worker's connections."));
 }
 
 static RsRow *
@@ -277,6 +292,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	if (is_quiet(name))
 		return (Datum) 0;
 	engine = begin(name, &caller);
+	check_declared_level(&engine->subscription->queue);
 	count = claim(engine, PG_GETARG_INT32(1), &rows);
 	for (int i = 0; i < count; i++)
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
@@ -338,59 +354,6 @@ read_leased(RsWork *row, Datum id, TimestampTz token)
 	return true;
 }
 
-/*
- * Store the worker's outcome.  The action of ruststream.failed includes the SQLSTATE, for example
- * "failed 22012".
- */
-static void
-read_answer(RsWork *row, Datum outcome)
-{
-	static const char failed[] = "failed";
-	bool isnull;
-	Datum value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 1, &isnull);
-	char *word = isnull ? "" : TextDatumGetCString(value);
-	const char *state;
-
-	row->error = NULL;
-	row->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
-	row->cause = RS_CAUSE_ANSWER;
-	if (strncmp(word, failed, strlen(failed)) != 0)
-	{
-		row->answer = rs_read_outcome("outside the server", outcome);
-		return;
-	}
-	row->cause = RS_CAUSE_ERROR;
-	row->error = palloc0(sizeof(ErrorData));
-	row->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
-	if (strlen(word) == strlen("failed 22012"))
-	{
-		state = word + strlen("failed ");
-		row->error->sqlerrcode = MAKE_SQLSTATE(state[0], state[1], state[2], state[3], state[4]);
-	}
-	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 3, &isnull);
-	row->error->message = isnull ? "" : TextDatumGetCString(value);
-}
-
-/* Settle a row in the caller's transaction. */
-static void
-settle(RsWork *row, Datum outcome)
-{
-	RsEngine *engine = row->engine;
-	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
-
-	read_answer(row, outcome);
-	MemoryContextSwitchTo(save);
-	/* The worker itself has sent the error, so do not report it again. */
-	row->is_reported = true;
-	rs_decide(row);
-	if (!rs_write_settlement(row))
-		raise_lost(row->delivery.id_text);
-	rs_record_failure(row);
-	/* The row may be due again, or the next one of its group or key. */
-	if (row->delivery.has_series || row->settlement.outcome != RS_OUTCOME_ACK)
-		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
-}
-
 /* Read a lease.  Raises 22P02 or 22003 if the text is not a lease. */
 static TimestampTz
 lease_argument(FunctionCallInfo fcinfo, int number)
@@ -437,16 +400,16 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	{
 		RsClaimed *entry = rs_claimed_find(engine, id_text);
 
-		settle(&entry->row, PG_GETARG_DATUM(2));
+		(void) rs_claimed_settle(&entry->row, PG_GETARG_DATUM(2));
 		entry->settled_by = GetCurrentSubTransactionId();
 	}
 	else
 	{
 		RsWork row = {.engine = engine};
 
-		if (!read_leased(&row, id, lease_argument(fcinfo, 3)))
+		if (!read_leased(&row, id, lease_argument(fcinfo, 3)) ||
+			!rs_claimed_settle(&row, PG_GETARG_DATUM(2)))
 			raise_lost(id_text);
-		settle(&row, PG_GETARG_DATUM(2));
 		rs_claimed_add(&row, GetCurrentSubTransactionId());
 	}
 	end(&caller);
@@ -485,15 +448,11 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 
 /* ----------------------------------------------------------------------- waiting */
 
-/*
- * Return true if a row is due.  Otherwise, set *until to the time at which to look again.
- *
- * This claims the row, so the caller must roll back.
- */
-static bool
-is_due(const char *name, TimestampTz *until)
+bool
+rs_claim_is_due(const char *name, TimestampTz *until)
 {
 	TimestampTz now = rs_steady_now();
+	TimestampTz next;
 	RsIdentity caller;
 	RsEngine *engine;
 	RsWork *rows;
@@ -507,36 +466,15 @@ is_due(const char *name, TimestampTz *until)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, &caller);
 	found = claim(engine, 1, &rows) > 0;
-	*until = Min(*until, now + engine->subscription->poll_interval);
-	if (engine->next_due != 0)
-		*until = Min(*until, rs_steady_time(engine->next_due));
-	if (rs_skipped_until(engine) != 0)
-		*until = Min(*until, rs_skipped_until(engine));
+	next = rs_next_look(engine);
+	*until = Min(*until, next);
 	end(&caller);
 	PopActiveSnapshot();
 	return found;
 }
 
-/* Sleep until a transaction has published, or until this time. */
-static void
-wait_for_publisher(TimestampTz until)
-{
-	long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), until) + 1;
-
-	if (rs_shared != NULL)
-	{
-		(void) ConditionVariableTimedSleep(&rs_shared->published, timeout, rs_wait_event_idle());
-		return;
-	}
-	(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
-					 rs_wait_event_idle());
-	ResetLatch(MyLatch);
-	CHECK_FOR_INTERRUPTS();
-}
-
-/* Delete old failures, because there may be no supervisor that does it. */
-static void
-prune_failures(void)
+void
+rs_claim_prune_failures(void)
 {
 	bool has_recorded = false;
 	ListCell *cell;
@@ -550,55 +488,4 @@ prune_failures(void)
 	}
 	if (has_recorded)
 		rs_failure_prune();
-}
-
-/*
- * ruststream.wait(subscription text, timeout interval): return when a row may be due, or after the
- * timeout.  No transaction is open while it waits.  Errors: those of claim, and 25001 inside a
- * transaction block.
- */
-Datum
-rs_sql_wait(PG_FUNCTION_ARGS)
-{
-	TimestampTz deadline;
-	char *name;
-
-	if (rs_call_is_atomic(fcinfo))
-		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
-				errmsg("ruststream.wait cannot be called inside a transaction block"),
-				errdetail("It would hold the transaction open while it waits."),
-				errhint("COMMIT first, then CALL it outside a transaction block."));
-	if (PG_ARGISNULL(1))
-		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("argument \"%s\" must not be null", "timeout"));
-	deadline = rs_steady_now() +
-			   rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "timeout", 0, RS_MAX_INTERVAL);
-
-	SPI_connect_ext(SPI_OPT_NONATOMIC);
-	name = text_argument(fcinfo, 0, "subscription");
-	prune_failures();
-	for (;;)
-	{
-		TimestampTz until = deadline;
-		bool found;
-
-		/* The caller's transaction has a snapshot, so start a new transaction without one. */
-		SPI_commit();
-		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
-		/* Prepare before looking for a row, so that no publisher in between is missed. */
-		if (rs_shared != NULL)
-			ConditionVariablePrepareToSleep(&rs_shared->published);
-		found = is_due(name, &until);
-		if (found)
-			SPI_rollback();
-		if (found || rs_steady_now() >= deadline)
-			break;
-		/* A rollback would end the wait. */
-		SPI_commit();
-		wait_for_publisher(until);
-	}
-	if (rs_shared != NULL)
-		(void) ConditionVariableCancelSleep();
-	SPI_finish();
-	PG_RETURN_VOID();
 }

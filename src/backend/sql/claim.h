@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.h
- *	  Functions that claim.c uses for the rows that workers outside the server
+ *	  Functions for the rows that workers outside the server
  *	  claim.
  *
  *-------------------------------------------------------------------------
@@ -50,5 +50,34 @@ extern void rs_claimed_put(ReturnSetInfo *result, const RsWork *row);
  */
 extern Datum rs_lease_text(TimestampTz token);
 extern TimestampTz rs_lease_of(const char *text);
+
+/* ---------------------------------------------------------- claim_settle.c */
+
+/* Settle a row in the caller's transaction.  Returns false if its lease is lost. */
+extern bool rs_claimed_settle(RsWork *row, Datum outcome);
+
+/* ----------------------------------------------------------------- claim.c */
+
+/*
+ * Return true if a row is due.  This claims the row, so the caller must roll back.  Otherwise,
+ * lower *until to the time at which to look again.
+ */
+extern bool rs_claim_is_due(const char *name, TimestampTz *until);
+
+/* Delete old failures, because there may be no supervisor that does it. */
+extern void rs_claim_prune_failures(void);
+
+/* ------------------------------------------------------------------ wait.c */
+
+/* Return the time at which an engine that has found no row should claim again. */
+extern TimestampTz rs_next_look(RsEngine *engine);
+
+/*
+ * Sleep until a transaction has published, or until this time.  Begin before looking for rows, so
+ * that no publisher in between is missed.
+ */
+extern void rs_wait_for_publisher_begin(void);
+extern void rs_wait_for_publisher(TimestampTz until);
+extern void rs_wait_for_publisher_end(void);
 
 #endif /* RUSTSTREAM_CLAIM_H */

@@ -48,9 +48,20 @@ as_json(Datum value, Oid type)
 	return FunctionCall1(&function, value);
 }
 
-/* Parse a text as JSON.  A text that is not valid JSON becomes a string. */
 static Datum
 parse_json(Datum value, Oid type)
+{
+	if (type == BYTEAOID)
+		value = DirectFunctionCall2(pg_convert_from, value, CStringGetDatum("UTF8"));
+	return DirectFunctionCall1(jsonb_in, CStringGetDatum(TextDatumGetCString(value)));
+}
+
+/*
+ * Convert a value to jsonb.  If that is impossible, return its text as a string, because an error
+ * would stop all claims.  For example, json allows \u0000, but jsonb does not.
+ */
+static Datum
+try_json(Datum (*convert)(Datum value, Oid type), Datum value, Oid type)
 {
 	MemoryContext save_context = CurrentMemoryContext;
 	ResourceOwner save_owner = CurrentResourceOwner;
@@ -60,11 +71,7 @@ parse_json(Datum value, Oid type)
 	MemoryContextSwitchTo(save_context);
 	PG_TRY();
 	{
-		Datum parsed = value;
-
-		if (type == BYTEAOID)
-			parsed = DirectFunctionCall2(pg_convert_from, value, CStringGetDatum("UTF8"));
-		result = DirectFunctionCall1(jsonb_in, CStringGetDatum(TextDatumGetCString(parsed)));
+		result = convert(value, type);
 		ReleaseCurrentSubTransaction();
 	}
 	PG_CATCH();
@@ -75,7 +82,7 @@ parse_json(Datum value, Oid type)
 		FlushErrorState();
 		RollbackAndReleaseCurrentSubTransaction();
 		MemoryContextSwitchTo(save_context);
-		result = as_json(value, type);
+		result = as_json(CStringGetTextDatum(rs_datum_text(value, type)), TEXTOID);
 	}
 	PG_END_TRY();
 	MemoryContextSwitchTo(save_context);
@@ -103,9 +110,9 @@ get_json(const RsWork *row, rs_role role, Datum *value)
 	if (!rs_claimed_column(row, role, value))
 		return false;
 	if (type == JSONOID || type == TEXTOID || type == VARCHAROID || type == BYTEAOID)
-		*value = parse_json(*value, type);
+		*value = try_json(parse_json, *value, type);
 	else if (type != JSONBOID)
-		*value = as_json(*value, type);
+		*value = try_json(as_json, *value, type);
 	return true;
 }
 
@@ -120,7 +127,7 @@ rs_claimed_put(ReturnSetInfo *result, const RsWork *row)
 	values[1] = Int32GetDatum((int32) delivery->attempt);
 	nulls[2] = !get_json(row, RS_ROLE_PAYLOAD, &values[2]);
 	nulls[3] = !get_json(row, RS_ROLE_HEADERS, &values[3]);
-	values[4] = as_json(delivery->input, row->engine->subscription->queue.row_type);
+	values[4] = try_json(as_json, delivery->input, row->engine->subscription->queue.row_type);
 	nulls[5] = row->engine->lane->one_transaction;
 	if (!nulls[5])
 		values[5] = rs_lease_text(delivery->token);

@@ -6,7 +6,7 @@
  * In the row lock form, each claimed row must be settled before the commit.  Otherwise the
  * handler's writes would be committed, and the row would be delivered again.  The list follows
  * savepoints: if a settlement is rolled back, its row has to be settled again.  If a claim is
- *rolled back, its rows leave the list.
+ * rolled back, its rows leave the list.
  *
  *-------------------------------------------------------------------------
  */
@@ -105,6 +105,21 @@ refuse_unsettled(void)
 	}
 }
 
+/*
+ * Let the next claim begin behind the last row, unless a row may now be due in front of it.  Both
+ * publishing and any outcome except ack have marked the queue for a wake-up.
+ */
+static void
+mark_last_row(void)
+{
+	const RsWork *row = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->row;
+	const RsSubscription *subscription = row == NULL ? NULL : row->engine->subscription;
+
+	if (subscription != NULL && row->engine->lane->one_transaction && subscription->queue.wake &&
+		!rs_wake_is_marked(subscription->queue.relid) && !row->delivery.was_delayed)
+		rs_claim_mark(row->engine, &row->delivery);
+}
+
 /* Count the settled rows after the commit.  This must not raise an error. */
 static void
 conclude(void)
@@ -130,6 +145,7 @@ end_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_PRE_COMMIT:
 		case XACT_EVENT_PRE_PREPARE:
 			refuse_unsettled();
+			mark_last_row();
 			break;
 		case XACT_EVENT_COMMIT:
 			conclude();

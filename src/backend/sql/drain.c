@@ -226,7 +226,7 @@ drain_loaded(const RsSubscription *subscription)
 		refuse_leases(subscription, psprintf("%d sessions are draining already", RS_SESSION_SLOTS));
 }
 
-static const RsSession drain_session = {
+const RsSession rs_drain_session = {
 	.begin = drain_begin,
 	.commit = drain_commit,
 	.rollback = drain_rollback,
@@ -256,12 +256,8 @@ wait_until(TimestampTz until)
 	ResetLatch(MyLatch);
 }
 
-/*
- * Delete old failures, because there may be no supervisor that does it.  Called
- * between two deliveries.
- */
-static void
-prune_failures(RsEngine *engine)
+void
+rs_drain_prune_failures(RsEngine *engine)
 {
 	if (!engine->has_recorded_failures)
 		return;
@@ -280,7 +276,7 @@ tidy_after_error(RsEngine *engine)
 	PG_TRY();
 	{
 		SPI_rollback();
-		prune_failures(engine);
+		rs_drain_prune_failures(engine);
 	}
 	PG_CATCH();
 	{
@@ -290,10 +286,18 @@ tidy_after_error(RsEngine *engine)
 	PG_END_TRY();
 }
 
-/* Deliver until no row is due, or until the limit is reached.  A negative limit means none. */
-static void
-deliver_all(RsEngine *engine, int64 limit)
+typedef struct Drain
 {
+	RsEngine engine;
+	int64 limit; /* negative: none */
+} Drain;
+
+/* Deliver until no row is due, or until the limit is reached. */
+static void
+deliver_all(void *arg)
+{
+	RsEngine *engine = &((Drain *) arg)->engine;
+	int64 limit = ((Drain *) arg)->limit;
 	int64 pruned = 0;
 
 	for (int64 delivered = 0; limit < 0 || delivered < limit;)
@@ -306,7 +310,7 @@ deliver_all(RsEngine *engine, int64 limit)
 				delivered += engine->delivered;
 				if (delivered - pruned < PRUNE_DELIVERIES)
 					break;
-				prune_failures(engine);
+				rs_drain_prune_failures(engine);
 				pruned = delivered;
 				break;
 			case RS_PROGRESS_TRANSIENT:
@@ -344,6 +348,9 @@ check_caller(const RsSubscription *subscription)
 						quote_literal_cstr(subscription->name)));
 }
 
+/* True if the running CALL comes from a function or procedure. */
+static bool is_nested;
+
 /* Refuse subscriptions that only a worker can deliver. */
 static void
 check_can_deliver(const RsSubscription *subscription)
@@ -351,7 +358,7 @@ check_can_deliver(const RsSubscription *subscription)
 	const char *reason;
 
 	/* When a procedure fails, all connections to SPI end, including the caller's. */
-	if (subscription->handler.is_procedure && SPI_unregister_relation("") != SPI_ERROR_UNCONNECTED)
+	if (subscription->handler.is_procedure && is_nested)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("subscription \"%s\" cannot be drained from a function or procedure: its "
 					   "handler is a procedure",
@@ -371,6 +378,78 @@ rs_call_is_atomic(FunctionCallInfo fcinfo)
 		   castNode(CallContext, fcinfo->context)->atomic;
 }
 
+void
+rs_drain_check_call(FunctionCallInfo fcinfo, const char *name)
+{
+	if (rs_call_is_atomic(fcinfo))
+		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
+				errmsg("ruststream.%s cannot be called inside a transaction block", name),
+				errdetail("Each delivery has its own transaction."),
+				errhint("CALL it outside of BEGIN .. COMMIT and functions."));
+	/* A handler that is a procedure could call drain, but a session has one delivery at a time. */
+	if (rs_subscription_in_handler != NULL)
+		ereport(
+			ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("ruststream.%s cannot be called by a handler", name),
+			errhint("Publish to the other queue instead, and let its own subscription deliver."));
+	is_nested = SPI_unregister_relation("") != SPI_ERROR_UNCONNECTED;
+}
+
+void
+rs_drain_check_subscription(int32 id)
+{
+	RsSubscription *subscription;
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
+	PopActiveSnapshot();
+	check_caller(subscription);
+	check_can_deliver(subscription);
+	RS_FAILPOINT("drain_checked");
+	MemoryContextDelete(subscription->context);
+}
+
+void
+rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
+{
+	ErrorData *volatile error = NULL;
+	ListCell *cell;
+
+	connect_spi(NULL);
+	rs_drain_remember_session(PortalContext);
+	rs_signals_take();
+	/* The caller's transaction has a snapshot, but ours must begin without one. */
+	SPI_commit();
+
+	PG_TRY();
+	{
+		loop(arg);
+		foreach (cell, *engines)
+			rs_drain_prune_failures(lfirst(cell));
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(PortalContext);
+		error = CopyErrorData();
+		FlushErrorState();
+	}
+	PG_END_TRY();
+	foreach (cell, *engines)
+	{
+		if (error != NULL)
+			tidy_after_error(lfirst(cell));
+	}
+	rs_lease_forget();
+	rs_stats_detach();
+	rs_signals_give_back();
+	MemoryContextSwitchTo(PortalContext);
+	foreach (cell, *engines)
+		rs_engine_free(lfirst(cell));
+	if (error != NULL)
+		ReThrowError(error);
+	SPI_finish();
+}
+
 /*
  * ruststream.drain(subscription text, max_deliveries bigint): deliver in this
  * session until no row is due, or until max_deliveries rows have been delivered
@@ -382,28 +461,16 @@ rs_call_is_atomic(FunctionCallInfo fcinfo)
 Datum
 rs_sql_drain(PG_FUNCTION_ARGS)
 {
-	int64 limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1);
-	ErrorData *volatile error = NULL;
-	RsSubscription *subscription;
-	RsEngine engine;
+	Drain drain = {.limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1)};
+	List *engines = list_make1(&drain.engine);
 	char *name;
 	int32 id;
 
-	if (rs_call_is_atomic(fcinfo))
-		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
-				errmsg("ruststream.drain cannot be called inside a transaction block"),
-				errdetail("Each delivery has its own transaction."),
-				errhint("CALL it outside of BEGIN .. COMMIT and functions."));
-	/* A handler that is a procedure could call drain, but a session has one delivery at a time. */
-	if (rs_subscription_in_handler != NULL)
-		ereport(
-			ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("ruststream.drain cannot be called by a handler"),
-			errhint("Publish to the other queue instead, and let its own subscription deliver."));
+	rs_drain_check_call(fcinfo, "drain");
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("the subscription's name must not be null"));
-	if (!PG_ARGISNULL(1) && limit < 0)
+	if (!PG_ARGISNULL(1) && drain.limit < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_deliveries must not be negative"));
 
@@ -415,40 +482,8 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 	 */
 	if (rs_subscription_visibility(id) != RS_SEES_ALL)
 		refuse_caller(name, NULL);
-	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
-	check_caller(subscription);
-	check_can_deliver(subscription);
-	RS_FAILPOINT("drain_checked");
-	MemoryContextDelete(subscription->context);
-
-	connect_spi(NULL);
-	rs_drain_remember_session(PortalContext);
-	rs_signals_take();
-	rs_engine_init(&engine, &drain_session, id, PortalContext);
-	/* The caller's transaction has a snapshot, but ours must begin without one. */
-	SPI_commit();
-
-	PG_TRY();
-	{
-		deliver_all(&engine, limit);
-		prune_failures(&engine);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(PortalContext);
-		error = CopyErrorData();
-		FlushErrorState();
-	}
-	PG_END_TRY();
-	if (error != NULL)
-		tidy_after_error(&engine);
-	rs_lease_forget();
-	rs_stats_detach();
-	rs_signals_give_back();
-	rs_engine_free(&engine);
-	if (error != NULL)
-		ReThrowError(error);
-
-	SPI_finish();
+	rs_drain_check_subscription(id);
+	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
+	rs_drain_run(deliver_all, &drain, &engines);
 	PG_RETURN_VOID();
 }

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * drain.h
- *	  Keep the state of a session that drains (drain_session.c).
+ *	  Deliver in the caller's session (drain.c), and keep its state (drain_session.c).
  *
  *-------------------------------------------------------------------------
  */
@@ -15,6 +15,21 @@ extern bool rs_call_is_atomic(FunctionCallInfo fcinfo);
 
 /* Raise 55000 if workers outside the server claim the rows of this subscription. */
 extern void rs_require_handler(const RsSubscription *subscription);
+
+/* The transactions of engines that deliver in the caller's session. */
+extern const RsSession rs_drain_session;
+
+/* Raise an error if the procedure of this name was called in a transaction block or a handler. */
+extern void rs_drain_check_call(FunctionCallInfo fcinfo, const char *name);
+
+/* Raise an error if this session cannot deliver for the subscription. */
+extern void rs_drain_check_subscription(int32 id);
+
+/* Run a loop of deliveries.  Then restore the session and free the engines, also after an error. */
+extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
+
+/* Delete old failures between two deliveries, because there may be no supervisor that does it. */
+extern void rs_drain_prune_failures(RsEngine *engine);
 
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context);
