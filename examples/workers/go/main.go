@@ -18,5 +18,5 @@ func writeReport(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	Run("reports", writeReport, 4)
+	Run("reports", writeReport, 4, 20)
 }

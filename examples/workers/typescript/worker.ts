@@ -6,6 +6,16 @@ export interface Task {
   id: string;
   attempt: number;
   payload: unknown;
+  lease?: string;
+}
+
+/** Throw it to undo the handler's writes and choose what happens to the task. */
+export class Outcome {
+  constructor(
+    readonly action: "retry" | "retry_after" | "discard" | "dead_letter",
+    readonly delay?: string,
+    readonly reason?: string,
+  ) {}
 }
 
 // A handler writes through the client, so that its writes and the end of the task are one commit.
@@ -13,18 +23,23 @@ export interface Task {
 export type Handler = (client: Client, task: Task) => Promise<void>;
 
 /** Handle tasks until SIGTERM or SIGINT. Running tasks are finished first. */
-export async function run(subscription: string, handle: Handler, parallel = 4): Promise<void> {
+export async function run(subscription: string, handle: Handler, parallel = 4, perCommit = 20) {
   const stopping = new AbortController();
   process.on("SIGTERM", () => stopping.abort());
   process.on("SIGINT", () => stopping.abort());
   const workers = Array.from({ length: parallel }, () =>
-    work(subscription, handle, stopping.signal),
+    work(subscription, handle, perCommit, stopping.signal),
   );
   await Promise.all(workers);
 }
 
-/** Handle one task at a time. After a lost connection or a deadlock, connect again. */
-async function work(subscription: string, handle: Handler, stopping: AbortSignal): Promise<void> {
+/** Handle one task at a time. After a lost connection, connect again. */
+async function work(
+  subscription: string,
+  handle: Handler,
+  perCommit: number,
+  stopping: AbortSignal,
+) {
   while (!stopping.aborted) {
     const client = new Client({ connectionString: process.env.DATABASE_URL });
     client.on("error", () => undefined); // the query that meets a lost connection reports it
@@ -40,7 +55,7 @@ async function work(subscription: string, handle: Handler, stopping: AbortSignal
         }
         // Quick tasks share a commit: claim as many as take about 50 ms.
         const milliseconds = (performance.now() - started) / count;
-        limit = Math.max(1, Math.min(20, Math.floor(50 / milliseconds)));
+        limit = Math.max(1, Math.min(perCommit, Math.floor(50 / milliseconds)));
       }
     } catch (error) {
       console.warn("rolled back, and trying again:", error);
@@ -52,37 +67,45 @@ async function work(subscription: string, handle: Handler, stopping: AbortSignal
 }
 
 /** Handle at most so many tasks in one transaction. Return their number. */
-async function deliver(
-  client: Client,
-  subscription: string,
-  handle: Handler,
-  limit: number,
-): Promise<number> {
-  await client.query("BEGIN");
-  const { rows: tasks } = await client.query<Task>(
-    "SELECT id, attempt, payload FROM ruststream.claim($1, $2)",
-    [subscription, limit],
-  );
-  for (const task of tasks) {
-    await client.query("SAVEPOINT task");
+export async function deliver(client: Client, name: string, handle: Handler, limit: number) {
+  const claim = "SELECT id, attempt, payload, lease FROM ruststream.claim($1, $2)";
+  for (let tries = 1; ; tries++) {
     try {
-      await handle(client, task);
-      await client.query("SELECT ruststream.settle($1, $2)", [subscription, task.id]);
-      await client.query("RELEASE SAVEPOINT task");
+      await client.query("BEGIN");
+      const { rows } = await client.query<Task>(claim, [name, tries === 1 ? limit : 1]);
+      for (const task of rows) await settle(client, name, handle, task, tries);
+      await client.query("COMMIT");
+      return rows.length;
     } catch (error) {
-      const sqlstate = error instanceof DatabaseError ? error.code : null;
-      // Only a new transaction can repair a serialization failure or a deadlock.
-      if (sqlstate === "40001" || sqlstate === "40P01") throw error;
-      console.error(`task ${task.id} of ${subscription} failed:`, error);
-      await client.query("ROLLBACK TO SAVEPOINT task");
-      await client.query("SELECT ruststream.settle($1, $2, ruststream.failed($3, $4))", [
-        subscription,
-        task.id,
-        String(error),
-        sqlstate,
-      ]);
+      if (!repeats(error, tries)) throw error;
+      await client.query("ROLLBACK");
     }
   }
-  await client.query("COMMIT");
-  return tasks.length;
+}
+
+/** Only a new transaction can repair a serialization failure or a deadlock. The tenth one counts. */
+function repeats(error: unknown, tries: number): boolean {
+  return tries < 10 && error instanceof DatabaseError && /^40(001|P01)$/.test(error.code ?? "");
+}
+
+/** Handle a task below a savepoint, and end it. */
+async function settle(client: Client, name: string, handle: Handler, task: Task, tries: number) {
+  const key = [name, task.id, task.lease];
+  const end = (outcome: string, ...values: unknown[]) =>
+    client.query(`SELECT ruststream.settle($1, $2, ${outcome}, $3)`, [...key, ...values]);
+  await client.query("SAVEPOINT task");
+  try {
+    await handle(client, task);
+    await end("ruststream.ack()");
+  } catch (error) {
+    if (repeats(error, tries)) throw error;
+    await client.query("ROLLBACK TO task");
+    if (error instanceof Outcome) {
+      await end("ROW($4, $5, $6)", error.action, error.delay, error.reason);
+    } else {
+      console.error(`task ${task.id} of ${name} failed:`, error);
+      const sqlstate = error instanceof DatabaseError ? error.code : null;
+      await end("ruststream.failed($4, $5)", String(error).replaceAll("\0", ""), sqlstate);
+    }
+  }
 }
