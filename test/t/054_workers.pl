@@ -41,7 +41,6 @@ my $script = "$directory/ruststream.sql";
 system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
-my $conformance = slurp_file(source_dir() . '/docs/conformance.md');
 
 # Run a command in the worker's directory.  Returns false, and says why, if it fails.
 sub succeeds
@@ -50,13 +49,6 @@ sub succeeds
 	my $done = IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir "$directory/$language" or die $! });
 	diag($output) if !$done;
 	return $done;
-}
-
-# docs/conformance.md has each behaviour with a column for each language.
-sub promises
-{
-	my ($behaviour) = @_;
-	return like($conformance, qr/^\| \Q$behaviour\E \|( yes \|){@{[ scalar keys %languages ]}}$/m, "docs/conformance.md: $behaviour");
 }
 
 sub test_worker
@@ -116,7 +108,6 @@ sub test_worker
 	return;
 }
 
-promises($_) foreach 'a killed worker', 'a killed session in the server', 'SIGTERM', 'a handler that fails';
 foreach my $language (sort keys %languages)
 {
 	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');

@@ -9,10 +9,7 @@ our @ISA = ('Conformance::postgresql');
 
 # The handler that README.md describes.
 my $HANDLER = <<'SQL';
-CREATE FUNCTION handle(word text) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
-DECLARE
-	nth integer := ruststream.attempt();
-	row_id bigint := (ruststream.delivery()).id::bigint;
+CREATE FUNCTION act(word text, nth integer, row_id bigint) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	IF word IN ('read', 'look') THEN
 		INSERT INTO effect (payload, attempt) VALUES (what_is_seen(), nth);
@@ -51,7 +48,9 @@ BEGIN
 		ELSE NULL;
 	END CASE;
 	RETURN ruststream.ack();
-END $$
+END $$;
+CREATE FUNCTION handle(word text) RETURNS ruststream.outcome LANGUAGE sql
+AS 'SELECT act(word, ruststream.attempt()::integer, (ruststream.delivery()).id::bigint)'
 SQL
 
 # The batch handler that README.md describes.
@@ -103,7 +102,7 @@ SQL
 # The handler for payloads that must be JSON.
 my $JSON_HANDLER = <<'SQL';
 CREATE FUNCTION handle(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql
-RETURN handle(payload #>> '{}')
+AS $$SELECT handle(payload #>> '{}')$$
 SQL
 
 sub available
@@ -157,15 +156,21 @@ sub describe
 	return '';
 }
 
+sub handler
+{
+	my ($self, $scenario) = @_;
+	return "'handle(jobs[],ruststream.delivery[])'" if $scenario->{settings}{batch_size};
+	return literal(($scenario->{handler} // 'handle') . (($scenario->{settings}{decode} // '') eq 'json' ? '(jsonb)' : '(text)'));
+}
+
 sub subscribe
 {
 	my ($self, $scenario) = @_;
 	my %settings = %{ $scenario->{settings} };
 	my %argument = (name => "'jobs'", queue => "'jobs'", workers => 0, poll_interval => "'50 ms'");
 
-	my $json = (delete $settings{decode} // '') eq 'json';
-	$argument{handler} = literal($scenario->{handler} // 'handle') . " || '(" . ($json ? 'jsonb' : 'text') . ")'";
-	$argument{handler} = "'handle(jobs[],ruststream.delivery[])'" if $settings{batch_size};
+	$argument{handler} = $self->handler($scenario);
+	delete $settings{decode};
 	$settings{dead_letter} = $settings{dead_letter} eq 'table' ? 'dead' : 'graveyard' if $settings{dead_letter};
 	$argument{$_} = literal($settings{$_}) for keys %settings;
 	my ($text, $well) = $self->try('SELECT ruststream.subscribe(' . arguments(%argument) . ')');

@@ -3,6 +3,11 @@ package Conformance::engine;
 use strict;
 use warnings;
 
+# An engine can leave out kinds of scenarios, run each of them in several databases, and do without a trace.
+sub applies { return 1; }
+sub databases { return (undef); }
+sub has_trace { return 1; }
+
 # Return the messages of subscribe and of the deliveries, without the trace.
 sub said { return "$_[0]{warned}\n$_[0]{said}"; }
 

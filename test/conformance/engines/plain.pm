@@ -27,7 +27,8 @@ sub available
 	my ($self) = @_;
 	return "there is no $self->{script}: run \"make plain\"" unless -f $self->{script};
 	$self->{server} = PostgresServer->new or return 'there is no PostgreSQL server';
-	return system($self->{server}->psql('postgres', '-v', 'ON_ERROR_STOP=1', '-f', $self->{script})) == 0 ? '' : 'the script fails';
+	$self->sql('CREATE ROLE installer', 'GRANT CREATE ON DATABASE postgres TO installer', 'SET SESSION AUTHORIZATION installer', "\\i $self->{script}");
+	return '';
 }
 
 # The scenarios expect one commit per delivery.  Their short leases rely on a heartbeat, which this edition
@@ -39,6 +40,14 @@ sub subscribe
 	$settings{deliveries_per_commit} //= 1 unless $settings{batch_size};
 	$settings{lease} =~ s/^(\d+)s$/($1 + 4) . 's'/e if $settings{lease};
 	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
+}
+
+# Only new sessions get the server's default level.
+sub setup
+{
+	my ($self, $scenario) = @_;
+	$self->{keeps_session} = !$scenario->{server_isolation};
+	return $self->SUPER::setup($scenario);
 }
 
 sub can_stop { return 1; }
@@ -80,6 +89,7 @@ sub wait_until_stopped
 sub kill
 {
 	my ($self) = @_;
+	delete $self->{sessions};
 	$self->SUPER::kill;
 	$self->open_gate;
 	return;

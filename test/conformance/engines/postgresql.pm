@@ -24,19 +24,28 @@ sub new
 	return bless {}, $class;
 }
 
+sub database { return $_[0]{database} // 'postgres'; }
+
 sub sql
 {
 	my ($self, @statements) = @_;
-	return $self->{server}->sql('postgres', @statements);
+	my ($text, $well) = $self->try(@statements);
+	die "@statements: $text" unless $well;
+	return split /\n/, $text;
 }
 
+# An engine may keep one session, which is several times as fast as a psql for each call.
 sub try
 {
 	my ($self, @statements) = @_;
-	return $self->{server}->try('postgres', @statements);
+	return $self->{server}->try($self->database, @statements) unless $self->{keeps_session};
+
+	my $session = $self->{sessions}{ $self->database } //= $self->session;
+	my $text = $session->do(join ";\n", 'RESET ALL', @statements);
+	return ($text, $text !~ /^ERROR: /m);
 }
 
-sub session { return $_[0]{server}->session('postgres'); }
+sub session { return $_[0]{server}->session($_[0]->database); }
 
 sub columns
 {
@@ -51,15 +60,16 @@ sub setup_tables
 {
 	my ($self, $scenario) = @_;
 	my $columns = $self->columns($scenario);
+	my $database = $self->database;
 
-	$self->sql('SET client_min_messages = warning', 'ALTER DATABASE postgres RESET ALL', 'DROP SCHEMA public CASCADE', 'CREATE SCHEMA public',
+	$self->sql('SET client_min_messages = warning', "ALTER DATABASE $database RESET ALL", 'DROP SCHEMA public CASCADE', 'CREATE SCHEMA public',
 		"CREATE TABLE jobs ($columns)", "CREATE TABLE dead ($columns, origin text DEFAULT 'moved')",
 		'CREATE TABLE anchor (id integer PRIMARY KEY)',
 		'CREATE TABLE effect (number bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, payload text, attempt integer,'
 		  . ' anchor integer REFERENCES anchor DEFERRABLE INITIALLY DEFERRED)',
 		'CREATE SEQUENCE tries',
 		q{CREATE TABLE seen (name text PRIMARY KEY, value integer)}, q{INSERT INTO seen VALUES ('x', 1)},
-		q{CREATE FUNCTION what_is_seen() RETURNS text LANGUAGE sql RETURN (SELECT string_agg(name || '=' || value, ',' ORDER BY name) FROM seen)},
+		q{CREATE FUNCTION what_is_seen() RETURNS text LANGUAGE sql AS $$SELECT string_agg(name || '=' || value, ',' ORDER BY name) FROM seen$$},
 		q{CREATE FUNCTION transient() RETURNS text LANGUAGE plpgsql AS $$BEGIN RAISE 'transient' USING ERRCODE = '40001'; END$$},
 		q{CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$
 			BEGIN
@@ -69,7 +79,7 @@ sub setup_tables
 			END$$},
 		q{CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW WHEN (OLD.payload IN ('kept', 'kept_once')) EXECUTE FUNCTION keep()});
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
-	$self->sql("ALTER DATABASE postgres SET default_transaction_isolation = '$scenario->{server_isolation}'") if $scenario->{server_isolation};
+	$self->sql("ALTER DATABASE $database SET default_transaction_isolation = '$scenario->{server_isolation}'") if $scenario->{server_isolation};
 	return;
 }
 

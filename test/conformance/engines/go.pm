@@ -1,0 +1,11 @@
+# The engine "go": the worker in examples/workers/go.
+package Conformance::go;
+use strict;
+use warnings;
+
+use engines::language;
+our @ISA = ('Conformance::language');
+
+sub program { return (main => 'main.go', build => '/usr/bin/go build -modcacherw -o worker .', run => './worker'); }
+
+1;

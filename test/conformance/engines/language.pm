@@ -1,0 +1,170 @@
+# The base class of the example workers in other languages.  Each scenario runs on both editions.
+#
+# A program in languages/ calls the example's delivery loop.  Its handler calls the function answer, and turns the result
+# into an outcome or an exception of its language.  The workers report no trace.
+package Conformance::language;
+use strict;
+use warnings;
+
+use File::Temp qw(tempdir);
+use IPC::Open2;
+use engines::drain;
+our @ISA = ('Conformance::drain');
+
+# The first delivery that reaches the point in the table stop waits at the gate.
+my $ANSWER = <<'SQL';
+CREATE TABLE stop (point text);
+CREATE SEQUENCE stops;
+CREATE FUNCTION reach(text) RETURNS void LANGUAGE sql
+	AS 'SELECT pg_advisory_xact_lock_shared(20) FROM stop WHERE CASE WHEN point = $1 THEN nextval(''stops'') = 1 END';
+CREATE FUNCTION settled() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM reach('after_settle'); RETURN NULL; END$$;
+CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled();
+CREATE FUNCTION answer(word text, nth integer, id text, OUT action text, OUT delay text) LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM reach('after_claim');
+	-- The word error fails in the worker's language, and error_once in SQL.
+	SELECT h.action, h.delay INTO action, delay FROM act(nullif(word, 'error'), nth, id::bigint) AS h;
+	action := CASE word WHEN 'error' THEN word ELSE action END;
+	PERFORM reach('after_handler');
+END $$
+SQL
+
+sub new
+{
+	my ($class, $home) = @_;
+	return bless { home => $home, keeps_session => 1, directory => tempdir(CLEANUP => 1), $class->program }, $class;
+}
+
+sub available
+{
+	my ($self) = @_;
+	my $language = ref($self) =~ s/.*:://r;
+	my $reason = $self->SUPER::available;
+	return $reason if $reason;
+
+	my $build = $self->{build} // 'true';
+	my $output = `exec 2>&1; cd '$self->{directory}' &&
+		cp -r '$self->{home}/../../examples/workers/$language/.' . && cp '$self->{home}/languages/$self->{main}' . && $build`;
+	die "cannot build the worker in $language: $output" if $?;
+	$self->sql('CREATE DATABASE plain');
+	$self->{server}->sql('plain', "\\i $self->{home}/../../ruststream.sql");
+	return '';
+}
+
+# The example workers are transactional, decode payloads themselves, and do not commit their claims.  They show no
+# warnings of the server, and cannot be stopped after a commit.
+sub applies
+{
+	my ($self, $scenario) = @_;
+	return $scenario->{form} eq 'row_lock'
+	  && !$scenario->{handler}
+	  && !$scenario->{says}
+	  && !$scenario->{schedule}
+	  && !grep({ defined $scenario->{settings}{$_} } qw(batch_size transactional decode))
+	  && ($scenario->{at} // '') ne 'committed';
+}
+
+sub databases
+{
+	my ($self, $scenario) = @_;
+	return ('postgres', ($scenario->{isolation} // '') eq 'serializable' ? () : 'plain');
+}
+
+sub has_trace { return 0; }
+sub can_stop { return 1; }
+sub handler { return 'NULL'; }
+
+sub spawn
+{
+	my ($self) = @_;
+	my %worker;
+	local @ENV{qw(PGHOST PGUSER PGDATABASE DATABASE_URL)} = ($self->{server}{directory}, 'postgres', $self->database, '');
+	$worker{pid} = open2($worker{out}, $worker{in}, 'sh', '-c', "cd '$self->{directory}' && exec $self->{run} 2>&1");
+	return \%worker;
+}
+
+# The worker of a queue with an isolation level needs that level as its default.
+sub setup
+{
+	my ($self, $scenario) = @_;
+	$self->SUPER::setup({ server_isolation => $scenario->{isolation}, %$scenario });
+	$self->sql($ANSWER);
+	return;
+}
+
+# Let the first or the other worker of this database deliver.
+sub begin
+{
+	my ($self, $which) = @_;
+	my $worker = $self->{workers}{ $self->database }{$which} //= $self->spawn;
+	print { $worker->{in} } "\n";
+	return;
+}
+
+# Wait until that worker finds no row.
+sub await
+{
+	my ($self, $which) = @_;
+	my $worker = delete $self->{workers}{ $self->database }{$which} or return;
+	my $output = '';
+
+	local $SIG{ALRM} = sub { CORE::kill 'KILL', $worker->{pid} };
+	alarm($ENV{PG_TEST_TIMEOUT_DEFAULT} // 60);
+	while (defined(my $line = readline $worker->{out}))
+	{
+		$output = substr($output . $line, -2000);
+		last if $line eq "drained\n";
+	}
+	alarm 0;
+	die "the worker has ended: $output\n" unless $output =~ /^drained$/m;
+	$self->{workers}{ $self->database }{$which} = $worker;
+	return;
+}
+
+sub start
+{
+	my ($self, $scenario, $point) = @_;
+	$self->sql("INSERT INTO stop VALUES ('$point')") if $point;
+	$self->shut_gate if defined $point;
+	return $self->begin('first');
+}
+
+sub finish { return $_[0]->await('first'); }
+
+# A worker's session skips a row that has just failed, so continue while another session would get one.
+sub drain
+{
+	my ($self) = @_;
+	do { $self->begin('first'); $self->finish } while $self->is_due;
+	return;
+}
+
+sub is_due
+{
+	my ($self) = @_;
+	my ($level) = $self->sql(q{SELECT coalesce(isolation, 'read committed') FROM ruststream.queue WHERE relation = 'jobs'::regclass});
+	return ($self->sql("BEGIN ISOLATION LEVEL $level", q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0];
+}
+
+sub other_drain
+{
+	my ($self) = @_;
+	$self->begin('other');
+	$self->await('other');
+	return '';
+}
+
+# Kill the worker.  Its session notices that after the gate has opened, and then releases its lock on the table.
+sub kill
+{
+	my ($self) = @_;
+	my $worker = delete $self->{workers}{ $self->database }{first};
+
+	CORE::kill 'KILL', $worker->{pid};
+	waitpid $worker->{pid}, 0;
+	$self->open_gate;
+	$self->sql('BEGIN', 'LOCK jobs', 'COMMIT');
+	return;
+}
+
+1;

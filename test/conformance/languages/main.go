@@ -1,0 +1,40 @@
+// Deliver all due tasks with the example worker, once for each line of input.
+package main
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"log"
+	"os"
+
+	"github.com/jackc/pgx/v5"
+)
+
+func handle(ctx context.Context, tx pgx.Tx, task Task) error {
+	var outcome Outcome
+	err := tx.QueryRow(ctx, "SELECT action, coalesce(delay, '') FROM answer($1::jsonb #>> '{}', $2, $3)",
+		task.Payload, task.Attempt, task.ID).Scan(&outcome.Action, &outcome.Delay)
+	if err != nil || outcome.Action == "ack" {
+		return err
+	}
+	if outcome.Action == "error" {
+		panic("PostgreSQL cannot store \x00 or \xff in a text")
+	}
+	return outcome
+}
+
+func main() {
+	ctx := context.Background()
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		connection, err := pgx.Connect(ctx, "")
+		for count := 1; err == nil && count > 0; {
+			count, err = deliver(ctx, connection, "jobs", handle, 1)
+		}
+		if err != nil {
+			log.Fatal(err)
+		}
+		connection.Close(ctx)
+		fmt.Println("drained")
+	}
+}

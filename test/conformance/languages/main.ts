@@ -1,0 +1,19 @@
+// Deliver all due tasks with the example worker, once for each line of input.
+import { createInterface } from "node:readline";
+import { Client } from "pg";
+import { deliver, Outcome, type Task } from "./worker.ts";
+
+async function handle(client: Client, task: Task): Promise<void> {
+  const values = [task.payload, task.attempt, task.id];
+  const [{ action, delay }] = (await client.query("SELECT * FROM answer($1, $2, $3)", values)).rows;
+  if (action === "error") throw new Error("PostgreSQL cannot store \0 in a text");
+  if (action !== "ack") throw new Outcome(action, delay);
+}
+
+for await (const _ of createInterface(process.stdin)) {
+  const client = new Client();
+  await client.connect();
+  while ((await deliver(client, "jobs", handle, 1)) > 0);
+  await client.end();
+  console.log("drained");
+}
