@@ -662,9 +662,12 @@ extern void rs_ends_forget(int32 subscription, const char *id);
 extern void rs_ends_help(int pid);
 extern void rs_ends_stop_helping(void);
 
-/* Return the size of the largest batch whose delivery has ended its process, or 0. */
-extern int rs_ends_of_batches(int32 subscription);
-extern void rs_ends_forget_all(int32 subscription, bool batches_only);
+/*
+ * Return true if a batch has ended its process, so that rows must be delivered one at a time to
+ * find the responsible one.  This lasts until as many rows as the batch had are concluded.
+ */
+extern bool rs_ends_of_batch(int32 subscription);
+extern void rs_ends_forget_all(int32 subscription);
 
 /* ---------------------------------------------------------------- status.c */
 

@@ -24,7 +24,7 @@ rs_claim_limit(const RsEngine *engine)
 				: subscription->max_commit_wait == 0 ? 1
 													 : subscription->deliveries_per_commit;
 
-	if (engine->single_rows > 0)
+	if (engine->single_rows > 0 || rs_ends_of_batch(subscription->id))
 		return 1;
 	if (engine->limit > 0)
 		limit = Min(limit, engine->limit);

@@ -391,13 +391,9 @@ rs_deliver(RsEngine *engine)
 	if (progress == RS_PROGRESS_NOTHING && skips)
 		progress = RS_PROGRESS_SKIPPED;
 	engine->was_rolled_back = progress == RS_PROGRESS_TRANSIENT;
-	/*
-	 * After a failure among several rows, single_rows rows are claimed one at a time.  When all of
-	 * them are done, forget the process ends that were counted for their batch.
-	 */
-	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0 &&
-		--engine->single_rows == 0)
-		rs_ends_forget_all(engine->subscription_id, true);
+	/* After a failure among several rows, single_rows rows are claimed one at a time. */
+	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0)
+		engine->single_rows--;
 	rs_stats_delivery_end();
 	if (progress == RS_PROGRESS_DELIVERED)
 		rs_wake_waiting(); /* sessions in ruststream.wait_for */

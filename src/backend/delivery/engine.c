@@ -139,8 +139,6 @@ load_subscription(RsEngine *engine)
 		return true;
 
 	rs_stats_attach(engine->subscription);
-	/* If a batch has ended its process, deliver single rows to find the responsible one. */
-	engine->single_rows = Max(engine->single_rows, rs_ends_of_batches(engine->subscription_id));
 	rs_stats_broken(engine->subscription_id, NULL);
 	if (engine->session->loaded != NULL)
 		engine->session->loaded(engine->subscription);

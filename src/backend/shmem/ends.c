@@ -46,7 +46,8 @@ static bool
 is_of(const RsEnds *ends, const RsEnds *other)
 {
 	return ends->database == other->database && ends->subscription == other->subscription &&
-		   ends->id_hash == other->id_hash && (ends->rows > 1) == (other->rows > 1);
+		   (ends->rows > 1) == (other->rows > 1) &&
+		   (ends->rows > 1 || ends->id_hash == other->id_hash);
 }
 
 /* Return the position of an entry in the list, or of the first free entry if it is not there. */
@@ -89,7 +90,7 @@ add(RsEnds *list, const RsSlot *slot)
 		entry.count = list[number].count;
 	else
 		number = RS_MAX_ENDS - 1;
-	entry.count++;
+	entry.count += Max(entry.rows, 1);
 	memmove(&list[1], &list[0], sizeof(RsEnds) * number);
 	list[0] = entry;
 }
@@ -275,6 +276,14 @@ count_of(const RsEnds *ends)
 	return count;
 }
 
+/* Return a value that matches the entry of a subscription's batches. */
+static RsEnds
+batch_of(int32 subscription)
+{
+	return (RsEnds){.database = MyDatabaseId, .subscription = subscription, .rows = 2};
+}
+
+/* Remove the entry of a row, or count down the entry of batches. */
 static void
 forget(const RsEnds *ends)
 {
@@ -284,7 +293,7 @@ forget(const RsEnds *ends)
 		return;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	number = find(rs_shared->ends, ends);
-	if (number < RS_MAX_ENDS)
+	if (number < RS_MAX_ENDS && (ends->rows <= 1 || --rs_shared->ends[number].count == 0))
 		drop(rs_shared->ends, number);
 	LWLockRelease(rs_shared->lock);
 }
@@ -305,11 +314,13 @@ void
 rs_ends_forget(int32 subscription, const char *id)
 {
 	RsEnds ends = {.database = MyDatabaseId, .subscription = subscription};
+	RsEnds batch = batch_of(subscription);
 
 	if (is_empty())
 		return;
 	ends.id_hash = rs_id_hash(id);
 	forget(&ends);
+	forget(&batch);
 }
 
 void
@@ -320,27 +331,16 @@ rs_ends_by_delivery(void)
 	LWLockRelease(rs_shared->lock);
 }
 
-int
-rs_ends_of_batches(int32 subscription)
+bool
+rs_ends_of_batch(int32 subscription)
 {
-	int rows = 0;
+	RsEnds batch = batch_of(subscription);
 
-	if (is_empty())
-		return 0;
-	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	for (int i = 0; i < RS_MAX_ENDS; i++)
-	{
-		const RsEnds *ends = &rs_shared->ends[i];
-
-		if (ends->database == MyDatabaseId && ends->subscription == subscription && ends->rows > 1)
-			rows = Max(rows, ends->rows);
-	}
-	LWLockRelease(rs_shared->lock);
-	return rows;
+	return !is_empty() && count_of(&batch) > 0;
 }
 
 void
-rs_ends_forget_all(int32 subscription, bool batches_only)
+rs_ends_forget_all(int32 subscription)
 {
 	if (is_empty())
 		return;
@@ -349,8 +349,7 @@ rs_ends_forget_all(int32 subscription, bool batches_only)
 	{
 		const RsEnds *ends = &rs_shared->ends[i];
 
-		if (ends->database == MyDatabaseId && ends->subscription == subscription &&
-			(ends->rows > 1 || !batches_only))
+		if (ends->database == MyDatabaseId && ends->subscription == subscription)
 			drop(rs_shared->ends, i);
 	}
 	LWLockRelease(rs_shared->lock);

@@ -300,8 +300,8 @@ typedef struct RsEnds
 {
 	Oid database; /* InvalidOid: this entry and all behind it are free */
 	int32 subscription;
-	int rows; /* the size of the batch, if this was the first row of one */
-	int count;
+	int rows;  /* above 1 in the single entry for all batches of the subscription */
+	int count; /* the ends of a row; for batches, the rows that are still to be delivered singly */
 	uint64 id_hash;
 } RsEnds;
 

@@ -399,7 +399,7 @@ static void
 bring_back(RsRow *row)
 {
 	rs_row_set_null(row, RS_SUBSCRIPTION_SET_ASIDE);
-	rs_ends_forget_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)), false);
+	rs_ends_forget_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 }
 
 /*
