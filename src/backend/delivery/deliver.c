@@ -5,7 +5,7 @@
  *
  * A claim takes one row, or several.  The handler is called for each row, or once for all rows if
  * it takes batches (RsClaim.call).  Settling a row applies its outcome: the row ends, is retried,
- *is delayed, or becomes a dead letter.
+ * is delayed, or becomes a dead letter.
  *
  * The forms differ in their transactions (see lane_*.c).  In the row lock form the claim,
  * the handlers and the settlements share one transaction, and each handler runs below a

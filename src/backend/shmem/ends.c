@@ -5,19 +5,19 @@
  *
  * The handler can end the process, for example by a crash, and so can a trigger that runs in the
  * settlement.  The process can then no longer write to a table, and the whole server often
- *restarts. So the counts are in shared memory.  The postmaster writes them to a file after a crash
- *or at shutdown, before it frees that memory.
+ * restarts.  So the counts are in shared memory.  The postmaster writes them to a file after a
+ * crash or at shutdown, before it frees that memory.
  *
  * Only a delivery that ended its process itself counts.  When one process crashes, the server tells
  * all others to quit.  A process that is told to quit, or is terminated by a signal, notes that in
- *its slot before it exits (signals.c).
+ * its slot before it exits (signals.c).
  *
  * Parallel workers and the autonomous session of a handler also belong to its delivery.  If one of
  * them crashes, the process that delivers is only told to quit.  So these helpers enter their pids
- *in its slot, and remove them when they have finished or are told to quit.
+ * in its slot, and remove them when they have finished or are told to quit.
  *
  * The list begins with the delivery that was counted last.  If it is full, the last entry is
- *dropped.
+ * dropped.
  *
  *-------------------------------------------------------------------------
  */

@@ -235,7 +235,7 @@ typedef struct RsHeartbeat
  *
  * RsShared.lease first has one lease for each slot, in the order of the slots.  Behind them are the
  * leases that all batches share.  Such a lease belongs to a slot from its reservation until its row
- *is settled.
+ * is settled.
  *
  *	slot			the slot that it belongs to; RS_NO_SLOT: none
  *	held			the process of the slot sets this, and clears it before it settles

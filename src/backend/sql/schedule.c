@@ -10,7 +10,7 @@
  *
  * Only one thing is different: when the task would end, a trigger sets its next time instead.  The
  * trigger runs within the UPDATE that settles the delivery, in one commit with the handler's
- *writes. It sees the current row, so it also uses times that schedule() has set during the run.
+ * writes.  It sees the current row, so it also uses times that schedule() has set during the run.
  *
  * A role can update the columns that settlements write, in the rows of its own schedules.  The
  * functions below write everything else, as the owner of the extension.

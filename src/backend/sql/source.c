@@ -5,9 +5,9 @@
  *	  follows: its columns and its triggers.
  *
  * Dependencies connect the source, its triggers and the change queue.  Dropping the source also
- *drops the change queue, and ruststream.internal_forget_dropped then deletes the subscription.
- *Dropping the change queue also drops the triggers.  A dump does not contain these dependencies, so
- *resume records them again in the restored database.
+ * drops the change queue, and ruststream.internal_forget_dropped then deletes the subscription.
+ * Dropping the change queue also drops the triggers.  A dump does not contain these dependencies,
+ * so resume records them again in the restored database.
  *
  *-------------------------------------------------------------------------
  */

@@ -6,12 +6,12 @@
  *
  * The call takes a snapshot at its beginning.  Each change has the id of its transaction, so the
  * snapshot shows which changes were committed before, even if transactions did not commit in the
- *order in which they began.  A change whose transaction id lies in the future was restored from
- *another server.  It also counts as an earlier change.
+ * order in which they began.  A change whose transaction id lies in the future was restored from
+ * another server.  It also counts as an earlier change.
  *
  * Each check starts at the row that the last check found, because all earlier changes before it are
  * handled.  It ends at the largest id that existed at the beginning.  So later changes do not make
- *it slower.
+ * it slower.
  *
  *-------------------------------------------------------------------------
  */
