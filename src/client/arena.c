@@ -8,61 +8,36 @@
 #include "client/client.h"
 
 #include <stdarg.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 
-#define BLOCK_SIZE ((size_t) 8192)
+#define BLOCK_UNITS (8192 / sizeof(max_align_t))
 
 typedef struct rs_block
 {
 	struct rs_block *next;
-	size_t size;
+	size_t size; /* in elements of data, like used */
 	size_t used;
 	max_align_t data[];
 } rs_block;
 
-static void *
-new_block(rs_arena *arena, size_t size)
-{
-	size_t room = size > BLOCK_SIZE ? size : BLOCK_SIZE;
-	rs_block *block = malloc(sizeof(rs_block) + room);
-
-	if (block == NULL)
-	{
-		arena->is_exhausted = true;
-		return NULL;
-	}
-	block->next = arena->blocks;
-	block->size = room;
-	block->used = size;
-	arena->blocks = block;
-	return block->data;
-}
-
 void *
 rs_alloc(rs_arena *arena, size_t size)
 {
+	size_t units = size / sizeof(max_align_t) + 1;
 	rs_block *block = arena->blocks;
-	size_t aligned;
-	void *result;
 
-	if (size > SIZE_MAX - 2 * BLOCK_SIZE)
+	if (block == NULL || block->size - block->used < units)
 	{
-		arena->is_exhausted = true;
-		return NULL;
+		size_t room = units > BLOCK_UNITS ? units : BLOCK_UNITS;
+
+		block = size < SIZE_MAX / 2 ? malloc(sizeof(rs_block) + room * sizeof(max_align_t)) : NULL;
+		arena->is_exhausted |= block == NULL;
+		if (block == NULL)
+			return NULL;
+		*block = (rs_block){.next = arena->blocks, .size = room};
+		arena->blocks = block;
 	}
-	aligned = (size + sizeof(max_align_t) - 1) / sizeof(max_align_t) * sizeof(max_align_t);
-	if (block != NULL && block->size - block->used >= aligned)
-	{
-		result = (char *) block->data + block->used;
-		block->used += aligned;
-	}
-	else
-		result = new_block(arena, aligned);
-	if (result != NULL)
-		memset(result, 0, aligned);
-	return result;
+	block->used += units;
+	return memset(&block->data[block->used - units], 0, size);
 }
 
 char *
@@ -159,14 +134,9 @@ rs_arena_reset(rs_arena *arena)
 void
 rs_arena_free(rs_arena *arena)
 {
-	while (arena->blocks != NULL)
-	{
-		rs_block *next = arena->blocks->next;
-
-		free(arena->blocks);
-		arena->blocks = next;
-	}
-	arena->is_exhausted = false;
+	rs_arena_reset(arena);
+	free(arena->blocks);
+	arena->blocks = NULL;
 }
 
 /* ----------------------------------------------------------------- values */

@@ -117,8 +117,8 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
  * Cut off the next line of a text, and return it without surrounding spaces.  Return NULL at the
  * end.
  */
-static char *
-next_line(char **text)
+char *
+rs_next_line(char **text)
 {
 	char *line = *text + strspn(*text, " \t");
 	char *end = line + strcspn(line, "\n");
@@ -161,7 +161,7 @@ rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 		"Print one line with an outcome for each row, in the order of the rows, or print nothing.";
 	int count = 0;
 
-	for (char *line; (line = next_line(&output)) != NULL; count++)
+	for (char *line; (line = rs_next_line(&output)) != NULL; count++)
 	{
 		if (count < call->count && !read_line(line, call->answers[count]))
 			return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,

@@ -66,10 +66,9 @@ take_number(scanner *in)
 		return false;
 	if (take(in, '.') && !take_digits(in))
 		return false;
-	if (!take(in, 'e') && !take(in, 'E'))
+	if (!take_one_of(in, "eE"))
 		return true;
-	if (!take(in, '+'))
-		(void) take(in, '-');
+	(void) take_one_of(in, "+-");
 	return take_digits(in);
 }
 

@@ -12,9 +12,6 @@
 #include <fcntl.h>
 #include <getopt.h>
 #include <limits.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <unistd.h>
 
 /* --------------------------------------------------------------- commands */
@@ -59,7 +56,7 @@ run_describe(const request *asked, ruststream *db)
 	};
 
 	if (queue.id_column == NULL)
-		return complain(asked, "describe needs --id COLUMN");
+		complain(asked, "describe needs --id COLUMN");
 	return finish(asked, db, ruststream_describe(db, &queue));
 }
 
@@ -89,32 +86,24 @@ run_forget(const request *asked, ruststream *db)
 	return finish(asked, db, ruststream_forget(db, asked->words[0]));
 }
 
-/*
- * Read a duration for a subscription.  Zero is refused, because it would mean that none is given.
- */
-static bool
-option_setting(const request *asked, const char *name, int64_t *result)
-{
-	if (!option_duration(asked, name, result))
-		return false;
-	if (option_value(asked, name) == NULL || *result > 0)
-		return true;
-	(void) complain(asked, "--%s must be at least 1ms, not \"%s\"", name,
-					option_value(asked, name));
-	return false;
-}
-
 static int
 run_subscribe(const request *asked, ruststream *db)
 {
-	int64_t workers = 0;
-	int64_t max_attempts = 0;
-	int64_t batch_size = 0;
 	ruststream_subscription subscription = {
 		.name = asked->words[0],
 		.queue = asked->words[1],
 		.handler = option_value(asked, "handler"),
 		.group_name = option_value(asked, "group"),
+		.program = option_program(asked),
+		/* Zero is refused, because it would mean that the option is not given. */
+		.workers = (int) option_number(asked, "workers", 1, 64, 0),
+		.max_attempts = (int) option_number(asked, "max-attempts", 1, 1000000, 0),
+		.batch_size = (int) option_number(asked, "batch-size", 1, 10000, 0),
+		.retry_delay = option_duration(asked, "retry-delay", 1, 0),
+		.max_retry_delay = option_duration(asked, "max-retry-delay", 1, 0),
+		.lease = option_duration(asked, "lease", 1, 0),
+		.timeout = option_duration(asked, "timeout", 1, 0),
+		.poll_interval = option_duration(asked, "poll-interval", 1, 0),
 		.transactional = option_value(asked, "transactional"),
 		.dead_letter = option_value(asked, "dead-letter"),
 		.on_error = option_value(asked, "on-error"),
@@ -123,19 +112,6 @@ run_subscribe(const request *asked, ruststream *db)
 		.backoff = option_value(asked, "backoff"),
 	};
 
-	if (!option_program(asked, &subscription.program) ||
-		!option_number(asked, "workers", 1, 64, &workers) ||
-		!option_number(asked, "max-attempts", 1, 1000000, &max_attempts) ||
-		!option_number(asked, "batch-size", 1, 10000, &batch_size) ||
-		!option_setting(asked, "retry-delay", &subscription.retry_delay) ||
-		!option_setting(asked, "max-retry-delay", &subscription.max_retry_delay) ||
-		!option_setting(asked, "lease", &subscription.lease) ||
-		!option_setting(asked, "timeout", &subscription.timeout) ||
-		!option_setting(asked, "poll-interval", &subscription.poll_interval))
-		return EXIT_USAGE;
-	subscription.workers = (int) workers;
-	subscription.max_attempts = (int) max_attempts;
-	subscription.batch_size = (int) batch_size;
 	return finish(asked, db, ruststream_subscribe(db, &subscription));
 }
 
@@ -191,24 +167,21 @@ run_redrive(const request *asked, ruststream *db)
 	return EXIT_DONE;
 }
 
-/* Read all of standard input.  Return NULL on failure. */
+/* Return all of standard input, which the caller frees. */
 static char *
-read_input(size_t *length)
+read_input(const request *asked, size_t *length)
 {
 	char *text = NULL;
 	FILE *copy = open_memstream(&text, length);
 	char buffer[65536];
 	size_t got;
 
-	if (copy == NULL)
-		return NULL;
-	while ((got = fread(buffer, 1, sizeof(buffer), stdin)) > 0 &&
-		   fwrite(buffer, 1, got, copy) == got)
-		continue;
-	if (fclose(copy) == 0 && got == 0 && !ferror(stdin))
-		return text;
-	free(text);
-	return NULL;
+	do
+		got = fread(buffer, 1, sizeof(buffer), stdin);
+	while (got > 0 && copy != NULL && fwrite(buffer, 1, got, copy) == got);
+	if (got > 0 || ferror(stdin) || copy == NULL || fclose(copy) != 0)
+		complain(asked, "standard input cannot be read");
+	return text;
 }
 
 static int
@@ -221,27 +194,20 @@ run_publish(const request *asked, ruststream *db)
 		.headers = option_value(asked, "headers"),
 		.partition_key = option_value(asked, "partition-key"),
 		.has_priority = option_flag(asked, "priority"),
+		.priority = option_number(asked, "priority", INT64_MIN, INT64_MAX, 0),
+		.delay = option_duration(asked, "delay", 0, 0),
 	};
 	char id[256];
 	char *input = NULL;
-	int result = EXIT_DONE;
+	int result;
 
-	if (!option_number(asked, "priority", INT64_MIN, INT64_MAX, &task.priority) ||
-		!option_duration(asked, "delay", &task.delay))
-		return EXIT_USAGE;
 	if (task.payload != NULL && strcmp(task.payload, "-") == 0)
-	{
-		input = read_input(&task.payload_length);
-		if (input == NULL)
-			return complain(asked, "standard input cannot be read");
-		task.payload = input;
-	}
+		task.payload = input = read_input(asked, &task.payload_length);
 	else if (task.payload != NULL)
 		task.payload_length = strlen(task.payload);
-	if (ruststream_publish(db, &task, id, sizeof(id)) == RUSTSTREAM_OK)
+	result = finish(asked, db, ruststream_publish(db, &task, id, sizeof(id)));
+	if (result == EXIT_DONE)
 		show_id(asked, id);
-	else
-		result = show_error(asked, db);
 	free(input);
 	return result;
 }
@@ -333,11 +299,10 @@ static const command commands[] = {
 /* ------------------------------------------------------------------- help */
 
 static void
-print_help(const char *program)
+print_help(void)
 {
 	printf("Use any table of a database as a transactional task queue.\n\n"
-		   "Usage: %s COMMAND URL [ARGUMENT ..] [OPTION ..]\n\nCommands:\n",
-		   program);
+		   "Usage: ruststream COMMAND URL [ARGUMENT ..] [OPTION ..]\n\nCommands:\n");
 	for (int i = 0; i < COMMAND_COUNT; i++)
 		printf("  %-12s %-16s %s\n", commands[i].name, commands[i].words, commands[i].help);
 	printf("  %-12s %-16s %s\n", "help", "[COMMAND]", "show this, or a command's options");
@@ -358,9 +323,9 @@ print_help(const char *program)
 }
 
 static void
-print_command_help(const char *program, const command *one)
+print_command_help(const command *one)
 {
-	printf("Usage: %s %s URL%s%s [OPTION ..]\n\n%c%s.\n", program, one->name,
+	printf("Usage: ruststream %s URL%s%s [OPTION ..]\n\n%c%s.\n", one->name,
 		   one->words[0] != '\0' ? " " : "", one->words, toupper((unsigned char) one->help[0]),
 		   one->help + 1);
 	printf("\nOptions:\n");
@@ -374,7 +339,7 @@ print_command_help(const char *program, const command *one)
 		printf("  %-26s %s\n", text, option->help);
 	}
 	printf("  %-26s %s\n", "--json", "print results and errors as JSON");
-	printf("\nExample:\n  %s %s\n", program, one->example);
+	printf("\nExample:\n  ruststream %s\n", one->example);
 	if (strcmp(one->name, "subscribe") == 0)
 		printf(
 			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"
@@ -390,14 +355,14 @@ print_command_help(const char *program, const command *one)
 }
 
 static const command *
-find_command(const char *name)
+find_command(const request *asked, const char *name)
 {
 	for (int i = 0; i < COMMAND_COUNT; i++)
 	{
 		if (strcmp(commands[i].name, name) == 0)
 			return &commands[i];
 	}
-	return NULL;
+	complain(asked, "there is no command \"%s\"", name);
 }
 
 /* ---------------------------------------------------------------- options */
@@ -421,8 +386,8 @@ option_flag(const request *asked, const char *name)
 	return option_value(asked, name) != NULL;
 }
 
-bool
-option_duration(const request *asked, const char *name, int64_t *result)
+int64_t
+option_duration(const request *asked, const char *name, int64_t least, int64_t otherwise)
 {
 	static const struct
 	{
@@ -435,57 +400,50 @@ option_duration(const request *asked, const char *name, int64_t *result)
 	double number;
 
 	if (text == NULL)
-		return true;
+		return otherwise;
 	number = strtod(text, &end);
 	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
 	{
 		double milliseconds = number * units[i].milliseconds;
 
-		if (end == text || strcmp(end, units[i].unit) != 0)
+		if (end == text || strcmp(end, units[i].unit) != 0 || !(number >= 0 && milliseconds < 1e15))
 			continue;
-		if (!(milliseconds >= 0 && milliseconds < 1e15))
-			break;
-		*result = (int64_t) milliseconds;
-		return true;
+		if (milliseconds < (double) least)
+			complain(asked, "--%s must be at least %dms, not \"%s\"", name, (int) least, text);
+		return (int64_t) milliseconds;
 	}
-	(void) complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 2h or 1d, not \"%s\"", name,
-					text);
-	return false;
+	complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 2h or 1d, not \"%s\"", name, text);
 }
 
-bool
-option_number(const request *asked, const char *name, int64_t least, int64_t most, int64_t *result)
+int64_t
+option_number(const request *asked, const char *name, int64_t least, int64_t most,
+			  int64_t otherwise)
 {
 	const char *text = option_value(asked, name);
 	char *end;
 	long long number;
 
 	if (text == NULL)
-		return true;
+		return otherwise;
 	errno = 0;
 	number = strtoll(text, &end, 10);
 	if (end != text && *end == '\0' && errno == 0 && number >= least && number <= most)
-	{
-		*result = number;
-		return true;
-	}
-	(void) complain(asked, "--%s takes a number, not \"%s\"", name, text);
-	return false;
+		return number;
+	complain(asked, "--%s takes a number, not \"%s\"", name, text);
 }
 
-bool
-option_program(const request *asked, const char **result)
+const char *
+option_program(const request *asked)
 {
 	const char *url = option_value(asked, "url");
 
-	*result = url != NULL ? url : option_value(asked, "exec");
-	if (url != NULL && option_flag(asked, "exec"))
-		(void) complain(asked, "--exec and --url cannot be combined");
-	else if (url != NULL && strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
-		(void) complain(asked, "--url must begin with http:// or https://");
-	else
-		return true;
-	return false;
+	if (url == NULL)
+		return option_value(asked, "exec");
+	if (option_flag(asked, "exec"))
+		complain(asked, "--exec and --url cannot be combined");
+	if (strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
+		complain(asked, "--url must begin with http:// or https://");
+	return url;
 }
 
 bool
@@ -495,15 +453,55 @@ is_postgres(const request *asked)
 		   strncmp(asked->url, "postgresql://", 13) == 0;
 }
 
+/* Overwrite the password in an argument, so that it does not stay in the list of processes. */
+static void
+hide_password(char *url)
+{
+	const char *at = strrchr(url, '@');
+	char *slashes = strstr(url, "://");
+	char *colon = slashes != NULL && at != NULL ? strchr(slashes + 3, ':') : NULL;
+
+	for (; colon != NULL && colon + 1 < at; colon++)
+		colon[1] = 'x';
+	/* libpq also accepts it as a parameter. */
+	while ((url = strstr(url, "password=")) != NULL)
+	{
+		url += strlen("password=");
+		memset(url, 'x', strcspn(url, "&"));
+	}
+}
+
+/* Return the URL from a file, the environment or the command line. */
+static const char *
+take_url(const request *asked, char *given)
+{
+	static char url[2 * PATH_MAX];
+	const char *text = strcmp(given, "-") == 0 ? getenv("RUSTSTREAM_URL") : given;
+
+	if (given[0] == '@')
+	{
+		FILE *file = fopen(given + 1, "r");
+
+		if (file == NULL || fgets(url, sizeof(url), file) == NULL)
+			complain(asked, "cannot read a URL from \"%s\": %s", given + 1,
+					 file != NULL && feof(file) ? "it is empty" : strerror(errno));
+		(void) fclose(file);
+		url[strcspn(url, "\r\n")] = '\0';
+	}
+	else if (text == NULL)
+		complain(asked, "RUSTSTREAM_URL is not set");
+	else if (snprintf(url, sizeof(url), "%s", text) >= (int) sizeof(url))
+		complain(asked, "the URL is too long");
+	hide_password(given);
+	return url;
+}
+
 /* The result of getopt_long for --json, which is no letter. */
 #define JSON 999
 
-/*
- * Read the words and options after the command.  Return an exit code if there is nothing else to
- * do.
- */
+/* Read the words and options after the command.  Return false if they ask for its help. */
 static bool
-parse(request *asked, int argc, char **argv, int *result)
+parse(request *asked, int argc, char **argv)
 {
 	struct option known[MAX_OPTIONS + 2] = {{NULL, 0, NULL, 0}};
 	int count = 0;
@@ -520,7 +518,6 @@ parse(request *asked, int argc, char **argv, int *result)
 	known[count] = (struct option){"help", no_argument, NULL, 'h'};
 
 	opterr = 0;
-	optind = 1;
 	while ((found = getopt_long(argc, argv, ":h", known, NULL)) != -1)
 	{
 		if (found >= 1000)
@@ -528,93 +525,24 @@ parse(request *asked, int argc, char **argv, int *result)
 		else if (found == JSON)
 			asked->json = true;
 		else if (found == 'h')
-		{
-			print_command_help(asked->program, asked->command);
-			*result = EXIT_DONE;
 			return false;
-		}
+		/* If several letters follow one dash, getopt_long has not finished this word. */
 		else if (optopt > ' ' && optopt < JSON && optopt != 'h')
-		{
-			/* If several letters follow one dash, getopt_long has not finished this word. */
-			*result = complain(asked, "unknown option -%c", optopt);
-			return false;
-		}
+			complain(asked, "unknown option -%c", optopt);
 		else
-		{
-			*result = complain(asked, found == ':' ? "%s needs an argument" : "unknown option %s",
-							   argv[optind - 1]);
-			return false;
-		}
+			complain(asked, found == ':' ? "%s needs an argument" : "unknown option %s",
+					 argv[optind - 1]);
 	}
-	if (optind < argc)
-		asked->url = argv[optind++];
-	asked->words = argv + optind;
-	asked->word_count = argc - optind;
-	if (asked->url == NULL)
-		*result = complain(asked, "%s needs a database's URL", asked->command->name);
-	else if (asked->word_count < asked->command->least_words)
-		*result = complain(asked, "%s needs %s", asked->command->name, asked->command->words);
-	else if (asked->word_count > asked->command->most_words)
-		*result =
-			complain(asked, "unexpected argument \"%s\"", asked->words[asked->command->most_words]);
-	else
-		return true;
-	return false;
-}
-
-/*
- * Return a copy of the URL from a file, the environment or the command line.  A password on the
- * command line is overwritten, so that it does not stay in the list of processes.
- */
-static char *
-take_url(const request *asked, char *given)
-{
-	char line[4096];
-	FILE *file;
-	char *url;
-
-	if (strcmp(given, "-") == 0)
-	{
-		const char *from = getenv("RUSTSTREAM_URL");
-
-		if (from == NULL)
-			(void) complain(asked, "RUSTSTREAM_URL is not set");
-		return from != NULL ? strdup(from) : NULL;
-	}
-	if (given[0] == '@')
-	{
-		errno = 0;
-		file = fopen(given + 1, "r");
-		if (file == NULL || fgets(line, sizeof(line), file) == NULL)
-		{
-			(void) complain(asked, "cannot read a URL from \"%s\": %s", given + 1,
-							errno != 0 ? strerror(errno) : "it is empty");
-			if (file != NULL)
-				(void) fclose(file);
-			return NULL;
-		}
-		(void) fclose(file);
-		line[strcspn(line, "\r\n")] = '\0';
-		return strdup(line);
-	}
-	url = strdup(given);
-	if (url != NULL)
-	{
-		char *at = strrchr(given, '@');
-		char *slashes = strstr(given, "://");
-		char *colon = slashes != NULL && at != NULL ? strchr(slashes + 3, ':') : NULL;
-
-		for (; colon != NULL && colon + 1 < at; colon++)
-			colon[1] = 'x';
-		/* libpq also accepts it as a parameter. */
-		for (char *secret = strstr(given, "password="); secret != NULL;
-			 secret = strstr(secret, "password="))
-		{
-			for (secret += strlen("password="); *secret != '\0' && *secret != '&'; secret++)
-				*secret = 'x';
-		}
-	}
-	return url;
+	if (optind == argc)
+		complain(asked, "%s needs a database's URL", asked->command->name);
+	asked->words = argv + optind + 1;
+	asked->word_count = argc - optind - 1;
+	if (asked->word_count < asked->command->least_words)
+		complain(asked, "%s needs %s", asked->command->name, asked->command->words);
+	if (asked->word_count > asked->command->most_words)
+		complain(asked, "unexpected argument \"%s\"", asked->words[asked->command->most_words]);
+	asked->url = take_url(asked, argv[optind]);
+	return true;
 }
 
 static int
@@ -641,25 +569,11 @@ run(request *asked)
 		result = show_error(asked, db);
 	else
 	{
-		ruststream_on_notice(db, show_notice, asked);
+		ruststream_on_notice(db, show_notice, NULL);
 		result = asked->command->run(asked, db);
 	}
 	ruststream_close(db);
 	return result;
-}
-
-static int
-help(request *asked, const char *name)
-{
-	const command *one = name != NULL ? find_command(name) : NULL;
-
-	if (name != NULL && one == NULL)
-		return complain(asked, "there is no command \"%s\"", name);
-	if (one != NULL)
-		print_command_help(asked->program, one);
-	else
-		print_help(asked->program);
-	return EXIT_DONE;
 }
 
 /*
@@ -679,46 +593,34 @@ have_standard_files(void)
 	return true;
 }
 
-/* Return the exit code, or an error if the output could not be written. */
-static int
-end(const request *asked, int result)
-{
-	if ((fflush(stdout) == 0 && !ferror(stdout)) || result != EXIT_DONE)
-		return result;
-	return fail_with(asked, EXIT_FAILED, "the output cannot be written: %s", strerror(errno));
-}
-
 int
 main(int argc, char **argv)
 {
-	request asked = {.program = "ruststream"};
+	request asked = {0};
 	const char *name = argc > 1 ? argv[1] : "";
-	char *url;
-	int result = EXIT_FAILED;
+	bool is_help =
+		strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 || strcmp(name, "-h") == 0;
+	int result = EXIT_DONE;
 
 	if (!have_standard_files())
 		return EXIT_FAILED;
 	for (int i = 1; i < argc && strcmp(argv[i], "--") != 0; i++)
 		asked.json |= strcmp(argv[i], "--json") == 0;
-	if (strcmp(name, "--version") == 0 || strcmp(name, "version") == 0)
-	{
-		printf("ruststream %s (%s)\n", ruststream_version(), RS_ENGINES);
-		return end(&asked, EXIT_DONE);
-	}
-	if (strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 || strcmp(name, "-h") == 0)
-		return end(&asked, help(&asked, argc > 2 ? argv[2] : NULL));
 	if (name[0] == '\0')
-		return complain(&asked, "no command is given");
-	asked.command = find_command(name);
-	if (asked.command == NULL)
-		return complain(&asked, "there is no command \"%s\"", name);
-	if (!parse(&asked, argc - 1, argv + 1, &result))
-		return end(&asked, result);
-	url = take_url(&asked, (char *) (uintptr_t) asked.url);
-	if (url == NULL)
-		return EXIT_USAGE;
-	asked.url = url;
-	result = run(&asked);
-	free(url);
-	return end(&asked, result);
+		complain(&asked, "no command is given");
+	if (strcmp(name, "--version") == 0 || strcmp(name, "version") == 0)
+		printf("ruststream %s (%s)\n", ruststream_version(), RS_ENGINES);
+	else if (is_help && argc == 2)
+		print_help();
+	else
+	{
+		asked.command = find_command(&asked, is_help ? argv[2] : name);
+		if (is_help || !parse(&asked, argc - 1, argv + 1))
+			print_command_help(asked.command);
+		else
+			result = run(&asked);
+	}
+	if ((fflush(stdout) != 0 || ferror(stdout)) && result == EXIT_DONE)
+		return fail_with(&asked, EXIT_FAILED, "the output cannot be written: %s", strerror(errno));
+	return result;
 }

@@ -15,6 +15,9 @@
 
 #include <pthread.h>
 #include <stdatomic.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 
 #include "client/ruststream.h"
 
@@ -44,7 +47,6 @@ typedef struct option_text
 typedef struct request
 {
 	const struct command *command;
-	const char *program;
 	const char *url;
 	char *const *words; /* behind the URL */
 	int word_count;
@@ -69,12 +71,12 @@ typedef struct command
 /* Return an option's value, "" for a flag, or NULL if it is not given. */
 extern const char *option_value(const request *asked, const char *name);
 extern bool option_flag(const request *asked, const char *name);
-/* Read a duration in milliseconds.  Report an error and return false if it is invalid. */
-extern bool option_duration(const request *asked, const char *name, int64_t *result);
-extern bool option_number(const request *asked, const char *name, int64_t least, int64_t most,
-						  int64_t *result);
-/* Read --exec or --url, or NULL if neither is given. */
-extern bool option_program(const request *asked, const char **result);
+/* These complain about an invalid value.  A duration is in milliseconds. */
+extern int64_t option_duration(const request *asked, const char *name, int64_t least,
+							   int64_t otherwise);
+extern int64_t option_number(const request *asked, const char *name, int64_t least, int64_t most,
+							 int64_t otherwise);
+extern const char *option_program(const request *asked); /* --exec or --url */
 extern bool is_postgres(const request *asked);
 
 /* main_show.c */
@@ -84,7 +86,7 @@ extern void print_error(const request *asked, int code, const char *message, con
 extern int exit_code(ruststream_code code);
 /* Print the handle's error and return its exit code. */
 extern int show_error(const request *asked, const ruststream *db);
-extern void show_notice(void *arg, const char *text); /* arg: the request */
+extern void show_notice(void *arg, const char *text);
 extern int show_status(const request *asked, ruststream *db);
 /*
  * Copy a text for people to read.  Ids, names and messages of programs and databases may contain
@@ -96,8 +98,8 @@ extern void show_counts(const request *asked, int64_t delivered, int64_t failed)
 /* Print a message of the program, and return its exit code. */
 extern int fail_with(const request *asked, int code, const char *format, ...)
 	__attribute__((format(printf, 3, 4)));
-/* Report wrong usage, and where to read more. */
-extern int complain(const request *asked, const char *format, ...)
+/* Report wrong usage and where to read more, and exit. */
+extern _Noreturn void complain(const request *asked, const char *format, ...)
 	__attribute__((format(printf, 2, 3)));
 
 /* main_work.c */

@@ -11,9 +11,6 @@
 
 #include <jansson.h>
 #include <stdarg.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 
 /* The size for one text.  Messages and hints are shorter. */
 #define MOST_SHOWN 4096
@@ -21,24 +18,16 @@
 int
 exit_code(ruststream_code code)
 {
-	switch (code)
-	{
-		case RUSTSTREAM_OK:
-			return EXIT_DONE;
-		case RUSTSTREAM_MISUSE:
-			return EXIT_USAGE;
-		case RUSTSTREAM_NOT_FOUND:
-			return EXIT_NOT_FOUND;
-		case RUSTSTREAM_REFUSED:
-			return EXIT_REFUSED;
-		case RUSTSTREAM_UNAVAILABLE:
-		case RUSTSTREAM_NOT_INSTALLED:
-			return EXIT_NO_DATABASE;
-		case RUSTSTREAM_BUSY:
-			return EXIT_STILL_BUSY;
-		default:
-			return EXIT_FAILED;
-	}
+	static const int codes[RUSTSTREAM_SYSTEM + 1] = {
+		[RUSTSTREAM_MISUSE] = EXIT_USAGE,
+		[RUSTSTREAM_NOT_FOUND] = EXIT_NOT_FOUND,
+		[RUSTSTREAM_REFUSED] = EXIT_REFUSED,
+		[RUSTSTREAM_UNAVAILABLE] = EXIT_NO_DATABASE,
+		[RUSTSTREAM_NOT_INSTALLED] = EXIT_NO_DATABASE,
+		[RUSTSTREAM_BUSY] = EXIT_STILL_BUSY,
+	};
+
+	return code == RUSTSTREAM_OK ? EXIT_DONE : codes[code] != 0 ? codes[code] : EXIT_FAILED;
 }
 
 /* Write any text as a valid JSON string, and add it to an object. */
@@ -96,7 +85,7 @@ print_error(const request *asked, int code, const char *message, const char *hin
 
 	if (!asked->json)
 	{
-		fprintf(stderr, "%s: %s\n", asked->program, printable(message, shown, sizeof(shown)));
+		fprintf(stderr, "ruststream: %s\n", printable(message, shown, sizeof(shown)));
 		if (hint[0] != '\0')
 			fprintf(stderr, "hint: %s\n", printable(hint, shown, sizeof(shown)));
 		return;
@@ -134,7 +123,7 @@ fail_with(const request *asked, int code, const char *format, ...)
 	return code;
 }
 
-int
+void
 complain(const request *asked, const char *format, ...)
 {
 	va_list arguments;
@@ -144,20 +133,20 @@ complain(const request *asked, const char *format, ...)
 	va_start(arguments, format);
 	(void) vsnprintf(message, sizeof(message), format, arguments);
 	va_end(arguments);
-	(void) snprintf(hint, sizeof(hint), "Try: %s help%s%s", asked->program,
+	(void) snprintf(hint, sizeof(hint), "Try: ruststream help%s%s",
 					asked->command != NULL ? " " : "",
 					asked->command != NULL ? asked->command->name : "");
 	print_error(asked, EXIT_USAGE, message, hint, "");
-	return EXIT_USAGE;
+	_Exit(EXIT_USAGE);
 }
 
 void
 show_notice(void *arg, const char *text)
 {
-	const request *asked = arg;
 	char shown[MOST_SHOWN];
 
-	fprintf(stderr, "%s: %s\n", asked->program, printable(text, shown, sizeof(shown)));
+	(void) arg;
+	fprintf(stderr, "ruststream: %s\n", printable(text, shown, sizeof(shown)));
 }
 
 void
@@ -176,18 +165,11 @@ show_counts(const request *asked, int64_t delivered, int64_t failed)
 		print_json(stdout, json_pack("{s:I, s:I}", "delivered", (json_int_t) delivered, "failed",
 									 (json_int_t) failed));
 	else
-		fprintf(stderr, "%s: delivered %lld, of which %lld failed\n", asked->program,
-				(long long) delivered, (long long) failed);
+		fprintf(stderr, "ruststream: delivered %lld, of which %lld failed\n", (long long) delivered,
+				(long long) failed);
 }
 
 /* ----------------------------------------------------------------- status */
-
-typedef struct showing
-{
-	const request *asked;
-	json_t *rows; /* with --json */
-	int count;
-} showing;
 
 static json_t *
 count_value(int64_t count)
@@ -196,7 +178,7 @@ count_value(int64_t count)
 }
 
 static void
-add_row(showing *to, const ruststream_status *row)
+add_row(void *rows, const ruststream_status *row)
 {
 	json_t *object = json_object();
 
@@ -215,7 +197,7 @@ add_row(showing *to, const ruststream_status *row)
 	json_object_set_new(object, "failed", json_integer((json_int_t) row->failed));
 	json_object_set_new(object, "last_error", text_value(row->last_error));
 	json_object_set_new(object, "last_error_at", text_value(row->last_error_at));
-	json_array_append_new(to->rows, object);
+	json_array_append_new(rows, object);
 }
 
 static void
@@ -230,17 +212,12 @@ print_count(int64_t count)
 static void
 show_row(void *arg, const ruststream_status *row)
 {
-	showing *to = arg;
+	int *count = arg;
 	char name[256];
 	char queue[256];
 	char shown[MOST_SHOWN];
 
-	if (to->asked->json)
-	{
-		add_row(to, row);
-		return;
-	}
-	if (to->count++ == 0)
+	if ((*count)++ == 0)
 		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
 			   "waiting", "in work", "dead", "delivered", "failed");
 	printf("%-20s %-20s %-10.10s ", printable(row->subscription, name, sizeof(name)),
@@ -262,18 +239,16 @@ show_row(void *arg, const ruststream_status *row)
 int
 show_status(const request *asked, ruststream *db)
 {
-	showing to = {.asked = asked, .rows = asked->json ? json_array() : NULL};
-	ruststream_code code =
-		ruststream_look(db, asked->word_count > 0 ? asked->words[0] : NULL, show_row, &to);
+	const char *name = asked->word_count > 0 ? asked->words[0] : NULL;
+	json_auto_t *rows = json_array();
+	int count = 0;
 
-	if (code != RUSTSTREAM_OK)
-	{
-		json_decref(to.rows);
+	if ((asked->json ? ruststream_look(db, name, add_row, rows)
+					 : ruststream_look(db, name, show_row, &count)) != RUSTSTREAM_OK)
 		return show_error(asked, db);
-	}
 	if (asked->json)
-		print_json(stdout, to.rows);
-	else if (to.count == 0)
+		print_json(stdout, json_incref(rows));
+	else if (count == 0)
 		printf("no subscriptions\n");
 	return EXIT_DONE;
 }

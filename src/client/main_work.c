@@ -14,9 +14,6 @@
 
 #include <malloc.h>
 #include <signal.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -90,7 +87,7 @@ work_once(work_thread *me)
 	code = ruststream_open(me->asked->url, &db);
 	if (db == NULL)
 		return show_error(me->asked, NULL);
-	ruststream_on_notice(db, show_notice, (void *) (uintptr_t) me->asked);
+	ruststream_on_notice(db, show_notice, NULL);
 	if (option_flag(me->asked, "trace"))
 		ruststream_on_trace(db, print_trace, me);
 	if (code == RUSTSTREAM_OK)
@@ -173,8 +170,7 @@ choose_from_tables(const request *asked)
 	for (size_t i = 0; i < sizeof(settings) / sizeof(settings[0]); i++)
 	{
 		if (option_flag(asked, settings[i]))
-			return complain(asked, "on SQLite and MySQL, --%s is an option of subscribe",
-							settings[i]);
+			complain(asked, "on SQLite and MySQL, --%s is an option of subscribe", settings[i]);
 	}
 	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK ||
 		ruststream_each_subscription(db, add_subscription, (void *) (uintptr_t) asked) !=
@@ -198,8 +194,8 @@ choose_from_tables(const request *asked)
 static int
 choose_from_arguments(const request *asked)
 {
-	int64_t workers = 1;
-	int result = option_number(asked, "workers", 1, 64, &workers) ? EXIT_DONE : EXIT_USAGE;
+	int64_t workers = option_number(asked, "workers", 1, 64, 1);
+	int result = EXIT_DONE;
 
 	for (int i = 0; (i == 0 || i < asked->word_count) && result == EXIT_DONE; i++)
 	{
@@ -252,7 +248,7 @@ print_counts(const request *asked, bool is_final)
 	if (is_final)
 		show_counts(asked, all_delivered, all_failed);
 	else
-		fprintf(stderr, "%s: %lld delivered so far, %lld failed\n", asked->program,
+		fprintf(stderr, "ruststream: %lld delivered so far, %lld failed\n",
 				(long long) all_delivered, (long long) all_failed);
 }
 
@@ -298,8 +294,7 @@ oversee(const request *asked, const sigset_t *signals, int64_t grace)
 	if (!await_signal(asked, *signals))
 		return;
 	set_stage(STAGE_STOPPING);
-	fprintf(stderr, "%s: stopping; handlers have %lld ms to finish\n", asked->program,
-			(long long) grace);
+	fprintf(stderr, "ruststream: stopping; handlers have %lld ms to finish\n", (long long) grace);
 	(void) setitimer(ITIMER_REAL, &timer, NULL);
 	if (!await_signal(asked, *signals))
 		return;
@@ -403,12 +398,10 @@ become_init(void)
 int
 run_work(const request *asked, ruststream *db)
 {
-	int64_t grace = DEFAULT_GRACE;
+	int64_t grace = option_duration(asked, "grace", 0, DEFAULT_GRACE);
 	int result;
 
 	(void) db;
-	if (!option_duration(asked, "grace", &grace))
-		return EXIT_USAGE;
 	/* Some supervisors ignore this signal.  Then the exit status of children would be lost. */
 	(void) signal(SIGCHLD, SIG_DFL);
 	become_init();
@@ -417,6 +410,6 @@ run_work(const request *asked, ruststream *db)
 		return result;
 	if (threads != NULL)
 		return run_threads(asked, grace);
-	fprintf(stderr, "%s: there are no subscriptions to serve\n", asked->program);
+	fprintf(stderr, "ruststream: there are no subscriptions to serve\n");
 	return EXIT_DONE;
 }

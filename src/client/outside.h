@@ -35,6 +35,7 @@ extern char *rs_program_delay(char *text, rs_answer *answer);
 
 /* batch_text.c */
 extern char *rs_rows_as_json(const rs_call *call, bool as_array, size_t *length);
+extern char *rs_next_line(char **text);
 extern bool rs_read_outcomes(const rs_call *call, char *output, rs_error *error);
 
 /* http.c */

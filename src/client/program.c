@@ -231,21 +231,6 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 
 /* -------------------------------------------------------------- its answer */
 
-/* Cut a text to its first line, without spaces around it. */
-static char *
-first_line(char *text)
-{
-	char *end;
-
-	while (*text == ' ' || *text == '\n' || *text == '\r' || *text == '\t')
-		text++;
-	end = text + strcspn(text, "\r\n");
-	while (end > text && (end[-1] == ' ' || end[-1] == '\t'))
-		end--;
-	*end = '\0';
-	return text;
-}
-
 static char *
 last_line(char *text)
 {
@@ -269,7 +254,7 @@ rs_program_delay(char *text, rs_answer *answer)
 		return text;
 	answer->has_delay = true;
 	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
-	return first_line(end);
+	return end + strspn(end, " \t");
 }
 
 /* Turn the program's end into an answer.  Return false, and set the error, if it has failed. */
@@ -297,9 +282,9 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 		return false;
 	}
 	answer->outcome = code == 0 ? RS_OUTCOME_ACK : outcomes[code - 10];
-	if (code == 0)
+	output += strspn(output, " \t\r\n");
+	if (code == 0 || (output = rs_next_line(&output)) == NULL)
 		return true;
-	output = first_line(output);
 	if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
 		output = rs_program_delay(output, answer);
 	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", output);

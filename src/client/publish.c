@@ -37,25 +37,20 @@ check_headers(rs_session *session, const char *headers)
 static bool
 check_roles(rs_session *session, const rs_table *table, const ruststream_task *task)
 {
-	const struct
-	{
-		bool is_given;
-		rs_role role;
-	} given[] = {
-		{task->group_name != NULL, RS_ROLE_GROUP},
-		{task->has_priority, RS_ROLE_PRIORITY},
-		{task->delay > 0, RS_ROLE_RETRY_AFTER},
-		{task->partition_key != NULL, RS_ROLE_PARTITION_KEY},
-		{task->headers != NULL, RS_ROLE_HEADERS},
-		{task->payload != NULL, RS_ROLE_PAYLOAD},
+	const bool is_given[RS_ROLE_COUNT] = {
+		[RS_ROLE_GROUP] = task->group_name != NULL,
+		[RS_ROLE_PRIORITY] = task->has_priority,
+		[RS_ROLE_RETRY_AFTER] = task->delay > 0,
+		[RS_ROLE_PARTITION_KEY] = task->partition_key != NULL,
+		[RS_ROLE_HEADERS] = task->headers != NULL,
+		[RS_ROLE_PAYLOAD] = task->payload != NULL,
 	};
 
-	for (size_t i = 0; i < sizeof(given) / sizeof(given[0]); i++)
+	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
 	{
-		if (given[i].is_given && table->column[given[i].role] == NULL)
+		if (is_given[role] && table->column[role] == NULL)
 			return rs_refuse(session, "Describe the queue with a column for it, or omit it.",
-							 "queue \"%s\" has no column for %s", table->name,
-							 rs_role_word(given[i].role));
+							 "queue \"%s\" has no column for %s", table->name, rs_role_word(role));
 	}
 	if (table->column[RS_ROLE_GROUP] != NULL && task->group_name == NULL)
 		return rs_refuse(session, "Name the group that gets the row.",

@@ -164,7 +164,7 @@ open_session(worker *me)
 		PARAMETERS("ruststream", "10", getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"), 1);
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return take_error(me);
-	(void) PQsetNoticeReceiver(me->connection, print_notice, (void *) (uintptr_t) asked);
+	(void) PQsetNoticeReceiver(me->connection, print_notice, NULL);
 	if (run(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
 	if (has_state(me, "42P01"))
@@ -452,7 +452,7 @@ report(const worker *me, const task *one, const char *what, const char *why)
 	(void) snprintf(text, sizeof(text), "subscription \"%s\": row %s %s (attempt %lld): %s",
 					me->thread->name, one->delivery.id, what, (long long) one->delivery.attempt,
 					why);
-	show_notice((void *) (uintptr_t) me->thread->asked, text);
+	show_notice(NULL, text);
 }
 
 /* Settle a task.  Return false if the session cannot continue. */
@@ -576,12 +576,10 @@ serve_program(worker *me, const char *name)
 
 /* --------------------------------------------------------------- a worker */
 
-/* Read the options.  Return an exit code. */
-static int
+static void
 read_options(worker *me, const request *asked)
 {
-	char *problem = NULL;
-	PQconninfoOption *parsed = PQconninfoParse(asked->url, &problem);
+	PQconninfoOption *parsed = PQconninfoParse(asked->url, NULL);
 	bool is_valid = parsed != NULL;
 
 	/* libpq's messages would show the password of an invalid URL, or its part after an @. */
@@ -592,20 +590,17 @@ read_options(worker *me, const request *asked)
 			is_valid = strchr(one->val, '@') == NULL;
 	}
 	PQconninfoFree(parsed);
-	PQfreemem(problem);
 	if (!is_valid)
-		return complain(
+		complain(
 			asked,
 			"invalid database URL: check its parameters, and write special characters as %%XX");
-	if (!option_program(asked, &me->program) ||
-		!option_number(asked, "batch-size", 1, 10000, &me->batch_size) ||
-		!option_duration(asked, "timeout", &me->timeout_option))
-		return EXIT_USAGE;
+	me->program = option_program(asked);
+	me->batch_size = option_number(asked, "batch-size", 1, 10000, 0);
+	me->timeout_option = option_duration(asked, "timeout", 1, 0);
 	if (me->program != NULL && asked->word_count == 0)
-		return complain(asked, "--exec and --url need the name of a subscription");
+		complain(asked, "--exec and --url need the name of a subscription");
 	if (me->program == NULL && (me->batch_size > 0 || me->timeout_option > 0))
-		return complain(asked, "--batch-size and --timeout need --exec or --url");
-	return EXIT_DONE;
+		complain(asked, "--batch-size and --timeout need --exec or --url");
 }
 
 int
@@ -613,12 +608,11 @@ work_postgres(work_thread *thread, bool only_checks)
 {
 	worker me = {.thread = thread, .drains = option_flag(thread->asked, "drain")};
 	const char *name = thread->name;
-	int result = read_options(&me, thread->asked);
+	int result = EXIT_DONE;
 	bool is_named = thread->asked->word_count > 0;
 	bool is_done;
 
-	if (result != EXIT_DONE)
-		return result;
+	read_options(&me, thread->asked);
 	is_done = open_session(&me) && (!is_named || load(&me, name));
 	if (is_done && !only_checks)
 		is_done = me.program != NULL ? serve_program(&me, name)

@@ -274,25 +274,17 @@ find_address(const request *asked, const char *host, const char *token)
 	const struct addrinfo hints = {.ai_flags = AI_PASSIVE | AI_NUMERICHOST,
 								   .ai_socktype = SOCK_STREAM};
 	struct addrinfo *found;
-	int64_t port = DEFAULT_PORT;
+	int64_t port = option_number(asked, "port", 0, 65535, DEFAULT_PORT);
 	char port_text[8];
 
-	if (!option_number(asked, "port", 0, 65535, &port))
-		return NULL;
 	(void) snprintf(port_text, sizeof(port_text), "%d", (int) port);
 	if (getaddrinfo(host, port_text, &hints, &found) != 0)
-	{
-		(void) complain(asked, "\"%s\" is not the IP address of a network interface", host);
-		return NULL;
-	}
+		complain(asked, "\"%s\" is not the IP address of a network interface", host);
 	if (token != NULL && strlen(token) < SHORTEST_TOKEN)
-		(void) complain(asked, "RUSTSTREAM_TOKEN needs at least %d characters", SHORTEST_TOKEN);
+		complain(asked, "RUSTSTREAM_TOKEN needs at least %d characters", SHORTEST_TOKEN);
 	else if (token == NULL && !is_loopback(found))
-		(void) complain(asked, "set RUSTSTREAM_TOKEN to a secret text to listen on %s", host);
-	else
-		return found;
-	freeaddrinfo(found);
-	return NULL;
+		complain(asked, "set RUSTSTREAM_TOKEN to a secret text to listen on %s", host);
+	return found;
 }
 
 /* Answer requests until a signal stops the program. */
