@@ -181,20 +181,32 @@ write_subscription(rs_session *session, void *arg)
 		return rs_refuse(session, "Choose another name, or unsubscribe first.",
 						 "subscription \"%s\" already exists for queue \"%s\"", name,
 						 other.row[0][0].text);
-	return rs_store_subscription(session, plan);
+	if (plan->subscription.schedule == NULL)
+		return rs_store_subscription(session, plan);
+	return rs_store_queue(session, plan) && rs_store_subscription(session, plan) &&
+		   rs_update_schedule(session, plan);
 }
 
 static bool
 subscribe(ruststream *handle, rs_plan *plan)
 {
 	rs_session *session = handle->session;
-	const ruststream_subscription *given = &plan->subscription;
+	ruststream_subscription *given = &plan->subscription;
 
+	if (given->schedule != NULL && given->queue == NULL)
+		given->queue = rs_schedule_queue.table;
 	if (given->name == NULL || given->name[0] == '\0' || given->queue == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL,
-						"a subscription needs a name and a queue");
-	return rs_complete_subscription(session, plan) && rs_load_queue(session, plan, given->queue) &&
-		   rs_bind_subscription(session, plan) &&
+						"a subscription needs a name, and a queue or a schedule");
+	if (given->schedule != NULL)
+		plan->queue = rs_schedule_queue;
+	else if (!rs_load_queue(session, plan, given->queue))
+		return false;
+	if (!rs_complete_subscription(session, plan) ||
+		(given->create_index &&
+		 !(rs_bind_queue(session, plan) && see_to_indexes(handle, plan, true))))
+		return false;
+	return rs_bind_subscription(session, plan) &&
 		   check_ids(session, plan, given->dead_letter != NULL) &&
 		   rs_transact(session, RS_TRIES, write_subscription, plan);
 }
@@ -208,49 +220,71 @@ ruststream_subscribe(ruststream *handle, const ruststream_subscription *subscrip
 					rs_enter(handle, RS_NEEDS_ALL) && subscribe(handle, &plan));
 }
 
+/* Change the subscription with the plan's name, and then its schedule if it has one. */
 static bool
-delete_subscription(rs_session *session, void *arg)
+change(rs_session *session, rs_plan *plan, const char *statement)
 {
-	const rs_value *name = arg;
+	static const char query[] =
+		"SELECT schedule IS NOT NULL FROM ruststream_subscription WHERE name = ?";
+	rs_value name = rs_text(plan->subscription.name);
+	bool exists = rs_query(session, NULL, query, &name, 1) &&
+				  rs_check_found(session, "subscription", name.text);
+	bool has_schedule = session->number != 0;
 
-	return rs_query(session, NULL, "DELETE FROM ruststream_subscription WHERE name = ?", name, 1) &&
-		   rs_check_found(session, "subscription", name->text) &&
-		   rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", name,
+	return exists && rs_query(session, NULL, statement, &name, 1) &&
+		   (!has_schedule || rs_update_schedule(session, plan));
+}
+
+static bool
+delete_subscription(rs_session *session, void *plan)
+{
+	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
+
+	return change(session, plan, "DELETE FROM ruststream_subscription WHERE name = ?") &&
+		   rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name,
 					1) &&
-		   rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", name,
+		   rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", &name,
 					1);
+}
+
+static bool
+pause_subscription(rs_session *session, void *plan)
+{
+	return change(session, plan, "UPDATE ruststream_subscription SET paused = 1 WHERE name = ?");
+}
+
+static bool
+resume_subscription(rs_session *session, void *plan)
+{
+	return change(session, plan, "UPDATE ruststream_subscription SET paused = 0 WHERE name = ?");
+}
+
+static ruststream_code
+apply_to(ruststream *handle, const char *name, bool (*apply)(rs_session *session, void *plan))
+{
+	rs_plan plan = {.subscription.name = name};
+
+	return rs_leave(handle, &plan.arena,
+					rs_enter(handle, RS_NEEDS_ALL) &&
+						rs_transact(handle->session, RS_TRIES, apply, &plan));
 }
 
 ruststream_code
 ruststream_unsubscribe(ruststream *handle, const char *name)
 {
-	rs_value value = rs_text(name);
-
-	return rs_leave(handle, NULL,
-					rs_enter(handle, RS_NEEDS_ALL) &&
-						rs_transact(handle->session, RS_TRIES, delete_subscription, &value));
-}
-
-static bool
-set_paused(ruststream *handle, const char *name, bool paused)
-{
-	return rs_enter(handle, RS_NEEDS_ALL) &&
-		   rs_query(handle->session, NULL,
-					"UPDATE ruststream_subscription SET paused = ? WHERE name = ?",
-					RS_VALUES(rs_integer(paused), rs_text(name))) &&
-		   rs_check_found(handle->session, "subscription", name);
+	return apply_to(handle, name, delete_subscription);
 }
 
 ruststream_code
 ruststream_pause(ruststream *handle, const char *name)
 {
-	return rs_leave(handle, NULL, set_paused(handle, name, true));
+	return apply_to(handle, name, pause_subscription);
 }
 
 ruststream_code
 ruststream_resume(ruststream *handle, const char *name)
 {
-	return rs_leave(handle, NULL, set_paused(handle, name, false));
+	return apply_to(handle, name, resume_subscription);
 }
 
 ruststream_code

@@ -114,6 +114,33 @@ watch_leases(rs_claim *claim, rs_binding *with)
 									   "no thread could be started to extend leases"));
 }
 
+/*
+ * Replace the found row by the newest one of its partition key's run, and list the others.  They
+ * need no locks or leases, because the newest row keeps the key.  If the found row has no key, or
+ * another session has locked the newest one, it runs alone.
+ */
+static bool
+claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
+{
+	rs_value first = found->row[0][0];
+
+	found->count = 0;
+	with->value[RS_PARAM_ID] = first;
+	if (!rs_run(with, RS_OP_LIST_RUN, others))
+		return false;
+	if (others->count > 0)
+	{
+		with->value[RS_PARAM_ID] = others->row[--others->count][0];
+		if (!rs_run(with, RS_OP_CLAIM_RUN_ROW, found))
+			return false;
+	}
+	if (found->count > 0)
+		return true;
+	others->count = 0;
+	with->value[RS_PARAM_ID] = first;
+	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
+}
+
 /* Claim rows in the row lock or lease form. */
 static bool
 claim_directly(rs_claim *claim)
@@ -121,6 +148,7 @@ claim_directly(rs_claim *claim)
 	ruststream_worker *worker = claim->worker;
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_rows found = {.arena = &worker->arena};
+	rs_rows others = found;
 	bool leases = !claim->one_transaction;
 	rs_time_text token = {""};
 
@@ -130,8 +158,8 @@ claim_directly(rs_claim *claim)
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
-	if (found.count == 0)
-		return rs_commit(worker);
+	if (found.count > 0 && worker->plan.table.coalesce && !claim_run(&with, &found, &others))
+		return false;
 	/* Some databases return a row by one statement and change it by another. */
 	for (int i = 0; i < found.count; i++)
 	{
@@ -139,8 +167,14 @@ claim_directly(rs_claim *claim)
 		if (!rs_run(&with, RS_OP_STAMP, NULL))
 			return false;
 	}
+	if (found.count > 0 && worker->plan.subscription.schedule != NULL &&
+		!rs_begin_run(with.session, with.plan, &found))
+		return false;
+	if (found.count == 0)
+		return rs_commit(worker);
 	if (!keep_rows(claim, &found))
 		return false;
+	claim->rows->others = others;
 	RS_FAILPOINT("after_claim");
 	if (!leases)
 		return true;

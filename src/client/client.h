@@ -229,4 +229,22 @@ extern bool rs_check_version(rs_session *session);
 extern bool rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
 						   bool (*run)(rs_session *session, const char *script));
 
+/* ------------------------------------------------------------ timetable.c */
+
+typedef enum rs_schedule_event
+{
+	RS_SCHEDULE_CHANGED, /* its subscription may have changed, or its run is retried */
+	RS_RUN_CLAIMED,
+	RS_RUN_ENDED
+} rs_schedule_event;
+
+extern const ruststream_queue rs_schedule_queue;
+extern bool rs_check_schedule(rs_session *session, const ruststream_subscription *given);
+/* Create, move or delete the row of the plan's schedule, in the open transaction. */
+extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
+							 rs_schedule_event event);
+/* The same after a change, for rs_transact; and after a claim, whose row is then read again. */
+extern bool rs_update_schedule(rs_session *session, void *arg);
+extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
+
 #endif /* RUSTSTREAM_CLIENT_H */

@@ -186,7 +186,7 @@ typedef struct rs_answer
 /* --------------------------------------------------------------- a driver */
 
 /* The version of our tables that this library uses. */
-#define RS_SCHEMA_VERSION 2
+#define RS_SCHEMA_VERSION 3
 
 /* A parameter of URLs.  Its value is one of the words, or a number in the range, or any text. */
 typedef struct rs_url_rule
@@ -241,7 +241,8 @@ typedef struct rs_driver
 	/*
 	 * Find up to limit rows in claim order, in the open transaction.  In the advisory lock form
 	 * they are candidates: id, key, partition key.  In the other forms they are locked or leased:
-	 * id, attempt before the claim, headers, payload.
+	 * id, attempt before the claim, headers, payload.  If the plan coalesces, the row is not leased
+	 * yet, and only its id counts.
 	 */
 	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*

@@ -16,6 +16,7 @@
 
 #include "schema_mysql.h" /* made of schema_mysql.sql */
 #include "upgrade_mysql_2.h"
+#include "upgrade_mysql_3.h"
 
 #define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
 #define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
@@ -305,7 +306,7 @@ run_script(rs_session *base, const char *text)
 static bool
 install(ruststream *handle, bool with_wal)
 {
-	static const char *const scripts[] = {rs_schema_mysql, rs_upgrade_mysql_2};
+	static const char *const scripts[] = {rs_schema_mysql, rs_upgrade_mysql_2, rs_upgrade_mysql_3};
 	rs_session *base = handle->session;
 	bool locked;
 	bool done;

@@ -148,7 +148,8 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 
 	with->value[RS_PARAM_ID] = candidate[0];
 	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
-	if (candidate[2].kind != RS_NULL)
+	/* A run contains all due rows of the key, so it does not matter which one is the first. */
+	if (candidate[2].kind != RS_NULL && !with->plan->table.coalesce)
 	{
 		if (!rs_mysql_find_head(with, &head))
 			return false;

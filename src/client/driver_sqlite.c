@@ -18,6 +18,7 @@
 
 #include "schema_sqlite.h" /* made of schema_sqlite.sql */
 #include "upgrade_sqlite_2.h"
+#include "upgrade_sqlite_3.h"
 
 /* The oldest version with RETURNING. */
 #define OLDEST_VERSION 3035000
@@ -330,7 +331,7 @@ now(rs_session *base, int64_t *result)
 static rs_time_text
 format_time(int64_t time, bool is_token)
 {
-	rs_time_text result;
+	rs_time_text result = {""};
 
 	(void) is_token;
 	rs_time_format(time, result.text);
@@ -395,7 +396,7 @@ make_tables(rs_session *base, void *scripts)
 static bool
 install(ruststream *handle, bool with_wal)
 {
-	const char *scripts[] = {rs_schema_sqlite, rs_upgrade_sqlite_2};
+	const char *scripts[] = {rs_schema_sqlite, rs_upgrade_sqlite_2, rs_upgrade_sqlite_3};
 	rs_session *base = handle->session;
 
 	if ((with_wal && !run_script(base, "PRAGMA journal_mode = wal")) ||

@@ -259,6 +259,7 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	const rs_value *column;
 
 	*table = table_of(&plan->queue);
+	table->coalesce = plan->subscription.coalesce;
 	plan->form = rs_table_form(table);
 	plan->columns = indexes;
 	if (!is_fine(session,

@@ -91,7 +91,7 @@ run_subscribe(const request *asked, ruststream *db)
 {
 	ruststream_subscription subscription = {
 		.name = asked->words[0],
-		.queue = asked->words[1],
+		.queue = asked->word_count > 1 ? asked->words[1] : NULL,
 		.handler = option_value(asked, "handler"),
 		.group_name = option_value(asked, "group"),
 		.program = option_program(asked),
@@ -110,6 +110,10 @@ run_subscribe(const request *asked, ruststream *db)
 		.on_decode_error = option_value(asked, "on-decode-error"),
 		.decode = option_value(asked, "decode"),
 		.backoff = option_value(asked, "backoff"),
+		.coalesce = option_flag(asked, "coalesce"),
+		.create_index = option_flag(asked, "create-index"),
+		.schedule = option_value(asked, "schedule"),
+		.catch_up = option_flag(asked, "catch-up"),
 	};
 
 	return finish(asked, db, ruststream_subscribe(db, &subscription));
@@ -124,6 +128,10 @@ static const option_text subscribe_options[] = {
 	 "off: keep the handler's writes for every outcome; default on, for programs off"},
 	{"workers", "N", "number of workers; default 1"},
 	{"batch-size", "N", "the handler takes up to N rows at once; not transactional"},
+	{"coalesce", NULL, "handle the due rows of a partition key in one run, with the newest"},
+	{"create-index", NULL, "create the index that --coalesce needs"},
+	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
+	{"catch-up", NULL, "run every missed time of the schedule, not only the latest"},
 	{"max-attempts", "N", "after N failed attempts, a row becomes a dead letter"},
 	{"dead-letter", "NAME", "a group, or a table if the queue has no groups"},
 	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter"},
@@ -262,9 +270,11 @@ static const command commands[] = {
 	{"forget", "TABLE", 1, 1, "delete the description of a table; the table remains",
 	 "forget sqlite:app.db email", no_options, run_forget,
 	 "SELECT ruststream.detach_queue('TABLE')"},
-	{"subscribe", "NAME TABLE", 2, 2, "register a handler for the rows of a table",
+	{"subscribe", "NAME [TABLE]", 1, 2,
+	 "register a handler for the rows of a table, or for a schedule",
 	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent VALUES (:payload)\"\n"
 	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
+	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
 	 subscribe_options, run_subscribe,
 	 "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL)"},

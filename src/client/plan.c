@@ -115,9 +115,9 @@ check_indexes(rs_session *session, rs_plan *plan)
 		const char *missing = rs_missing_index(session, plan, index);
 
 		if (missing != NULL)
-			return rs_refuse(session, rs_print(&plan->arena, "Make it: %s", missing),
-							 "table \"%s\" has no index for its claims, which would scan it",
-							 plan->table.name);
+			return rs_refuse(
+				session, rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
+				"table \"%s\" has no index for its claims, which would scan it", plan->table.name);
 	}
 	return rs_check_memory(session, &plan->arena);
 }
@@ -162,7 +162,8 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
-	plan->policy.has_dead_letter = from->dead_letter != NULL;
+	/* A run that would become a dead letter ends, and its schedule continues. */
+	plan->policy.has_dead_letter = from->dead_letter != NULL || from->schedule != NULL;
 	plan->policy.max_attempts = from->max_attempts;
 	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)
 		return rs_refuse(session, "Set a dead letter, too.", "max_attempts needs a dead letter");
@@ -209,8 +210,8 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 	if (strcmp(plan->group, "*") == 0 && plan->queue.group_column != NULL)
 		return rs_refuse(session, "Create a subscription for each group.",
 						 "the client library does not support the group \"*\"");
-	return rs_bind_queue(session, plan) && check_indexes(session, plan) &&
-		   bind_handler(session, plan) && bind_dead_letter(session, plan) &&
-		   bind_policy(session, plan) &&
+	return rs_check_schedule(session, from) && rs_bind_queue(session, plan) &&
+		   check_indexes(session, plan) && bind_handler(session, plan) &&
+		   bind_dead_letter(session, plan) && bind_policy(session, plan) &&
 		   (session->driver->check_plan == NULL || session->driver->check_plan(session, plan));
 }

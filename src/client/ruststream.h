@@ -227,7 +227,7 @@ RUSTSTREAM_API ruststream_code ruststream_forget(ruststream *handle, const char 
 typedef struct ruststream_subscription
 {
 	const char *name;
-	const char *queue;      /* a described table */
+	const char *queue;      /* a described table; NULL for a schedule */
 	const char *handler;    /* SQL text, or the name of a stored procedure or function */
 	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
 	const char *group_name; /* the group to read; by default the subscription's name */
@@ -246,6 +246,12 @@ typedef struct ruststream_subscription
 	int64_t poll_interval;   /* 1000 unless given */
 	int batch_size; /* the largest number of rows that a handler takes at once, 1 to 10000; such a
 					   subscription is not transactional. 0: one row at a time */
+
+	bool coalesce;     /* handle the due rows of a partition key in one run, with the newest one */
+	bool create_index; /* create the index that coalesce needs, if it is missing */
+	/* A cron expression in UTC, or an interval such as "5 min".  The payload is a run's time. */
+	const char *schedule;
+	bool catch_up; /* run every time that was missed, not only the latest one */
 } ruststream_subscription;
 
 /*

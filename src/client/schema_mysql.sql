@@ -5,8 +5,8 @@
 -- are milliseconds.  Statements that make tables commit: each may be run again, and the version
 -- comes last.
 --
--- What differs from an earlier version is made there by upgrade_mysql_N.sql, to the same effect: so a
--- new column is the last one of its table.
+-- upgrade_mysql_N.sql follow, and add the later tables.  Their columns are also here, at the end of
+-- each table, so that a new installation does not need the ALTER privilege.
 
 CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INT NOT NULL PRIMARY KEY
@@ -56,6 +56,9 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	batch_size INT COMMENT 'the handler takes so many rows at once' CHECK (batch_size BETWEEN 1 AND 10000),
+	`coalesce` TINYINT NOT NULL DEFAULT 0 CHECK (`coalesce` IN (0, 1)),
+	schedule TEXT,
+	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT `a subscription has a handler or a program, not both`
 		CHECK (handler IS NULL OR program IS NULL),
 	CONSTRAINT `batches are not transactional: leave out one of the two`

@@ -137,6 +137,19 @@ delay_of(const rs_row *row)
 							row->attempt, rs_random());
 }
 
+/* End the other rows of a run with its newest one, or give them its delay and its attempt. */
+static bool
+settle_others(const rs_row *row, rs_binding *with, bool ends)
+{
+	for (int i = 0; i < row->others.count; i++)
+	{
+		with->value[RS_PARAM_ID] = row->others.row[i][0];
+		if (!rs_run(with, ends ? RS_OP_END_OTHERS : RS_OP_DELAY_OTHERS, NULL))
+			return false;
+	}
+	return true;
+}
+
 /* Write the row's settlement in the open transaction.  Fail without an error if the row is_lost. */
 bool
 rs_write_settlement(rs_row *row)
@@ -144,17 +157,30 @@ rs_write_settlement(rs_row *row)
 	rs_outcome outcome = row->settlement.outcome;
 	rs_operation operation = row->settlement.operation;
 	rs_binding with = rs_binding_of_row(row);
+	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
+	bool is_schedule = with.plan->subscription.schedule != NULL;
 
 	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	row->is_lost = false;
-	if (outcome == RS_OUTCOME_RETRY_AFTER && !rs_bind_until(&with, delay_of(row)))
+	if (is_schedule && ends)
+		operation = RS_OP_RELEASE;
+	/* The newest row of a run may have been waiting when an older one came due. */
+	if (row->others.count > 0 && !ends)
+		operation = RS_OP_RETRY_AFTER;
+	if (operation == RS_OP_RETRY_AFTER &&
+		!rs_bind_until(&with, outcome == RS_OUTCOME_RETRY ? 0 : delay_of(row)))
 		return false;
 	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL &&
 		!bind_origin(row, &with))
 		return false;
 	if (rs_count_statements(&with, operation) == 0)
 		return true;
-	return rs_run(&with, operation, NULL) && (with.session->found > 0 || judge_nothing(row, &with));
+	if (!rs_run(&with, operation, NULL) || (with.session->found == 0 && !judge_nothing(row, &with)))
+		return false;
+	if (is_schedule)
+		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
+								ends ? RS_RUN_ENDED : RS_SCHEDULE_CHANGED);
+	return settle_others(row, &with, ends);
 }
 
 /* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
@@ -218,7 +244,8 @@ hold(const rs_row *row)
 	if (held->count == RS_MAX_HELD)
 		(void) rs_let_go(held, held->until[0]);
 	held->ids[held->count] = row->id;
-	held->ids[held->count].text = memcpy(text, row->id.text, row->id.length + 1);
+	memcpy(text, row->id.text, row->id.length + 1);
+	held->ids[held->count].text = text;
 	held->until[held->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
 }
 

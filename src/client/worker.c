@@ -75,10 +75,15 @@ take_up(ruststream_worker *worker, rs_plan *plan)
 	if (plan->form == RS_FORM_ADVISORY_LOCK && session->driver->prepare_keys != NULL &&
 		!session->driver->prepare_keys(session))
 		return false;
+	/* The subscription may have been changed in SQL. */
+	if (plan->subscription.schedule != NULL &&
+		!rs_transact(session, RS_TRIES, rs_update_schedule, plan))
+		return false;
 	if (plan->is_paused && !previous.is_paused)
 		rs_tell(worker->handle, "subscription \"%s\" is paused", worker->name);
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
+	worker->next_look = 0;
 	worker->plan = *plan;
 	*plan = previous;
 	return true;
@@ -97,13 +102,14 @@ load(ruststream_worker *worker)
 		if (!rs_connect(handle))
 			return false;
 	}
-	worker->is_loaded = rs_load_subscription(handle->session, &plan, worker->name) &&
-						take_up(worker, &plan) &&
-						(worker->kind != RS_HANDLER_PROGRAM ||
-						 rs_program_check(worker->plan.subscription.program, &handle->error));
+	worker->is_loaded =
+		rs_load_subscription(handle->session, &plan, worker->name) && take_up(worker, &plan);
 	rs_arena_free(&plan.arena);
+	if (!worker->is_loaded || rs_monotonic() < worker->next_look)
+		return worker->is_loaded;
 	worker->next_look = rs_monotonic() + LOOK_INTERVAL;
-	return worker->is_loaded;
+	return worker->kind != RS_HANDLER_PROGRAM ||
+		   rs_program_check(worker->plan.subscription.program, &handle->error);
 }
 
 /* -------------------------------------------------------------- reporting */
@@ -405,10 +411,12 @@ static rs_progress
 step(ruststream_worker *worker)
 {
 	int64_t now = rs_monotonic();
+	/* A schedule looks before each claim, because no time may run after its pause. */
+	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
 	(void) rs_let_go(&worker->held, now);
-	if ((worker->is_loaded && now < worker->next_look) || load(worker))
+	if ((worker->is_loaded && is_current) || load(worker))
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_wait_out(worker);

@@ -175,6 +175,10 @@ extern bool rs_mode_find(const char *word, rs_mode *result);
 	  "Put the group's column into the lock key instead.")                                         \
 	X(RS_PROBLEM_FIFO_PARTITION_KEY, "fifo cannot be combined with a partition key",               \
 	  "The rows of a FIFO group are already processed one at a time. Omit one of the two.")        \
+	X(RS_PROBLEM_COALESCE_ADVISORY, "queues of the advisory lock form cannot coalesce",            \
+	  "Use a queue of the row lock or lease form.")                                                \
+	X(RS_PROBLEM_COALESCE_ROLES, "queue \"%s\" cannot coalesce",                                   \
+	  "Describe it with columns for partition_key, retry_after and attempt.")                      \
 	X(RS_PROBLEM_KEY_EMPTY, "the lock key is empty", "Write a template such as 'jobs-{id}'.")      \
 	X(RS_PROBLEM_KEY_UNCLOSED, "the lock key \"%s\" has a \"{\" without its \"}\"",                \
 	  "Write columns as {column}; \"{{\" and \"}}\" stand for the braces themselves.")             \
@@ -239,6 +243,7 @@ typedef struct rs_table
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite's */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
+	bool coalesce;           /* SQLite and MySQL: the subscription handles runs of partition keys */
 } rs_table;
 
 /* Return a description's form.  Its lease column and its lock key determine the form. */
@@ -411,6 +416,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
 	X(RS_OP_MOVE_TABLE, "move_table")                                                              \
+	X(RS_OP_LIST_RUN, "list_run")         /* client: the ids of a row's run */                     \
 	X(RS_OP_END_OTHERS, "end_others")     /* the other rows of a run: end them */                  \
 	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
 	X(RS_OP_EXTEND, "extend")             /* extend a lease that is still held */                  \

@@ -24,8 +24,8 @@ rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *t
 
 	if (table->column[RS_ROLE_ID] == NULL || table->column[entry->needs] == NULL)
 		return 0;
-	if (entry->forms != 0 && (entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 &&
-		(entry->any_form & series) == 0)
+	if ((entry->of_runs ? !table->coalesce : entry->forms != 0) &&
+		(entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 && (entry->any_form & series) == 0)
 		return 0;
 	if (entry->series != 0 && (entry->series & series) == 0)
 		return 0;
@@ -134,7 +134,8 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 	if (catalogues[dialect]->indexes[index] == NULL)
 		return false;
 	if (index == RS_INDEX_SERIES)
-		return series == RS_SERIES_PARTITION_KEY;
+		return dialect == RS_DIALECT_POSTGRESQL ? series == RS_SERIES_PARTITION_KEY
+												: table->coalesce;
 	/* MySQL counts the leases of a FIFO group while it locks the group's rows. */
 	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL && series == RS_SERIES_GROUP)
 		return false;
@@ -159,6 +160,9 @@ rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_r
 	unsigned wanted = has[index];
 	int count = 0;
 
+	/* Except in PostgreSQL, this index only lists the rows of a run. */
+	if (index == RS_INDEX_SERIES && dialect != RS_DIALECT_POSTGRESQL)
+		wanted = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY;
 	if (index == RS_INDEX_LEASE && dialect != RS_DIALECT_POSTGRESQL)
 		wanted = 1u << RS_ROLE_LOCKED_UNTIL;
 	else if (dialect == RS_DIALECT_MYSQL)

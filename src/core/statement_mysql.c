@@ -46,11 +46,13 @@
  * Skip the rows that this worker skips for now, and the other rows of their keys while such a row
  * is due, because it goes first.  The driver repeats the text between the two :skipped comments for
  * each such row.
+ * With coalesce, a newer row gives the key a new chance.
  */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT (/*held*/ruststream_row.{id} <=> :skipped[partition_key: OR"                       \
 		  " COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_held.{partition_key}"     \
 		  " FROM {table} AS ruststream_held WHERE[group: ruststream_held.{group} = :group AND]"    \
+		  "[coalesce: ruststream_held.{id} >= ruststream_row.{id} AND]"                            \
 		  "[processed_at: ruststream_held.{processed_at} IS NULL AND]"                             \
 		  "[retry_after: (ruststream_held.{retry_after} IS NULL"                                   \
 		  " OR ruststream_held.{retry_after} <= :now) AND] ruststream_held.{id} = :skipped), "     \
@@ -182,6 +184,16 @@
 	" CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                      \
 	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" order " LIMIT 1"
 
+#define LIST_RUN                                                                                   \
+	"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"                                 \
+	" STRAIGHT_JOIN {table} AS ruststream_row" WHERE                                               \
+	" ruststream_chosen.{id} = :id" READ_GROUP UNPROCESSED                                         \
+	" AND ruststream_row.{partition_key} = ruststream_chosen.{partition_key}"                      \
+	" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                  \
+	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"                                 \
+	" AND (IFNULL(ruststream_row.{retry_after} <= :now, 1) OR ruststream_row.{attempt} > 1)" BY_ID
+#define OTHER_ROW THIS_ROW "[group: AND {group} = :group][processed_at: AND {processed_at} IS NULL]"
+
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
 #define UNKEYED (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
@@ -310,6 +322,29 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 											 " COLLATE utf8mb4_bin = :key FOR UPDATE SKIP LOCKED"},
 							  .needs = RS_ROLE_PARTITION_KEY,
 							  .forms = UNKEYED},
+
+	/*
+	 * The ids of the rows with the partition key of row :id that are due or wait for a retry.
+	 * The session holds the key's lock, and its snapshot is newer than that lock.
+	 */
+	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
+
+	/* Lock the newest row of a run, and return it like a claim. */
+	[RS_OP_CLAIM_RUN_ROW] = {.statements = {"SELECT " CLAIMED
+											" FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
+												UNPROCESSED " FOR UPDATE SKIP LOCKED"},
+							 .of_runs = true},
+
+	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
+	[RS_OP_END_OTHERS] =
+		{.statements =
+			 {"[processed_at:UPDATE {table} SET {processed_at} = :now[locked_until:, " END_LEASE
+			  "]]"
+			  "[!processed_at:DELETE FROM {table}]" OTHER_ROW},
+		 .of_runs = true},
+	[RS_OP_DELAY_OTHERS] = {.statements = {"UPDATE {table} SET {retry_after} = :until,"
+										   " {attempt} = :attempt[row_lock: + 1]" OTHER_ROW},
+							.of_runs = true},
 
 	/*
 	 * UPDATE `db`.`table`
@@ -574,8 +609,14 @@ static const char mysql_claim_index[] =
 /* ALTER TABLE `db`.`table` ADD INDEX (`locked_until`) */
 static const char mysql_lease_index[] = "ALTER TABLE {into} ADD INDEX ({locked_until})";
 
+static const char mysql_series_index[] =
+	"ALTER TABLE {into} ADD INDEX ([group:{group}, ][processed_at:{processed_at}, ]"
+	"{partition_key})";
+
 const rs_catalogue rs_mysql_catalogue = {
 	.operations = mysql_operations,
 	.publish_defaults = mysql_publish_defaults,
-	.indexes = {[RS_INDEX_CLAIM] = mysql_claim_index, [RS_INDEX_LEASE] = mysql_lease_index},
+	.indexes = {[RS_INDEX_CLAIM] = mysql_claim_index,
+				[RS_INDEX_SERIES] = mysql_series_index,
+				[RS_INDEX_LEASE] = mysql_lease_index},
 };

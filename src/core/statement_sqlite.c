@@ -94,6 +94,7 @@
 	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
 /* Also skip the rows with the key of a row that this worker skips, while that row is due. */
+/* With coalesce, a newer row gives the key a new chance. */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT ruststream_is_held(ruststream_row.{id})"                                           \
 		  "[partition_key: AND (ruststream_row.{partition_key} IS NULL"                            \
@@ -103,6 +104,7 @@
 		  " SELECT ruststream_held.{partition_key}"                                                \
 		  " FROM ruststream_number CROSS JOIN {table} AS ruststream_held"                          \
 		  " WHERE ruststream_held.{id} = ruststream_held_id(ruststream_number.n)"                  \
+		  "[coalesce: AND ruststream_held.{id} >= ruststream_row.{id}]"                            \
 		  "[group: AND ruststream_held.{group} = :group]"                                          \
 		  "[processed_at: AND ruststream_held.{processed_at} IS NULL]"                             \
 		  "[retry_after: AND (ruststream_held.{retry_after} IS NULL"                               \
@@ -177,6 +179,13 @@
 #define TAKE_HEAD WHERE " (ruststream_row.{partition_key} IS NULL OR ruststream_row.{id} = "
 #define TAKE_END "[attempt: RETURNING " CLAIMED "]"
 
+#define LIST_RUN                                                                                   \
+	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE       \
+	" ruststream_row.{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"     \
+	" AND (ifnull(ruststream_row.{retry_after} <= :now, 1) OR ruststream_row.{attempt} > 1)"       \
+	" ORDER BY +ruststream_row.{id}"
+#define OTHER_ROW THIS_ROW READ_GROUP UNPROCESSED
+
 #define LEASED RS_IN_FORM(RS_FORM_LEASE)
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
@@ -227,7 +236,28 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * One row is enough, because no other process can take a key.
 	 */
-	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED},
+	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
+
+	/*
+	 * The ids of the rows with the partition key of row :id that are due or wait for a retry.
+	 * The + keeps SQLite from reading the whole table in the order of the ids.
+	 */
+	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
+
+	/* Lease the newest row of a run, like a claim. */
+	[RS_OP_CLAIM_RUN_ROW] = {.statements = {":id"}, .of_runs = true},
+
+	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
+	[RS_OP_END_OTHERS] =
+		{.statements =
+			 {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now, " END_LEASE
+			  "]"
+			  "[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHER_ROW},
+		 .of_runs = true},
+	[RS_OP_DELAY_OTHERS] =
+		{.statements = {"UPDATE {table} AS ruststream_row"
+						" SET {retry_after} = :until, {attempt} = :attempt" OTHER_ROW},
+		 .of_runs = true},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "attempt" = max(ifnull("attempt", 1), 1) + 1
@@ -510,7 +540,7 @@ static const char sqlite_before_lease[] =
 	" WHERE ruststream_row.{id} = ";
 static const char sqlite_after_lease[] = " RETURNING " CLAIMED;
 static const char sqlite_before_candidate[] =
-	"SELECT ruststream_row.{id}, {key},"
+	"SELECT ruststream_row.{id},[advisory_lock: {key},]"
 	" [partition_key:ruststream_row.{partition_key}][!partition_key:NULL]"
 	" FROM {table} AS ruststream_row WHERE ruststream_row.{id} = ";
 
@@ -537,6 +567,10 @@ static const char sqlite_claim_index[] =
 static const char sqlite_lease_index[] =
 	"CREATE INDEX {lease_index} ON {bare} ({locked_until}) WHERE {locked_until} IS NOT NULL";
 
+static const char sqlite_series_index[] =
+	"CREATE INDEX {series_index} ON {bare} ([group:{group}, ]{partition_key})"
+	"[processed_at: WHERE {processed_at} IS NULL]";
+
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
@@ -562,5 +596,7 @@ const rs_catalogue rs_sqlite_catalogue = {
 	.before_lease = sqlite_before_lease,
 	.after_lease = sqlite_after_lease,
 	.before_candidate = sqlite_before_candidate,
-	.indexes = {[RS_INDEX_CLAIM] = sqlite_claim_index, [RS_INDEX_LEASE] = sqlite_lease_index},
+	.indexes = {[RS_INDEX_CLAIM] = sqlite_claim_index,
+				[RS_INDEX_SERIES] = sqlite_series_index,
+				[RS_INDEX_LEASE] = sqlite_lease_index},
 };

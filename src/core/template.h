@@ -20,6 +20,7 @@
  *						item, b before the others
  *	{}					nothing; the next {a|b} starts a new list
  *	{claim_index}		the name of the index that claims need
+ *	{series_index}		the name of the index that finds the rows of a partition key
  *	{lease_index}		the name of the index that finds leased rows
  *	:id, :group, ..		a parameter: $1, $2, .. or ?1, ?2, .. by first use, or ?
  *	[role:text]			text, if the table has the role
@@ -27,6 +28,7 @@
  *	[row_lock:text]		text, if the table has this claim form
  *	[json:text]			text, if the headers are json
  *	[never_null:text]	text, if this flag of the table is set
+ *	[coalesce:text]		text, if the table coalesces
  *	[fifo:text]			text, if the table is fifo
  *
  * Conditional texts can be nested.

@@ -163,13 +163,14 @@ answer_overview(tables *me)
 #define SETTINGS                                                                                   \
 	"name,queue,handler,program,group_name,transactional,workers,batch_size,max_attempts,"         \
 	"dead_letter,on_error,on_decode_error,decode,backoff,retry_delay,max_retry_delay,lease,"       \
-	"timeout,poll_interval"
+	"timeout,poll_interval,coalesce,schedule,catch_up"
 
 static const char settings_query[] =
 	"SELECT name, queue, handler, program, group_name, transactional, workers, batch_size, "
 	"max_attempts, dead_letter, on_error, on_decode_error, decode, backoff, "
 	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
-	"poll_interval_ms / 1e3 FROM ruststream_subscription WHERE name = ?";
+	"poll_interval_ms / 1e3, NULLIF(`coalesce`, 0), schedule, NULLIF(catch_up, 0) FROM "
+	"ruststream_subscription WHERE name = ?";
 
 static const char failures_query[] =
 	"SELECT COUNT(*), MAX(at), MAX(id), `sqlstate`, message, MAX(hint) FROM ruststream_failure "

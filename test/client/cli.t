@@ -160,7 +160,7 @@ sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
 ($code, $out, $err) = run('describe', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
 ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \("due", "id"\)/, 'a missing index is told');
 ($code, $out, $err) = run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1');
-ok($code == 4 && $err =~ /hint: Make it: CREATE INDEX/, 'and needed to subscribe');
+ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, 'and needed to subscribe');
 sql('CREATE INDEX mine ON plain (due, id)');
 is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, 'whoever makes it');
 is((run('forget', $url, 'plain'))[0], 4, 'a queue that is read is not forgotten');
@@ -559,5 +559,16 @@ do
 cmp_ok(sql('SELECT count(*) FROM leased'), '>', 0, 'another description is taken up: ended rows are kept');
 kill 'TERM', $worker->{pid};
 is((finish($worker))[0], 0, 'and ends in order');
+
+# Columns that settlements cannot write, and the leases of a fast worker.
+sql('CREATE TABLE fast (id INTEGER PRIMARY KEY, until TEXT, always TEXT NOT NULL DEFAULT 0, made AS (1)); CREATE TABLE longest (seconds);'
+	  . 'INSERT INTO longest VALUES (0); INSERT INTO fast (id) SELECT value FROM generate_series(1, 2000)');
+my @fast = ('describe', $url, qw(fast --id id --delete-finished --locked-until));
+like((run(@fast, 'always'))[2], qr/NOT NULL column "always" cannot be the queue's locked_until/, 'a lease needs a column that allows NULL');
+like((run(@fast, qw(until --attempt made)))[2], qr/generated column "made" cannot be the queue's attempt/, 'an attempt needs one that can be written');
+run(@fast, 'until');
+run('subscribe', $url, qw(fast fast --batch-size 2000 --handler), 'UPDATE longest SET seconds = (SELECT (julianday(max(until)) - julianday()) * 86400 FROM fast)');
+run('work', $url, 'fast', '--drain');
+is(sql('SELECT seconds <> 0 AND seconds < 30.1 FROM longest'), 1, 'no lease is longer than its setting, however many rows are claimed');
 
 done_testing();

@@ -9,7 +9,7 @@ use MysqlServer;
 use Test::More;
 use Time::HiRes qw(sleep time);
 
-my $VERSION = 2;
+my $VERSION = 3;
 my @TABLES = map { "ruststream_$_" } qw(queue subscription failure counter worker);
 
 sub text_of
@@ -236,6 +236,11 @@ sub broken_off
 	like((run('status', $engine->{url}))[2], qr/Run: ruststream install URL/, '.. and nothing works with it');
 	is((install())[0], 0, '.. but install');
 	is_upgraded($fresh, $rows, '.. which ends it');
+
+	of_version_1();
+	ask(text_of('../../src/client/upgrade_mysql_2.sql') . text_of('../../src/client/upgrade_mysql_3.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);
+	is(version() . ' ' . (install())[0], '2 0', 'install completes an interrupted upgrade from version 2');
+	is_upgraded($fresh, $rows, '.. so');
 
 	$engine->{empty}->();
 	ask(text_of('schema_1/mysql.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);

@@ -19,7 +19,7 @@ COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g
 all: $(names:%=$(build)/fuzz_%)
 
 # Only the parser, and the files of the library that it needs.
-$(build)/fuzz_url: fuzz_url.c $(source)/client/url.c $(source)/client/arena.c $(source)/client/utf8.c $(source)/client/client.c $(core)
+$(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/%.c,url arena utf8 client session catalog settings look plan timetable) $(core)
 	@mkdir -p $(build)
 	$(COMPILE) -o $@ $^
 

@@ -80,12 +80,32 @@ sub subscribe
 	@options = ('--exec', "'$self->{home}/batch_handler'") if $settings{batch_size};
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
 
+	push @options, '--coalesce', '--create-index' if delete $settings{coalesce};
 	$settings{dead_letter} = $settings{dead_letter} eq 'table' ? 'dead' : 'graveyard' if $settings{dead_letter};
 	push @options, '--' . tr/_/-/r, $settings{$_} for sort keys %settings;
 	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', 'jobs', @options);
 	$self->{warned} = $text;
 	return $well ? '' : $text;
 }
+
+sub schedule
+{
+	my ($self, $scenario) = @_;
+	my $settings = $scenario->{settings};
+	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', '--schedule', $scenario->{schedule},
+		'--handler', $self->tick($scenario->{word}), map { ('--' . tr/_/-/r, $_ eq 'catch_up' ? () : $settings->{$_}) } sort keys %$settings);
+	return $well ? '' : $text;
+}
+
+sub since
+{
+	my ($self, $year) = @_;
+	my $time = $self->new_year($year);
+	$self->sql("UPDATE ruststream_schedule SET run_at = '$time', due = '$time'");
+	return;
+}
+
+sub planned { return $_[0]->sql('SELECT run_at, attempt, missed FROM ruststream_schedule'); }
 
 sub insert
 {

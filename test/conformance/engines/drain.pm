@@ -134,7 +134,7 @@ sub literal
 sub arguments
 {
 	my (%argument) = @_;
-	return join ', ', map { "$_ => $argument{$_}" } sort keys %argument;
+	return join ', ', map { qq{"$_" => $argument{$_}} } sort keys %argument;
 }
 
 # attach_queue reports missing indexes in a notice.  Create them.
@@ -177,6 +177,41 @@ sub subscribe
 	$self->{warned} = $text;
 	return $well ? '' : $text;
 }
+
+sub schedule
+{
+	my ($self, $scenario) = @_;
+	my %given = (%{ $scenario->{settings} }, name => 'jobs', schedule => $scenario->{schedule}, handler => 'tick');
+
+	$self->sql(<<"SQL");
+CREATE FUNCTION tick(run_at timestamptz) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
+DECLARE
+	word text := '$scenario->{word}';
+BEGIN
+	INSERT INTO effect (payload, attempt) VALUES (extract(year FROM run_at AT TIME ZONE 'UTC') - @{[$self->year]}, ruststream.attempt());
+	IF word = 'error' THEN RAISE 'so it was asked'; END IF;
+	RETURN CASE
+		WHEN word = 'discard' THEN ruststream.discard()
+		WHEN word = 'dead' THEN ruststream.dead_letter()
+		WHEN word = 'retry_once' AND ruststream.attempt() = 1 THEN ruststream.retry()
+		ELSE ruststream.ack()
+	END;
+END \$\$
+SQL
+	my ($text, $well) = $self->try('SELECT ruststream.schedule(' . arguments(map { $_ => literal($given{$_}) } keys %given) . ');'
+		  . q{SELECT ruststream.alter_subscription('jobs', workers => 0, poll_interval => '50 ms')});
+	return $well ? '' : $text;
+}
+
+# The table's trigger would take the change for a settlement.
+sub since
+{
+	my ($self, $year) = @_;
+	$self->sql('SET session_replication_role = replica', "UPDATE ruststream.schedule SET run_at = '$year-01-01 UTC', due = '$year-01-01 UTC'");
+	return;
+}
+
+sub planned { return $_[0]->sql(q{SELECT run_at AT TIME ZONE 'UTC', attempt, missed FROM ruststream.schedule}); }
 
 sub publish
 {

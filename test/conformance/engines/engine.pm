@@ -30,6 +30,8 @@ sub other
 	return $self->{other} //= $self->session;
 }
 
+sub year { return 1900 + (gmtime)[5]; }
+
 sub leave
 {
 	my ($self) = @_;

@@ -141,6 +141,16 @@ sub setup
 	return;
 }
 
+# The handler of a schedule.
+sub tick
+{
+	my ($self, $word) = @_;
+	return "CALL handle(0, '$word', :attempt, \@ruststream_outcome, \@ruststream_delay);"
+	  . " UPDATE effect SET payload = CAST(YEAR(:payload) AS SIGNED) - @{[$self->year]} WHERE payload = '$word'";
+}
+
+sub new_year { return "$_[1]-01-01"; }
+
 # Return a value as a literal.  Times are given in seconds from now.
 sub value
 {

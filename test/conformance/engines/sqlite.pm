@@ -132,6 +132,10 @@ sub handler
 	return "UPDATE jobs SET locked_until = '9999-12-31T00:00:00+00:00' WHERE id = :id AND :payload = 'steal';\n$HANDLER";
 }
 
+# The handler of a schedule.
+sub tick { return $HANDLER =~ s/:payload/'$_[1]'/gr =~ s/VALUES \('\w+'/VALUES (strftime('%Y', :payload) - strftime('%Y')/r; }
+sub new_year { return "$_[1]-01-01T00:00:00+00:00"; }
+
 # Return a value as a literal.  Times are given in seconds from now.
 sub value
 {

@@ -1,0 +1,145 @@
+# Schedules and coalescing on SQLite and MySQL, beyond the conformance suite: pauses, changes, crashes and several workers.
+use strict;
+use warnings;
+use Cwd qw(abs_path);
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(run start finish program);
+use Test::More;
+use Time::HiRes qw(sleep time);
+
+$ENV{RUSTSTREAM} = program();
+my $engine;
+
+sub command { my ($name, @rest) = @_; return $engine->must($name, $engine->url, @rest); }
+sub one { return join ', ', map { tr/|/ /r } $engine->sql($_[0]); }
+sub effects { return join ', ', $engine->effects; }
+sub year { return "'" . $engine->new_year($engine->year + $_[0]) . "'"; }
+sub schedule { my ($times, $word, @more) = @_; return command('subscribe', 'jobs', '--schedule', $times, '--handler', $engine->tick($word), @more); }
+
+sub becomes
+{
+	my ($query, $wanted) = @_;
+	for (my $until = time() + 60; time() < $until; sleep 0.05) { return 1 if one($query) eq $wanted; }
+	return 0;
+}
+
+# Create a yearly schedule that has been due since this many years before the current one.
+sub fresh
+{
+	my ($years, @how) = @_;
+	$engine->setup({ form => 'lease', roles => [] });
+	schedule('@yearly', @how);
+	$engine->since($engine->year - $years);
+	return;
+}
+
+# Drain, and do something after the first claim.
+sub during_run
+{
+	$engine->start({}, 'after_claim_commit');
+	$engine->wait_until_stopped;
+	$_[0]->();
+	$engine->resume;
+	$engine->finish;
+	return;
+}
+
+sub changes
+{
+	fresh(3, 'ack', '--catch-up');
+	command('pause', 'jobs');
+	command('work', '--drain');
+	is(effects(), '', 'a paused schedule does not run');
+	$engine->sql('UPDATE ruststream_schedule SET paused_at = ' . year(-2) . ' WHERE paused_at IS NOT NULL');
+	command('resume', 'jobs');
+	command('work', '--drain');
+	is(effects(), '-3 1, -2 1', 'after resume, only the times before the pause run');
+
+	$engine->since($engine->year + 5);
+	schedule('@yearly', 'ack');
+	is(one('SELECT run_at = ' . year(5) . ' FROM ruststream_schedule'), 1, 'subscribing again keeps the next time');
+	schedule('7 3 1 6 *', 'ack');
+	like(one('SELECT run_at FROM ruststream_schedule'), qr/-06-01.03:07/, '.. unless the times change');
+
+	fresh(0, 'ack');
+	during_run(sub { command('work', '--drain'); is(effects(), '', 'another worker does not start a running schedule'); schedule('0 0 29 2 *', 'ack'); });
+	like(one('SELECT run_at FROM ruststream_schedule'), qr/-02-29/, 'the end of a run uses the times that were set meanwhile');
+
+	fresh(0, 'ack');
+	during_run(sub { command('unsubscribe', 'jobs'); });
+	is(effects() . ' / ' . one('SELECT COUNT(*) FROM ruststream_schedule'), '0 1 / 0', 'after unsubscribe, the run commits and the schedule is gone');
+	return;
+}
+
+sub failures
+{
+	fresh(0, 'error', qw(--retry-delay 1000d --max-retry-delay 1000d));
+	command('work', '--drain');
+	is(one('SELECT attempt, due = ' . year(1) . ' FROM ruststream_schedule'), '2 1', 'a retry is not delayed beyond the next time');
+
+	fresh(2, 'ack', qw(--catch-up --lease 1s --workers 3 --poll-interval 50ms));
+	is((finish(start({ RUSTSTREAM_FAILPOINT => 'before_commit:2' }, 'work', $engine->url)))[0], -9, 'a worker is killed before a commit');
+	my $worker = start({}, 'work', $engine->url);
+	ok(becomes('SELECT run_at = ' . year(1) . ' FROM ruststream_schedule', 1), '.. and others catch up');
+	is(one('SELECT payload FROM effect ORDER BY number'), '-2, -1, 0', '.. with one effect per time');
+	schedule('1 s', 'ack');
+	ok(becomes('SELECT COUNT(*) >= 5 FROM effect', 1), 'running workers follow a new interval');
+	kill 'TERM', $worker->{pid};
+	is((finish($worker))[0], 0, '.. until they are stopped');
+
+	for my $case ([qr/not both/, qw(jobs --schedule @daily)], [qr/has no group, dead letter/, qw(--schedule @daily --dead-letter dead)],
+		[qr/a queue or a schedule/], [qr/not both/, 'ruststream_schedule'])
+	{
+		my ($message, @arguments) = @$case;
+		like((run('subscribe', $engine->url, 'other', @arguments, '--exec', 'true'))[2], $message, "subscribe refuses: @arguments");
+	}
+	return;
+}
+
+sub coalescing
+{
+	my ($form) = @_;
+	my $scenario = { form => $form, roles => [qw(attempt retry_after partition_key)], rows => [] };
+	my @subscribe = ('jobs', 'jobs', '--coalesce', '--handler', $engine->handler($scenario), qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
+
+	$engine->setup($scenario);
+	$engine->describe($scenario);
+	like((run('subscribe', $engine->url, @subscribe))[2], qr/no index.*--create-index.*partition_key/s, "$form: coalesce needs an index");
+	command('subscribe', @subscribe, '--create-index');
+	$engine->insert({ payload => $_, partition_key => 'x' }, $scenario) for qw(a error);
+	my @workers = start({}, 'work', $engine->url);
+	ok(becomes('SELECT MIN(attempt), MAX(attempt) FROM jobs', '2 2'), 'a worker skips a failed run');
+	$engine->insert({ payload => 'b', partition_key => 'x' }, $scenario);
+	ok(becomes('SELECT COUNT(*) FROM jobs', 0), '.. until its key has a new row');
+
+	push @workers, map { start({}, 'work', $engine->url) } 1 .. 2;
+	$engine->sql(join ';', 'DELETE FROM effect', map { "INSERT INTO jobs (partition_key, payload) VALUES ('x', 'x$_'), ('y', 'y$_')" } 100 .. 399);
+	ok(becomes('SELECT COUNT(*) FROM jobs', 0), 'three workers follow a stream of changes');
+	for my $key (qw(x y))
+	{
+		my @runs = map { /^$key(\d+)/ } $engine->effects;
+		ok($runs[-1] == 399 && !grep({ $runs[$_] <= $runs[$_ - 1] } 1 .. $#runs), '.. with ever newer rows of a key, up to the last') or diag("@runs");
+	}
+	kill 'TERM', map { $_->{pid} } @workers;
+	finish($_) for @workers;
+	return;
+}
+
+for my $name (qw(sqlite mariadb mysql))
+{
+	require "engines/$name.pm";
+	$engine = "Conformance::$name"->new(abs_path("$FindBin::Bin/../conformance"));
+	if (my $missing = $engine->available)
+	{
+		note("$name: $missing");
+		next;
+	}
+	subtest $name => sub {
+		changes();
+		failures();
+		coalescing($_) for 'lease', $name eq 'sqlite' ? () : 'row_lock';
+	};
+	$engine->stop;
+}
+done_testing();
