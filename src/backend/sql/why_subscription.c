@@ -1,0 +1,197 @@
+/*-------------------------------------------------------------------------
+ *
+ * why_subscription.c
+ *	  The causes of ruststream.why that lie in the task's subscription or in its workers.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/sql/why.h"
+
+#include "access/xlog.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/rls.h"
+
+static char *
+resume(const RsWhy *why)
+{
+	return psprintf("SELECT ruststream.resume(%s)", quote_literal_cstr(why->name));
+}
+
+bool
+rs_why_is_copied(RsWhy *why)
+{
+	return rs_subscription_is_copied(why->row) &&
+		   answer(why,
+				  psprintf("Subscription %s was made in another database, of which this is a "
+						   "copy.",
+						   why->name),
+				  resume(why));
+}
+
+bool
+rs_why_is_paused(RsWhy *why)
+{
+	return DatumGetBool(rs_row_get(why->row, RS_SUBSCRIPTION_PAUSED)) &&
+		   answer(why, psprintf("Subscription %s is paused.", why->name), resume(why));
+}
+
+/* Return the statement of a hint such as "Run CREATE INDEX ..", or else the hint. */
+static char *
+remedy_of(const char *hint)
+{
+	char *remedy;
+
+	if (hint == NULL)
+		return NULL;
+	remedy = pstrdup(strncmp(hint, "Run ", 4) == 0 ? hint + 4 : hint);
+	if (!isupper((unsigned char) remedy[0]) || !isupper((unsigned char) remedy[1]))
+		return pstrdup(hint);
+	if (remedy[strlen(remedy) - 1] == '.')
+		remedy[strlen(remedy) - 1] = '\0';
+	return remedy;
+}
+
+bool
+rs_why_is_broken(RsWhy *why)
+{
+	const ErrorData *problem = why->problem;
+	/* After the load, errors can come from users' code.  Never offer its hints as a remedy. */
+	bool is_ours = problem != NULL && why->subscription == NULL;
+	char *answers[RS_MAX_ANSWERS];
+
+	if (problem == NULL &&
+		!rs_ask(
+			"SELECT c.broken FROM ruststream.internal_counters() AS c WHERE c.subscription_id = $1"
+			" AND c.broken NOT LIKE 'waiting for a worker slot%'",
+			DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), NULL, answers))
+		return false;
+	if (!why->is_member)
+		return answer(
+			why,
+			psprintf("Subscription %s cannot deliver. Its owner can see the reason.", why->name),
+			NULL);
+	return answer(why,
+				  psprintf("Subscription %s cannot deliver: %s.", why->name,
+						   problem != NULL ? problem->message : answers[0]),
+				  is_ours ? remedy_of(problem->hint) : NULL);
+}
+
+bool
+rs_why_is_hidden(RsWhy *why)
+{
+	char *owner;
+
+	if (why->is_visible)
+		return false;
+	owner = GetUserNameFromId(why->subscription->owner, false);
+	return answer(why,
+				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
+						   "of subscription %s.",
+						   why->label, why->task.id_text, owner, why->name),
+				  psprintf("CREATE POLICY %s ON %s TO %s USING (true)", quote_identifier(why->name),
+						   why->label, quote_identifier(owner)));
+}
+
+bool
+rs_why_is_set_aside(RsWhy *why)
+{
+	const RsSubscription *subscription = why->subscription;
+
+	for (int i = 0; i < subscription->set_aside_count; i++)
+	{
+		if (strcmp(rs_datum_text(subscription->set_aside[i], subscription->queue.type[RS_ROLE_ID]),
+				   why->task.id_text) == 0)
+			return answer(why,
+						  psprintf("Task %s was set aside, because its deliveries kept ending "
+								   "their process. Fix the handler first.",
+								   why->task.id_text),
+						  resume(why));
+	}
+	return false;
+}
+
+/* Return true if workers outside the server claim the tasks. */
+static bool
+is_claimed(const RsWhy *why)
+{
+	return !OidIsValid(why->subscription->handler.function);
+}
+
+bool
+rs_why_has_no_workers(RsWhy *why)
+{
+	if (RecoveryInProgress())
+		return answer(why, "This server is a standby. The primary runs the tasks.", NULL);
+	if (is_claimed(why))
+		return false;
+	if (why->subscription->workers == 0)
+		return answer(why, psprintf("Subscription %s has no workers.", why->name),
+					  psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name)));
+	if (!rs_preloaded())
+	{
+		const char *libraries = GetConfigOption("shared_preload_libraries", true, false);
+
+		return answer(why,
+					  "The server has no workers, because it has not loaded the library. "
+					  "Restart it after the remedy.",
+					  psprintf("ALTER SYSTEM SET shared_preload_libraries = %s%sruststream",
+							   libraries != NULL ? libraries : "",
+							   libraries != NULL && libraries[0] != '\0' ? ", " : ""));
+	}
+	return !rs_workers_enabled &&
+		   answer(why, "The setting ruststream.workers is off.",
+				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
+}
+
+bool
+rs_why_waits_for_slot(RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+
+	return rs_ask("SELECT c.broken FROM ruststream.internal_counters() AS c"
+				  " WHERE c.subscription_id = $1 AND c.broken LIKE 'waiting for a worker slot%'",
+				  why->subscription->id, NULL, answers) &&
+		   answer(
+			   why,
+			   psprintf("All worker processes of the server are busy. Raise max_worker_processes "
+						"or ruststream.max_workers, or run the tasks of subscription %s in a "
+						"session.",
+						why->name),
+			   psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name)));
+}
+
+bool
+rs_why_has_busy_workers(RsWhy *why)
+{
+	int workers = why->subscription->workers;
+	char *answers[RS_MAX_ANSWERS];
+
+	if (is_claimed(why) ||
+		!rs_ask("SELECT count(*), min(date_trunc('second', w.delivery_since))"
+				" FROM ruststream.internal_workers() AS w"
+				" WHERE w.subscription_id = $1 AND w.delivery_since IS NOT NULL",
+				why->subscription->id, NULL, answers) ||
+		atoi(answers[0]) < workers)
+		return false;
+	return answer(
+		why,
+		psprintf("All %d workers of subscription %s are busy with other tasks, one of them "
+				 "since %s.",
+				 workers, why->name, answers[1]),
+		psprintf("SELECT ruststream.alter_subscription(%s, workers => %d)",
+				 quote_literal_cstr(why->name), workers + 1));
+}
+
+bool
+rs_why_is_ready(RsWhy *why)
+{
+	return answer(why,
+				  psprintf("Task %s is due. A worker%s takes it after the tasks ahead of it.",
+						   why->task.id_text,
+						   is_claimed(why) ? " that calls ruststream.claim" : ""),
+				  NULL);
+}
