@@ -2,7 +2,7 @@
  * ruststream.why and ruststream.rehearse: why a task waits, and what its handler would do.
  *
  * Plain SQL does not see tasks whose transaction has not committed.  The words and sentences are those of
- * src/backend/sql/why.c.
+ * src/backend/sql/why_causes.c.
  */
 
 -- The state of a task.  The holders are the sessions that have locked its row, its group or partition key, and its lock
@@ -32,6 +32,47 @@ SELECT min(l.pid) FROM pg_locks AS l
 WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction_id
 	OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(name, 0)
 		AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()));
+$$;
+
+-- Return the answer that a session has locked something, with the facts that the caller may see.
+CREATE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
+RETURNS text[]
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY[cause,
+	format('Process %s has locked %s (it is a session%s).', holder, what, (
+		SELECT concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', a.xact_start),
+			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || left(a.query, 200) END)
+		FROM pg_stat_activity AS a WHERE a.pid = holder)),
+	format('SELECT pg_terminate_backend(%s)', holder)];
+$$;
+
+-- Return true if a session is running handlers.
+CREATE FUNCTION ruststream.internal_is_delivering(holder integer)
+RETURNS boolean
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)');
+$$;
+
+/*
+ * Return true if row-level security hides all rows of a queue from the subscription's owner, and false if it does
+ * not apply.  Return NULL if that depends on a policy, because only the owner could evaluate it.
+ */
+CREATE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE
+	WHEN NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls OR c.oid = 'ruststream.schedule'::regclass
+		OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity THEN false
+	WHEN NOT EXISTS (SELECT FROM pg_policy AS p CROSS JOIN unnest(p.polroles) AS m (id)
+		WHERE p.polrelid = c.oid AND p.polpermissive AND CASE WHEN m.id = 0 THEN true ELSE pg_has_role(r.oid, m.id, 'USAGE') END) THEN true END
+FROM pg_class AS c, pg_roles AS r
+WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;
 
 CREATE FUNCTION ruststream.internal_read_task(queue ruststream.queue, id text)
@@ -64,8 +105,12 @@ BEGIN
 	task.key_holder := ruststream.internal_holder(NULL, lock_key);
 	IF task.line IS NOT NULL THEN
 		task.line_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.line)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
-		EXECUTE format('SELECT q.%I::text FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1', queue.id_column, label, line_column, task.line,
-			unprocessed, due, ruststream.internal_claim_order(queue)) INTO task.first_id;
+		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.
+		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
+				WHERE true%s ORDER BY (q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
+			queue.id_column, label, line_column, task.line, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
+			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+			INTO task.first_id USING task.line_holder;
 	END IF;
 	RETURN task;
 END $$;
@@ -91,6 +136,7 @@ DECLARE
 	drain text := format('CALL ruststream.drain(%L)', s.name);
 	problem text := CASE WHEN s.id IS NOT NULL THEN ruststream.internal_problem(s) END;
 	holder integer := coalesce(task.holder, task.key_holder);
+	is_hidden boolean := ruststream.internal_is_hidden(s);
 	dead record;
 	failure text;
 	first text[];
@@ -100,10 +146,18 @@ BEGIN
 		RETURN CASE
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
 				concat(format('Task %s has been a dead letter in %s', task.id, dead.place), ' since ' || (dead.headers ->> 'ruststream-dead-lettered-at'),
-					': ' || (dead.headers ->> 'ruststream-reason'), '. The remedy moves all of these back.'),
-				format('SELECT ruststream.redrive(%L)', dead.source)]
+					': ' || (dead.headers ->> 'ruststream-reason'), '.'),
+				format('SELECT ruststream.redrive(%L, id => %L)', dead.source, task.id)]
+			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
+				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without an index. Ask again after the remedy.', task.id, dead.unread),
+				format('CREATE INDEX ON %s (%I)', dead.unread, queue.id_column)]
 			WHEN NOT task.is_found THEN ARRAY['gone',
-				format('There is no task %s. It has finished and was deleted, or the transaction that inserted it has not committed.', task.id), NULL]
+				format('There is no task %s. It has finished and was deleted, or the transaction that inserted it has not committed%s.', task.id,
+					CASE WHEN row_security_active(queue.relation) THEN ', or you may not see it' END), NULL]
+			WHEN task.group_name IS NULL AND queue.group_column IS NOT NULL THEN ARRAY['no_subscription',
+				format('Task %s has no group, so no subscription reads it.', task.id),
+				change || quote_ident(queue.group_column) || ' = '
+					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream.internal_subscriptions_to(queue.relation) AS o) || this_row]
 			ELSE ARRAY['no_subscription', format('No subscription reads %s. Write your function in place of "handler".', coalesce('group ' || task.group_name, label)),
 				format('SELECT ruststream.subscribe(%L, %L, ''handler'')', coalesce(task.group_name, queue.relation::text), label)] END;
 	END IF;
@@ -117,15 +171,17 @@ BEGIN
 		WHEN task.processed_at IS NOT NULL THEN ARRAY['finished',
 			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
 			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row]
-		WHEN holder IS NOT NULL AND EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)')
+		WHEN ruststream.internal_is_delivering(holder)
 			THEN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', holder, task.id), NULL]
 		WHEN NOT ruststream.internal_is_here(s.database, s.system_identifier)
 			THEN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume]
 		WHEN s.paused THEN ARRAY['paused', format('Subscription %s is paused.', s.name), resume]
 		WHEN problem IS NOT NULL THEN ARRAY['broken', CASE WHEN ruststream.internal_may_manage(s) THEN format('Subscription %s cannot deliver: %s.', s.name, problem)
 			ELSE format('Subscription %s cannot deliver. Its owner can see the reason.', s.name) END, NULL]
-		WHEN task.holder IS NOT NULL
-			THEN ARRAY['locked', format('Process %s has locked task %s.', task.holder, task.id), format('SELECT pg_terminate_backend(%s)', task.holder)]
+		WHEN is_hidden THEN ARRAY['hidden',
+			format('Row-level security of %s hides task %s from %s, the owner of subscription %s.', label, task.id, s.owner_name, s.name),
+			format('CREATE POLICY %I ON %s TO %I USING (true)', s.name, label, s.owner_name)]
+		WHEN task.holder IS NOT NULL THEN ruststream.internal_locked('locked', task.holder, 'task ' || task.id)
 		WHEN task.locked_until > clock_timestamp() THEN ARRAY['leased',
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row]
@@ -135,12 +191,14 @@ BEGIN
 			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), failure),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END]
-		WHEN task.line_holder IS NOT NULL
+		WHEN ruststream.internal_is_delivering(task.line_holder)
 			THEN ARRAY[line_word, format('Process %s runs another task with the same %s.', task.line_holder, line_words), NULL]
-		WHEN task.key_holder IS NOT NULL
-			THEN ARRAY['lock_key', format('Process %s has locked the lock key of task %s.', task.key_holder, task.id), format('SELECT pg_terminate_backend(%s)', task.key_holder)]
+		WHEN task.line_holder IS NOT NULL THEN ruststream.internal_locked(line_word, task.line_holder, format('the %s of task %s', line_words, task.id))
+		WHEN task.key_holder IS NOT NULL THEN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id)
 		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain]
+		WHEN is_hidden IS NULL THEN ARRAY['ready',
+			format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL]
 		WHEN s.handler_oid = 0 THEN ARRAY['ready',
 			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL]
 		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain]
@@ -149,7 +207,7 @@ END $$;
 
 -- Find the task among the dead letters that the caller may read.
 CREATE FUNCTION ruststream.internal_find_dead_letter(
-	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb)
+	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb, OUT unread text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -163,7 +221,14 @@ BEGIN
 			place := format('group "%s"', source);
 			headers := task.headers;
 		ELSIF NOT task.is_found AND ruststream.internal_may_count(s.dead_letter_table) THEN
-			EXECUTE format('SELECT %L, %s FROM %1$s AS q WHERE q.%I = %L', ruststream.internal_label(s.dead_letter_table),
+			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
+				SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL AND a.attname = queue.id_column)
+			THEN
+				unread := ruststream.internal_label(s.dead_letter_table);
+				CONTINUE;
+			END IF;
+			EXECUTE format('SELECT %L, %s FROM %1$s AS q WHERE q.%3$I = %4$L', ruststream.internal_label(s.dead_letter_table),
 				coalesce('q.' || quote_ident(queue.headers_column), 'NULL'), queue.id_column, task.id) INTO source, headers;
 			place := 'table ' || source;
 		END IF;
@@ -193,7 +258,7 @@ FROM ruststream.internal_read_task($1, $2) AS task
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, $3) AS c (cause)
-ORDER BY array_position('{finished,running,copied,paused,broken,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
+ORDER BY array_position('{finished,running,copied,paused,broken,hidden,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 
@@ -223,6 +288,7 @@ $$;
 
 --- rs_sql_why
 LANGUAGE plpgsql
+SET lock_timeout = '1s'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -230,20 +296,21 @@ DECLARE
 	holder integer;
 	answer text[];
 BEGIN
-	IF NOT ruststream.internal_may_count(queue) THEN
+	SELECT l.pid INTO holder FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+		WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.relation = queue AND l.pid <> pg_backend_pid()
+			AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+		ORDER BY l.granted DESC;
+	IF holder IS NOT NULL THEN
+		answer := ruststream.internal_locked('table_locked', holder, ruststream.internal_label(queue));
+	ELSIF NOT ruststream.internal_may_count(queue) AND queue <> 'ruststream.schedule'::regclass
+		AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue AND c.relowner = ruststream.internal_caller())
+	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('permission denied for table %s', ruststream.internal_label(queue)),
 			HINT = 'Ask as a role that owns the table, or may read it without running other roles'' code.';
-	END IF;
-	BEGIN
-		EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE NOWAIT', ruststream.internal_label(queue));
+	ELSE
 		answer := ruststream.internal_explain(found_queue, id, false);
-	EXCEPTION
-		WHEN lock_not_available THEN
-			SELECT l.pid INTO holder FROM pg_locks AS l WHERE l.relation = queue AND l.mode = 'AccessExclusiveLock' AND l.granted;
-			answer := ARRAY['table_locked', format('Process %s has locked %s.', holder, ruststream.internal_label(queue)),
-				format('SELECT pg_terminate_backend(%s)', holder)];
-	END;
+	END IF;
 	cause := answer[1];
 	explanation := answer[2];
 	remedy := answer[3];

@@ -217,8 +217,8 @@ is(run_as('app', sprintf($why, 2)), 'group|Task 2 waits for task 1, which has th
 my $locker = $node->background_psql('plain', extra_params => [ '-U', 'app' ]);
 $locker->query_safe('BEGIN; SELECT FROM app.asked WHERE id = 1 FOR UPDATE');
 my $pid = run_as('app', q{SELECT pid FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '1'});
-is(run_as('app', sprintf($why, 1), q{SELECT running, ready FROM ruststream.status WHERE subscription = 'asked'}),
-	"locked|Process $pid has locked task 1.|SELECT pg_terminate_backend($pid)\n1|2", 'a locked task, which is shown as running');
+like(run_as('app', sprintf($why, 1), q{SELECT running, ready FROM ruststream.status WHERE subscription = 'asked'}),
+	qr/^locked\|Process $pid has locked task 1 .*\n1\|2$/s, 'a locked task, which is shown as running');
 $locker->quit;
 is(run_as('app', q{SELECT outcome, error, changes FROM ruststream.rehearse('asked', '2')}, q{SELECT outcome, error FROM ruststream.rehearse('asked', '3')},
 	'SELECT count(*) FROM app.seen'), qq{ack||{"app.seen": {"deleted": 0, "updated": 0, "inserted": 1}}\nretry_after|division by zero\n0},

@@ -1,0 +1,154 @@
+# ruststream.why in the plain SQL edition.  For each cause, a drain does not start the task before the
+# remedy was executed as it is printed, and starts it afterwards.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use JSON::PP;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('plain_why', preload => 0, extension => 0);
+my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
+system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+$node->safe_psql('postgres', slurp_file($script) . 'CREATE ROLE app LOGIN; CREATE ROLE other LOGIN; GRANT CREATE ON SCHEMA public TO app');
+
+my $database = 'postgres';
+sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', $_[1] // 'app' ]) }
+
+sql(<<'SQL');
+CREATE TABLE started (subscription text, id text);
+CREATE TABLE broken ();
+GRANT ALL ON started, broken TO other;
+CREATE FUNCTION handler(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_advisory_xact_lock_shared(1);
+	ASSERT NOT EXISTS (SELECT FROM broken), 'the handler is broken';
+	INSERT INTO started VALUES (d.subscription, d.id);
+END $$;
+SQL
+
+# Make a queue and a subscription with these further arguments, and publish task 1.
+sub make
+{
+	my ($name, @arguments) = @_;
+	my ($queue, $subscription, $task) = map { $_ ? ", $_" : '' } @arguments[ 0 .. 2 ];
+
+	return sql("SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name);
+		SELECT ruststream.subscribe('$name', '$name', 'handler'$subscription); SELECT ruststream.publish('$name', '{}'$task)");
+}
+
+my @sessions;
+
+sub session
+{
+	push @sessions, $node->background_psql('postgres', extra_params => [ '-U', 'app' ]);
+	$sessions[-1]->query_safe($_[0]);
+	return $sessions[-1];
+}
+
+# Check the answer, and return its remedy.
+sub remedy
+{
+	my ($name, $id, $like) = @_;
+	my $why = decode_json(sql("SELECT row_to_json(w) FROM ruststream.why('$name', '$id') AS w"));
+
+	like("$why->{cause}: $why->{explanation}", $like, "$name: $why->{cause}");
+	return $why->{remedy};
+}
+
+# Drain, and return how often the task has started since the last call.
+sub starts
+{
+	my ($name, $id, $role) = @_;
+
+	$node->psql($database, "SET lock_timeout = '100ms';\nCALL ruststream.drain('$name')", extra_params => [ '-U', $role // 'app' ], stderr => \my $error);
+	return sql("WITH d AS (DELETE FROM started WHERE subscription = '$name' AND id = '$id' RETURNING 1) SELECT count(*) FROM d");
+}
+
+sub is_cured
+{
+	my ($name, $id, $like, %option) = @_;
+	my @task = ($option{subscription} // $name, $id, $option{role});
+	my $before = starts(@task);
+	my $remedy = remedy($name, $id, $like);
+
+	sql($remedy);
+	poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $1)") if $remedy =~ /terminate_backend\((\d+)/;
+	return is($before . starts(@task), '01', "$name: the remedy starts task $id");
+}
+
+make('kept', 'keep_processed => true', undef, "delay => '1 h'");
+is(remedy('kept', 9, qr/^gone: /), undef, 'a task that does not exist has no remedy');
+is_cured('kept', 1, qr/^not_due: .* until 20/);
+is_cured('kept', 1, qr/^finished: .* at 20/);
+sql("SELECT ruststream.pause('kept'), ruststream.publish('kept', '{}')");
+is_cured('kept', 2, qr/^paused: /);
+sql("SELECT ruststream.publish('kept', '{}')");
+
+$node->safe_psql('template1', 'CREATE DATABASE copy TEMPLATE postgres');
+$database = 'copy';
+is_cured('kept', 3, qr/^copied: /);
+$database = 'postgres';
+
+session('BEGIN; SELECT FROM kept FOR UPDATE');
+is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
+make('closed');
+session('BEGIN; LOCK TABLE closed');
+is_cured('closed', 1, qr/^table_locked: Process \d+ /);
+
+make('leased', "form => 'lease'", "lease => '1 h'");
+sql("SELECT ruststream.claim('leased')");
+is_cured('leased', 1, qr/^leased: .* until 20/);
+make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
+session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
+is_cured('keyed', 1, qr/^lock_key: Process \d+ /);
+
+make('fifo', 'groups => true, fifo => true', undef, "group_name => 'fifo', priority => 1, delay => '1 h'");
+sql("ALTER TABLE fifo ALTER group_name DROP NOT NULL; INSERT INTO fifo (group_name, priority, payload) VALUES ('fifo', 2, '{}'), ('new', 2, '{}'), (NULL, 2, '{}')");
+is_cured('fifo', 2, qr/^group: Task 2 waits for task 1,.* not due/);
+is_cured('fifo', 3, qr/^no_subscription: /, subscription => 'new');
+is_cured('fifo', 4, qr/^no_subscription: .* no group/);
+
+make('parted', "form => 'lease', partition_key => true", "lease => '1 h'", "partition_key => 'a', priority => 1");
+sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)");
+is_cured('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/);
+session("SELECT pg_advisory_lock(hashtextextended('public.parted:key:b', 0)), ruststream.publish('parted', '{}', partition_key => 'b')");
+is_cured('parted', 3, qr/^partition_key: Process \d+ has locked the partition key/);
+
+make('failing', undef, "max_attempts => 1, dead_letter => 'failing_dead'");
+sql(<<'SQL');
+CREATE TABLE hasty (id bigint PRIMARY KEY, payload jsonb);
+SELECT ruststream.attach_queue('hasty', 'id', payload_column => 'payload', delete_finished => true);
+SELECT ruststream.subscribe('hasty', 'hasty', 'handler', retry_delay => '1 h');
+INSERT INTO hasty VALUES (1, '{}');
+INSERT INTO broken DEFAULT VALUES;
+CALL ruststream.drain('failing');
+CALL ruststream.drain('hasty', 1);
+DELETE FROM broken;
+INSERT INTO failing_dead (id, attempt, headers, payload) SELECT n, 1, '{}', to_jsonb(repeat('x', 1500)) FROM generate_series(2, 6000) AS n;
+SQL
+sql(remedy('failing', 1, qr/^gone: .* too large/));
+is_cured('failing', 1, qr/^dead_letter: .* since 20.*the handler is broken/);
+is(sql('SELECT count(*) FROM failing_dead'), 5999, 'the other dead letters stay');
+is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'), 0, 'hasty: the remedy runs the task');
+
+make('secret');
+sql("SELECT ruststream.unsubscribe('secret'); ALTER TABLE secret ENABLE ROW LEVEL SECURITY; GRANT ALL ON secret TO other");
+sql("SELECT ruststream.subscribe('secret', 'secret', 'handler')", 'other');
+is_cured('secret', 1, qr/^hidden: /, role => 'other');
+
+make('slow');
+my $gate = session('SELECT pg_advisory_lock(1)');
+session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
+wait_for($node, "SELECT cause = 'running' FROM ruststream.why('slow', '1')", 'slow: the remedy starts the task');
+$gate->quit;
+wait_for_empty($node, 'slow');
+
+sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");
+remedy('slow', 2, qr/^broken: .* does not exist/);
+
+$node->stop;
+done_testing();
