@@ -176,6 +176,40 @@ FROM ruststream.internal_subscription AS s
 		ORDER BY h.id DESC
 		LIMIT 1) AS f ON true;
 
+CREATE FUNCTION ruststream.internal_percentiles(
+	OUT subscription_id integer,
+	OUT waiting_p50 interval,
+	OUT waiting_p95 interval,
+	OUT waiting_p99 interval,
+	OUT running_p50 interval,
+	OUT running_p95 interval,
+	OUT running_p99 interval)
+RETURNS SETOF record
+LANGUAGE c VOLATILE ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_percentiles';
+GRANT EXECUTE ON FUNCTION ruststream.internal_percentiles TO PUBLIC;
+
+CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
+SELECT s.name AS subscription, s.queue, s.owner,
+	coalesce(c.workers, 0) AS workers,
+	coalesce(c.deliveries, 0) AS deliveries,
+	coalesce(c.acked, 0) AS acked,
+	coalesce(c.retried, 0) AS retried,
+	coalesce(c.delayed, 0) AS delayed,
+	coalesce(c.discarded, 0) AS discarded,
+	coalesce(c.dead_lettered, 0) AS dead_lettered,
+	coalesce(c.failed, 0) AS failed,
+	coalesce(c.decode_failed, 0) AS decode_failed,
+	coalesce(c.settle_failed, 0) AS settle_failed,
+	coalesce(c.transient, 0) AS transient,
+	coalesce(c.lease_lost, 0) AS lease_lost,
+	c.rate,
+	c.stats_reset,
+	p.waiting_p50, p.waiting_p95, p.waiting_p99, p.running_p50, p.running_p95, p.running_p99
+FROM ruststream.internal_subscription AS s
+	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
+	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id;
+
 CREATE OR REPLACE VIEW ruststream.stat_queue WITH (security_barrier) AS
 SELECT q.relation AS queue,
 	count(s.id)::integer AS subscriptions,

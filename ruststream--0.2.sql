@@ -1054,6 +1054,19 @@ RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_counters';
 
+-- Return how long tasks have waited and handlers have run in the last minutes, from shared memory.
+CREATE FUNCTION ruststream.internal_percentiles(
+	OUT subscription_id integer,
+	OUT waiting_p50 interval,
+	OUT waiting_p95 interval,
+	OUT waiting_p99 interval,
+	OUT running_p50 interval,
+	OUT running_p95 interval,
+	OUT running_p99 interval)
+RETURNS SETOF record
+LANGUAGE c VOLATILE ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_percentiles';
+
 -- Return this database's workers and drains, from shared memory.
 CREATE FUNCTION ruststream.internal_workers(
 	OUT pid integer,
@@ -1189,9 +1202,11 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	coalesce(c.transient, 0) AS transient,
 	coalesce(c.lease_lost, 0) AS lease_lost,
 	c.rate,
-	c.stats_reset
+	c.stats_reset,
+	p.waiting_p50, p.waiting_p95, p.waiting_p99, p.running_p50, p.running_p95, p.running_p99
 FROM ruststream.internal_subscription AS s
-	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id;
+	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
+	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id;
 
 /*
  * One row per queue, for members of the table's owner, and for roles that see one

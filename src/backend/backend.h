@@ -301,8 +301,9 @@ typedef struct RsDelivery
 	Datum *key_values; /* RS_INPUT_KEY: the arguments, once decoded */
 	int64 priority;
 	bool priority_isnull;
-	bool was_delayed; /* the row had a retry_after */
-	TimestampTz due;  /* its value */
+	bool was_delayed;         /* the row had a retry_after */
+	TimestampTz due;          /* its value */
+	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	TimestampTz claimed_at;
 	Oid place_table; /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
@@ -635,6 +636,14 @@ extern void rs_stats_count_for(int32 subscription);
 extern void rs_stats_state(RsWorkerState state);
 extern void rs_stats_delivery_begin(const RsDelivery *delivery);
 extern void rs_stats_delivery_end(void);
+
+/*
+ * Count how long a row has waited, and how long a handler has run.  rs_stats_call_begins counts the
+ * wait of each row of a call, and returns the time for rs_stats_ran.
+ */
+extern void rs_stats_waited(const RsDelivery *row, TimestampTz now);
+extern void rs_stats_ran(TimestampTz since);
+extern TimestampTz rs_stats_call_begins(const RsDelivery *call);
 
 /* Store the reason why a subscription cannot deliver, for ruststream.status, or NULL. */
 extern void rs_stats_broken(int32 subscription_id, const char *reason);

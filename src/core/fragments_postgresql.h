@@ -81,7 +81,8 @@
 	"ruststream_row.{id}, [attempt:" ATTEMPT "][!attempt:1]::pg_catalog.int8, "                    \
 	"[headers:ruststream_row.{headers}][!headers:NULL::pg_catalog.jsonb], " carried                \
 	", [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8"                      \
-	", [retry_after:ruststream_row.{retry_after}][!retry_after:NULL::pg_catalog.timestamptz]"
+	", [retry_after:ruststream_row.{retry_after}][!retry_after:NULL::pg_catalog.timestamptz]"      \
+	"[published_at:, ruststream_row.{published_at} AS ruststream_published]"
 
 /* NOT .. ANY is hashed, so the keys are read once. <> ALL is not. */
 #define KEY_IS_FREE                                                                                \

@@ -209,6 +209,15 @@ FROM ruststream.internal_counts() AS c
 			error bigint, decode_error bigint, settle_error bigint, stays bigint, transient bigint, lease_lost bigint)) AS n;
 $$;
 
+--- rs_sql_percentiles
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	-- This edition has no shared memory for the histograms.
+	RETURN;
+END $$;
+
 --- rs_sql_reset_stats
 LANGUAGE sql
 AS $$

@@ -133,6 +133,8 @@ is_cured('plain', 1, 'uncommitted', session => $session, like => qr/^Process \d+
 $node->safe_psql('postgres', "BEGIN; INSERT INTO plain (payload) VALUES ('{}'); PREPARE TRANSACTION 'it''s'");
 is_cured('plain', 2, 'uncommitted', role => 'postgres', like => qr/"it's"/);
 is_cured('plain', 2, 'finished', times => 2);
+$session = session("BEGIN; SAVEPOINT s; INSERT INTO plain (payload) VALUES ('{}'); RELEASE s");
+is_cured('plain', 3, 'uncommitted', session => $session);
 
 close_gate();
 my $id = publish('plain', undef, $gated);
@@ -152,6 +154,12 @@ my %dead = (plain => publish('plain'), grouped => publish('grouped', "group_name
 is_cause($_, $dead{$_}, 'dead_letter', qr/since 20.*: the handler is broken/) foreach sort keys %dead;
 sql('DELETE FROM broken');
 is_cured($_, $dead{$_}, 'dead_letter') foreach sort keys %dead;
+
+# A large dead-letter table is searched only by an index.
+sql("INSERT INTO plain_dead (id, attempt, headers, payload)
+	SELECT n, 1, '{}', to_jsonb(repeat('x', 1500)) FROM generate_series(1001, 7000) AS n");
+sql(is_cause('plain', 7000, 'gone', qr/public.plain_dead is too large/)->{remedy});
+is_cured('plain', 7000, 'dead_letter');
 
 # The owner of a dead-letter table may change the types of its columns.
 make('altered', undef, 'workers => 0');
@@ -269,7 +277,21 @@ is_cured('plain', $id, 'table_locked', role => 'postgres', like => qr/^Process \
 
 make('leased', "form => 'lease'");
 sql("INSERT INTO leased (payload, locked_until) VALUES ('{}', now() + interval '1 h')");
-is_cured('leased', 1, 'leased');
+is_cured('leased', 1, 'leased', like => qr/^A worker that this server does not know has leased task 1 until 20/);
+
+make('outside', "form => 'lease'", "lease => '1 h'");
+sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT");
+is_cured('outside', 1, 'leased', like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
+
+close_gate();
+sql(<<'SQL');
+SELECT ruststream.create_queue('batched', form => 'lease');
+CREATE FUNCTION batch(tasks batched[]) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(1)';
+INSERT INTO batched (payload) VALUES ('{}'), ('{}');
+SELECT ruststream.subscribe('batched', 'batched', 'batch', batch_size => 2);
+SQL
+is_cause('batched', 2, 'running', qr/^Process \d+ has claimed task 2 together with others/);
+open_gate();
 
 make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
 $session = session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
@@ -288,6 +310,11 @@ has_started('keyed_too', $id);
 # ------------------------------------------------------------------- other tasks, time
 
 is_cured('plain', publish('plain', "delay => '1 h'"), 'not_due');
+$id = sql("INSERT INTO plain (payload, retry_after) VALUES ('{}', 'infinity') RETURNING id");
+is_cured('plain', $id, 'not_due', like => qr/until infinity/);
+like(sql("SELECT ruststream.subscribe('drained', 'drained', NULL); SELECT ruststream.publish('drained', '{}');
+	SELECT cause FROM ruststream.why('drained', '2'); SELECT id, ruststream.settle('drained', id) FROM ruststream.claim('drained')"),
+	qr/^ready\n2\|$/m, 'the next claim takes a task that is ready');
 
 foreach my $form (qw(row_lock lease))
 {
@@ -339,7 +366,7 @@ has_started('hasty', 1);
 close_gate();
 publish('leased', undef, $gated);
 is_cause('leased', 2, 'running');
-is_cured('leased', publish('leased'), 'busy', like => qr/^All 1 workers of subscription leased are busy/);
+is_cured('leased', publish('leased'), 'busy', like => qr/^Subscription leased is busy .*\(workers = 1\)/);
 open_gate();
 has_started('leased', 2);
 

@@ -246,6 +246,7 @@ rs_handle(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	const RsSession *session = engine->session;
+	TimestampTz begun = rs_stats_call_begins(&claim->call->delivery);
 
 	if (engine->lane->one_transaction)
 	{
@@ -289,6 +290,7 @@ rs_handle(RsClaim *claim)
 		claim->below_savepoint = false;
 	}
 	MemoryContextSwitchTo(engine->delivery_context);
+	rs_stats_ran(begun);
 	raise_unless_failure(claim->call);
 	if (claim->is_batch)
 		distribute_answers(claim);

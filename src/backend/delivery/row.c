@@ -136,6 +136,9 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	/* The handler may run in another transaction than the claim. */
 	Datum (*fetch)(int, int, Oid, bool *) = engine->lane->one_transaction ? rs_fetch : fetch_whole;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+	Datum columns[10]; /* six of every claim, published_at, the place, and the others */
+	bool nulls[lengthof(columns)];
+	int column = 6;
 	bool isnull;
 
 	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
@@ -148,12 +151,17 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	delivery->priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->priority_isnull));
 	delivery->due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
 	delivery->was_delayed = !isnull;
+	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
+	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
+	delivery->published_at = DT_NOBEGIN;
+	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]) && !nulls[column++])
+		delivery->published_at = DatumGetTimestampTz(columns[column - 1]);
 	if (engine->lane->one_transaction)
 	{
-		delivery->place_table = DatumGetObjectId(rs_fetch(row, 7, OIDOID, &isnull));
-		delivery->place = *(ItemPointer) DatumGetPointer(rs_fetch(row, 8, TIDOID, &isnull));
+		delivery->place_table = DatumGetObjectId(columns[column++]);
+		delivery->place = *(ItemPointer) DatumGetPointer(columns[column++]);
 	}
-	if (SPI_tuptable->tupdesc->natts > (engine->lane->one_transaction ? 8 : 6))
+	if (SPI_tuptable->tupdesc->natts > column)
 	{
 		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
 

@@ -59,6 +59,8 @@ set_to_zero(RsCounters *counters)
 		pg_atomic_write_u64(&counters->count[i], 0);
 	for (int i = 0; i < RS_RATE_BUCKETS; i++)
 		pg_atomic_write_u64(&counters->rate[i], 0);
+	rs_histogram_clear(&counters->waiting);
+	rs_histogram_clear(&counters->running);
 	counters->reset_at = GetCurrentTimestamp();
 }
 
@@ -145,21 +147,50 @@ static void
 count_rate(RsCounters *counters)
 {
 	uint64 number = (uint64) (GetCurrentTimestamp() / RS_RATE_BUCKET_USEC);
-	pg_atomic_uint64 *bucket = &counters->rate[number % RS_RATE_BUCKETS];
-	uint64 seen = pg_atomic_read_u64(bucket);
-	uint64 next;
 
-	number &= PG_UINT32_MAX;
-	do
-		next = (seen >> 32) == number ? seen + 1 : (number << 32) + 1;
-	while (!pg_atomic_compare_exchange_u64(bucket, &seen, next));
+	rs_count_in_period(&counters->rate[number % RS_RATE_BUCKETS], (uint32) number);
+}
+
+/* Return true if this process has counters, and they still belong to its subscription. */
+static bool
+has_counters(void)
+{
+	return my_counters != NULL && my_counters->database == MyDatabaseId &&
+		   my_counters->subscription == my_subscription;
+}
+
+void
+rs_stats_waited(const RsDelivery *row, TimestampTz now)
+{
+	TimestampTz since = row->was_delayed ? Max(row->due, row->published_at) : row->published_at;
+
+	if (has_counters() && !TIMESTAMP_NOT_FINITE(since))
+		rs_histogram_add(&my_counters->waiting, since, now);
+}
+
+void
+rs_stats_ran(TimestampTz since)
+{
+	if (has_counters())
+		rs_histogram_add(&my_counters->running, since, GetCurrentTimestamp());
+}
+
+TimestampTz
+rs_stats_call_begins(const RsDelivery *call)
+{
+	TimestampTz now = GetCurrentTimestamp();
+
+	if (call->rows == 0)
+		rs_stats_waited(call, now);
+	for (int i = 0; i < call->rows; i++)
+		rs_stats_waited(call->row[i], now);
+	return now;
 }
 
 void
 rs_stats_count(RsCounter counter)
 {
-	if (my_counters == NULL || my_counters->database != MyDatabaseId ||
-		my_counters->subscription != my_subscription)
+	if (!has_counters())
 		return;
 
 	pg_atomic_fetch_add_u64(&my_counters->count[counter], 1);

@@ -169,6 +169,8 @@ shmem_startup(void)
 				pg_atomic_init_u64(&counters->count[j], 0);
 			for (int j = 0; j < RS_RATE_BUCKETS; j++)
 				pg_atomic_init_u64(&counters->rate[j], 0);
+			rs_histogram_init(&counters->waiting);
+			rs_histogram_init(&counters->running);
 		}
 		for (int i = 0; i < rs_shared->slots; i++)
 		{
@@ -188,6 +190,8 @@ shmem_startup(void)
 			SpinLockInit(&rs_shared->lease[i].mutex);
 			rs_shared->lease[i].slot = i < rs_shared->slots ? i : RS_NO_SLOT;
 		}
+		for (int i = 0; i < RS_LESSEE_SETS; i++)
+			SpinLockInit(&rs_shared->lessees[i].mutex);
 		for (int i = 0; i < RS_MAX_DUTIES; i++)
 		{
 			RsDuty *duty = &rs_shared->duty[i];

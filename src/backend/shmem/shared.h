@@ -19,7 +19,9 @@
 #define RUSTSTREAM_SHARED_H
 
 #include "backend/backend.h"
+#include "backend/shmem/histogram.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/lessees.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -277,6 +279,9 @@ typedef struct RsCounters
 
 	pg_atomic_uint64 count[RS_COUNTER_COUNT];
 	pg_atomic_uint64 rate[RS_RATE_BUCKETS]; /* bucket number << 32 | deliveries */
+
+	RsHistogram waiting; /* from the time at which a task was due until its handler began */
+	RsHistogram running; /* the calls of the handler */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */
@@ -347,6 +352,7 @@ typedef struct RsShared
 	int duties; /* all entries behind this number are free */
 	RsDuty duty[RS_MAX_DUTIES];
 
+	RsLesseeSet lessees[RS_LESSEE_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;
 

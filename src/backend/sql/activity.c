@@ -18,10 +18,13 @@
 #include "utils/builtins.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_counters);
+PG_FUNCTION_INFO_V1(rs_sql_percentiles);
 PG_FUNCTION_INFO_V1(rs_sql_workers);
 PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
 
 #define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 3)
+
+#define PERCENTILES_COLUMNS (1 + 2 * RS_PERCENTILES)
 
 #define WORKERS_COLUMNS 9
 
@@ -167,6 +170,53 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		values[column++] = CStringGetTextDatum(reason);
 		values[column++] = TimestampTzGetDatum(counters->reset_at);
 		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+	}
+	PG_RETURN_NULL();
+}
+
+static void
+put_percentiles(RsHistogram *histogram, Datum *values, bool *nulls)
+{
+	int64 percentiles[RS_PERCENTILES];
+	bool is_known = rs_histogram_read(histogram, GetCurrentTimestamp(), percentiles);
+
+	for (int i = 0; i < RS_PERCENTILES; i++)
+	{
+		Interval *interval = palloc0(sizeof(Interval));
+
+		interval->time = percentiles[i];
+		values[i] = IntervalPGetDatum(interval);
+		nulls[i] = !is_known;
+	}
+}
+
+/* ruststream.internal_percentiles(): waiting and running times of this database's subscriptions */
+Datum
+rs_sql_percentiles(PG_FUNCTION_ARGS)
+{
+	ReturnSetInfo *result = (ReturnSetInfo *) fcinfo->resultinfo;
+
+	InitMaterializedSRF(fcinfo, 0);
+	if (result->setDesc->natts != PERCENTILES_COLUMNS)
+		elog(ERROR, "internal_percentiles does not fit this library");
+
+	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS && rs_shared != NULL; i++)
+	{
+		RsCounters *counters = &rs_shared->counters[i];
+		int32 subscription = counters->subscription;
+		Datum values[PERCENTILES_COLUMNS] = {Int32GetDatum(subscription)};
+		bool nulls[PERCENTILES_COLUMNS] = {false};
+
+		if (counters->database != MyDatabaseId ||
+			rs_subscription_visibility(subscription) == RS_SEES_NOTHING)
+			continue;
+		put_percentiles(&counters->waiting, &values[1], &nulls[1]);
+		put_percentiles(&counters->running, &values[1 + RS_PERCENTILES],
+						&nulls[1 + RS_PERCENTILES]);
+		/* No lock is held, so the entry may have gone to another subscription in the meantime. */
+		pg_read_barrier();
+		if (counters->database == MyDatabaseId && counters->subscription == subscription)
+			tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 	}
 	PG_RETURN_NULL();
 }

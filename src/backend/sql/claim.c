@@ -87,6 +87,8 @@ load(RsEngine *engine)
 	engine->generation = rs_catalog_generation();
 	rs_engine_take_subscription(
 		engine, rs_subscription_load(engine->subscription_id, false, engine->context));
+	/* A claim returns whole rows, even if the subscription has a handler that takes the payload. */
+	engine->subscription->handler.input = RS_INPUT_ROW;
 }
 
 /*
@@ -295,7 +297,14 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	check_declared_level(&engine->subscription->queue);
 	count = claim(engine, PG_GETARG_INT32(1), &rows);
 	for (int i = 0; i < count; i++)
+	{
+		rs_stats_count_for(engine->subscription_id);
+		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
+		if (!engine->lane->one_transaction)
+			rs_lessee_set(engine->subscription->queue.relid, rows[i].delivery.id_text,
+						  rows[i].delivery.token);
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
+	}
 	end(&caller);
 	return (Datum) 0;
 }
@@ -441,6 +450,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
 	if (!extend(engine, rs_task_id(&engine->subscription->queue, id), token, until))
 		raise_lost(id);
+	rs_lessee_set(engine->subscription->queue.relid, id, until);
 	ForceSyncCommit();
 	end(&caller);
 	PG_RETURN_DATUM(rs_lease_text(until));

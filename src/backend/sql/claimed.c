@@ -12,6 +12,7 @@
  */
 #include "postgres.h"
 
+#include "backend/shmem/lessees.h"
 #include "backend/sql/claim.h"
 
 #include "access/xact.h"
@@ -133,6 +134,11 @@ conclude(void)
 		if (row->engine->subscription == NULL)
 			continue;
 		rs_stats_count_for(row->engine->subscription_id);
+		/* A leased row was claimed by an earlier transaction, at an unknown time. */
+		if (row->engine->lane->one_transaction)
+			rs_stats_ran(row->delivery.claimed_at);
+		else
+			rs_lessee_set(row->engine->subscription->queue.relid, row->delivery.id_text, 0);
 		rs_conclude(row);
 	}
 }

@@ -19,10 +19,12 @@
 #include "access/genam.h"
 #include "access/htup_details.h"
 #include "access/multixact.h"
+#include "access/subtrans.h"
 #include "access/table.h"
 #include "access/tableam.h"
 #include "catalog/pg_am_d.h"
 #include "catalog/pg_inherits.h"
+#include "storage/bufmgr.h"
 #include "storage/procarray.h"
 #include "utils/datum.h"
 #include "utils/lsyscache.h"
@@ -72,6 +74,9 @@ id_value(const Search *search, Relation relation, AttrNumber id)
 	return OidInputFunctionCall(input, search->task->id_text, parameter, -1);
 }
 
+/* The size of the largest table that is read without an index, in bytes. */
+#define MAX_HEAP_SIZE (8 * 1024 * 1024)
+
 /* Read the whole table, because a dead-letter table that was created with LIKE has no index. */
 static bool
 find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, ReadRow read)
@@ -86,6 +91,11 @@ find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot
 	/* Other access methods may ignore the key. */
 	if (relation->rd_rel->relam != HEAP_TABLE_AM_OID)
 		return false;
+	if (RelationGetNumberOfBlocks(relation) > MAX_HEAP_SIZE / BLCKSZ)
+	{
+		search->task->unread = RelationGetRelid(relation);
+		return false;
+	}
 	ScanKeyEntryInitialize(&key, 0, id, BTEqualStrategyNumber, InvalidOid, attribute->attcollation,
 						   get_opcode(equal), id_value(search, relation, id));
 	slot = table_slot_create(relation, NULL);
@@ -202,6 +212,17 @@ read_time(const Search *search, TupleTableSlot *slot, rs_role role)
 	return read_column(search, slot, role, &value) ? DatumGetTimestampTz(value) : 0;
 }
 
+/*
+ * Return the top-level transaction of a running (sub)transaction, or InvalidTransactionId.  Only
+ * that one is in pg_locks after a savepoint was released.
+ */
+static TransactionId
+running_transaction(TransactionId xid)
+{
+	return TransactionIdIsInProgress(xid) ? SubTransGetTopmostTransaction(xid)
+										  : InvalidTransactionId;
+}
+
 /* Return a transaction that has locked or changed the row and is in progress. */
 static TransactionId
 find_locker(HeapTupleHeader row)
@@ -213,12 +234,12 @@ find_locker(HeapTupleHeader row)
 	if ((row->t_infomask & HEAP_XMAX_INVALID) != 0)
 		return InvalidTransactionId;
 	if ((row->t_infomask & HEAP_XMAX_IS_MULTI) == 0)
-		return TransactionIdIsInProgress(xmax) ? xmax : InvalidTransactionId;
+		return running_transaction(xmax);
 	count = GetMultiXactIdMembers(xmax, &members, false, HEAP_XMAX_IS_LOCKED_ONLY(row->t_infomask));
 	for (int i = 0; i < count; i++)
 	{
 		if (TransactionIdIsInProgress(members[i].xid))
-			return members[i].xid;
+			return running_transaction(members[i].xid);
 	}
 	return InvalidTransactionId;
 }
@@ -234,7 +255,7 @@ read_task(Search *search, TupleTableSlot *slot)
 	{
 		HeapTupleHeader row = ExecFetchSlotHeapTuple(slot, false, NULL)->t_data;
 
-		task->writer = HeapTupleHeaderGetXmin(row);
+		task->writer = running_transaction(HeapTupleHeaderGetXmin(row));
 		task->locker = find_locker(row);
 	}
 	task->found = true;

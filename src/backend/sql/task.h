@@ -16,7 +16,8 @@ typedef struct RsTask
 	Datum id;
 	char *id_text;
 	bool found;
-	TransactionId writer; /* the transaction that has written it, perhaps not yet committed */
+	Oid unread;           /* a dead-letter table that is too large to search without an index */
+	TransactionId writer; /* a running transaction that has written it */
 	TransactionId locker; /* a running transaction that has locked or changed it */
 	char *group;
 	Datum series; /* the group, or the partition key */

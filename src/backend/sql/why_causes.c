@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
+#include "backend/shmem/lessees.h"
 #include "backend/sql/holder.h"
 #include "backend/sql/why.h"
 
@@ -32,8 +33,9 @@ rs_why_reads_all(Oid relid)
 static char *
 time_text(TimestampTz time)
 {
-	return OidOutputFunctionCall(F_TIMESTAMPTZ_OUT,
-								 TimestampTzGetDatum(time - time % USECS_PER_SEC));
+	if (!TIMESTAMP_NOT_FINITE(time))
+		time -= time % USECS_PER_SEC;
+	return OidOutputFunctionCall(F_TIMESTAMPTZ_OUT, TimestampTzGetDatum(time));
 }
 
 /* Return a statement that sets a column of the task. */
@@ -82,7 +84,7 @@ is_uncommitted(RsWhy *why)
 	RsHolder holder;
 
 	/* Policies cannot be checked for an uncommitted row. */
-	if (!why->sees_all || !why->task.found || !TransactionIdIsInProgress(why->task.writer) ||
+	if (!why->sees_all || !TransactionIdIsValid(why->task.writer) ||
 		!rs_find_holder(RS_LOCK_TRANSACTION, why->task.writer, &holder))
 		return false;
 	if (holder.is_own != NULL)
@@ -142,7 +144,8 @@ is_dead_letter(RsWhy *why)
 		{
 			Oid table = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE));
 
-			if (rs_why_reads_all(table) && rs_task_find_dead(why->queue, table, &why->task, &why->locked))
+			if (rs_why_reads_all(table) &&
+				rs_task_find_dead(why->queue, table, &why->task, &why->locked))
 				return answer_dead_letter(why, psprintf("table %s", rs_relation_label(table)),
 										  rs_relation_label(table));
 		}
@@ -155,6 +158,17 @@ is_gone(RsWhy *why)
 {
 	if (why->task.found && (why->sees_all || why->is_visible))
 		return false;
+	if (OidIsValid(why->task.unread))
+	{
+		char *table = rs_relation_label(why->task.unread);
+
+		return answer(why,
+					  psprintf("Task %s is not in the queue. It may be a dead letter, but %s is "
+							   "too large to search without an index. Ask again after the remedy.",
+							   why->task.id_text, table),
+					  psprintf("CREATE INDEX ON %s (%s)", table,
+							   quote_identifier(why->queue->table.column[RS_ROLE_ID])));
+	}
 	return answer(why,
 				  psprintf("There is no task %s. It has finished and was deleted, or it was "
 						   "never committed%s.",
@@ -198,6 +212,7 @@ is_running(RsWhy *why)
 {
 	char *answers[RS_MAX_ANSWERS];
 	RsHolder holder;
+	int pid;
 
 	if (rs_ask("SELECT w.pid, date_trunc('second', w.delivery_since) FROM "
 			   "ruststream.internal_workers() AS w"
@@ -207,14 +222,16 @@ is_running(RsWhy *why)
 					  psprintf("Task %s has been running in process %s since %s.",
 							   why->task.id_text, answers[0], answers[1]),
 					  NULL);
-	return TransactionIdIsValid(why->task.locker) &&
-		   rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder) &&
-		   holder.is_worker != NULL &&
-		   answer(why,
-				  psprintf("Process %s has claimed task %s together with others, and runs "
-						   "them now.",
-						   holder.pid, why->task.id_text),
-				  NULL);
+	pid = rs_lessee_worker(why->relid, why->task.id_text);
+	if (TransactionIdIsValid(why->task.locker) &&
+		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder) && holder.is_worker != NULL)
+		pid = atoi(holder.pid);
+	return pid != 0 &&
+		   answer(
+			   why,
+			   psprintf("Process %d has claimed task %s together with others, and runs them now.",
+						pid, why->task.id_text),
+			   NULL);
 }
 
 /* ------------------------------------------------------------- other tasks */
@@ -229,14 +246,29 @@ is_locked(RsWhy *why)
 		   answer_locked(why, &holder, psprintf("task %s", why->task.id_text));
 }
 
+/* Name the session that has leased the task. */
+static const char *
+lessee_text(const RsWhy *why)
+{
+	RsLessee lessee;
+	const char *role;
+
+	if (!rs_lessee_find(why->relid, why->task.id_text, why->task.locked_until, &lessee))
+		return "A worker that this server does not know";
+	role = GetUserNameFromId(lessee.role, true);
+	return psprintf("Process %d (role %s, application \"%s\"%s)", lessee.pid,
+					role != NULL ? role : "unknown", NameStr(lessee.application),
+					BackendPidGetProc(lessee.pid) == NULL ? ", now disconnected" : "");
+}
+
 static bool
 is_leased(RsWhy *why)
 {
 	return why->task.locked_until > GetCurrentTimestamp() &&
 		   answer(why,
-				  psprintf("A worker or another client has leased task %s until %s. If it is "
-						   "gone, the remedy ends the lease.",
-						   why->task.id_text, time_text(why->task.locked_until)),
+				  psprintf("%s has leased task %s until %s. If that worker is gone, the remedy "
+						   "ends the lease.",
+						   lessee_text(why), why->task.id_text, time_text(why->task.locked_until)),
 				  set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
 }
 

@@ -85,7 +85,9 @@ rs_why_is_hidden(RsWhy *why)
 {
 	char *owner;
 
-	if (why->is_visible)
+	/* Without a policy, the task is newer than the snapshot, or has just finished. */
+	if (why->is_visible ||
+		check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
 	owner = GetUserNameFromId(why->subscription->owner, false);
 	return answer(why,
@@ -177,13 +179,12 @@ rs_why_has_busy_workers(RsWhy *why)
 				why->subscription->id, NULL, answers) ||
 		atoi(answers[0]) < workers)
 		return false;
-	return answer(
-		why,
-		psprintf("All %d workers of subscription %s are busy with other tasks, one of them "
-				 "since %s.",
-				 workers, why->name, answers[1]),
-		psprintf("SELECT ruststream.alter_subscription(%s, workers => %d)",
-				 quote_literal_cstr(why->name), workers + 1));
+	return answer(why,
+				  psprintf("Subscription %s is busy with as many tasks as it may run in parallel "
+						   "(workers = %d). The oldest has been running since %s.",
+						   why->name, workers, answers[1]),
+				  psprintf("SELECT ruststream.alter_subscription(%s, workers => %d)",
+						   quote_literal_cstr(why->name), workers + 1));
 }
 
 bool
