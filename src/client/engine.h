@@ -107,6 +107,13 @@ typedef struct rs_watch
 	int64_t deadline;    /* of that handler, like sleeps_until */
 	bool timed_out;
 	bool cancels; /* the worker was interrupted */
+
+	/* The thread reports the task of a long call in ruststream_worker, where a user may cancel it.
+	 */
+	const char *task;         /* its id; NULL: there is nothing to report */
+	int64_t next_report;      /* changes with each call */
+	bool is_revoked;          /* a user has cancelled the call */
+	atomic_bool has_reported; /* the worker must write its own state again; needs no mutex */
 } rs_watch;
 
 /* The columns of ruststream_counter: one per outcome, and then these. */
@@ -220,7 +227,8 @@ extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
 extern void rs_watch_destroy(rs_watch *watch);
 extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend);
 extern void rs_watch_stop(rs_watch *watch, rs_row *row);
-extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout);
+extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout,
+							 const char *task);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
 

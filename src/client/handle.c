@@ -258,16 +258,20 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
 	int64_t timeout = worker->plan.subscription.timeout;
+	/* In a database without row locks, a report would conflict with the handler's transaction. */
+	bool reports =
+		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));
 	bool done;
 
-	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout)))
+	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout),
+						  reports ? claim->given[0]->id : NULL))
 		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
 						"no thread could be started to watch the handler");
 	worker->has_handled = session->handles = true;
 	session->guards = in_transaction(worker);
 	done = call_handler(claim, session, answer);
 	session->handles = session->guards = false;
-	(void) rs_watch_handler(&worker->watch, NULL, 0);
+	(void) rs_watch_handler(&worker->watch, NULL, 0, NULL);
 	if (!in_transaction(worker))
 		done = check_left_open(session, done);
 	RS_FAILPOINT("after_handler");
@@ -283,6 +287,9 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 		answer->undecodable = false;
 		if (!done && session->error->kind == RS_LOST)
 			return false;
+		if (worker->watch.is_revoked)
+			return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+							"the handler was cancelled by a user");
 		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
 						"the handler was cancelled after its timeout of %lld ms",
 						(long long) timeout);

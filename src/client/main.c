@@ -298,6 +298,8 @@ static const command commands[] = {
 	 run_publish, "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
 	 "status sqlite:app.db", no_options, show_status, "SELECT * FROM ruststream.status"},
+	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
+	 "why sqlite:app.db email 42", no_options, run_why, NULL},
 	{"serve", "", 0, 0, "show the subscriptions on a web page, and to monitoring",
 	 "serve postgres://shop@/shop --allow-actions", serve_options, run_serve, NULL},
 	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",

@@ -134,6 +134,7 @@ extern int work_postgres(work_thread *thread, bool only_checks);
 
 /* src/serve */
 extern int run_serve(const request *asked, ruststream *db);
+extern int run_why(const request *asked, ruststream *db);
 extern int run_top(const request *asked, ruststream *db);
 
 #endif /* RUSTSTREAM_MAIN_H */

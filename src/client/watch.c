@@ -10,6 +10,8 @@
 #include <signal.h>
 #include <time.h>
 
+#define REPORT_INTERVAL RS_SECOND
+
 /* Return false if the system has no resources for it. */
 bool
 rs_watch_init(rs_watch *watch, const ruststream *handle)
@@ -121,6 +123,40 @@ extend_lease(rs_watch *watch, rs_row *row)
 		row->announced = row->token;
 }
 
+/* Report the running task, and end its handler if a user has asked for that. */
+static void
+report_task(rs_watch *watch)
+{
+	int64_t next = watch->next_report = rs_monotonic() + REPORT_INTERVAL;
+	rs_value worker = rs_text(watch->handle->worker->id);
+	rs_arena arena = {0};
+	rs_value running = rs_text(rs_print(&arena, "running task %s", watch->task));
+	rs_value cancel = rs_text(rs_print(&arena, "cancel task %s", watch->task));
+	int64_t now = 0;
+	bool has_session = ask_time(watch, &now);
+	rs_time_text seen = watch->handle->driver->format_time(now, false);
+	bool is_revoked;
+
+	pthread_mutex_unlock(&watch->mutex);
+	is_revoked =
+		has_session &&
+		rs_query(watch->own, NULL,
+				 "UPDATE ruststream_worker SET seen_at = ?, state = ? WHERE id = ? AND state <> ?",
+				 RS_VALUES(rs_text(seen.text), running, worker, cancel)) &&
+		watch->own->found == 0 &&
+		rs_query(watch->own, NULL, "SELECT 1 FROM ruststream_worker WHERE id = ? AND state = ?",
+				 RS_VALUES(worker, cancel)) &&
+		watch->own->found > 0;
+	atomic_store(&watch->has_reported, true);
+	rs_arena_free(&arena);
+	pthread_mutex_lock(&watch->mutex);
+	if (is_revoked && watch->task != NULL && watch->next_report == next)
+	{
+		watch->is_revoked = true;
+		watch->deadline = 0;
+	}
+}
+
 /* Return the row whose lease must be extended next, or NULL. */
 static rs_row *
 next_lease(const rs_watch *watch)
@@ -159,9 +195,14 @@ watch_main(void *arg)
 		}
 		if (row != NULL && row->next_extension < until)
 			until = row->next_extension;
+		/* Keep this time after its call has ended, so that short calls need not wake the thread. */
+		if (watch->next_report > now && watch->next_report < until)
+			until = watch->next_report;
 		watch->sleeps_until = until;
 		if (row != NULL && now >= until)
 			extend_lease(watch, row);
+		else if (watch->task != NULL && !watch->timed_out && now >= watch->next_report)
+			report_task(watch);
 		else if (until == INT64_MAX)
 			pthread_cond_wait(&watch->changed, &watch->mutex);
 		else
@@ -199,7 +240,10 @@ wake_and_unlock(rs_watch *watch, int64_t time)
 	else if (time < watch->sleeps_until)
 		pthread_cond_signal(&watch->changed);
 	if (!done)
+	{
 		watch->session = NULL;
+		watch->task = NULL;
+	}
 	pthread_mutex_unlock(&watch->mutex);
 	return done;
 }
@@ -230,12 +274,18 @@ rs_watch_stop(rs_watch *watch, rs_row *row)
 
 /* Watch the handler that starts in this session; timeout may be 0.  NULL: it has ended. */
 bool
-rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout)
+rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task)
 {
 	pthread_mutex_lock(&watch->mutex);
 	watch->session = session;
 	watch->timed_out &= session == NULL;
 	watch->deadline = watch->cancels ? 0 : timeout > 0 ? rs_monotonic() + timeout : INT64_MAX;
+	watch->is_revoked &= session == NULL;
+	watch->task = task;
+	if (task != NULL)
+		watch->next_report = rs_monotonic() + REPORT_INTERVAL;
+	if (task != NULL && watch->next_report < watch->deadline)
+		return wake_and_unlock(watch, watch->next_report);
 	return wake_and_unlock(watch, session != NULL ? watch->deadline : INT64_MAX);
 }
 

@@ -203,6 +203,8 @@ observe(ruststream_worker *worker, ruststream_run how)
 		flush_counts(worker);
 		worker->next_flush = now + FLUSH_INTERVAL;
 	}
+	if (atomic_exchange(&worker->watch.has_reported, false))
+		worker->next_seen = 0;
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_seen)
 	{
 		worker->is_registered |= report(worker, say_seen);

@@ -354,7 +354,7 @@ put_hole(rendering *out, const char *hole)
 		put_partition(out);
 	else if (is_word(hole, length, "index"))
 	{
-		if (table->claim_index == NULL)
+		if (table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)
 			return end + 1;
 		put_text(out, " FORCE INDEX (");
 		put_name(out, table->claim_index);

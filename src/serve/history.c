@@ -151,8 +151,7 @@ history_add(history *all, json_t *overview, time_t now)
 	{
 		json_int_t delivered = json_integer_value(json_object_get(row, "delivered"));
 		json_int_t failed = json_integer_value(json_object_get(row, "failed"));
-		series *one = find_series(all, json_string_value(json_object_get(row, "subscription")), now,
-								  delivered, failed);
+		series *one = find_series(all, text_of(row, "subscription"), now, delivered, failed);
 
 		if (one == NULL)
 			return;

@@ -39,12 +39,22 @@ static const metric metrics[] = {
 	 "gauge",
 	 "Tasks in the queue. Counting stops at 10000.",
 	 "state",
-	 {{"ready", "ready"}, {"waiting", "waiting"}, {"in_work", "running"}, {"dead", "dead"}}},
+	 {{"ready", "ready"}, {"waiting", "waiting"}, {"running", "running"}, {"dead", "dead"}}},
 	{"ruststream_oldest_task_seconds",
 	 "gauge",
 	 "How long the oldest task has been due.",
 	 NULL,
 	 {{"oldest", NULL}}},
+	{"ruststream_waiting_seconds",
+	 "summary",
+	 "How long due tasks have waited in the last minutes.",
+	 "quantile",
+	 {{"waiting_p50", "0.5"}, {"waiting_p95", "0.95"}, {"waiting_p99", "0.99"}}},
+	{"ruststream_running_seconds",
+	 "summary",
+	 "How long the handler has run in the last minutes.",
+	 "quantile",
+	 {{"running_p50", "0.5"}, {"running_p95", "0.95"}, {"running_p99", "0.99"}}},
 	{"ruststream_workers",
 	 "gauge",
 	 "Workers that serve the subscription now.",
@@ -100,9 +110,9 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 	if (!json_is_number(value) && !json_is_boolean(value))
 		return;
 	fprintf(out, "%s%s{", one->name, strcmp(one->type, "counter") == 0 ? "_total" : "");
-	print_label(out, "subscription", json_string_value(json_object_get(row, "subscription")));
+	print_label(out, "subscription", text_of(row, "subscription"));
 	fputc(',', out);
-	print_label(out, "queue", json_string_value(json_object_get(row, "queue")));
+	print_label(out, "queue", text_of(row, "queue"));
 	if (one->label != NULL)
 	{
 		fputc(',', out);
@@ -130,6 +140,8 @@ metrics_text(const json_t *overview)
 	{
 		fprintf(out, "# TYPE %s %s\n# HELP %s %s\n", metrics[i].name, metrics[i].type,
 				metrics[i].name, metrics[i].help);
+		if (strstr(metrics[i].name, "_seconds") != NULL)
+			fprintf(out, "# UNIT %s seconds\n", metrics[i].name);
 		json_array_foreach(json_object_get(overview, "subscriptions"), row_number, row)
 		{
 			for (const sample *which = metrics[i].samples; which->key != NULL; which++)

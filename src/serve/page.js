@@ -73,18 +73,18 @@ function duration(seconds) {
 	const units = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']];
 	const [size, unit] = units.find(([least]) => seconds >= least) || [0.001, 'ms'];
 	const value = seconds / size;
-	return `${value < 10 && unit !== 'ms' ? Math.round(value * 10) / 10 : Math.round(value)} ${unit}`;
+	return `${number(value < 10 ? Number(value.toPrecision(2)) : Math.round(value))} ${unit}`;
 }
 
 function ago(text) {
-	const time = /[+Z]/.test(text) ? text : text.replace(' ', 'T') + 'Z'; // MySQL's are in UTC
+	const time = /(Z|[+-]\d\d(:\d\d)?)$/.test(text) ? text : text.replace(' ', 'T') + 'Z'; // MySQL's are in UTC
 	const seconds = Math.max(0, (Date.now() - Date.parse(time)) / 1000);
 	return h('time', {datetime: time, title: new Date(time).toLocaleString()},
 		seconds < 5 ? 'just now' : `${duration(seconds).replace(/[.,]\d/, '')} ago`);
 }
 
 /* A count that may have stopped early. */
-const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 && key !== 'in_work' ? '+' : '');
+const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 && (key === 'dead' ? row.dead : row.ready + row.waiting + row.running) >= 10000 ? '+' : '');
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const plain = name => name.replace(/^public\./, '');
@@ -109,6 +109,12 @@ function chart(row) {
 		h('path', {class: 'failed', d: bars(failed, delivered)}));
 }
 
+const hourPart = row => h('figure', {},
+	h('figcaption', {}, h('h2', {}, 'The last hour'),
+		['delivered', 'failed'].map(key => h('span', {class: 'key ' + key}, `${number(sum(row[key + '_by_minute']))} ${key}`))),
+	chart(row),
+	h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${number(most(row))} per minute`), h('span', {}, 'now')));
+
 const figure = (label, value, mark) =>
 	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : '')}, h('span', {}, label), h('b', {}, value));
 
@@ -116,7 +122,8 @@ const figures = row => [
 	figure('per second', rate(row.rate)),
 	figure('ready', count(row, 'ready')),
 	figure('waiting', count(row, 'waiting')),
-	figure('running', count(row, 'in_work')),
+	figure('running', number(row.running)),
+	figure('failed', number(row.failed)),
 	figure('dead', count(row, 'dead'), row.dead > 0 && 'bad')];
 
 const button = (label, action, name, id) => overview.allows_actions &&
@@ -131,16 +138,28 @@ const task = id => id !== null && h('button', {class: 'link', 'data-why': id, ti
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, kind(row) === 'well' ? plain(row.queue) : row.state)),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, row.state === 'running' ? `running · ${plain(row.queue)}` : row.state)),
 		chart(row), ...figures(row));
+}
+
+/* Say in one line whether something needs attention. */
+function headline(rows) {
+	const ill = rows.filter(row => !row.healthy).length, dead = rows.filter(row => row.dead > 0).length;
+	const idle = rows.filter(row => kind(row) === 'idle').length;
+	return ill ? `${some(ill, 'subscription', 'subscriptions')} cannot deliver` :
+		dead ? `${some(dead, 'subscription has', 'subscriptions have')} dead letters` :
+		idle ? `${some(idle, 'subscription is', 'subscriptions are')} not running` : 'All is well';
 }
 
 function overviewPage() {
 	const rows = overview.subscriptions;
 	const shown = rows.filter(row => (row.subscription + ' ' + row.queue).toLowerCase().includes(filter.toLowerCase()));
+	const total = key => rows[0][key].map((_, i) => sum(rows.map(row => row[key][i])));
 	if (rows.length === 0)
 		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There is no subscription that you may see.'));
 	return h('main', {'data-key': 'all'},
+		h('header', {}, h('h1', {}, headline(rows))),
+		hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')}),
 		rows.length > 8 && h('input', {type: 'search', placeholder: `Find among ${rows.length} subscriptions`, 'aria-label': 'Find a subscription', 'data-key': 'filter'}),
 		h('div', {class: 'rows', 'data-key': 'rows'}, shown.map(subscriptionRow)));
 }
@@ -162,7 +181,7 @@ function deadLetter(one, name) {
 				h('span', {class: 'facts'}, `task ${one.id}`, one.at && ' · ', one.at && ago(one.at), from && ` · from ${plain(from)}`,
 					one.attempt !== null && ` · attempt ${one.attempt}`, one.sqlstate && ` · ${one.sqlstate}`)),
 			h('pre', {}, one.payload === null ? 'no payload' : one.payload)),
-		button('Retry', 'retry', name, one.id));
+		button('Redrive', 'redrive', name, one.id));
 }
 
 function deadLetters(row, more, name) {
@@ -170,7 +189,7 @@ function deadLetters(row, more, name) {
 	return section('Dead letters',
 		letters ? h('ul', {}, letters.map(one => deadLetter(one, name))) : h('p', {}, more.letters.error),
 		letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are the newest of ${count(row, 'dead')}.`),
-		letters && letters.length > 1 && button('Retry all', 'retry', name));
+		letters && letters.length > 1 && button('Redrive all', 'redrive', name));
 }
 
 /* In the order in which one wonders about them; any others follow. */
@@ -181,7 +200,7 @@ const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.leng
 function setting([name, value]) {
 	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait'];
 	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
-	return [h('dt', {}, name), h('dd', {}, text)];
+	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }
 
 function schedule(one, name) {
@@ -198,7 +217,23 @@ function whyPart(name) {
 			h('button', {}, 'Ask')),
 		why && why.name === name && h('div', {class: 'answer', role: 'status'},
 			h('p', {}, why.error || why.explanation),
-			why.remedy && h('pre', {}, why.remedy)));
+			why.remedy && h('pre', {}, why.remedy),
+			why.cause === 'not_due' && button('Retry now', 'retry', name, why.id)));
+}
+
+function timesPart(row) {
+	const kinds = ['waiting', 'running'].filter(key => row[key + '_p50']);
+	return kinds.length > 0 && section('Times of the last minutes', h('table', {},
+		h('tr', {}, ['', 'median', '95 %', '99 %'].map(text => h('th', {}, text))),
+		kinds.map(key => h('tr', {}, h('th', {}, key), [50, 95, 99].map(p => h('td', {}, duration(row[`${key}_p${p}`])))))));
+}
+
+function runningTask(one, name) {
+	const facts = [one.seconds && duration(one.seconds), one.attempt && `attempt ${one.attempt}`, one.pid && `process ${one.pid}`,
+		one.worker && `worker ${one.worker}`];
+	return h('li', {class: 'line', 'data-key': one.id},
+		h('p', {}, task(one.id), h('span', {class: 'facts'}, facts.filter(Boolean).map(fact => ` · ${fact}`))),
+		one.can_cancel && one.id !== null && button('Cancel', 'cancel', name, one.id));
 }
 
 function subscriptionPage(name) {
@@ -208,25 +243,32 @@ function subscriptionPage(name) {
 	const more = detail && detail.name === name ? detail : null;
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
-	return h('main', {'data-key': name, class: 'one'},
+	return h('main', {'data-key': name},
 		h('header', {}, h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state.split(':')[0]),
-			h('div', {class: 'actions'}, kind(row) === 'idle' && row.state !== 'no worker' ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
+			h('div', {class: 'actions'}, /^(paused|copied|rows set aside)/.test(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.state.includes(':') && h('p', {class: 'notice ' + kind(row)}, row.state),
 		h('div', {class: 'figures'}, figures(row), figure('oldest', row.oldest === null ? '–' : duration(row.oldest))),
-		h('figure', {}, chart(row), h('figcaption', {class: 'facts'}, lastHour(row))),
-		more && more.schedule && schedule(more.schedule, name),
-		more && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => h('li', {class: 'line'},
-			h('p', {}, task(one.id), one.seconds && ` · ${duration(one.seconds)}`, ` · attempt ${one.attempt}`, one.pid && ` · process ${one.pid}`),
-			one.pid && button('Cancel', 'cancel', name, one.id))))),
-		more && more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
-		more && row.dead > 0 && deadLetters(row, more, name),
-		more && overview.server.startsWith('PostgreSQL') && whyPart(name),
-		more && section('Settings', h('dl', {}, settings.map(setting))));
+		hourPart(row),
+		more && h('div', {class: 'columns', 'data-key': 'columns'},
+			h('div', {},
+				more.schedule && schedule(more.schedule, name),
+				whyPart(name),
+				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
+				row.dead > 0 && deadLetters(row, more, name),
+				// This list comes last, because its length changes all the time.
+				more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
+			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(setting))))));
 }
 
 /* ---------------------------------------------------------------- updates */
 
-const chosen = () => decodeURIComponent(location.hash.slice(1));
+function chosen() {
+	try {
+		return decodeURIComponent(location.hash.slice(1));
+	} catch {
+		return location.hash.slice(1);
+	}
+}
 
 function show() {
 	const name = chosen();
@@ -245,7 +287,7 @@ async function ask(question, parameters, method = 'GET') {
 	const response = await fetch(`api/${question}?${new URLSearchParams(parameters)}`, {method, headers: {'X-Ruststream': 'page'}});
 	const answer = await response.json();
 	if (answer.error)
-		throw Object.assign(new Error(answer.error + (answer.hint ? ` ${answer.hint}` : '')), {known: true});
+		throw Object.assign(new Error(answer.error + (answer.hint ? `. ${answer.hint}` : '')), {known: true});
 	return answer;
 }
 
@@ -255,6 +297,8 @@ async function refresh() {
 		const [all, one, letters] = await Promise.all([ask('overview', {}), name && ask('subscription', {name}).catch(() => null),
 			name && ask('dead_letters', {name}).catch(error => ({error: error.message}))]);
 		overview = all;
+		if (why && why.name === name)
+			await explain(name, why.id);
 		detail = one && Object.assign(one, {name, letters});
 		if (offline)
 			trouble = null;
@@ -275,14 +319,19 @@ async function loop() {
 	timer = setTimeout(loop, REFRESH);
 }
 
+async function explain(name, id) {
+	const row = overview.subscriptions.find(other => other.subscription === name);
+	const answer = row && await ask('why', {name: row.queue, id}).catch(error => ({error: error.message}));
+	if (why.name === name && why.id === id)
+		why = {...answer, name, id};
+}
+
 async function askWhy(name, id) {
-	try {
-		why = Object.assign(await ask('why', {name, id}), {name});
-	} catch (error) {
-		why = {name, error: error.message};
-	}
+	why = {name, id};
+	document.querySelector('input[name=id]').value = id;
+	await explain(name, id);
 	show();
-	document.querySelector('.answer').scrollIntoView({block: 'nearest'});
+	document.querySelector('.answer')?.scrollIntoView({block: 'nearest'});
 }
 
 async function act(button) {

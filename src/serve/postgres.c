@@ -13,6 +13,7 @@
 
 #include "serve_postgres_dead_letters.h"
 #include "serve_postgres_overview.h"
+#include "serve_postgres_retry.h"
 #include "serve_postgres_subscription.h"
 
 #include <libpq-fe.h>
@@ -30,27 +31,22 @@ typedef struct postgres
 } postgres;
 
 /* Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id. */
-static const struct
-{
-	const char *name;
-	bool is_action;
-	const char *sql;
-} questions[] = {
-	{"overview", false, rs_serve_postgres_overview},
-	{"subscription", false, rs_serve_postgres_subscription},
-	{"dead_letters", false, rs_serve_postgres_dead_letters},
-	{"why", false,
-	 "SELECT to_jsonb(w) FROM ruststream.subscriptions AS s"
-	 " CROSS JOIN LATERAL ruststream.why(s.queue, $2) AS w WHERE s.name = $1"},
-	{"pause", true, "SELECT '{}'::jsonb FROM ruststream.pause($1)"},
-	{"resume", true, "SELECT '{}'::jsonb FROM ruststream.resume($1)"},
-	{"run", true, "SELECT '{}'::jsonb FROM ruststream.run_now($1)"},
-	{"cancel", true,
-	 "SELECT jsonb_build_object('cancelled', ruststream.cancel(s.queue, $2))"
-	 " FROM ruststream.subscriptions AS s WHERE s.name = $1"},
-	{"retry", true,
-	 "SELECT jsonb_build_object('moved', ruststream.redrive(s.dead_letter, NULL, s.name, $2))"
-	 " FROM ruststream.subscriptions AS s WHERE s.name = $1"},
+static const char *const statements[QUESTION_COUNT] = {
+	[ASK_OVERVIEW] = rs_serve_postgres_overview,
+	[ASK_SUBSCRIPTION] = rs_serve_postgres_subscription,
+	[ASK_DEAD_LETTERS] = rs_serve_postgres_dead_letters,
+	/* $1 is a queue here.  The user's search_path finds it, so all other names are qualified. */
+	[ASK_WHY] =
+		"SELECT pg_catalog.to_jsonb(w) FROM ruststream.why($1::pg_catalog.regclass, $2) AS w",
+	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
+	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
+	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",
+	[DO_CANCEL] = "SELECT jsonb_build_object('cancelled', ruststream.cancel(s.queue, $2))"
+				  " FROM ruststream.subscriptions AS s WHERE s.name = $1",
+	[DO_RETRY] = rs_serve_postgres_retry,
+	[DO_REDRIVE] =
+		"SELECT jsonb_build_object('moved', ruststream.redrive(s.dead_letter, NULL, s.name, $2))"
+		" FROM ruststream.subscriptions AS s WHERE s.name = $1",
 };
 
 /* Execute a statement.  Return false if it fails; the connection has the error. */
@@ -73,8 +69,8 @@ error_of(const postgres *me, const PGresult *result)
 		result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_PRIMARY) : NULL;
 	const char *hint = result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_HINT) : NULL;
 
-	/* A schema, table or function does not exist. */
-	if (hint == NULL && state != NULL &&
+	/* Our schema, or one of its views or functions, does not exist. */
+	if (hint == NULL && state != NULL && message != NULL && strstr(message, "ruststream") != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
 		hint = "Install ruststream 0.2 or later in this database.";
 	return source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);
@@ -106,26 +102,28 @@ begin(const postgres *me, bool is_action)
 }
 
 static json_t *
-ask(source *base, const char *question, bool is_action, const char *name, const char *id)
+ask(source *base, question asked, const char *name, const char *id)
 {
 	const postgres *me = (const postgres *) base;
 	const Oid types[] = {TEXTOID, TEXTOID};
 	const char *const values[] = {name, id};
 	PGresult *result;
 	json_t *answer;
-	size_t i = 0;
 
-	while (strcmp(questions[i].name, question) != 0 || questions[i].is_action != is_action)
-	{
-		if (++i == sizeof(questions) / sizeof(questions[0]))
-			return NULL;
-	}
-	if (!begin(me, is_action) || !run(me, "SET LOCAL search_path = pg_catalog, pg_temp") ||
+	if (!begin(me, asked >= DO_PAUSE) ||
+		(asked != ASK_WHY && !run(me, "SET LOCAL search_path = pg_catalog, pg_temp")) ||
 		!run(me, "SET LOCAL statement_timeout = '10s'"))
 		return error_of(me, NULL);
-	result = PQexecParams(me->connection, questions[i].sql, 2, types, values, NULL, NULL, 0);
+	result = PQexecParams(me->connection, statements[asked], 2, types, values, NULL, NULL, 0);
 	answer = answer_of(me, result, name);
 	PQclear(result);
+	/* The table's triggers may need the role's search_path. */
+	if (text_of(answer, "execute") != NULL &&
+		!(run(me, "SET LOCAL search_path TO DEFAULT") && run(me, text_of(answer, "execute"))))
+	{
+		json_decref(answer);
+		answer = error_of(me, NULL);
+	}
 	if (!run(me, "COMMIT"))
 	{
 		json_decref(answer);

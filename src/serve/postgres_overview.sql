@@ -3,7 +3,13 @@ SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
 	'subscriptions', coalesce(
-		jsonb_agg(to_jsonb(c) || to_jsonb(s) || jsonb_build_object('oldest', extract(epoch FROM s.oldest))
+		jsonb_agg(to_jsonb(c) || to_jsonb(s) || jsonb_build_object('oldest', extract(epoch FROM s.oldest),
+			'waiting_p50', extract(epoch FROM c.waiting_p50),
+			'waiting_p95', extract(epoch FROM c.waiting_p95),
+			'waiting_p99', extract(epoch FROM c.waiting_p99),
+			'running_p50', extract(epoch FROM c.running_p50),
+			'running_p95', extract(epoch FROM c.running_p95),
+			'running_p99', extract(epoch FROM c.running_p99))
 			ORDER BY s.subscription),
 		'[]'))
 FROM ruststream.status AS s

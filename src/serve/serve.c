@@ -12,7 +12,7 @@
  *	 let its own name lead here, and read the answers (DNS rebinding).
  * - An action needs a header that browsers let no other site send.
  * - The page may only run the program's own script, which never makes markup of data, and may not
- *be shown inside another page.
+ *	 be shown inside another page.
  *
  *-------------------------------------------------------------------------
  */
@@ -179,25 +179,35 @@ send_json(struct MHD_Connection *connection, unsigned int status, json_t *answer
 	return send_text(connection, status, "application/json", text);
 }
 
-static json_t *
-ask(const server *me, struct MHD_Connection *connection, const char *question, bool is_action)
-{
-	if (strcmp(question, "overview") != 0)
-		return me->source->ask(
-			me->source, question, is_action,
-			MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "name"),
-			MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "id"));
-	return source_overview(me->source, me->history);
-}
-
 static enum MHD_Result
-answer_question(const server *me, struct MHD_Connection *connection, const char *question,
+answer_question(const server *me, struct MHD_Connection *connection, const char *word,
 				bool is_action)
 {
-	json_t *answer = ask(me, connection, question, is_action);
+	static const char *const words[QUESTION_COUNT] = {[ASK_OVERVIEW] = "overview",
+													  [ASK_SUBSCRIPTION] = "subscription",
+													  [ASK_DEAD_LETTERS] = "dead_letters",
+													  [ASK_WHY] = "why",
+													  [DO_PAUSE] = "pause",
+													  [DO_RESUME] = "resume",
+													  [DO_RUN] = "run",
+													  [DO_CANCEL] = "cancel",
+													  [DO_RETRY] = "retry",
+													  [DO_REDRIVE] = "redrive"};
+	const char *name = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "name");
+	const char *id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "id");
+	question asked = ASK_OVERVIEW;
+	json_t *answer;
 
-	if (answer == NULL)
+	while (asked < QUESTION_COUNT && strcmp(words[asked], word) != 0)
+		asked++;
+	if (asked == QUESTION_COUNT || (asked >= DO_PAUSE) != is_action)
 		return send_json(connection, MHD_HTTP_NOT_FOUND, source_error("no such question", NULL));
+	if ((name == NULL && asked != ASK_OVERVIEW) ||
+		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
+		return send_json(connection, MHD_HTTP_BAD_REQUEST,
+						 source_error("the name or the id is missing", NULL));
+	answer = asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
+								   : me->source->ask(me->source, asked, name, id);
 	if (json_object_get(answer, "error") != NULL)
 		return send_json(connection, MHD_HTTP_CONFLICT, answer);
 	json_object_set_new(answer, "allows_actions", json_boolean(me->allows_actions));
@@ -292,17 +302,18 @@ static void
 run(const server *me, struct MHD_Daemon *web)
 {
 	const struct sigaction action = {.sa_handler = stop};
-	time_t next_sample = 0;
+	time_t sampled = 0;
 
 	(void) sigaction(SIGTERM, &action, NULL);
 	(void) sigaction(SIGINT, &action, NULL);
 	(void) signal(SIGPIPE, SIG_IGN);
 	while (!is_stopped)
 	{
-		if (time(NULL) >= next_sample)
+		/* The clock may also have been set back. */
+		if (time(NULL) / SAMPLE_SECONDS != sampled)
 		{
 			json_decref(source_overview(me->source, me->history));
-			next_sample = time(NULL) + SAMPLE_SECONDS;
+			sampled = time(NULL) / SAMPLE_SECONDS;
 		}
 		(void) MHD_run_wait(web, 1000);
 	}

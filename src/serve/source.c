@@ -9,9 +9,36 @@
 
 #include <string.h>
 
-/* Open a source that may not be able to answer. */
-static source *
-open_engine(const request *asked)
+const char *
+text_of(const json_t *row, const char *name)
+{
+	return json_string_value(json_object_get(row, name));
+}
+
+json_t *
+first_row(const json_t *rows)
+{
+	return json_array_get(rows, 0);
+}
+
+bool
+is_equal(const char *a, const char *b)
+{
+	return a != NULL && b != NULL && strcmp(a, b) == 0;
+}
+
+json_t *
+find_member(const json_t *rows, const char *name, const char *value)
+{
+	size_t i = 0;
+
+	while (i < json_array_size(rows) && !is_equal(text_of(json_array_get(rows, i), name), value))
+		i++;
+	return json_array_get(rows, i);
+}
+
+source *
+source_connect(const request *asked)
 {
 #ifdef RS_WITH_POSTGRES
 	if (strncmp(asked->url, "postgres://", 11) == 0 ||
@@ -21,18 +48,26 @@ open_engine(const request *asked)
 	return source_open_tables(asked);
 }
 
+bool
+source_report(const request *asked, const json_t *answer, int code)
+{
+	const char *error = text_of(answer, "error");
+	const char *hint = text_of(answer, "hint");
+
+	if (error != NULL)
+		(void) fail_with(asked, code, "%s%s%s", error, hint != NULL ? ". " : "",
+						 hint != NULL ? hint : "");
+	return error != NULL;
+}
+
 source *
 source_open(const request *asked)
 {
-	source *result = open_engine(asked);
-	json_t *overview = result != NULL ? result->ask(result, "overview", false, NULL, NULL) : NULL;
-	const char *error = json_string_value(json_object_get(overview, "error"));
-	const char *hint = json_string_value(json_object_get(overview, "hint"));
+	source *result = source_connect(asked);
+	json_t *overview = result != NULL ? result->ask(result, ASK_OVERVIEW, NULL, NULL) : NULL;
 
-	if (error != NULL)
+	if (result != NULL && source_report(asked, overview, EXIT_NO_DATABASE))
 	{
-		(void) fail_with(asked, EXIT_NO_DATABASE, "%s%s%s", error, hint != NULL ? ". " : "",
-						 hint != NULL ? hint : "");
 		result->close(result);
 		result = NULL;
 	}
@@ -67,13 +102,13 @@ is_healthy(const char *state)
 json_t *
 source_overview(source *from, history *all)
 {
-	json_t *overview = from->ask(from, "overview", false, NULL, NULL);
+	json_t *overview = from->ask(from, ASK_OVERVIEW, NULL, NULL);
 	size_t i;
 	json_t *row;
 
 	json_array_foreach(json_object_get(overview, "subscriptions"), i, row)
 	{
-		const char *state = json_string_value(json_object_get(row, "state"));
+		const char *state = text_of(row, "state");
 
 		json_object_set_new(row, "healthy", json_boolean(is_healthy(state)));
 	}

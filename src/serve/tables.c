@@ -3,86 +3,16 @@
  * tables.c
  *	  Answers from SQLite, MySQL and MariaDB, for "ruststream serve" and "ruststream top".
  *
- * The library reads and changes its tables.  What a page needs beyond that is asked by the queries
- * below, which all these engines understand.  Nothing there can cancel a handler, because it runs
- * in a worker that may be on another machine.
+ * The library reads and changes its tables.  The queries below, which all these engines understand,
+ * provide the remaining facts.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
-#include "serve/serve.h"
-#include "core/template.h"
+#include "serve/tables.h"
 
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-
-typedef struct tables
-{
-	source base;
-	ruststream *db;
-} tables;
-
-/* ---------------------------------------------------------------- rows as JSON */
-
-static json_t *
-value_json(const rs_value *value)
-{
-	json_t *text;
-
-	switch (value->kind)
-	{
-		case RS_INTEGER:
-			return json_integer(value->integer);
-		case RS_REAL:
-			return json_real(value->real);
-		case RS_NULL:
-			return json_null();
-		default:
-			text = json_stringn(value->text, value->length);
-			return text != NULL ? text : json_sprintf("(%zu bytes)", value->length);
-	}
-}
-
-/* Return a row as an object.  The names of its columns are separated by commas. */
-static json_t *
-row_json(const char *names, const rs_value *columns)
-{
-	json_t *row = json_object();
-
-	while (*names != '\0')
-	{
-		char key[32];
-		int length = (int) strcspn(names, ",");
-
-		(void) snprintf(key, sizeof(key), "%.*s", length, names);
-		json_object_set_new(row, key, value_json(columns++));
-		names += length + (names[length] != '\0');
-	}
-	return row;
-}
-
-/* Execute a query whose columns have these names.  Return its rows, or NULL if it has failed. */
-static json_t *
-query(const tables *me, const char *names, const char *text, const rs_value *values, int count)
-{
-	rs_arena arena = {0};
-	rs_rows rows = {.arena = &arena};
-	json_t *result = rs_query(me->db->session, &rows, text, values, count) ? json_array() : NULL;
-
-	for (int i = 0; result != NULL && i < rows.count; i++)
-		json_array_append_new(result, row_json(names, rows.row[i]));
-	rs_arena_free(&arena);
-	return result;
-}
-
-static json_t *
-error_answer(const tables *me)
-{
-	const char *hint = ruststream_hint(me->db);
-
-	return source_error(ruststream_message(me->db), hint[0] != '\0' ? hint : NULL);
-}
+#include <unistd.h>
 
 /* ------------------------------------------------------------------- overview */
 
@@ -90,14 +20,11 @@ error_answer(const tables *me)
 static json_t *
 seconds_since(const tables *me, const char *text)
 {
-	rs_session *session = me->db->session;
 	int64_t time;
-	int64_t now;
 
-	if (text == NULL || !rs_time_parse(text, strlen(text), &time) ||
-		!session->driver->now(session, &now))
+	if (text == NULL || !rs_time_parse(text, strlen(text), &time))
 		return json_null();
-	return json_real((double) (now - time) / 1000000);
+	return json_real((double) (me->now - time) / RS_SECOND);
 }
 
 static json_t *
@@ -114,7 +41,7 @@ add_status(void *arg, const ruststream_status *row)
 					   "subscription", row->subscription, "queue", row->queue, "state", row->state,
 					   "workers", (json_int_t) row->workers, "workers_wanted",
 					   (json_int_t) row->workers_wanted, "ready", (json_int_t) row->ready,
-					   "waiting", (json_int_t) row->waiting, "in_work", count_json(row->in_work),
+					   "waiting", (json_int_t) row->waiting, "running", count_json(row->in_work),
 					   "dead", count_json(row->dead), "capped", row->capped, "since", row->oldest,
 					   "delivered", (json_int_t) row->delivered, "failed", (json_int_t) row->failed,
 					   "last_error", row->last_error));
@@ -126,36 +53,25 @@ static json_t *
 answer_overview(tables *me)
 {
 	json_t *rows = json_array();
-	json_t *counters;
-	json_t *row;
-	json_t *counter;
-	size_t i;
-	size_t j;
-
-	if (ruststream_look(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
-	{
-		json_decref(rows);
-		return error_answer(me);
-	}
-	counters = query(me, COUNTERS,
+	const json_t *counters =
+		tables_query(me, COUNTERS,
 					 "SELECT subscription, acked, retried, `delayed`, discarded, "
 					 "dead_lettered, lease_lost, transient FROM ruststream_counter",
-					 NULL, 0);
+					 NULL, NULL);
+	json_t *row;
+	size_t i;
+
+	if (ruststream_look(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
+		(void) tables_fail(me);
 	json_array_foreach(rows, i, row)
 	{
-		const char *name = json_string_value(json_object_get(row, "subscription"));
-
-		json_object_set_new(row, "oldest",
-							seconds_since(me, json_string_value(json_object_get(row, "since"))));
-		json_array_foreach(counters, j, counter)
-		{
-			if (strcmp(json_string_value(json_object_get(counter, "subscription")), name) == 0)
-				json_object_update(row, counter);
-		}
+		json_object_set_new(row, "oldest", seconds_since(me, text_of(row, "since")));
+		json_object_update(row,
+						   find_member(counters, "subscription", text_of(row, "subscription")));
 	}
-	json_decref(counters);
 	return json_pack("{s:s, s:s, s:o}", "database", me->db->url.database, "server",
-					 rs_dialect_word(me->db->url.dialect), "subscriptions", rows);
+					 me->db->driver->dialect == RS_DIALECT_SQLITE ? "SQLite" : "MySQL or MariaDB",
+					 "subscriptions", rows);
 }
 
 /* --------------------------------------------------------------- a subscription */
@@ -173,160 +89,224 @@ static const char settings_query[] =
 	"ruststream_subscription WHERE name = ?";
 
 static const char failures_query[] =
-	"SELECT COUNT(*), MAX(at), MAX(id), `sqlstate`, message, MAX(hint) FROM ruststream_failure "
-	"WHERE subscription = ? GROUP BY `sqlstate`, message ORDER BY MAX(number) DESC";
+	"SELECT 0, at, id, `sqlstate`, message, hint FROM ruststream_failure "
+	"WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
 
-/* The tasks that are leased now, and the dead letters.  Inner limits bound the time. */
-#define TASK_COLUMNS                                                                               \
-	"{id}, [attempt:{attempt}][!attempt:NULL], [payload:{payload}][!payload:NULL], "               \
-	"[headers:{headers}][!headers:NULL]"
-#define OF_QUEUE(condition)                                                                        \
-	"SELECT " TASK_COLUMNS " FROM (SELECT * FROM {table} WHERE " condition                         \
-	"[processed_at: AND {processed_at} IS NULL] LIMIT 10000) AS found ORDER BY {id} DESC LIMIT 50"
+/* The id is text, because JavaScript rounds large numbers.  The inner limit bounds the time. */
+#define TASK "id,attempt,payload,headers"
+#define TASKS(from)                                                                                \
+	"SELECT CAST({id} AS CHAR), [attempt:{attempt}][!attempt:NULL],"                               \
+	" [payload:SUBSTR({payload}, 1, 20000)][!payload:NULL], [headers:{headers}][!headers:NULL]"    \
+	" FROM (SELECT * FROM " from " LIMIT 10000) AS found ORDER BY {id} DESC LIMIT 50"
+#define UNFINISHED "[processed_at: AND {processed_at} IS NULL]"
 
-static const char *const running_template[] = {
-	OF_QUEUE("{locked_until} > :now[group: AND {group} = :group]"), NULL};
-static const char *const dead_group_template[] = {OF_QUEUE("{group} = :dead_group"), NULL};
-static const char *const dead_table_template[] = {
-	"SELECT " TASK_COLUMNS " FROM {dest} ORDER BY {id} DESC LIMIT 50", NULL};
+/* Leases may have no index, so look for them at the front of the queue. */
+static const char leased_template[] =
+	"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {locked_until} FROM {table}{index}"
+	" WHERE TRUE[group: AND {group} = :group]" UNFINISHED
+	" ORDER BY[priority: {priority},][retry_after: {retry_after},] {id} LIMIT 10000) AS front"
+	" WHERE {locked_until} > :now LIMIT 50";
 
-/*
- * Execute a template about the tasks of a subscription.  Returns its rows.  A table of dead letters
- * may lack columns of the queue.
- */
-static json_t *
-find_tasks(const tables *me, rs_plan *plan, const char *const *template)
+/* Return true if two messages differ only in numbers. */
+static bool
+is_same_error(const char *a, const char *b)
 {
-	rs_table table = plan->table;
-	char text[4096];
-	rs_binding with = rs_binding_of(me->db->session, plan);
-	rs_value bound[RS_MAX_PARAMETERS];
-	rs_statement statement;
-
-	for (int role = 0; role < RS_ROLE_COUNT && template == dead_table_template; role++)
+	for (;; a++, b++)
 	{
-		bool is_there = false;
-
-		for (int i = 0; i < plan->destination.column_count && table.column[role] != NULL; i++)
-			is_there |= strcmp(plan->destination.columns[i], table.column[role]) == 0;
-		if (!is_there)
-			table.column[role] = NULL;
+		a += strspn(a, "0123456789");
+		b += strspn(b, "0123456789");
+		if (*a != *b || *a == '\0')
+			return *a == *b;
 	}
-	statement = rs_template_render(me->db->url.dialect, &table, &plan->destination, template, text,
-								   sizeof(text));
-	if (statement.length >= sizeof(text) || !rs_bind_now(&with))
-		return NULL;
-	for (int i = 0; i < statement.parameter_count; i++)
-		bound[i] = with.value[statement.parameters[i]];
-	return query(me, "id,attempt,payload,headers", text, bound, statement.parameter_count);
 }
 
-/* Load a subscription with its table.  Return false if it cannot work; the handle has the error. */
-static bool
-bind(tables *me, const char *name, rs_plan *plan)
+/* Return the newest failure of each error, with their number. */
+static json_t *
+group_failures(const json_t *failures)
 {
-	return name != NULL && rs_load_subscription(me->db->session, plan, name) &&
-		   rs_bind_subscription(me->db->session, plan);
+	json_t *groups = json_array();
+	json_t *failure;
+	size_t i;
+
+	json_array_foreach(failures, i, failure)
+	{
+		json_t *count;
+		size_t j = 0;
+
+		while (j < json_array_size(groups) &&
+			   !is_same_error(text_of(json_array_get(groups, j), "message"),
+							  text_of(failure, "message")))
+			j++;
+		if (j == json_array_size(groups))
+			json_array_append(groups, failure);
+		count = json_object_get(json_array_get(groups, j), "count");
+		json_integer_set(count, json_integer_value(count) + 1);
+	}
+	return groups;
+}
+
+/* Return the tasks that workers have reported, which can be cancelled, and the other leased ones.
+ */
+static json_t *
+find_running(tables *me, const char *name)
+{
+	json_t *running = json_array();
+	const json_t *rows;
+	json_t *row;
+	const rs_plan *plan = tables_subscription(me, name);
+	size_t i;
+
+	if (plan == NULL)
+		return running;
+	rows = tables_workers(me, plan->subscription.queue);
+	json_array_foreach(rows, i, row)
+	{
+		json_object_set_new(row, "can_cancel", json_true());
+		if (text_of(row, "id") != NULL && is_equal(text_of(row, "subscription"), name))
+			json_array_append(running, row);
+	}
+	rows = rs_table_form(&plan->table) == RS_FORM_LEASE
+			   ? tables_find(me, plan, "id", leased_template, NULL)
+			   : NULL;
+	json_array_foreach(rows, i, row)
+	{
+		if (find_member(running, "id", text_of(row, "id")) == NULL)
+			json_array_append(running, row);
+	}
+	return running;
 }
 
 static json_t *
 answer_subscription(tables *me, const char *name)
 {
-	rs_plan plan = {0};
-	rs_value value = rs_text(name);
-	json_t *settings = query(me, SETTINGS, settings_query, &value, 1);
-	json_t *failures = query(me, "count,at,id,sqlstate,message,hint", failures_query, &value, 1);
-	json_t *running = NULL;
-	json_t *answer;
+	json_t *settings = first_row(tables_query(me, SETTINGS, settings_query, name, NULL));
+	const json_t *failures =
+		tables_query(me, "count,at,id,sqlstate,message,hint", failures_query, name, NULL);
 
-	if (json_array_size(settings) == 0)
-		answer = source_error("there is no such subscription", NULL);
-	else
-	{
-		if (bind(me, name, &plan) && plan.table.column[RS_ROLE_LOCKED_UNTIL] != NULL)
-			running = find_tasks(me, &plan, running_template);
-		answer = json_pack("{s:O, s:O?, s:o}", "settings", json_array_get(settings, 0), "failures",
-						   failures, "running", running != NULL ? running : json_array());
-	}
-	json_decref(settings);
-	json_decref(failures);
-	rs_arena_free(&plan.arena);
-	return answer;
-}
-
-/* Add what a dead letter's headers say about it. */
-static void
-add_origin(json_t *letter)
-{
-	json_t *headers = json_loads(json_string_value(json_object_get(letter, "headers")), 0, NULL);
-
-	json_object_set(letter, "reason", json_object_get(headers, "ruststream-reason"));
-	json_object_set(letter, "sqlstate", json_object_get(headers, "ruststream-sqlstate"));
-	json_object_set(letter, "at", json_object_get(headers, "ruststream-dead-lettered-at"));
-	json_object_set_new(letter, "headers", headers != NULL ? headers : json_null());
+	if (settings == NULL)
+		return source_error("there is no such subscription", NULL);
+	return json_pack("{s:O, s:o, s:o}", "settings", settings, "failures", group_failures(failures),
+					 "running", find_running(me, name));
 }
 
 static json_t *
 answer_dead_letters(tables *me, const char *name)
 {
-	rs_plan plan = {0};
-	json_t *letters = NULL;
-	json_t *letter;
-	size_t i;
+	const rs_plan *plan = tables_subscription(me, name);
+	json_t *letters;
 
-	if (bind(me, name, &plan))
-		letters = plan.subscription.dead_letter == NULL
-					  ? json_array()
-					  : find_tasks(me, &plan,
-								   plan.policy.dead_letter_is_table ? dead_table_template
-																	: dead_group_template);
-	json_array_foreach(letters, i, letter) add_origin(letter);
-	rs_arena_free(&plan.arena);
-	return letters != NULL ? json_pack("{s:o}", "dead_letters", letters) : error_answer(me);
+	if (plan == NULL)
+		return tables_fail(me);
+	if (plan->subscription.dead_letter == NULL)
+		return json_pack("{s:[]}", "dead_letters");
+	if (plan->policy.dead_letter_is_table)
+	{
+		rs_plan dead = tables_dead_plan(plan);
+
+		letters = tables_find(me, &dead, TASK, TASKS("{dest}"), NULL);
+	}
+	else
+		letters = tables_find(me, plan, TASK,
+							  TASKS("{table} WHERE {group} = :dead_group" UNFINISHED), NULL);
+	for (size_t i = 0; i < json_array_size(letters); i++)
+		tables_add_origin(json_array_get(letters, i));
+	return json_pack("{s:O}", "dead_letters", letters);
+}
+
+/* -------------------------------------------------------------------- actions */
+
+static json_t *
+result_of(tables *me, ruststream_code code)
+{
+	return code == RUSTSTREAM_OK ? json_object() : tables_fail(me);
+}
+
+/* The worker finds the request when it reports its task again. */
+static json_t *
+cancel(tables *me, const char *name, const char *id)
+{
+	(void) tables_query(me, "",
+						"UPDATE ruststream_worker SET state = REPLACE(state, 'running task ', "
+						"'cancel task ') WHERE subscription = ? AND state = ?",
+						name, rs_print(&me->arena, "running task %s", id));
+	return json_object();
+}
+
+static json_t *
+retry(tables *me, const char *name, const char *id)
+{
+	const rs_plan *plan = tables_subscription(me, name);
+
+	if (plan == NULL)
+		return tables_fail(me);
+	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
+		(void) tables_find(
+			me, plan, "",
+			"UPDATE {table} SET {retry_after} = :now WHERE {id} = :id AND {retry_after} > :now",
+			id);
+	return json_object();
 }
 
 /* ------------------------------------------------------------------- the source */
 
 static json_t *
-ask(source *base, const char *question, bool is_action, const char *name, const char *id)
+answer(tables *me, question asked, const char *name, const char *id)
+{
+	switch (asked)
+	{
+		case ASK_OVERVIEW:
+			return answer_overview(me);
+		case ASK_SUBSCRIPTION:
+			return answer_subscription(me, name);
+		case ASK_DEAD_LETTERS:
+			return answer_dead_letters(me, name);
+		case ASK_WHY:
+			return tables_why(me, name, id);
+		case DO_PAUSE:
+			return result_of(me, ruststream_pause(me->db, name));
+		case DO_RESUME:
+			return result_of(me, ruststream_resume(me->db, name));
+		case DO_CANCEL:
+			return cancel(me, name, id);
+		case DO_RETRY:
+			return retry(me, name, id);
+		case DO_REDRIVE:
+			return result_of(me, ruststream_redrive(me->db, name, id, NULL));
+		default:
+			return source_error("this subscription has no schedule", NULL);
+	}
+}
+
+static json_t *
+ask(source *base, question asked, const char *name, const char *id)
 {
 	tables *me = (tables *) base;
-	ruststream_code code;
 
-	if (!rs_enter(me->db, 0))
-		return error_answer(me);
-	if (!is_action)
-		return strcmp(question, "overview") == 0       ? answer_overview(me)
-			   : strcmp(question, "subscription") == 0 ? answer_subscription(me, name)
-			   : strcmp(question, "dead_letters") == 0 ? answer_dead_letters(me, name)
-													   : NULL;
-	if (strcmp(question, "pause") == 0)
-		code = ruststream_pause(me->db, name);
-	else if (strcmp(question, "resume") == 0)
-		code = ruststream_resume(me->db, name);
-	else if (strcmp(question, "retry") == 0)
-		code = ruststream_redrive(me->db, name, id, NULL);
-	else
-		return NULL;
-	return code == RUSTSTREAM_OK ? json_object() : error_answer(me);
+	return tables_end(me, tables_begin(me) ? answer(me, asked, name, id) : tables_fail(me));
 }
 
 static void
 close_source(source *base)
 {
-	ruststream_close(((tables *) base)->db);
-	free(base);
+	tables *me = (tables *) base;
+
+	ruststream_close(me->db);
+	for (int i = 0; i < 2; i++)
+	{
+		if (me->files[i] >= 0)
+			(void) close(me->files[i]);
+	}
+	free(me);
 }
 
 source *
 source_open_tables(const request *asked)
 {
-	tables *me = calloc(1, sizeof(tables));
+	tables *me = malloc(sizeof(tables));
 
 	if (me == NULL)
 		return NULL;
-	me->base.ask = ask;
-	me->base.close = close_source;
+	*me = (tables){.base = {ask, close_source}, .url = asked->url, .files = {-1, -1}};
 	if (ruststream_open(asked->url, &me->db) == RUSTSTREAM_OK)
 		return &me->base;
 	(void) show_error(asked, me->db);

@@ -67,15 +67,14 @@ print_row(const json_t *row, int width)
 	static const char *const counts[] = {"ready", "waiting", "dead"};
 	bool is_capped = json_is_true(json_object_get(row, "capped"));
 
-	print_cell(json_string_value(json_object_get(row, "subscription")), NAME_WIDTH);
+	print_cell(text_of(row, "subscription"), NAME_WIDTH);
 	print_figure(json_object_get(row, "rate"), false);
-	print_figure(json_object_get(row, "in_work"), false);
+	print_figure(json_object_get(row, "running"), false);
 	for (size_t i = 0; i < sizeof(counts) / sizeof(counts[0]); i++)
 		print_figure(json_object_get(row, counts[i]), is_capped);
 	print_figure(json_object_get(row, "failed"), false);
 	printf("  ");
-	print_cell(json_string_value(json_object_get(row, "state")),
-			   width - NAME_WIDTH - 6 * FIGURE_WIDTH - 2);
+	print_cell(text_of(row, "state"), width - NAME_WIDTH - 6 * FIGURE_WIDTH - 2);
 	putchar('\n');
 }
 
@@ -83,7 +82,7 @@ print_row(const json_t *row, int width)
 static void
 print_overview(const json_t *overview, int lines, int width)
 {
-	const char *error = json_string_value(json_object_get(overview, "error"));
+	const char *error = text_of(overview, "error");
 	const json_t *rows = json_object_get(overview, "subscriptions");
 	size_t i;
 	json_t *row;

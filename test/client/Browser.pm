@@ -10,6 +10,8 @@ use JSON::PP;
 use MIME::Base64;
 use Time::HiRes qw(sleep time);
 
+my @browsers;
+
 sub new
 {
 	my ($class) = @_;
@@ -25,6 +27,7 @@ sub new
 		open(STDERR, '>&', \*STDOUT);
 		exec 'chromedriver', "--port=$port" or die "chromedriver: $!\n";
 	}
+	push @browsers, $self;
 	my $until = time() + 60;
 	sleep 0.05 until $self->{http}->get("$self->{place}/status")->{success} || time() > $until;
 	my $session = $self->ask('POST', '/session', { capabilities => { alwaysMatch => { 'goog:chromeOptions' => {
@@ -96,15 +99,16 @@ sub picture
 	return close $out;
 }
 
-sub DESTROY
+# A destructor could run after that of the HTTP client, and then leave chromium running.
+END
 {
-	my ($self) = @_;
-	return unless $self->{owner} == $$;
 	local ($?, $@);
-	eval { $self->ask('DELETE', '') };
-	kill 'TERM', $self->{pid};
-	waitpid $self->{pid}, 0;
-	return;
+	for my $self (grep { $_->{owner} == $$ } @browsers)
+	{
+		eval { $self->ask('DELETE', '') };
+		kill 'TERM', $self->{pid};
+		waitpid $self->{pid}, 0;
+	}
 }
 
 1;

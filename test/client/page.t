@@ -29,7 +29,7 @@ SQL
 app(q{CALL ruststream.drain('mails')}) unless has_extension();
 becomes(sub { app('SELECT count(*) FROM dead_mails') }, 3, 'there are dead letters');
 
-my ($child, $place) = serve({}, 'app', '--allow-actions');
+my ($child, $place) = serve({ PGTZ => 'America/New_York' }, 'app', '--allow-actions');
 my $browser = Browser->new;
 
 # ---------------------------------------------------------------- overview
@@ -40,6 +40,15 @@ like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), 
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);
+my @grounds = map { $browser->color($_); $browser->value('getComputedStyle(document.body).backgroundColor') } qw(light dark);
+isnt($grounds[0], $grounds[1], 'it is light or dark');
+
+$browser->click('a[href="#events"]');
+ok($browser->wait_for(q{document.querySelector('input[name=id]')}), 'a million tasks have a page');
+$browser->type('input[name=id]', "1000000\n");
+ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}), '.. which explains the last one');
+$browser->click('nav a');
+$browser->wait_for(q{document.querySelector('.row')});
 
 # ------------------------------------------------------------ a subscription
 
@@ -48,6 +57,8 @@ ok($browser->wait_for(q{document.querySelectorAll('details').length === 3}), 'a 
 my $text = $browser->value('document.body.textContent');
 ok(index($text, "no address in $evil") >= 0, '.. and its errors, as they are');
 ok(index($text, '"wrong": "' . $evil =~ s/"/\\"/gr) >= 0, '.. and payloads');
+like($text, qr/from app\.mails/, '.. and their origin');
+unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
 like($text, qr/max_attempts\s*1/, '.. and its settings');
 ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}), 'markup in a task does nothing');
@@ -58,20 +69,29 @@ $browser->click('summary');
 app(q{SELECT ruststream.publish('mails', '{}', delay => '1 h')});
 ok($browser->wait_for(q{/waiting\s*1/.test(document.querySelector('.figures').innerText)}), 'the page updates itself');
 ok($browser->value(q{document.querySelector('details').open}), '.. and leaves open what is open');
+$browser->resize(360, 740);
+ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
+$browser->resize(1200, 900);
 
 # ------------------------------------------------------------------ actions
 
 sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
 sub state { return app(q{SELECT split_part(state, ':', 1) FROM ruststream.status WHERE subscription = 'mails'}); }
 
+$browser->type('input[name=id]', "4\n");
+ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');
+$browser->click(button('retry', 4));
+becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
+ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer').innerText)}), '.. and the answer follows');
+
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');
 ok($browser->wait_for(qq{document.querySelector("@{[ button('resume') ]}")}), '.. shows a button to resume');
-$browser->click(button('retry', 2));
-becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) }, 2, 'retry one dead letter');
+$browser->click(button('redrive', 2));
+becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) }, 2, 'redrive one dead letter');
 ok($browser->wait_for(q{document.querySelectorAll('details').length === 2}), '.. which leaves the list');
-$browser->click(button('retry'));
-becomes(sub { app(q{SELECT count(*) FROM mails WHERE payload ? 'wrong'}) }, 3, 'retry the others');
+$browser->click(button('redrive'));
+becomes(sub { app(q{SELECT count(*) FROM mails WHERE payload ? 'wrong'}) }, 3, 'redrive the others');
 app(q{DELETE FROM mails});
 $browser->click(button('resume'));
 becomes(sub { state() ne 'paused' }, 1, 'resume');
@@ -80,8 +100,8 @@ if (has_extension())
 {
 	my $id = app(q{SELECT ruststream.publish('mails', '{"slow": true}')});
 	ok($browser->wait_for(qq{document.querySelector("@{[ button('cancel', $id) ]}")}), 'a running task is shown');
-	$browser->type('input[name=id]', $id);
-	$browser->click('form button');
+	like($browser->value(q{document.querySelector('table').innerText}), qr/median.*waiting\s+\d.*running\s+\d/s, '.. and so are percentiles');
+	$browser->click("[data-why='$id']");
 	ok($browser->wait_for(q{/running/.test(document.querySelector('.answer')?.innerText)}), 'why answers');
 	$browser->click(button('cancel', $id));
 	becomes(sub { app(q{SELECT count(*) FROM dead_mails}) }, 1, 'cancel');
@@ -92,6 +112,17 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a sc
 $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') }, 1, '.. and has run');
 
+# A page of another origin: the browser shows chromedriver's status, and runs an attacker's script there.
+$browser->go($browser->{place} =~ s{/session/.*}{/status}r);
+my $attack = "fetch('${place}api/pause?name=mails', {method: 'POST'";
+is_deeply($browser->value("Promise.allSettled([$attack, mode: 'no-cors'}), $attack, headers: {'X-Ruststream': 'page'}}), fetch('${place}api/overview')])"
+	  . '.then(all => all.map(one => one.status))'), [ ('rejected') x 3 ], 'a foreign page gets no answer');
+isnt(state(), 'paused', '.. and causes no action');
+
+stop($child);
+($child, $place) = serve({}, 'app');
+$browser->go("$place#report");
+ok($browser->wait_for(q{document.querySelector('dl') && !document.querySelector('[data-action]')}), 'a read-only page has no actions');
 stop($child);
 ok($browser->wait_for(q{document.querySelector('.live.off')}), 'the page says that the program is gone');
 

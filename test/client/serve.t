@@ -73,6 +73,17 @@ like($metrics, qr/^# TYPE ruststream_tasks gauge\n(?:.*\n)*ruststream_tasks\{sub
 like($metrics, qr/^ruststream_failures_total\{subscription="jobs",queue="app.jobs"\} 2\n/m, '.. and counters');
 like($metrics, qr/\{subscription="say \\"\\\\hi\\"\\n",/, '.. and quoted names');
 like($metrics, qr/\n# EOF\n\z/, '.. to the end');
+is(scalar(() = $metrics =~ /^ruststream_(?:waiting|running)_seconds\{subscription="jobs",.*quantile=/mg), has_extension() ? 6 : 0, '.. with percentiles from the extension');
+open(my $parser, '|-', '/usr/bin/python3', '-c',
+	'import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))') or die "python3: $!\n";
+print $parser $metrics;
+ok(close $parser, "Prometheus's own parser accepts them");
+my %used = map { s/_total$//r => 1 } `cat $FindBin::Bin/../../examples/monitoring/*` =~ /\bruststream_\w+/g;
+like($metrics, qr/^# TYPE $_ /m, "$_ of the dashboard and the alerts exists") for sort keys %used;
+
+like((run('why', server->url =~ s/postgres\@/app\@/r, 'jobs', 9))[1], qr/^remedy: CALL ruststream\.drain\(/m, '"ruststream why" asks ruststream.why');
+like((run('top', server->url))[1], qr/^jobs +[\d.]+ +0 +1 +1 +2 +2  no workers/m, '"ruststream top" shows the overview');
+is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 
 server->sql('postgres', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'});
 is(status('GET', "${place}api/overview"), 200, 'a lost connection is replaced');
@@ -97,6 +108,10 @@ is(is_paused(), 't', '.. and has');
 is(status('POST', "${place}api/resume?name=jobs", %page), 200, '.. and resumes it');
 is(is_paused(), 'f', '.. again');
 is(status('POST', "${place}api/pause?name=none", %page), 409, 'an error is told');
+stop($child);
+
+($child, $place) = serve({}, 'postgres', '--allow-actions');
+like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner/, "a retry does not run the queue's triggers as a superuser");
 stop($child);
 
 # A role that owns nothing sees nothing.

@@ -3,6 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin;
+use Browser;
 use ClientTest qw(run start finish program new_database url sql);
 use HTTP::Tiny;
 use JSON::PP;
@@ -10,7 +11,14 @@ use MysqlServer;
 use Test::More;
 use Time::HiRes qw(sleep);
 
-my $http = HTTP::Tiny->new(timeout => 30, default_headers => { 'X-Ruststream' => 'page' });
+my $http = HTTP::Tiny->new(timeout => 30);
+my $browser = Browser->new;
+my %running;
+
+END { kill 'TERM', map { $_->{pid} } values %running; }
+
+sub press { $browser->wait_for("document.querySelector('$_[0]')"); return $browser->click($_[0]); }
+sub shows { return ok($browser->wait_for("document.body.textContent.includes('$_[0]')"), $_[1]); }
 
 sub check
 {
@@ -25,15 +33,15 @@ sub check
 		my ($code, undef, $error) = run(@$command);
 		die "@$command: $error" if $code != 0;
 	}
-	my $child = start({}, 'serve', $url, '--port', '0', '--allow-actions');
+	my $child = $running{server} = start({}, 'serve', $url, '--port', '0', '--allow-actions');
 	my $place = '';
 	for (1 .. 600)
 	{
-		$place = do { open(my $out, '<', "$child->{files}.out") or die; readline($out) // '' };
-		last if $place =~ s/\n//;
 		sleep 0.05;
+		$place = do { open(my $out, '<', "$child->{files}.out") or next; readline($out) // '' };
+		last if $place =~ s/\n//;
 	}
-	my $ask = sub { my ($question, $method) = @_; return decode_json($http->request($method // 'GET', "${place}api/$question")->{content}); };
+	my $ask = sub { my ($question) = @_; return decode_json($http->get("${place}api/$question")->{content}); };
 
 	my ($row) = @{ $ask->('overview')->{subscriptions} };
 	is_deeply([ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ], [ 'mailer', 'no worker', 1, 2, 1, 2, 2 ], "$engine: the overview");
@@ -43,13 +51,30 @@ sub check
 	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
 	is_deeply([ map { [ @$_{qw(id payload)} ] } @$dead ], [ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ], "$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
-	$ask->('retry?name=mailer&id=1', 'POST');
-	is_deeply([ map { $_->{id} } @{ $ask->('dead_letters?name=mailer')->{dead_letters} } ], [ 3 ], "$engine: retry one");
-	$ask->('pause?name=mailer', 'POST');
-	is($ask->('overview')->{subscriptions}[0]{state}, 'paused', "$engine: pause");
-	kill 'TERM', $child->{pid};
-	finish($child);
-	like((run('top', $url))[1], qr/^mailer +0\.0 +0 +1 +1 +1 +2  paused/m, "$engine: top");
+	like((run('top', $url))[1], qr/^mailer +0\.0 +0 +0 +1 +2 +2  no worker/m, "$engine: top");
+
+	$browser->go($place);
+	press('a[href="#mailer"]');
+	shows('<b>too long</b>', "$engine: the page shows markup as text");
+	press('[data-action=pause]');
+	shows('paused', "$engine: pause");
+	press('[data-action=resume]');
+	shows('no worker', "$engine: resume");
+	press('[data-action=redrive][data-id="1"]');
+	shows('ready1', "$engine: redrive");
+	$browser->type('input[name=id]', "4\n");
+	shows('Task 4 is not due until', "$engine: why");
+	press('[data-action=retry]');
+	shows('ready2waiting0', "$engine: retry");
+
+	run('subscribe', $url, qw(mailer task --dead-letter task_dead --max-attempts 1 --exec), 'grep -qv long || exec sleep 600');
+	$running{worker} = start({}, 'work', $url);
+	press('[data-action=cancel][data-id="1"]');
+	shows('cancelled by a user', "$engine: cancel");
+	shows('There is no task 4', "$engine: .. and the next task runs");
+
+	kill 'TERM', map { $_->{pid} } values %running;
+	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;
 	return;
 }
 

@@ -1,0 +1,217 @@
+# "ruststream why" on SQLite, and on MariaDB or MySQL.  For each cause, a worker does not start the task
+# before the remedy was executed as it is printed, and starts it afterwards.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin;
+use ClientTest qw(run start finish program new_database url);
+use Cwd qw(abs_path);
+use File::Basename qw(dirname);
+use IPC::Open2;
+use JSON::PP;
+use MysqlServer;
+use Test::More;
+use Time::HiRes qw(sleep time);
+
+my $place = dirname(url() =~ s/^sqlite://r);
+$ENV{PATH} = dirname(abs_path(program())) . ":$ENV{PATH}";
+
+# A payload is a shell command.  The task has started if that command has succeeded.
+open(my $handler, '>', "$place/handler") or die;
+print $handler qq{#!/bin/sh\ncd $place && sh && touch started-\$RUSTSTREAM_ID\n};
+close $handler;
+chmod 0755, "$place/handler";
+
+my ($engine, $url, $server);
+my $id = 0;
+my $later = "'2100-01-01T00:00:00'";
+my $gated = "'until test -e open; do sleep 0.05; done'";
+
+sub sql { return $server ? $server->sql(@_) : ClientTest::sql(@_); }
+sub touch { open(my $file, '>', "$place/$_[0]") or die; return; }
+
+sub command
+{
+	my ($verb, @arguments) = @_;
+	my ($code, $out, $error) = run($verb, $url, @arguments);
+	die "$verb @arguments: $error" if $code != 0;
+	return $out;
+}
+
+# Make a queue and a subscription of the same name, with these further options.
+sub make
+{
+	my ($name, $queue, $subscription) = @_;
+	my $time = $server ? 'DATETIME' : 'TEXT';
+	my $counts = $server ? '' : ' AUTOINCREMENT';
+	my $columns = "payload TEXT, kind VARCHAR(50), priority INT, attempt INT, headers TEXT, due $time, done $time, lease $time";
+
+	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)");
+	command('describe', $name, qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index), split ' ', $queue);
+	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h), split ' ', $subscription // '');
+	return;
+}
+
+sub add
+{
+	my ($name, @columns) = @_;
+	my %row = (id => ++$id, payload => "'true'", @columns);
+
+	sql("INSERT INTO $name (" . join(', ', keys %row) . ') VALUES (' . join(', ', values %row) . ')');
+	return $id;
+}
+
+# Wait for an answer, and return its remedy.  InnoDB updates its list of transactions only after 0.1 s without a reader.
+sub remedy
+{
+	my ($name, $task, $like) = @_;
+	my $until = time() + 30;
+
+	local $Test::Builder::Level = $Test::Builder::Level + 1;
+	while (1)
+	{
+		my $why = decode_json(command('why', $name, $task, '--json'));
+		my $text = "$why->{cause}: $why->{explanation}";
+		sleep(0.2), next if $text !~ $like && time() < $until;
+		like($text, $like, "$engine, $name: $why->{cause}");
+		note($why->{explanation}, ' ', $why->{remedy} // '');
+		return $why->{remedy};
+	}
+}
+
+sub execute
+{
+	my ($remedy) = @_;
+	return sql($remedy) if $remedy =~ /^[A-Z]/;
+	return system("cd $place && $remedy >/dev/null 2>&1") == 0 || die "$remedy has failed\n";
+}
+
+sub has_started { return ok(ClientTest::appears("$place/started-$_[0]") && unlink("$place/started-$_[0]"), "$engine: .. task $_[0] starts"); }
+
+# Options: blocks, if a drain would wait; session, which executes the remedy; subscription, if it has another name.
+sub is_cured
+{
+	my ($name, $task, $like, %option) = @_;
+
+	run('work', $url, $name, '--drain') unless $option{blocks};
+	my $remedy = remedy($name, $task, $like);
+	ok(!-e "$place/started-$task", "$engine: .. task $task waits");
+	$option{session} ? $option{session}->do($remedy) : execute($remedy);
+	my $worker = start({}, 'work', $url, '--', $option{subscription} // $name);
+	has_started($task);
+	return stop($worker);
+}
+
+sub stop { kill 'TERM', $_[0]{pid}; return finish($_[0]); }
+
+sub check_tasks
+{
+	my $leased = '--locked-until lease --retry-after due';
+
+	command('install');
+	make('mail', $leased, '--max-attempts 1 --dead-letter mail_dead');
+	is(remedy('mail', 999, qr/^gone: /), undef, "$engine: .. which has no remedy");
+	execute(remedy('mail', add('mail'), qr/^no_workers: /));
+	has_started($id);
+	is_cured('mail', $id, qr/^finished: .* at 20/);
+	is_cured('mail', add('mail', due => $later), qr/^not_due: .* until 2100/);
+	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);
+	command('pause', 'mail');
+	like(command('why', 'mail', add('mail')), qr/\ASubscription mail is paused\.\ncause:  paused\nremedy: ruststream resume \S+ mail\n\z/, "$engine: the answer as text");
+	is_cured('mail', $id, qr/^paused: /);
+	like((run('why', $url, 'none', 1))[2], qr/"none"/, "$engine: a table that is not a queue");
+
+	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead');
+	is_cured($_, add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"), qr/^dead_letter: .* since 20.*status 1/) for qw(mail fifo);
+	sql('INSERT INTO mail_dead (id) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 101) SELECT a.i * 1000 + b.i FROM n AS a, n AS b');
+	remedy('mail', 1001, qr/^gone: .* too large/);
+	sql('CREATE UNIQUE INDEX dead_id ON mail_dead (id)');
+	remedy('mail', 1001, qr/^dead_letter: /);
+
+	is_cured('fifo', add('fifo'), qr/^no_subscription: .* no group/);
+	is_cured('fifo', add('fifo', kind => q{'--it''s $(false)'}), qr/^no_subscription: /, subscription => q{--it's $(false)});
+	my $first = add('fifo', kind => "'fifo'", priority => 1, due => $later);
+	is_cured('fifo', add('fifo', kind => "'fifo'", priority => 2), qr/^group: .* waits for task $first,.* not due/);
+
+	make('parted', "$leased --partition-key kind");
+	for ([qw(fifo group)], [qw(parted partition_key)])
+	{
+		my ($name, $cause) = @$_;
+		$first = add($name, kind => "'fifo'", priority => 2, lease => $later);
+		is_cured($name, add($name, kind => "'fifo'", priority => 1), qr/^$cause: .* waits for task $first,.* leased/);
+	}
+	$first = add('parted', kind => "'a'");
+	execute(remedy('parted', add('parted', kind => "'a'"), qr/^partition_key: .* waits for task $first,.* no worker/));
+	has_started($id);
+
+	sql($server ? 'DROP INDEX done ON mail' : sql(q{SELECT 'DROP INDEX ' || name FROM sqlite_schema WHERE name LIKE 'ruststream_claim_mail%'}));
+	is_cured('mail', add('mail'), qr/^broken: .*index/);
+	return;
+}
+
+sub check_workers
+{
+	make('hasty', '--locked-until lease');
+	make('locking', '--lock-key key-{kind}');
+	unlink "$place/open";
+	my $worker = start({}, 'work', $url, 'hasty', 'locking');
+	execute(remedy('hasty', add('hasty', payload => "'! mkdir $engine'"), qr/^failed: .*status 1/));
+	has_started($id);
+
+	my $first = add('locking', kind => "'a'", payload => $gated);
+	remedy('locking', $first, qr/^running: .* worker .*:$worker->{pid}:/);
+	my $second = add('locking', kind => "'a'");
+	remedy('locking', $second, qr/^lock_key: .* waits for task $first,.* running/);
+	execute(remedy('locking', add('locking', kind => "'b'"), qr/^busy: All workers/));
+	has_started($id);
+	touch('open');
+	has_started($second);
+	stop($worker);
+	return;
+}
+
+new_database();
+($engine, $url) = ('SQLite', url());
+check_tasks();
+check_workers();
+for my $mode (qw(wal delete))
+{
+	sql("PRAGMA journal_mode = $mode");
+	add('mail');
+	my $pid = open2(my $out, my $in, 'sqlite3', '-cmd', '.timeout 10000', $url =~ s/^sqlite://r);
+	print $in "BEGIN IMMEDIATE;\n";
+	is_cured('mail', $id, qr/^table_locked: Process $pid /, blocks => 1);
+	waitpid $pid, 0;
+}
+
+SKIP:
+{
+	skip MysqlServer::missing(), 1 if MysqlServer::missing() || `@{[ program() ]} --version` !~ /mysql/;
+	$server = MysqlServer->new;
+	($engine, $url) = ($server->{kind}, $server->url);
+	check_tasks();
+	check_workers();
+
+	my $session = $server->session;
+	$session->do("BEGIN; INSERT INTO mail (id, payload) VALUES (@{[ ++$id ]}, 'true')");
+	is_cured('mail', $id, qr/^uncommitted: Connection $session->{id} \(user root, in a transaction since 20/, session => $session);
+	add('mail');
+	$session->do('LOCK TABLES mail WRITE');
+	is_cured('mail', $id, qr/^table_locked: /, session => $session, blocks => 1);
+	for ([ 'mail', 'locked', 'BEGIN; SELECT 1 FROM mail FOR UPDATE' ], [ 'locking', 'lock_key', "SELECT GET_LOCK('app.key-z', 0)" ],
+		[ 'parted', 'partition_key', "SELECT GET_LOCK('app.app.parted:key:z', 0)" ])
+	{
+		my ($name, $cause, $lock) = @$_;
+		add($name, kind => "'z'");
+		$session = $server->session;
+		$session->do($lock);
+		is_cured($name, $id, qr/^$cause: Connection $session->{id} \(user root/);
+	}
+
+	sql("CREATE USER reader\@localhost IDENTIFIED BY 'secret'; GRANT SELECT ON app.* TO reader\@localhost");
+	add('mail');
+	$url = $server->url('reader:secret');
+	like(remedy('mail', $id, qr/^no_workers: /), qr{ 'mysql://reader\@/app\?socket=}, 'a reader can ask, and the remedy has no password');
+}
+
+done_testing();
