@@ -1,13 +1,13 @@
-# The client library and the command line, which need neither PostgreSQL's server headers nor PGXS:
-# from the top, make client and make install-client.
+# Build the client library and the command line.  They need neither PostgreSQL's server headers nor PGXS. In
+# the top directory, use make client and make install-client.
 #
 #   make                 everything, into BUILD
-#   make install         below DESTDIR$(PREFIX), and, without DESTDIR, into the linker's cache
+#   make install         into DESTDIR$(PREFIX); without DESTDIR, also runs ldconfig
 #   make clean
 #
-# Each engine is served where pkg-config finds its client library; say DRIVERS="sqlite" for some
-# of them only.  Variables: CC, CFLAGS, CLIENT_CFLAGS (flags of your own, such as -Werror, or
-# -DRUSTSTREAM_FAILPOINTS for the tests' failure points), PREFIX, LIBDIR, BUILD, PKG_CONFIG, LDCONFIG.
+# The build supports each engine whose client library pkg-config finds.  Set DRIVERS="sqlite" to choose fewer.
+# Other variables: CC, CFLAGS, CLIENT_CFLAGS (extra flags, such as -Werror, or -DRUSTSTREAM_FAILPOINTS for
+# tests), PREFIX, LIBDIR, BUILD, PKG_CONFIG, LDCONFIG.
 
 PREFIX ?= /usr/local
 LIBDIR ?= $(PREFIX)/lib
@@ -26,7 +26,7 @@ top := $(here)/../..
 VERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
 SOVERSION = 0
 
-# An engine and the package that serves it.
+# The pkg-config package and the macro of each engine.
 package_sqlite = sqlite3
 package_mysql = libmariadb
 package_postgres = libpq
@@ -34,7 +34,7 @@ define_sqlite = -DRS_WITH_SQLITE
 define_mysql = -DRS_WITH_MYSQL
 define_postgres = -DRS_WITH_POSTGRES
 
-# Those that have a library on this machine.  Only the command line serves PostgreSQL.
+# By default, all engines whose library is installed.  Only the command line supports PostgreSQL.
 DRIVERS ?= $(foreach name,sqlite mysql postgres,$(shell $(PKG_CONFIG) --exists $(package_$(name)) && echo $(name)))
 library_drivers = $(filter-out postgres,$(DRIVERS))
 PACKAGES = jansson libcurl libcrypto $(foreach name,$(library_drivers),$(package_$(name)))
@@ -75,14 +75,14 @@ ifeq ($(strip $(DRIVERS)),)
 all: no-engine
 endif
 no-engine:
-	@echo 'no engine can be served: pkg-config finds none of sqlite3, libmariadb and libpq' \
+	@echo 'no database client library: pkg-config finds none of sqlite3, libmariadb and libpq' \
 		'(Debian: libsqlite3-dev, libmariadb-dev, libpq-dev)' >&2; exit 1
 
 $(BUILD):
 	mkdir -p $@
 
-# So few files that every object may depend on every header; DRIVERS' choice is a file, so that another
-# one builds anew.
+# Every object depends on every header, because there are few files.  The file "choice" records the drivers
+# and flags, so that changing them rebuilds everything.
 $(BUILD)/%.o: %.c $(headers) $(schemas) $(BUILD)/choice $(top)/ruststream.control | $(BUILD)
 	$(COMPILE) -c -o $@ $<
 
@@ -92,7 +92,7 @@ $(BUILD)/serve_%.o: $(serve)/%.c $(headers) $(serve_headers) $(BUILD)/choice | $
 $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
 
-# As bytes, since C limits the length of a string.
+# Embed a file as an array of bytes, because C limits the length of string literals.
 bytes = { echo 'static const char rs_$(1)[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
 
 $(BUILD)/%.h: $(here)/%.sql | $(BUILD)
@@ -116,12 +116,12 @@ $(BUILD)/libruststream.a: $(objects)
 	rm -f $@
 	$(AR) rcs $@ $(objects)
 
-# Against the archive, so that the program runs from where it was built.
+# Link the static library, so that the program runs from the build directory.
 $(BUILD)/ruststream: $(program_objects) $(BUILD)/libruststream.a
 	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) $(LDFLAGS) -o $@ $(program_objects) $(BUILD)/libruststream.a \
 		$(shell $(PKG_CONFIG) --libs $(program_packages)) -pthread
 
-# Each time: it has PREFIX in it, which may be another one at install.
+# Always rebuild this file, because make install may be given another PREFIX.
 $(BUILD)/ruststream.pc: $(here)/ruststream.pc.in always | $(BUILD)
 	sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
 		-e 's|@VERSION@|$(VERSION)|' -e 's|@PACKAGES@|$(PACKAGES)|' $< > $@
@@ -136,7 +136,7 @@ install: all
 	$(INSTALL) -m 644 $(here)/ruststream.h $(DESTDIR)$(INCLUDEDIR)/ruststream.h
 	$(INSTALL) -m 644 $(BUILD)/ruststream.pc $(DESTDIR)$(LIBDIR)/pkgconfig/ruststream.pc
 ifeq ($(DESTDIR),)
-	@$(LDCONFIG) 2>/dev/null || true # which only root can; a directory of one's own needs LD_LIBRARY_PATH
+	@$(LDCONFIG) 2>/dev/null || true # needs root; a private directory needs LD_LIBRARY_PATH
 endif
 
 uninstall:

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * arena.c
- *	  Memory that goes away all at once, and the values that travel in it.
+ *	  Arenas (memory that is freed all at once), and database values.
  *
  *-------------------------------------------------------------------------
  */
@@ -56,7 +56,7 @@ rs_copy(rs_arena *arena, const char *text)
 	return text == NULL ? NULL : rs_copy_bytes(arena, text, strlen(text));
 }
 
-/* The same text as with "%lld", but faster, because each delivery needs the text of its id. */
+/* Format like "%lld", but faster, because each delivery needs the text of its id. */
 static char *
 copy_integer(rs_arena *arena, int64_t number)
 {

@@ -8,9 +8,9 @@
  *
  *		{"id":"17","attempt":1,"headers":{"trace":"a"},"payload":"..."}
  *
- * The payload is a string, unless the subscription decodes it as JSON.  If it is no UTF-8 text, the
- * object has "payload_base64" instead.  With exit status 0, a program acknowledges all rows by
- * printing nothing, or answers each of them by a line, in the order of the rows:
+ * The payload is a string, unless the subscription decodes it as JSON.  If it is not UTF-8, the
+ * object has "payload_base64" instead.  A program that exits with status 0 either prints nothing,
+ * which acknowledges all rows, or prints one line per row, in the order of the rows:
  *
  *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
  *		dead_letter [reason] | undecodable [reason] | fail [reason]
@@ -113,10 +113,7 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 
 /* --------------------------------------------------------------- outcomes */
 
-/*
- * Cut off the next line of a text, and return it without surrounding spaces.  Return NULL at the
- * end.
- */
+/* Split off the next line, and return it without surrounding spaces.  Return NULL at the end. */
 char *
 rs_next_line(char **text)
 {
@@ -132,7 +129,7 @@ rs_next_line(char **text)
 	return line;
 }
 
-/* Read "word", "word reason" or "retry_after seconds reason".  Return false if it is no outcome. */
+/* Read "word", "word reason" or "retry_after seconds reason".  Return false for unknown words. */
 static bool
 read_line(char *line, rs_answer *answer)
 {

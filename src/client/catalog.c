@@ -88,7 +88,7 @@ check_ids(rs_session *session, const rs_plan *plan, bool has_dead_letter)
 
 /* Create the missing indexes of a bound queue, or say how to create them. */
 static bool
-see_to_indexes(ruststream *handle, rs_plan *plan, bool creates)
+create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 {
 	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
 	{
@@ -125,7 +125,7 @@ describe(ruststream *handle, rs_plan *plan)
 		   check_finished_rows(session, &plan->queue) &&
 		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&
 		   check_ids(session, plan, session->found > 0) &&
-		   see_to_indexes(handle, plan, plan->queue.create_index) &&
+		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
 		   rs_transact(session, RS_TRIES, write_queue, plan);
 }
 
@@ -164,8 +164,7 @@ ruststream_forget(ruststream *handle, const char *table)
 
 /* ---------------------------------------------------------- subscriptions */
 
-/* Do not replace a subscription to another queue, whose tasks would lose their handler unnoticed.
- */
+/* Store a subscription.  Refuse to change its queue, whose tasks would lose their handler. */
 static bool
 write_subscription(rs_session *session, void *arg)
 {
@@ -204,7 +203,7 @@ subscribe(ruststream *handle, rs_plan *plan)
 		return false;
 	if (!rs_complete_subscription(session, plan) ||
 		(given->create_index &&
-		 !(rs_bind_queue(session, plan) && see_to_indexes(handle, plan, true))))
+		 !(rs_bind_queue(session, plan) && create_or_suggest_indexes(handle, plan, true))))
 		return false;
 	return rs_bind_subscription(session, plan) &&
 		   check_ids(session, plan, given->dead_letter != NULL) &&
@@ -222,7 +221,7 @@ ruststream_subscribe(ruststream *handle, const ruststream_subscription *subscrip
 
 /* Change the subscription with the plan's name, and then its schedule if it has one. */
 static bool
-change(rs_session *session, rs_plan *plan, const char *statement)
+change_subscription(rs_session *session, rs_plan *plan, const char *statement)
 {
 	static const char query[] =
 		"SELECT schedule IS NOT NULL FROM ruststream_subscription WHERE name = ?";
@@ -240,7 +239,8 @@ delete_subscription(rs_session *session, void *plan)
 {
 	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
 
-	return change(session, plan, "DELETE FROM ruststream_subscription WHERE name = ?") &&
+	return change_subscription(session, plan,
+							   "DELETE FROM ruststream_subscription WHERE name = ?") &&
 		   rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name,
 					1) &&
 		   rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", &name,
@@ -250,13 +250,15 @@ delete_subscription(rs_session *session, void *plan)
 static bool
 pause_subscription(rs_session *session, void *plan)
 {
-	return change(session, plan, "UPDATE ruststream_subscription SET paused = 1 WHERE name = ?");
+	return change_subscription(session, plan,
+							   "UPDATE ruststream_subscription SET paused = 1 WHERE name = ?");
 }
 
 static bool
 resume_subscription(rs_session *session, void *plan)
 {
-	return change(session, plan, "UPDATE ruststream_subscription SET paused = 0 WHERE name = ?");
+	return change_subscription(session, plan,
+							   "UPDATE ruststream_subscription SET paused = 0 WHERE name = ?");
 }
 
 static ruststream_code

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.c
- *	  Claim rows in each form, and keep them by their leases or advisory keys.
+ *	  Claim rows in each form, and hold their leases or advisory keys.
  *
  *-------------------------------------------------------------------------
  */
@@ -24,7 +24,7 @@ trace_claim(const ruststream_worker *worker, int count)
 	rs_trace(worker, RS_STEP_CLAIM, number);
 }
 
-/* Search for rows, except the passed ones and those that this worker skips. */
+/* Search for rows, except those already in found and those that this worker skips. */
 static bool
 search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 {
@@ -44,7 +44,7 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	return done;
 }
 
-/* Return the text of an id.  Bytes are written as in PostgreSQL. */
+/* Return the text of an id.  A binary id becomes \x and hexadecimal digits. */
 static const char *
 text_of_id(rs_arena *arena, const rs_value *id)
 {
@@ -60,7 +60,7 @@ text_of_id(rs_arena *arena, const rs_value *id)
 
 /* Create the claim's rows from a result: id, attempt, headers, payload. */
 static bool
-keep_rows(rs_claim *claim, const rs_rows *found)
+create_rows(rs_claim *claim, const rs_rows *found)
 {
 	ruststream_worker *worker = claim->worker;
 
@@ -115,9 +115,10 @@ watch_leases(rs_claim *claim, rs_binding *with)
 }
 
 /*
- * Replace the found row by the newest one of its partition key's run, and list the others.  They
- * need no locks or leases, because the newest row keeps the key.  If the found row has no key, or
- * another session has locked the newest one, it runs alone.
+ * Coalesce the due rows of the found row's partition key (a run): claim the newest one instead,
+ * and list the others.  They need no locks or leases, because the newest row holds the key.  If
+ * the found row has no key, or another session has locked the newest one, claim only the found
+ * row.
  */
 static bool
 claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
@@ -172,7 +173,7 @@ claim_directly(rs_claim *claim)
 		return false;
 	if (found.count == 0)
 		return rs_commit(worker);
-	if (!keep_rows(claim, &found))
+	if (!create_rows(claim, &found))
 		return false;
 	claim->rows->others = others;
 	RS_FAILPOINT("after_claim");
@@ -186,7 +187,7 @@ claim_directly(rs_claim *claim)
 	return watch_leases(claim, &with);
 }
 
-/* Renew a lease, whose extension the failed transaction may have blocked.  False if it is lost. */
+/* Renew a lease whose extension the failed transaction may have blocked.  Return false if lost. */
 static bool
 renew_lease(rs_row *row)
 {
@@ -210,7 +211,7 @@ renew_lease(rs_row *row)
 
 /* ---------------------------------------------------------- advisory keys */
 
-/* Return true if the session has all keys of the row, which a handler may have released. */
+/* Return true if the session still holds all keys of the row.  A handler can release them. */
 bool
 rs_holds_keys(const rs_row *row)
 {
@@ -273,8 +274,8 @@ typedef struct candidate
 } candidate;
 
 /*
- * Lock the keys of tried[n], unless an earlier candidate has one of them.  A session can take the
- * same lock twice.  And if a key was not free but is free now, the earlier row must still go first.
+ * Lock the keys of tried[n].  Skip it if an earlier candidate shares a key, because MySQL grants a
+ * session the same lock twice, and because the earlier row must go first even if its key was busy.
  */
 static bool
 lock_candidate(ruststream_worker *worker, candidate *tried, int n, const rs_value *columns)
@@ -359,7 +360,7 @@ take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *ne
 	done = done && rs_begin(worker, RS_FOR_US);
 	for (int i = first; done && i < *next; i++)
 		done = !tried[i].is_locked || take_candidate(worker, &with, &tried[i], &taken);
-	done = done && keep_rows(claim, &taken);
+	done = done && create_rows(claim, &taken);
 	for (int i = first, n = 0; i < *next; i++)
 	{
 		if (tried[i].is_locked && done)

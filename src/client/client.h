@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * client.h
- *	  What the files of the library share.  engine.h adds workers and deliveries.
+ *	  Internal declarations of the library.  engine.h adds workers and deliveries.
  *
  *-------------------------------------------------------------------------
  */
@@ -51,8 +51,7 @@ extern bool rs_is_utf8(const char *text, size_t length);
 /* Replace bytes that are not UTF-8 by "?", and remove an incomplete character at the end. */
 extern void rs_make_utf8(char *text);
 
-/* Return true if the text is JSON in UTF-8.  Otherwise, set the position of the first wrong byte.
- */
+/* Return true if the text is JSON in UTF-8.  If not, *problem is the offset of the error. */
 extern bool rs_is_json(const char *text, size_t length, size_t *problem);
 
 /* -------------------------------------------------------------- session.c */
@@ -65,7 +64,7 @@ extern void rs_session_close(rs_session *session); /* NULL is allowed */
 extern const char *rs_session_option(const rs_session *session, const char *name,
 									 const char *otherwise);
 
-/* The last two arguments of the following functions. */
+/* Build the arguments "values" and "count" of the following functions. */
 #define RS_VALUES(...) (const rs_value[]){__VA_ARGS__}, RS_COUNT_OF((const rs_value[]){__VA_ARGS__})
 
 /* Execute a statement.  rows may be NULL.  rs_execute keeps the statement prepared. */
@@ -77,7 +76,7 @@ extern void rs_forget_statements(rs_session *session);
 /* Update a row, or insert it if it does not exist.  Both statements take the same values. */
 extern bool rs_put(rs_session *session, const char *update, const char *insert,
 				   const rs_value *values, int count);
-/* Fail if the last statement has not found the thing with this name. */
+/* Fail with "there is no <what> <name>" if the last statement found no row. */
 extern bool rs_check_found(rs_session *session, const char *what, const char *name);
 /* Find the argument that a parameter of an SQL handler names. */
 extern bool rs_find_argument(rs_session *session, const char *name, size_t length,
@@ -107,7 +106,7 @@ typedef struct rs_command
 	char text[];
 } rs_command;
 
-/* A queue or a subscription, with the current structure of its table and with its statements. */
+/* A loaded queue or subscription: its settings, its table's structure, and its statements. */
 typedef struct rs_plan
 {
 	rs_arena arena; /* contains everything below */
@@ -133,7 +132,7 @@ typedef struct rs_plan
 	rs_command *commands[RS_OPERATION_COUNT][RS_MAX_STATEMENTS]; /* rendered at first use */
 } rs_plan;
 
-/* settings.c: read a description, or a subscription and the description of its queue. */
+/* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */
 extern bool rs_load_queue(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_load_subscription(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_store_queue(rs_session *session, rs_plan *plan);
@@ -143,12 +142,11 @@ extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
 /* Return true if two loaded subscriptions and their descriptions are equal. */
 extern bool rs_same_settings(const rs_plan *a, const rs_plan *b);
 
-/* look.c: combine the plan's description with its table.  The errors say what does not match. */
+/* look.c: check the queue's description against its table, and complete the plan. */
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
 extern bool rs_bind_dead_table(rs_session *session, rs_plan *plan);
-/* Return the statement that creates a missing index, or NULL.  Check the plan's arena afterwards.
- */
+/* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
 
 /* plan.c: bind the queue, and check the subscription's settings. */
@@ -171,7 +169,7 @@ extern bool rs_bind_now(rs_binding *with);
 extern bool rs_bind_until(rs_binding *with, int64_t delay);
 /* Return the number of an operation's statements. */
 extern int rs_count_statements(const rs_binding *with, rs_operation operation);
-/* Return one of them, and write its values into values.  Return NULL on failure. */
+/* Return statement number index, and fill in its parameter values.  Return NULL on failure. */
 extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int index,
 								 rs_value values[RS_MAX_PARAMETERS]);
 /* Execute one statement of an operation, or all of them.  rows may be NULL. */
@@ -186,7 +184,7 @@ struct ruststream
 	rs_url url;
 	const rs_driver *driver;
 	rs_session *session; /* NULL after a connection has failed */
-	rs_error error;      /* also that of the session */
+	rs_error error;      /* shared with the session */
 	ruststream_notice_callback notice;
 	void *notice_arg;
 	ruststream_notice_callback trace;
@@ -198,7 +196,7 @@ struct ruststream
 enum
 {
 	RS_NEEDS_TABLES = 1,     /* our tables exist and have this version */
-	RS_NEEDS_NO_HANDLER = 2, /* the call's transaction would end that of a delivery */
+	RS_NEEDS_NO_HANDLER = 2, /* not called by a handler, whose transaction the call would end */
 	RS_NEEDS_ALL = 3
 };
 
@@ -207,6 +205,7 @@ extern bool rs_enter(ruststream *handle, int needs);
 extern ruststream_code rs_leave(ruststream *handle, rs_arena *arena, bool succeeded);
 /* Return true if a handler runs in the handle's session. */
 extern bool rs_in_handler(const ruststream *handle);
+/* Send a notice to the handle's callback. */
 extern void rs_tell(ruststream *handle, const char *format, ...)
 	__attribute__((format(printf, 2, 3)));
 /* Replace the handle's session by a new one. */
@@ -214,7 +213,7 @@ extern bool rs_connect(ruststream *handle);
 
 /* Return the microseconds of a monotonic clock.  It is used for waits, never for rows. */
 extern int64_t rs_monotonic(void);
-/* Convert milliseconds.  They are limited, so that sums with times do not overflow. */
+/* Convert milliseconds to microseconds.  The limit keeps sums with times from overflowing. */
 #define RS_MAX_MILLISECONDS (INT64_MAX / (4 * RS_MILLISECOND))
 extern int64_t rs_microseconds(int64_t milliseconds);
 extern uint32_t rs_random(void);
@@ -243,7 +242,7 @@ extern bool rs_check_schedule(rs_session *session, const ruststream_subscription
 /* Create, move or delete the row of the plan's schedule, in the open transaction. */
 extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
 							 rs_schedule_event event);
-/* The same after a change, for rs_transact; and after a claim, whose row is then read again. */
+/* Call rs_move_schedule after a change (for rs_transact), or after a claim (rereads the row). */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 

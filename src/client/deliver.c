@@ -8,7 +8,7 @@
  *
  *	row lock	BEGIN, CLAIM n, SAVEPOINT, HANDLER, [ROLLBACK TO,] SETTLE .., COMMIT
  *	lease		BEGIN, CLAIM n, COMMIT; [BEGIN(level),] HANDLER; a COMMIT per row
- *	advisory	BEGIN, CLAIM n, COMMIT; LOCK ..; BEGIN, TAKE .., COMMIT; then as above
+ *	advisory	BEGIN, CLAIM n, COMMIT; LOCK ..; BEGIN, TAKE .., COMMIT; then as for leases
  *
  * The core's rs_settle names the steps after the handler.  An error of the handler is settled by
  * the subscription's policy.  Any other error, and a transient one anywhere, rolls back the whole
@@ -51,7 +51,7 @@ rs_commit(ruststream_worker *worker)
 	return worker->handle->driver->commit(worker->handle->session);
 }
 
-/* Roll back, and keep the session's error.  If the session is lost, the error gets this kind. */
+/* Roll back, and keep the session's error.  If that fails, mark the error as RS_LOST. */
 bool
 rs_undo(ruststream_worker *worker)
 {
@@ -109,8 +109,8 @@ take_step(rs_claim *claim, rs_row *row, rs_step step)
 }
 
 /*
- * Settle rows, up to a commit that they share.  The rows of a batch that did not decode are settled
- * before the handler runs, and all others afterwards.
+ * Settle rows, but leave a shared COMMIT to the caller.  The rows of a batch that did not decode
+ * are settled before the handler runs, and all others afterwards.
  */
 static bool
 settle_rows(rs_claim *claim)
@@ -164,7 +164,7 @@ handle_rows(rs_claim *claim)
 	return claim->given_count == 0 || rs_handle(claim);
 }
 
-/* Deliver the claim's remaining rows.  Return false after a failure that rs_recover must answer. */
+/* Deliver the claim's remaining rows.  Return false if the caller must call rs_recover. */
 static bool
 deliver(rs_claim *claim)
 {

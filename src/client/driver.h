@@ -3,9 +3,9 @@
  * driver.h
  *	  Sessions, and the interface between the library and the driver of a database.
  *
- * The library decides nothing by database.  The statements on queues come from the core's
- * catalogue for the driver's dialect.  Only the files driver_<database>* include the header of that
- * database.  The Makefile defines RS_WITH_<DATABASE> if it finds the client library.
+ * Only drivers contain database-specific code.  The statements on queues come from the core's
+ * catalogue for the driver's dialect.  Only the files driver_<database>* include a database's
+ * header.  The Makefile defines RS_WITH_<DATABASE> if it finds that database's client library.
  *
  * Unless its comment says otherwise, a function that returns bool returns false after it has set
  * the session's error.  One thread at a time uses a session, except for rs_driver.interrupt.
@@ -114,7 +114,7 @@ typedef struct rs_url
 	char *display; /* the URL without the password, for messages */
 } rs_url;
 
-/* The rows that a worker skips for now, because they have just failed. */
+/* Held rows: a worker skips them for the retry delay, because they have just failed. */
 #define RS_MAX_HELD 64
 typedef struct rs_held
 {
@@ -140,18 +140,18 @@ typedef struct rs_session
 	void *native;    /* the connection of the database's client library */
 	rs_error *error; /* belongs to the caller of rs_session_open */
 
-	int64_t found;  /* the rows that the last statement returned, or matched for a change */
-	int64_t number; /* its first value if that is an integer, otherwise 0 */
+	int64_t found;  /* the number of rows that the last statement returned or matched */
+	int64_t number; /* the first value of its result if that is an integer, otherwise 0 */
 	rs_kept kept[RS_MAX_KEPT];
 	int next_kept; /* the entry that is replaced next */
 
 	/* Set during a claim. */
 	const rs_table *table;
 	const rs_held *held;
-	rs_rows passed; /* candidates that the next search skips, too */
+	rs_rows passed; /* candidates already tried, which the next search also skips */
 
-	bool handles; /* a handler runs .. */
-	bool guards;  /* .. in a transaction of ours */
+	bool handles; /* a handler is running */
+	bool guards;  /* the handler runs in our transaction, which it must not end */
 } rs_session;
 
 /* Set the kind of the session's error, and return false. */
@@ -200,7 +200,7 @@ typedef struct rs_url_rule
 struct rs_plan;
 struct rs_binding;
 
-/* The members that may be NULL say so. */
+/* The functions of a driver.  A member may be NULL only if its comment says so. */
 typedef struct rs_driver
 {
 	rs_dialect dialect;
@@ -209,8 +209,8 @@ typedef struct rs_driver
 	const char *url_hint; /* names these parameters */
 
 	/*
-	 * Connect.  A brief session executes short statements in addition to a worker's session.  It
-	 * gives up if they take long, for example because the worker's transaction holds a lock.
+	 * Connect.  A brief session is a worker's second connection, for short statements.  They time
+	 * out early, because they might be waiting for a lock of the worker's own transaction.
 	 */
 	bool (*open)(rs_session *session, bool is_brief);
 	void (*close)(rs_session *session); /* also called after open has failed */
@@ -227,7 +227,7 @@ typedef struct rs_driver
 
 	/*
 	 * Execute a statement, and prepare it first if *prepared is NULL.  Pass each row of its result
-	 * to rs_receive_row.  If it has no result, set the session's found.
+	 * to rs_receive_row.  If it has no result, set session->found.
 	 */
 	bool (*execute)(rs_session *session, void **prepared, const char *text, const rs_value *values,
 					int count, rs_rows *rows);
@@ -235,7 +235,7 @@ typedef struct rs_driver
 
 	/* Read the database's running clock, in microseconds since 1970 UTC. */
 	bool (*now)(rs_session *session, int64_t *now);
-	/* Convert a time.  A token gets the form in which the column stores it. */
+	/* Format a time.  A token (the end of a lease) is rounded to its column's precision. */
 	rs_time_text (*format_time)(int64_t time, bool is_token);
 
 	/*
@@ -246,8 +246,8 @@ typedef struct rs_driver
 	 */
 	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*
-	 * Append the id of the first due row with the partition key of row :id, if there is one.  The
-	 * key is locked.  NULL if RS_OP_TAKE_ROW takes no other row anyway.
+	 * Append the id of the first due row with the partition key of row :id, if any.  The caller
+	 * has locked the key.  NULL if the dialect's RS_OP_TAKE_ROW already checks this order.
 	 */
 	bool (*find_head)(struct rs_binding *with, rs_rows *head);
 
@@ -255,14 +255,14 @@ typedef struct rs_driver
 	bool (*prepare_keys)(rs_session *session);
 	bool (*lock_key)(rs_session *session, const char *key, bool *locked);
 	void (*unlock_key)(rs_session *session, const char *key);
-	bool (*key_is_held)(rs_session *session, const char *key); /* false is no error */
+	bool (*key_is_held)(rs_session *session, const char *key); /* false: not held */
 
 	/*
 	 * Read the structure of a table.  The columns of the results are:
 	 *
 	 *	table	schema, name.  A missing or unsuitable table is an error
-	 *	columns	name, type in lower case, may be NULL, is generated, reuses the values of deleted
-	 *rows indexes	name, is unique, column (NULL unless whole and ascending), CREATE INDEX if
+	 *	columns	name, type in lower case, is nullable, is generated, reuses deleted rows' values
+	 *	indexes	name, is unique, column (NULL if it is a prefix or descending), CREATE INDEX if
 	 *			partial; ordered by index and position
 	 */
 	bool (*look)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
@@ -271,14 +271,14 @@ typedef struct rs_driver
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
 	/*
-	 * Check an SQL handler as far as possible without running it, and run it.  rs_argument is the
-	 * index of arguments.  The session keeps the handler's statements until forget_handler.
+	 * check_handler validates an SQL handler without running it.  call_handler runs it, with the
+	 * arguments indexed by rs_argument.  Its statements stay prepared until forget_handler.
 	 */
 	bool (*check_handler)(rs_session *session, const char *handler);
 	bool (*call_handler)(rs_session *session, const char *handler, const rs_value *arguments,
 						 rs_answer *answer);
 	void (*forget_handler)(rs_session *session);
-	/* Fail if the last error of a callback that has failed was transient.  May be NULL. */
+	/* After a failed callback: fail if the connection's last error is transient.  May be NULL. */
 	bool (*check_failure)(rs_session *session);
 	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
 	bool (*check_writes)(rs_session *session);
@@ -292,7 +292,7 @@ typedef struct rs_driver
 
 	/* Create or upgrade our tables with rs_make_tables, while other installations wait or fail. */
 	bool (*install)(ruststream *handle, bool with_wal);
-	/* Set the session's number to their version; 0 if they are missing or incomplete. */
+	/* Set session->number to the version of our tables, or 0 if they are missing or incomplete. */
 	bool (*find_version)(rs_session *session);
 } rs_driver;
 

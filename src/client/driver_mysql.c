@@ -3,10 +3,10 @@
  * driver_mysql.c
  *	  The driver for MySQL and MariaDB: transactions, keys and the structure of tables.
  *
- * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction after
- * a deadlock.  If the handler ignores that error and goes on, its next statements begin another
- * transaction instead of committing by themselves.  The savepoint in front of each handler is gone
- * then, by which check_writes finds out.
+ * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction
+ * after a deadlock.  If the handler ignores that error, its next statements begin another
+ * transaction instead of committing automatically.  check_writes detects this, because the
+ * savepoint that was set before the handler no longer exists.
  *
  *-------------------------------------------------------------------------
  */
@@ -14,7 +14,7 @@
 
 #include <strings.h>
 
-#include "schema_mysql.h" /* made of schema_mysql.sql */
+#include "schema_mysql.h" /* generated from schema_mysql.sql */
 #include "upgrade_mysql_2.h"
 #include "upgrade_mysql_3.h"
 
@@ -57,7 +57,7 @@ key_is_held(rs_session *base, const char *key)
 		   base->number == 1;
 }
 
-/* Release the partition key that the transaction owns, although the session holds its lock. */
+/* Unlock the claim's partition key.  Named locks do not end with the transaction. */
 void
 rs_mysql_release_guard(rs_session *base)
 {
@@ -71,7 +71,7 @@ rs_mysql_release_guard(rs_session *base)
 
 /* ----------------------------------------------------------- transactions */
 
-/* Test the server's last report, which shows changes by a handler. */
+/* Return true if the server's last response had this status flag, which a handler can change. */
 static bool
 has_status(rs_session *base, unsigned flag)
 {
@@ -131,7 +131,7 @@ static bool
 rollback(rs_session *base)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	/* If there is nothing to undo, the server answers immediately, or the connection is lost. */
+	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
 	bool done = session->may_be_open || left_open(base) != NULL
 					? rs_mysql_run(base, ROLLBACK)
 					: rs_mysql_run_promptly(base, ROLLBACK);
@@ -169,7 +169,7 @@ rollback_to(rs_session *base)
 	return use_savepoint(base, "ROLLBACK TO SAVEPOINT ruststream_claim");
 }
 
-/* If the handler has released its partition key, another session may have taken it. */
+/* Fail if the handler has released its partition key or ended the transaction. */
 static bool
 check_writes(rs_session *base)
 {
@@ -202,7 +202,7 @@ format_time(int64_t time, bool is_token)
 	return result;
 }
 
-/* SYSDATE does not depend on the session's timestamp, which a handler may have set.  NOW does. */
+/* Read the clock with SYSDATE, because a handler can change NOW by setting "timestamp". */
 static bool
 now(rs_session *base, int64_t *result)
 {
@@ -216,14 +216,15 @@ now(rs_session *base, int64_t *result)
 /* ----------------------------------------------------------------- tables */
 
 #define OF_TABLE " WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?"
-/* An invisible index cannot be forced. */
+/* Omit invisible indexes, because FORCE INDEX cannot name them. */
 #define OF_INDEXES(is_visible)                                                                     \
 	"SELECT INDEX_NAME, NON_UNIQUE = 0, IF(SUB_PART IS NULL AND COLLATION = 'A', COLUMN_NAME,"     \
 	" NULL), NULL FROM information_schema.STATISTICS" OF_TABLE                                     \
 	" AND INDEX_TYPE = 'BTREE' AND " is_visible " ORDER BY INDEX_NAME, SEQ_IN_INDEX"
 
 static bool
-look(rs_session *base, const char *name, rs_rows *table, rs_rows *columns, rs_rows *indexes)
+read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *columns,
+			   rs_rows *indexes)
 {
 	static const char of_table[] =
 		"SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE LIKE '%VIEW%', IFNULL(ENGINE, 'none')"
@@ -287,7 +288,7 @@ find_version(rs_session *base)
 		   rs_mysql_of(base)->code == ER_NO_SUCH_TABLE;
 }
 
-/* Each statement ends with ";" at the end of a line. */
+/* Execute a script, in which each statement ends with ";" at the end of a line. */
 static bool
 run_script(rs_session *base, const char *text)
 {
@@ -300,7 +301,7 @@ run_script(rs_session *base, const char *text)
 }
 
 /*
- * Each statement of the schema commits by itself, and can be repeated.  The version is written
+ * Each statement of the schema commits separately, and can be repeated.  The version is written
  * last.  So the next install completes an interrupted installation or upgrade.
  */
 static bool
@@ -348,7 +349,7 @@ const rs_driver rs_mysql_driver = {
 	.lock_key = lock_key,
 	.unlock_key = unlock_key,
 	.key_is_held = key_is_held,
-	.look = look,
+	.look = read_structure,
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,

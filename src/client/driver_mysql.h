@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * driver_mysql.h
- *	  What the files of the driver for MySQL and MariaDB share.  libmariadb speaks to both.
+ *	  Internal declarations of the driver for MySQL and MariaDB.  It uses libmariadb for both.
  *
  *-------------------------------------------------------------------------
  */
@@ -23,12 +23,12 @@ typedef struct rs_mysql_session
 
 	rs_arena arena;       /* the following texts */
 	const char *database; /* of the URL, in the server's spelling */
-	const char *settings; /* an expression for the settings on which our statements depend .. */
-	rs_value ours;        /* .. and its value after rs_mysql_set_up */
-	const char *limits;   /* the statement that restores those that come from the server */
+	const char *settings; /* an SQL expression that lists the settings our statements need */
+	rs_value ours;        /* the value of that expression after rs_mysql_set_up */
+	const char *limits;   /* a SET statement that restores the session's initial limits */
 
 	unsigned code;     /* the number of the last error */
-	bool is_lost;      /* of no more use */
+	bool is_lost;      /* the connection is unusable */
 	bool may_be_open;  /* a transaction may be open: the server does not report this with errors */
 	bool needs_set_up; /* before the next transaction, because a handler has changed settings */
 	char *guard;       /* the named lock of a partition key, held until the transaction ends */

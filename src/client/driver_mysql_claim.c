@@ -6,13 +6,13 @@
  *	any table		One locking read for each range of the claim's index, until enough rows are
  *					found.
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
- *					skips locked ones.  If both agree, no row is running, and the head is taken.
- *	partition keys	Read candidates without locks.  Lock the key of the first one by its name.
- *					Find the head of that key, lock it, and take it if it can still be claimed.
+ *					skips locked ones.  If the counts agree, no row is running: take the first
+ *(head). partition keys	Read candidates without locks.  Take the named lock of the first one's
+ *key. Find the head of that key, lock it, and take it if it can still be claimed.
  *
  * A worker unlocks a key after its commit or rollback.  So the head must come from a snapshot that
  * is newer than the lock.  At READ COMMITTED each plain read has its own snapshot.  At other levels
- * they run before the transaction begins, which keeps the handler's snapshot newer, too.
+ * these reads run before the transaction begins, so the handler's snapshot is also new enough.
  *
  * Nothing here waits for a lock.
  *
@@ -22,10 +22,10 @@
 
 #define MAX_CANDIDATES 16
 
-/* The comments around the condition for one skipped row, in the templates of the core. */
+/* The core's templates put this marker before and after the condition for one skipped row. */
 #define HELD "/*held*/"
 
-/* Execute a statement, and repeat the condition between these comments for each skipped row. */
+/* Execute a statement, and repeat the condition between the markers for each skipped row. */
 static bool
 run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
 {
@@ -88,7 +88,7 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 					  command->statement.parameter_count);
 }
 
-/* The statements of a search: for tables without retry_after, and for the two kinds of ranges. */
+/* The statements of a search: for tables without retry_after, undelayed rows, and delayed rows. */
 typedef rs_operation ranges[3];
 
 static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_UNDELAYED, RS_OP_CLAIM_COME_DUE};
@@ -98,7 +98,7 @@ static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_UNDELAYE
 
 /* Read the ranges of each priority in claim order, so that waiting rows are never read. */
 static bool
-walk(rs_binding *with, const ranges of, int limit, rs_rows *rows)
+read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 {
 	bool has_priority = with->plan->queue.priority_column != NULL;
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
@@ -129,12 +129,12 @@ walk(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 bool
 rs_mysql_find_head(rs_binding *with, rs_rows *head)
 {
-	return walk(with, of_head, 1, head);
+	return read_ranges(with, of_head, 1, head);
 }
 
 /* Return true if plain reads must come before the transaction. */
 static bool
-reads_outside(const rs_plan *plan)
+reads_before_begin(const rs_plan *plan)
 {
 	return plan->form == RS_FORM_ROW_LOCK && plan->table.isolation != RS_ISOLATION_READ_COMMITTED;
 }
@@ -157,12 +157,12 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 			return true;
 		with->value[RS_PARAM_ID] = head.row[0][0];
 	}
-	return (!reads_outside(with->plan) ||
+	return (!reads_before_begin(with->plan) ||
 			base->driver->begin(base, RS_FOR_DELIVERY, &with->plan->table)) &&
 		   rs_run(with, RS_OP_LOCK_CANDIDATE, rows);
 }
 
-/* Lock the candidate's key, which the transaction owns from then on, and take a row of it. */
+/* Lock the candidate's key until the transaction ends, and claim a row with that key. */
 static bool
 try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 {
@@ -180,7 +180,7 @@ try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 	rs_mysql_of(base)->guard = guard;
 	if (!take_head(with, candidate, rows))
 		return false;
-	if (rows->count == 0 && reads_outside(with->plan))
+	if (rows->count == 0 && reads_before_begin(with->plan))
 		return base->driver->commit(base);
 	if (rows->count == 0)
 		rs_mysql_release_guard(base);
@@ -189,20 +189,20 @@ try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 
 /* Try one candidate per key.  If none is free, search again without these keys. */
 static bool
-claim_of_key(rs_binding *with, rs_rows *rows)
+claim_by_partition_key(rs_binding *with, rs_rows *rows)
 {
 	rs_session *base = with->session;
 	rs_rows found = {.arena = rows->arena};
 	bool has_more = true;
 
-	if (reads_outside(with->plan) && !base->driver->commit(base))
+	if (reads_before_begin(with->plan) && !base->driver->commit(base))
 		return false;
 	while (has_more && rows->count == 0)
 	{
 		int tried = found.count;
 
 		base->passed = found;
-		if (!walk(with, of_candidates, MAX_CANDIDATES, &found))
+		if (!read_ranges(with, of_candidates, MAX_CANDIDATES, &found))
 			return false;
 		has_more = found.count - tried == MAX_CANDIDATES;
 		for (int n = tried; n < found.count && rows->count == 0; n++)
@@ -235,7 +235,7 @@ claim_of_key(rs_binding *with, rs_rows *rows)
  * outside the transaction.
  */
 static bool
-miss(rs_mysql_session *session)
+report_collision(rs_mysql_session *session)
 {
 	session->fifo_misses = (session->fifo_misses + 1) % MAX_MISSES;
 	if (session->fifo_misses == 0)
@@ -246,13 +246,13 @@ miss(rs_mysql_session *session)
 }
 
 static bool
-claim_of_group(rs_binding *with, rs_rows *rows)
+claim_fifo_head(rs_binding *with, rs_rows *rows)
 {
 	rs_session *base = with->session;
 	rs_rows counts = {.arena = rows->arena}; /* unlocked rows, and the leased ones among them */
 	int64_t all;
 
-	/* A missing row is locked.  An additional row was inserted in between. */
+	/* If the second count is lower, a row is locked.  If it is higher, a row was inserted. */
 	do
 	{
 		if (!rs_run_one(with, RS_OP_COUNT_GROUP, 0, NULL))
@@ -264,7 +264,7 @@ claim_of_group(rs_binding *with, rs_rows *rows)
 			return false;
 	} while (base->number > all && counts.count < MAX_COUNTS);
 	if (base->number != all)
-		return miss(rs_mysql_of(base));
+		return report_collision(rs_mysql_of(base));
 	rs_mysql_of(base)->fifo_misses = 0;
 	if (counts.row[counts.count - 1][1].integer == 0 && !rs_run(with, RS_OP_CLAIM_ROW, rows))
 		return false;
@@ -282,12 +282,12 @@ rs_mysql_search(rs_binding *with, int limit, rs_rows *rows)
 	const rs_plan *plan = with->plan;
 
 	if (plan->form == RS_FORM_ADVISORY_LOCK)
-		return walk(with, of_candidates, limit, rows);
+		return read_ranges(with, of_candidates, limit, rows);
 	if (plan->table.fifo)
-		return claim_of_group(with, rows);
+		return claim_fifo_head(with, rows);
 	if (plan->queue.partition_key_column != NULL)
-		return claim_of_key(with, rows);
+		return claim_by_partition_key(with, rows);
 	if (plan->form == RS_FORM_ROW_LOCK && plan->table.isolation == RS_ISOLATION_SERIALIZABLE)
 		return read_range(with, RS_OP_CLAIM_ROW, limit, rows);
-	return walk(with, of_rows, limit, rows);
+	return read_ranges(with, of_rows, limit, rows);
 }

@@ -3,8 +3,8 @@
  * driver_mysql_connect.c
  *	  The driver for MySQL and MariaDB: connections and their settings.
  *
- * A session is at READ COMMITTED, in UTC, and in an SQL mode of ours, whatever the server's
- *defaults are.  Affected rows are those found, not those changed, because settlements count them.
+ * A session uses READ COMMITTED, UTC and a fixed SQL mode, regardless of the server's defaults.
+ * "Affected rows" means matched rows, not changed ones, because settlements check that count.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,8 +27,8 @@ initialize_library(void)
 }
 
 /*
- * Do not pass the connection on to programs that this process starts, and notice within a minute if
- * the server cannot be reached any more.  Local sockets do not support the second option.
+ * Keep child processes from inheriting the socket.  Turn on TCP keepalives, which detect an
+ * unreachable server within a minute.  Unix sockets reject the TCP options, which is harmless.
  */
 static void
 prepare_socket(int socket)
@@ -88,7 +88,7 @@ connect_session(rs_session *base, bool is_brief)
 bool
 rs_mysql_set_up(rs_session *base)
 {
-	/* While a program or callback runs, its session is idle, perhaps in a transaction. */
+	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
 	static const char ours[] =
 		"SET SESSION time_zone = '+00:00', completion_type = 'NO_CHAIN',"
 		" sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION', wait_timeout = 31536000"
@@ -170,7 +170,7 @@ rs_mysql_close(rs_session *base)
 	rs_arena_free(&session->arena);
 }
 
-/* Only the watch calls this, and uses killer.  If nothing runs, KILL QUERY has no effect. */
+/* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
 void
 rs_mysql_interrupt(rs_session *base)
 {

@@ -3,13 +3,13 @@
  * driver_mysql_handler.c
  *	  The driver for MySQL and MariaDB: SQL handlers.
  *
- * A handler is the name of a stored procedure, or one or more statements, separated by ";".  In
- * statements, :id, :payload, :attempt and :headers are the delivery's.  A procedure gets these
- * values in its parameters of the same names.
+ * A handler is the name of a stored procedure, or one or more statements, separated by ";".
+ * Statements get the delivery's values as :id, :payload, :attempt and :headers.  A procedure gets
+ * them in its parameters of the same names.
  *
  * The handler answers in the variables @ruststream_outcome (NULL is ack), @ruststream_delay
- * (seconds) and @ruststream_reason, or in a procedure's parameters outcome, delay and reason.  Its
- * result sets are read to their end and dropped.  An error among them is its failure.
+ * (seconds) and @ruststream_reason, or in a procedure's parameters outcome, delay and reason.  The
+ * driver reads and discards all result sets.  An error in any of them fails the handler.
  *
  *-------------------------------------------------------------------------
  */
@@ -87,7 +87,7 @@ make_call(rs_session *base, rs_arena *arena, const char **handler)
 	return rs_check_memory(base, arena);
 }
 
-/* Read one statement, and move the position behind it.  An empty one gets no text. */
+/* Read one statement, and advance the cursor.  If the statement is empty, into->text is NULL. */
 static bool
 read_statement(rs_session *base, rs_arena *arena, const char **cursor, statement *into)
 {
@@ -184,7 +184,7 @@ rs_mysql_forget_handler(rs_session *base)
 
 /* Read all result sets row by row, so that no error is missed. */
 static bool
-drain(rs_session *base, MYSQL_STMT *prepared)
+discard_results(rs_session *base, MYSQL_STMT *prepared)
 {
 	int code;
 
@@ -202,11 +202,11 @@ drain(rs_session *base, MYSQL_STMT *prepared)
 	return code < 0 || rs_mysql_fail(base, prepared);
 }
 
-/* Each statement is prepared when it first runs. */
+/* Execute a statement of the handler, and prepare it at its first use. */
 static bool
 run_statement(rs_session *base, statement *one, const rs_value *arguments)
 {
-	/* The writes of the earlier statements would stay, and the next attempt would repeat them. */
+	/* A commit would keep the earlier statements' writes, and a retry would repeat them. */
 	if (base->guards && one->commits)
 		return rs_mysql_refuse_end(base, "would end");
 	if (!prepare(base, one))
@@ -216,7 +216,7 @@ run_statement(rs_session *base, statement *one, const rs_value *arguments)
 	for (int i = 0; i < one->count; i++)
 		one->values[i] = arguments[one->arguments[i]];
 	return rs_mysql_start(base, one->prepared, one->values, one->count) &&
-		   drain(base, one->prepared);
+		   discard_results(base, one->prepared);
 }
 
 /*
@@ -230,7 +230,7 @@ read_variables(rs_session *base, rs_rows *rows)
 	char query[1024];
 	bool done;
 
-	/* In a product, a text that is no number would count as 0. */
+	/* Check the delay's syntax, because the multiplication would treat invalid text as 0. */
 	(void) snprintf(
 		query, sizeof(query),
 		"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR "
@@ -246,7 +246,7 @@ read_variables(rs_session *base, rs_rows *rows)
 }
 
 static bool
-take_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
+parse_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 {
 	const char *outcome = variables[0].text;
 	const char *reason = variables[2].text;
@@ -298,7 +298,7 @@ rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arg
 	for (statement *one = session->statements; done && one != NULL; one = one->next)
 		done = run_statement(base, one, arguments);
 	if (done)
-		done = read_variables(base, &variables) && take_answer(base, variables.row[0], answer);
+		done = read_variables(base, &variables) && parse_answer(base, variables.row[0], answer);
 	else if (base->error->kind == RS_FAILED)
 		clean_up(base, &variables);
 	rs_arena_free(&arena);

@@ -62,7 +62,7 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
 }
 
-/* Start a statement.  Fail if the session is lost, but keep the error that says why. */
+/* Reset the error number before a statement.  If the session is lost, fail with its last error. */
 static bool
 check_usable(rs_session *base)
 {
@@ -264,7 +264,7 @@ read_rows(rs_session *base, MYSQL_STMT *prepared, int count, rs_rows *rows)
 	return done;
 }
 
-/* If the statement must be prepared again because a table has changed, it is repeated once. */
+/* Execute a statement.  If a table has changed, prepare and execute it once more. */
 bool
 rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
 				 int count, rs_rows *rows)

@@ -3,10 +3,10 @@
  * driver_sqlite.c
  *	  The SQLite driver: connections, statements, transactions and the structure of tables.
  *
- * One writer at a time has the whole database.  A session waits for a lock at random intervals, up
- * to busy_timeout, and then reports a transient failure.  SQLITE_BUSY_SNAPSHOT is transient, too.
- * It occurs immediately if a transaction reads, another one writes, and the first one then wants to
- * write.  Our own transactions begin with IMMEDIATE, so it does not concern them.
+ * A writer locks the whole database.  A session retries a lock at random intervals, up to
+ * busy_timeout, and then reports a transient failure.  SQLITE_BUSY_SNAPSHOT is transient, too. It
+ * occurs immediately if a transaction reads, another one writes, and the first one then tries to
+ * write.  Our own transactions avoid it by beginning with IMMEDIATE.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,7 +16,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "schema_sqlite.h" /* made of schema_sqlite.sql */
+#include "schema_sqlite.h" /* generated from schema_sqlite.sql */
 #include "upgrade_sqlite_2.h"
 #include "upgrade_sqlite_3.h"
 
@@ -93,7 +93,7 @@ rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value 
 	return code == SQLITE_OK || rs_sqlite_fail(base);
 }
 
-/* Convert an argument or a column.  Columns need no copy, because connections have no mutex. */
+/* Convert an argument or a column.  Unprotected values are safe with SQLITE_OPEN_NOMUTEX. */
 rs_value
 rs_sqlite_value(sqlite3_value *value)
 {
@@ -231,7 +231,7 @@ open_session(rs_session *base, bool is_brief)
 	(void) sqlite3_busy_handler(db, on_busy, base);
 	(void) sqlite3_set_authorizer(db, authorize, base);
 	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys, (int *) NULL);
-	/* This reads the start of the file, so it fails if the file is no database. */
+	/* This reads the start of the file, so it fails if the file is not a database. */
 	return run_script(base, "SELECT 1 FROM sqlite_schema LIMIT 1");
 }
 
@@ -261,7 +261,7 @@ check_file(rs_session *base)
 	return rs_fail_as(base, RS_LOST);
 }
 
-/* A connection does not see its own commits here, but it is not idle when it makes them. */
+/* Return true if another connection has committed.  data_version ignores our own commits. */
 static bool
 has_news(rs_session *base)
 {
@@ -344,7 +344,8 @@ format_time(int64_t time, bool is_token)
 #define IS_ROWID "(pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
 
 static bool
-look(rs_session *base, const char *name, rs_rows *table, rs_rows *columns, rs_rows *indexes)
+read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *columns,
+			   rs_rows *indexes)
 {
 	static const char of_table[] = "SELECT 'main', name, type = 'view' FROM sqlite_schema"
 								   " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')";
@@ -430,7 +431,7 @@ const rs_driver rs_sqlite_driver = {
 	.lock_key = rs_sqlite_lock_key,
 	.unlock_key = rs_sqlite_unlock_key,
 	.key_is_held = rs_sqlite_key_is_held,
-	.look = look,
+	.look = read_structure,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
 	.forget_handler = rs_sqlite_forget_handler,

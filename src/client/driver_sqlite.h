@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * driver_sqlite.h
- *	  What the files of the SQLite driver share.
+ *	  Internal declarations of the SQLite driver.
  *
  *-------------------------------------------------------------------------
  */

@@ -3,9 +3,9 @@
  * driver_sqlite_claim.c
  *	  The SQLite driver: claims, the SQL functions that they use, and advisory keys.
  *
- * SQLite has no advisory locks, so the process keeps the keys.  No other process can see them, so
- * only one may serve a file.  It locks a file beside the database (its name and "-ruststream").
- * The system releases that lock when the process ends, however it ends.
+ * SQLite has no advisory locks, so the keys are in this process's memory.  Therefore only one
+ * process may serve a database's advisory lock queues.  It locks the file <database>-ruststream.
+ * The system releases that lock when the process ends, even in a crash.
  *
  *-------------------------------------------------------------------------
  */
@@ -204,9 +204,9 @@ held_id(sqlite3_context *context, int count, sqlite3_value **values)
 		sqlite3_result_blob(context, id->text, (int) id->length, SQLITE_TRANSIENT);
 }
 
-/* The key ends at its first zero byte, as it does when it is locked. */
+/* Return to SQL whether any session holds the key.  As in lock_key, a zero byte ends the key. */
 static void
-answer_for_key(sqlite3_context *context, const char *key)
+return_is_held(sqlite3_context *context, const char *key)
 {
 	pthread_mutex_lock(&mutex);
 	sqlite3_result_int(context,
@@ -218,10 +218,10 @@ static void
 key_is_held(sqlite3_context *context, int count, sqlite3_value **values)
 {
 	(void) count;
-	answer_for_key(context, (const char *) sqlite3_value_text(values[0]));
+	return_is_held(context, (const char *) sqlite3_value_text(values[0]));
 }
 
-/* Without memory the key seems free, but the claim cannot lock it. */
+/* If memory is exhausted, report the key as free.  The claim must still lock it afterwards. */
 static void
 partition_is_held(sqlite3_context *context, int count, sqlite3_value **values)
 {
@@ -232,12 +232,13 @@ partition_is_held(sqlite3_context *context, int count, sqlite3_value **values)
 	(void) count;
 	if (text != NULL && table != NULL)
 		key = sqlite3_mprintf(RS_PARTITION_LOCK, table->schema, table->name, text);
-	answer_for_key(context, key);
+	return_is_held(context, key);
 	sqlite3_free(key);
 }
 
 static bool
-add(rs_session *base, const char *name, void (*call)(sqlite3_context *, int, sqlite3_value **))
+register_function(rs_session *base, const char *name,
+				  void (*call)(sqlite3_context *, int, sqlite3_value **))
 {
 	return sqlite3_create_function(base->native, name, 1, SQLITE_UTF8 | SQLITE_DIRECTONLY, base,
 								   call, NULL, NULL) == SQLITE_OK;
@@ -246,9 +247,10 @@ add(rs_session *base, const char *name, void (*call)(sqlite3_context *, int, sql
 bool
 rs_sqlite_register_claims(rs_session *base)
 {
-	return add(base, "ruststream_is_held", is_held) && add(base, "ruststream_held_id", held_id) &&
-		   add(base, "ruststream_key_is_held", key_is_held) &&
-		   add(base, "ruststream_partition_is_held", partition_is_held);
+	return register_function(base, "ruststream_is_held", is_held) &&
+		   register_function(base, "ruststream_held_id", held_id) &&
+		   register_function(base, "ruststream_key_is_held", key_is_held) &&
+		   register_function(base, "ruststream_partition_is_held", partition_is_held);
 }
 
 /* ----------------------------------------------------------------- claims */

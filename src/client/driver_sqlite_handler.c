@@ -3,10 +3,10 @@
  * driver_sqlite_handler.c
  *	  The SQLite driver: SQL handlers, and the functions that return their outcomes.
  *
- * A handler is one or more statements.  :id, :payload, :attempt and :headers are the delivery's.
- * ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds), ruststream_discard(),
- * ruststream_dead_letter() and ruststream_undecodable() answer it.  Except for ack, a reason may be
- * the last argument.  The last answer counts, and no answer means ack.
+ * A handler is one or more statements, which may use :id, :payload, :attempt and :headers.  It
+ * sets its outcome with ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds),
+ * ruststream_discard(), ruststream_dead_letter() or ruststream_undecodable().  Except for ack, a
+ * reason may be the last argument.  The last call counts, and the default is ack.
  *
  *-------------------------------------------------------------------------
  */
@@ -22,7 +22,7 @@ word_of(rs_outcome outcome)
 
 /* Return false if the value is neither NULL nor a number of seconds. */
 static bool
-take_delay(sqlite3_value *value, rs_answer *answer)
+parse_delay(sqlite3_value *value, rs_answer *answer)
 {
 	int type = sqlite3_value_numeric_type(value);
 	double seconds = sqlite3_value_double(value);
@@ -34,7 +34,7 @@ take_delay(sqlite3_value *value, rs_answer *answer)
 }
 
 static void
-give_answer(sqlite3_context *context, int count, sqlite3_value **values)
+set_outcome(sqlite3_context *context, int count, sqlite3_value **values)
 {
 	const rs_sqlite_outcome *call = sqlite3_user_data(context);
 	bool undecodable = call->outcome == RS_OUTCOME_COUNT;
@@ -47,7 +47,7 @@ give_answer(sqlite3_context *context, int count, sqlite3_value **values)
 		(void) snprintf(given.reason, sizeof(given.reason), "%s", reason);
 	if (call->session->answer == NULL)
 		sqlite3_result_error(context, "outcomes can only be returned inside a handler", -1);
-	else if (delays > 0 && !take_delay(values[0], &given))
+	else if (delays > 0 && !parse_delay(values[0], &given))
 		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
 	else
 	{
@@ -69,7 +69,7 @@ rs_sqlite_register_outcomes(rs_session *base)
 		(void) snprintf(name, sizeof(name), "ruststream_%s", word_of(outcome));
 		for (int count = 0; count <= most; count++)
 		{
-			if (sqlite3_create_function(base->native, name, count, SQLITE_UTF8, call, give_answer,
+			if (sqlite3_create_function(base->native, name, count, SQLITE_UTF8, call, set_outcome,
 										NULL, NULL) != SQLITE_OK)
 				return false;
 		}
@@ -163,7 +163,7 @@ run_statement(rs_session *base, sqlite3_stmt *statement, const rs_value *argumen
 	return done;
 }
 
-/* Each statement is prepared when it first runs. */
+/* Execute the handler's statements, and prepare each one at its first use. */
 bool
 rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 					   rs_answer *answer)

@@ -17,7 +17,7 @@
 /* The delivery of one row.  Its memory is the worker's arena. */
 typedef struct rs_row
 {
-	ruststream_delivery delivery; /* first, so that a callback's delivery leads to its row */
+	ruststream_delivery delivery; /* must be first: callbacks' pointers are cast to rs_row */
 	ruststream_worker *worker;
 	rs_value id;
 	rs_value payload;
@@ -29,22 +29,22 @@ typedef struct rs_row
 	rs_time_text announced; /* equal to the token unless a new one is being written */
 	int64_t next_extension; /* monotonic; 0: the watch does not extend the lease */
 
-	/* Advisory lock form: the locked key, and that of the partition key; or NULL. */
+	/* Advisory lock form: the names of the locks for the lock key and partition key, or NULL. */
 	const char *keys[2];
 
 	rs_answer answer;
 	bool is_answered; /* a row of a batch with an answer of its own */
 	bool is_refused;  /* it did not decode, so the handler does not get it */
-	bool is_released; /* its request was interrupted, so it returns whatever max_attempts says */
+	bool is_released; /* its HTTP request was interrupted: retry it, ignoring max_attempts */
 	bool has_error;
-	bool is_told;   /* the error is reported for the whole batch */
+	bool is_told;   /* the error was already reported for the whole batch */
 	bool is_lost;   /* its settlement found that this delivery no longer owns the row */
-	bool is_over;   /* nothing remains to be done for it */
+	bool is_over;   /* its delivery has ended */
 	rs_error error; /* of the handler, or of the settlement */
 	rs_settlement settlement;
 } rs_row;
 
-/* How far a claim has come.  This decides what a failure means. */
+/* The current stage of a claim.  rs_recover treats a failure according to it. */
 typedef enum rs_stage
 {
 	RS_STAGE_CLAIM,
@@ -53,7 +53,7 @@ typedef enum rs_stage
 	RS_STAGE_COMMIT
 } rs_stage;
 
-/* The rows of one claim, which one call handles.  A single row is a batch of one. */
+/* The rows of one claim, for one call of the handler.  A single row is a batch of one. */
 typedef struct rs_claim
 {
 	ruststream_worker *worker;
@@ -69,7 +69,7 @@ typedef struct rs_claim
 	rs_row *settling;    /* the row that a failure concerns, if it is known */
 	bool is_handled;     /* the handler has returned */
 	bool may_undo;       /* a settlement may roll back to the savepoint */
-	bool is_interrupted; /* by the worker's stop, so the rows are released */
+	bool is_interrupted; /* the worker was interrupted, so the rows are released */
 	bool has_missed;     /* other workers have taken all candidates */
 } rs_claim;
 
@@ -80,11 +80,11 @@ typedef struct rs_claim
  * The watch is a thread with a connection of its own.  It extends the leases of a claim, and ends
  * handlers that exceed their timeout.
  *
- * The thread announces a new token before it writes it.  So the row always contains either the
- * current or the announced token.  A settlement stops the watch first (rs_watch_stop), and accepts
- * both tokens.  It does not wait for a running extension, because that one will find neither token
- * and change nothing.  If it is unclear whether a token was written, the thread writes it again
- * before it announces another one.
+ * A token is the end of a lease, as stored in the row, and proves ownership.  The thread sets
+ * rs_row.announced before it writes a new token, so the table always has the current or the
+ * announced one.  A settlement calls rs_watch_stop and accepts both.  It need not wait for a
+ * running extension, which changes nothing after the settlement.  If it is unclear whether a token
+ * was written, the thread writes it again before it announces another one.
  */
 typedef struct rs_watch
 {
@@ -108,8 +108,7 @@ typedef struct rs_watch
 	bool timed_out;
 	bool cancels; /* the worker was interrupted */
 
-	/* The thread reports the task of a long call in ruststream_worker, where a user may cancel it.
-	 */
+	/* The thread lists a long-running task in ruststream_worker, where a user can cancel it. */
 	const char *task;         /* its id; NULL: there is nothing to report */
 	int64_t next_report;      /* changes with each call */
 	bool is_revoked;          /* a user has cancelled the call */
@@ -151,8 +150,8 @@ struct ruststream_worker
 	rs_watch watch;
 
 	char *transient_id;  /* the last row with a transient failure; NULL: a claim */
-	int transient_count; /* its consecutive ones */
-	int limit;           /* of a claim; below batch_size after a batch could not be settled */
+	int transient_count; /* the number of its consecutive transient failures */
+	int limit;           /* rows per claim; reduced after a batch could not be settled */
 	int miss_count;      /* consecutive claims that found candidates but could take none */
 
 	atomic_bool stops;
@@ -165,7 +164,7 @@ struct ruststream_worker
 	char id[96];     /* host, pid and number */
 	char state[256]; /* "running", or the reason why not */
 	bool is_registered;
-	int64_t next_flush; /* monotonic, as the following */
+	int64_t next_flush; /* monotonic, like the next two */
 	int64_t next_look;
 	int64_t next_seen;
 	char name[]; /* of the subscription */

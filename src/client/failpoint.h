@@ -1,11 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * failpoint.h
- *	  Named points at which a test has the process die, as kill -9 would have it, or
- *	  stop; not in a release.
+ *	  Named points at which a test can kill or stop the process.  Release builds omit them.
  *
- * RUSTSTREAM_FAILPOINT=name or name:n, in the environment: at the n-th time; name:n:stop to
- * stop there (SIGSTOP) until the test goes on with it.
+ * With RUSTSTREAM_FAILPOINT=name[:n] in the environment, the process gets SIGKILL when it reaches
+ * the point for the n-th time.  With name:n:stop, it gets SIGSTOP instead.
  *
  *-------------------------------------------------------------------------
  */

@@ -40,7 +40,7 @@ rs_decode(rs_claim *claim)
 /* -------------------------------------------------------------- callbacks */
 
 static void
-take_outcome(rs_answer *answer, ruststream_outcome outcome)
+set_outcome(rs_answer *answer, ruststream_outcome outcome)
 {
 	static const rs_outcome outcomes[] = {
 		[RUSTSTREAM_ACK] = RS_OUTCOME_ACK,
@@ -59,7 +59,7 @@ take_outcome(rs_answer *answer, ruststream_outcome outcome)
 void
 ruststream_answer(ruststream_delivery *delivery, ruststream_outcome outcome)
 {
-	take_outcome(&((rs_row *) delivery)->answer, outcome);
+	set_outcome(&((rs_row *) delivery)->answer, outcome);
 	((rs_row *) delivery)->is_answered = true;
 }
 
@@ -108,7 +108,7 @@ call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
 			? worker->batch_handler(claim->given, (size_t) claim->given_count, worker->handler_arg)
 			: worker->handler(claim->given[0], worker->handler_arg);
 
-	take_outcome(answer, outcome);
+	set_outcome(answer, outcome);
 	/* Like an outcome, undecodable applies to the rows without an answer of their own. */
 	if (!answer->failed || answer->undecodable)
 		return true;
@@ -119,7 +119,7 @@ call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
 	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s", failure_of(answer));
 }
 
-/* A batch has only a payload, which is a JSON array whatever the type of the column. */
+/* Call an SQL handler.  For a batch, the only argument is :payload, a JSON array of the rows. */
 static bool
 call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *answer)
 {
@@ -154,7 +154,7 @@ is_cancelled(void *arg)
 }
 
 static bool
-call_outside(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
+call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
 {
 	call->answers = rs_alloc(&worker->arena, sizeof(void *) * (size_t) call->count);
 	if (call->answers == NULL)
@@ -206,7 +206,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	if (worker->kind == RS_HANDLER_CALLBACK)
 		return call_callback(claim, session, answer);
 	if (worker->kind == RS_HANDLER_PROGRAM)
-		return call_outside(worker, &call, session->error, answer);
+		return call_program_or_url(worker, &call, session->error, answer);
 	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)
 		return rs_out_of_memory(session->error);
 	done = call_sql(claim, session, rows, answer);
@@ -223,8 +223,7 @@ in_transaction(const ruststream_worker *worker)
 	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
 }
 
-/* Return true if a rollback does not undo the handler's work, so it must not run again needlessly.
- */
+/* Return true if a rollback cannot undo the handler's work, so a second call would repeat it. */
 bool
 rs_is_beyond_rollback(const ruststream_worker *worker)
 {
@@ -252,13 +251,13 @@ check_left_open(rs_session *session, bool done)
 	return false;
 }
 
-/* Call the handler under the watch, and check what it has left.  Fail if the whole call failed. */
+/* Call the handler with its timeout, then check its transaction.  Fail if the whole call fails. */
 static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
 	int64_t timeout = worker->plan.subscription.timeout;
-	/* In a database without row locks, a report would conflict with the handler's transaction. */
+	/* Without row locks, the watch cannot write ruststream_worker during our transaction. */
 	bool reports =
 		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));
 	bool done;
@@ -303,9 +302,9 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	return done;
 }
 
-/* Give a row the answer for all rows.  A callback may have set its delay or its reason anyway. */
+/* Copy the batch's answer to a row.  Keep the row's delay and reason if the batch has none. */
 static void
-inherit(rs_answer *own, const rs_answer *common)
+inherit_answer(rs_answer *own, const rs_answer *common)
 {
 	own->outcome = common->outcome;
 	own->undecodable = common->undecodable;
@@ -351,7 +350,7 @@ rs_handle(rs_claim *claim)
 		rs_row *row = (rs_row *) claim->given[i];
 
 		if (claim->is_batch && (!done || !row->is_answered))
-			inherit(&row->answer, &common);
+			inherit_answer(&row->answer, &common);
 		rs_make_utf8(row->answer.reason);
 		if (!done)
 			*rs_error_of(row) = *session->error;

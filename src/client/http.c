@@ -39,7 +39,7 @@ rs_is_http(const char *program)
 		   (strncmp(program, "http://", 7) == 0 || strncmp(program, "https://", 8) == 0);
 }
 
-/* Read the key of the signatures.  Return its length, which is positive unless it is invalid. */
+/* Read the signing key.  Return its length, or at most 0 if it is missing or invalid. */
 static int
 read_key(unsigned char key[MAX_SECRET])
 {

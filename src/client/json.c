@@ -1,11 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * json.c
- *	  Is a text JSON?
+ *	  Check the syntax of JSON.
  *
- * The text is checked and not read into memory, so numbers of any size and names with "\u0000" are
- * JSON here, as RFC 8259 says.  Half a surrogate pair is not: it stands for no character, and
- * databases refuse it.
+ * The check builds no values, so it accepts numbers of any size and names with "\u0000", as RFC
+ * 8259 does.  It rejects unpaired surrogates, because databases reject them.
  *
  *-------------------------------------------------------------------------
  */
@@ -134,7 +133,7 @@ take_word(scanner *in, const char *word)
 	return true;
 }
 
-/* Read a value without brackets.  If it starts like a string, it must be one. */
+/* Read a string, a number, true, false or null. */
 static bool
 take_scalar(scanner *in)
 {
@@ -144,7 +143,7 @@ take_scalar(scanner *in)
 		   take_number(in);
 }
 
-/* Read the name of a member up to its value, if a name must come here. */
+/* Inside an object, read a member's name and the colon.  Inside an array, do nothing. */
 static bool
 take_name(scanner *in, char closing)
 {
@@ -157,7 +156,7 @@ take_name(scanner *in, char closing)
 	return take(in, ':');
 }
 
-/* Take one value. */
+/* Read one value, including nested ones, without recursion. */
 static bool
 take_value(scanner *in)
 {

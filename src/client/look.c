@@ -3,7 +3,7 @@
  * look.c
  *	  Check a queue's description against the current structure of its table.
  *
- * The same checks refuse a description and find, when a worker starts, what has changed since.
+ * The checks run in describe, and again when a worker starts, because the table may have changed.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,8 +27,8 @@ enum
 
 /* Read a table's structure, and replace *name by the database's spelling. */
 static bool
-look(rs_session *session, const char **schema, const char **name, rs_rows *columns,
-	 rs_rows *indexes)
+read_structure(rs_session *session, const char **schema, const char **name, rs_rows *columns,
+			   rs_rows *indexes)
 {
 	rs_rows table = {.arena = columns->arena};
 
@@ -53,7 +53,7 @@ find_column(const rs_rows *columns, const char *name)
 	return NULL;
 }
 
-/* Check the column of a role, or with RS_ROLE_COUNT one of the lock key. */
+/* Check a column's existence and type.  RS_ROLE_COUNT means that it is part of the lock key. */
 static bool
 check_column(rs_session *session, const rs_plan *plan, const char *name, rs_role role)
 {
@@ -145,8 +145,8 @@ width_of(const rs_rows *indexes, int first)
  * ends_with_id means that the database adds the id to each index.
  */
 static bool
-serves(rs_dialect dialect, const rs_table *table, rs_index index, rs_value *const *parts, int width,
-	   bool ends_with_id)
+index_is_suitable(rs_dialect dialect, const rs_table *table, rs_index index, rs_value *const *parts,
+				  int width, bool ends_with_id)
 {
 	const char *processed = table->column[RS_ROLE_PROCESSED_AT];
 	const char *partial = parts[0][INDEX_IF_PARTIAL].text;
@@ -176,7 +176,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 {
 	const char *id = plan->table.column[RS_ROLE_ID];
 	bool is_unique = false;
-	bool is_primary = false; /* InnoDB adds the index "PRIMARY" to all others */
+	bool is_primary = false; /* InnoDB appends the primary key to every other index */
 
 	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
 	{
@@ -191,8 +191,8 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 	{
 		for (int i = 0; i < indexes->count && plan->index[index] == NULL; i += width_of(indexes, i))
 		{
-			if (serves(session->driver->dialect, &plan->table, index, &indexes->row[i],
-					   width_of(indexes, i), is_primary))
+			if (index_is_suitable(session->driver->dialect, &plan->table, index, &indexes->row[i],
+								  width_of(indexes, i), is_primary))
 				plan->index[index] = indexes->row[i][INDEX_NAME].text;
 		}
 	}
@@ -224,7 +224,7 @@ rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
 
 /* Report the problem that the core has found, if any. */
 static bool
-is_fine(rs_session *session, rs_problem problem)
+check_problem(rs_session *session, rs_problem problem)
 {
 	return problem.code == RS_OK || rs_refuse(session, rs_problem_hint(problem.code),
 											  rs_problem_text(problem.code), problem.subject);
@@ -262,13 +262,13 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	table->coalesce = plan->subscription.coalesce;
 	plan->form = rs_table_form(table);
 	plan->columns = indexes;
-	if (!is_fine(session,
-				 rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
-		!is_fine(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
-		!is_fine(session, rs_table_check(table)) ||
-		!is_fine(session, rs_table_check_dialect(dialect, table)))
+	if (!check_problem(session,
+					   rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
+		!check_problem(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
+		!check_problem(session, rs_table_check(table)) ||
+		!check_problem(session, rs_table_check_dialect(dialect, table)))
 		return false;
-	if (!look(session, &table->schema, &table->name, &plan->columns, &indexes) ||
+	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes) ||
 		!check_columns(session, plan) || !check_indexes(session, plan, &indexes))
 		return false;
 	column = find_column(&plan->columns, plan->queue.payload_column);
@@ -293,7 +293,7 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 
 	*dead = (rs_destination){.name = plan->subscription.dead_letter, .columns = names};
 	if (!rs_check_memory(session, &plan->arena) ||
-		!look(session, &dead->schema, &dead->name, &columns, NULL))
+		!read_structure(session, &dead->schema, &dead->name, &columns, NULL))
 		return false;
 	if (strcmp(dead->name, plan->table.name) == 0)
 		return rs_refuse(session, "Name another table.",

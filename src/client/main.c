@@ -68,9 +68,9 @@ static const option_text describe_options[] = {
 	{"retry-after", "COLUMN", "the row is not due before this time"},
 	{"attempt", "COLUMN", "counts deliveries"},
 	{"processed-at", "COLUMN", "keep finished rows and write the time into this column"},
-	{"delete-finished", NULL, "delete finished rows; one of these two is required"},
+	{"delete-finished", NULL, "delete finished rows; required without --processed-at"},
 	{"locked-until", "COLUMN", "selects the lease form: the end of a row's lease"},
-	{"headers", "COLUMN", "an object of strings in JSON"},
+	{"headers", "COLUMN", "a JSON object of strings"},
 	{"payload", "COLUMN", "the input of the handler"},
 	{"fifo", NULL, "process one row of a group at a time, in order"},
 	{"lock-key", "TEMPLATE", "selects the advisory lock form, for example 'account-{account}'"},
@@ -128,7 +128,7 @@ static const option_text subscribe_options[] = {
 	 "off: keep the handler's writes for every outcome; default on, for programs off"},
 	{"workers", "N", "number of workers; default 1"},
 	{"batch-size", "N", "the handler takes up to N rows at once; not transactional"},
-	{"coalesce", NULL, "handle the due rows of a partition key in one run, with the newest"},
+	{"coalesce", NULL, "call the handler once per partition key, with its newest due row"},
 	{"create-index", NULL, "create the index that --coalesce needs"},
 	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
 	{"catch-up", NULL, "run every missed time of the schedule, not only the latest"},
@@ -137,10 +137,10 @@ static const option_text subscribe_options[] = {
 	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter"},
 	{"on-decode-error", "POLICY", "the same for payloads that do not decode"},
 	{"decode", "any|text|json", "the required form of payloads"},
-	{"retry-delay", "TIME", "unit of the backoff; default 1s"},
+	{"retry-delay", "TIME", "base delay of the backoff; default 1s"},
 	{"backoff", "KIND", "exponential (default), linear or constant"},
 	{"max-retry-delay", "TIME", "limit of the backoff; default 1h"},
-	{"lease", "TIME", "30s unless given"},
+	{"lease", "TIME", "duration of a lease; default 30s"},
 	{"timeout", "TIME", "cancel handlers that run longer"},
 	{"poll-interval", "TIME", "how often an idle worker looks for rows; default 1s"},
 	{NULL, NULL, NULL}};
@@ -235,7 +235,7 @@ static const option_text work_options[] = {
 	{"progress", NULL, "with --drain: report the progress each second; default on a terminal"},
 	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},
 	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
-	{"workers", "N", "PostgreSQL: number of sessions, for each name; default 1"},
+	{"workers", "N", "PostgreSQL: number of sessions per named subscription; default 1"},
 	{"batch-size", "N", "PostgreSQL: tasks per program, or parallel requests per session"},
 	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
 	{NULL, NULL, NULL}};
@@ -254,7 +254,7 @@ run_serve(const request *asked, ruststream *db)
 static const option_text serve_options[] = {
 	{"port", "N", "port to listen on; default 7070, 0: any free one"},
 	{"address", "IP", "address to listen on; default 127.0.0.1, others need RUSTSTREAM_TOKEN"},
-	{"allow-actions", NULL, "the page may pause, cancel, retry and so on"},
+	{"allow-actions", NULL, "let users of the page pause, cancel, retry and so on"},
 	{NULL, NULL, NULL}};
 
 static const option_text no_options[] = {{NULL, NULL, NULL}};
@@ -286,7 +286,7 @@ static const command commands[] = {
 	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
 	 "resume sqlite:app.db mailer", no_options, run_resume, "SELECT ruststream.resume('NAME')"},
 	{"redrive", "NAME [ID]", 1, 2,
-	 "move a subscription's dead letters, or one, back into its queue",
+	 "move one or all dead letters of a subscription back into its queue",
 	 "redrive sqlite:app.db mailer", no_options, run_redrive,
 	 "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
 	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
@@ -300,7 +300,7 @@ static const command commands[] = {
 	 "status sqlite:app.db", no_options, show_status, "SELECT * FROM ruststream.status"},
 	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
 	 "why sqlite:app.db email 42", no_options, run_why, NULL},
-	{"serve", "", 0, 0, "show the subscriptions on a web page, and to monitoring",
+	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
 	 "serve postgres://shop@/shop --allow-actions", serve_options, run_serve, NULL},
 	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
 	 no_options, run_top, NULL},
@@ -324,7 +324,7 @@ print_help(void)
 		   "  postgres://user@host/database\n"
 		   "  @FILE                 the first line of a file\n"
 		   "  -                     the environment variable RUSTSTREAM_URL\n"
-		   "Put the password into such a file, or into RUSTSTREAM_PASSWORD.\n"
+		   "Put the password in such a file, or in RUSTSTREAM_PASSWORD.\n"
 		   "This build supports: %s.\n\n"
 		   "TIME is a number with the unit ms, s, m, h or d. Without a unit, it means seconds.\n"
 		   "--json prints results and errors as JSON.\n\n"
@@ -359,8 +359,8 @@ print_command_help(const command *one)
 			"  _dead_letter or _undecodable; a reason may be the last argument.\n"
 			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
 			"  procedure's OUT parameters outcome, delay and reason.\n"
-			"With --batch-size :payload is an array in JSON of the rows' id, attempt, headers and\n"
-			"  payload; a program gets these on a line each, and may print an outcome for each.\n"
+			"With --batch-size, :payload is a JSON array of the rows' id, attempt, headers and\n"
+			"  payload. A program gets one line per row, and may print one outcome per row.\n"
 			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
 			"  such as \"30\" on its output is the delay in seconds), 12 discard, 13 dead_letter,\n"
 			"  14 the payload does not decode; anything else is a failure.\n");
@@ -485,7 +485,7 @@ hide_password(char *url)
 
 /* Return the URL from a file, the environment or the command line. */
 static const char *
-take_url(const request *asked, char *given)
+resolve_url(const request *asked, char *given)
 {
 	static char url[2 * PATH_MAX];
 	const char *text = strcmp(given, "-") == 0 ? getenv("RUSTSTREAM_URL") : given;
@@ -508,7 +508,7 @@ take_url(const request *asked, char *given)
 	return url;
 }
 
-/* The result of getopt_long for --json, which is no letter. */
+/* The result of getopt_long for --json, which has no short option. */
 #define JSON 999
 
 /* Read the words and options after the command.  Return false if they ask for its help. */
@@ -553,7 +553,7 @@ parse(request *asked, int argc, char **argv)
 		complain(asked, "%s needs %s", asked->command->name, asked->command->words);
 	if (asked->word_count > asked->command->most_words)
 		complain(asked, "unexpected argument \"%s\"", asked->words[asked->command->most_words]);
-	asked->url = take_url(asked, argv[optind]);
+	asked->url = resolve_url(asked, argv[optind]);
 	return true;
 }
 
@@ -593,7 +593,7 @@ run(request *asked)
  * would get one of their numbers, and receive our messages.
  */
 static bool
-have_standard_files(void)
+ensure_standard_files(void)
 {
 	for (int fd = STDIN_FILENO; fd <= STDERR_FILENO; fd++)
 	{
@@ -614,7 +614,7 @@ main(int argc, char **argv)
 		strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 || strcmp(name, "-h") == 0;
 	int result = EXIT_DONE;
 
-	if (!have_standard_files())
+	if (!ensure_standard_files())
 		return EXIT_FAILED;
 	for (int i = 1; i < argc && strcmp(argv[i], "--") != 0; i++)
 		asked.json |= strcmp(argv[i], "--json") == 0;

@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
  * main.h
- *	  What the files of the command line share.  They know the library by
- *	  ruststream.h alone, except that work_postgres.c uses outside.h.
+ *	  Declarations of the command line.  Its files use only the library's public header, except for
+ *	  work_postgres.c and src/serve.
  *
  *	main.c		the commands, their options and their help
  *	main_work.c	work: threads and signals
- *	main_show.c	what is printed: status, errors, notices
+ *	main_show.c	output: status, errors, notices
  *
  *-------------------------------------------------------------------------
  */
@@ -33,7 +33,7 @@ enum
 	EXIT_STILL_BUSY = 6
 };
 
-/* A command's option: NULL for its argument means that it is a flag. */
+/* An option of a command.  It is a flag if argument is NULL. */
 typedef struct option_text
 {
 	const char *name;
@@ -43,14 +43,14 @@ typedef struct option_text
 
 #define MAX_OPTIONS 32
 
-/* What was asked for. */
+/* The parsed command line. */
 typedef struct request
 {
 	const struct command *command;
 	const char *url;
-	char *const *words; /* behind the URL */
+	char *const *words; /* the arguments after the URL */
 	int word_count;
-	const char *values[MAX_OPTIONS]; /* by the command's options; NULL: not given */
+	const char *values[MAX_OPTIONS]; /* indexed like command->options; NULL: not given */
 	bool json;
 } request;
 
@@ -61,17 +61,17 @@ typedef struct command
 	int least_words;
 	int most_words;
 	const char *help;
-	const char *example; /* without the program's name; lines */
+	const char *example; /* without the leading "ruststream"; may have several lines */
 	const option_text *options;
 	int (*run)(const request *asked, ruststream *db);
-	const char
-		*sql; /* replaces the command on PostgreSQL; NULL: it connects itself and gets no db */
+	/* The SQL to use instead on PostgreSQL.  NULL: run opens any database itself; db is NULL. */
+	const char *sql;
 } command;
 
 /* Return an option's value, "" for a flag, or NULL if it is not given. */
 extern const char *option_value(const request *asked, const char *name);
 extern bool option_flag(const request *asked, const char *name);
-/* These complain about an invalid value.  A duration is in milliseconds. */
+/* These exit with a usage error if the value is invalid.  Durations are in milliseconds. */
 extern int64_t option_duration(const request *asked, const char *name, int64_t least,
 							   int64_t otherwise);
 extern int64_t option_number(const request *asked, const char *name, int64_t least, int64_t most,
@@ -95,7 +95,7 @@ extern int show_status(const request *asked, ruststream *db);
 extern const char *printable(const char *text, char *shown, size_t size);
 extern void show_id(const request *asked, const char *id);
 extern void show_counts(const request *asked, int64_t delivered, int64_t failed);
-/* Print a message of the program, and return its exit code. */
+/* Print an error of the command line itself, and return code. */
 extern int fail_with(const request *asked, int code, const char *format, ...)
 	__attribute__((format(printf, 3, 4)));
 /* Report wrong usage and where to read more, and exit. */
@@ -117,7 +117,7 @@ typedef struct work_thread
 	pthread_t thread;
 	bool is_started;
 	int code;                  /* its exit code */
-	char problem[1024];        /* the last one that it has reported */
+	char problem[1024];        /* the last error message that it printed */
 	ruststream_worker *worker; /* SQLite and MySQL: while it runs */
 	_Atomic int64_t delivered; /* in addition to the counts of that worker */
 	_Atomic int64_t failed;

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * main_show.c
- *	  What the command line prints.
+ *	  The output of the command line.
  *
  * Results go to standard output, everything else to standard error.
  *
@@ -12,7 +12,7 @@
 #include <jansson.h>
 #include <stdarg.h>
 
-/* The size for one text.  Messages and hints are shorter. */
+/* The buffer size for printable(), which is larger than any message or hint. */
 #define MOST_SHOWN 4096
 
 int
@@ -30,7 +30,7 @@ exit_code(ruststream_code code)
 	return code == RUSTSTREAM_OK ? EXIT_DONE : codes[code] != 0 ? codes[code] : EXIT_FAILED;
 }
 
-/* Write any text as a valid JSON string, and add it to an object. */
+/* Return a JSON string for a text, even if it is not valid UTF-8.  NULL gives null. */
 static json_t *
 text_value(const char *text)
 {

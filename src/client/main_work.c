@@ -274,7 +274,7 @@ await_signal(const request *asked, sigset_t signals)
 }
 
 static void
-leave(int caught)
+exit_immediately(int caught)
 {
 	static const char text[] = "ruststream: exiting before all workers have ended; uncommitted "
 							   "work is undone, and leases expire\n";
@@ -284,9 +284,9 @@ leave(int caught)
 	_exit(EXIT_FAILED);
 }
 
-/* Take the workers through the stages.  SIGALRM ends a stage like each of the other signals. */
+/* Stop the workers at the first signal, and interrupt them at the second or after grace. */
 static void
-oversee(const request *asked, const sigset_t *signals, int64_t grace)
+supervise_workers(const request *asked, const sigset_t *signals, int64_t grace)
 {
 	/* A timer of zero would never expire. */
 	const struct itimerval timer = {.it_value = {grace / 1000, grace % 1000 * 1000 + 1}};
@@ -304,7 +304,7 @@ oversee(const request *asked, const sigset_t *signals, int64_t grace)
 	for (int number = 1; number < NSIG; number++)
 	{
 		if (sigismember(signals, number) == 1)
-			(void) signal(number, leave);
+			(void) signal(number, exit_immediately);
 	}
 	pthread_sigmask(SIG_UNBLOCK, signals, NULL);
 	set_stage(STAGE_INTERRUPTED);
@@ -328,7 +328,7 @@ run_threads(const request *asked, int64_t grace)
 	sigaddset(&signals, SIGTERM);
 	sigaddset(&signals, SIGINT);
 	sigaddset(&signals, SIGALRM);
-	/* The terminal was closed. nohup makes the process ignore this signal. */
+	/* Stop when the terminal is closed, unless nohup has made the process ignore SIGHUP. */
 	if (sigaction(SIGHUP, NULL, &hangup) == 0 && hangup.sa_handler != SIG_IGN)
 		sigaddset(&signals, SIGHUP);
 	/* Block the signals for all threads.  The main thread receives them when it is ready. */
@@ -343,7 +343,7 @@ run_threads(const request *asked, int64_t grace)
 		else
 			one->code = fail_with(asked, EXIT_FAILED, "cannot start a thread");
 	}
-	oversee(asked, &signals, grace);
+	supervise_workers(asked, &signals, grace);
 	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
 		if (one->is_started)

@@ -3,7 +3,7 @@
  * plan.c
  *	  Check the settings of a subscription, and execute the statements on its queue.
  *
- * The same checks refuse a subscription and find, when a worker starts, what has changed since.
+ * The checks run in subscribe, and again when a worker starts, because tables may have changed.
  *
  *-------------------------------------------------------------------------
  */

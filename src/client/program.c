@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * program.c
- *	  A program as the handler: the payload on its standard input, its answer an
- *	  exit status.
+ *	  A program as the handler.  It reads the payload from standard input, and its exit status is
+ *	  the outcome:
  *
  *		0		ack
  *		10		retry
@@ -12,15 +12,15 @@
  *		14		the payload does not decode
  *		other	a failure; the last line of its standard error says why
  *
- * With 10 to 13, the output's first line (of 11, what follows the number) is the reason.  The
- * environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT and
- * RUSTSTREAM_HEADERS.
+ * With 10 to 13, the first line of the output is the reason (with 11, the text after the number).
+ * The environment has RUSTSTREAM_SUBSCRIPTION, RUSTSTREAM_QUEUE, RUSTSTREAM_ID, RUSTSTREAM_ATTEMPT
+ * and RUSTSTREAM_HEADERS.
  *
- * A program of batches gets a line of JSON for each row (batch_text.c), and RUSTSTREAM_ROWS in
- * place of the variables of a single row.  With 0 it may print an outcome for each row.
+ * For a batch, the program gets one line of JSON per row (batch_text.c), and RUSTSTREAM_ROWS
+ * instead of the variables of a single row.  With status 0, it may print one outcome per row.
  *
- * The command is run by /bin/sh, in a process group of its own, all of which ends with
- * it: when it is cancelled, first by SIGTERM, then by SIGKILL.
+ * /bin/sh runs the command in a new process group.  To cancel it, the worker sends SIGTERM to the
+ * group, and later SIGKILL if the program is still running.
  *
  *-------------------------------------------------------------------------
  */
@@ -52,7 +52,7 @@ typedef struct stream
 	char *text;  /* terminated; has room for limit + 1 bytes */
 	size_t length;
 	size_t limit;
-	bool keeps_end; /* of a longer text; otherwise its beginning is kept */
+	bool keeps_end; /* if the text is too long, keep its end instead of its beginning */
 	bool is_cut;
 } stream;
 
@@ -166,7 +166,7 @@ spawn(const char *program, char **environment, const int files[3], pid_t *pid)
 
 /* ---------------------------------------------------------------- waiting */
 
-/* Read all that is in a readable pipe. */
+/* Read the available bytes from a readable pipe. */
 static void
 read_stream(stream *from)
 {
@@ -203,7 +203,7 @@ read_streams(stream *output, stream *errors, int timeout_ms)
 		read_stream(errors);
 }
 
-/* Wait until the program has ended, or end it.  Return its status from waitpid. */
+/* Wait for the program, and kill it if the call is cancelled.  Return its status from waitpid. */
 static int
 await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 {
@@ -257,7 +257,7 @@ rs_program_delay(char *text, rs_answer *answer)
 	return end + strspn(end, " \t");
 }
 
-/* Turn the program's end into an answer.  Return false, and set the error, if it has failed. */
+/* Convert the exit status to an answer.  If the program failed, set the error and return false. */
 static bool
 read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error *error)
 {
@@ -345,10 +345,9 @@ rs_program_run(const rs_call *call, rs_error *error)
 
 /* --------------------------------------------------------------- checking */
 
-/* Return true if a directory of PATH has a program of this name, or the shell has such a command.
- */
+/* Return true if the name is a program in PATH or a built-in command of the shell. */
 static bool
-is_known(const char *name)
+command_exists(const char *name)
 {
 	char text[2 * PATH_MAX];
 	FILE *shell;
@@ -391,7 +390,7 @@ rs_program_check(const char *program, rs_error *error)
 		return true;
 	(void) snprintf(path, length + 1, "%s", program);
 	if (strchr(path, '/') == NULL)
-		return is_known(path) ||
+		return command_exists(path) ||
 			   rs_error_set(
 				   error, RUSTSTREAM_REFUSED, "",
 				   "Correct the name, or install the program in a directory of the worker's PATH.",

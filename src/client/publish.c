@@ -105,7 +105,7 @@ ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, si
 
 /* Do not copy the columns of a delivery's state, so that a row returns as if it were new. */
 static void
-drop_columns(rs_plan *plan)
+omit_state_columns(rs_plan *plan)
 {
 	const char **columns = (const char **) (uintptr_t) plan->destination.columns;
 	int count = 0;
@@ -140,7 +140,7 @@ move_back(rs_session *session, void *arg)
 	if (subscription->dead_letter == NULL)
 		return rs_refuse(session, NULL, "subscription \"%s\" has no dead letter",
 						 subscription->name);
-	drop_columns(&work->plan);
+	omit_state_columns(&work->plan);
 	with.value[RS_PARAM_ID] = rs_text(work->id);
 	with.value[RS_PARAM_ORIGIN] = rs_text(subscription->queue);
 	if (!rs_run(&with,

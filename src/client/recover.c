@@ -43,15 +43,15 @@ reconnect(rs_claim *claim, int64_t patience)
 
 /* ------------------------------------------ settling in a new transaction */
 
-typedef enum afresh
+typedef enum settle_result
 {
 	SETTLED,
 	TAKEN, /* another session has the row, so only the failure was recorded */
 	FAILED
-} afresh;
+} settle_result;
 
-/* The row may have been free in between, so look for it first. */
-static afresh
+/* Make one attempt for settle_separately.  Reclaim the row, which another session may have now. */
+static settle_result
 settle_once(rs_row *row, bool settles)
 {
 	rs_binding with = rs_binding_of_row(row);
@@ -73,15 +73,15 @@ settle_once(rs_row *row, bool settles)
  * Record the row's failure in a new transaction, together with its settlement if settles is true.
  * Repeat this for a while after transient failures and lost connections.
  */
-static afresh
-settle_afresh(rs_claim *claim, rs_row *row, bool settles)
+static settle_result
+settle_separately(rs_claim *claim, rs_row *row, bool settles)
 {
 	const ruststream *handle = claim->worker->handle;
 	bool is_lost = handle->session == NULL;
 
 	for (int i = 0; i < TRANSIENT_LIMIT && (!is_lost || reconnect(claim, 0)); i++)
 	{
-		afresh result = settle_once(row, settles);
+		settle_result result = settle_once(row, settles);
 
 		if (result != FAILED)
 			return result;
@@ -95,7 +95,7 @@ settle_afresh(rs_claim *claim, rs_row *row, bool settles)
 
 /* Set a settlement that makes the row available again, whatever max_attempts says. */
 static void
-decide_to_return(rs_row *row, rs_outcome outcome)
+decide_to_release(rs_row *row, rs_outcome outcome)
 {
 	const rs_plan *plan = &row->worker->plan;
 	rs_policy uncapped = plan->policy;
@@ -105,7 +105,7 @@ decide_to_return(rs_row *row, rs_outcome outcome)
 		rs_settle(&plan->table, &uncapped, RS_CAUSE_ANSWER, outcome, false, row->attempt);
 }
 
-/* Give the row an error.  The handler's own error, if there is one, follows it. */
+/* Set the row's error.  If the handler had already failed, append its message. */
 static void
 add_error(rs_row *row, const rs_error *error)
 {
@@ -120,8 +120,8 @@ add_error(rs_row *row, const rs_error *error)
 static void
 leave_unchanged(rs_claim *claim, rs_row *row)
 {
-	(void) settle_afresh(claim, row, false);
-	decide_to_return(row, RS_OUTCOME_RETRY);
+	(void) settle_separately(claim, row, false);
+	decide_to_release(row, RS_OUTCOME_RETRY);
 	rs_conclude(row, false);
 }
 
@@ -133,16 +133,16 @@ static void
 settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
 {
 	const rs_plan *plan = &claim->worker->plan;
-	afresh result;
+	settle_result result;
 
 	row->settlement =
 		rs_settle(&plan->table, &plan->policy, cause, RS_OUTCOME_ACK, false, row->attempt);
-	result = settle_afresh(claim, row, true);
+	result = settle_separately(claim, row, true);
 	if (result == FAILED)
 	{
 		add_error(row, &claim->worker->handle->error);
-		decide_to_return(row, rs_default_on_error(&plan->table));
-		result = settle_afresh(claim, row, true);
+		decide_to_release(row, rs_default_on_error(&plan->table));
+		result = settle_separately(claim, row, true);
 	}
 	if (result == FAILED)
 		leave_unchanged(claim, row);
@@ -152,7 +152,7 @@ settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
 
 /* Release the remaining rows, without recording a failure. */
 static void
-give_back(rs_claim *claim)
+release_rows(rs_claim *claim)
 {
 	for (int i = 0; i < claim->count; i++)
 	{
@@ -162,8 +162,8 @@ give_back(rs_claim *claim)
 		{
 			row->has_error = false;
 			row->answer.reason[0] = '\0';
-			decide_to_return(row, RS_OUTCOME_RETRY);
-			(void) settle_afresh(claim, row, true);
+			decide_to_release(row, RS_OUTCOME_RETRY);
+			(void) settle_separately(claim, row, true);
 		}
 		rs_unlock_keys(row);
 	}
@@ -171,9 +171,9 @@ give_back(rs_claim *claim)
 
 /* ------------------------------------------------------ kinds of failures */
 
-/* End the delivery of a row that it no longer owns. */
+/* Record that the delivery has lost its row's lease or lock, and end the delivery. */
 static void
-lose(rs_claim *claim, rs_row *row)
+fail_lost_row(rs_claim *claim, rs_row *row)
 {
 	const char *because = row->has_error ? "; it had failed before: " : "";
 	const char *before = row->has_error ? row->error.message : "";
@@ -197,7 +197,7 @@ lose(rs_claim *claim, rs_row *row)
 					"the lock on key \"%.200s\" was lost before the delivery was settled",
 					row->keys[0]);
 	claim->worker->counts[RS_COUNT_LEASE_LOST]++;
-	/* With its keys, this is an ordinary failure, so that the row ends at max_attempts. */
+	/* If the keys can be locked again, apply the policy, so that max_attempts takes effect. */
 	if (rs_lock_again(row))
 		settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
 	else
@@ -205,8 +205,8 @@ lose(rs_claim *claim, rs_row *row)
 }
 
 /*
- * Repeat the settlements of the failed transaction, each in a transaction of its own.  Wait for a
- * server that restarts for the duration of a lease.
+ * Repeat the settlements of the failed transaction, each in its own transaction.  If the server is
+ * restarting, wait for it for at most the duration of a lease.
  */
 static void
 repeat_settlements(rs_claim *claim, rs_failure kind)
@@ -221,12 +221,12 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 		return;
 	rs_each_row (row, claim)
 	{
-		afresh result;
+		settle_result result;
 
 		if (!claim->one_transaction && row != claim->settling)
 			continue;
 		rs_decide(row);
-		result = settle_afresh(claim, row, true);
+		result = settle_separately(claim, row, true);
 		if (worker->handle->session == NULL)
 			return;
 		if (result == FAILED)
@@ -237,13 +237,13 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 		else if (result == SETTLED || may_be_done)
 			rs_conclude(row, result == SETTLED);
 		else
-			lose(claim, row);
+			fail_lost_row(claim, row);
 	}
 }
 
 /*
- * Count a transient failure, and return true if it is to be treated as one.  The first row
- * represents a batch.  Failures of a claim belong to no row.
+ * Count a transient failure.  Return false if it reaches TRANSIENT_LIMIT.  A batch is identified
+ * by its first row.  Failures of the claim itself belong to no row.
  */
 static bool
 count_transient(const rs_claim *claim)
@@ -269,7 +269,7 @@ try_again(rs_claim *claim)
 {
 	if (claim->stage == RS_STAGE_CLAIM || !rs_claim_again(claim))
 	{
-		give_back(claim);
+		release_rows(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
 	claim->is_handled = false;
@@ -300,7 +300,7 @@ fail_rows(rs_claim *claim, const rs_error *error)
 
 /*
  * Handle an ordinary error of a settlement or its COMMIT.  Other rows of the transaction are
- * delivered again in smaller batches, so that an unknown cause is found.
+ * delivered again in smaller batches, which isolates the row that causes the error.
  */
 static void
 fail_settlement(rs_claim *claim, const rs_error *error)
@@ -318,11 +318,11 @@ fail_settlement(rs_claim *claim, const rs_error *error)
 
 /* Release the rows, because the worker was interrupted. */
 static rs_progress
-release(rs_claim *claim)
+release_interrupted(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
 
-	give_back(claim);
+	release_rows(claim);
 	if (claim->is_batch)
 		rs_tell(worker->handle,
 				"subscription \"%s\": released a batch of %d rows, starting with row %s",
@@ -346,9 +346,9 @@ rs_recover(rs_claim *claim)
 	(void) rs_undo(claim->worker);
 	error = handle->error;
 	if (claim->is_interrupted)
-		return release(claim);
+		return release_interrupted(claim);
 	if (was_settling && claim->settling != NULL && claim->settling->is_lost)
-		lose(claim, claim->settling);
+		fail_lost_row(claim, claim->settling);
 	else if (is_finished &&
 			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))
 		repeat_settlements(claim, error.kind);

@@ -4,7 +4,7 @@
  *	  Any table of SQLite, MySQL or MariaDB as a transactional task
  *	  queue: the client library.  This header is its reference manual.
  *
- * A minimum:
+ * A minimal program:
  *
  *		ruststream *db;
  *		ruststream_worker *worker = NULL;
@@ -16,37 +16,30 @@
  *		ruststream_worker_close(worker);
  *		ruststream_close(db);
  *
- * What holds for every call
- * -------------------------
+ * Rules for all calls
+ * -------------------
  *
- * Errors	A call that can fail returns RUSTSTREAM_OK (0) or another code of
- *			ruststream_code, and leaves a message, often a hint, on the handle.
- *			They last until the next call with that handle.  No call exits,
- *			prints, raises a signal, or leaves a transaction of ours open.
- *			Beside what its comment names, a call that asks the database may
- *			return RUSTSTREAM_UNAVAILABLE, _NOT_INSTALLED, _NOT_FOUND for a name
- *			that is not there, _BUSY, _DATABASE, _SYSTEM and _NO_MEMORY; one
- *			that is given a worker or handle of a call that failed is not allowed.
- * Memory	Strings and structures that you pass in are copied where they are
- *			needed beyond the call.  Strings that a call or a callback gives
- *			you belong to the library, and last as long as its comment says.
- *			Where memory runs out a call returns RUSTSTREAM_NO_MEMORY and has
- *			changed nothing.
- * Threads	A handle is one connection, and is used by one thread at a time, with
- *			the worker that was opened on it.  Different handles are independent.
- *			ruststream_worker_stop, ruststream_worker_interrupt and
- *			ruststream_worker_counts alone may be called from any thread, while the
- *			worker is open, and the first from a signal handler.  A
- *			worker has threads of its own (for leases); they block all signals and
- *			call nothing of yours.
- * Children	Programs that are handlers are children of your process, whose exit
- *			status the library collects.  So SIGCHLD must not be ignored, and your
- *			own code must wait for children by their pids, not with waitpid(-1, ..).
- * Losses	Where the connection is lost, calls with the handle return
- *			RUSTSTREAM_UNAVAILABLE from then on: close it and open another one.  A worker
- *			connects again by itself.
- * Units	Times are in milliseconds, lengths in bytes, text is UTF-8.  A pointer
- *			that may be NULL says so; otherwise it may not.
+ * Errors	A call that can fail returns a ruststream_code, which is RUSTSTREAM_OK (0) on success.
+ *			The handle keeps an error's message and hint until its next call.  No call exits,
+ *			prints, raises a signal, or leaves a transaction of the library open.  Any call that
+ *			uses the database may return RUSTSTREAM_UNAVAILABLE, _NOT_INSTALLED, _NOT_FOUND, _BUSY,
+ *			_DATABASE, _SYSTEM or _NO_MEMORY, in addition to the codes in its comment. If opening a
+ *			handle or worker has failed, only read the error and close it.
+ * Memory	The library copies your strings and structures if it needs them after the call. Strings
+ *			from a call or callback belong to the library, and its comment says how long they are
+ *			valid.  A call that returns RUSTSTREAM_NO_MEMORY has changed nothing.
+ * Threads	A handle is one connection.  Only one thread at a time may use a handle and its worker.
+ *			Different handles are independent.  As an exception, any thread may call
+ *			ruststream_worker_stop, _interrupt and _counts on an open worker, and a signal handler
+ *			may call ruststream_worker_stop.  A worker has a background thread for leases and
+ *			timeouts, which blocks all signals and never calls your code.
+ * Children	Handler programs are children of your process, and the library collects their exit
+ *			status.  So do not ignore SIGCHLD, and wait for your own children by their pids, not
+ *			with waitpid(-1, ..).
+ * Losses	After the connection is lost, calls with the handle return RUSTSTREAM_UNAVAILABLE.
+ *			Close it and open another one.  A worker reconnects automatically.
+ * Units	Times are in milliseconds, lengths are in bytes, and text is UTF-8.  A pointer may be
+ *			NULL only if its comment says so.
  * Zero		In the structures that you fill in, zero (NULL, false) means "not
  *			given", so clear them first: ruststream_queue queue = {0};
  *
@@ -84,7 +77,7 @@ typedef struct ruststream ruststream;
 /* A worker: delivers the rows of a subscription through a handle. */
 typedef struct ruststream_worker ruststream_worker;
 
-/* What a call returns. */
+/* The result of a call. */
 typedef enum ruststream_code
 {
 	RUSTSTREAM_OK = 0,
@@ -94,10 +87,9 @@ typedef enum ruststream_code
 	RUSTSTREAM_NOT_INSTALLED = 4, /* our tables are missing, or have another version */
 	RUSTSTREAM_NOT_FOUND = 5,     /* the queue, subscription or table does not exist */
 	RUSTSTREAM_REFUSED = 6,       /* a description or setting is invalid; the message says why */
-	RUSTSTREAM_BUSY =
-		7, /* the database stayed locked, or another process uses the file's advisory locks */
-	RUSTSTREAM_DATABASE = 8, /* the database reported an error */
-	RUSTSTREAM_SYSTEM = 9    /* the operating system reported an error */
+	RUSTSTREAM_BUSY = 7,          /* the database or its advisory lock file stayed locked */
+	RUSTSTREAM_DATABASE = 8,      /* the database reported an error */
+	RUSTSTREAM_SYSTEM = 9         /* the operating system reported an error */
 } ruststream_code;
 
 /* Return the library's version, such as "0.1".  The text is a constant. */
@@ -115,28 +107,26 @@ RUSTSTREAM_API const char *ruststream_drivers(void);
  * Open a database.
  *
  * 	url		sqlite:PATH, sqlite:///absolute/path
- * 				?mode=ro|rw|rwc			rw: the file must exist (rwc makes it)
+ * 				?mode=ro|rw|rwc			rw: the file must exist (rwc creates it)
  * 				&busy_timeout=MS		the longest wait for a lock, 10000 by default
- * 				&foreign_keys=on|off	on unless given
+ * 				&foreign_keys=on|off	on by default
  * 			mysql://user@host:port/database
  * 				?socket=PATH			instead of the host
- * 				&tls=off|on|verify		off unless given; on: encrypted or refused
+ * 				&tls=off|on|verify		off by default; on: require encryption
  * 				&tls_ca=PATH
- * 				&connect_timeout=SECONDS	10 unless given; also how long the server may take
+ * 				&connect_timeout=SECONDS	10 by default; also how long the server may take
  * 										to begin a transaction
  * 			Characters may be written as %XX.  A password may be part of the URL, or
- * 			come from the environment variable RUSTSTREAM_PASSWORD; it is in no message.
- * 	handle	set in any case but RUSTSTREAM_NO_MEMORY (NULL), so that the
- * 			message can be read: close it, whatever the call returned
+ * 			come from the environment variable RUSTSTREAM_PASSWORD; no message shows it.
+ * 	handle	is also set on failure, so that you can read the message.  Always close it.
+ * 			It may be NULL after RUSTSTREAM_NO_MEMORY.
  *
- * Returns RUSTSTREAM_MISUSE for what is no URL, RUSTSTREAM_UNAVAILABLE where the
- * database cannot be opened, is too old, or its driver is not in this build.
+ * RUSTSTREAM_MISUSE: the URL is invalid.  RUSTSTREAM_UNAVAILABLE: the database cannot be opened or
+ * is too old, or this build has no driver for it.
  */
 RUSTSTREAM_API ruststream_code ruststream_open(const char *url, ruststream **handle);
 
-/*
- * Close a handle.  Close its worker first.  An open transaction is rolled back.  NULL is allowed.
- */
+/* Close a handle, and roll back its transaction.  Close its worker first.  NULL is allowed. */
 RUSTSTREAM_API void ruststream_close(ruststream *handle);
 
 /*
@@ -148,7 +138,7 @@ RUSTSTREAM_API const char *ruststream_message(const ruststream *handle);
 RUSTSTREAM_API const char *ruststream_hint(const ruststream *handle);
 RUSTSTREAM_API const char *ruststream_state(const ruststream *handle);
 
-/* Messages during the work, such as a warning, a failed delivery, or a released row. */
+/* Receives a notice, for example about a missing index, a failed delivery or a released row. */
 typedef void (*ruststream_notice_callback)(void *arg, const char *text);
 
 /*
@@ -159,8 +149,8 @@ RUSTSTREAM_API void ruststream_on_notice(ruststream *handle, ruststream_notice_c
 										 void *arg);
 
 /*
- * Set the function that receives each step of each delivery: "BEGIN", "CLAIM 1", "HANDLER", "SETTLE
- * ack", "COMMIT" and so on.
+ * Set the function that receives each step of each delivery: "BEGIN", "CLAIM 1", "HANDLER",
+ * "SETTLE ack", "COMMIT" and so on.
  */
 RUSTSTREAM_API void ruststream_on_trace(ruststream *handle, ruststream_notice_callback callback,
 										void *arg);
@@ -179,15 +169,14 @@ RUSTSTREAM_API void *ruststream_connection(ruststream *handle);
  * The call is one transaction, except on MySQL and MariaDB. There, the next call completes an
  * interrupted one.
  *
- * On SQLite, with_wal turns on write-ahead logging.  Otherwise, a notice recommends it if it is
- * off.
+ * On SQLite, with_wal turns on write-ahead logging.  If it stays off, a notice recommends it.
  */
 RUSTSTREAM_API ruststream_code ruststream_install(ruststream *handle, bool with_wal);
 
 /*
  * The roles of a table's columns.  Each role except the id turns on one behaviour
  * (docs/client.md).  A column for the lease selects the lease form, and a lock key the advisory
- * lock form.  Without both, it is the row lock form, which SQLite does not support.
+ * lock form.  With neither, the queue has the row lock form, which SQLite does not support.
  */
 typedef struct ruststream_queue
 {
@@ -233,21 +222,20 @@ typedef struct ruststream_subscription
 	const char *group_name; /* the group to read; by default the subscription's name */
 	const char *transactional; /* "on" or "off"; NULL: off for programs and batches, on otherwise */
 	int workers;               /* number of threads of the command line; 1 by default */
-	int max_attempts;          /* needs a dead letter and the role attempt */
+	int max_attempts;          /* needs dead_letter and the queue's attempt_column */
 	const char *dead_letter;   /* a group, or a table if the queue has no groups */
 	const char *on_error;      /* "retry", "retry_after", "discard", "dead_letter" */
 	const char *on_decode_error;
 	const char *decode;      /* the required form of payloads: "any" (default), "text", "json" */
-	int64_t retry_delay;     /* 1000 unless given */
+	int64_t retry_delay;     /* 1000 by default */
 	const char *backoff;     /* "exponential" (default), "linear", "constant" */
-	int64_t max_retry_delay; /* 3600000 unless given */
+	int64_t max_retry_delay; /* 3600000 by default */
 	int64_t lease;           /* 30000 by default; rounded up to whole seconds */
 	int64_t timeout;         /* of a handler; none by default */
-	int64_t poll_interval;   /* 1000 unless given */
-	int batch_size; /* the largest number of rows that a handler takes at once, 1 to 10000; such a
-					   subscription is not transactional. 0: one row at a time */
+	int64_t poll_interval;   /* 1000 by default */
+	int batch_size; /* most rows per call, up to 10000; not transactional.  0: no batches */
 
-	bool coalesce;     /* handle the due rows of a partition key in one run, with the newest one */
+	bool coalesce;     /* call the handler once per partition key, with its newest due row */
 	bool create_index; /* create the index that coalesce needs, if it is missing */
 	/* A cron expression in UTC, or an interval such as "5 min".  The payload is a run's time. */
 	const char *schedule;
@@ -277,8 +265,9 @@ RUSTSTREAM_API ruststream_code ruststream_resume(ruststream *handle, const char 
  *	id		move only the dead letter with this id; NULL: all
  *	moved	receives their number; may be NULL
  *
- * All or nothing: an id that is in the queue again is an error.  RUSTSTREAM_NOT_FOUND where there
- * is no such subscription, RUSTSTREAM_REFUSED where it has no dead letter.
+ * If one of the ids already exists in the queue, the call fails and moves nothing.
+ * RUSTSTREAM_NOT_FOUND: the subscription does not exist.  RUSTSTREAM_REFUSED: it has no
+ * dead_letter setting.
  */
 RUSTSTREAM_API ruststream_code ruststream_redrive(ruststream *handle, const char *subscription,
 												  const char *id, int64_t *moved);
@@ -293,7 +282,7 @@ typedef struct ruststream_task
 	const char *group_name;
 	const char *headers; /* a JSON object of strings */
 	const char *partition_key;
-	int64_t priority; /* counts where has_priority */
+	int64_t priority; /* ignored unless has_priority is set */
 	bool has_priority;
 	int64_t delay; /* the row is due after this time */
 } ruststream_task;
@@ -311,7 +300,7 @@ typedef struct ruststream_task
 RUSTSTREAM_API ruststream_code ruststream_publish(ruststream *handle, const ruststream_task *task,
 												  char *id, size_t size);
 
-/* ----------------------------------------------------------------- looking */
+/* ------------------------------------------------------------------ status */
 
 /* One subscription.  The strings are valid only during the call.  Counts stop at 10,000 rows. */
 typedef struct ruststream_status
@@ -323,8 +312,8 @@ typedef struct ruststream_status
 	int64_t workers_wanted;
 	int64_t ready;
 	int64_t waiting;
-	int64_t in_work;    /* lease form; -1: unknown */
-	int64_t dead;       /* -1: no dead letter */
+	int64_t in_work;    /* running rows; -1 unless the queue has leases */
+	int64_t dead;       /* dead letters; -1 if dead_letter is not set */
 	bool capped;        /* a count stopped at its limit */
 	const char *oldest; /* the time since which the oldest ready row has been due, or NULL */
 	int64_t delivered;
@@ -344,8 +333,8 @@ RUSTSTREAM_API ruststream_code ruststream_look(ruststream *handle, const char *n
 											   ruststream_status_callback callback, void *arg);
 
 /*
- * The name of a subscription and its number of workers, for a program that starts them. -1: only a
- * callback can serve it.  The name is valid only during the call, which must not use the handle.
+ * Receives each subscription's name and number of workers, which is -1 if it has neither a handler
+ * nor a program.  The name is valid only during the callback, which must not use the handle.
  */
 typedef void (*ruststream_subscription_callback)(void *arg, const char *name, int workers);
 
@@ -354,7 +343,7 @@ RUSTSTREAM_API ruststream_code ruststream_each_subscription(
 
 /* ----------------------------------------------------------------- working */
 
-/* What a handler answers. */
+/* The result of a handler. */
 typedef enum ruststream_outcome
 {
 	RUSTSTREAM_ACK,
@@ -380,9 +369,8 @@ typedef struct ruststream_delivery
 	const char *headers; /* NULL: none */
 	const void *payload; /* NULL: none; a zero byte follows, which is not counted */
 	size_t payload_length;
-	void
-		*connection; /* the native connection. It is in the delivery's transaction, which the
-						handler must not end, or in none if the subscription is not transactional */
+	/* The native connection.  If it is in the delivery's transaction, do not end that. */
+	void *connection;
 } ruststream_delivery;
 
 /*
@@ -416,9 +404,7 @@ RUSTSTREAM_API void ruststream_answer(ruststream_delivery *delivery, ruststream_
 /* Set the delay for RUSTSTREAM_RETRY_AFTER, inside a handler. */
 RUSTSTREAM_API void ruststream_delay(ruststream_delivery *delivery, int64_t delay);
 
-/*
- * Set the reason for the outcome, inside a handler. ruststream_failure keeps its first 1023 bytes.
- */
+/* Set the outcome's reason, inside a handler.  ruststream_failure keeps up to 1023 bytes. */
 RUSTSTREAM_API void ruststream_reason(ruststream_delivery *delivery, const char *reason);
 
 /*
@@ -497,10 +483,7 @@ RUSTSTREAM_API void ruststream_worker_stop(ruststream_worker *worker);
  */
 RUSTSTREAM_API void ruststream_worker_interrupt(ruststream_worker *worker);
 
-/*
- * Return the number of rows that this worker has delivered, and how many of these deliveries
- * failed.
- */
+/* Return the number of this worker's deliveries, and how many of them failed. */
 RUSTSTREAM_API void ruststream_worker_counts(const ruststream_worker *worker, int64_t *delivered,
 											 int64_t *failed);
 

@@ -1,18 +1,17 @@
--- What `ruststream install` makes in a database of MySQL or MariaDB.
+-- The tables that `ruststream install` creates in MySQL or MariaDB.
 --
--- Queues and subscriptions are rows of ordinary tables, so describing, subscribing, pausing and
--- looking work in SQL as well as by the command line.  Times are in UTC; flags are 0 and 1; delays
--- are milliseconds.  Statements that make tables commit: each may be run again, and the version
--- comes last.
+-- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
+-- does.  Times are in UTC, flags are 0 and 1, and delays are milliseconds.  CREATE TABLE commits, so each
+-- statement must be repeatable, and the version is written last.
 --
--- upgrade_mysql_N.sql follow, and add the later tables.  Their columns are also here, at the end of
--- each table, so that a new installation does not need the ALTER privilege.
+-- upgrade_mysql_N.sql run afterwards and add the newer tables.  The columns that they add to existing tables
+-- are also here, so that a new installation does not need the ALTER privilege.
 
 CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INT NOT NULL PRIMARY KEY
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Which columns of a table play which roles.
+-- One row per queue: the roles of its table's columns.
 CREATE TABLE IF NOT EXISTS ruststream_queue (
 	name VARCHAR(64) NOT NULL PRIMARY KEY COMMENT 'the table',
 	id_column VARCHAR(64) NOT NULL,
@@ -34,7 +33,7 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 		CHECK (locked_until_column IS NULL OR lock_key IS NULL)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Who delivers a queue's rows, and how.
+-- One row per subscription: its handler and its settings.
 CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	name VARCHAR(190) NOT NULL PRIMARY KEY,
 	queue VARCHAR(64) NOT NULL,
@@ -80,7 +79,7 @@ CREATE TABLE IF NOT EXISTS ruststream_failure (
 	KEY ruststream_failure_subscription (subscription, number)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- What each subscription has done; a worker adds its share once a second.
+-- The counters of each subscription.  Workers add to them once per second.
 CREATE TABLE IF NOT EXISTS ruststream_counter (
 	subscription VARCHAR(190) NOT NULL PRIMARY KEY,
 	acked BIGINT NOT NULL DEFAULT 0,
@@ -93,7 +92,7 @@ CREATE TABLE IF NOT EXISTS ruststream_counter (
 	transient BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Workers that are there, as long as they say so every few seconds.
+-- The running workers.  Each one updates its row every few seconds.
 CREATE TABLE IF NOT EXISTS ruststream_worker (
 	id VARCHAR(190) NOT NULL PRIMARY KEY COMMENT 'host:pid:number',
 	subscription VARCHAR(190) NOT NULL,
@@ -102,7 +101,7 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	state VARCHAR(1024) NOT NULL COMMENT 'running, or broken: ..'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- One row a subscription: what it is doing, in words and figures.
+-- One row per subscription: its state, its counters and its last error.
 CREATE OR REPLACE SQL SECURITY INVOKER VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
@@ -128,6 +127,6 @@ FROM ruststream_subscription AS s
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;
 
--- The steps to later versions follow: where an installation of an earlier version was broken off, its tables
--- are kept above and are brought up to date like those of a whole one.
+-- Write version 1, so that all upgrades run.  They are needed if the statements above have kept tables from
+-- an interrupted installation of an earlier version.
 INSERT IGNORE INTO ruststream_version VALUES (1);

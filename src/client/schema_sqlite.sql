@@ -1,8 +1,8 @@
--- What `ruststream install` makes in a SQLite database, in one transaction.
+-- The tables that `ruststream install` creates in SQLite, in one transaction.
 --
--- Queues and subscriptions are rows of ordinary tables, so describing, subscribing, pausing and
--- looking work in SQL as well as by the command line.  Times are text in UTC,
--- YYYY-MM-DDTHH:MM:SS[.fff]+00:00; flags are 0 and 1; delays are milliseconds.
+-- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
+-- does.  Times are text in UTC: YYYY-MM-DDTHH:MM:SS[.fff]+00:00.  Flags are 0 and 1, and delays are
+-- milliseconds.
 --
 -- These are the tables of version 1.  upgrade_sqlite_N.sql add the rest, also in a new database.
 
@@ -12,7 +12,7 @@ CREATE TABLE ruststream_version (
 
 INSERT INTO ruststream_version VALUES (1);
 
--- Which columns of a table play which roles.
+-- One row per queue: the roles of its table's columns.
 CREATE TABLE ruststream_queue (
 	name TEXT NOT NULL PRIMARY KEY, -- the table
 	id_column TEXT NOT NULL,
@@ -36,7 +36,7 @@ CREATE TABLE ruststream_queue (
 		CHECK (locked_until_column IS NULL OR lock_key IS NULL)
 );
 
--- Who delivers a queue's rows, and how.
+-- One row per subscription: its handler and its settings.
 CREATE TABLE ruststream_subscription (
 	name TEXT NOT NULL PRIMARY KEY,
 	queue TEXT NOT NULL REFERENCES ruststream_queue (name),
@@ -78,7 +78,7 @@ CREATE TABLE ruststream_failure (
 
 CREATE INDEX ruststream_failure_subscription ON ruststream_failure (subscription, number);
 
--- What each subscription has done; a worker adds its share once a second.
+-- The counters of each subscription.  Workers add to them once per second.
 CREATE TABLE ruststream_counter (
 	subscription TEXT NOT NULL PRIMARY KEY,
 	acked INTEGER NOT NULL DEFAULT 0,
@@ -91,7 +91,7 @@ CREATE TABLE ruststream_counter (
 	transient INTEGER NOT NULL DEFAULT 0
 );
 
--- Workers that are there, as long as they say so every few seconds.
+-- The running workers.  Each one updates its row every few seconds.
 CREATE TABLE ruststream_worker (
 	id TEXT NOT NULL PRIMARY KEY, -- host:pid:number
 	subscription TEXT NOT NULL,
@@ -100,7 +100,7 @@ CREATE TABLE ruststream_worker (
 	state TEXT NOT NULL           -- 'running', or 'broken: ..'
 );
 
--- One row a subscription: what it is doing, in words and figures.
+-- One row per subscription: its state, its counters and its last error.
 CREATE VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE

@@ -10,7 +10,7 @@
 /* ---------------------------------------------------------------- opening */
 
 static bool
-obeys(const rs_url_rule *rule, const char *value)
+matches_rule(const rs_url_rule *rule, const char *value)
 {
 	char *end;
 	long number = strtol(value, &end, 10);
@@ -27,7 +27,7 @@ check_parameter(const rs_driver *driver, const char *name, const char *value, rs
 	for (int i = 0; i < RS_COUNT_OF(driver->url_rules) && driver->url_rules[i].name != NULL; i++)
 	{
 		if (strcmp(name, driver->url_rules[i].name) == 0)
-			return obeys(&driver->url_rules[i], value) ||
+			return matches_rule(&driver->url_rules[i], value) ||
 				   rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
 								"invalid value for the URL's parameter \"%s\": \"%.100s\"", name,
 								value);
@@ -83,7 +83,7 @@ rs_session_close(rs_session *session)
 /* ------------------------------------------------------------- statements */
 
 static void
-forget(const rs_session *session, rs_kept *kept)
+drop_statement(const rs_session *session, rs_kept *kept)
 {
 	if (kept->prepared != NULL)
 		session->driver->drop(kept->prepared);
@@ -96,11 +96,11 @@ rs_forget_statements(rs_session *session)
 {
 	session->driver->forget_handler(session);
 	for (int i = 0; i < RS_MAX_KEPT; i++)
-		forget(session, &session->kept[i]);
+		drop_statement(session, &session->kept[i]);
 	session->next_kept = 0;
 }
 
-/* Return the entry for a text, which may replace the oldest one; NULL if memory is exhausted. */
+/* Find or add a statement's cache entry, evicting the oldest.  Return NULL if out of memory. */
 static rs_kept *
 find_kept(rs_session *session, const char *text)
 {
@@ -114,7 +114,7 @@ find_kept(rs_session *session, const char *text)
 	}
 	kept = &session->kept[session->next_kept];
 	session->next_kept = (session->next_kept + 1) % RS_MAX_KEPT;
-	forget(session, kept);
+	drop_statement(session, kept);
 	kept->text = strdup(text);
 	if (kept->text == NULL)
 		return NULL;
@@ -130,7 +130,7 @@ rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *v
 
 	session->found = session->number = 0;
 	done = session->driver->execute(session, &once.prepared, text, values, count, rows);
-	forget(session, &once);
+	drop_statement(session, &once);
 	return done;
 }
 

@@ -27,7 +27,7 @@ typedef struct setting
 	int64_t least;
 	int64_t most;
 	const char *hint;
-	rs_value otherwise; /* replaces a zero that the caller gives */
+	rs_value otherwise; /* the default, if the caller gives zero or NULL */
 } setting;
 
 #define OF_QUEUE(member) .name = #member, .offset = offsetof(rs_plan, queue.member)
@@ -156,7 +156,7 @@ typedef struct sql
 	char text[1024];
 } sql;
 
-/* Return the columns of a list, separated by commas.  The format gets both parts of each name. */
+/* Return the columns of a list, separated by commas.  The format gets a name and its suffix. */
 static sql
 join(const setting *list, const char *format)
 {
@@ -171,7 +171,7 @@ join(const setting *list, const char *format)
 	return joined;
 }
 
-/* Read a row into the plan.  If it does not exist, the session's found is 0. */
+/* Read a row into the plan.  If it does not exist, session->found is 0. */
 static bool
 load(rs_session *session, rs_plan *plan, const char *table, const setting *list, const char *name)
 {

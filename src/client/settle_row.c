@@ -82,11 +82,11 @@ bind_origin(const rs_row *row, rs_binding *with)
 }
 
 /*
- * The delivery's transaction no longer sees the row.  Return true if another session still sees it,
- * because the delivery's own handler has ended the row.
+ * Return true if another session still sees a row that the delivery's transaction no longer sees.
+ * In that case, the delivery's own handler has deleted or finished the row.
  */
 static bool
-is_there_for_others(rs_binding with)
+is_visible_to_others(rs_binding with)
 {
 	int last = rs_count_statements(&with, RS_OP_UNSETTLED) - 1;
 	rs_error ignored;
@@ -108,7 +108,7 @@ is_there_for_others(rs_binding with)
  * worker with a newer description of the queue, may have delivered the row too.
  */
 static bool
-judge_nothing(rs_row *row, rs_binding *with)
+check_empty_settlement(rs_row *row, rs_binding *with)
 {
 	bool is_lease = with->plan->form == RS_FORM_LEASE;
 	bool transactional = with->plan->policy.transactional;
@@ -121,7 +121,7 @@ judge_nothing(rs_row *row, rs_binding *with)
 						"A trigger of the table may keep it from being ended or changed.",
 						"the settlement of row %s changed nothing", row->delivery.id);
 	row->is_lost =
-		is_lease || (row->keys[0] != NULL && transactional && !is_there_for_others(*with));
+		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
 	return !row->is_lost;
 }
 
@@ -137,7 +137,7 @@ delay_of(const rs_row *row)
 							row->attempt, rs_random());
 }
 
-/* End the other rows of a run with its newest one, or give them its delay and its attempt. */
+/* Finish the older rows of a coalesced run, or give them the newest row's delay and attempt. */
 static bool
 settle_others(const rs_row *row, rs_binding *with, bool ends)
 {
@@ -150,7 +150,7 @@ settle_others(const rs_row *row, rs_binding *with, bool ends)
 	return true;
 }
 
-/* Write the row's settlement in the open transaction.  Fail without an error if the row is_lost. */
+/* Write the settlement in the open transaction.  A lost row fails with is_lost, but no error. */
 bool
 rs_write_settlement(rs_row *row)
 {
@@ -175,7 +175,8 @@ rs_write_settlement(rs_row *row)
 		return false;
 	if (rs_count_statements(&with, operation) == 0)
 		return true;
-	if (!rs_run(&with, operation, NULL) || (with.session->found == 0 && !judge_nothing(row, &with)))
+	if (!rs_run(&with, operation, NULL) ||
+		(with.session->found == 0 && !check_empty_settlement(row, &with)))
 		return false;
 	if (is_schedule)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
@@ -207,7 +208,7 @@ rs_record_failure(const rs_row *row)
 
 /* ----------------------------------------------------------- skipped rows */
 
-/* Stop skipping the rows whose time is over.  Return when the next one is over, or INT64_MAX. */
+/* Stop skipping the rows whose delay has expired.  Return the next expiry, or INT64_MAX. */
 int64_t
 rs_let_go(rs_held *held, int64_t now)
 {
@@ -230,11 +231,11 @@ rs_let_go(rs_held *held, int64_t now)
 }
 
 /*
- * Skip a failed row that is due again immediately for the retry delay.  Other workers may take it.
- * If there are too many such rows, stop skipping the oldest one.
+ * Make this worker skip a failed row for the retry delay, although the row is due.  Other workers
+ * may take it.  If there are too many such rows, stop skipping the oldest one.
  */
 static void
-hold(const rs_row *row)
+hold_row(const rs_row *row)
 {
 	rs_held *held = &row->worker->held;
 	char *text = malloc(row->id.length + 1);
@@ -290,5 +291,5 @@ rs_conclude(rs_row *row, bool is_settled)
 				worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY)
-		hold(row);
+		hold_row(row);
 }

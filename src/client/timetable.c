@@ -81,7 +81,7 @@ rs_check_schedule(rs_session *session, const ruststream_subscription *given)
 }
 
 static int64_t
-unchanged(const rs_zone *zone, int64_t time)
+utc_identity(const rs_zone *zone, int64_t time)
 {
 	(void) zone;
 	return time;
@@ -90,7 +90,7 @@ unchanged(const rs_zone *zone, int64_t time)
 static int64_t
 next_time(const timetable *of, int64_t after)
 {
-	static const rs_zone utc = {unchanged, unchanged};
+	static const rs_zone utc = {utc_identity, utc_identity};
 	int64_t next = rs_schedule_next(&of->schedule, &utc, after / RS_SECOND) * RS_SECOND;
 	bool was_paused = next > of->time[PAUSED_AT] && next <= of->time[RESUMED_AT];
 
@@ -105,7 +105,7 @@ plan_run(timetable *of, int64_t after)
 }
 
 static void
-move(timetable *of, const rs_value *row, rs_schedule_event event, int64_t now)
+apply_event(timetable *of, const rs_value *row, rs_schedule_event event, int64_t now)
 {
 	int64_t *time = of->time;
 	bool was_paused = time[PAUSED_AT] != 0 && time[RESUMED_AT] == 0;
@@ -128,13 +128,13 @@ move(timetable *of, const rs_value *row, rs_schedule_event event, int64_t now)
 		plan_run(of, now);
 	if (row[CATCH_UP].integer != 0)
 		return;
-	/* The latest time that has come replaces the claimed one, whose attempt is counted already. */
+	/* Skip to the latest due time.  The claim counts as that run's first attempt. */
 	for (; event == RS_RUN_CLAIMED && next_time(of, time[RUN_AT]) <= now; of->missed++)
 	{
 		plan_run(of, time[RUN_AT]);
 		of->attempt++;
 	}
-	/* So a failed run is not delayed beyond the next time. */
+	/* Do not delay a failed run beyond the next scheduled time. */
 	if (time[DUE] > next_time(of, time[RUN_AT]))
 		time[DUE] = next_time(of, time[RUN_AT]);
 }
@@ -188,7 +188,7 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	}
 	if (!parse(session, row[SCHEDULE].text, &of.schedule))
 		return false;
-	move(&of, row, event, with.now);
+	apply_event(&of, row, event, with.now);
 	return write_row(session, &of, row[SCHEDULE], name);
 }
 

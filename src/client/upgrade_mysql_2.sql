@@ -1,7 +1,7 @@
 -- From version 1 to 2: batches.
 --
--- ALTER TABLE is done as a whole or not at all, and commits by itself.  An upgrade that was broken off
--- behind it finds the column, and so does the installation of new tables.
+-- ALTER TABLE is atomic, and commits implicitly.  Skip it if the column exists, as it does in a new
+-- installation or after an interrupted upgrade.
 
 SET @ruststream_step = IF(
 	(SELECT COUNT(*) FROM information_schema.columns WHERE table_schema = DATABASE()

@@ -1,13 +1,12 @@
 /*-------------------------------------------------------------------------
  *
  * url.c
- *	  Reads the URL of a database.
+ *	  Parse the URL of a database.
  *
  *		scheme:[//[user[:password]@][host[:port]]/]path[?name=value[&..]]
  *
- * SQLite's is sqlite:path, and what follows sqlite:// is a path, too, so that
- * sqlite:///var/app.db is /var/app.db, and sqlite://app.db is app.db.  Each
- * part may have characters written as %XX; a part with a zero byte is refused.
+ * For SQLite, the text after "sqlite:" or "sqlite://" is a path.  So sqlite:///var/app.db means
+ * /var/app.db, and sqlite://app.db means app.db.  Each part may contain %XX escapes, except %00.
  *
  *-------------------------------------------------------------------------
  */

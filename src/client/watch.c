@@ -12,7 +12,7 @@
 
 #define REPORT_INTERVAL RS_SECOND
 
-/* Return false if the system has no resources for it. */
+/* Initialize a watch without starting its thread.  Return false if the system lacks resources. */
 bool
 rs_watch_init(rs_watch *watch, const ruststream *handle)
 {
@@ -50,7 +50,7 @@ rs_watch_destroy(rs_watch *watch)
 
 /* Read the time through the thread's own session.  Open the session if it is missing or lost. */
 static bool
-ask_time(rs_watch *watch, int64_t *now)
+read_clock(rs_watch *watch, int64_t *now)
 {
 	const rs_driver *driver = watch->handle->driver;
 	bool done;
@@ -92,7 +92,7 @@ write_token(rs_watch *watch, const rs_row *row)
 	return done;
 }
 
-/* Extend a lease.  If another session has taken it, the guard of the settlement will notice. */
+/* Extend a lease.  If another session has taken the row, the settlement will detect that. */
 static void
 extend_lease(rs_watch *watch, rs_row *row)
 {
@@ -101,7 +101,7 @@ extend_lease(rs_watch *watch, rs_row *row)
 	bool is_unclear = strcmp(row->token.text, row->announced.text) != 0;
 	int64_t now = 0;
 	int64_t held = 0;
-	bool done = ask_time(watch, &now);
+	bool done = read_clock(watch, &now);
 
 	if (watch->generation != generation || row->next_extension == 0)
 		return;
@@ -118,7 +118,7 @@ extend_lease(rs_watch *watch, rs_row *row)
 		row->token = row->announced;
 	else if (done)
 		row->next_extension = 0;
-	/* The token was not written, unless a connection was lost. */
+	/* Withdraw the announcement, unless a lost connection leaves the write in doubt. */
 	if (!is_unclear && (done || watch->error.kind != RS_LOST))
 		row->announced = row->token;
 }
@@ -133,7 +133,7 @@ report_task(rs_watch *watch)
 	rs_value running = rs_text(rs_print(&arena, "running task %s", watch->task));
 	rs_value cancel = rs_text(rs_print(&arena, "cancel task %s", watch->task));
 	int64_t now = 0;
-	bool has_session = ask_time(watch, &now);
+	bool has_session = read_clock(watch, &now);
 	rs_time_text seen = watch->handle->driver->format_time(now, false);
 	bool is_revoked;
 
@@ -195,7 +195,7 @@ watch_main(void *arg)
 		}
 		if (row != NULL && row->next_extension < until)
 			until = row->next_extension;
-		/* Keep this time after its call has ended, so that short calls need not wake the thread. */
+		/* Wake at next_report even if the handler has ended, so short calls need no signal. */
 		if (watch->next_report > now && watch->next_report < until)
 			until = watch->next_report;
 		watch->sleeps_until = until;
@@ -218,8 +218,8 @@ watch_main(void *arg)
 /* ------------------------------------------------------ the worker's side */
 
 /*
- * Make sure that the thread is awake at this time, and release the mutex.  Return false if no
- * thread can be started.
+ * Make the thread wake up no later than the given time, and release the mutex.  Return false if
+ * the thread cannot be started.
  */
 static bool
 wake_and_unlock(rs_watch *watch, int64_t time)
@@ -248,7 +248,7 @@ wake_and_unlock(rs_watch *watch, int64_t time)
 	return done;
 }
 
-/* Extend the leases of the claim's remaining rows with this statement.  NULL ends it. */
+/* Start extending the leases of the claim's remaining rows.  Stop if claim is NULL. */
 bool
 rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend)
 {
@@ -272,7 +272,7 @@ rs_watch_stop(rs_watch *watch, rs_row *row)
 	pthread_mutex_unlock(&watch->mutex);
 }
 
-/* Watch the handler that starts in this session; timeout may be 0.  NULL: it has ended. */
+/* Start watching a handler, or stop if session is NULL.  A timeout of 0 means none. */
 bool
 rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task)
 {

@@ -18,10 +18,10 @@
 #include <poll.h>
 #include <unistd.h>
 
-/* A CALL can only be cancelled, so it must be short for a stop to be orderly. */
+/* Keep each CALL short, because a worker can stop cleanly only between calls. */
 #define CALL_TIME (RS_SECOND / 4)
 #define MAX_CALL_DELIVERIES 1024
-/* Try a settlement this often, once per second, before the task is left to be delivered again. */
+/* The number of tries of a settlement, one per second.  Then the task is delivered again. */
 #define SETTLE_TRIES 30
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
@@ -73,7 +73,7 @@ has_state(const worker *me, const char *state)
 
 /* Store the error of the last statement or of the connection, and return false. */
 static bool
-take_error(worker *me)
+store_error(worker *me)
 {
 	const char *message = PQresultErrorField(me->result, PG_DIAG_MESSAGE_PRIMARY);
 	bool is_lost = PQstatus(me->connection) != CONNECTION_OK;
@@ -127,13 +127,13 @@ run(worker *me, const char *sql, const char *const *parameters)
 	if (count == 0
 			? !PQsendQuery(me->connection, sql)
 			: !PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0))
-		return take_error(me);
+		return store_error(me);
 	while ((next = await_result(me)) != NULL)
 	{
 		PQclear(me->result);
 		me->result = next;
 	}
-	return PQresultStatus(me->result) != PGRES_FATAL_ERROR || take_error(me);
+	return PQresultStatus(me->result) != PGRES_FATAL_ERROR || store_error(me);
 }
 
 /* Return the last result, which the caller must clear. */
@@ -163,7 +163,7 @@ open_session(worker *me)
 				   "client_encoding"),
 		PARAMETERS("ruststream", "10", getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"), 1);
 	if (PQstatus(me->connection) != CONNECTION_OK)
-		return take_error(me);
+		return store_error(me);
 	(void) PQsetNoticeReceiver(me->connection, print_notice, NULL);
 	if (run(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
@@ -240,7 +240,7 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* Make sure with a last call, because an extension that is not preloaded counts nothing. */
+		/* End with an unlimited call, because the counter stays 0 without preloading. */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));
@@ -361,7 +361,7 @@ claim(worker *me)
  * lease outlasts its session, so connect again if necessary.
  */
 static bool
-run_for(worker *me, const task *one, const char *sql, const char *const *parameters)
+run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
 {
 	bool is_leased = one->lease[0] != '\0';
 	bool is_done;
@@ -380,17 +380,17 @@ run_for(worker *me, const task *one, const char *sql, const char *const *paramet
 	return is_done;
 }
 
-/* Extend the leases from a task on, if it is time.  A settlement will report a lost lease. */
+/* Extend the leases of tasks[first] and later ones, if due.  Settlements report lost leases. */
 static void
 extend_leases(worker *me, int first)
 {
-	/* With four chances per lease, one or two may fail. */
+	/* Extend four times per lease period, so that one or two failures do no harm. */
 	if (me->tasks[first].lease[0] == '\0' || rs_monotonic() - me->extended_at < me->lease / 4)
 		return;
 	for (task *one = &me->tasks[first]; one < &me->tasks[me->count]; one++)
 	{
-		if (run_for(me, one, "SELECT ruststream.extend($1, $2, $3)",
-					PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+		if (run_for_task(me, one, "SELECT ruststream.extend($1, $2, $3)",
+						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
 			(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, 0, 0));
 		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
 			break;
@@ -428,12 +428,13 @@ write_answer(worker *me, task *one)
 	rs_make_utf8(answer->reason);
 	for (int tries = 1;; tries++)
 	{
-		if (run_for(me, one,
-					"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
-					" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END)::ruststream.outcome,"
-					" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
-					PARAMETERS(me->thread->name, one->delivery.id, action,
-							   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
+		if (run_for_task(
+				me, one,
+				"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
+				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END)::ruststream.outcome,"
+				" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
+				PARAMETERS(me->thread->name, one->delivery.id, action,
+						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
 			return true;
 		if (tries == SETTLE_TRIES || stage == STAGE_INTERRUPTED ||
 			!(has_state(me, "40P01") ||

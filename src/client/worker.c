@@ -61,9 +61,9 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 	return true;
 }
 
-/* Use a loaded subscription if it has changed.  The plan then contains the previous one. */
+/* Switch to a newly loaded plan if its settings differ.  *plan then receives the old plan. */
 static bool
-take_up(ruststream_worker *worker, rs_plan *plan)
+switch_plan(ruststream_worker *worker, rs_plan *plan)
 {
 	rs_session *session = worker->handle->session;
 	rs_plan previous = worker->plan;
@@ -89,7 +89,7 @@ take_up(ruststream_worker *worker, rs_plan *plan)
 	return true;
 }
 
-/* Make sure that there is a session and the current subscription. */
+/* Reconnect if necessary, and load the subscription's current settings. */
 static bool
 load(ruststream_worker *worker)
 {
@@ -103,7 +103,7 @@ load(ruststream_worker *worker)
 			return false;
 	}
 	worker->is_loaded =
-		rs_load_subscription(handle->session, &plan, worker->name) && take_up(worker, &plan);
+		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
 	rs_arena_free(&plan.arena);
 	if (!worker->is_loaded || rs_monotonic() < worker->next_look)
 		return worker->is_loaded;
@@ -114,7 +114,7 @@ load(ruststream_worker *worker)
 
 /* -------------------------------------------------------------- reporting */
 
-/* Write into our tables, and keep the handle's error.  What fails now is written later. */
+/* Run apply in a transaction, and preserve the handle's error.  Callers retry later on failure. */
 static bool
 report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
 {
@@ -164,7 +164,7 @@ flush_counts(ruststream_worker *worker)
 
 /* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
 static bool
-say_seen(rs_session *session, void *arg)
+write_state(rs_session *session, void *arg)
 {
 	ruststream_worker *worker = arg;
 	rs_binding with = rs_binding_of(session, &worker->plan);
@@ -186,7 +186,7 @@ say_seen(rs_session *session, void *arg)
 }
 
 static bool
-say_gone(rs_session *session, void *arg)
+unregister(rs_session *session, void *arg)
 {
 	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE id = ?",
 					RS_VALUES(rs_text(((ruststream_worker *) arg)->id)));
@@ -194,7 +194,7 @@ say_gone(rs_session *session, void *arg)
 
 /* Write the counters once per second, and report every few seconds that the worker is running. */
 static void
-observe(ruststream_worker *worker, ruststream_run how)
+report_if_due(ruststream_worker *worker, ruststream_run how)
 {
 	int64_t now = rs_monotonic();
 
@@ -207,7 +207,7 @@ observe(ruststream_worker *worker, ruststream_run how)
 		worker->next_seen = 0;
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_seen)
 	{
-		worker->is_registered |= report(worker, say_seen);
+		worker->is_registered |= report(worker, write_state);
 		worker->next_seen = now + SEEN_INTERVAL;
 	}
 }
@@ -303,7 +303,7 @@ ruststream_worker_close(ruststream_worker *worker)
 		return;
 	flush_counts(worker);
 	if (worker->is_registered)
-		(void) report(worker, say_gone);
+		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
 	(void) rs_let_go(&worker->held, INT64_MAX);
@@ -386,13 +386,13 @@ time_until_due(ruststream_worker *worker)
 		(void) rs_roll_back(with.session);
 	if (next.count == 0 || !rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
 		return INT64_MAX;
-	/* Wait at least for the text's precision, so as not to poll during the last millisecond. */
+	/* Wait at least a millisecond, the precision of stored times, to avoid a busy loop. */
 	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
 }
 
 /* Wait after a step that has delivered nothing, at most for the poll interval. */
 static void
-rest(ruststream_worker *worker, rs_progress progress)
+wait_while_idle(ruststream_worker *worker, rs_progress progress)
 {
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
 	int64_t time = most;
@@ -413,7 +413,7 @@ static rs_progress
 step(ruststream_worker *worker)
 {
 	int64_t now = rs_monotonic();
-	/* A schedule looks before each claim, because no time may run after its pause. */
+	/* Reload a schedule before each claim, so that no run starts after it was paused. */
 	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
@@ -445,7 +445,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 	do
 		progress = step(worker);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
-	observe(worker, RUSTSTREAM_DRAIN);
+	report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
 		*delivered = progress == RS_PROGRESS_DELIVERED;
 	return rs_leave(worker->handle, NULL, progress != RS_PROGRESS_BROKEN);
@@ -466,9 +466,9 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 			break;
 		if (progress != RS_PROGRESS_TRANSIENT)
 			set_state(worker, progress == RS_PROGRESS_BROKEN);
-		observe(worker, how);
+		report_if_due(worker, how);
 		if (is_idle || progress == RS_PROGRESS_HELD)
-			rest(worker, progress);
+			wait_while_idle(worker, progress);
 	}
 	flush_counts(worker);
 	return rs_leave(worker->handle, NULL,
