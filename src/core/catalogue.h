@@ -23,7 +23,7 @@ typedef struct rs_catalogue_entry
 	unsigned forms;    /* the forms for which it exists .. */
 	unsigned any_form; /* .. and, in any form, the kinds of series */
 	unsigned series;   /* the kinds of series for which it exists */
-	bool of_runs;      /* it exists if the table coalesces, and otherwise only in the named forms */
+	bool of_runs;      /* it exists for coalescing tables; for others, only in the named forms */
 } rs_catalogue_entry;
 
 /* The order of the search for rows that can be claimed. */

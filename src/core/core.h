@@ -286,7 +286,7 @@ extern const char *rs_key_refuses_type(rs_dialect dialect, const char *type);
 /* Return true if a payload of this type of SQLite or MySQL is bytes, not text. */
 extern bool rs_type_stores_bytes(rs_dialect dialect, const char *type);
 
-/* Return true if settlements write the role's column, or if it must allow NULL. */
+/* Test whether settlements write the role's column, and whether the column must allow NULL. */
 extern bool rs_role_is_written(rs_role role);
 extern bool rs_role_needs_null(rs_role role);
 
@@ -308,10 +308,10 @@ typedef struct rs_token
 	size_t length;
 } rs_token;
 
-/* Return the next token after spaces and comments, and move the cursor behind it. */
+/* Return the next token after spaces and comments, and move the cursor past it. */
 extern rs_token rs_scan(rs_dialect dialect, const char **cursor);
 
-/* Write a token without its quotes.  Return false if it is no name, or too long. */
+/* Write a token without its quotes.  Return false if it is not a name, or is too long. */
 #define RS_NAME_SIZE 512
 extern bool rs_token_name(rs_token token, char name[RS_NAME_SIZE]);
 
@@ -377,11 +377,9 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease: id, attempt, headers, the row, priority, retry_after. */                \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	X(RS_OP_CLAIM_ROW_BEHIND,                                                                      \
-	  "claim_row_behind") /* the same, for rows behind one without a priority */                   \
+	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* the same, after a row without a priority */   \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY,                                                             \
-	  "claim_row_behind_priority") /* the same, for rows behind one with a priority */             \
+	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. with a priority */       \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* The head of a series. */                                                                    \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
@@ -391,9 +389,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
 	X(RS_OP_SERIES, "series") /* the first series, and when the head of each comes due */          \
 	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
-	X(RS_OP_SERIES_WAITS,                                                                          \
-	  "series_waits") /* when a series can continue: its head is due, a lease ends */              \
-	X(RS_OP_SERIES_FIRST, "series_first") /* the id of its leased row, else that of its head */    \
+	X(RS_OP_SERIES_WAITS, "series_waits")   /* when its head is due, and when its lease ends */    \
+	X(RS_OP_SERIES_FIRST, "series_first")   /* the id of its leased row, else that of its head */  \
 	/* Advisory lock: the id, the key and the partition key of rows that could be taken. */        \
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
@@ -401,8 +398,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. whose keys are free; locks them */         \
 	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* .. the first row that belongs to no series */ \
-	X(RS_OP_TAKE_ROW,                                                                              \
-	  "take_row") /* advisory lock: take one candidate, and return it like a claim */              \
+	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
 	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
@@ -438,16 +434,14 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CANDIDATES_UNDELAYED, "candidates_undelayed")                                          \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
 	X(RS_OP_LEVEL, "level")             /* the lowest priority; the lowest above another */        \
-	X(RS_OP_COUNT_GROUP, "count_group") /* FIFO: its rows; those that are not locked */            \
-	/* Partition keys: the first due row with the key of a given row, from one range or from two.  \
-	 */                                                                                            \
+	X(RS_OP_COUNT_GROUP, "count_group") /* FIFO: count all rows, and the unlocked rows */          \
+	/* The first due row with a given row's partition key, from one index range or two. */         \
 	X(RS_OP_HEAD, "head")                                                                          \
 	X(RS_OP_HEAD_UNDELAYED, "head_undelayed")                                                      \
 	X(RS_OP_HEAD_COME_DUE, "head_come_due")                                                        \
 	X(RS_OP_LOCK_CANDIDATE, "lock_candidate") /* .. and claim it */                                \
 	X(RS_OP_STAMP, "stamp")                   /* lease: write the token and count the attempt */   \
-	X(RS_OP_COUNT_ATTEMPT,                                                                         \
-	  "count_attempt") /* advisory lock: count the attempt of a row that was taken */
+	X(RS_OP_COUNT_ATTEMPT, "count_attempt")   /* advisory lock: count a taken row's attempt */
 
 typedef enum rs_operation
 {
@@ -473,7 +467,7 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ASIDE, "aside")     /* rows that were set aside, which are ignored; or NULL */      \
 	X(RS_PARAM_ATTEMPT, "attempt") /* the current attempt of the row, bigint */                    \
 	X(RS_PARAM_LIMIT, "limit")     /* how many rows at most, bigint */                             \
-	X(RS_PARAM_ANNOUNCED, "announced")           /* the token that may have replaced it */         \
+	X(RS_PARAM_ANNOUNCED, "announced")           /* the token of a running extension */            \
 	X(RS_PARAM_KEY, "key")                       /* the advisory key, text */                      \
 	X(RS_PARAM_PRIORITY, "priority")             /* bigint */                                      \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
@@ -481,8 +475,8 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
 	X(RS_PARAM_GROUPS, "groups")                 /* the group of each of these, text[] */          \
-	X(RS_PARAM_TIDS, "tids")       /* rows of a dead-letter table: their place, tid[] */           \
-	X(RS_PARAM_TABLES, "tables")   /* .. and the partition that it is in, oid[] */                 \
+	X(RS_PARAM_TIDS, "tids")       /* rows of a dead-letter table: their ctids, tid[] */           \
+	X(RS_PARAM_TABLES, "tables")   /* .. and their partitions, oid[] */                            \
 	X(RS_PARAM_HEADERS, "headers") /* in the column's own type */                                  \
 	X(RS_PARAM_PAYLOAD, "payload") /* in the column's own type */
 
@@ -502,7 +496,7 @@ extern rs_parameter rs_series_parameter(const rs_table *table);
  */
 #define RS_MAX_PARAMETERS 48
 
-/* What a statement needs to know in addition to the queue's description. */
+/* The dead-letter table, which some statements need in addition to the queue's description. */
 typedef struct rs_destination
 {
 	const char *schema; /* the dead-letter table, or NULL */
@@ -598,8 +592,7 @@ typedef struct rs_settlement
 	bool counts_attempt;    /* true if it adds one to attempt */
 	bool capped;            /* max_attempts turned it into a dead letter */
 	bool lacks_retry_after; /* a delay was requested, but the table does not have the role */
-	bool lacks_dead_letter; /* the handler returned dead_letter, but there is no destination:
-							   settled as an error */
+	bool lacks_dead_letter; /* dead_letter was returned without a destination: an error */
 	bool delay_is_given;    /* use the handler's delay, not the backoff */
 	const rs_step *steps;   /* the steps after the handler, ended by RS_STEP_END */
 } rs_settlement;
@@ -693,7 +686,7 @@ typedef struct rs_zone
 	int64_t (*to_utc)(const struct rs_zone *zone, int64_t local);
 } rs_zone;
 
-/* Return the first time after a given one, which is UTC like the result. */
+/* Return the schedule's first time after a given time.  Both times are UTC. */
 extern int64_t rs_schedule_next(const rs_schedule *schedule, const rs_zone *zone, int64_t after);
 
 /* ---------------------------------------------------------------- backoff.c */

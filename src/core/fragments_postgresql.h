@@ -36,7 +36,7 @@
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
-/* A column of the row of the series that is leased; NULL: none is leased. */
+/* A column of the leased row of a series; NULL: no row is leased. */
 #define OF_SERIES_LEASE(column)                                                                    \
 	"(SELECT ruststream_row." column " FROM {table} AS ruststream_row{}[fifo:" READ_GROUP          \
 	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
@@ -48,7 +48,7 @@
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
-/* An order must be written like that of the index that serves it, even if there are no NULLs. */
+/* ORDER BY must match the index's NULLS FIRST or NULLS LAST, even if there are no NULLs. */
 #define NULLS "[!never_null: NULLS FIRST]"
 
 /*
@@ -134,7 +134,7 @@
 #define SERIES_FIRST "SELECT [locked_until:COALESCE(" OF_SERIES_LEASE("{id}") ", ]("
 #define END_SERIES_FIRST ")[locked_until:)]"
 
-/* found: the selected columns, a condition, the order, and the end of the statement. */
+/* Build a SELECT.  "found" lists its columns, a condition, the order, and the final clauses. */
 #define FIND(found, which) FIND_OPENED(which, OPEN found)
 #define OPEN(...) __VA_ARGS__
 #define FIND_OPENED(...) FIND_PARTS(__VA_ARGS__)
@@ -143,8 +143,8 @@
 	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED which condition order end
 
 /*
- * The rows behind the one that was claimed last, with its priority and without a delay.  With these
- * conditions, the index scan starts there.
+ * The rows that follow the last claimed row, have the same priority, and have no delay.  With
+ * these conditions, the index scan starts there.
  */
 #define BEHIND                                                                                     \
 	"[retry_after:" WHERE " ruststream_row.{retry_after} IS NULL]" WHERE                           \

@@ -189,7 +189,7 @@ rs_mysql_commits(const char *text)
 							 "optimize rename repair revoke rollback start truncate");
 }
 
-/* Return SQLite's next token that is no parenthesis. */
+/* Return SQLite's next token that is not a parenthesis. */
 static rs_token
 next_in_condition(const char **cursor)
 {

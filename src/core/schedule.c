@@ -433,7 +433,7 @@ next_of_every_hour(const rs_schedule *schedule, const rs_zone *zone, int64_t aft
 				return time;
 		}
 		/*
-		 * Every hour matches, so the day does not.  Continue shortly before the next matching day.
+		 * The day must be the mismatch, so continue shortly before the next matching day.
 		 */
 		day_begins = zone->to_utc(zone, next_match(schedule, zone->to_local(zone, time)));
 		if (time < day_begins - LONGEST_SHIFT)

@@ -236,9 +236,9 @@ static const char *const keys_behind_by_delay[] = WALK_KEYS(KEYS_BEHIND, SERIES_
 static const char *const keys_behind_by_level[] = WALK_KEYS(KEYS_BEHIND, SERIES_HEAD_BY_LEVEL);
 
 /*
- * The priorities as above.  For each one, the statement returns the earliest "retry_after" after
- * now among the rows that its step has read, and also the first one in the index, because the
- * priority may have more rows:
+ * Find the time at which the next row is due.  The statement steps through the priorities as
+ * above, and notes the earliest future "retry_after" that each step has read.  A priority may have
+ * more rows, so the statement also looks up its first future "retry_after" in the index:
  *
  * WITH RECURSIVE ruststream_level (priority, due, number) AS (..)
  * SELECT pg_catalog.min(ruststream_due.due) FROM (

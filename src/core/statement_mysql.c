@@ -43,10 +43,10 @@
 	" OR ruststream_row.{locked_until} <= :now)]"
 
 /*
- * Skip the rows that this worker skips for now, and the other rows of their keys while such a row
- * is due, because it goes first.  The driver repeats the text between the two :skipped comments for
- * each such row.
- * With coalesce, a newer row gives the key a new chance.
+ * Exclude the rows that this worker skips for now.  While such a row is due, also exclude the
+ * other rows of its partition key, because the skipped row goes first.  The driver repeats the
+ * text between the two :skipped comments for each such row.  With coalesce, a newer row lets the
+ * worker claim the key again.
  */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT (/*held*/ruststream_row.{id} <=> :skipped[partition_key: OR"                       \

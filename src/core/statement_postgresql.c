@@ -91,7 +91,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * ORDER BY ruststream_row."priority" NULLS FIRST, ruststream_row."id"
 	 * LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
-	 * With it, see claims below.
+	 * With retry_after, see search_postgresql.c.
 	 */
 	[RS_OP_CLAIM_ROW] = {.statements = {FIND(CLAIM_ROW, "")},
 						 .forms = CLAIMING,
@@ -104,7 +104,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 							 .series = NO_SERIES | KEYS},
 
 	/*
-	 * The same two, for rows behind the one that was claimed last:
+	 * The same two claims, for the rows after the last claimed row:
 	 *
 	 * .. WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL
@@ -140,7 +140,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE .. as above ..
 	 * ORDER BY .. LIMIT :limit
 	 *
-	 * The statement locks no row, so a candidate has no effect after it.
+	 * The statement locks no row, so finding a candidate does not reserve it.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {FIND(OF_CANDIDATES, "")},
 						  .forms = KEYED,
@@ -321,7 +321,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * FOR UPDATE SKIP LOCKED
 	 *
 	 * The statement checks again everything that another session may have changed since the claim,
-	 * so that one failure is never settled twice.  In the lease form, the token shows it:
+	 * so that one failure is never settled twice.  In the lease form, the token shows such a
+	 * change:
 	 *
 	 *     AND (ruststream_row."locked_until" OPERATOR(pg_catalog.=) :token
 	 *          OR ruststream_row."locked_until" OPERATOR(pg_catalog.=) :announced)
@@ -601,7 +602,7 @@ static const char *const postgresql_publish_defaults[] = {
  * CREATE INDEX ON "schema"."table" ("group", "locked_until")
  *     WHERE ("locked_until" IS NOT NULL)
  *
- * or ("partition_key", "locked_until").  rs_index_columns says the same in roles.
+ * or ("partition_key", "locked_until").  rs_index_columns lists the roles of the same columns.
  */
 #define INDEX(first)                                                                               \
 	"CREATE INDEX ON {into} ([group:{group}, ]" first "[priority:{priority}" NULLS ", ]"           \

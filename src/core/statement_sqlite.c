@@ -17,10 +17,10 @@
  *
  * The client's driver registers these functions on the connection:
  *
- *	ruststream_is_held(id)				true for rows that this worker skips, because they just
- *failed ruststream_held_id(n)				the id of the n-th such row, from 0; NULL: there are no
- *more ruststream_key_is_held(key)			true for advisory keys that this process holds in this
- *file ruststream_partition_is_held(key)	the same for partition keys, in the advisory lock form
+ *	ruststream_is_held(id)				true if this worker skips the row, which has just failed
+ *	ruststream_held_id(n)				the id of the n-th such row, from 0; NULL after the last
+ *	ruststream_key_is_held(key)			true if this process holds the advisory key in this file
+ *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
  *
  * The comment above each template shows the resulting statement for a table that has all roles
  * mentioned in the template.  In it each column has the name of its role, and parameters are
@@ -93,8 +93,8 @@
 	"[advisory_lock:" WHERE " NOT ruststream_key_is_held({key})"                                   \
 	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
-/* Also skip the rows with the key of a row that this worker skips, while that row is due. */
-/* With coalesce, a newer row gives the key a new chance. */
+/* While a row that this worker skips is due, also exclude the other rows of its key. */
+/* With coalesce, a newer row lets the worker claim the key again. */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT ruststream_is_held(ruststream_row.{id})"                                           \
 		  "[partition_key: AND (ruststream_row.{partition_key} IS NULL"                            \
@@ -147,8 +147,8 @@
 /*
  * Find the next priority by one descent of the index.  Waiting tasks may have as many priorities as
  * there are tasks.  So from the hundredth priority on, each step passes 300 rows or one priority,
- * whichever is more: it goes to the first priority among them that has a row that is due, or to the
- * last one.
+ * whichever is more.  It continues with the first priority among them that has a due row, or to
+ * the last one.
  */
 #define PRIORITY "ruststream_row.{priority}"
 #define IN_ORDER(selected, which)                                                                  \
@@ -271,8 +271,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * or, without attempt, SELECT "id", 1, "headers", "payload" FROM .. the same ..
 	 *
-	 * Keys may be released during the search for a candidate, so it may not be the first row of its
-	 * key.
+	 * Keys may be released during the search for a candidate, so the candidate might not be the
+	 * first row of its key.
 	 */
 	[RS_OP_TAKE_ROW] = {.statements = {TAKE
 									   "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},

@@ -373,7 +373,7 @@ put_hole(rendering *out, const char *hole)
 	return end + 1;
 }
 
-/* The same for a parameter; name points behind the colon. */
+/* The same for a parameter; name starts after the colon. */
 static const char *
 put_named_parameter(rendering *out, const char *name)
 {
@@ -405,7 +405,7 @@ holds(const rs_table *table, const char *name, size_t length)
 		   is_word(name, length, rs_form_word(rs_table_form(table)));
 }
 
-/* Return the position at which the template continues: in the conditional text or behind it. */
+/* Return the position at which the template continues: in the conditional text or after it. */
 static const char *
 enter_condition(const rendering *out, const char *condition)
 {

@@ -19,9 +19,9 @@
 #define LAST_TIME (INT64_C(2932897) * DAY - 1)
 
 /*
- * Days since 1970-01-01, and back.  Years are counted from March, so that the
- * leap day is a year's last; 400 such years have 146,097 days.  719468 is the
- * number of days from 0000-03-01 to 1970-01-01.
+ * Convert a date to days since 1970-01-01, and back.  Years are counted from March, so that the
+ * leap day is a year's last; 400 such years have 146,097 days.  719468 is the number of days from
+ * 0000-03-01 to 1970-01-01.
  */
 static int64_t
 days_of_date(rs_date given)
@@ -53,7 +53,7 @@ rs_date_of_days(int64_t days)
 	return result;
 }
 
-/* Write a number with leading zeros and return the position behind it. */
+/* Write a number with leading zeros and return the position after it. */
 static char *
 put_digits(char *out, int64_t number, int digits)
 {
