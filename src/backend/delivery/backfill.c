@@ -1,12 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * backfill.c
- *	  Recording the rows that a table had before ruststream.on_change followed it.
+ *	  Record the rows that a table had before ruststream.on_change followed it.
  *
- * A task in the change queue records the next keys, in their order, and a task for those
- * behind them.  So a large table neither delays the call of on_change nor fills the queue.
- * The rows of the keys have a retry_after that is over, so that live changes, which have none,
- * come first.
+ * A task in the change queue records the next keys in order, and adds a task for the remaining
+ * keys.  So a large table neither delays the call of on_change nor fills the queue.  The recorded
+ * rows get a retry_after in the past, so that live changes, which have none, come first.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,7 +26,7 @@
 /* How many keys a task records. */
 #define PORTION 1000
 
-/* Return the key behind which this task begins, or NULL. */
+/* Return the key after which this task begins, or NULL. */
 static char *
 key_before(const RsDelivery *delivery)
 {
@@ -44,7 +43,7 @@ key_before(const RsDelivery *delivery)
 	return fcinfo->isnull ? NULL : TextDatumGetCString(value);
 }
 
-/* Select the next keys; $1, $2, .. are the columns of the one before. */
+/* Select the next keys; $1, $2, .. are the columns of the previous key. */
 static char *
 select_sql(Oid source, const RsRecorder *recorder, bool begins)
 {
@@ -104,7 +103,7 @@ rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery)
 
 	if (row == NULL || !rs_recorder_bind(row, subscription->source, &recorder))
 		return (RsAnswer){.outcome = RS_OUTCOME_ACK};
-	/* wait_for, which waits for the task, also waits for what it records. */
+	/* If wait_for waits for this task, it must also wait for the rows that the task records. */
 	transaction = DatumGetFullTransactionId(
 		GetAttributeByName(DatumGetHeapTupleHeader(delivery->input), "transaction_id", &isnull));
 	if (before != NULL)

@@ -121,18 +121,18 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * Where the next claim may begin
  * ------------------------------
  *
- * Ended rows stay in the index, dead, until a vacuum.  They are in front of all
- * live rows, so a claim that starts at the beginning has to get past all of them, each
- * time: see dead_pages.c.  Therefore a claim starts behind the row that ended last, its mark.
- * It must not miss a row that has come to stand in front of the mark, so:
+ * The index entries of ended rows stay until a vacuum, in front of all live rows.  Each claim that
+ * starts at the beginning has to pass them (see dead_pages.c).  So a claim starts after the row
+ * that ended last, which is called the mark.  A row can later appear in front of the mark.  These
+ * rules ensure that claims do not miss it:
  *
  * - Only an ended row becomes a mark.  After any other outcome, and after a
  *	 delivery that has, or may have, inserted into the queue, the next claim starts
  *	 at the beginning.
  * - A mark lasts ten times as long as the last claim from the beginning took: usually
- *	 a fraction of a millisecond, and never more than a quarter of a second.  So a row
- *	 that others insert, delay or release in front of the mark is seen that late at most,
- *	 and claims from the beginning take a tenth of the time.
+ *	 a fraction of a millisecond, and never more than a quarter of a second.  This limits the wait
+ *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from
+ *	 the beginning then take a tenth of the time.
  * - Only a claim from the beginning can say that nothing is due.
  */
 #define RS_MARK_LIFE 10
@@ -152,12 +152,12 @@ rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)
 	MemoryContextSwitchTo(save);
 }
 
-/* Let a search begin behind the mark.  Return false if there is none, or if it has expired. */
+/* Let a search begin after the mark.  Return false if there is none, or if it has expired. */
 static bool
 use_mark(RsEngine *engine, RsValues *values)
 {
 	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	/* If the clock was set back, the mark must not live on. */
+	/* If the clock was set back, treat the mark as expired. */
 	bool lasts = engine->has_mark && now < engine->mark_until &&
 				 engine->mark_until - now <= RS_MARK_MAX_LIFE;
 
@@ -188,7 +188,7 @@ rs_look_ahead(RsEngine *engine, TimestampTz since)
 	rs_claim_values(engine, 1, &values);
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(since));
 	SPI_tuptable = NULL;
-	/* There is no such statement for a table without delays; NULL is 0. */
+	/* A table without delays has no such statement.  rs_fetch returns 0 for NULL. */
 	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
 		rs_note_due(engine, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
 	SPI_freetuptable(SPI_tuptable);
@@ -197,7 +197,7 @@ rs_look_ahead(RsEngine *engine, TimestampTz since)
 int
 rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit)
 {
-	/* From the beginning, or behind a mark without or with a priority. */
+	/* The searches: from the beginning, after a mark, and after a mark that has a priority. */
 	static const rs_operation searches[3][3] = {
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_CANDIDATES},
 		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND},

@@ -8,15 +8,14 @@
  * any more.  While some session keeps an old snapshot, each search from the beginning of a
  * queue would visit every row that has ended since then.
  *
- * So this session remembers the pages of the index that have entries of ended rows only, and
- * goes past them.  Such a page stays as it is until its LSN changes, because a deleted row
- * never comes back, and because each new entry is written to the WAL.  A search therefore
- * finds the same rows as without us, also one that commits late with a smaller id, is released by
- * another session, or is more urgent.
+ * So this session remembers the index pages that contain only entries of ended rows, and skips
+ * them.  Such a page stays dead until its LSN changes, because a deleted row never comes back, and
+ * each new entry is written to the WAL.  So skipping hides no row from a search, even if the row
+ * commits late with a smaller id, is released by another session, or is more urgent.
  *
- * A scan asks the index for its next entry by a function in the session's description of the
- * index.  We replace that function, which works for all our statements.  Outside of these,
- * scans get every entry, because their snapshots may be older than what we remember.
+ * A scan gets its next entry from amgettuple in the index's relcache entry.  This file replaces
+ * that function, but skips pages only in our own statements.  Other scans get every entry, because
+ * their snapshots may still see the ended rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -36,12 +35,12 @@
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 
-/* Forget all pages when there are so many, which takes 10 MB. */
+/* Clear the remembered pages when they reach this number, at which they use 10 MB. */
 #define MAX_PAGES 200000
 
 typedef struct PageKey
 {
-	Oid file; /* of the index: another one after each rewrite */
+	Oid file; /* the index's file, which changes with each rewrite */
 	BlockNumber block;
 } PageKey;
 
@@ -49,7 +48,7 @@ typedef struct DeadPage
 {
 	PageKey key;
 	BlockNumber next; /* its right neighbour */
-	XLogRecPtr lsn;   /* when all its rows had ended */
+	XLogRecPtr lsn;   /* the page's LSN when it was found dead */
 } DeadPage;
 
 static HTAB *dead_pages;
@@ -75,7 +74,7 @@ is_dead(IndexScanDesc scan, Page page)
 	SnapshotData dirty;
 	bool found = false;
 
-	/* Finds a row also while its insertion or deletion is not committed. */
+	/* A dirty snapshot also sees rows whose insertion or deletion is not committed. */
 	InitDirtySnapshot(dirty);
 	for (OffsetNumber i = P_FIRSTDATAKEY(BTPageGetOpaque(page));
 		 !found && i <= PageGetMaxOffsetNumber(page); i++)
@@ -150,7 +149,7 @@ skip_pages(Relation index, BlockNumber block)
 	return key.block;
 }
 
-/* In place of btgettuple: return the next entry, but none of a dead page. */
+/* Return the next entry like btgettuple, but skip dead pages. */
 static bool
 next_entry(IndexScanDesc scan, ScanDirection direction)
 {
@@ -159,8 +158,8 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	BlockNumber passed = BTScanPosIsValid(*position) ? position->currPage : InvalidBlockNumber;
 
 	/*
-	 * Only our own statements skip pages.  A serializable transaction has to read, and so to lock,
-	 * what it passes.  A scan for several values (an array) chooses its next page itself.
+	 * Only our own statements skip pages.  A serializable transaction must read each page to take
+	 * its predicate lock.  A scan for several values (an array) chooses its next page itself.
 	 */
 	if (rs_planner_own_text == NULL || !ScanDirectionIsForward(direction) ||
 		IsolationIsSerializable() || state->numArrayKeys != 0 ||
@@ -182,8 +181,8 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 			return true;
 
 		/*
-		 * Leave the page as if its last entry had been returned.  The scan must not mark that
-		 * one as dead for everybody, which it may have found out about the entry before.
+		 * Leave the page as if its last entry had been returned.  Clear kill_prior_tuple, because
+		 * it refers to an earlier entry and must not mark this one as dead.
 		 */
 		position->itemIndex = position->lastItem;
 		position->nextPage = next;

@@ -89,7 +89,7 @@ extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 
 /* ----------------------------------------------------------- transaction.c */
 
-/* Report a step in the contract's words, if ruststream.trace is on. */
+/* Report a step by its name in ruststream.transaction_plan, if ruststream.trace is on. */
 extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
 
 /* Build an error in the claim's memory without raising it, or add a sentence to its detail. */
@@ -157,7 +157,7 @@ extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool cand
 /* Return the number of rows that the next claim takes at most. */
 extern int rs_claim_limit(const RsEngine *engine);
 
-/* Adapt that number to what the deliveries of this claim have needed. */
+/* Adapt that number to the time and the subtransactions that this claim's deliveries have used. */
 extern void rs_adapt_limit(const RsClaim *claim);
 
 /* The most subtransaction ids per commit.  The server caches 64 per session. */
@@ -170,7 +170,7 @@ extern TimestampTz rs_skipped_until(RsEngine *engine);
 /* Increment or reset the number of a row's consecutive transient failures, and return it. */
 extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
 
-/* Let the next claim begin behind this row, which has ended. */
+/* Let the next claim begin after this row, which has ended. */
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
 /* Find the first due rows.  If there are none, lower engine->next_due to the next due time. */
@@ -340,7 +340,7 @@ extern void rs_lose(RsWork *row);
 /*
  * Recover from an error that has rolled back the current transaction: row->error, in the settlement
  * of one row, or claim->error.  Settle the rows in new transactions, or let them be claimed again.
- * Raises an error again if it is the subscription's, or a cancel of drain's caller.
+ * Raise the error again if the subscription is broken, or if drain's caller was cancelled.
  */
 extern void rs_recover_row(RsWork *row);
 extern RsProgress rs_recover(RsClaim *claim);

@@ -69,7 +69,7 @@ lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 
 /*
  * Lock the queue as a delivery does, unless another session alters it.  Before a change queue, lock
- * the table that it follows, as writers and DROP TABLE do: otherwise we could deadlock with them.
+ * the table that it follows, as writers and DROP TABLE do, to avoid deadlocks with them.
  */
 static bool
 lock_queue(RsEngine *engine)

@@ -1,18 +1,18 @@
 /*-------------------------------------------------------------------------
  *
  * give_up.c
- *	  Give up rows that can come to no other end.
+ *	  Stop delivering rows that keep ending their process, or that cannot become dead letters.
  *
- * The delivery of a row may end its process.  Such a row is claimed again as soon as the
- * server is back, and may stop the server again and again.  After max_attempts such ends in a
- * row, or three, its handler is not called any more, and the row becomes a dead letter.  If
- * there is no dead-letter destination, or the move there ends the process, too, the row is set
- * aside: it stays in the queue as it is, so that no trigger runs, and claims of the subscription
- * skip it until ruststream.resume is called.  So is a row that has had max_attempts, but cannot
- * become a dead letter, for example because a foreign key refers to it.
+ * The delivery of a row may end its process.  The row is then claimed again, so it could crash the
+ * server repeatedly.  After max_attempts consecutive process deaths (three if it is not set), the
+ * row becomes a dead letter without another call of its handler.  If there is no dead-letter
+ * destination, or the move also ends the process, the row is set aside.  It stays in the queue
+ * unchanged, so no trigger runs, and the subscription's claims skip it until ruststream.resume is
+ * called.  A row is also set aside if it has reached max_attempts but cannot become a dead letter,
+ * for example because a foreign key refers to it.
  *
- * ends.c counts.  The ids of the rows that are set aside are in the subscription's
- * row in our catalog.
+ * ends.c counts the process deaths.  The column ruststream.subscription.set_aside stores the ids
+ * of the rows that are set aside.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,7 +39,7 @@ rs_give_up(RsWork *work)
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
 
-	/* Claims that count the attempt have also counted those that ended with an error. */
+	/* If claims count the attempt, it includes both process deaths and ordinary failures. */
 	if (ends == 0 || (ends < limit && !(has_cap && work->delivery.attempt > policy->max_attempts)))
 		return false;
 	work->is_set_aside = !policy->has_dead_letter || ends > limit;

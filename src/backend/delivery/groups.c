@@ -14,19 +14,19 @@
  *
  * There may be a million series, most of them busy or waiting, and a claim must not take longer
  * because of them.  So the engine keeps a short list of series that may have a row to take, and
- * goes round it.  The list need not be right, because a claim looks at the series itself.  A series
- * without a row to take leaves the list.
+ * tries them in turn.  The list may be outdated, because a claim checks the series itself.  A
+ * series without a row to take leaves the list.
  *
- * The walk fills the list.  One step down the index leads from a series to the next one.  When all
- * series that the walk has found before have had their turns, it goes on by a portion, and the new
- * ones come next.  So each series has its turn.  If the list has no row to take, the walk goes on
- * until it finds one, or has seen all series.
+ * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
+ * the next.  When all series found so far have had their turn, the walk reads another portion,
+ * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
+ * the walk continues until it finds one, or has seen all series.
  *
- * With partition keys, the first due rows are tried before, because they are next in claim order.
- * The list is used if the keys of all these rows are busy.
+ * With partition keys, a claim tries the first due rows before the list, because they are next in
+ * claim order.  The list is used if the keys of all these rows are busy.
  *
- * If a claim is rolled back, the next one goes back to its series.  The row at fault among several
- * is found by trying fewer of them, so they must be the same rows.
+ * If a claim is rolled back, the next claim returns to the same series.  recover.c finds the
+ * responsible row by claiming fewer rows, which works only if they are the same rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -113,7 +113,7 @@ add_series(RsEngine *engine, int behind, NullableDatum series)
 				: datumIsEqual(known.value, series.value, list->byval, list->length))
 			return false;
 	}
-	/* If the list is full, forget the series there.  The walk comes back to it. */
+	/* If the list is full, replace the series at that position.  The walk will find it again. */
 	if (list->count == MAX_KNOWN)
 		free_name(list, list->series[place]);
 	else
@@ -138,7 +138,7 @@ guard_of(RsEngine *engine, Datum name)
 }
 
 /*
- * Note when the series can go on: when the first row of its FIFO group is due, or a lease ends.
+ * Note when the series can continue: when the first row of its FIFO group is due, or a lease ends.
  * Return true if there is such a lease.
  */
 static bool
@@ -150,7 +150,7 @@ note_waits(RsEngine *engine, const RsValues *values)
 
 	if (rs_query(engine->plans, RS_OP_SERIES_WAITS, values) == 1)
 	{
-		/* NULL is 0. */
+		/* rs_fetch returns 0 for NULL. */
 		due = DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull));
 		leased = DatumGetTimestampTz(rs_fetch(0, 2, TIMESTAMPTZOID, &isnull));
 	}
@@ -207,7 +207,7 @@ try_series(Search *search, NullableDatum series)
 
 	if (!series.isnull)
 		guard = guard_of(engine, series.value);
-	/* The snapshot must be younger than the guard. */
+	/* Take the snapshot after locking the guard. */
 	rs_engine_renew(engine);
 	if (!rs_guard_try(&guard, false))
 	{
@@ -234,7 +234,7 @@ try_series(Search *search, NullableDatum series)
 
 /* -------------------------------------------------------------------- the list */
 
-/* Go round the list once, until there are enough rows. */
+/* Try each series in the list once, until there are enough rows. */
 static void
 try_list(Search *search)
 {
@@ -260,7 +260,7 @@ try_list(Search *search)
 
 /* -------------------------------------------------------------------- the walk */
 
-/* Return true if a subscription to every group skips this one, which has its dead letters. */
+/* Return true for the dead-letter group, which a subscription to every group skips. */
 static bool
 is_of_dead_letters(const RsSubscription *subscription, Datum group)
 {
@@ -377,7 +377,7 @@ search_keys(Search *search)
 		search_series(search);
 	if (count == 0 || search->found > 0)
 		return;
-	/* All keys with due rows are busy, but a row of another key may have come due, or will. */
+	/* All keys with due rows are busy, so find out when a row of another key comes due. */
 	rs_look_ahead(engine, began);
 }
 

@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * handle.c
- *	  Decoding rows and calling the handler: below a savepoint, in the delivery's
- *	  transaction, or in transactions of its own.
+ *	  Decode rows and call the handler: below a savepoint, in the delivery's transaction, or in
+ *	  transactions of its own.
  *
  *-------------------------------------------------------------------------
  */
@@ -62,7 +62,7 @@ keep_handler_error(RsClaim *claim, RsWork *work)
 		error->hint = "Return an outcome instead, because a handler must not end the transaction "
 					  "of its delivery.";
 	work->error = error;
-	/* A cancel may come while the row is decoded, and says nothing about the row. */
+	/* A cancel during decoding is not a decode error, because the row may be valid. */
 	work->cause = claim->stage == RS_STAGE_DECODE && error->sqlerrcode != ERRCODE_QUERY_CANCELED
 					  ? RS_CAUSE_DECODE_ERROR
 					  : RS_CAUSE_ERROR;
@@ -199,7 +199,7 @@ call_apart(RsClaim *claim)
 	const RsSession *session = engine->session;
 	bool is_procedure = engine->subscription->handler.is_procedure;
 
-	/* A procedure may commit, so it runs without a transaction of ours around it, or SPI. */
+	/* A procedure may commit, so it runs outside the delivery's transaction and without SPI. */
 	if (is_procedure)
 		session->begin_procedure();
 	else

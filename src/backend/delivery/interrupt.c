@@ -43,7 +43,7 @@ static volatile sig_atomic_t cause = CAUSE_NONE;
 /* The signal of ruststream.cancel has arrived. */
 static volatile sig_atomic_t signal_seen = false;
 
-/* The session itself was cancelled, and since then the run was not. */
+/* True if the latest cancel was aimed at the session, not only at the handler's run. */
 static volatile sig_atomic_t session_cancelled = false;
 
 static uint32 last_run = 0;
@@ -129,9 +129,9 @@ enter_run(const RsSubscription *subscription)
 }
 
 /*
- * Receive the signal of a cancel that has marked this run.  It is sent with the lock
- * held, so it is on its way once we get the lock, and arrives as sigprocmask returns.
- * If the handler's language has swallowed it, the run counts as cancelled too.
+ * Receive the signal of a cancel that has marked this run.  The sender holds the lock, so the
+ * signal is pending once we get the lock, and arrives before sigprocmask returns.  If the
+ * handler's language has swallowed it, the run counts as cancelled too.
  */
 static void
 receive_cancel(void)
@@ -164,7 +164,7 @@ leave_run(const RsSubscription *subscription)
 		QueryCancelPending = false;
 }
 
-/* Return true if the server's answer to a signal or a timer has raised the error. */
+/* Return true if ProcessInterrupts has raised this cancel, after a signal or a timeout. */
 static bool
 is_interrupt(const ErrorData *error)
 {

@@ -9,10 +9,9 @@
  *
  * CLAIM only finds candidates: rows that are due, with their keys.  The session
  * locks a key before it takes the row, and releases it after the settlement is
- * committed.  So of all rows with one key, in whatever tables, one is processed at a time, and
- * each holder of the key sees what the one before it has committed.  Another holder
- * may have settled the row before we got the lock, so TAKE takes only a row that can still be
- * claimed; it counts the attempt.
+ * committed.  So rows with the same key are processed one at a time, even across tables, and each
+ * holder of the key sees the previous holder's commits.  That holder may have settled the
+ * candidate, so TAKE checks that the row can still be claimed.  TAKE also counts the attempt.
  *
  * If the session ends, its keys are free, and its rows are due immediately.  A handler
  * that releases its own key has lost the row, so we check the key before each COMMIT.
@@ -89,8 +88,8 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
 }
 
 /*
- * End the search for candidates, lock the keys of up to limit of them, and take their rows.  Go on
- * until one is taken.
+ * End the search for candidates, lock the keys of up to limit of them, and take their rows.
+ * Continue until one is taken.
  */
 static int
 take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candidates, int count)
@@ -152,8 +151,8 @@ take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)
 /*
  * Claim rows.
  *
- * The first search does not ask which keys and rows are locked, because that reads all locks of
- * the server.  Only if none of its rows can be taken, a second one leaves out those.
+ * The first search does not exclude locked keys and rows, because that would read all locks of the
+ * server.  If none of its rows can be taken, a second search excludes them.
  */
 static int
 claim(RsEngine *engine, RsWork *rows, int limit)
@@ -161,7 +160,7 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	static const rs_operation free_candidates[3] = {[2] = RS_OP_FREE_CANDIDATES};
 	bool has_keys = rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE;
 	int most = Min(limit, RS_MAX_GUARDS);
-	/* If the first rows belong to busy partition keys, all others may, too. */
+	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsWork *candidates = palloc0(sizeof(RsWork) * sought);
 	TimestampTz began = GetCurrentTimestamp();

@@ -10,8 +10,8 @@
  * The claim counts the attempt and writes a time into locked_until.  Until then no other
  * session claims the row.  That time is the delivery's token: each settlement compares it
  * in the statement itself, so a delivery that has lost its row changes nothing.  The
- * heartbeat moves the token forward while the handler runs (see lease.h).  A
- * settlement first stops it, and then knows the two tokens that the row may hold.
+ * heartbeat moves the token forward while the handler runs (see lease.h).  A settlement first
+ * stops these extensions, and then knows the two tokens that the row may hold.
  *
  *-------------------------------------------------------------------------
  */
@@ -77,9 +77,9 @@ release_at_exit(int code, Datum arg)
 	for (int i = 0; i < count; i++)
 		rs_stop_lease(&rows[i].delivery);
 	/*
-	 * Nothing can interrupt a process that exits, so its commit must not wait for a
-	 * standby: a shutdown would never end if that is gone.  Without the release, the
-	 * row waits for the end of its lease.
+	 * Do not wait for a standby, because an exiting process cannot be interrupted, so a missing
+	 * standby would block a shutdown forever.  If the release is lost, the row only waits until
+	 * its lease expires.
 	 */
 	SetConfigOption("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION);
 	session->begin(RS_ISOLATION_READ_COMMITTED);
@@ -108,7 +108,7 @@ keep(RsWork *rows, int count)
 		before_shmem_exit(release_at_exit, (Datum) 0);
 	registered = true;
 
-	/* The rows are leased already, and what follows may fail. */
+	/* Record the leases now, because the following steps may fail. */
 	for (int i = 0; i < count; i++)
 	{
 		RsDelivery *delivery = &rows[i].delivery;

@@ -49,7 +49,7 @@ rs_find_rows(RsEngine *engine, RsWork *rows, int limit)
 					: rs_find_first(engine, false, rows, limit);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
-	/* No statement promises the order of RETURNING, and series have their own turns. */
+	/* Sort the rows, because RETURNING has no defined order, and series are tried in turn. */
 	if (count > 1)
 		qsort_arg(rows, count, sizeof(RsWork), compare_rows, unconstify(RsQueue *, queue));
 	return count;

@@ -1,18 +1,18 @@
 /*-------------------------------------------------------------------------
  *
  * origin.c
- *	  The headers that say where a dead letter came from, and why.  Its move adds them, and
+ *	  The headers that say where a dead letter came from, and why.  The move adds them, and
  *	  ruststream.redrive reads and removes them.
  *
- *	ruststream-origin-queue			the queue, schema and name quoted where needed
+ *	ruststream-origin-queue			the queue, schema and name quoted if necessary
  *	ruststream-origin-group			the group it was in, if the queue has groups
- *	ruststream-origin-subscription	the subscription that gave it up
+ *	ruststream-origin-subscription	the subscription that moved it
  *	ruststream-reason				the error's message, or the reason that the handler gave
- *	ruststream-sqlstate				the error's code; absent if the handler answered
+ *	ruststream-sqlstate				the error's code; absent if the handler returned an outcome
  *	ruststream-dead-lettered-at		when, as ISO 8601 in UTC
  *
- * The group is the row's own, so the statement adds it; the statement that looks
- * for dead letters knows the first two, too (core/headers_postgresql.h).
+ * The statement of the move adds the group, which it reads from the row
+ * (core/headers_postgresql.h).  RS_OP_FIND_DEAD also contains the first two names.
  *
  *-------------------------------------------------------------------------
  */

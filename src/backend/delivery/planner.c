@@ -36,7 +36,7 @@
 
 const char *rs_planner_own_text;
 
-/* Return true if one of our own statements is being planned. */
+/* True while one of our own statements is being planned. */
 static bool planning_own;
 
 static planner_hook_type previous_planner_hook;
@@ -67,7 +67,7 @@ assume_relation(PlannerInfo *root, Oid relation, bool inhparent, RelOptInfo *rel
 	}
 }
 
-/* Returning true means that the search for statistics has ended, without any. */
+/* Hide a column's statistics.  Returning true keeps the planner from looking for them. */
 static bool
 assume_column(PlannerInfo *root, RangeTblEntry *entry, AttrNumber attnum,
 			  VariableStatData *statistics)

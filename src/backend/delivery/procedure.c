@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * procedure.c
- *	  Calling a handler that is a procedure, which may COMMIT as it goes.
+ *	  Call a handler that is a procedure, which may COMMIT.
  *
  * A statement that ends its own transaction needs a portal, which survives the
  * commit and then provides a new snapshot.  So the CALL is run as a
@@ -105,7 +105,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery
 	RsAnswer answer = {.outcome = RS_OUTCOME_ACK};
 	Portal portal;
 
-	/* The memory must survive the procedure's commits.  The session resets it after the call. */
+	/* The search path must survive the procedure's commits.  The session resets it afterwards. */
 	rs_handler_search_path(subscription, GUC_ACTION_SET);
 	parameters->numParams = 0;
 	if (!handler->takes_nothing)

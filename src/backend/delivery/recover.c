@@ -155,7 +155,7 @@ rs_lose(RsWork *row)
 	rs_stats_count(RS_COUNT_LEASE_LOST);
 	/*
 	 * A key that the handler has released may still be free.  Then the delivery
-	 * counts as a failure, so that the row comes to its end at max_attempts.
+	 * counts as a failure, so that max_attempts still limits the row's deliveries.
 	 */
 	if (rs_lock_key_again(row->engine, &row->delivery))
 	{
@@ -197,7 +197,7 @@ count_transient(RsClaim *claim)
 	uint64 first = rs_id_hash(claim->call_rows->delivery.id_text) % RS_MAX_TRANSIENT;
 	bool result = false;
 
-	/* The first rows of a large batch stand for all, because there is no room to count all. */
+	/* Count only the first rows of a large batch, because the number of counters is limited. */
 	for (int i = 0; i < Min(claim->call_row_count, RS_MAX_TRANSIENT / 10); i++)
 	{
 		const char *id = claim->call_rows[i].delivery.id_text;

@@ -100,7 +100,7 @@ rs_fetch(int row, int column, Oid type, bool *isnull)
 	return *isnull ? (Datum) 0 : datumCopy(value, attribute->attbyval, attribute->attlen);
 }
 
-/* Fetch a value that outlives its transaction, without a reference to where it is stored. */
+/* Fetch a value and detoast it, so that it can outlive its transaction. */
 static Datum
 fetch_whole(int row, int column, Oid type, bool *isnull)
 {
@@ -136,7 +136,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	/* The handler may run in another transaction than the claim. */
 	Datum (*fetch)(int, int, Oid, bool *) = engine->lane->one_transaction ? rs_fetch : fetch_whole;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
-	Datum columns[10]; /* six of every claim, published_at, the place, and the others */
+	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
 	bool nulls[lengthof(columns)];
 	int column = 6;
 	bool isnull;

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * settle.c
- *	  Settling a row: deciding how, taking the steps, and reporting it.
+ *	  Decide how to settle a row, take the steps, and report the result.
  *
  * The core's rs_settle says which steps follow the handler, and which statements
  * settle the row.
@@ -99,7 +99,7 @@ rs_write_settlement(RsWork *row)
 	now = DatumGetTimestampTz(values.value[RS_PARAM_NOW]);
 	if (outcome == RS_OUTCOME_RETRY_AFTER)
 	{
-		/* A time beyond the type's range becomes its last one. */
+		/* Limit the delay, so that the time stays within the range of timestamptz. */
 		int64 delay = Min(delay_of(row), END_TIMESTAMP - 1 - now);
 
 		others = RS_OP_DELAY_OTHERS;
@@ -107,7 +107,7 @@ rs_write_settlement(RsWork *row)
 	}
 	else if (outcome == RS_OUTCOME_RETRY && delivery->has_others)
 	{
-		/* The newest row may have been waiting when an older one came due. */
+		/* Make the whole run due now, because its newest row may still have a delay. */
 		operation = RS_OP_RETRY_AFTER;
 		others = RS_OP_DELAY_OTHERS;
 		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(now));
@@ -243,8 +243,8 @@ rs_report_failure(const RsWork *work)
 	if (error->sqlerrcode == ERRCODE_DISK_FULL)
 		engine->rest_until = rs_steady_now() + FULL_DISK_REST;
 	/*
-	 * Do not let ereport answer a cancel: the delivery has been committed, and an error would
-	 * have it settled and recorded again.
+	 * Keep ereport from processing a cancel.  The delivery is committed, and an error now would
+	 * settle and record it a second time.
 	 */
 	HOLD_CANCEL_INTERRUPTS();
 	ereport(engine->session->trace_level == NOTICE ? WARNING : LOG, errcode(error->sqlerrcode),

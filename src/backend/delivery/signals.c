@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * signals.c
- *	  The signals of a session that delivers: keep their handlers, and know why the
- *	  process ends.
+ *	  Preserve the signal handlers of a session that delivers, and find out why its process ends.
  *
  * A task's handler may take over signals for its whole process, as an embedded JVM
  * does, or $SIG{..} in PL/Perl.  Afterwards the session would ignore a shutdown, a
@@ -109,7 +108,7 @@ rs_signals_take(void)
 		struct sigaction found;
 
 		sigaction(signals[i].number, NULL, &found);
-		/* An error may have prevented a drain from restoring it. */
+		/* Our signal handler may still be installed if an earlier drain has failed. */
 		if (signals[i].first != NULL && found.sa_sigaction == signals[i].first)
 			continue;
 		signals[i].session = signals[i].ours = found;

@@ -23,7 +23,7 @@ rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix)
 {
 	if (!rs_trace)
 		return;
-	HOLD_CANCEL_INTERRUPTS(); /* a step behind the commit must not fail */
+	HOLD_CANCEL_INTERRUPTS(); /* a step after the commit must not fail */
 	ereport(engine->session->trace_level,
 			errmsg_internal("%s%s%s", rs_step_word(step), suffix[0] == '\0' ? "" : " ", suffix),
 			errhidestmt(true), errhidecontext(true));
