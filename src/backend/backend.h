@@ -125,7 +125,7 @@ typedef struct RsSubscription
 	bool coalesce;             /* deliver the due rows of a partition key in one run */
 	int batch_size;            /* the largest batch; 0: the handler takes one row */
 	int64 poll_interval;       /* microseconds */
-	int deliveries_per_commit; /* row lock form: how many may share a claim and a commit */
+	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */
 	int64 max_commit_wait;     /* microseconds */
 	char *search_path;         /* for the handler; NULL: the session's */
 	Oid source;                /* on_change: the followed table, or InvalidOid */
@@ -338,7 +338,7 @@ typedef struct RsDelivery
 	TimestampTz token;
 	TimestampTz announced;
 
-	/* Advisory lock form: the key, and the locks of it and of the partition key while we hold them.
+	/* Advisory lock form: the row's key, and the held locks of that key and the partition key.
 	 */
 	char *key;
 	RsGuard guard;
@@ -351,13 +351,12 @@ typedef struct RsDelivery
 /* Callbacks that control transactions: directly in a worker, and through SPI in drain. */
 typedef struct RsSession
 {
-	void (*begin)(rs_isolation isolation); /* afterwards: in a transaction,
-											* connected to SPI, active snapshot */
+	/* Begin a transaction, connect to SPI, and set an active snapshot. */
+	void (*begin)(rs_isolation isolation);
 	void (*commit)(void);
 	void (*rollback)(void);                             /* also after an error, from any depth */
-	void (*clean)(void);                                /* between two deliveries: remove what the
-														 * handler left in the session */
-	void (*drop_cursors)(void);                         /* the handler's, before a commit */
+	void (*clean)(void);                                /* remove the handler's session state */
+	void (*drop_cursors)(void);                         /* drop the handler's cursors */
 	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
 	bool rethrows_cancel;                               /* a cancel is not a failure */
 	bool is_process;                                    /* true in a worker */
@@ -426,15 +425,15 @@ typedef struct RsEngine
 	int skipped_count;
 	RsSkipped skipped[RS_MAX_SKIPPED];
 	Oid skipped_type;       /* of their ids */
-	TimestampTz rest_until; /* no claim before this time, if claims fail or too many rows do */
+	TimestampTz rest_until; /* no claim until then, after failed claims or too many failed rows */
 
 	/* Transient failures of the last rows that had any, and of the claim itself. */
 	RsTransient transient[RS_MAX_TRANSIENT];
 	int transient_claims;
 
 	/*
-	 * The mark: the row that ended last.  Until the mark expires, claims start
-	 * behind this row.  See claim.c.
+	 * The mark: the row that ended last.  Until the mark expires, claims start after this row.
+	 * See claim.c.
 	 */
 	MemoryContext mark_context;
 	int16 id_length; /* of the id's type */
@@ -447,7 +446,7 @@ typedef struct RsEngine
 	TimestampTz mark_until;
 
 	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see groups.c */
-	bool was_rolled_back; /* the last claim, so that its rows can be claimed again */
+	bool was_rolled_back; /* the last claim was rolled back, so its rows can be claimed again */
 	bool was_blocked;     /* another session held some guard in this claim .. */
 	int blocked_claims;   /* .. and in this many consecutive claims that found nothing */
 	bool may_be_more;     /* other workers may find more rows */
@@ -485,10 +484,9 @@ extern void rs_engine_free(RsEngine *engine);
 extern void rs_set_isolation(rs_isolation isolation);
 
 /*
- * Claim, deliver and settle one row, or several rows in one commit.  Store their
- * number in engine->delivered.  Call this outside any transaction of ours.  Roll
- * back and raise an error if the subscription is broken, or after a cancel if
- * the session rethrows cancels.
+ * Claim, deliver and settle one row, or several rows in one commit.  Store the number of rows in
+ * engine->delivered.  Call this outside any transaction of ours.  Roll back and raise an error if
+ * the subscription is broken, or after a cancel if the session rethrows cancels.
  */
 extern RsProgress rs_deliver(RsEngine *engine);
 
@@ -673,7 +671,7 @@ extern void rs_ends_stop_helping(void);
 
 /*
  * Return true if a batch has ended its process, so that rows must be delivered one at a time to
- * find the responsible one.  This lasts until as many rows as the batch had are concluded.
+ * find the responsible one.  For a batch of n rows, this lasts for the next n rows.
  */
 extern bool rs_ends_of_batch(int32 subscription);
 extern void rs_ends_forget_all(int32 subscription);
@@ -712,7 +710,7 @@ extern void rs_wake_pruner_at_commit(void);
 
 /* ------------------------------------------------------------------ duty.c */
 
-/* Let another worker serve the other duties, because this one is busy from now on. */
+/* Let another worker serve the other subscriptions (duties), because this worker is now busy. */
 extern void rs_wake_neighbour(void);
 
 /*

@@ -34,7 +34,8 @@
 /* ------------------------------------------------------- the columns of roles */
 
 /*
- * The column of ruststream.queue, and the argument of attach_queue, that name the column of a role.
+ * For each role, the column of ruststream.queue that stores the name of the role's column.  The
+ * arguments of attach_queue have the same order.
  */
 static const AttrNumber role_attribute[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = RS_QUEUE_ID_COLUMN,
@@ -393,7 +394,7 @@ optional_text(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
-/* Read the row, but not the table. */
+/* Fill in the description from its row in ruststream.queue, without reading the queue's table. */
 static void
 describe(const RsRow *row, RsQueue *queue)
 {

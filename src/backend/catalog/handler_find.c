@@ -24,8 +24,8 @@
 #include "utils/varlena.h"
 
 /*
- * Return true for the types that a payload can be converted between:  JSON, text, and bytes with
- * text.
+ * Return true if a payload can be converted to and from this type: JSON, text, or bytes that
+ * contain text.
  */
 static bool
 is_document_type(Oid type)

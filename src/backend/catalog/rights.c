@@ -59,7 +59,8 @@ rs_owns_table(Oid relid)
 
 /*
  * A delivery runs the triggers, defaults and policies of a table and of its partitions as the
- * subscription's owner.  If that is a superuser, the table's owner could become one through them.
+ * subscription's owner.  If that role is a superuser, the table's owner could use them to run code
+ * as a superuser.
  */
 void
 rs_check_superuser(Oid owner, Oid relid)

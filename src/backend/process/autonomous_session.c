@@ -43,8 +43,8 @@
 #define IDLE_MSEC 10000
 
 /*
- * If this process waits for its own caller, this deadlock_timeout makes it notice the deadlock
- * first, and fail.  The caller's own deadlock_timeout is usually longer.
+ * Use a short deadlock_timeout, so that a deadlock with the caller fails this process and not the
+ * caller.  The caller's own deadlock_timeout is usually longer.
  */
 #define DEADLOCK_TIMEOUT "100ms"
 

@@ -48,7 +48,10 @@
 /* Wait as long as the standard code does.  After that, it reports the remaining sessions. */
 #define LEAVE_TIMEOUT_MSEC 5000
 
-/* One transaction can close this many databases.  Our processes in further ones are not stopped. */
+/*
+ * One transaction can close this many databases.  In any further database, our processes are not
+ * stopped.
+ */
 #define MAX_CLOSED 16
 
 typedef struct Closed

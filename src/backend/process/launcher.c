@@ -95,7 +95,9 @@ accepts_connections(Form_pg_database database)
 	return database->datallowconn && database->datconnlimit != DATCONNLIMIT_INVALID_DB;
 }
 
-/* List the databases that accept connections.  If only is valid, check only that database. */
+/*
+ * List the databases that accept connections.  If "only" is a valid OID, check only that database.
+ */
 static List *
 list_databases(Oid only)
 {

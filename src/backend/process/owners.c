@@ -53,8 +53,7 @@ typedef struct Owner
 	bool needs_workers;
 	List *workers; /* of RsChild */
 	Starts starts;
-	TimestampTz
-		waits_since; /* since when rows may be due while all workers are busy, or DT_NOEND */
+	TimestampTz waits_since; /* when it began to wait for a free worker, or DT_NOEND */
 	TimestampTz rests_until; /* until then, it needs a worker only if a row is due */
 	bool lacks_slot;         /* rows may be due, but there is no slot for its first worker */
 } Owner;
@@ -164,8 +163,9 @@ reap_workers(Owner *owner, TimestampTz now)
 		const RsSlot *slot = (const RsSlot *) worker->entry;
 		bool is_gone = rs_child_is_gone(worker);
 		/*
-		 * Read this second, because the worker can connect and exit in between.  A larger cookie
-		 * belongs to the slot's next worker, and then nothing shows that this one has failed.
+		 * Read this after the check for the exit, because the worker can connect and exit in
+		 * between.  A larger cookie belongs to the slot's next worker.  In that case, assume that
+		 * this worker had connected.
 		 */
 		bool connected = slot->connected >= worker->cookie;
 
@@ -342,7 +342,8 @@ compare_owners(const ListCell *a, const ListCell *b)
 }
 
 /*
- * Return true if this role should get a worker now.  If it should later, lower *until to that time.
+ * Return true if this role should get a worker now.  If it needs one later, lower *until to that
+ * time.
  */
 static bool
 needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
@@ -362,8 +363,8 @@ needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
 }
 
 /*
- * Start the first workers of roles that have none, or, if further is true, additional workers of
- * the others.  Return false if a role has rows to deliver, but there was no slot.
+ * Start a worker for each role that has none.  If "further" is true, start additional workers for
+ * the other roles instead.  Return false if a role has rows to deliver, but there was no slot.
  */
 static bool
 start_workers(bool further, TimestampTz now, TimestampTz *until, RsWaiting *waiting)

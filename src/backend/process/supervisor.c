@@ -72,7 +72,8 @@ static char database_name[NAMEDATALEN];
 
 /*
  * Check that a superuser's subscription reads a table of a superuser.  Otherwise, triggers and
- * policies of another role would run as a superuser.  Return false and set the problem if not.
+ * policies of another role would run as a superuser.  If the check fails, set the problem and
+ * return false.
  */
 static bool
 check_superuser(RsSupervised *subscription, Oid relid, const char *owner)

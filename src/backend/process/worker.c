@@ -41,7 +41,7 @@
 /* The largest number of subscriptions that stay loaded, with their prepared plans. */
 #define MAX_ENGINES 256
 
-/* An engine, and the number of its last use. */
+/* An engine, and a sequence number that shows when it was last used. */
 typedef struct Engine
 {
 	RsEngine engine;

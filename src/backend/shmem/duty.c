@@ -13,9 +13,9 @@
  *	 it marks itself as idle, and then checks all duties once more.
  * - A worker that has claimed a row makes the duty due again, because there may be more rows.
  *
- * A duty has a place for each worker that may serve it at the same time.  If all places are
- * taken, a publisher wakes no worker.  The worker that releases a place checks all duties
- * afterwards.  If it exits instead, it wakes another worker.
+ * A duty has one permit, called a place, for each worker that may serve it at the same time.  If
+ * all places are taken, a publisher wakes no worker.  The worker that releases a place checks all
+ * duties afterwards.  If it exits instead, it wakes another worker.
  *
  * When a worker begins a delivery, it makes sure that an idle worker or the supervisor knows the
  * time at which the next duty is due.
@@ -63,8 +63,8 @@ has_place(RsDuty *duty)
 }
 
 /*
- * Return the time at which a worker should look at a duty.  If it has passed, the worker should
- * look now.
+ * Return the time at which a worker should look at a duty.  If that time has passed, the worker
+ * should look now.
  */
 static TimestampTz
 looks_at(RsDuty *duty, bool polls)

@@ -13,8 +13,8 @@
  * its slot before it exits (signals.c).
  *
  * Parallel workers and the autonomous session of a handler also belong to its delivery.  If one of
- * them crashes, the process that delivers is only told to quit.  So these helpers enter their pids
- * in its slot, and remove them when they have finished or are told to quit.
+ * them crashes, the process that delivers is only told to quit.  So these helpers store their pids
+ * in that process's slot, and remove them when they have finished or are told to quit.
  *
  * The list begins with the delivery that was counted last.  If it is full, the last entry is
  * dropped.
@@ -158,8 +158,8 @@ shmem_startup(void)
 /* ---------------------------------------- other processes of the delivery */
 
 /*
- * The place where this process has entered its pid.  This is set first, so that the pid is always
- * removed.
+ * The element of RsSlot.helper that has this process's pid.  The pointer is set before the pid, so
+ * that the pid is always removed.
  */
 static pg_atomic_uint32 *volatile my_entry = NULL;
 
@@ -199,8 +199,8 @@ is_of_delivery(RsSlot *slot, int pid)
 }
 
 /*
- * Enter this process in the slot of the delivery that it helps.  pid is the process that waits for
- * this one, so its slot cannot get another process in the meantime.
+ * Register this process in the slot of the delivery that it helps.  pid is the process that waits
+ * for this one, so its slot cannot get another process in the meantime.
  */
 void
 rs_ends_help(int pid)
@@ -232,8 +232,8 @@ rs_ends_help(int pid)
 }
 
 /*
- * Enter parallel workers.  A parallel worker commits a transaction while it starts, before it runs
- * users' code.
+ * Register a parallel worker as a helper.  A parallel worker commits a transaction while it
+ * starts, before it runs users' code.
  */
 static void
 xact_callback(XactEvent event, void *arg)

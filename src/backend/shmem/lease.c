@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * lease.c
- *	  Take and end leases in shared memory, for deliveries.  Also the entries of the
- *	  heartbeats.
+ *	  Take and end the leases of deliveries in shared memory, and manage the heartbeats' entries.
  *
  * Taking a lease needs only the lease's own lock.  The delivery first writes the lease, and
  * then reads when the heartbeat will look at the leases again.  The heartbeat first writes

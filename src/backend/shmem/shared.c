@@ -16,7 +16,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-/* Crashes count as consecutive if the time between them is at most this, or this many delays. */
+/* Crashes count as consecutive if they are at most this time, or this many delays, apart. */
 #define CRASH_ROW_MSEC (5 * 60 * 1000)
 #define CRASH_ROW_DELAYS 60
 #define CRASH_MAX_FACTOR 30

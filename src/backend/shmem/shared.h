@@ -9,9 +9,8 @@
  *
  * Inserts and deliveries normally do not take this lock.  Wake-ups and counters use atomics,
  * the description of a running delivery uses a change count, and each lease has a spinlock.
- * Exceptions are: a worker changes to another subscription, a publisher or worker wakes the
- * supervisor (at most once per 10 ms), and a lease begins or ends while an extension is in
- * its way.
+ * The lock is needed only if a worker changes to another subscription, if a process wakes the
+ * supervisor (at most once per 10 ms), or if a delivery has to cancel an extension of a lease.
  *
  *-------------------------------------------------------------------------
  */
@@ -235,9 +234,9 @@ typedef struct RsHeartbeat
 /*
  * The lease of a running row.  Its mutex guards all members.
  *
- * RsShared.lease first has one lease for each slot, in the order of the slots.  Behind them are the
- * leases that all batches share.  Such a lease belongs to a slot from its reservation until its row
- * is settled.
+ * RsShared.lease first has one lease for each slot, in the order of the slots.  After them come
+ * the leases that all batches share.  Such a lease belongs to a slot from its reservation until
+ * its row is settled.
  *
  *	slot			the slot that it belongs to; RS_NO_SLOT: none
  *	held			the process of the slot sets this, and clears it before it settles
@@ -303,10 +302,10 @@ typedef struct RsCrashed
 
 typedef struct RsEnds
 {
-	Oid database; /* InvalidOid: this entry and all behind it are free */
+	Oid database; /* InvalidOid: this entry and all later ones are free */
 	int32 subscription;
 	int rows;  /* above 1 in the single entry for all batches of the subscription */
-	int count; /* the ends of a row; for batches, the rows that are still to be delivered singly */
+	int count; /* process deaths; for batches, the rows still to be delivered one at a time */
 	uint64 id_hash;
 } RsEnds;
 
@@ -341,15 +340,14 @@ typedef struct RsShared
 	Latch *launcher; /* NULL: no launcher is running */
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
-	RsWaiting
-		waiting;  /* the role that gets the next slot; workers first read it without the lock */
-	Oid room_for; /* a worker gave way to a role of this database */
+	RsWaiting waiting;      /* the role that gets the next slot; first read without the lock */
+	Oid room_for;           /* a worker gave way to a role of this database */
 	TimestampTz room_until; /* until then, other databases cannot take its slot */
 	RsDatabase database[RS_MAX_DATABASES];
 	RsCounters counters[RS_MAX_SUBSCRIPTIONS];
 	RsHeartbeat heartbeat[RS_MAX_HEARTBEATS];
 
-	int duties; /* all entries behind this number are free */
+	int duties; /* all entries from this index on are free */
 	RsDuty duty[RS_MAX_DUTIES];
 
 	RsLesseeSet lessees[RS_LESSEE_SETS];

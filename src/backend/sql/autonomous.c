@@ -127,7 +127,7 @@ release_helper(bool terminate)
 	memset(&helper, 0, sizeof(helper));
 }
 
-/* The session ends during a call, so no process waits for the end of the call. */
+/* If the session ends during a call, terminate the helper, because its result is not needed. */
 static void
 leave_helper(int code, Datum arg)
 {

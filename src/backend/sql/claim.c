@@ -258,7 +258,7 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 		else
 			row->delivery.token = row->delivery.claimed_at + subscription->lease;
 	}
-	/* The worker outside survives a crash of the server, so the lease must survive it, too. */
+	/* An external worker survives a crash of the server, so its lease must survive, too. */
 	if (count > 0 && !engine->lane->one_transaction)
 		ForceSyncCommit();
 	return count;

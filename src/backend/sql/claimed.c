@@ -107,7 +107,7 @@ refuse_unsettled(void)
 }
 
 /*
- * Let the next claim begin behind the last row, unless a row may now be due in front of it.  Both
+ * Let the next claim begin after the last row, unless a row may now be due in front of it.  Both
  * publishing and any outcome except ack have marked the queue for a wake-up.
  */
 static void

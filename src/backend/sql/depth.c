@@ -288,7 +288,7 @@ count_queue(RsSubscription *subscription, void *arg)
 		return;
 	if (subscription->policy.dead_letter_is_table)
 	{
-		/* Moving rows there does not need the privilege to read them. */
+		/* The owner may have INSERT on the dead-letter table, but not SELECT. */
 		if (pg_class_aclcheck(subscription->dead_letter_table, subscription->owner, ACL_SELECT) !=
 			ACLCHECK_OK)
 			return;

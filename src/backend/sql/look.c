@@ -43,7 +43,7 @@ rs_open_without_waiting(Oid relid, Oid *locked)
 	return NULL;
 }
 
-/* Lock a table that building the subscription would open, because that would wait for the lock. */
+/* Lock a table without waiting, so that loading the subscription does not wait for it later. */
 static void
 lock_without_waiting(const RsRow *row, AttrNumber column, Oid *locked)
 {

@@ -392,7 +392,7 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	if (as_other)
 		rs_become_again(&caller);
 
-	/* The table may lack the trigger that does the same. */
+	/* Wake workers here, because the table may have no wake trigger. */
 	rs_wake_at_commit(key.queue);
 	if (id == NULL)
 		PG_RETURN_NULL();

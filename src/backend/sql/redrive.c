@@ -141,7 +141,7 @@ add_target(Redrive *redrive, const RsRow *row)
 
 /*
  * Find the targets.  subscription is the target of rows whose headers do not describe
- * their origin.  It may use another dead_letter by now.
+ * their origin.  Its dead_letter setting may have changed since the rows were moved.
  */
 static void
 find_targets(Redrive *redrive, const char *subscription)
@@ -372,7 +372,7 @@ dead_table_as_queue(const Target *target, Relation dead)
 
 /* ------------------------------------------------------------------- redrive */
 
-/* Find dead letters in this table: the queue's own, or that of the dead letters. */
+/* Let the sweep search this table, which is the queue or the dead-letter table. */
 static void
 set_finder(RsSweep *work, const Redrive *redrive, const RsQueue *table)
 {

@@ -335,8 +335,8 @@ is_other_text(const RsRow *old, const RsRow *new, AttrNumber column)
  * sets processed_at, a dead letter changes the group, and a retry sets the time when the row is
  * due.
  *
- * The last run is known for certain only while the row is locked.  So schedule() and resume() also
- * let this trigger set the next time.
+ * A concurrent run can change the row until it is locked.  So schedule() and resume() also let
+ * this trigger set the next time.
  */
 Datum
 rs_sql_settle_schedule(PG_FUNCTION_ARGS)

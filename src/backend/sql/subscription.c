@@ -351,7 +351,7 @@ check(RsRow *row)
 	if (!OidIsValid(subscription->handler.function))
 		return;
 	/*
-	 * Lock the function until the commit.  If it got a new owner before,
+	 * Lock the function until the commit.  If its owner changed before our commit,
 	 * ruststream.internal_follow_handlers would not see this row, and could not update it.
 	 */
 	LockDatabaseObject(ProcedureRelationId, subscription->handler.function, 0, AccessShareLock);
@@ -393,7 +393,8 @@ check_same_queue(const RsRow *existing, Oid queue)
 }
 
 /*
- * Let workers claim the rows again that were set aside, and reset their counts of ended processes.
+ * Make the rows that were set aside available to workers again, and reset their counts of process
+ * deaths.
  */
 static void
 bring_back(RsRow *row)

@@ -99,7 +99,7 @@ rs_sql_wait(PG_FUNCTION_ARGS)
 			SPI_rollback();
 		if (found || rs_steady_now() >= deadline)
 			break;
-		/* A rollback would end the wait. */
+		/* Commit, because a rollback would cancel the prepared sleep on the condition variable. */
 		SPI_commit();
 		rs_wait_for_publisher(until);
 	}

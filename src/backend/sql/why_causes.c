@@ -272,7 +272,7 @@ is_leased(RsWhy *why)
 				  set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
 }
 
-/* Explain the task that goes first, whose end or remedy lets this one start. */
+/* Explain the task that goes first, because this task cannot start until that one has ended. */
 static bool
 answer_behind(RsWhy *why, Datum id, const char *what)
 {
