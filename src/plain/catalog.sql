@@ -33,7 +33,7 @@ BEGIN
 	RETURN (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user);
 END $$;
 
--- Refuse an argument that is null, or below zero if its type has one.
+-- Refuse an argument that is null or negative.
 CREATE FUNCTION ruststream.internal_require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql

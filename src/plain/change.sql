@@ -1,5 +1,5 @@
 /*
- * ruststream.on_change: following the changes of a table, and waiting until they are handled.
+ * ruststream.on_change: follow the changes of a table, and wait until they are handled.
  *
  * Recording a change can run code of the change queue's owner, so it must run as that role.  A single
  * function cannot do this for every role.  So each subscription N has its own trigger function,

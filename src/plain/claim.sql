@@ -122,7 +122,8 @@ BEGIN
 	END IF;
 END $$;
 
--- Lock rows that are due.  In the lease form, the caller writes their leases.  If it only looks, it commits next.
+-- Lock rows that are due.  In the lease form, the caller writes their leases.  With only_looks, the caller only checks
+-- for due rows, and commits immediately afterwards.
 CREATE FUNCTION ruststream.internal_claim(subscription text, max_rows integer, only_looks boolean)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease timestamptz)
 LANGUAGE plpgsql
@@ -167,7 +168,7 @@ BEGIN
 		RETURN NEXT;
 	END LOOP;
 	IF FOUND AND NOT only_looks THEN
-		-- Claims from the front of the index step over all finished rows.  Let them take a tenth of the time.
+		-- Claims from the front of the index step over all finished rows.  Limit them to a tenth of the time.
 		PERFORM ruststream.internal_remember('claimed', s.id, claimed), ruststream.internal_remember('mark', s.id, jsonb_build_object(
 			'id', next_id, 'priority', next_priority,
 			'until', coalesce((mark ->> 'until')::timestamptz, now + least((clock_timestamp() - now) * 10, '250 ms'))));

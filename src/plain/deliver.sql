@@ -198,7 +198,7 @@ SELECT coalesce(nullif(current_setting('ruststream.trace', true), '')::boolean, 
 $$;
 
 /*
- * Return the states of the subscriptions that this session works for, and keep those that it has already.
+ * Return the states of the subscriptions that this session serves.  Reuse the existing states.
  *
  * Procedures that commit cannot catch an error of a claim, so try an empty claim here.  If it fails, leave the
  * subscription out, so that the others continue.

@@ -111,7 +111,7 @@ BEGIN
 
 		IF trace AND transactional THEN
 			trace := ruststream.internal_trace('BEGIN');
-			-- The report has taken the snapshot that the handler needs.
+			-- Tracing has taken a snapshot, so give the handler a new transaction.
 			CALL ruststream.internal_end_transaction(false, level);
 		END IF;
 		EXECUTE handle INTO report USING rows, trace;

@@ -25,8 +25,8 @@ END $$;
  *
  * It reads the index one range after another: for each priority the rows without a delay, then those
  * whose delay is over.  So it never reads rows that wait.  Rows that were finished since the last
- * VACUUM are still in the index, in front of all others.  So a claim first looks behind last_id, if
- * the caller gives one.
+ * VACUUM are still in the index, in front of all others.  So a claim first searches the rows after
+ * last_id, if the caller gives one.
  */
 CREATE FUNCTION ruststream.internal_claim_source(queue ruststream.queue, coalesces boolean)
 RETURNS text

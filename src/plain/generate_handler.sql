@@ -3,9 +3,9 @@
  */
 
 /*
- * Call the handler with the row "task" in a savepoint.  If it returns an outcome, set
- * report.cause to "answer", and keep or undo its writes accordingly.  If it fails, store the
- * error in the report.
+ * Return the code that calls the handler with the row "task" in a savepoint.  If the handler
+ * returns an outcome, the code sets report.cause to "answer", and keeps or undoes the writes
+ * accordingly.  If the handler fails, the code stores the error in the report.
  */
 CREATE FUNCTION ruststream.internal_handler_source()
 RETURNS text
@@ -88,7 +88,7 @@ BEGIN
 		ignored := pg_catalog.set_config('search_path', {search_path}, true);
 	END IF;
 	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, held, last_id, last_priority) AS {claimed} LOOP
-		-- If a handler has changed rows of the queue, the next claim finds them as they are.
+		-- If a handler has changed rows of the queue, stop, so that the next claim reads their new versions.
 		EXIT WHEN ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes OPERATOR(pg_catalog.<>) settled;
 		task := claimed.task;
 		report.status := 'delivered';
@@ -142,7 +142,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 			END IF;
 		END IF;
 		SET CONSTRAINTS ALL IMMEDIATE;
-		-- If all rows of this claim have ended, the next claim may continue behind them.
+		-- If all rows of this claim have ended, the next claim may continue after them.
 		IF report.acked OPERATOR(pg_catalog.=) report.deliveries THEN
 			report.last_id := claimed.next_id;
 			report.last_priority := claimed.next_priority;
@@ -150,8 +150,8 @@ $template$ || ruststream.internal_handler_source() || $template$
 	END IF;
 	RETURN report;
 EXCEPTION
-	-- This is for errors of the acks.  If their block did not include the claim, each row would get a multixact,
-	-- and later claims could not mark its index entry as dead.
+	-- Catch errors of the acks.  They must share this subtransaction with the claim.  Otherwise, each row would get a
+	-- multixact, and later claims could not mark its index entry as dead.
 	WHEN OTHERS OR assert_failure OR query_canceled THEN
 		IF report.acked IS NULL THEN
 			RAISE;

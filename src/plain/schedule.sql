@@ -1,6 +1,6 @@
 /*
  * Schedules.  src/backend/sql/schedule.c says how they work, and src/core/schedule.c how their times
- * are found.  Both editions have the same times: test/core/expected/schedule.txt.
+ * are found.  Both editions must compute the times in test/core/expected/schedule.txt.
  */
 
 -- Read a field of a cron expression: the values that it allows.  Day 0 is the last one of the month.
@@ -123,7 +123,7 @@ BEGIN
 	RETURN row_of;
 END $$;
 
--- Attach the table of schedules as a queue, and insert or change a schedule of the caller.
+-- Attach the table of schedules as a queue, unless it is attached already.
 CREATE FUNCTION ruststream.internal_attach_schedules()
 RETURNS void
 LANGUAGE sql SECURITY DEFINER
@@ -274,7 +274,7 @@ BEGIN
 		'A weekday is a number from 0 to 7, where 0 and 7 are Sunday, or a name such as mon.');
 
 	either_day := fields[3] NOT LIKE '*%' AND fields[5] NOT LIKE '*%';
-	-- February 29 and a given weekday meet within 40 years.
+	-- February 29 falls on each weekday at least once in 40 years.
 	FOR i IN 0 .. 41 * 366 LOOP
 		fits_month := extract(day FROM day) = ANY (days) OR 0 = ANY (days) AND extract(day FROM day + 1) = 1;
 		fits_week := extract(dow FROM day) = ANY (weekdays);

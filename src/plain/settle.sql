@@ -59,7 +59,7 @@ CREATE TYPE ruststream.internal_settlement AS (
 	search_path text
 );
 
--- Record a failure, or the reason that a handler gave.  The newest 1,000 of a subscription stay.
+-- Record a failure, or the reason that a handler gave.  Keep the newest 1,000 records per subscription.
 CREATE FUNCTION ruststream.internal_record(
 	subscription text, report ruststream.internal_report, caller ruststream.internal_role DEFAULT current_user)
 RETURNS void

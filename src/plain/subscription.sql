@@ -4,7 +4,7 @@
  * Functions pass their settings on as one JSON object.  The script "build" replaces SETTINGS with that object.
  */
 
--- Return true if a role's column is of this type, or a domain over it.
+-- Return the type of a column.  For a domain, return its base type.
 CREATE FUNCTION ruststream.internal_column_type(relation regclass, name name)
 RETURNS regtype
 LANGUAGE plpgsql STABLE
@@ -302,7 +302,8 @@ BEGIN
 	END IF;
 END $$;
 
--- A move carries every column that is not generated, by name.
+-- Check that the dead-letter table has each column of the queue that is not generated, because a move copies them by
+-- name.
 CREATE FUNCTION ruststream.internal_check_dead_letter_table(dead_letter_table regclass, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
