@@ -276,8 +276,8 @@ SELECT pg_catalog.pg_extension_config_dump('ruststream.subscription_id', '');
 SELECT pg_catalog.pg_extension_config_dump('ruststream.schedule', '');
 
 /*
- * After any change of the two tables, other sessions reload their subscriptions,
- * and the supervisor checks which workers are needed.
+ * After any change of ruststream.queue or ruststream.subscription, other sessions reload their
+ * subscriptions, and the supervisor checks which workers are needed.
  */
 CREATE FUNCTION ruststream.internal_changed()
 RETURNS trigger
@@ -443,8 +443,8 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
 
 /*
- * attach_queue: make a table that the caller owns a queue.  Each argument
- * ..._column names the column that has this role.
+ * attach_queue: attach one of the caller's tables as a queue.  Each argument ..._column names the
+ * column that has this role.
  *
  * Checks everything that deliveries rely on, such as the columns' types and the
  * uniqueness of the id.  If claims need an index that does not exist, a notice

@@ -1,4 +1,4 @@
-# Tests of the client library: programs against a build of it with sanitizers and failure points.
+# Test the client library, in a build with sanitizers and failure points.
 #
 #   make check           all of them, in TAP
 #   make check-mysql     those that are about MySQL and MariaDB
@@ -19,7 +19,7 @@ FLAGS = -O1 -g $(SANITIZE) -DRUSTSTREAM_FAILPOINTS -Werror
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE -Wall -Wextra -pedantic -pthread -I../../src $(FLAGS)
 LIBRARIES = $(shell $(PKG_CONFIG) --libs jansson libcurl libcrypto $(patsubst sqlite,sqlite3,$(patsubst mysql,libmariadb,$(filter-out postgres,$(engines))))) -pthread
 programs = url_test utf8_test json_test statement_test client_test memory_test
-# Run by a .t, which starts a server for it.
+# The programs in "served" need a server, so a .t file starts one and runs them.
 engines = $(shell $(MAKE) -s -C $(client) drivers)
 served = batch_call $(if $(filter mysql,$(engines)),mysql_statement_test)
 
@@ -42,7 +42,7 @@ check: all
 check-mysql: all
 	@./check $(build) mysql*.t upgrade.t 'mariadb mysql'
 
-# Without sanitizers, which valgrind cannot see through; a build of its own.
+# Use a separate build, because valgrind does not work with sanitizers.
 check-valgrind:
 	$(MAKE) -s SANITIZE= build=build-valgrind all
 	@CHECK_WITH='valgrind -q --error-exitcode=99 --leak-check=full --show-leak-kinds=definite' \

@@ -57,7 +57,7 @@ func Run(subscription string, handle Handler, parallel, perCommit int) {
 
 // work handles one task at a time, until the connection is lost or a transaction fails.
 func work(stopping context.Context, idle *sync.Mutex, subscription string, handle Handler, perCommit int) error {
-	ctx := context.Background() // of tasks, which are not interrupted
+	ctx := context.Background() // stopping does not interrupt running tasks
 	connection, err := pgx.Connect(ctx, os.Getenv("DATABASE_URL"))
 	if err != nil {
 		return err
@@ -128,7 +128,7 @@ func deliver(ctx context.Context, connection *pgx.Conn, subscription string, han
 	}
 }
 
-// Only a new transaction can repair a serialization failure or a deadlock. The tenth one counts.
+// Repeat the transaction after a serialization failure or a deadlock. The tenth fails the task.
 func repeats(err error, tries int) bool {
 	return tries < 10 && (sqlstate(err) == "40001" || sqlstate(err) == "40P01")
 }

@@ -91,7 +91,7 @@ def work(subscription: str, handle: Handler, per_commit: int, stopping, idle) ->
 
 
 def deliver(connection, subscription: str, handle: Handler, limit: int, tries=1) -> int:
-    """Handle at most so many tasks in one transaction.  Return their number."""
+    """Handle at most `limit` tasks in one transaction.  Return their number."""
     try:
         with connection.transaction(), psycopg.ClientCursor(connection) as cursor:
             rows = cursor.execute(CLAIM, [subscription, limit]).fetchall()

@@ -42,7 +42,7 @@ async function work(
 ) {
   while (!stopping.aborted) {
     const client = new Client({ connectionString: process.env.DATABASE_URL });
-    client.on("error", () => undefined); // the query that meets a lost connection reports it
+    client.on("error", () => undefined); // the next query reports a lost connection
     try {
       await client.connect();
       let limit = 1;
@@ -66,7 +66,7 @@ async function work(
   }
 }
 
-/** Handle at most so many tasks in one transaction. Return their number. */
+/** Handle at most `limit` tasks in one transaction. Return their number. */
 export async function deliver(client: Client, name: string, handle: Handler, limit: number) {
   const claim = "SELECT id, attempt, payload, lease FROM ruststream.claim($1, $2)";
   for (let tries = 1; ; tries++) {
@@ -83,7 +83,7 @@ export async function deliver(client: Client, name: string, handle: Handler, lim
   }
 }
 
-/** Only a new transaction can repair a serialization failure or a deadlock. The tenth one counts. */
+/** Repeat the transaction after a serialization failure or deadlock. The tenth fails the task. */
 function repeats(error: unknown, tries: number): boolean {
   return tries < 10 && error instanceof DatabaseError && /^40(001|P01)$/.test(error.code ?? "");
 }
