@@ -250,7 +250,7 @@ sub broken_off
 	return;
 }
 
-# The privileges that docs/client.md lists.
+# The privileges that docs/client-mysql.md lists.
 sub needs_rights
 {
 	my ($fresh) = @_;
