@@ -1,10 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * history.c
- *	  What each subscription has done in the last hour, minute by minute.
+ *	  The deliveries of each subscription in the last hour, minute by minute.
  *
- * The database has counters that only grow.  The differences between two looks at them are added
- * to the minute of the second look, so the chart begins when the program starts.
+ * The database has only cumulative counters.  The difference between two samples is added to the
+ * minute of the second sample, so the chart begins when the program starts.
  *
  *-------------------------------------------------------------------------
  */
@@ -15,10 +15,10 @@
 
 #define MINUTES 60
 
-/* The rate is that of the last interval of at least this length. */
+/* The shortest interval over which the rate is measured. */
 #define RATE_SECONDS 5
 
-/* A counter at the last look, and by how much it has grown in each of the last minutes. */
+/* A counter's last sample, and its increase in each recent minute. */
 typedef struct growth
 {
 	json_int_t last;
@@ -28,12 +28,12 @@ typedef struct growth
 typedef struct series
 {
 	char *name;
-	time_t minute; /* of the last look */
+	time_t minute; /* of the last sample */
 	growth delivered;
 	growth failed;
-	time_t rate_since; /* deliveries are counted from this time and number on */
+	time_t rate_since; /* the start of the current interval; rate_from is the count at that time */
 	json_int_t rate_from;
-	double rate; /* of the interval before */
+	double rate; /* of the previous interval */
 } series;
 
 struct history
@@ -59,7 +59,7 @@ history_free(history *all)
 	free(all);
 }
 
-/* Return the series of a subscription.  A new one begins with these counters.  NULL: no memory. */
+/* Find a subscription's series, or start one with these counters.  NULL: out of memory. */
 static series *
 find_series(history *all, const char *name, time_t now, json_int_t delivered, json_int_t failed)
 {
@@ -88,16 +88,16 @@ find_series(history *all, const char *name, time_t now, json_int_t delivered, js
 	return found;
 }
 
-/* Add to the last minute what has been counted since the last look. */
+/* Add the counter's increase since the last sample to the current minute. */
 static void
-grow(growth *counter, time_t minute, json_int_t now)
+add_sample(growth *counter, time_t minute, json_int_t now)
 {
 	/* A counter that was reset has begun again at 0. */
 	counter->minutes[minute % MINUTES] += now >= counter->last ? now - counter->last : now;
 	counter->last = now;
 }
 
-/* Clear the minutes that have begun since the last look. */
+/* Clear the minutes that have begun since the last sample. */
 static void
 advance(series *one, time_t minute)
 {
@@ -112,7 +112,7 @@ advance(series *one, time_t minute)
 	}
 }
 
-/* Return the deliveries per second, where the database does not know them. */
+/* Compute the deliveries per second, for databases that do not report a rate. */
 static double
 measure_rate(series *one, time_t now)
 {
@@ -156,8 +156,8 @@ history_add(history *all, json_t *overview, time_t now)
 		if (one == NULL)
 			return;
 		advance(one, minute);
-		grow(&one->delivered, minute, delivered);
-		grow(&one->failed, minute, failed);
+		add_sample(&one->delivered, minute, delivered);
+		add_sample(&one->failed, minute, failed);
 		if (!json_is_number(json_object_get(row, "rate")))
 			json_object_set_new(row, "rate", json_real(measure_rate(one, now)));
 		json_object_set_new(row, "delivered_by_minute", minutes_array(&one->delivered, minute));

@@ -3,8 +3,8 @@
  * metrics.c
  *	  The figures of an overview in OpenMetrics format.
  *
- * https://github.com/prometheus/OpenMetrics defines the format.  All samples of one metric come
- * together, so each metric goes through all subscriptions.
+ * https://github.com/prometheus/OpenMetrics defines the format.  The samples of a metric must be
+ * adjacent, so the outer loop is over metrics and the inner loop over subscriptions.
  *
  *-------------------------------------------------------------------------
  */
@@ -25,14 +25,14 @@ typedef struct metric
 	const char *name;
 	const char *type;
 	const char *help;
-	const char *label; /* tells its samples apart; NULL: there is one */
+	const char *label; /* distinguishes its samples; NULL if it has only one */
 	sample samples[6];
 } metric;
 
 static const metric metrics[] = {
 	{"ruststream_healthy",
 	 "gauge",
-	 "Whether the subscription can deliver. A paused one can.",
+	 "Whether the subscription can deliver. Paused counts as healthy.",
 	 NULL,
 	 {{"healthy", NULL}}},
 	{"ruststream_tasks",

@@ -1,9 +1,9 @@
 /*
  * The page of "ruststream serve".
  *
- * Every two seconds it asks for the newest answers, makes the whole page of them, and changes what
- * is different from the page that is shown.  So an opened payload, the focus and a selected text
- * stay.  Names, payloads and errors are untrusted: they only ever become text, never markup.
+ * Every two seconds, the script fetches new data, builds the whole page, and applies only the
+ * differences to the displayed page.  This preserves expanded payloads, the focus and selected
+ * text.  Names, payloads and errors are untrusted, so they become text nodes, never markup.
  */
 'use strict';
 
@@ -31,7 +31,7 @@ function h(name, attributes, ...children) {
 	return element;
 }
 
-/* Change an element, and what it contains, into another one that was made for the same place. */
+/* Update a displayed element and its descendants in place, so that they match a new element. */
 function morph(shown, wanted) {
 	if (shown.nodeName !== wanted.nodeName || (shown.dataset && shown.dataset.key !== wanted.dataset.key))
 		return shown.replaceWith(wanted);
@@ -83,7 +83,7 @@ function ago(text) {
 		seconds < 5 ? 'just now' : `${duration(seconds).replace(/[.,]\d/, '')} ago`);
 }
 
-/* A count that may have stopped early. */
+/* Format a count, with "+" if counting stopped at its limit. */
 const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 && (key === 'dead' ? row.dead : row.ready + row.waiting + row.running) >= 10000 ? '+' : '');
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
@@ -97,7 +97,7 @@ const sum = values => values.reduce((a, b) => a + b);
 const lastHour = row => `In the last hour: ${number(sum(row.delivered_by_minute))} delivered, ` +
 	`${number(sum(row.failed_by_minute))} failed, at most ${number(most(row))} per minute`;
 
-/* The last hour, a bar per minute: what was delivered, and what has failed on top of it. */
+/* Draw the last hour with one bar per minute.  Failures are stacked on top of deliveries. */
 function chart(row) {
 	const delivered = row.delivered_by_minute, failed = row.failed_by_minute;
 	const top = Math.max(1, most(row));
@@ -131,7 +131,7 @@ const button = (label, action, name, id) => overview.allows_actions &&
 
 const section = (title, ...content) => h('section', {'data-key': title}, h('h2', {}, title), ...content);
 
-/* A task's id, which asks why it waits. */
+/* Show a task's id as a button that asks why the task waits. */
 const task = id => id !== null && h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `task ${id}`);
 
 /* ---------------------------------------------------------------- pages */
@@ -192,7 +192,7 @@ function deadLetters(row, more, name) {
 		letters && letters.length > 1 && button('Redrive all', 'redrive', name));
 }
 
-/* In the order in which one wonders about them; any others follow. */
+/* The display order of settings, most important first.  Unlisted settings follow. */
 const ORDER = ['queue', 'owner', 'handler', 'program', 'source', 'source_key', 'group_name', 'transactional', 'workers', 'batch_size',
 	'max_attempts', 'dead_letter', 'on_error', 'on_decode_error', 'retry_delay', 'backoff', 'max_retry_delay', 'timeout'];
 const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
@@ -282,7 +282,7 @@ function show() {
 	morph(document.getElementById('page'), page);
 }
 
-/* Ask the server.  An answer that is an error is thrown. */
+/* Send a request to the server.  Throw if the answer is an error. */
 async function ask(question, parameters, method = 'GET') {
 	const response = await fetch(`api/${question}?${new URLSearchParams(parameters)}`, {method, headers: {'X-Ruststream': 'page'}});
 	const answer = await response.json();

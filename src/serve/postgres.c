@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * postgres.c
- *	  Answers from PostgreSQL, for "ruststream serve" and "ruststream top".
+ *	  Answers from PostgreSQL, for the commands serve, top and why.
  *
  * The views and functions of the schema ruststream decide what the role may see and do.  Both
  * editions have them.  Each question is a transaction of its own, and leaves no settings in the
@@ -21,7 +21,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* PostgreSQL's number of the type text. */
+/* The OID of the type text. */
 #define TEXTOID 25
 
 typedef struct postgres
@@ -60,7 +60,7 @@ run(const postgres *me, const char *sql)
 	return status == PGRES_COMMAND_OK || status == PGRES_TUPLES_OK;
 }
 
-/* Make the answer of a statement that has failed. */
+/* Build the error answer for a failed statement. */
 static json_t *
 error_of(const postgres *me, const PGresult *result)
 {
@@ -149,7 +149,7 @@ close_source(source *base)
 source *
 source_open_postgres(const request *asked)
 {
-	/* Later ones win, and NULL is none. */
+	/* Later values override earlier ones.  libpq ignores NULL values. */
 	const char *const names[] = {"fallback_application_name",
 								 "connect_timeout",
 								 "dbname",

@@ -1,4 +1,4 @@
--- What each subscription is doing, for "ruststream serve".
+-- The state and counters of each subscription, for "ruststream serve".
 SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),

@@ -1,5 +1,5 @@
--- Return the statement that makes task $2 of subscription $1 due now.  It fires the triggers of the queue, so it
--- must not run as a more privileged role than the one that already runs them.
+-- Return the statement that makes task $2 of subscription $1 due now.  That statement fires the queue's
+-- triggers, so only the subscription's owner may run it.  Another role would lend its privileges to them.
 SELECT CASE
 	WHEN s.owner::text NOT IN (current_user::text, quote_ident(current_user))
 		THEN jsonb_build_object('error', 'only the owner of the subscription can retry a task', 'hint', format('Connect as %s.', s.owner))

@@ -4,15 +4,15 @@
  *	  ruststream serve: a page that shows and operates subscriptions, and their figures for
  *	  monitoring.
  *
- * One thread answers one request after the other.  What it shows comes from untrusted tasks, and
- * pages of other sites can make a browser send requests to it.  So:
+ * One thread answers all requests in sequence.  The data comes from untrusted tasks, and other
+ * sites can make a browser send requests to this server.  So:
  *
  * - Other machines need a token, which browsers ask for and send with each request.
- * - Without a token, the name in the URL must stand for this machine.  Otherwise another site could
- *	 let its own name lead here, and read the answers (DNS rebinding).
- * - An action needs a header that browsers let no other site send.
- * - The page may only run the program's own script, which never makes markup of data, and may not
- *	 be shown inside another page.
+ * - Without a token, the Host header must name this machine.  Otherwise another site could resolve
+ *	 its own name to this address, and read the answers (DNS rebinding).
+ * - An action needs a custom header, which browsers do not allow other sites to send.
+ * - The page may run only the program's own script, which never turns data into markup.  Other
+ *	 pages may not embed it.
  *
  *-------------------------------------------------------------------------
  */
@@ -35,7 +35,7 @@
 #define DEFAULT_PORT 7070
 #define SHORTEST_TOKEN 16
 
-/* The counters are read at least so often, for the chart. */
+/* The longest interval between two samples of the counters, for the chart. */
 #define SAMPLE_SECONDS 15
 
 typedef struct server
@@ -46,7 +46,7 @@ typedef struct server
 	bool allows_actions;
 } server;
 
-/* A part of the page. */
+/* The static files of the page. */
 static const struct
 {
 	const char *path;
@@ -69,7 +69,7 @@ stop(int signal_number)
 	is_stopped = 1;
 }
 
-/* ---------------------------------------------------------------- who may ask */
+/* ------------------------------------------------------------- access control */
 
 static const char *
 header(struct MHD_Connection *connection, const char *name)
@@ -77,7 +77,7 @@ header(struct MHD_Connection *connection, const char *name)
 	return MHD_lookup_connection_value(connection, MHD_HEADER_KIND, name);
 }
 
-/* Return true if the Host header of a request stands for this machine. */
+/* Return true if the Host header of a request names this machine. */
 static bool
 is_this_machine(const char *host)
 {
@@ -88,9 +88,9 @@ is_this_machine(const char *host)
 		   (length > 4 && strncmp(host, "127.", 4) == 0 && strspn(host, "0123456789.") == length);
 }
 
-/* Compare in a time that does not depend on how much is right. */
+/* Compare in constant time, so that the timing does not reveal a correct prefix. */
 static bool
-is_same(const char *given, const char *token)
+matches_token(const char *given, const char *token)
 {
 	size_t length = strlen(given);
 	int differences = length != strlen(token);
@@ -105,16 +105,17 @@ has_token(struct MHD_Connection *connection, const char *token)
 {
 	char *password = NULL;
 	char *user = MHD_basic_auth_get_username_password(connection, &password);
-	bool result = password != NULL && is_same(password, token);
+	bool result = password != NULL && matches_token(password, token);
 
 	MHD_free(user);
 	MHD_free(password);
 	return result;
 }
 
-/* Return why a request is refused, and the status to answer with; NULL: it is not. */
+/* Return the reason to refuse a request, and set its HTTP status.  Return NULL if it is allowed. */
 static const char *
-refusal(const server *me, struct MHD_Connection *connection, bool is_action, unsigned int *status)
+reason_to_refuse(const server *me, struct MHD_Connection *connection, bool is_action,
+				 unsigned int *status)
 {
 	*status = MHD_HTTP_UNAUTHORIZED;
 	if (me->token != NULL && !has_token(connection, me->token))
@@ -246,7 +247,7 @@ answer(void *arg, struct MHD_Connection *connection, const char *url, const char
 		*upload_size = 0;
 		return MHD_YES;
 	}
-	why = refusal(me, connection, is_action, &status);
+	why = reason_to_refuse(me, connection, is_action, &status);
 	if (why != NULL)
 		return send_json(connection, status, source_error(why, NULL));
 	if (!is_action && strcmp(method, MHD_HTTP_METHOD_GET) != 0)
@@ -277,7 +278,7 @@ is_loopback(const struct addrinfo *address)
 	return ntohl(((struct sockaddr_in *) address->ai_addr)->sin_addr.s_addr) >> 24 == 127;
 }
 
-/* Return the address to listen on.  Report an error and return NULL if there is none. */
+/* Return the address to listen on.  Exit with a usage error if it or the token is invalid. */
 static struct addrinfo *
 find_address(const request *asked, const char *host, const char *token)
 {
@@ -309,7 +310,7 @@ run(const server *me, struct MHD_Daemon *web)
 	(void) signal(SIGPIPE, SIG_IGN);
 	while (!is_stopped)
 	{
-		/* The clock may also have been set back. */
+		/* Test for inequality, because the clock may have been set back. */
 		if (time(NULL) / SAMPLE_SECONDS != sampled)
 		{
 			json_decref(source_overview(me->source, me->history));

@@ -1,11 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * serve.h
- *	  What the files of "ruststream serve" and "ruststream top" share.
+ *	  Declarations for the commands serve, top and why.
  *
- *	serve.c				the web server: who may ask for what
- *	source.c			a database that answers questions, whatever its engine
- *	history.c			what each subscription has done in the last hour
+ *	serve.c				the web server and its access control
+ *	source.c			the interface to a database of any engine
+ *	history.c			each subscription's deliveries in the last hour
  *	metrics.c			the figures in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
  *	tables.c			answers from SQLite, MySQL and MariaDB
@@ -24,11 +24,11 @@
 #include <jansson.h>
 #include <time.h>
 
-/* The questions to a database, and from DO_PAUSE on the actions.  The name is a subscription's. */
+/* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
 typedef enum question
 {
 	ASK_OVERVIEW,     /* the figures of all subscriptions */
-	ASK_SUBSCRIPTION, /* name: its settings, running tasks and failures */
+	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
 	ASK_DEAD_LETTERS, /* name */
 	ASK_WHY,          /* the name of a queue, id */
 	DO_PAUSE,         /* name */
@@ -41,8 +41,8 @@ typedef enum question
 } question;
 
 /*
- * A database that answers questions.  An answer is a new reference to an object.  If the question
- * fails, the object has an error, which is a text, and a hint or null.
+ * A connection to a database of any engine.  ask returns a new reference to a JSON object.  After
+ * a failure, that object has the members "error" (a string) and "hint" (a string or null).
  */
 typedef struct source
 {
@@ -61,27 +61,24 @@ extern source *source_open(const request *asked);
 /* If an answer is an error, report it with this exit code and return true. */
 extern bool source_report(const request *asked, const json_t *answer, int code);
 
-/* Read answers.  All arguments except names may be NULL, and NULL is equal to no text. */
+/* Read answers.  Any argument except name may be NULL.  As in SQL, NULL equals nothing. */
 extern const char *text_of(const json_t *row, const char *name);
 extern json_t *first_row(const json_t *rows);
 extern json_t *find_member(const json_t *rows, const char *name, const char *value);
 extern bool is_equal(const char *a, const char *b);
 
-/* Make the answer to a question that has failed.  The hint may be NULL. */
+/* Build an error answer.  The hint may be NULL. */
 extern json_t *source_error(const char *message, const char *hint);
 
-/* What each subscription has done in the last hour, in memory. */
+/* The deliveries of each subscription in the last hour, kept in memory. */
 typedef struct history history;
 
 extern history *history_create(void);
 extern void history_free(history *all);
-/* Take the counters of an overview, and add to each subscription its rate and its last hour. */
+/* Record an overview's counters, and add each subscription's rate and history to the overview. */
 extern void history_add(history *all, json_t *overview, time_t now);
 
-/*
- * Ask for an overview, and add whether each subscription is healthy, and its last hour.  The answer
- * may be an error.
- */
+/* Return an overview with each subscription's health and history, or an error answer. */
 extern json_t *source_overview(source *from, history *all);
 
 /* Return an overview in OpenMetrics format.  The caller frees the text. */

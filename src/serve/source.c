@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * source.c
- *	  A database that answers questions, whatever its engine.
+ *	  The interface to a database of any engine, and helpers that read its answers.
  *
  *-------------------------------------------------------------------------
  */

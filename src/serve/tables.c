@@ -1,10 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * tables.c
- *	  Answers from SQLite, MySQL and MariaDB, for "ruststream serve" and "ruststream top".
+ *	  Answers from SQLite, MySQL and MariaDB, for the commands serve, top and why.
  *
- * The library reads and changes its tables.  The queries below, which all these engines understand,
- * provide the remaining facts.
+ * This file calls the client library if it has a suitable function.  Otherwise it uses queries
+ * that all three engines understand.
  *
  *-------------------------------------------------------------------------
  */
@@ -120,7 +120,7 @@ is_same_error(const char *a, const char *b)
 	}
 }
 
-/* Return the newest failure of each error, with their number. */
+/* Group failures by message, and return the newest of each group with the group's count. */
 static json_t *
 group_failures(const json_t *failures)
 {
@@ -145,8 +145,7 @@ group_failures(const json_t *failures)
 	return groups;
 }
 
-/* Return the tasks that workers have reported, which can be cancelled, and the other leased ones.
- */
+/* Return the tasks that workers have reported (these can be cancelled), and other leased tasks. */
 static json_t *
 find_running(tables *me, const char *name)
 {
@@ -221,7 +220,7 @@ result_of(tables *me, ruststream_code code)
 	return code == RUSTSTREAM_OK ? json_object() : tables_fail(me);
 }
 
-/* The worker finds the request when it reports its task again. */
+/* Ask a worker to cancel its task.  The worker sees the request at its next report. */
 static json_t *
 cancel(tables *me, const char *name, const char *id)
 {

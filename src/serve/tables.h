@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * tables.h
- *	  The functions that the answers from SQLite, MySQL and MariaDB share.
+ *	  Internal declarations of the source for SQLite, MySQL and MariaDB.
  *
  *-------------------------------------------------------------------------
  */
@@ -40,7 +40,7 @@ extern json_t *tables_end(tables *me, json_t *answer);
 extern json_t *tables_query(tables *me, const char *names, const char *text, const char *first,
 							const char *second);
 
-/* The same for a template (core/template.h), which may use :id, :now, :group and :dead_group. */
+/* Like tables_query, for a template (core/template.h) with :id, :now, :group and :dead_group. */
 extern json_t *tables_find(tables *me, const rs_plan *plan, const char *names, const char *template,
 						   const char *id);
 
@@ -50,17 +50,17 @@ extern const char *tables_render(tables *me, const rs_plan *plan, const char *te
 /* Make the handle's error the answer, unless there is one already.  Return NULL. */
 extern json_t *tables_fail(tables *me);
 
-/*
- * Load a queue or a subscription with its table.  Return NULL on failure; the handle
- * has the error.
- */
+/* Load and check a queue or a subscription.  On failure, set the handle's error and return NULL. */
 extern rs_plan *tables_queue(tables *me, const char *name);
 extern rs_plan *tables_subscription(tables *me, const char *name);
 
 /* Return a plan without the roles that its dead-letter table lacks. */
 extern rs_plan tables_dead_plan(const rs_plan *plan);
 
-/* Read the headers of a task in the dead-letter table.  Set *is_unread if that needs an index. */
+/*
+ * Read the headers of a task in the dead-letter table.  If the table is large and has no index on
+ * the id, set *is_unread and return NULL.
+ */
 extern json_t *tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread);
 
 /*
@@ -72,7 +72,7 @@ extern json_t *tables_workers(tables *me, const char *queue);
 /* Add the members "reason", "sqlstate" and "at" to a dead letter, from its headers. */
 extern void tables_add_origin(json_t *letter);
 
-/* Return a call of the command line with one or two arguments, which cannot become options. */
+/* Return a shell command "ruststream VERB URL NAME [SECOND]", with safely quoted arguments. */
 extern const char *tables_command(tables *me, const char *verb, const char *name,
 								  const char *second);
 
@@ -82,11 +82,11 @@ extern const char *tables_command(tables *me, const char *verb, const char *name
 typedef struct holder
 {
 	const char *who;    /* the subject of a sentence; NULL: there is no such lock */
-	const char *remedy; /* ends the holder; NULL: it is not known for sure */
+	const char *remedy; /* a command that ends the holder; NULL if the holder is uncertain */
 	int pid;            /* only on SQLite */
 } holder;
 
-/* Find a lock that keeps all claims from the table. */
+/* Find the holder of a lock that blocks all claims on the table. */
 extern holder tables_table_holder(tables *me, const rs_plan *plan);
 /* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
 extern holder tables_row_holder(tables *me, const rs_plan *plan, const char *id);

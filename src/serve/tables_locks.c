@@ -22,9 +22,9 @@ is_sqlite(const tables *me)
 	return me->db->driver->dialect == RS_DIALECT_SQLITE;
 }
 
-/* Pass on the rows of a query, and ignore its error, because the user may lack a privilege. */
+/* Return the rows of a query, and clear its error, because the user may lack a privilege. */
 static json_t *
-optional(tables *me, json_t *rows)
+ignore_error(tables *me, json_t *rows)
 {
 	json_decref(me->error);
 	me->error = NULL;
@@ -38,8 +38,7 @@ optional(tables *me, json_t *rows)
 static holder
 find_writer(tables *me)
 {
-	/* The locked bytes are part of the file format: one without write-ahead logging, one with it.
-	 */
+	/* The offsets of SQLite's write lock: in the database, and with WAL in the -shm file. */
 	static const off_t bytes[] = {0x40000001, 120};
 	const char *path = me->db->url.database;
 	const char *const paths[] = {path, rs_print(&me->arena, "%s-shm", path)};
@@ -53,7 +52,7 @@ find_writer(tables *me)
 			me->files[i] = open(paths[i], O_RDONLY | O_CLOEXEC);
 		if (fcntl(me->files[i], F_GETLK, &lock) != 0 || lock.l_type == F_UNLCK)
 			continue;
-		/* A process in another container has no number here. */
+		/* A process in another container has no pid in our namespace. */
 		if (lock.l_pid <= 0)
 			return (holder){.who = "Another process"};
 		return (holder){rs_print(&me->arena, "Process %d", (int) lock.l_pid),
@@ -82,7 +81,7 @@ session_holder(tables *me, const char *id, const char *since)
 static holder
 find_transaction(tables *me)
 {
-	const json_t *rows = optional(
+	const json_t *rows = ignore_error(
 		me,
 		tables_query(
 			me, "id,since",
@@ -108,8 +107,9 @@ tables_table_holder(tables *me, const rs_plan *plan)
 	/* MySQL raises this timeout to a second.  MariaDB does not wait at all. */
 	if (tables_query(me, "", "SET SESSION lock_wait_timeout = 0", NULL, NULL) == NULL)
 		return no_holder;
-	if (optional(me, tables_find(me, plan, "one", "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE",
-								 NULL)) != NULL ||
+	if (ignore_error(me, tables_find(me, plan, "one",
+									 "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE", NULL)) !=
+			NULL ||
 		me->db->error.code != RUSTSTREAM_BUSY)
 		return no_holder;
 	return (holder){.who = "Another session"};
@@ -122,9 +122,9 @@ tables_row_holder(tables *me, const rs_plan *plan, const char *id)
 
 	if (is_sqlite(me) || me->error != NULL)
 		return no_holder;
-	rows = optional(me, tables_find(me, plan, "one",
-									"SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED",
-									id));
+	rows = ignore_error(
+		me, tables_find(me, plan, "one",
+						"SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED", id));
 	return rows != NULL && json_array_size(rows) == 0 ? find_transaction(me) : no_holder;
 }
 
@@ -152,8 +152,8 @@ tables_key_holder(tables *me, const char *key)
 
 	for (int i = 0; i < 2 && !is_sqlite(me) && key != NULL && me->error == NULL; i++)
 	{
-		const char *id =
-			text_of(first_row(optional(me, tables_query(me, "id", queries[i], key, NULL))), "id");
+		const char *id = text_of(
+			first_row(ignore_error(me, tables_query(me, "id", queries[i], key, NULL))), "id");
 
 		if (id != NULL)
 			return session_holder(me, id, "");

@@ -121,7 +121,7 @@ tables_query(tables *me, const char *names, const char *text, const char *first,
 	return execute(me, names, text, values, (first != NULL) + (second != NULL));
 }
 
-/* Return NULL if memory is exhausted. */
+/* Render a template.  Return NULL if memory is exhausted. */
 static const char *
 render(tables *me, const rs_plan *plan, const char *template, rs_statement *statement)
 {
@@ -270,7 +270,7 @@ tables_add_origin(json_t *letter)
 
 /* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
 static const char *
-word(tables *me, const char *text)
+shell_quote(tables *me, const char *text)
 {
 	static const char safe[] =
 		"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/@";
@@ -308,6 +308,7 @@ tables_command(tables *me, const char *verb, const char *name, const char *secon
 	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
 
 	return rs_print(&me->arena, "ruststream %s %s %s%s%s%s", verb,
-					word(me, url_without_password(me)), has_dash ? "-- " : "", word(me, name),
-					second != NULL ? " " : "", second != NULL ? word(me, second) : "");
+					shell_quote(me, url_without_password(me)), has_dash ? "-- " : "",
+					shell_quote(me, name), second != NULL ? " " : "",
+					second != NULL ? shell_quote(me, second) : "");
 }

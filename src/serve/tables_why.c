@@ -3,9 +3,9 @@
  * tables_why.c
  *	  Say why a task of SQLite, MySQL or MariaDB waits, and what to do about it.
  *
- * The causes have the words of ruststream.why.  The end of this file lists them in the order in
- * which a user must fix them.  If several subscriptions could take the task, the subscription whose
- * cause is latest in the list provides the answer.
+ * The causes have the same names as in ruststream.why.  The end of this file lists them in the
+ * order in which a user must fix them.  If several subscriptions could take the task, the answer
+ * is for the one that is closest to delivering it, whose cause comes last in the list.
  *
  * A remedy is an SQL statement, or a shell command if it begins with a lower-case letter.
  *
@@ -26,7 +26,8 @@ typedef struct inquiry
 	json_t *task;  /* NULL: it is not in the queue */
 	bool is_first; /* another task waits for this one */
 
-	/* A subscription that reads the task, or NULL.  Without a valid one, plan has only the table.
+	/*
+	 * A subscription that reads the task, or NULL.  If it is NULL or broken, plan is the queue's.
 	 */
 	const json_t *subscription;
 	const char *name;
@@ -240,7 +241,7 @@ is_broken(inquiry *why)
 
 /* Return the command that runs the due tasks, or NULL if the handler is a program's callback. */
 static const char *
-drain(inquiry *why)
+drain_command(inquiry *why)
 {
 	const ruststream_subscription *subscription = &why->plan->subscription;
 
@@ -256,7 +257,7 @@ has_no_workers(inquiry *why)
 		   answer(
 			   why,
 			   PRINT("Task %s is due, but no worker serves subscription %s.", why->id, why->name),
-			   drain(why));
+			   drain_command(why));
 }
 
 /* Return the worker that holds SQLite's write lock, or NULL.  Its name is host:pid:number. */
@@ -330,7 +331,7 @@ is_leased(inquiry *why)
 								  set_column(why, "{locked_until}", "NULL"));
 }
 
-/* If another task with the same value of a member goes first, explain that task. */
+/* If the other task shares this member's value, answer that ours waits for it, and explain it. */
 static bool
 is_behind(inquiry *why, const json_t *other, const char *member, const char *what)
 {
@@ -349,11 +350,11 @@ is_behind(inquiry *why, const json_t *other, const char *member, const char *wha
 				  first.remedy);
 }
 
-/* The same for the running and the leased tasks, which go first whatever their priority. */
+/* Apply is_behind to running and leased tasks, which go first regardless of their priority. */
 static bool
 is_behind_running(inquiry *why, const char *member, const char *what)
 {
-	/* The inner query keeps the planner to the index of the leases. */
+	/* The inner query makes the planner use the index on the leases. */
 	static const char leased[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, [fifo:{group}][!fifo:{partition_key}]"
 		" FROM {table} WHERE {locked_until} > :now LIMIT 1000) AS leased"
@@ -449,7 +450,7 @@ has_failed(inquiry *why)
 			   why,
 			   PRINT("Its worker tries task %s again after the retry delay of subscription %s.%s",
 					 why->id, why->name, failure),
-			   drain(why));
+			   drain_command(why));
 }
 
 static bool
@@ -462,7 +463,10 @@ is_ready(inquiry *why)
 
 /* ---------------------------------------------------------------- the list */
 
-/* The causes from is_running on have a subscription, and those after is_broken have its plan. */
+/*
+ * The tests from is_running on can rely on why->subscription.  Those after is_broken can also rely
+ * on its plan.
+ */
 static const struct
 {
 	const char *word;
@@ -497,7 +501,7 @@ explain(inquiry *why)
 		why->cause++;
 }
 
-/* Explain the task for each subscription that reads it, and keep the latest cause. */
+/* Explain the task for each subscription that reads it.  Keep the cause that is listed last. */
 static void
 find_cause(inquiry *why)
 {
@@ -543,7 +547,7 @@ tables_why(tables *me, const char *queue, const char *id)
 	if (why.plan == NULL)
 		return tables_fail(me);
 	why.table_holder = tables_table_holder(me, why.plan);
-	/* Such a table may not even be readable. */
+	/* Answer immediately, because reading a locked table may fail. */
 	if (why.table_holder.who != NULL && me->db->driver->dialect == RS_DIALECT_MYSQL)
 		return answer_json("Another session has locked the table, or is altering it. The remedy is "
 						   "for that session.",

@@ -3,8 +3,8 @@
  * top.c
  *	  ruststream top: what each subscription is doing, in a terminal.
  *
- * It shows the newest figures every two seconds until q, or a signal.  If its output is not a
- * terminal, it prints them once.
+ * The display refreshes every two seconds, until the user presses q or a signal arrives.  If the
+ * output is not a terminal, the command prints the overview once.
  *
  *-------------------------------------------------------------------------
  */
@@ -32,7 +32,7 @@ stop(int signal_number)
 	is_stopped = 1;
 }
 
-/* Print a text that is cut or filled up to a number of characters. */
+/* Print a text, truncated or padded to width characters. */
 static void
 print_cell(const char *text, int width)
 {
@@ -78,7 +78,7 @@ print_row(const json_t *row, int width)
 	putchar('\n');
 }
 
-/* Print an overview, or why there is none, in so many lines and columns. */
+/* Print an overview or its error, within the given number of lines and columns. */
 static void
 print_overview(const json_t *overview, int lines, int width)
 {
@@ -117,7 +117,7 @@ wait_for_key(void)
 	return read(STDIN_FILENO, &key, 1) == 1 && key != 'q';
 }
 
-/* Show the overview on a screen of its own, which leaves the terminal as it was. */
+/* Show the overview on the alternate screen, and restore the terminal afterwards. */
 static void
 refresh_until_stopped(source *from, history *all)
 {
