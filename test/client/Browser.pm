@@ -1,4 +1,4 @@
-# A browser without a window: Debian's chromium, which chromedriver controls by the WebDriver protocol.
+# A headless browser: Debian's chromium, controlled by chromedriver through the WebDriver protocol.
 package Browser;
 use strict;
 use warnings;
@@ -47,7 +47,7 @@ sub ask
 
 sub go { my ($self, $url) = @_; return $self->ask('POST', '/url', { url => $url }); }
 
-# The value of an expression in the page.
+# Return the value of a JavaScript expression in the page.
 sub value
 {
 	my ($self, $expression) = @_;
@@ -76,7 +76,7 @@ sub element
 sub click { my ($self, $selector) = @_; return $self->ask('POST', $self->element($selector) . '/click'); }
 sub type { my ($self, $selector, $text) = @_; return $self->ask('POST', $self->element($selector) . '/value', { text => $text }); }
 
-# A command of the browser's own protocol.
+# Send a command of the Chrome DevTools protocol.
 sub command
 {
 	my ($self, $command, %parameters) = @_;

@@ -77,7 +77,7 @@ sub finish
 	return ($code, map { contents("$child->{files}.$_") } qw(out err));
 }
 
-# Wait until its standard error matches a pattern, for at most a minute or the given number of seconds.
+# Wait until a child's standard error matches a pattern, for at most a minute or the given number of seconds.
 sub said
 {
 	my ($child, $pattern, $seconds) = @_;

@@ -39,7 +39,7 @@ sub missing_kind
 		return "there is no $name" unless tool($name);
 	}
 	# MariaDB installs links with MySQL's program names.
-	return 'the mysqld here is of MariaDB' if $kind eq 'mysql' && `@{[tool('mysqld')]} --no-defaults --version 2>&1` =~ /MariaDB/;
+	return 'this mysqld belongs to MariaDB' if $kind eq 'mysql' && `@{[tool('mysqld')]} --no-defaults --version 2>&1` =~ /MariaDB/;
 	return '';
 }
 

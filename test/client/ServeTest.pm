@@ -1,5 +1,5 @@
-# What the tests of "ruststream serve" share: a server with ruststream, and the program beside it.  With TEMP_CONFIG,
-# PostgreSQL has the extension; otherwise it has the plain SQL edition.
+# Helpers for tests on PostgreSQL: a private server with ruststream, and "ruststream serve".  With
+# TEMP_CONFIG, the server has the extension; otherwise it has the plain SQL edition.
 package ServeTest;
 use strict;
 use warnings;
@@ -15,9 +15,9 @@ our @EXPORT = qw(has_extension server app serve stop becomes);
 
 my $server = PostgresServer->new(preload => has_extension()) or plan skip_all => 'there is no PostgreSQL server';
 my $top = "$FindBin::Bin/../..";
-my %running; # programs, by their process
+my %running; # the pids of running programs
 
-# A test that fails leaves nothing.
+# Stop the programs even if a test dies.
 END
 {
 	kill 'TERM', keys %running if $running{owner} && delete $running{owner} == $$;
@@ -38,7 +38,7 @@ $server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATI
 sub has_extension { return defined $ENV{TEMP_CONFIG}; }
 sub server { return $server; }
 
-# What statements answer to the role app, which owns its schema.
+# Execute statements as the role app, which owns its schema, and return their output.
 sub app
 {
 	my (@statements) = @_;

@@ -99,14 +99,14 @@ sub answers
 	insert(qw(a later discard dead bad unreadable));
 	my ($code, @said) = ended(call());
 	is($code, 0, "$form: a callback answers each row");
-	is(calls(@said), 'call; a 1; later 1; discard 1; dead 1; bad 1; unreadable 1', '.. which it gets at once, in order');
-	is(rows(), 'later 2 waiting, bad 2 waiting', '.. and each goes its way');
+	is(calls(@said), 'call; a 1; later 1; discard 1; dead 1; bad 1; unreadable 1', '.. and gets all rows in one call, in order');
+	is(rows(), 'later 2 waiting, bad 2 waiting', '.. each row is settled by its own outcome');
 	my $attempt = $form eq 'row_lock' ? 1 : 2;
-	is(rows('dead'), "dead $attempt, unreadable $attempt", '.. into the dead letters, too');
+	is(rows('dead'), "dead $attempt, unreadable $attempt", '.. including dead letters');
 	is(one('SELECT message FROM ruststream_failure ORDER BY number'), 'not now this one is bad the handler could not decode the payload',
-		'.. with its reason');
-	is(one('SELECT failed FROM ruststream_counter'), 2, '.. and is counted');
-	is(scalar(grep({ /^! .*row 5 failed .*this one is bad/ } @said)), 1, '.. and told');
+		'.. the reasons are recorded');
+	is(one('SELECT failed FROM ruststream_counter'), 2, '.. the failures are counted');
+	is(scalar(grep({ /^! .*row 5 failed .*this one is bad/ } @said)), 1, '.. and reported');
 	return;
 }
 
@@ -118,10 +118,10 @@ sub failures
 	insert('whole');
 	my ($code, @said) = ended(call());
 	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, note 2 waiting, whole 2 waiting / b ' . ($form eq 'row_lock' ? 3 : 4),
-		"$form: a callback that fails fails each row, by its own attempt");
-	is(scalar(grep({ /^! .*batch of 4 rows/ } @said)), 1, '.. and is told of once');
-	is(one('SELECT COUNT(*) FROM ruststream_failure'), 4, '.. but kept for each');
-	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 1, '.. and its writes are undone where there is a transaction');
+		"$form: if the callback fails, each row fails with its own attempt count");
+	is(scalar(grep({ /^! .*batch of 4 rows/ } @said)), 1, '.. the failure is reported once');
+	is(one('SELECT COUNT(*) FROM ruststream_failure'), 4, '.. but recorded for each row');
+	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 1, '.. and its writes are undone if there is a transaction');
 	return;
 }
 
@@ -149,7 +149,7 @@ sub writes
 	insert(qw(note later bad));
 	ended(call());
 	is(rows(), 'later 2 waiting, bad 2 waiting', "$form: a callback that writes");
-	is(one('SELECT COUNT(*) FROM noted'), 1, '.. keeps what it has written, whatever it answers');
+	is(one('SELECT COUNT(*) FROM noted'), 1, '.. keeps its writes with every outcome');
 	return;
 }
 
@@ -175,8 +175,8 @@ sub killed
 		(undef, @said) = ended($again);
 		$calls = calls(@said) || $calls;
 	}
-	is($calls, $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2', '.. they come again');
-	is(rows(), '', '.. and are ended');
+	is($calls, $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2', '.. the rows are delivered again');
+	is(rows(), '', '.. and finished');
 	return;
 }
 
@@ -207,7 +207,7 @@ sub session_lost
 	my ($code, @said) = ended($child);
 	is($code, 0, "$form: a connection that is lost in the handler") or diag(join "\n", @said);
 	is(calls(@said), $form eq 'row_lock' ? 'call; a 1; wait 1; b 1; call; a 1; wait 1; b 1' : 'call; a 1; wait 1; b 1',
-		'.. has the batch delivered again, if what it wrote was lost as well');
+		'.. repeats the batch only if its writes were lost too');
 	is(rows(), '', '.. and every row ends');
 	return;
 }
@@ -227,14 +227,14 @@ sub leases
 	}
 	is($extended, 3, 'lease: each row of a batch is extended while its handler runs');
 	my (undef, $out) = run('work', $engine->url, '--drain');
-	is($out, '', '.. so that nobody else has them');
-	is(rows(), 'a 2 leased, wait 2 leased, b 2 leased', '.. as they are counted once');
+	is($out, '', '.. so no other worker claims the rows');
+	is(rows(), 'a 2 leased, wait 2 leased, b 2 leased', '.. and each has one counted attempt');
 	$engine->sql('UPDATE jobs SET locked_until = ' . $engine->value('locked_until', 7200) . " WHERE payload = 'a'");
 	print { $child->{in} } "go on\n";
 	my ($code, @said) = ended($child);
-	is(rows(), 'a 2 leased', '.. and one whose lease is taken away');
-	is(scalar(grep({ $_ eq '- LEASE LOST' } @said)), 1, '.. is lost alone');
-	is(scalar(grep({ /^! .*row 1 failed .*lease was lost/ } @said)), 1, '.. and told of');
+	is(rows(), 'a 2 leased', '.. a row whose lease was taken stays in the queue');
+	is(scalar(grep({ $_ eq '- LEASE LOST' } @said)), 1, '.. only that row is lost');
+	is(scalar(grep({ /^! .*row 1 failed .*lease was lost/ } @said)), 1, '.. and the loss is reported');
 	return;
 }
 
@@ -251,25 +251,25 @@ sub programs
 
 	$answer->("$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"", 'a "quoted" one', "b\tc");
 	is(join("\n", $contents->()), '{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
-		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\u0009c"}', "$form: a program gets a line of JSON a row");
+		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\u0009c"}', "$form: a program gets one line of JSON per row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
 	$answer->("$read; echo not all; exit 11", qw(a b));
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. or answers something else for all');
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. or returns another outcome for all');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo; echo dead_letter", qw(a b));
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. an empty line is no outcome');
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. an empty line is not an outcome');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo 'fail so it is'; echo undecodable", qw(a b c));
-	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2), '.. or each by a line');
+	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2), '.. it can print one outcome per row');
 	is(one('SELECT message FROM ruststream_failure ORDER BY number'), 'busy so it is the handler could not decode the payload', '.. with a reason');
 	my (undef, undef, $err) = $answer->("$read; echo ack", qw(a b));
-	like($err, qr/the program printed 1 outcomes for 2 rows/, '.. one line for two rows is none');
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. and a failure of both');
+	like($err, qr/the program printed 1 outcomes for 2 rows/, '.. one line for two rows is an error');
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');
 	(undef, undef, $err) = $answer->("$read; echo ack; echo done", qw(a b));
-	like($err, qr/output for row 2 is no outcome: "done"/, '.. nor is another word one');
+	like($err, qr/output for row 2 is no outcome: "done"/, '.. an unknown word is an error');
 	(undef, undef, $err) = $answer->("$read; yes ack | head -n 100000", qw(a b));
-	like($err, qr/more than the outcomes of 2 rows/, '.. nor are a hundred thousand lines');
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. a failure of both');
+	like($err, qr/more than the outcomes of 2 rows/, '.. too much output is an error');
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');
 	(undef, undef, $err) = $answer->('echo broken >&2; exit 3', qw(a b));
-	like($err, qr/batch of 2 rows.*broken/, '.. and why it has failed is told');
+	like($err, qr/batch of 2 rows.*broken/, '.. the reason for a failure is reported');
 	return;
 }
 
@@ -289,9 +289,9 @@ sub cancelled
 	for (my $until = time() + $PATIENCE; time() < $until && !-s $log; sleep 0.02) { }
 	kill 'TERM', $child->{pid};
 	(my $code, undef, $err) = finish($child);
-	is($code, 0, '.. a worker that has no more time');
-	like($err, qr/released a batch of 2 rows, starting with row 1/, '.. says so');
-	is(rows(), $form eq 'row_lock' ? 'a 1, b 1' : 'a 2, b 2', '.. and gives its rows back');
+	is($code, 0, 'a worker exits after its grace period');
+	like($err, qr/released a batch of 2 rows, starting with row 1/, '.. reports the interrupted batch');
+	is(rows(), $form eq 'row_lock' ? 'a 1, b 1' : 'a 2, b 2', '.. and releases its rows');
 	return;
 }
 
@@ -309,10 +309,10 @@ sub busy
 	print { $child->{in} } "go on\n";
 	my ($code, @said) = ended($child);
 	close $locked;
-	is($code, 0, "$form: a settlement that is locked out");
-	is(calls(@said), 'call; a 1; wait 1; b 1', '.. is tried again by itself');
+	is($code, 0, "$form: a settlement that times out on a lock");
+	is(calls(@said), 'call; a 1; wait 1; b 1', '.. is retried without the handler');
 	is(rows(), '', '.. until it is done');
-	cmp_ok(one('SELECT transient FROM ruststream_counter'), '>=', 1, '.. which is counted');
+	cmp_ok(one('SELECT transient FROM ruststream_counter'), '>=', 1, '.. and counts as a transient failure');
 	return;
 }
 
@@ -334,8 +334,8 @@ sub statements
 	fresh(['--handler', sprintf $SQL{$name}, '']);
 	insert('a', 'a "quoted" one');
 	run('work', $engine->url, '--drain');
-	is(rows(), '', "$form: SQL takes the rows as an array in JSON");
-	is(join(', ', $engine->sql($noted)), 'a 1, a "quoted" one 1', '.. with what it needs');
+	is(rows(), '', "$form: SQL gets the rows as a JSON array");
+	is(join(', ', $engine->sql($noted)), 'a 1, a "quoted" one 1', '.. with their payloads and attempts');
 	fresh(['--handler', sprintf $SQL{$name}, $SAY{$name}[0]]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
@@ -344,9 +344,9 @@ sub statements
 	fresh(['--handler', sprintf $SQL{$name}, $SAY{$name}[1]]);
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
-	is(rows(), 'a 2 waiting, b 2 waiting', '.. an error of it is one of each row');
-	like($err, qr/batch of 2 rows/, '.. told of once');
-	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 2, '.. and its writes are undone where there is a transaction');
+	is(rows(), 'a 2 waiting, b 2 waiting', '.. an error fails every row');
+	like($err, qr/batch of 2 rows/, '.. is reported once');
+	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 2, '.. and its writes are undone if there is a transaction');
 	return;
 }
 
@@ -358,13 +358,13 @@ sub transient
 	run('work', $engine->url, '--drain');
 	is(rows(), '', "$form: after a transient failure the handler is called again");
 	is(join(', ', $engine->sql('SELECT payload FROM noted ORDER BY id')), $form eq 'row_lock' ? 'a 1, b 1' : 'a 1, b 1, a 1, b 1',
-		'.. and its writes are undone where there is a transaction');
+		'.. and its writes are undone if there is a transaction');
 	fresh(['--handler', q{SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213}]);
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. the tenth is a failure of each row');
-	is(scalar(() = $err =~ /batch of 2 rows/g), 1, '.. told of once');
-	is(one('SELECT transient FROM ruststream_counter'), 10, '.. and they are counted');
+	is(scalar(() = $err =~ /batch of 2 rows/g), 1, '.. and is reported once');
+	is(one('SELECT transient FROM ruststream_counter'), 10, '.. all ten are counted');
 	return;
 }
 
@@ -393,11 +393,11 @@ sub crashes
 		{
 			last if one('SELECT COUNT(*) FROM jobs') == $left;
 		}
-		is(one('SELECT COUNT(*) FROM jobs'), $left, '.. what was not committed is there');
+		is(one('SELECT COUNT(*) FROM jobs'), $left, '.. the unsettled rows remain');
 		unlink $log;
-		ok(drained_to(''), '.. and is delivered');
+		ok(drained_to(''), '.. and are delivered');
 		my $again = do { open(my $in, '<', $log) or die "$log: $!" if $left > 0; $left > 0 ? scalar(() = <$in>) : 0 };
-		is($again, $left, '.. alone');
+		is($again, $left, '.. but the settled rows are not');
 	}
 	return;
 }

@@ -41,7 +41,7 @@ print_trace(void *arg, const char *text)
 	printf("%s %s\n", (const char *) arg, text);
 }
 
-/* Write without buffering, and continue after a signal. */
+/* Print "waiting" and read a line, even if a signal interrupts the read. */
 static void
 wait_for_line(void)
 {

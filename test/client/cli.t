@@ -76,7 +76,7 @@ for my $case (
 	($code, $out, $err) = run('subscribe', $url, 'a', 'b', @{ $case->[0] });
 	ok($code == 2 && index($err, $case->[1]) >= 0, "usage: @{ $case->[0] }");
 }
-is((run('status', $url))[1], "no subscriptions\n", 'status of nothing');
+is((run('status', $url))[1], "no subscriptions\n", 'status without subscriptions');
 for my $case (['>/dev/full', 1], ['>&-', 1], ['>&- <&- 2>&-', 1])
 {
 	for my $command ("status '$url'", "publish '$url' leased x", 'help', '--version')
@@ -84,9 +84,9 @@ for my $case (['>/dev/full', 1], ['>&-', 1], ['>&- <&- 2>&-', 1])
 		is(system(program() . " $command $case->[0] 2>/dev/null") >> 8, $case->[1], "output that cannot be written is an error: $command $case->[0]");
 	}
 }
-is(sql("SELECT count(*) FROM leased"), 3, '.. of what is done all the same');
+is(sql("SELECT count(*) FROM leased"), 3, '.. but the rows were published');
 sql('DELETE FROM leased');
-like(`@{[program()]} status '$url' 2>&1 >/dev/full`, qr/the output cannot be written: No space left/, '.. which says why');
+like(`@{[program()]} status '$url' 2>&1 >/dev/full`, qr/the output cannot be written: No space left/, '.. and the message gives the reason');
 {
 	# If the program opened other files with these numbers, it would write messages into them.
 	my $files = `exec 2>&1 <&-; @{[program()]} status '$url' >&-; echo \$?`;
@@ -114,7 +114,7 @@ SKIP:
 		my $child = start({}, 'top', $secret);
 		accept(my $connection, $listener);
 		open(my $in, '<', "/proc/$child->{pid}/cmdline") or skip 'no /proc', 1;
-		is((split /\0/, readline $in)[2], $shown{$secret}, "a password is painted over: $engine");
+		is((split /\0/, readline $in)[2], $shown{$secret}, "the password is hidden in the process list: $engine");
 		kill 'KILL', $child->{pid};
 		finish($child);
 	}
@@ -158,16 +158,16 @@ for my $case (
 }
 sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
 ($code, $out, $err) = run('describe', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
-ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \("due", "id"\)/, 'a missing index is told');
+ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \("due", "id"\)/, 'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1');
-ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, 'and needed to subscribe');
+ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, '.. and subscribe requires it');
 sql('CREATE INDEX mine ON plain (due, id)');
-is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, 'whoever makes it');
-is((run('forget', $url, 'plain'))[0], 4, 'a queue that is read is not forgotten');
+is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, '.. but accepts an index that the user has created');
+is((run('forget', $url, 'plain'))[0], 4, 'forget refuses a queue that has a subscription');
 ($code, $out, $err) = run('subscribe', $url, 's', 'leased', '--handler', 'SELECT 1');
-ok($code == 4 && $err =~ /already exists for queue "plain"/, 'a name is not taken from another queue');
+ok($code == 4 && $err =~ /already exists for queue "plain"/, 'subscribe refuses a name that another queue uses');
 run('unsubscribe', $url, 's');
-is((run('forget', $url, 'plain'))[0], 0, 'afterwards it is');
+is((run('forget', $url, 'plain'))[0], 0, 'forget works after unsubscribe');
 
 # A table that is described again with another role needs another index, in addition to the first one.
 sql('CREATE TABLE twice (id INTEGER PRIMARY KEY, due TEXT, until TEXT, done TEXT)');
@@ -222,22 +222,22 @@ for my $case (
 
 sql("INSERT INTO ruststream_subscription (name, queue, handler) VALUES ('sql', 'leased', 'INSERT INTO effect (id) VALUES (:id)')");
 sql("INSERT INTO leased (payload) VALUES ('x')");
-is((run('work', $url, '--drain'))[0], 0, 'a subscription that SQL has made works');
+is((run('work', $url, '--drain'))[0], 0, 'a subscription that was inserted with SQL works');
 is(sql('SELECT count(*) FROM effect'), 1, 'and delivers');
 sql("UPDATE ruststream_subscription SET paused = 1; INSERT INTO leased (payload) VALUES ('x')");
-like((run('work', $url, '--drain'))[2], qr/subscription "sql" is paused/, 'paused in SQL it says so');
-is(sql('SELECT count(*) FROM leased'), 1, '.. and rests');
-is(sql('SELECT state FROM ruststream_status'), 'paused', 'and says so');
+like((run('work', $url, '--drain'))[2], qr/subscription "sql" is paused/, 'a worker reports a pause that was set with SQL');
+is(sql('SELECT count(*) FROM leased'), 1, '.. and delivers nothing');
+is(sql('SELECT state FROM ruststream_status'), 'paused', '.. and the status shows the pause');
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');
-ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"), 'SQL is refused the row lock form as well');
+ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"), 'a constraint refuses the row lock form in SQL too');
 run('unsubscribe', $url, 'sql');
 
 # ------------------------------------------------------------------- publishing
 
 ($code, $out) = run('publish', $url, 'leased', '{"n": 1}', '--delay', '1h', '--json');
-ok($code == 0 && $out =~ /^\{"id":"\d+"\}$/, 'publish tells the id');
+ok($code == 0 && $out =~ /^\{"id":"\d+"\}$/, 'publish prints the id');
 is(sql("SELECT payload || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '+59 minutes')) FROM leased"),
 	'{"n": 1}1', 'and the row waits');
 is(sql("SELECT retry_after GLOB '????-??-??T??:??:??*+00:00' FROM leased"), 1, 'its time is text that sorts');
@@ -270,7 +270,7 @@ for my $case (
 sql("DELETE FROM leased; INSERT INTO leased (payload) VALUES (printf('%.*c', 3000000, 'x'))");
 run('subscribe', $url, 'p', 'leased', '--exec', 'true');
 ($code) = run('work', $url, '--drain');
-ok($code == 0 && sql('SELECT count(*) FROM leased') == 0, 'a program that does not read its input is no harm');
+ok($code == 0 && sql('SELECT count(*) FROM leased') == 0, 'a program need not read its input');
 sql("INSERT INTO leased (payload) VALUES (printf('%.*c', 3000000, 'x'))");
 run('subscribe', $url, 'p', 'leased', '--exec', '[ $(wc -c) = 3000000 ]');
 run('work', $url, '--drain');
@@ -278,7 +278,7 @@ is(sql('SELECT count(*) FROM leased'), 0, 'and one that does gets all of it');
 sql("INSERT INTO leased (payload) VALUES ('slow')");
 run('subscribe', $url, 'p', 'leased', '--exec', 'sleep 600 & sleep 600', '--timeout', '200ms', '--retry-delay', '1h');
 run('work', $url, '--drain');
-like(sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'), qr/cancelled after its timeout of 200 ms/, 'a program past its timeout is killed, its children with it');
+like(sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'), qr/cancelled after its timeout of 200 ms/, 'a program and its children are killed after the timeout');
 
 # -------------------------------------------------------------------- decoding
 
@@ -286,9 +286,9 @@ sql("DELETE FROM leased; DELETE FROM ruststream_failure; INSERT INTO leased (pay
 run('subscribe', $url, 'p', 'leased', '--handler', 'INSERT INTO effect (id) VALUES (:id)', '--decode', 'json', '--retry-delay', '1h');
 sql('DELETE FROM effect');
 run('work', $url, '--drain');
-is(sql('SELECT group_concat(id) FROM effect'), 1, 'only what decodes is handled');
-is(sql('SELECT count(*) FROM leased WHERE retry_after IS NOT NULL'), 3, 'and nothing else is thrown away');
-like(sql('SELECT message FROM ruststream_failure'), qr/^the payload is not JSON.*\nthe payload is NULL\nthe payload is not UTF-8$/, 'why is recorded');
+is(sql('SELECT group_concat(id) FROM effect'), 1, 'the handler gets only valid payloads');
+is(sql('SELECT count(*) FROM leased WHERE retry_after IS NOT NULL'), 3, '.. the other rows stay in the queue');
+like(sql('SELECT message FROM ruststream_failure'), qr/^the payload is not JSON.*\nthe payload is NULL\nthe payload is not UTF-8$/, '.. and the reasons are recorded');
 
 my $worker;
 
@@ -300,10 +300,10 @@ run('subscribe', $url, 'k', 'keyed', '--handler', 'INSERT INTO effect (id) VALUE
 sql("INSERT INTO keyed (payload) VALUES ('a')");
 link($file, "$file.link") or die "link: $!";
 ($code, $out, $err) = run('work', "$url.link", '--drain');
-ok($code == 4 && $err =~ /has more than one name/, 'keys are not kept of a file with hard links');
+ok($code == 4 && $err =~ /has more than one name/, 'advisory locks are refused for a file with hard links');
 unlink "$file.link";
 symlink($file, "$file.link") or die "symlink: $!";
-is((run('work', "$url.link", '--drain'))[0], 0, '.. but by way of a symbolic one');
+is((run('work', "$url.link", '--drain'))[0], 0, '.. but work through a symbolic link');
 unlink "$file.link";
 
 # Ids and programs' messages may contain control characters.  They must not reach the terminal.
@@ -312,8 +312,8 @@ run('describe', $url, 'named', qw(--id id --payload payload --locked-until until
 run('subscribe', $url, 's', 'named', '--exec', q{printf '\033[2J\302\2331m\177 why' >&2; exit 3}, '--retry-delay', '1h', '--on-error', 'discard');
 sql(q{INSERT INTO named (id) VALUES ('a' || char(10, 27, 7) || 'b')});
 $err = (run('work', $url, '--drain'))[2];
-like($err, qr/row a\\x0a\\x1b\\x07b failed.*: \\x1b\[2J\\x9b1m\\x7f why/, 'control characters are shown, not printed');
-unlike($err . (run('status', $url))[1], qr/[^\n\x20-\x7e]/, '.. nor are they by status');
+like($err, qr/row a\\x0a\\x1b\\x07b failed.*: \\x1b\[2J\\x9b1m\\x7f why/, 'control characters are escaped');
+unlike($err . (run('status', $url))[1], qr/[^\n\x20-\x7e]/, '.. by status too');
 run('unsubscribe', $url, 's');
 
 # redrive returns dead letters like newly published rows, and keeps those of other subscriptions.
@@ -340,7 +340,7 @@ for my $case (['a table', [], 'letters_dead', 'letters_dead', 'queue'], ['a grou
 	run('unsubscribe', $url, 's');
 }
 run('subscribe', $url, 's', 'letters', '--handler', 'SELECT 1');
-is((run('redrive', $url, 's'))[0], 4, 'a subscription without dead letters');
+is((run('redrive', $url, 's'))[0], 4, 'redrive refuses a subscription without dead_letter');
 run('unsubscribe', $url, 's');
 
 # If many priorities have only waiting tasks, the due tasks are still found in order.
@@ -353,7 +353,7 @@ sql(q{INSERT INTO levels (priority, later) WITH RECURSIVE n (i) AS (SELECT 1 UNI
 	INSERT INTO levels (id, priority) VALUES (3001, 1500), (3002, 700), (3003, 350), (3004, 120), (3005, 120), (3006, 5), (3007, 1600), (3008, NULL)});
 run('work', $url, '--drain');
 is(sql('SELECT group_concat(id) FROM (SELECT id FROM effect ORDER BY rowid)'), '3008,3006,3004,3005,3003,3002,3001,3007',
-	'due tasks among thousands that wait come by priority');
+	'due tasks among thousands of delayed ones run in priority order');
 run('unsubscribe', $url, 's');
 
 # A program that does not exist or cannot be executed breaks the subscription.  It counts no attempt.
@@ -362,16 +362,16 @@ my $program = "$file-program";
 sql("INSERT INTO leased (payload) VALUES ('a')");
 run('subscribe', $url, 's', 'leased', '--exec', " $program --send >/dev/null", '--retry-delay', '10ms');
 ($code, $out, $err) = run('work', $url, '--drain');
-ok($code == 4 && $err =~ /the program "\Q$program\E" cannot be started: No such file/, 'a program that is not there') or diag("$code: $err");
+ok($code == 4 && $err =~ /the program "\Q$program\E" cannot be started: No such file/, 'a missing program is reported') or diag("$code: $err");
 open(my $script, '>', $program) or die "$program: $!";
 print $script qq{#!/bin/sh\nexec sqlite3 -cmd ".timeout 10000" $file "INSERT INTO effect (id, attempt) VALUES (\$RUSTSTREAM_ID, \$RUSTSTREAM_ATTEMPT)"\n};
 close $script;
 chmod 0644, $program;
 $worker = start({}, 'work', $url);
-ok(said($worker, qr/cannot be started: Permission denied/), '.. or may not be executed');
+ok(said($worker, qr/cannot be started: Permission denied/), '.. and so is one that is not executable');
 chmod 0755, $program;
-ok(wait_for('SELECT count(*) FROM effect', 1), '.. is waited for');
-is(sql('SELECT attempt FROM effect'), 1, '.. which is no attempt');
+ok(wait_for('SELECT count(*) FROM effect', 1), '.. the worker resumes when the program is fixed');
+is(sql('SELECT attempt FROM effect'), 1, '.. without having counted an attempt');
 kill 'TERM', $worker->{pid};
 finish($worker);
 unlink $program;
@@ -380,12 +380,12 @@ unlink $program;
 sql("INSERT INTO leased (payload) VALUES ('a')");
 run('subscribe', $url, 's', 'leased', '--exec', 'no-such-program --send');
 ($code, $out, $err) = run('work', $url, '--drain');
-ok($code == 4 && $err =~ /the program "no-such-program" cannot be started: it is not found/, 'a name that is wrong') or diag("$code: $err");
-is(sql('SELECT ifnull(attempt, 1) FROM leased'), 1, '.. which is no attempt');
+ok($code == 4 && $err =~ /the program "no-such-program" cannot be started: it is not found/, 'a program that is not in PATH is reported') or diag("$code: $err");
+is(sql('SELECT ifnull(attempt, 1) FROM leased'), 1, '.. without counting an attempt');
 for my $command (':', '! false', "if true; then exit 0; fi", 'true; exit')
 {
 	run('subscribe', $url, 's', 'leased', '--exec', $command);
-	is((run('work', $url, '--drain'))[0], 0, "the shell's: $command");
+	is((run('work', $url, '--drain'))[0], 0, "shell syntax is accepted: $command");
 	is(sql('SELECT count(*) FROM leased'), 0, '.. is run');
 	sql("INSERT INTO leased (payload) VALUES ('a')");
 }
@@ -417,34 +417,34 @@ for my $signal (qw(INT HUP TERM))
 		qq{sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (\$RUSTSTREAM_ID)"; until [ -e $path-go ]; do sleep 0.05; done});
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	$worker = start({}, 'work', $url);
-	ok(wait_for('SELECT count(*) FROM effect', 1), 'a worker works');
+	ok(wait_for('SELECT count(*) FROM effect', 1), 'a handler is running');
 	kill $signal, $worker->{pid};
-	ok(said($worker, qr/stopping/), "SIG$signal is told of");
+	ok(said($worker, qr/stopping/), "SIG$signal is reported");
 	open($go, '>', "$path-go") or die;
 	close $go;
 	($code, $out, $err) = finish($worker);
-	is($code, 0, "SIG$signal is an orderly end");
-	is(sql('SELECT count(*) || locked_until IS NULL FROM leased'), 1, 'what runs is let finish, nothing more is claimed') or diag($err);
+	is($code, 0, "SIG$signal causes a clean exit");
+	is(sql('SELECT count(*) || locked_until IS NULL FROM leased'), 1, 'the running handler finishes, and no other row is claimed') or diag($err);
 	is(sql('SELECT count(*) FROM ruststream_worker'), 0, 'the worker is gone from the list');
 }
 
 unlink "$path-go";
 $worker = start({}, 'work', $url, '--drain', '--progress');
-ok(said($worker, qr/0 delivered so far, 0 failed/), 'a drain says how far it is');
+ok(said($worker, qr/0 delivered so far, 0 failed/), 'a drain reports its progress');
 open($go, '>', "$path-go") or die;
 close $go;
 ($code, $out, $err) = finish($worker);
-ok($code == 0 && $err =~ /delivered 1, of which 0 failed/, '.. and what it came to') or diag($err);
+ok($code == 0 && $err =~ /delivered 1, of which 0 failed/, '.. and its totals') or diag($err);
 sql("INSERT INTO leased (payload) VALUES ('b')");
 
 run('subscribe', $url, 's', 'leased', '--exec', 'sleep 600');
 $worker = start({}, 'work', $url, '--grace', '100ms');
-ok(wait_for('SELECT count(*) FROM leased WHERE locked_until IS NOT NULL', 1), 'a handler that takes its time');
+ok(wait_for('SELECT count(*) FROM leased WHERE locked_until IS NOT NULL', 1), 'a slow handler is running');
 kill 'INT', $worker->{pid};
 ($code, $out, $err) = finish($worker);
-like($err, qr/released row \d \(attempt 1\)/, 'past the grace period its row is released, and that is told');
-is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'), '20', 'guarded, its attempt counted');
-is(sql('SELECT count(*) FROM ruststream_failure'), 0, 'and it is no failure');
+like($err, qr/released row \d \(attempt 1\)/, 'after the grace period, the worker releases the row and reports it');
+is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'), '20', '.. the lease is cleared, and the attempt is counted');
+is(sql('SELECT count(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 
 # If a program succeeds after SIGTERM, its task is acked, no matter who sent the signal.
 for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout 3s)]],
@@ -460,7 +460,7 @@ for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout
 	$worker = start({}, 'work', $url, '--grace', '100ms', $why =~ /timeout/ ? '--drain' : ());
 	if ($why !~ /timeout/)
 	{
-		ok(appears("$path-go"), 'a program works');
+		ok(appears("$path-go"), 'a program is running');
 		kill 'TERM', $worker->{pid};
 	}
 	($code, $out, $err) = finish($worker);
@@ -471,7 +471,7 @@ for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout
 run('subscribe', $url, 's', 'leased', '--exec', '[ ! -e /proc/self/fd/9 ] && exit 12');
 sql("INSERT INTO leased (payload) VALUES ('a')");
 system("exec 9</dev/null; exec @{[program()]} work '$url' --drain 2>/dev/null");
-is(sql('SELECT discarded FROM ruststream_counter'), 1, 'a program has its standard files alone');
+is(sql('SELECT discarded FROM ruststream_counter'), 1, 'a program inherits only the standard files');
 
 # Some supervisors start their children with SIGCHLD ignored.  The system then discards the exit codes of programs.
 run('subscribe', $url, 's', 'leased', '--exec', 'exit 12');
@@ -481,7 +481,7 @@ sql("INSERT INTO leased (payload) VALUES ('a')");
 	$worker = start({}, 'work', $url, '--drain');
 }
 ($code, $out, $err) = finish($worker);
-is(sql('SELECT discarded FROM ruststream_counter'), 2, 'a program is understood where SIGCHLD was ignored') or diag($err);
+is(sql('SELECT discarded FROM ruststream_counter'), 2, 'the exit status is read even if the parent ignored SIGCHLD') or diag($err);
 
 # The thread that extends the lease must not wait for the handler, because it also cancels the handler.
 sql('DELETE FROM leased; DELETE FROM ruststream_failure');
@@ -509,9 +509,9 @@ sql("INSERT INTO leased (payload) VALUES ('a')");
 ok(wait_for('SELECT count(*) FROM effect', 1), 'a handler that hides our tables from its connection works');
 ok(said($worker, qr/no such column/), '.. until they are needed');
 sql("INSERT INTO leased (payload) VALUES ('b')");
-ok(wait_for('SELECT count(*) FROM effect', 2), '.. and then through another one');
+ok(wait_for('SELECT count(*) FROM effect', 2), '.. then the worker continues on a new connection');
 kill 'TERM', $worker->{pid};
-is((finish($worker))[0], 0, '.. and ends in order');
+is((finish($worker))[0], 0, '.. and exits cleanly');
 
 # ----------------------------------------------------- changes while it works
 
@@ -528,24 +528,24 @@ do
 	sql("INSERT INTO leased (payload) VALUES ('b')");
 	wait_for('SELECT count(*) FROM leased', 0);
 } until (sql('SELECT max(attempt) FROM effect') == 2 || $rounds++ > 600);
-is(sql('SELECT max(attempt) FROM effect'), 2, 'another handler is taken up');
+is(sql('SELECT max(attempt) FROM effect'), 2, 'the worker switches to a new handler');
 sql('ALTER TABLE leased RENAME TO away');
 ok(wait_for("SELECT state LIKE 'broken: %' FROM ruststream_status", 1), 'a broken subscription says so');
 sql('ALTER TABLE away RENAME TO leased');
 sql("INSERT INTO leased (payload) VALUES ('c')");
-ok(wait_for('SELECT count(*) FROM leased', 0), 'and recovers when the cause is mended');
+ok(wait_for('SELECT count(*) FROM leased', 0), 'and recovers when the cause is fixed');
 
 # Replace the database file under a running worker, like a restored backup.
 sql(".backup $file.backup");
 rename("$file$_", "$file.away$_") for ('', '-wal', '-shm');
 rename("$file.backup", $file) or die;
 sql("DELETE FROM effect; INSERT INTO leased (payload) VALUES ('d')");
-ok(wait_for('SELECT count(*) FROM effect', 1), 'the file that has the name now is the one that is served');
+ok(wait_for('SELECT count(*) FROM effect', 1), 'the worker switches to a replaced database file');
 rename($file, "$file.away");
-ok(said($worker, qr/unable to open database file/), '.. and none where there is none');
+ok(said($worker, qr/unable to open database file/), '.. reports a missing file');
 rename("$file.away", $file);
 sql("INSERT INTO leased (payload) VALUES ('e')");
-ok(wait_for('SELECT count(*) FROM effect', 2), '.. and it again when it is back');
+ok(wait_for('SELECT count(*) FROM effect', 2), '.. and resumes when the file is back');
 
 sql('ALTER TABLE leased ADD processed_at TEXT');
 run('describe', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
@@ -556,9 +556,9 @@ do
 	sql("INSERT INTO leased (payload) VALUES ('b')");
 	wait_for('SELECT count(*) FROM leased WHERE processed_at IS NULL', 0);
 } until (sql('SELECT count(*) FROM leased') > 0 || $rounds++ > 600);
-cmp_ok(sql('SELECT count(*) FROM leased'), '>', 0, 'another description is taken up: ended rows are kept');
+cmp_ok(sql('SELECT count(*) FROM leased'), '>', 0, 'the worker applies a new description, and keeps finished rows');
 kill 'TERM', $worker->{pid};
-is((finish($worker))[0], 0, 'and ends in order');
+is((finish($worker))[0], 0, 'and exits cleanly');
 
 # Columns that settlements cannot write, and the leases of a fast worker.
 sql('CREATE TABLE fast (id INTEGER PRIMARY KEY, until TEXT, always TEXT NOT NULL DEFAULT 0, made AS (1)); CREATE TABLE longest (seconds);'

@@ -259,7 +259,7 @@ test_misuse(void)
 	must(db, ruststream_worker_open(db, "s", misuses, &worker, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	is(sql("SELECT count(*) || (SELECT count(*) FROM leased) FROM effect"), "00",
-	   ".. and harmless");
+	   ".. and does not affect the delivery");
 	ruststream_worker_close(worker);
 	ruststream_close(db);
 }
@@ -283,7 +283,7 @@ test_outcomes(void)
 	is(sql("SELECT group_concat(what) FROM (SELECT what FROM effect ORDER BY number)"),
 	   "ack,publish,commit,published", "acked writes are kept, and no others");
 	is(sql("SELECT group_concat(payload || attempt) FROM leased"), "later2,fail2",
-	   "what comes back is counted, what was published by a dropped delivery is not there");
+	   "retries count an attempt, and a discarded delivery publishes nothing");
 	is(sql("SELECT group_concat(message || '/' || attempt || '/' || id) FROM"
 		   " (SELECT * FROM ruststream_failure ORDER BY number)"),
 	   "not now/1/3,it broke/1/4", "failures and reasons are recorded");
@@ -339,15 +339,15 @@ test_long_handler(void)
 		wait_ms(75);
 	}
 	(void) pthread_join(thread, NULL);
-	ok(atomic_load(&calls) == 1, "a handler outlives several leases, and nobody else gets its row");
+	ok(atomic_load(&calls) == 1, "a handler outlives several leases, and keeps its row");
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM leased) FROM effect"), "1/0",
-	   "and its ack holds");
+	   ".. and its ack commits");
 	ruststream_close(db);
 }
 
 /* Take the row while the handler runs, like another process that claims it. */
 static ruststream_outcome
-robbed(ruststream_delivery *delivery, void *arg)
+loses_lease(ruststream_delivery *delivery, void *arg)
 {
 	(void) delivery;
 	(void) arg;
@@ -368,12 +368,12 @@ test_lost_lease(const char *payload)
 	(void) sql(insert);
 	sqlite3_free(insert);
 	ruststream_on_trace(db, collect, trace);
-	must(db, ruststream_worker_open(db, "s", robbed, NULL, &worker));
+	must(db, ruststream_worker_open(db, "s", loses_lease, NULL, &worker));
 	must(db, ruststream_worker_step(worker, &delivered));
 	ruststream_worker_close(worker);
-	ok(strstr(trace, "ROLLBACK\nLEASE LOST\n") != NULL, "a lost lease is rolled back and told");
+	ok(strstr(trace, "ROLLBACK\nLEASE LOST\n") != NULL, "a lost lease is rolled back and reported");
 	is(sql("SELECT locked_until || '/' || attempt FROM leased"), "2999-01-01T00:00:00+00:00/2",
-	   "its late holder changes nothing");
+	   "its former holder changes nothing");
 	is(sql("SELECT sqlstate || message FROM ruststream_failure"),
 	   "55000the lease was lost before the delivery was settled", "and it is recorded");
 	ruststream_close(db);
@@ -421,7 +421,7 @@ test_failed_ack(void)
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &worker));
 	must(db, ruststream_worker_step(worker, &delivered));
 	ruststream_worker_close(worker);
-	ok(delivered, "an ack that a foreign key forbids is a delivery");
+	ok(delivered, "an ack that violates a foreign key counts as a delivery");
 	is(sql("SELECT (SELECT count(*) FROM effect) || '/' || attempt || '/' || (locked_until IS NULL)"
 		   " || '/' || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now')) FROM leased"),
 	   "0/2/1/1", "everything is rolled back, the row released and delayed");
@@ -432,7 +432,7 @@ test_failed_ack(void)
 
 /* A violated deferred constraint counts as the handler's failure. */
 static ruststream_outcome
-breaks_later(ruststream_delivery *delivery, void *arg)
+violates_deferred(ruststream_delivery *delivery, void *arg)
 {
 	(void) arg;
 	(void) sqlite3_exec(delivery->connection, "INSERT INTO late VALUES (99)", NULL, NULL, NULL);
@@ -451,7 +451,7 @@ test_deferred(void)
 	(void) sql("CREATE TABLE late (row INTEGER REFERENCES leased (id) DEFERRABLE INITIALLY"
 			   " DEFERRED); INSERT INTO leased (payload) VALUES ('x')");
 	ruststream_on_trace(db, collect, trace);
-	must(db, ruststream_worker_open(db, "s", breaks_later, NULL, &worker));
+	must(db, ruststream_worker_open(db, "s", violates_deferred, NULL, &worker));
 	must(db, ruststream_worker_step(worker, &delivered));
 	ruststream_worker_close(worker);
 	ok(strstr(trace, "HANDLER\nROLLBACK\nBEGIN\nSETTLE retry_after\nCOMMIT\n") != NULL,
@@ -500,16 +500,14 @@ test_busy(void)
 	ruststream_close(db);
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM leased) || '/' ||"
 		   " (SELECT count(*) FROM ruststream_failure) FROM effect"),
-	   "2/0/0", "a busy database is waited out, and no task is lost or failed for it");
+	   "2/0/0", "the worker waits for a busy database, and no task is lost or fails");
 	ok(atoi(sql("SELECT transient FROM ruststream_counter")) > 0, "which the counters show");
 	(void) snprintf(url, sizeof(url), "sqlite:%s", path);
 }
 
-/*
- * While another connection keeps the database locked, a drain and a step must not report success.
- */
+/* While another connection locks the database, a drain and a step must not report success. */
 static void
-test_busy_for_good(void)
+test_permanently_busy(void)
 {
 	ruststream *db = begin();
 	ruststream_worker *worker;
@@ -530,7 +528,7 @@ test_busy_for_good(void)
 	   "so does a step");
 	(void) sqlite3_exec(other, "ROLLBACK", NULL, NULL, NULL);
 	ok(ruststream_worker_step(worker, &delivered) == RUSTSTREAM_OK && delivered,
-	   "and goes on when it is free");
+	   "the worker continues when the database is unlocked");
 	(void) sqlite3_close(other);
 	ruststream_worker_close(worker);
 	ruststream_close(db);
@@ -583,11 +581,11 @@ test_snapshot(const char *queue, bool writes)
 	ruststream_close(db);
 	printf("# %s, %s\n", queue, writes ? "the handler writes" : "the settlement writes");
 	ok(handler.calls == 2 && handler.attempt == 1,
-	   "a stale snapshot is no attempt, and happens once per task");
+	   "a stale snapshot counts no attempt, and happens once per task");
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM dead) || '/' || (SELECT count(*) FROM"
 		   " ruststream_failure) || '/' || (SELECT acked FROM ruststream_counter) FROM effect"
 		   " WHERE what = 'late'"),
-	   writes ? "1/0/0/1" : "0/0/0/1", "the task is done once, and is no failure");
+	   writes ? "1/0/0/1" : "0/0/0/1", "the task takes effect once, and no failure is recorded");
 }
 
 /* ATTACH fails with SQLITE_BUSY if another connection has locked the database. */
@@ -626,7 +624,7 @@ test_transient_limit(void)
 	ruststream_close(db);
 	(void) sqlite3_close(other);
 	(void) snprintf(url, sizeof(url), "sqlite:%s", path);
-	ok(delivered && calls == 10, "the tenth transient failure in a row is ordinary");
+	ok(delivered && calls == 10, "the tenth consecutive transient failure is an ordinary one");
 	is(sql("SELECT count(*) || '/' || (SELECT attempt || '/' || (retry_after IS NOT NULL AND"
 		   " locked_until IS NULL) FROM leased) FROM ruststream_failure"),
 	   "1/2/1", "it is recorded once, delayed, and all ten are one attempt");
@@ -653,13 +651,13 @@ test_dead_collision(void)
 	ruststream_close(db);
 	is(sql("SELECT group_concat(id || '/' || attempt || '/' || (retry_after IS NOT NULL) || '/' ||"
 		   " (locked_until IS NULL)) FROM leased"),
-	   "1/2/1/1", "a dead letter whose id is there already comes back, and waits");
+	   "1/2/1/1", "a row is delayed if the dead-letter table already has its id");
 	is(sql("SELECT group_concat(id || ifnull(payload, '') || ifnull(attempt, '') || extra) FROM"
 		   " (SELECT * FROM dead ORDER BY id)"),
-	   "1none,2fail2none", "others are moved with all their columns, and the defaults of more");
+	   "1none,2fail2none", "other rows move with all columns, and extra columns get defaults");
 	is(sql("SELECT message FROM ruststream_failure WHERE id = '1'"),
 	   "UNIQUE constraint failed: dead.id; the handler had failed before: it broke",
-	   "the reason is told in front of the handler's");
+	   "the error of the move precedes that of the handler");
 }
 
 /*
@@ -667,7 +665,7 @@ test_dead_collision(void)
  * before the delivery's first write.
  */
 static ruststream_outcome
-publishes_apart(ruststream_delivery *delivery, void *arg)
+publishes_separately(ruststream_delivery *delivery, void *arg)
 {
 	const ruststream_task task = {.table = "leased", .payload = "apart", .payload_length = 5};
 	bool writes_first = strcmp(delivery->payload, "late") == 0;
@@ -680,18 +678,18 @@ publishes_apart(ruststream_delivery *delivery, void *arg)
 	if (ruststream_open(arg, &other) == RUSTSTREAM_OK)
 		ok(ruststream_publish(other, &task, NULL, 0) ==
 			   (writes_first ? RUSTSTREAM_BUSY : RUSTSTREAM_OK),
-		   writes_first ? "a write that is to survive is told when it comes too late"
-						: "a write that is to survive goes through another handle");
+		   writes_first ? "another handle cannot publish after the delivery has written"
+						: "another handle can publish before the delivery writes");
 	if (writes_first)
 		ok(strstr(ruststream_message(other), "stayed locked") != NULL &&
 			   strstr(ruststream_hint(other), "delivery") != NULL,
-		   "and why");
+		   ".. and the message gives the reason");
 	ruststream_close(other);
 	return RUSTSTREAM_DISCARD;
 }
 
 static void
-test_apart(void)
+test_separate_handle(void)
 {
 	ruststream *db = begin();
 	ruststream_worker *worker;
@@ -700,12 +698,12 @@ test_apart(void)
 	subscribe(db, "leased", 0, 0);
 	(void) snprintf(other, sizeof(other), "%s?busy_timeout=50", url);
 	(void) sql("INSERT INTO leased (payload) VALUES ('early'), ('late')");
-	must(db, ruststream_worker_open(db, "s", publishes_apart, other, &worker));
+	must(db, ruststream_worker_open(db, "s", publishes_separately, other, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	ruststream_worker_close(worker);
 	ruststream_close(db);
 	is(sql("SELECT acked || '/' || discarded FROM ruststream_counter"), "1/2",
-	   "what was published apart is delivered, though its publisher was discarded");
+	   "a row published through another handle survives a discard");
 }
 
 /* ------------------------------------------------------- not transactional */
@@ -737,7 +735,7 @@ test_left_open(const char *queue)
 	ruststream_worker_close(worker);
 	is(sql("SELECT message FROM ruststream_failure"), "the handler has left a transaction open",
 	   "a callback that leaves a transaction of its own open has failed");
-	is(sql("SELECT count(*) FROM effect"), "0", "and nothing of it is kept");
+	is(sql("SELECT count(*) FROM effect"), "0", ".. and its writes are rolled back");
 	ruststream_close(db);
 }
 
@@ -788,7 +786,7 @@ test_interrupt(const char *queue)
 	   "an interrupted worker releases its row, and says so");
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM leased WHERE locked_until IS NULL) || "
 		   "'/' || (SELECT count(*) FROM ruststream_failure) FROM effect"),
-	   strcmp(queue, "leased") == 0 ? "0/1/0" : "0/0/0", "as it was, and as no failure");
+	   strcmp(queue, "leased") == 0 ? "0/1/0" : "0/0/0", ".. without an effect or a failure");
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &running));
 	must(db, ruststream_worker_run(running, RUSTSTREAM_DRAIN));
 	ruststream_worker_close(running);
@@ -798,7 +796,7 @@ test_interrupt(const char *queue)
 
 /* The work of a callback outside the delivery's transaction stays, so its outcome is applied. */
 static void
-test_interrupt_apart(void)
+test_interrupt_not_transactional(void)
 {
 	ruststream *db = begin();
 	const ruststream_subscription subscription = {
@@ -832,12 +830,13 @@ test_ignored_children(void)
 	(void) sql("INSERT INTO leased (payload) VALUES ('x')");
 	ok(ruststream_worker_open(db, "s", NULL, NULL, &worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "SIG_DFL") != NULL,
-	   "no program is run where SIGCHLD is ignored");
+	   "no program is run if SIGCHLD is ignored");
 	(void) signal(SIGCHLD, before);
 	must(db, ruststream_worker_open(db, "s", NULL, NULL, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	ruststream_worker_close(worker);
-	is(sql("SELECT discarded FROM ruststream_counter"), "1", "and otherwise it is");
+	is(sql("SELECT discarded FROM ruststream_counter"), "1",
+	   ".. but it runs after SIGCHLD is restored");
 	ruststream_close(db);
 }
 
@@ -886,37 +885,37 @@ test_sql_timeout(void)
 
 /* ------------------------------------------------------------------ keys */
 
-static atomic_int in_work;
-static atomic_int most_in_work;
+static atomic_int running_count;
+static atomic_int most_running;
 
 static ruststream_outcome
-count_in_work(ruststream_delivery *delivery, void *arg)
+count_running(ruststream_delivery *delivery, void *arg)
 {
-	int now = atomic_fetch_add(&in_work, 1) + 1;
+	int now = atomic_fetch_add(&running_count, 1) + 1;
 
 	(void) arg;
 	(void) delivery;
-	if (now > atomic_load(&most_in_work))
-		atomic_store(&most_in_work, now);
+	if (now > atomic_load(&most_running))
+		atomic_store(&most_running, now);
 	wait_ms(3);
-	atomic_fetch_sub(&in_work, 1);
+	atomic_fetch_sub(&running_count, 1);
 	atomic_fetch_add(&calls, 1);
 	return RUSTSTREAM_ACK;
 }
 
 /* Keep running until another delivery runs in parallel, but only once. */
 static ruststream_outcome
-meet_another(ruststream_delivery *delivery, void *arg)
+wait_for_overlap(ruststream_delivery *delivery, void *arg)
 {
-	int now = atomic_fetch_add(&in_work, 1) + 1;
+	int now = atomic_fetch_add(&running_count, 1) + 1;
 
 	(void) arg;
 	(void) delivery;
 	if (now > 1)
-		atomic_store(&most_in_work, now);
-	for (int ms = 0; ms < 30000 && atomic_load(&most_in_work) < 2; ms++)
+		atomic_store(&most_running, now);
+	for (int ms = 0; ms < 30000 && atomic_load(&most_running) < 2; ms++)
 		wait_ms(1);
-	atomic_fetch_sub(&in_work, 1);
+	atomic_fetch_sub(&running_count, 1);
 	return RUSTSTREAM_ACK;
 }
 
@@ -942,19 +941,19 @@ test_keys(void)
 	(void) sql("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40)"
 			   " INSERT INTO keyed (payload) SELECT 'same' FROM n");
 	atomic_store(&calls, 0);
-	atomic_store(&most_in_work, 0);
+	atomic_store(&most_running, 0);
 	/* A drain ends if other workers hold all keys, so several may be necessary. */
 	do
-		drain_together(count_in_work);
+		drain_together(count_running);
 	while (strcmp(sql("SELECT count(*) FROM keyed"), "0") != 0);
 	ok(atomic_load(&calls) == 40, "each row of an advisory queue is delivered once");
-	ok(atomic_load(&most_in_work) == 1, "and those of one key one at a time");
+	ok(atomic_load(&most_running) == 1, "rows with the same key run one at a time");
 
 	(void) sql("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40)"
 			   " INSERT INTO keyed (payload) SELECT i FROM n");
-	atomic_store(&most_in_work, 0);
-	drain_together(meet_another);
-	ok(atomic_load(&most_in_work) > 1, "those of different keys side by side");
+	atomic_store(&most_running, 0);
+	drain_together(wait_for_overlap);
+	ok(atomic_load(&most_running) > 1, "rows with different keys run in parallel");
 	ruststream_close(db);
 }
 
@@ -977,14 +976,14 @@ test_threads(void)
 static ruststream_outcome
 in_turn(ruststream_delivery *delivery, void *arg)
 {
-	int now = atomic_fetch_add(&in_work, 1) + 1;
+	int now = atomic_fetch_add(&running_count, 1) + 1;
 
 	(void) arg;
-	if (now > atomic_load(&most_in_work))
-		atomic_store(&most_in_work, now);
+	if (now > atomic_load(&most_running))
+		atomic_store(&most_running, now);
 	wait_ms(2);
 	write_effect(delivery);
-	atomic_fetch_sub(&in_work, 1);
+	atomic_fetch_sub(&running_count, 1);
 	return strcmp(delivery->payload, "7") == 0 && delivery->attempt == 1 ? RUSTSTREAM_RETRY
 																		 : RUSTSTREAM_ACK;
 }
@@ -1011,11 +1010,11 @@ test_order(bool fifo)
 			   " INSERT INTO ordered (payload) SELECT i FROM n");
 	must(db, ruststream_describe(db, &queue));
 	subscribe(db, "ordered", 0, 0);
-	atomic_store(&most_in_work, 0);
+	atomic_store(&most_running, 0);
 	do
 		drain_together(in_turn);
 	while (strcmp(sql("SELECT count(*) FROM ordered"), "0") != 0);
-	ok(atomic_load(&most_in_work) == 1,
+	ok(atomic_load(&most_running) == 1,
 	   fifo ? "one row of a FIFO group at a time" : "one row of a partition key at a time");
 	(void) snprintf(
 		done, sizeof(done), "%s",
@@ -1081,7 +1080,7 @@ test_busy_head(void)
 	must(db, ruststream_worker_step(worker, &delivered));
 	ruststream_worker_close(worker);
 	is(sql("SELECT group_concat(what) FROM (SELECT what FROM effect ORDER BY number)"), "b1,first",
-	   "behind a row whose key is held no other of its partition key is taken, but others are");
+	   "a row with a busy lock key blocks only the later rows of its partition key");
 	must(db, ruststream_worker_open(db, "s", only_write, NULL, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	ruststream_worker_close(worker);
@@ -1126,12 +1125,12 @@ test_second_process(void)
 
 		(void) snprintf(expected, sizeof(expected), "process %ld already serves", (long) child);
 		ok(strncmp(ruststream_message(db), expected, strlen(expected)) == 0,
-		   "and is told which one does");
+		   ".. and the message names the first process");
 	}
 	(void) !write(over[1], "", 1);
 	(void) waitpid(child, &status, 0);
 	ok(ruststream_worker_open(db, "s", by_payload, NULL, &worker) == RUSTSTREAM_OK,
-	   "once that one has been killed it can");
+	   ".. but it can after the first process was killed");
 	ruststream_worker_close(worker);
 	ruststream_close(db);
 	for (int i = 0; i < 2; i++)
@@ -1177,13 +1176,13 @@ test_errors(void)
 	ruststream_close(none);
 
 	db = begin();
-	ok(ruststream_describe(db, &nothing) == RUSTSTREAM_REFUSED, "no form is refused first");
+	ok(ruststream_describe(db, &nothing) == RUSTSTREAM_REFUSED, "the row lock form is refused");
 	is(ruststream_hint(db),
 	   "Name a column for the lease (locked_until), or a lock key for the advisory lock form.",
 	   "with a hint");
 	ok(ruststream_describe(db, &bad_column) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_message(db), "\"until\"") != NULL,
-	   "a column that is not there is named");
+	   "the message names a missing column");
 	ok(ruststream_describe(db, &not_unique) == RUSTSTREAM_REFUSED, "an id must be unique");
 	ok(ruststream_worker_open(db, "s", by_payload, NULL, &worker) == RUSTSTREAM_NOT_FOUND &&
 		   worker == NULL,
@@ -1194,20 +1193,20 @@ test_errors(void)
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &worker));
 	ok(ruststream_worker_needs_transaction(worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "transactional") != NULL,
-	   "a handler that needs the transaction is refused where there is none");
+	   "a handler that needs the transaction is refused if there is none");
 	ruststream_worker_close(worker);
 	ok(ruststream_publish(db, &headers, NULL, 0) == RUSTSTREAM_REFUSED,
 	   "headers need a column for them");
 	ok(ruststream_publish(db, &nowhere, NULL, 0) == RUSTSTREAM_NOT_FOUND,
 	   "publishing needs a queue");
-	ok(ruststream_forget(db, "leased") == RUSTSTREAM_REFUSED, "a queue that is read stays");
+	ok(ruststream_forget(db, "leased") == RUSTSTREAM_REFUSED, "a subscribed queue stays");
 	must(db, ruststream_unsubscribe(db, "s"));
-	ok(ruststream_unsubscribe(db, "s") == RUSTSTREAM_NOT_FOUND, "unsubscribing twice is told");
+	ok(ruststream_unsubscribe(db, "s") == RUSTSTREAM_NOT_FOUND, "a second unsubscribe fails");
 	must(db, ruststream_forget(db, "leased"));
 	must(db, ruststream_install(db, false));
 	(void) sql("UPDATE ruststream_version SET version = 99");
 	ok(ruststream_pause(db, "s") == RUSTSTREAM_NOT_INSTALLED,
-	   "tables of a later version are left alone");
+	   "tables of a later version are refused");
 	ok(ruststream_install(db, false) == RUSTSTREAM_NOT_INSTALLED, "by install, too");
 	ruststream_close(db);
 }
@@ -1246,22 +1245,23 @@ test_batch_refusals(void)
 	   "a batch subscription is not transactional, and the hint says what to do");
 	subscription.transactional = NULL;
 	subscription.batch_size = 10001;
-	ok(ruststream_subscribe(db, &subscription) == RUSTSTREAM_REFUSED, "nor of any size");
+	ok(ruststream_subscribe(db, &subscription) == RUSTSTREAM_REFUSED, "the batch size is limited");
 	subscription.batch_size = 10;
 	must(db, ruststream_subscribe(db, &subscription));
 	(void) sql("UPDATE ruststream_subscription SET transactional = 'on'");
-	is(sql("SELECT transactional FROM ruststream_subscription"), "NULL", "SQL is refused it, too");
+	is(sql("SELECT transactional FROM ruststream_subscription"), "NULL",
+	   "SQL cannot set it either");
 
 	ok(ruststream_worker_open(db, "b", ack_one, NULL, &worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "ruststream_worker_open_batch") != NULL,
-	   "a callback of one row takes no batches");
+	   "a single-row callback is refused for a batch subscription");
 	must(db, ruststream_worker_open_batch(db, "b", ack_batch, NULL, &worker));
 	ok(ruststream_worker_needs_transaction(worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "without batch_size") != NULL,
 	   "a handler of batches has no transaction to write in");
 	(void) sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	ok(ruststream_worker_step(worker, &delivered) == RUSTSTREAM_OK && delivered,
-	   "a step is a batch");
+	   "one step delivers a batch");
 	is(sql("SELECT count(*) FROM leased"), "0", ".. of all its rows");
 	ruststream_worker_close(worker);
 
@@ -1269,7 +1269,7 @@ test_batch_refusals(void)
 	must(db, ruststream_subscribe(db, &subscription));
 	ok(ruststream_worker_open_batch(db, "b", ack_batch, NULL, &worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "batch_size") != NULL,
-	   "and one of batches takes no single rows");
+	   "a batch callback is refused for a single-row subscription");
 	ruststream_close(db);
 }
 
@@ -1347,19 +1347,19 @@ main(int argc, char **argv)
 	test_failed_ack();
 	test_deferred();
 	test_busy();
-	test_busy_for_good();
+	test_permanently_busy();
 	test_snapshot("leased", true);
 	test_snapshot("leased", false);
 	test_snapshot("keyed", true);
 	test_snapshot("keyed", false);
 	test_transient_limit();
 	test_dead_collision();
-	test_apart();
+	test_separate_handle();
 	test_left_open("leased");
 	test_left_open("keyed");
 	test_interrupt("leased");
 	test_interrupt("keyed");
-	test_interrupt_apart();
+	test_interrupt_not_transactional();
 	test_ignored_children();
 	test_timeout();
 	test_sql_timeout();

@@ -29,7 +29,7 @@ for my $queue (sort keys %POINTS)
 		my ($code) = finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $url, '--drain'));
 		is($code, -9, "$queue: killed $point");
 		is(sql("SELECT count(*) || (SELECT count(*) FROM effect) FROM $queue"),
-			$COMMITTED{$point} ? '01' : '10', '.. the row and the effect are one');
+			$COMMITTED{$point} ? '01' : '10', '.. either the row or its effect exists');
 		is(sql("SELECT ifnull(attempt, 1) FROM $queue"), $COMMITTED{$point} ? '' : $UNCOUNTED{$point} ? 1 : 2, '.. the attempt');
 		my ($again) = (0);
 		for (1 .. 200)
@@ -66,11 +66,11 @@ for my $point (@{ $POINTS{leased} })
 		$rows += 200;
 		($code) = finish(start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url, '--drain'));
 	}
-	is($code, -9, "beside others: killed $point");
+	is($code, -9, "with other workers: killed $point");
 }
 ok(wait_for('SELECT count(*) FROM leased', 0), 'several processes empty a queue, though others are killed');
 is(sql('SELECT count(*) || \'/\' || count(DISTINCT id) FROM effect'), "$rows/$rows", 'and each row has its effect once');
 kill 'TERM', map { $_->{pid} } @workers;
-is((finish($_))[0], 0, 'and ends in order') for @workers;
+is((finish($_))[0], 0, 'and exits cleanly') for @workers;
 
 done_testing();

@@ -33,7 +33,7 @@ for my $name (sort keys %ENGINE)
 	my $engine = $ENGINE{$name};
 	SKIP:
 	{
-		skip "this build does not serve $name", 1 if $drivers !~ /\b$name\b/;
+		skip "this build does not support $name", 1 if $drivers !~ /\b$name\b/;
 		my ($url, $sql, $server) = $engine->{start}->();
 		skip "there is no server for $name", 1 if !$url;
 
@@ -65,16 +65,16 @@ for my $name (sort keys %ENGINE)
 				my %of = map { $_ => eval { decode_json($headers->($_)) } // {} } 1 .. 3;
 				is($of{1}{'ruststream-origin-queue'}, 'jobs', "$label: the queue");
 				is($of{1}{'ruststream-origin-subscription'}, 's', '.. the subscription');
-				is($of{1}{'ruststream-origin-group'}, $table eq 'jobs' ? 'jobs' : undef, '.. the group, where there are groups');
+				is($of{1}{'ruststream-origin-group'}, $table eq 'jobs' ? 'jobs' : undef, '.. the group, if there are groups');
 				like($of{1}{'ruststream-reason'}, qr/^too much of it: x{900}\x{e9}+\??$/, '.. the reason, cut between characters');
-				ok(!exists $of{1}{'ruststream-sqlstate'}, '.. no code, since it was answered');
-				like($of{1}{'ruststream-dead-lettered-at'}, qr/^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/, '.. when');
-				is($of{1}{mine}, '1', '.. and what was there');
+				ok(!exists $of{1}{'ruststream-sqlstate'}, '.. no SQLSTATE, because there was no error');
+				like($of{1}{'ruststream-dead-lettered-at'}, qr/^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/, '.. the time');
+				is($of{1}{mine}, '1', '.. and the original headers');
 				is($of{2}{'ruststream-origin-subscription'}, 's', "$label: headers that were NULL");
 				is($of{3}{'ruststream-sqlstate'}, $engine->{state}, "$label: the code of an error");
 				like($of{3}{'ruststream-reason'}, qr/null/i, '.. and its message');
-				is($headers->(4), '["none"]', "$label: what is no object stays as it is");
-				is($headers->(5), 'no JSON', '.. nor is it touched where it is no JSON') if $json eq 'TEXT';
+				is($headers->(4), '["none"]', "$label: headers that are not an object stay unchanged");
+				is($headers->(5), 'no JSON', '.. and so do headers that are not JSON') if $json eq 'TEXT';
 			}
 		}
 
@@ -84,8 +84,8 @@ for my $name (sort keys %ENGINE)
 		$sql->("INSERT INTO jobs (id, kind, payload) VALUES (9, 'jobs', 'x')");
 		run('work', $url, '--drain');
 		is($sql->("SELECT message FROM ruststream_failure WHERE id = '9'"), "caf? ??? \x{c3}\x{a9}: the program ended with status 3",
-			"$name: a program's words that are not UTF-8");
-		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), 'jobs', '.. of the queue as it is described');
+			"$name: a message that is not UTF-8 is repaired");
+		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), 'jobs', '.. and recorded with the name of the queue');
 		$server->stop if $server;
 	}
 }

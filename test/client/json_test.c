@@ -79,7 +79,7 @@ static const struct
 	{"\xEF\xBB\xBF{}", 0},
 };
 
-/* Return this many opening brackets and as many closing ones. */
+/* Return true if depth opening brackets, followed by closed closing brackets, are valid JSON. */
 static bool
 is_nested(int depth, int closed)
 {
@@ -106,15 +106,15 @@ main(void)
 	{
 		bool found = rs_is_json(invalid[i].text, strlen(invalid[i].text), &problem);
 
-		if (!ok(!found && problem == invalid[i].problem, "no JSON"))
+		if (!ok(!found && problem == invalid[i].problem, "invalid JSON is refused"))
 			printf("# %s: %s, at %zu\n", invalid[i].text, found ? "taken" : "refused", problem);
 	}
-	ok(!rs_is_json("\"\xFF\"", 3, &problem), "nor is what is not UTF-8");
+	ok(!rs_is_json("\"\xFF\"", 3, &problem), "invalid UTF-8 is refused");
 	ok(!rs_is_json("\"\0\"", 3, &problem) && !rs_is_json("1\0", 2, &problem) &&
 		   !rs_is_json("\"\\\0\"", 4, &problem) && !rs_is_json("\"\\u000\0\"", 8, &problem),
-	   "nor what has a zero byte");
-	ok(is_nested(10000, 10000), "ten thousand arrays in each other");
+	   "zero bytes are refused");
+	ok(is_nested(10000, 10000), "ten thousand nested arrays are accepted");
 	ok(!is_nested(10001, 10001) && !is_nested(1000000, 0) && !is_nested(3, 2) && !is_nested(3, 4),
-	   "not more, nor others than are open");
+	   "deeper nesting and unbalanced brackets are refused");
 	return done_testing();
 }

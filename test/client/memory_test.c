@@ -225,15 +225,15 @@ main(int argc, char **argv)
 					   " + (SELECT count(*) FROM dead WHERE id = 1)") != 1;
 		lost += number("SELECT count(*) FROM batched") != 3;
 	}
-	(void) snprintf(name, sizeof(name), "%ld allocations failed, one a round, and nothing crashed",
+	(void) snprintf(name, sizeof(name), "%ld allocations failed, one per run, and nothing crashed",
 					rounds - 1);
 	ok(!was_reached && rounds > 50, name);
-	ok(twice == 0, "no effect was had twice");
+	ok(twice == 0, "no task took effect twice");
 	ok(lost == 0, "no task was lost");
-	ok(unexplained == 0, "what fails for want of memory says so");
+	ok(unexplained == 0, "each failed call returns RUSTSTREAM_NO_MEMORY");
 	begin();
-	ok(work(), "with all of its memory it works");
+	ok(work(), "all calls succeed if no allocation fails");
 	ok(number("SELECT count(*) FROM batched WHERE processed_at IS NOT NULL") == 3,
-	   "and so do its batches");
+	   ".. and the batch is delivered");
 	return done_testing();
 }

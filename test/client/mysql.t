@@ -11,7 +11,7 @@ use Time::HiRes qw(sleep time);
 
 my $missing = MysqlServer::missing();
 plan skip_all => $missing if $missing;
-plan skip_all => 'this build does not serve MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
+plan skip_all => 'this build does not support MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
 
 my $server = MysqlServer->new;
 my $url = $server->url;
@@ -146,9 +146,9 @@ for my $case (
 
 ($code, $out, $err) = run('describe', $url, 'jobs', qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
 my ($index) = $err =~ /(ALTER TABLE .*\))/;
-is($index, 'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)', 'a missing index is told');
+is($index, 'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)', 'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
-ok($code == 4 && index($err, $index) >= 0, 'and keeps from subscribing');
+ok($code == 4 && index($err, $index) >= 0, '.. and subscribe requires it');
 sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6), until DATETIME, line INT)');
 for my $more ([], ['--retry-after', 'due'], ['--retry-after', 'due', '--partition-key', 'line', '--locked-until', 'until'])
 {
@@ -159,9 +159,9 @@ for my $more ([], ['--retry-after', 'due'], ['--retry-after', 'due', '--partitio
 run('unsubscribe', $url, 'twice');
 sql('CREATE INDEX wrong_way ON jobs (group_name, priority DESC, retry_after, id); CREATE INDEX too_short ON jobs (group_name, priority)')
   if sql('SELECT VERSION() NOT LIKE "10.6%"');
-is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 4, 'as do others');
+is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 4, '.. unsuitable indexes do not count');
 sql('CREATE INDEX ours ON jobs (group_name, priority, retry_after)');
-is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, 'the primary key need not be named in it');
+is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, '.. the index need not include the primary key');
 sql("INSERT INTO jobs (payload) VALUES ('x')");
 work();
 is(left(), '01', 'and it is used');
@@ -236,18 +236,18 @@ is(left(), '01', '.. its name quoted');
 deliver_one('CALL talks(:payload, :id, :attempt, :headers)');
 is(left(), '01', '.. called by SQL');
 deliver_one('fails_late');
-is(left(), '10', 'one that fails behind its first results has failed');
+is(left(), '10', 'an error after the first result sets fails the handler');
 like(sql('SELECT message FROM ruststream_failure'), qr/Subquery returns more than 1 row/, '.. and its message is kept');
 for my $procedure (qw(commits begins))
 {
 	deliver_one($procedure);
 	is(sql('SELECT COUNT(*) FROM jobs'), 1, "one that $procedure a transaction has failed");
-	like(sql('SELECT message FROM ruststream_failure'), qr/has ended its delivery's transaction/, '.. and is told why');
+	like(sql('SELECT message FROM ruststream_failure'), qr/has ended its delivery's transaction/, '.. and the reason is recorded');
 }
 deliver_one("INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> `x`.`a;b` ;");
-is(left(), '10', 'statements are told apart');
+is(left(), '10', 'a handler is split into statements');
 deliver_one("INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> ';' # :no\n;");
-is(left(), '02', '.. in quotes and comments, too') or diag(sql('SELECT message FROM ruststream_failure'));
+is(left(), '02', '.. but not inside quotes or comments') or diag(sql('SELECT message FROM ruststream_failure'));
 
 sql("DELETE FROM jobs; DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 subscribe('spoils');
@@ -255,13 +255,13 @@ work();
 is(left(), '02', 'a handler that changes the settings of its session');
 sql("INSERT INTO jobs (payload) VALUES ('c')");
 ($code, $out, $err) = finish(start({}, 'work', $url, '--drain'));
-is(left(), '03', '.. spoils nothing');
+is(left(), '03', '.. does not affect later deliveries');
 for my $limit ('sql_select_limit = 0', $server->is_mariadb ? 'max_statement_time = 0.000001' : 'max_execution_time = 1')
 {
 	sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 	subscribe("$EFFECT; SET \@ruststream_outcome = 'discard', SESSION $limit");
 	work();
-	is(left(), '00', ".. nor does one that limits what its session may do, by $limit: it has answered");
+	is(left(), '00', ".. and its outcome is read even after it sets $limit");
 }
 
 for my $case (['ack', 0], ['discard', 0], ['retry_after', 1], ['dead_letter', 1], ['undecodable', 1], ['whatever', 1])
@@ -269,7 +269,7 @@ for my $case (['ack', 0], ['discard', 0], ['retry_after', 1], ['dead_letter', 1]
 	($code, $out, $err) = deliver_one('answers', $case->[0]);
 	is(sql('SELECT COUNT(*) FROM jobs'), $case->[1], "the answer $case->[0]");
 }
-like($err, qr/returned "whatever", which is no outcome/, '.. which is told');
+like($err, qr/returned "whatever", which is no outcome/, '.. an unknown outcome is reported');
 deliver_one('answers', 'retry_after');
 is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND AND retry_after < UTC_TIMESTAMP() + INTERVAL 3610 SECOND FROM jobs'), 1,
 	'a delay in seconds');
@@ -277,13 +277,13 @@ is(sql('SELECT message FROM ruststream_failure'), 'because', 'and a reason');
 deliver_one("SELECT 'retry_after', 'x' INTO \@ruststream_outcome, \@x; SET \@ruststream_delay = -1");
 like(sql('SELECT message FROM ruststream_failure'), qr/invalid delay/, 'a negative delay is a failure');
 deliver_one("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 'soon'");
-like(sql('SELECT message FROM ruststream_failure'), qr/invalid delay/, '.. and so is one that is no number');
+like(sql('SELECT message FROM ruststream_failure'), qr/invalid delay/, '.. and so is a delay that is not a number');
 deliver_one("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = '3.6e3'");
-is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND FROM jobs'), 1, '.. unlike a text that is one');
+is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND FROM jobs'), 1, '.. but a number as text is accepted');
 sql("DELETE FROM jobs; INSERT INTO jobs (payload) VALUES ('first'), ('second')");
 subscribe("SET \@ruststream_outcome = IF(:payload = 'first', 'discard', \@ruststream_outcome); SELECT IF(:payload = 'first', (SELECT 1 UNION SELECT 2), 1)");
 work();
-is(sql('SELECT payload FROM jobs'), 'first', "what a failed handler had answered is not the next one's answer");
+is(sql('SELECT payload FROM jobs'), 'first', "the outcome of a failed handler does not carry over to the next row");
 
 # Without transactional, the handler runs outside any transaction of the client.
 new_queue('lease', qw(--retry-after retry_after));
@@ -291,7 +291,7 @@ sql("INSERT INTO jobs (payload) VALUES ('x')");
 subscribe('START TRANSACTION; ' . $EFFECT, qw(--transactional off));
 work();
 is(left(), '10', 'a transaction that is left open is undone');
-like(sql('SELECT message FROM ruststream_failure'), qr/left a transaction open/, '.. and a failure');
+like(sql('SELECT message FROM ruststream_failure'), qr/left a transaction open/, '.. and recorded as a failure');
 sql('UPDATE jobs SET retry_after = NULL');
 subscribe("$EFFECT; SET \@ruststream_outcome = 'discard'", qw(--transactional off));
 work();
@@ -299,13 +299,13 @@ is(left(), '01', 'otherwise its writes are kept whatever it answers');
 sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 subscribe("$EFFECT; SET TRANSACTION READ ONLY", '--transactional', 'off');
 work();
-is(left(), '02', 'and what it says of the next transaction is not meant for ours');
+is(left(), '02', 'SET TRANSACTION in a handler does not affect the settlement');
 
 # The messages of outcomes and errors are stored whatever they contain, shortened and converted to UTF-8.
 must('subscribe', $url, 's', 'jobs', '--exec', q{printf '\377why'; exit 12});
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
-is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'), '0 ?why', 'a program that says something that is no text');
+is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'), '0 ?why', 'a reason that is not UTF-8 is repaired');
 subscribe("SET \@ruststream_outcome = 'discard', \@ruststream_reason = REPEAT('é', 600)");
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
@@ -317,13 +317,13 @@ new_queue('row_lock', qw(--retry-after retry_after --priority priority));
 sql("INSERT INTO jobs (payload) VALUES ('a'), ('b'), ('c')");
 subscribe("$EFFECT; DO SLEEP(IF(:payload = 'a', 30, 0))");
 my $worker = start({}, 'work', $url, '--drain');
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1), 'a handler is at work');
+ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1), 'a handler is running');
 is(sql("SET innodb_lock_wait_timeout = 1; INSERT INTO jobs (payload) VALUES ('d'), ('e'); SELECT GROUP_CONCAT(payload) FROM jobs WHERE id > 1"), 'b,c,d,e',
 	'inserts do not wait for it');
 is(sql('SELECT payload FROM jobs ORDER BY id FOR UPDATE SKIP LOCKED'), "b\nc\nd\ne", 'and it has locked its row and no other');
 kill 'KILL', $worker->{pid};
 finish($worker);
-ok(wait_for('SELECT COUNT(*) FROM (SELECT id FROM jobs FOR UPDATE SKIP LOCKED) AS x', 5), 'a worker that is killed lets it go');
+ok(wait_for('SELECT COUNT(*) FROM (SELECT id FROM jobs FOR UPDATE SKIP LOCKED) AS x', 5), 'killing the worker releases the row');
 is(sql('SELECT COUNT(*) FROM effect'), 0, '.. without an effect');
 
 my $checks_snapshot = $server->checks_snapshot;
@@ -356,11 +356,11 @@ SKIP:
 	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, 'a lease at repeatable read');
 	sql('SET GLOBAL innodb_snapshot_isolation = ON');
 	($code, $out, $err) = work();
-	ok($code != 0 && $err =~ /leases do not support transactions at repeatable read/, '.. is not served where it could not be settled');
+	ok($code != 0 && $err =~ /leases do not support transactions at repeatable read/, '.. is refused by workers if innodb_snapshot_isolation is on');
 	is(left(), '10', '.. and its row stays');
 	($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
-	ok($code == 4 && $err =~ /innodb_snapshot_isolation/, '.. nor subscribed to');
-	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT, qw(--transactional off)))[0], 0, '.. but for a subscription without transactions');
+	ok($code == 4 && $err =~ /innodb_snapshot_isolation/, '.. and by subscribe');
+	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT, qw(--transactional off)))[0], 0, '.. unless the subscription is not transactional');
 	sql("SET GLOBAL innodb_snapshot_isolation = $checks_snapshot");
 }
 
@@ -379,7 +379,7 @@ $session->do('COMMIT');
 ($code, $out, $err) = finish($worker);
 is(left(), '01', 'a deadlock is tried again');
 is(sql('SELECT n FROM other WHERE id <= 2'), "2\n2", '.. with one effect');
-is(sql('SELECT transient > 0, failed FROM ruststream_counter'), '1 0', '.. and is no failure');
+is(sql('SELECT transient > 0, failed FROM ruststream_counter'), '1 0', '.. and no failure is recorded');
 
 sql('SET GLOBAL innodb_lock_wait_timeout = 1');
 sql("INSERT INTO jobs (payload) VALUES ('y')");
@@ -388,7 +388,7 @@ $session->do('START TRANSACTION');
 $session->do('UPDATE other SET n = n + 1 WHERE id = 3');
 my $transient = sql('SELECT transient FROM ruststream_counter');
 $worker = start_worker();
-ok(wait_for("SELECT transient > $transient FROM ruststream_counter", 1), 'a lock that is waited for too long is transient');
+ok(wait_for("SELECT transient > $transient FROM ruststream_counter", 1), 'a lock wait timeout is transient');
 $session->do('COMMIT');
 ok(wait_for($LEFT, '02'), '.. and tried again');
 stop_worker($worker);
@@ -400,7 +400,7 @@ $worker = start_worker();
 ok(wait_for("SELECT COUNT(*) FROM ruststream_failure WHERE message LIKE 'Lock wait timeout%'", 1), '.. ten times, and then it is a failure');
 stop_worker($worker);
 $session->do('ROLLBACK');
-is(sql('SELECT COUNT(*), MAX(attempt) FROM jobs'), '1 2', '.. which is settled as one');
+is(sql('SELECT COUNT(*), MAX(attempt) FROM jobs'), '1 2', '.. which counts one attempt');
 sql('SET GLOBAL innodb_lock_wait_timeout = 50');
 
 # InnoDB rolls back the whole transaction after a deadlock.  If a handler ignores the error, its later writes must not be
@@ -443,10 +443,10 @@ for my $form (sort keys %FORM)
 	{
 		deliver_one("$EFFECT; $statement", 'x');
 		is(left(), '10', "$form: a handler must not execute $statement");
-		like(sql('SELECT message FROM ruststream_failure'), qr/would end its delivery's transaction/, '.. and is told why');
+		like(sql('SELECT message FROM ruststream_failure'), qr/would end its delivery's transaction/, '.. and the reason is recorded');
 	}
 	deliver_one("CREATE TEMPORARY TABLE IF NOT EXISTS mine (id INT); SAVEPOINT a; $EFFECT; ROLLBACK TO a; $EFFECT", 'x');
-	is(left(), '01', '.. but what does not commit') or diag(sql('SELECT message FROM ruststream_failure'));
+	is(left(), '01', '.. but statements that do not commit are allowed') or diag(sql('SELECT message FROM ruststream_failure'));
 }
 
 # ------------------------------------------------------- connections that end
@@ -457,22 +457,22 @@ for my $form (sort keys %FORM)
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	subscribe("$EFFECT; SELECT SLEEP(IF(:attempt = 1 AND (SELECT n = 0 FROM other WHERE id = 1), 30, 0))");
 	$worker = start_worker('--trace');
-	ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1), "$form: a handler is at work");
+	ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1), "$form: a handler is running");
 	sql('UPDATE other SET n = 1 WHERE id = 1');
 	sql('KILL CONNECTION ' . sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'"));
 	ok(wait_for($LEFT, '01'), '.. its connection is killed, and it is delivered again with one effect');
-	is((stop_worker($worker))[0], 0, '.. and the worker ends in order');
+	is((stop_worker($worker))[0], 0, '.. and the worker exits cleanly');
 }
 
 new_queue('lease');
 subscribe($EFFECT);
 $worker = start_worker();
 sql("INSERT INTO jobs (payload) VALUES ('x')");
-ok(wait_for($LEFT, '01'), 'a worker is at work');
+ok(wait_for($LEFT, '01'), 'a worker is running');
 $server->stop('KILL');
 $server->start;
 sql("INSERT INTO jobs (payload) VALUES ('y')");
-ok(wait_for($LEFT, '02'), 'a server that crashes and comes back is found again');
+ok(wait_for($LEFT, '02'), 'the worker reconnects after a server crash');
 stop_worker($worker);
 
 # A lost connection does not undo a program's work, so the program must not run again.
@@ -499,7 +499,7 @@ sub start_program
 	must('subscribe', $url, 's', 'jobs', '--poll-interval', '20ms', @options, '--exec',
 		"echo x >>$place/begun; until [ -e $place/go ]; do sleep 0.02; done; : >$place/ended");
 	my $started = start_worker();
-	ok(appears("$place/begun"), "$form @options: a program is at work");
+	ok(appears("$place/begun"), "$form @options: a program is running");
 	return $started;
 }
 
@@ -513,7 +513,7 @@ for my $form (sort keys %FORM)
 		touch('go');
 		ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. its row is settled through another one');
 		is(runs(), 1, '.. and it has run once');
-		is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. which is no failure');
+		is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 		stop_worker($worker);
 	}
 }
@@ -525,7 +525,7 @@ for my $form (sort keys %FORM)
 	subscribe($EFFECT);
 	$worker = start({}, 'work', "mysql://root\@/app?socket=$socket&connect_timeout=2");
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
-	ok(wait_for($LEFT, '01'), 'a worker is at work');
+	ok(wait_for($LEFT, '01'), 'a worker is running');
 	kill 'USR1', $forwarder;
 	sql("INSERT INTO jobs (payload) VALUES ('y')");
 	ok(wait_for($LEFT, '02'), '.. and makes a new connection when the old one has gone silent');
@@ -559,7 +559,7 @@ stop_worker($worker);
 $worker = start_program('lease');
 $server->stop('KILL');
 touch('go');
-ok(appears("$place/ended"), 'a program ends while the server is away');
+ok(appears("$place/ended"), 'a program ends while the server is down');
 $server->start;
 ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. its row is settled when the server is back');
 is(runs(), 1, '.. and it has run once');
@@ -586,7 +586,7 @@ sql("INSERT INTO jobs (payload) VALUES ('x')");
 subscribe("$EFFECT; DO SLEEP(3)", '--lease', '1s');
 my @workers = map { start_worker() } 1 .. 2;
 ok(wait_for($LEFT, '01'), 'a handler outlives its lease, which is extended');
-is(sql('SELECT attempt FROM effect'), 1, '.. and nobody else took the row');
+is(sql('SELECT attempt FROM effect'), 1, '.. and no other worker took the row');
 stop_worker($_) for @workers;
 
 sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('x')");
@@ -595,20 +595,20 @@ ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app
 ok(wait_for($LEFT, '01'), '.. until the handler ends');
 my $other = sql("SELECT MAX(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
 sql("KILL CONNECTION $other; INSERT INTO jobs (payload) VALUES ('x')");
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'that one is lost between two handlers');
+ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'that connection is killed between two handlers');
 push @workers, start_worker();
-ok(wait_for($LEFT, '02'), '.. and made anew');
-is(sql('SELECT GROUP_CONCAT(attempt) FROM effect'), '1,1', '.. in time');
+ok(wait_for($LEFT, '02'), '.. and is opened again');
+is(sql('SELECT GROUP_CONCAT(attempt) FROM effect'), '1,1', '.. before the lease expires');
 stop_worker($_) for @workers;
 
 sql('DELETE FROM effect');
 sql("INSERT INTO jobs (payload) VALUES ('x')");
 subscribe("$EFFECT; DO SLEEP(1)", '--retry-delay', '100ms');
 $worker = start({}, 'work', $url, '--drain', '--trace');
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'while a handler works');
+ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'while a handler runs');
 sql("UPDATE jobs SET locked_until = locked_until + INTERVAL 1 HOUR");
 ($code, $out, $err) = finish($worker);
-like($out, qr/SETTLE ack\nROLLBACK\nLEASE LOST\n/, 'another takes its row: the lease is lost');
+like($out, qr/SETTLE ack\nROLLBACK\nLEASE LOST\n/, '.. another worker takes its row, so the lease is lost');
 is(left(), '10', '.. and so are its writes');
 is(sql('SELECT locked_until > UTC_TIMESTAMP() + INTERVAL 1 HOUR FROM jobs'), 1, ".. and the other's lease is untouched");
 is(sql('SELECT lease_lost FROM ruststream_counter'), 1, '.. and it is counted');
@@ -617,7 +617,7 @@ is(sql('SELECT lease_lost FROM ruststream_counter'), 1, '.. and it is counted');
 sql("DELETE FROM effect; DELETE FROM jobs; INSERT INTO jobs (payload) VALUES ('x')");
 subscribe("DO SLEEP(600)");
 $worker = start_worker(qw(--grace 100ms));
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'while a handler works');
+ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'while a handler runs');
 kill 'STOP', $server->{pid};
 for (1 .. 600)
 {
@@ -626,7 +626,7 @@ for (1 .. 600)
 }
 ($code, $out, $err) = finish($worker);
 kill 'CONT', $server->{pid};
-is($code, 1, '.. its server stops: the worker leaves all the same');
+is($code, 1, '.. the server hangs, but the worker still exits');
 sql("KILL QUERY $_") for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
@@ -666,22 +666,22 @@ for my $form (qw(row_lock lease))
 	$session->do('START TRANSACTION');
 	$session->do("SELECT id FROM jobs WHERE payload = 'b' FOR UPDATE");
 	work();
-	is(sql('SELECT COUNT(*) FROM jobs'), 2, 'while any row of the group is locked elsewhere none is taken, nor waited for');
+	is(sql('SELECT COUNT(*) FROM jobs'), 2, 'a claim skips the group if another session has locked one of its rows');
 	sql('DELETE FROM ruststream_counter');
 	my $waiting = start_worker();
-	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1), '.. and who looks again and again');
-	is(sql('SELECT state FROM ruststream_status'), 'running', '.. is not broken');
+	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1), '.. a worker retries many times');
+	is(sql('SELECT state FROM ruststream_status'), 'running', '.. without becoming broken');
 	$session->do('COMMIT');
-	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. and goes on');
-	unlike((stop_worker($waiting))[2], qr/being claimed/, '.. without a word');
+	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. continues after the commit');
+	unlike((stop_worker($waiting))[2], qr/being claimed/, '.. and prints no error');
 	work();
-	is(sql('SELECT COUNT(*) FROM jobs'), 0, '.. and then they are');
+	is(sql('SELECT COUNT(*) FROM jobs'), 0, '.. and no row remains');
 }
 new_queue('lease', qw(--group group_name --fifo));
 sql("INSERT INTO jobs (payload, locked_until) VALUES ('a', NULL), ('b', UTC_TIMESTAMP() + INTERVAL 1 HOUR)");
 subscribe($EFFECT);
 work();
-is(left(), '20', 'nor while any of them holds a live lease');
+is(left(), '20', 'a claim skips the group if one of its rows has a live lease');
 
 my $SAME_KEY = '(SELECT account FROM key_of WHERE id = a.id) = (SELECT account FROM key_of WHERE id = b.id)';
 for my $form (sort keys %FORM)
@@ -699,7 +699,7 @@ for my $form (sort keys %FORM)
 				  # After ten consecutive deadlocks a row is delayed.  Meanwhile the next rows of its key are delivered.
 				  . ' AND NOT EXISTS (SELECT 1 FROM ruststream_failure AS f WHERE f.id = a.id)'), 0, '.. in order');
 		is(sql('SELECT COUNT(*), COUNT(DISTINCT id) FROM effect'), '60 60', '.. each of them once');
-		cmp_ok(sql($OVERLAP), '>', 0, '.. and different keys side by side');
+		cmp_ok(sql($OVERLAP), '>', 0, '.. and different keys in parallel');
 	}
 }
 
@@ -718,7 +718,7 @@ for my $form (sort keys %FORM)
 	ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID <> CONNECTION_ID() AND INFO LIKE '%IS_FREE_LOCK%'", 1),
 		"$form: while candidates are read");
 	$holder->do("SELECT RELEASE_LOCK('app.app.jobs:key:a')");
-	ok(wait_for('SELECT COUNT(*) FROM effect', 2), '.. their key is let go');
+	ok(wait_for('SELECT COUNT(*) FROM effect', 2), '.. their key is released');
 	is(sql('SELECT id FROM effect ORDER BY number LIMIT 1'), 1, '.. and its first row goes first');
 	stop_worker($worker);
 	$_->close for $holder, $other;
@@ -759,10 +759,10 @@ for my $form (qw(row_lock lease))
 	$other->do('START TRANSACTION');
 	$other->do('SELECT id FROM jobs WHERE id IN (1, 42) FOR UPDATE');
 	is((work())[0], 0, "$form: the first rows are locked elsewhere");
-	is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. behind one no other of its key is taken, but others are');
+	is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. which blocks only the later rows of their keys');
 	$other->do('COMMIT');
 	work();
-	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'), '1 42', '.. until they are let go');
+	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'), '1 42', '.. until they are released');
 	$other->close;
 }
 # The same for an advisory key, in the advisory lock form.
@@ -772,7 +772,7 @@ sql("INSERT INTO jobs (id, account, payload) SELECT seq, 'a', IF(seq = 1, 'taken
 subscribe($EFFECT);
 $session->do("SELECT GET_LOCK('app.taken', 0)");
 is((work())[0], 0, 'advisory_lock: the key of the first row is held elsewhere');
-is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. behind it no other of its partition key is taken, but others are');
+is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. which blocks only the later rows of its partition key');
 $session->do("SELECT RELEASE_LOCK('app.taken')");
 work();
 is(sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'), '1 41', '.. until it is free');
@@ -781,8 +781,8 @@ new_queue('row_lock', qw(--partition-key account));
 sql("INSERT INTO jobs (account, payload) VALUES ('a', 'x'), (NULL, 'y')");
 subscribe("$EFFECT; SELECT IF(:attempt = 1, RELEASE_ALL_LOCKS(), 0)", '--retry-delay', '10ms');
 work();
-is(sql('SELECT GROUP_CONCAT(CONCAT(id, attempt) ORDER BY id) FROM effect'), '12,22', 'a handler that lets its partition key go has failed');
-is(sql('SELECT COUNT(*) FROM ruststream_failure WHERE message LIKE "%released the lock of its partition key"'), 2, '.. and is told why');
+is(sql('SELECT GROUP_CONCAT(CONCAT(id, attempt) ORDER BY id) FROM effect'), '12,22', 'a handler fails if it releases its partition key');
+is(sql('SELECT COUNT(*) FROM ruststream_failure WHERE message LIKE "%released the lock of its partition key"'), 2, '.. and the reason is recorded');
 
 # -------------------------------------------------------------- advisory keys
 
@@ -792,7 +792,7 @@ my $long = 'k' x 80;
 sql("INSERT INTO jobs (payload) VALUES ('one'), ('two'), ('$long')");
 $session->do("SELECT GET_LOCK('app.one', 0), GET_LOCK(SHA2('app.$long', 256), 0)");
 work();
-is(sql('SELECT id FROM jobs'), "1\n3", 'keys that somebody else holds are not taken, a long one by its hash');
+is(sql('SELECT id FROM jobs'), "1\n3", 'a claim skips keys that another session holds, including hashed long ones');
 $session->do("SELECT RELEASE_ALL_LOCKS()");
 work();
 is(left(), '03', '.. until they are free');
@@ -803,8 +803,8 @@ sql("DELETE FROM effect; ALTER TABLE jobs MODIFY payload LONGTEXT CHARACTER SET 
 my $name = $server->is_mariadb ? "CONCAT(CONVERT('app.' USING utf8mb4), '$smile')" : "SHA2('app.$smile', 256)";
 $session->do("SELECT GET_LOCK($name, 0)");
 work();
-is(left(), '12', 'keys in any characters');
-is(sql("SELECT payload = '$smile' FROM jobs"), 1, '.. under the name that the server takes');
+is(left(), '12', 'keys may contain any characters');
+is(sql("SELECT payload = '$smile' FROM jobs"), 1, '.. and their locks get names that the server accepts');
 $session->do("SELECT RELEASE_ALL_LOCKS()");
 work();
 is(left(), '03', '.. each once');
@@ -815,12 +815,12 @@ sql('CREATE DATABASE Shop; CREATE TABLE Shop.jobs (id INT NOT NULL PRIMARY KEY);
 must('install', $shop);
 must('describe', $shop, 'jobs', qw(--id id --lock-key), "$long_key-{id}", qw(--delete-finished --create-index));
 must('subscribe', $shop, 's', 'jobs', '--handler', 'DO 1');
-is($session->do("SELECT GET_LOCK(SHA2('shop.$long_key-1', 256), 0)"), 1, 'somebody has a key of another database');
+is($session->do("SELECT GET_LOCK(SHA2('shop.$long_key-1', 256), 0)"), 1, 'a session locks a key with the database name in lower case');
 must('work', $shop, '--drain');
-is(sql('SELECT COUNT(*) FROM Shop.jobs'), 1, '.. whose name is in lower case in it');
+is(sql('SELECT COUNT(*) FROM Shop.jobs'), 1, '.. which blocks the row');
 $session->do('SELECT RELEASE_ALL_LOCKS()');
 must('work', $shop, '--drain');
-is(sql('SELECT COUNT(*) FROM Shop.jobs'), 0, '.. and it is served when that is free');
+is(sql('SELECT COUNT(*) FROM Shop.jobs'), 0, '.. until the key is released');
 sql('DROP DATABASE Shop');
 
 new_queue('advisory_lock', qw(--lock-key), '{payload}');
@@ -829,7 +829,7 @@ subscribe("$EFFECT; DO RELEASE_LOCK('app.mine')", '--retry-delay', '1h');
 $worker = start_worker();
 wait_for('SELECT COUNT(*) FROM ruststream_failure', 1);
 ($code, $out, $err) = stop_worker($worker);
-like($err, qr/the lock on key "mine" was lost/, 'a handler that lets its key go has lost it');
+like($err, qr/the lock on key "mine" was lost/, 'a handler that releases its key loses its row');
 is(left(), '10', '.. and its writes');
 
 # A settlement counts the rows that it finds, even if it writes the values that they already have.
@@ -839,7 +839,7 @@ sql("INSERT INTO jobs (payload) VALUES ('a')");
 subscribe("UPDATE jobs SET retry_after = '2098-01-01' WHERE id = :id; SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 60", '--transactional', 'off');
 work();
 is(sql('SELECT attempt, retry_after FROM jobs'), '2 2099-01-01 00:00:00.000000', 'a settlement that finds its row, and need not change it');
-is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. is no failure');
+is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. does not fail');
 
 # ------------------------------------------------------ a description that changes
 
@@ -854,13 +854,13 @@ for my $case ([qw(advisory_lock row_lock)], [qw(advisory_lock lease)], [qw(lease
 	$session->do("DO GET_LOCK('gate', 0)");
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	my @both = start_worker();
-	ok(wait_for($waiting, 1), "from $before to $after: a handler is at work");
+	ok(wait_for($waiting, 1), "from $before to $after: a handler is running");
 	must('describe', $url, 'jobs', qw(--id id --payload payload --attempt attempt --delete-finished), @{ $FORM{$after} });
 	push @both, start_worker();
 	ok(wait_for($waiting, 2), '.. and another one with the same row');
 	$session->do("DO RELEASE_LOCK('gate')");
-	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. which ends');
-	is((stop_worker($_))[0], 0, '.. and the worker in order') for @both;
+	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. the row is finished');
+	is((stop_worker($_))[0], 0, '.. the worker exits cleanly') for @both;
 	is(sql('SELECT COUNT(*) FROM effect'), 1, '.. with one effect');
 }
 
@@ -902,7 +902,7 @@ for my $case (
 	sql("INSERT INTO odd VALUES ($ids[0], 'bad', NULL), ($ids[1], 'bad', NULL), ($ids[2], 'good', NULL)");
 	($code, $out, $err) = work('--trace');
 	is(sql('SELECT CONCAT((SELECT COUNT(*) FROM odd), (SELECT COUNT(*) FROM effect), (SELECT COUNT(*) FROM ruststream_failure))'), '034',
-		"ids of type $type, some of them left alone for a while") or diag($err);
+		"ids of type $type work, also for rows that are skipped after a failure") or diag($err);
 }
 
 $session->close;

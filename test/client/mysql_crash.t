@@ -10,7 +10,7 @@ use Time::HiRes qw(sleep time);
 
 my $missing = MysqlServer::missing();
 plan skip_all => $missing if $missing;
-plan skip_all => 'this build does not serve MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
+plan skip_all => 'this build does not support MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
 
 my $server = MysqlServer->new;
 my $url = $server->url;
@@ -72,7 +72,7 @@ for my $form (sort keys %POINTS)
 		my ($code) = finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $url, '--drain'));
 		is($code, -9, "$form: killed $point");
 		wait_for($ALONE, 1);
-		is(sql($LEFT), $COMMITTED{$point} ? '01' : '10', '.. the row and the effect are one');
+		is(sql($LEFT), $COMMITTED{$point} ? '01' : '10', '.. either the row or its effect exists');
 		is(sql('SELECT COALESCE(attempt, 1) FROM jobs'), $COMMITTED{$point} ? '' : $form eq 'row_lock' || $UNCOUNTED{$point} ? 1 : 2,
 			'.. the attempt');
 		for (1 .. 200)
@@ -113,12 +113,12 @@ for my $form (sort keys %POINTS)
 			$rows += 300;
 			($code) = finish(start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url, '--drain'));
 		}
-		is($code, -9, "$form, beside others: killed $point");
+		is($code, -9, "$form, with other workers: killed $point");
 	}
 	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), "$form: several processes empty a queue, though others are killed");
 	is(sql('SELECT COUNT(*), COUNT(DISTINCT id) FROM effect'), "$rows $rows", '.. and each row has its effect once');
 	kill 'TERM', map { $_->{pid} } @workers;
-	is((finish($_))[0], 0, '.. and ends in order') for @workers;
+	is((finish($_))[0], 0, '.. and exits cleanly') for @workers;
 }
 $server->stop;
 

@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep);
 
 my $missing = MysqlServer::missing();
 plan skip_all => $missing if $missing;
-plan skip_all => 'this build does not serve MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
+plan skip_all => 'this build does not support MySQL' unless `@{[program()]} --version` =~ /\bmysql\b/;
 
 my ($server, $url, $code, $out, $err);
 my %pretending;
@@ -119,7 +119,7 @@ for my $collation (@collations)
 new_queue('lease');
 sql('ALTER TABLE jobs ALTER INDEX group_name ' . ($server->is_mariadb ? 'IGNORED' : 'INVISIBLE'));
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
-ok($code == 4 && $err =~ /ADD INDEX/, 'an index that the server is told not to use is none') or diag($err);
+ok($code == 4 && $err =~ /ADD INDEX/, 'an invisible index does not count') or diag($err);
 
 # ---------------------------------------------------------- transient failures
 
@@ -131,7 +131,7 @@ my $session = $server->session;
 $session->do('START TRANSACTION');
 $session->do('SELECT id FROM other FOR UPDATE');
 ($code, $out, $err) = run('work', $url, '--drain');
-is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"), "10\n10 1\n2", 'a lock that is not waited for is transient, ten times in a row at most') or diag($err);
+is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"), "10\n10 1\n2", 'a NOWAIT error is transient, until the tenth consecutive one') or diag($err);
 $session->do('ROLLBACK');
 
 # At repeatable read InnoDB updates the newest version of a row.  With innodb_snapshot_isolation it raises an error if that
@@ -165,8 +165,8 @@ SKIP:
 	sql('SET GLOBAL innodb_snapshot_isolation = OFF');
 }
 change_meanwhile('lease', '--lease', '1s');
-is(sql("$LEFT; SELECT n FROM other"), "01\n11", 'otherwise a lease that is extended meanwhile is settled') or diag($err);
-is(sql('SELECT transient, failed, lease_lost FROM ruststream_counter'), '0 0 0', '.. at once');
+is(sql("$LEFT; SELECT n FROM other"), "01\n11", 'without snapshot isolation, a row with an extended lease is settled') or diag($err);
+is(sql('SELECT transient, failed, lease_lost FROM ruststream_counter'), '0 0 0', '.. at the first try');
 $session->close;
 $server->stop;
 
@@ -175,7 +175,7 @@ $server->stop;
 $server = MysqlServer->new(log_bin => undef, binlog_format => 'STATEMENT', server_id => 1);
 $url = $server->url;
 ($code, $out, $err) = run('install', $url);
-ok($code == 1 && $err =~ /binlog_format STATEMENT.*Set it to ROW or MIXED/, 'a server that logs statements') or diag($err);
+ok($code == 1 && $err =~ /binlog_format STATEMENT.*Set it to ROW or MIXED/, 'binlog_format STATEMENT is refused') or diag($err);
 $server->stop;
 
 # Return the socket of a simulated server that sends only this version.
@@ -236,7 +236,7 @@ SKIP:
 	is((run('install', $socket))[0], 0, 'an account with a password, by socket');
 	# Clear the server's cache of authenticated accounts, so that each login is a full one.
 	for my $case (["$socket&tls=on", 'by socket, encrypted'], [$tcp, 'by TCP'], ["$tcp?tls=on", 'by TCP, encrypted'],
-		["$tcp?tls=verify&tls_ca=$certificate", '.. by a certificate that is known'])
+		["$tcp?tls=verify&tls_ca=$certificate", '.. with a verified certificate'])
 	{
 		sql('FLUSH PRIVILEGES');
 		($code, $out, $err) = run('status', $case->[0]);
@@ -246,14 +246,14 @@ SKIP:
 	ok($code == 5 && $err =~ /Access denied/ && $err !~ /s3cret/, 'a wrong password');
 	# For 127.0.0.1, libmariadb 3.4 accepts certificates that it cannot verify.
 	($code, $out, $err) = run('status', "mysql://bare\@127.0.0.2:$server->{port}/app?tls=verify");
-	ok($code == 5 && $err =~ /certificate/, 'a certificate that nobody has signed') or diag($err);
+	ok($code == 5 && $err =~ /certificate/, 'an untrusted certificate is refused') or diag($err);
 	($code, $out, $err) = run('status', "$tcp?tls=verify&tls_ca=$certificate" =~ s/127\.0\.0\.1/127.0.0.2/r);
-	ok($code == 5 && $err =~ /TLS\/SSL error/, 'one of another name') or diag($err);
+	ok($code == 5 && $err =~ /TLS\/SSL error/, 'a certificate for another host is refused') or diag($err);
 	# The privileges that docs/client-mysql.md lists for the installation and for workers.
 	sql("CREATE USER installs, works; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON other.* TO installs;"
 		  . 'GRANT SELECT, INSERT, UPDATE, DELETE ON app.* TO works', '') if sql('CREATE DATABASE other', '') eq '';
 	($code, $out, $err) = run('install', 'mysql://installs@/other?socket=' . $server->socket);
-	is($code, 0, 'an account that may install') or diag($err);
+	is($code, 0, 'the documented privileges suffice to install') or diag($err);
 	$url = $server->url;
 	new_queue('lease');
 	sql("CREATE PROCEDURE handle (IN id BIGINT, IN payload LONGTEXT) BEGIN INSERT INTO effect (id, payload) VALUES (id, payload); DO SLEEP(IF(payload = 'slow', 30, 0)); END//"
@@ -261,8 +261,8 @@ SKIP:
 	must('subscribe', $url, 's', 'jobs', '--handler', 'handle', '--timeout', '500ms', '--retry-delay', '1h');
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'slow'), ('s', 'quick')");
 	($code, $out, $err) = run('work', 'mysql://works@/app?socket=' . $server->socket, '--drain');
-	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'one that may work') or diag($err);
-	like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. and end what takes too long');
+	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'the documented privileges suffice for a worker') or diag($err);
+	like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. and to cancel a handler');
 	$server->stop;
 }
 

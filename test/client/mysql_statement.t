@@ -8,7 +8,7 @@ use ClientTest qw(program);
 use MysqlServer;
 
 my $test = dirname(program()) . '/../mysql_statement_test';
-my $missing = MysqlServer::missing() || (-x $test ? '' : 'this build does not serve MySQL');
+my $missing = MysqlServer::missing() || (-x $test ? '' : 'this build does not support MySQL');
 if ($missing)
 {
 	print "1..0 # SKIP $missing\n";

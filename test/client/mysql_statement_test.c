@@ -176,7 +176,7 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 	if (prepared == NULL || mysql_stmt_prepare(prepared, explain, strlen(explain)) != 0)
 		complain(text, prepared != NULL ? mysql_stmt_error(prepared) : "out of memory");
 	else if (mysql_stmt_param_count(prepared) != (unsigned) rendered->parameter_count)
-		complain(text, "another number of parameters");
+		complain(text, "wrong number of parameters");
 	else
 	{
 		for (int i = 0; i < rendered->parameter_count; i++)
@@ -230,7 +230,7 @@ check_table(const rs_table *table)
 			id = 1000;
 			check_statement(text, (rs_operation) operation, &rendered);
 			if (reads_something)
-				complain(text, "reads a queue for a row that has gone");
+				complain(text, "reads the queue for a deleted row");
 		}
 	}
 }
@@ -299,7 +299,7 @@ main(int argc, char **argv)
 	}
 	printf("# %d statements of %d tables\n", statements, tables);
 	(void) ok(wrong == 0 && tables > 90 && plans > 1000,
-			  "every statement is taken, and none sorts or scans a queue");
+			  "every statement is accepted, and none sorts or scans a queue");
 	mysql_close(db);
 	return done_testing();
 }

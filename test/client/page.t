@@ -7,7 +7,7 @@ use Browser;
 use ServeTest;
 use Test::More;
 
-# Run as script or as markup, it would say so.
+# If the page treats this text as markup, it sets window.caught.
 my $evil = q{<img src=x onerror="window.caught = 1"><script>window.caught = 1</script>};
 my $workers = has_extension() ? 1 : 0;
 
@@ -36,15 +36,15 @@ my $browser = Browser->new;
 
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
-like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/ready\s+[\d,]+\+/, '.. and stops counting at some of a million tasks');
+like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);
 my @grounds = map { $browser->color($_); $browser->value('getComputedStyle(document.body).backgroundColor') } qw(light dark);
-isnt($grounds[0], $grounds[1], 'it is light or dark');
+isnt($grounds[0], $grounds[1], 'it has a light and a dark theme');
 
 $browser->click('a[href="#events"]');
-ok($browser->wait_for(q{document.querySelector('input[name=id]')}), 'a million tasks have a page');
+ok($browser->wait_for(q{document.querySelector('input[name=id]')}), 'the page of a queue with a million tasks loads');
 $browser->type('input[name=id]', "1000000\n");
 ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}), '.. which explains the last one');
 $browser->click('nav a');
@@ -62,13 +62,13 @@ unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
 like($text, qr/max_attempts\s*1/, '.. and its settings');
 ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}), 'markup in a task does nothing');
-is($browser->value(q{performance.getEntriesByType('resource').filter(one => !one.name.startsWith(location.origin)).length}), 0, 'no other host is asked');
+is($browser->value(q{performance.getEntriesByType('resource').filter(one => !one.name.startsWith(location.origin)).length}), 0, 'the page loads nothing from other hosts');
 
 # An opened payload stays open while the page updates itself.
 $browser->click('summary');
 app(q{SELECT ruststream.publish('mails', '{}', delay => '1 h')});
 ok($browser->wait_for(q{/waiting\s*1/.test(document.querySelector('.figures').innerText)}), 'the page updates itself');
-ok($browser->value(q{document.querySelector('details').open}), '.. and leaves open what is open');
+ok($browser->value(q{document.querySelector('details').open}), '.. and keeps expanded payloads open');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
 $browser->resize(1200, 900);
@@ -82,7 +82,7 @@ $browser->type('input[name=id]', "4\n");
 ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');
 $browser->click(button('retry', 4));
 becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
-ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer').innerText)}), '.. and the answer follows');
+ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer').innerText)}), '.. and the explanation is updated');
 
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');

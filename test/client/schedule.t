@@ -119,7 +119,7 @@ sub coalescing
 	for my $key (qw(x y))
 	{
 		my @runs = map { /^$key(\d+)/ } $engine->effects;
-		ok($runs[-1] == 399 && !grep({ $runs[$_] <= $runs[$_ - 1] } 1 .. $#runs), '.. with ever newer rows of a key, up to the last') or diag("@runs");
+		ok($runs[-1] == 399 && !grep({ $runs[$_] <= $runs[$_ - 1] } 1 .. $#runs), '.. each run of a key gets a newer row, ending with the last') or diag("@runs");
 	}
 	kill 'TERM', map { $_->{pid} } @workers;
 	finish($_) for @workers;

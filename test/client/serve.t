@@ -1,4 +1,4 @@
-# "ruststream serve" without a browser: what it answers, and whom it refuses.
+# "ruststream serve" without a browser: its responses and its access control.
 use strict;
 use warnings;
 use FindBin;
@@ -25,7 +25,7 @@ SQL
 	q{SELECT ruststream.publish('jobs', jsonb_build_object('fails', n)) FROM generate_series(1, 2) AS n});
 app(q{CALL ruststream.drain('jobs')}, q{SELECT ruststream.publish('jobs', '{}', delay => '1 h')}, q{SELECT ruststream.publish('jobs', '{}')});
 
-# The status of an answer, what it says, and its headers.
+# Send a request.  Return the status, body and headers of the response.
 sub ask
 {
 	my ($method, $place, %headers) = @_;
@@ -50,29 +50,29 @@ like($place, qr{^http://127\.0\.0\.1:\d+/$}, 'it listens on this machine, and sa
 
 my ($code, $page, $headers) = ask('GET', $place);
 ok($code == 200 && $page =~ /<script src="page.js"/, 'there is a page');
-like($headers->{'content-security-policy'}, qr/^default-src 'none'; script-src 'self'; .*frame-ancestors 'none'$/, '.. which runs no other script, and is in no frame');
+like($headers->{'content-security-policy'}, qr/^default-src 'none'; script-src 'self'; .*frame-ancestors 'none'$/, '.. whose policy forbids foreign scripts and frames');
 is(status('GET', $place . $_), 200, ".. with $_") for qw(page.js page.css page.svg);
-is(status('GET', "${place}page.c"), 404, 'nothing else is there');
+is(status('GET', "${place}page.c"), 404, 'other paths are not found');
 
 my (undef, $overview) = ask('GET', "${place}api/overview");
 my ($jobs) = grep { $_->{subscription} eq 'jobs' } @{ $overview->{subscriptions} };
 is_deeply([ @$jobs{qw(queue state ready waiting dead delivered failed)} ],
 	[ 'app.jobs', 'no workers: drained by CALL only', 1, 1, 2, 5, 2 ], 'the overview has figures');
 is(scalar @{ $jobs->{delivered_by_minute} }, 60, '.. and the last hour');
-ok(!$overview->{allows_actions}, '.. and says that nothing can be done');
+ok(!$overview->{allows_actions}, '.. and says that actions are disabled');
 
 my (undef, $one) = ask('GET', "${place}api/subscription?name=jobs");
 is_deeply([ @{ $one->{settings} }{qw(max_attempts dead_letter retry_delay)} ], [ 1, 'app.dead_jobs', 1 ], 'a subscription has settings');
-is_deeply([ map { [ @$_{qw(count message hint)} ] } @{ $one->{failures} } ], [ [ 2, 'customer 2 <b>has no address</b>', 'Ask for it.' ] ], '.. and failures, which are one error');
-is((ask('GET', "${place}api/subscription?name=none"))[1]{error}, 'subscription "none" does not exist', 'there is no other one');
-is((ask('GET', "${place}api/subscription?name='"))[1]{error}, q{subscription "'" does not exist}, '.. and a name is no SQL');
+is_deeply([ map { [ @$_{qw(count message hint)} ] } @{ $one->{failures} } ], [ [ 2, 'customer 2 <b>has no address</b>', 'Ask for it.' ] ], '.. and failures, grouped by error');
+is((ask('GET', "${place}api/subscription?name=none"))[1]{error}, 'subscription "none" does not exist', 'an unknown subscription is an error');
+is((ask('GET', "${place}api/subscription?name='"))[1]{error}, q{subscription "'" does not exist}, '.. and a name cannot inject SQL');
 
 my (undef, $metrics, $type) = ask('GET', "${place}metrics");
 like($type->{'content-type'}, qr{^application/openmetrics-text; version=1\.0\.0}, 'metrics are in the OpenMetrics format');
 like($metrics, qr/^# TYPE ruststream_tasks gauge\n(?:.*\n)*ruststream_tasks\{subscription="jobs",queue="app.jobs",state="waiting"\} 1\n/m, '.. with gauges');
 like($metrics, qr/^ruststream_failures_total\{subscription="jobs",queue="app.jobs"\} 2\n/m, '.. and counters');
 like($metrics, qr/\{subscription="say \\"\\\\hi\\"\\n",/, '.. and quoted names');
-like($metrics, qr/\n# EOF\n\z/, '.. to the end');
+like($metrics, qr/\n# EOF\n\z/, '.. and the end marker');
 is(scalar(() = $metrics =~ /^ruststream_(?:waiting|running)_seconds\{subscription="jobs",.*quantile=/mg), has_extension() ? 6 : 0, '.. with percentiles from the extension');
 open(my $parser, '|-', '/usr/bin/python3', '-c',
 	'import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))') or die "python3: $!\n";
@@ -91,23 +91,23 @@ is(status('GET', "${place}api/overview"), 200, 'a lost connection is replaced');
 # -------------------------------------------------------------- refusals
 
 my %page = ('X-Ruststream' => 'page');
-is(status('GET', "${place}api/overview", Host => $_), 200, "asked as $_") for 'localhost', 'LOCALHOST:80', '127.0.0.1:1', '[::1]:80';
-is(status('GET', "${place}api/overview", Host => $_), 403, "refused as $_") for 'evil.example', '127.0.0.1.evil.example', 'localhost.evil.example', '[::2]', '10.0.0.1';
+is(status('GET', "${place}api/overview", Host => $_), 200, "accepted with Host $_") for 'localhost', 'LOCALHOST:80', '127.0.0.1:1', '[::1]:80';
+is(status('GET', "${place}api/overview", Host => $_), 403, "refused with Host $_") for 'evil.example', '127.0.0.1.evil.example', 'localhost.evil.example', '[::2]', '10.0.0.1';
 is(status('GET', "${place}api/pause?name=jobs", %page), 404, 'a GET does nothing');
-is(status('POST', "${place}api/pause?name=jobs", %page), 403, 'without --allow-actions, nothing can be done');
+is(status('POST', "${place}api/pause?name=jobs", %page), 403, 'actions need --allow-actions');
 is(status('DELETE', "${place}api/pause?name=jobs", %page), 405, 'other methods are refused');
-is(is_paused(), 'f', '.. and nothing was');
+is(is_paused(), 'f', '.. and the subscription was not paused');
 is(stop($child), 0, 'SIGTERM ends it');
 
 ($child, $place) = serve({}, 'app', '--allow-actions');
 is(status('POST', "${place}api/pause?name=jobs"), 403, 'another site cannot act, because it cannot send our header');
-is(status('POST', "${place}api/pause?name=jobs", %page, Host => 'evil.example'), 403, '.. even if its name leads here');
-is(is_paused(), 'f', '.. and it has not');
-is(status('POST', "${place}api/pause?name=jobs", %page), 200, 'the page can');
-is(is_paused(), 't', '.. and has');
-is(status('POST', "${place}api/resume?name=jobs", %page), 200, '.. and resumes it');
-is(is_paused(), 'f', '.. again');
-is(status('POST', "${place}api/pause?name=none", %page), 409, 'an error is told');
+is(status('POST', "${place}api/pause?name=jobs", %page, Host => 'evil.example'), 403, '.. even if its name resolves to this machine');
+is(is_paused(), 'f', '.. and the subscription was not paused');
+is(status('POST', "${place}api/pause?name=jobs", %page), 200, 'the page can pause a subscription');
+is(is_paused(), 't', '.. which is then paused');
+is(status('POST', "${place}api/resume?name=jobs", %page), 200, 'the page can resume it');
+is(is_paused(), 'f', '.. and it is no longer paused');
+is(status('POST', "${place}api/pause?name=none", %page), 409, 'a failed action returns 409');
 stop($child);
 
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
@@ -131,14 +131,14 @@ ok($result == 2 && $error =~ /at least 16 characters/, '.. that cannot be guesse
 my $token = 'a-token-of-many-characters';
 ($child, $place) = serve({ RUSTSTREAM_TOKEN => $token }, 'app', '--address', '0.0.0.0');
 $place =~ s/0\.0\.0\.0/127.0.0.1/;
-is(status('GET', "$place$_"), 401, "no /$_ without it") for '', 'api/overview', 'metrics';
+is(status('GET', "$place$_"), 401, "/$_ is refused without the token") for '', 'api/overview', 'metrics';
 $place =~ s{//}{//anyone:${token}x@};
 is(status('GET', "${place}api/overview"), 401, '.. or with a wrong one');
 $place =~ s{x@}{@};
-is(status('GET', "${place}api/overview", Host => 'queues.example'), 200, 'it opens the page, by any name');
+is(status('GET', "${place}api/overview", Host => 'queues.example'), 200, 'the right token works with any Host');
 stop($child);
 
 ($result, undef, $error) = run('serve', server->url('template1'), '--port', '0');
-ok($result == 5 && $error =~ /Install ruststream/, 'a database without ruststream is told at once');
+ok($result == 5 && $error =~ /Install ruststream/, 'a database without ruststream is reported at startup');
 
 done_testing();

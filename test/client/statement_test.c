@@ -108,7 +108,7 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 		return;
 	}
 	if (sqlite3_bind_parameter_count(statement) != rendered->parameter_count)
-		complain(text, "another number of parameters");
+		complain(text, "wrong number of parameters");
 	(void) sqlite3_finalize(statement);
 	/* Counting dead letters reads them in any order up to a limit. */
 	if (operation != RS_OP_DEPTH_DEAD_GROUP && operation != RS_OP_DEPTH_DEAD_TABLE)
@@ -199,17 +199,17 @@ test_takes(void)
 		"INSERT INTO lines (id, partition, priority, retry_after) VALUES (1, 'k', NULL, '2030'),"
 		" (2, 'other', NULL, NULL), (3, 'k', 2, '2025'), (4, 'k', 2, NULL), (5, 'k', 1, '2025'),"
 		" (6, NULL, 9, NULL), (7, NULL, 9, NULL)");
-	ok(takes(&table, 1) && !takes(&table, 3) && !takes(&table, 5), "a take of the first id only");
-	ok(takes(&table, 7), "of a row without a partition key any may be taken");
+	ok(takes(&table, 1) && !takes(&table, 3) && !takes(&table, 5), "only the first id is taken");
+	ok(takes(&table, 7), "any row without a partition key may be taken");
 	table.column[RS_ROLE_RETRY_AFTER] = "retry_after";
 	ok(takes(&table, 4) && !takes(&table, 3) && !takes(&table, 1) && !takes(&table, 5),
-	   "with delays of the first one without");
+	   "with retry_after, only the first undelayed row is taken");
 	table.column[RS_ROLE_PRIORITY] = "priority";
 	ok(takes(&table, 5) && !takes(&table, 4) && !takes(&table, 3) && !takes(&table, 1),
-	   "with priorities of the lowest that is due");
+	   "with priorities, only the due row with the lowest value is taken");
 	run("UPDATE lines SET priority = NULL, retry_after = '2025' WHERE id = 1");
 	table.column[RS_ROLE_ATTEMPT] = "attempt";
-	ok(takes(&table, 1) && !takes(&table, 5), "or of the row that has come due");
+	ok(takes(&table, 1) && !takes(&table, 5), "a row that has become due goes first");
 }
 
 int

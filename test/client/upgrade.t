@@ -1,5 +1,5 @@
-# Upgrades of the client's tables.  With the tables of an earlier version only install works.  It upgrades them and keeps
-# their rows.  schema_1/ contains the released schema of version 1.
+# Upgrades of the client's tables.  If the tables have an earlier version, all commands except install fail.
+# install upgrades the tables and keeps their rows.  schema_1/ contains the released schema of version 1.
 use strict;
 use warnings;
 use FindBin;
@@ -104,7 +104,7 @@ sub is_upgraded
 {
 	my ($fresh, $rows, $what) = @_;
 	is(version(), $VERSION, "$what: the version is the new one");
-	is(catalog(), $fresh, '.. and all is as in a fresh database');
+	is(catalog(), $fresh, '.. and the schema equals that of a new database');
 	is(rows(), $rows, '.. and nothing is lost') if defined $rows;
 	return;
 }
@@ -116,44 +116,44 @@ sub upgrades
 	of_version_1();
 	my $rows = rows();
 	my $old = catalog();
-	isnt($old, $fresh, 'version 1 is another one');
+	isnt($old, $fresh, 'the schema of version 1 differs from the current one');
 	for my $command (['work', '--drain'], ['status'], ['publish', 'jobs', 'd'], ['pause', 's'], ['subscribe', 't', 'jobs', '--exec', 'cat'])
 	{
 		my ($name, @rest) = @$command;
 		my ($code, undef, $err) = run($name, $engine->{url}, @rest);
-		is($code, 5, "$name does nothing with it");
+		is($code, 5, "$name refuses version 1");
 		like($err, qr/have version 1, but this program needs version $VERSION\n.*Run: ruststream install URL/, '.. and says what to do');
 	}
-	is(rows(), $rows, '.. nothing has happened');
-	is(catalog(), $old, '.. to the tables either');
+	is(rows(), $rows, '.. the rows are unchanged');
+	is(catalog(), $old, '.. and so is the schema');
 
 	# One process upgrades the tables.  On MySQL the others may fail with a message about this.
 	my @codes = sort { $a <=> $b } map { (finish($_))[0] } map { start({}, 'install', $engine->{url}) } 1 .. 3;
 	my $wrong = $engine->{driver} eq 'mysql' ? qr/^0( 0| 6){2}$/ : qr/^0 0 0$/;
-	like("@codes", $wrong, 'three installations at once');
+	like("@codes", $wrong, 'three installations in parallel');
 	is_upgraded($fresh, $rows, 'install');
 	my ($code, undef, $err) = install();
 	is($code, 0, 'install again') or diag($err);
-	is_upgraded($fresh, $rows, '.. changes nothing');
+	is_upgraded($fresh, $rows, 'after the second install');
 	return;
 }
 
 sub works
 {
 	my ($code, undef, $err) = run('work', $engine->{url}, '--drain');
-	is($code, 0, 'the worker works') or diag($err);
-	is(ask('SELECT id, payload FROM effect ORDER BY id') =~ tr/|/ /r, "1 a\n2 b", '.. and delivers what was waiting');
-	is(ask("SELECT acked, failed FROM ruststream_counter WHERE subscription = 's'") =~ tr/|/ /r, '9 3', '.. and counts on');
-	is(ask("SELECT state, last_error FROM ruststream_status ORDER BY subscription") =~ tr/|/ /r =~ s/ (NULL)?$//mr, "paused\nno worker so it was", '.. one is paused still');
+	is($code, 0, 'a worker runs after the upgrade') or diag($err);
+	is(ask('SELECT id, payload FROM effect ORDER BY id') =~ tr/|/ /r, "1 a\n2 b", '.. and delivers the existing rows');
+	is(ask("SELECT acked, failed FROM ruststream_counter WHERE subscription = 's'") =~ tr/|/ /r, '9 3', '.. and adds to the existing counters');
+	is(ask("SELECT state, last_error FROM ruststream_status ORDER BY subscription") =~ tr/|/ /r =~ s/ (NULL)?$//mr, "paused\nno worker so it was", '.. the paused subscription stays paused');
 	is(ask('SELECT COUNT(*) FROM mails'), 1, '.. and its row waits');
 	($code, undef, $err) = run('subscribe', $engine->{url}, 'p', 'mails', '--exec', 'cat >/dev/null', '--batch-size', 10);
-	is($code, 0, 'it may have batches now') or diag($err);
-	is(ask("SELECT batch_size FROM ruststream_subscription WHERE name = 'p'"), 10, '.. which is kept');
+	is($code, 0, 'subscribe accepts a batch size') or diag($err);
+	is(ask("SELECT batch_size FROM ruststream_subscription WHERE name = 'p'"), 10, '.. and stores it');
 	run('resume', $engine->{url}, 'p');
 	run('work', $engine->{url}, '--drain');
-	is(ask('SELECT COUNT(*) FROM mails'), 0, '.. and they are delivered');
-	ok(refused("UPDATE ruststream_subscription SET batch_size = 10 WHERE name = 's'"), 'SQL cannot have batches of a transactional one');
-	ok(refused("UPDATE ruststream_subscription SET batch_size = 0 WHERE name = 'p'"), '.. or of no rows');
+	is(ask('SELECT COUNT(*) FROM mails'), 0, '.. and the batch is delivered');
+	ok(refused("UPDATE ruststream_subscription SET batch_size = 10 WHERE name = 's'"), 'a constraint refuses transactional batches');
+	ok(refused("UPDATE ruststream_subscription SET batch_size = 0 WHERE name = 'p'"), '.. and a batch size of 0');
 	return;
 }
 
@@ -162,17 +162,17 @@ sub refuses_later
 	my ($fresh) = @_;
 	ask(sprintf $engine->{set_version}, 99);
 	my ($code, undef, $err) = install();
-	is($code, 5, 'a version of the future is refused');
+	is($code, 5, 'a later version is refused');
 	like($err, qr/have version 99, but this program needs version $VERSION\n.*Use a newer version of ruststream/, '.. with the reason');
-	is(version(), 99, '.. and stays');
-	is(catalog(), $fresh, '.. as it is');
+	is(version(), 99, '.. the version is unchanged');
+	is(catalog(), $fresh, '.. and so is the schema');
 	return;
 }
 
 # With transactional DDL: an upgrade that fails changes nothing.
 sub fails_as_a_whole
 {
-	my ($spoil, $mend, $reason) = @_;
+	my ($spoil, $fix, $reason) = @_;
 	my $fresh = catalog();
 	of_version_1();
 	my ($rows, $old) = (rows(), catalog());
@@ -183,10 +183,10 @@ sub fails_as_a_whole
 	like($err, $reason, '.. says why');
 	is(version(), 1, '.. leaves the version');
 	is(catalog(), $spoilt, '.. and the tables as they were');
-	ask(@$mend);
-	is(catalog(), $old, '.. mended');
-	is((install())[0], 0, '.. it goes well');
-	is_upgraded($fresh, $rows, '.. and then');
+	ask(@$fix);
+	is(catalog(), $old, '.. after the cause is removed');
+	is((install())[0], 0, '.. the upgrade succeeds');
+	is_upgraded($fresh, $rows, 'after a failed upgrade');
 	return;
 }
 
@@ -212,19 +212,19 @@ sub one_at_a_time
 	$reader->do('BEGIN');
 	$reader->do('SELECT COUNT(*) FROM ruststream_subscription');
 	my $first = start({}, 'install', $engine->{url});
-	ok(becomes("SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'Waiting for table metadata lock'", 1), 'an installation is at work');
+	ok(becomes("SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'Waiting for table metadata lock'", 1), 'an installation is running');
 	my ($code, undef, $err) = install();
 	is($code, 6, '.. another one does nothing');
 	like($err, qr/another installation is running/, '.. and says why');
 	$reader->do('COMMIT');
-	is((finish($first))[0], 0, '.. the first goes well');
+	is((finish($first))[0], 0, '.. the first one succeeds');
 	$reader->close;
-	is_upgraded($fresh, $rows, '.. in the end');
+	is_upgraded($fresh, $rows, 'after concurrent installations');
 	return;
 }
 
 # With implicit commits: the next installation skips the completed statements.
-sub broken_off
+sub interrupted
 {
 	my ($fresh) = @_;
 	my $step = text_of('../../src/client/upgrade_mysql_2.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr;
@@ -232,26 +232,26 @@ sub broken_off
 	of_version_1();
 	my $rows = rows();
 	ask($step);
-	is(version(), 1, 'an upgrade that was broken off is of version 1');
-	like((run('status', $engine->{url}))[2], qr/Run: ruststream install URL/, '.. and nothing works with it');
-	is((install())[0], 0, '.. but install');
-	is_upgraded($fresh, $rows, '.. which ends it');
+	is(version(), 1, 'an interrupted upgrade leaves version 1');
+	like((run('status', $engine->{url}))[2], qr/Run: ruststream install URL/, '.. which other commands refuse');
+	is((install())[0], 0, '.. but install completes it');
+	is_upgraded($fresh, $rows, 'after an interrupted upgrade to 2');
 
 	of_version_1();
 	ask(text_of('../../src/client/upgrade_mysql_2.sql') . text_of('../../src/client/upgrade_mysql_3.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);
 	is(version() . ' ' . (install())[0], '2 0', 'install completes an interrupted upgrade from version 2');
-	is_upgraded($fresh, $rows, '.. so');
+	is_upgraded($fresh, $rows, 'after an interrupted upgrade to 3');
 
 	$engine->{empty}->();
 	ask(text_of('schema_1/mysql.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);
-	is(version(), 'NULL', 'an installation of version 1 that was broken off has none');
-	is((install())[0], 0, '.. and install');
-	is_upgraded($fresh, undef, '.. ends it, too');
+	is(version(), 'NULL', 'an interrupted installation of version 1 leaves no version');
+	is((install())[0], 0, '.. and install completes it');
+	is_upgraded($fresh, undef, 'after an interrupted installation');
 	return;
 }
 
 # The privileges that docs/client-mysql.md lists.
-sub needs_rights
+sub needs_privileges
 {
 	my ($fresh) = @_;
 	of_version_1();
@@ -260,12 +260,12 @@ sub needs_rights
 	ask('CREATE USER installs', 'GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs');
 	my ($code, undef, $err) = run('install', $url);
 	isnt($code, 0, 'an account that may not alter tables');
-	like($err, qr/ALTER command denied/, '.. is told so');
+	like($err, qr/ALTER command denied/, '.. gets an error');
 	is(version() . catalog(), "1$old", '.. and nothing has changed');
 	ask('GRANT ALTER ON app.* TO installs');
 	($code, undef, $err) = run('install', $url);
-	is($code, 0, '.. one that may brings them up to date') or diag($err);
-	is_upgraded($fresh, undef, '.. so');
+	is($code, 0, '.. but can upgrade with the ALTER privilege') or diag($err);
+	is_upgraded($fresh, undef, 'with the documented privileges');
 	return;
 }
 
@@ -273,14 +273,14 @@ for my $each (\%sqlite, \%mysql)
 {
 	$engine = $each;
 	subtest $engine->{name} => sub {
-		plan skip_all => "this build does not serve $engine->{driver}" unless `@{[program()]} --version` =~ /\b$engine->{driver}\b/;
+		plan skip_all => "this build does not support $engine->{driver}" unless `@{[program()]} --version` =~ /\b$engine->{driver}\b/;
 		my $missing = $engine->{missing}->($engine);
 		plan skip_all => $missing if $missing;
 		$engine->{empty}->();
 		my ($code, undef, $err) = install();
 		is($code, 0, 'install') or diag($err);
 		my $fresh = catalog();
-		is(version(), $VERSION, 'a fresh database is of this version');
+		is(version(), $VERSION, 'a new database has the current version');
 		upgrades($fresh);
 		works();
 		fails_as_a_whole(["CREATE TRIGGER ruststream_spoil BEFORE UPDATE ON ruststream_version BEGIN SELECT RAISE(ABORT, 'not today'); END"],
@@ -288,8 +288,8 @@ for my $each (\%sqlite, \%mysql)
 		if ($engine->{driver} eq 'mysql')
 		{
 			one_at_a_time($fresh);
-			broken_off($fresh);
-			needs_rights($fresh);
+			interrupted($fresh);
+			needs_privileges($fresh);
 		}
 		$engine->{empty}->();
 		install();

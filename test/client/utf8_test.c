@@ -20,22 +20,22 @@ becomes(const char *given, const char *expected, const char *what)
 	ok(strcmp(text, expected) == 0, what);
 	ok(rs_is_utf8(text, strlen(text)), ".. and is UTF-8");
 	ok((strcmp(given, expected) == 0) == rs_is_utf8(given, strlen(given)),
-	   ".. which it was if it was left alone");
+	   ".. and was changed only if it was invalid");
 }
 
 int
 main(void)
 {
-	becomes("", "", "nothing");
+	becomes("", "", "an empty text");
 	becomes("caf\xC3\xA9 \xE2\x82\xAC \xF0\x9F\x98\x80",
-			"caf\xC3\xA9 \xE2\x82\xAC \xF0\x9F\x98\x80", "what is UTF-8 is left alone");
-	becomes("\xFF\xFE x", "?? x", "bytes of no character");
+			"caf\xC3\xA9 \xE2\x82\xAC \xF0\x9F\x98\x80", "valid UTF-8 is unchanged");
+	becomes("\xFF\xFE x", "?? x", "invalid bytes");
 	becomes("caf\xE9 noir", "caf? noir", "another encoding");
 	becomes("\xC0\x80\xED\xA0\x80\xF4\x90\x80\x80.", "?????????.",
 			"overlong, surrogate, beyond Unicode");
-	becomes("x\xC3", "x", "a character that is cut");
-	becomes("x\xE2\x82", "x", ".. later");
-	becomes("x\xF0\x9F\x98", "x", ".. later still");
-	becomes("\xA9\xA9", "??", "the end of one, twice");
+	becomes("x\xC3", "x", "a character that is truncated after one byte");
+	becomes("x\xE2\x82", "x", ".. after two bytes");
+	becomes("x\xF0\x9F\x98", "x", ".. after three bytes");
+	becomes("\xA9\xA9", "??", "stray continuation bytes");
 	return done_testing();
 }

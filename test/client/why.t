@@ -1,5 +1,5 @@
-# "ruststream why" on SQLite, and on MariaDB or MySQL.  For each cause, a worker does not start the task
-# before the remedy was executed as it is printed, and starts it afterwards.
+# "ruststream why" on SQLite, and on MariaDB or MySQL.  For each cause, the test checks that the task waits,
+# executes the remedy exactly as printed, and checks that the task starts.
 use strict;
 use warnings;
 use FindBin;
@@ -88,7 +88,8 @@ sub execute
 
 sub has_started { return ok(ClientTest::appears("$place/started-$_[0]") && unlink("$place/started-$_[0]"), "$engine: .. task $_[0] starts"); }
 
-# Options: blocks, if a drain would wait; session, which executes the remedy; subscription, if it has another name.
+# Check that a task waits until its remedy is executed.  Options: blocks skips the drain, which would hang;
+# session executes the remedy; subscription gives the name if it differs from the queue's.
 sub is_cured
 {
 	my ($name, $task, $like, %option) = @_;

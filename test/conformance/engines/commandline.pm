@@ -27,7 +27,7 @@ sub missing
 {
 	my ($self, $engine) = @_;
 	return "there is no $self->{program}" unless -x $self->{program};
-	return `$self->{program} --version` =~ /\b$engine\b/ ? '' : "this build does not serve $engine";
+	return `$self->{program} --version` =~ /\b$engine\b/ ? '' : "this build does not support $engine";
 }
 
 # Run a command.  Return its output, including standard error, and whether it succeeded.

@@ -110,7 +110,7 @@ sub available
 	my ($self) = @_;
 	$self->{server} = PostgresServer->new(preload => 1, conf => "ruststream.max_workers = 16\nruststream.crash_restart_delay = 50ms") or return 'there is no PostgreSQL server with the extension';
 	my ($text, $well) = $self->try('CREATE EXTENSION IF NOT EXISTS ruststream');
-	return $well ? '' : "the extension cannot be made: $text";
+	return $well ? '' : "the extension cannot be created: $text";
 }
 
 sub setup
@@ -203,7 +203,7 @@ SQL
 	return $well ? '' : $text;
 }
 
-# The table's trigger would take the change for a settlement.
+# Make the schedule due since a year.  Disable the table's trigger, which would treat this as a settlement.
 sub since
 {
 	my ($self, $year) = @_;

@@ -1,9 +1,9 @@
-# The base class of all engines.  An engine adds session, and stores its messages in warned and said.
+# The base class of all engines.  A subclass defines session(), and stores messages in {warned} and {said}.
 package Conformance::engine;
 use strict;
 use warnings;
 
-# An engine can leave out kinds of scenarios, run each of them in several databases, and do without a trace.
+# A subclass can override these to skip scenarios, to run each in several databases, or to omit the trace.
 sub applies { return 1; }
 sub databases { return (undef); }
 sub has_trace { return 1; }

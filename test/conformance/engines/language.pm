@@ -11,7 +11,7 @@ use IPC::Open2;
 use engines::drain;
 our @ISA = ('Conformance::drain');
 
-# The first delivery that reaches the point in the table stop waits at the gate.
+# The table "stop" names a point.  The first delivery that reaches it waits at the gate (an advisory lock).
 my $ANSWER = <<'SQL';
 CREATE TABLE stop (point text);
 CREATE SEQUENCE stops;

@@ -56,7 +56,7 @@ sub finish
 		my @steps = $self->steps($now);
 		last if join(',', @steps) =~ /(?:BEGIN,CLAIM 0,COMMIT,?){2}$/
 		  && join('', $self->sql(q{SELECT state FROM ruststream.stat_worker})) eq 'idle';
-		die "the worker has not come to rest:\n" . join("\n", $self->steps($self->{offset})) . "\n" if $waited > $PATIENCE;
+		die "the worker has not become idle:\n" . join("\n", $self->steps($self->{offset})) . "\n" if $waited > $PATIENCE;
 		sleep 0.05;
 	}
 	$self->sql(q{SELECT ruststream.alter_subscription('jobs', workers => 0)});
