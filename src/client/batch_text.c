@@ -162,7 +162,7 @@ rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 	{
 		if (count < call->count && !read_line(line, call->answers[count]))
 			return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
-								"the program's output for row %.80s is no outcome: \"%.80s\"",
+								"the program's output for row %.80s is not an outcome: \"%.80s\"",
 								call->tasks[count]->id, line);
 	}
 	return count == 0 || count == call->count ||

@@ -120,7 +120,7 @@ describe(ruststream *handle, rs_plan *plan)
 	rs_session *session = handle->session;
 
 	if (plan->queue.table == NULL || plan->queue.table[0] == '\0')
-		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "a description names no table");
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the description has no table name");
 	return rs_bind_queue(session, plan) && rs_check_writable(session, plan) &&
 		   check_finished_rows(session, &plan->queue) &&
 		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&

@@ -259,7 +259,7 @@ parse_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 		return rs_raise(
 			base, RUSTSTREAM_DATABASE, "22023",
 			"Outcomes are ack, retry, retry_after, discard, dead_letter and undecodable.",
-			"the handler returned \"%.31s\", which is no outcome", outcome);
+			"the handler returned \"%.31s\", which is not an outcome", outcome);
 	answer->has_delay = answer->outcome == RS_OUTCOME_RETRY_AFTER && variables[1].kind != RS_NULL;
 	answer->delay = variables[1].integer;
 	return !answer->has_delay || (variables[1].kind == RS_INTEGER && answer->delay >= 0) ||

@@ -199,7 +199,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 	plan->table.claim_index = plan->index[RS_INDEX_CLAIM];
 	return is_unique ||
 		   rs_refuse(session,
-					 "A queue's id is the only column of a primary key, or of a unique index "
+					 "The id must be the only column of a primary key, or of a unique index "
 					 "without a condition.",
 					 "column \"%s\" of table \"%s\" is not unique by itself", id, plan->table.name);
 }
@@ -277,10 +277,10 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	column = find_column(&plan->columns, plan->queue.id_column);
 	plan->reuses_ids = column[COLUMN_REUSES_VALUES].integer != 0;
 	return column[COLUMN_IS_NULLABLE].integer == 0 ||
-		   rs_refuse(
-			   session,
-			   "Declare the column NOT NULL, because a row without an id could never be ended.",
-			   "column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column, table->name);
+		   rs_refuse(session,
+					 "Declare the column NOT NULL, because a row without an id cannot be settled.",
+					 "column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column,
+					 table->name);
 }
 
 /* Check that the dead-letter table has all columns that a move copies. */
@@ -306,9 +306,9 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 		if (plan->columns.row[i][COLUMN_IS_GENERATED].integer != 0)
 			continue;
 		if (to == NULL || to[COLUMN_IS_GENERATED].integer != 0)
-			return rs_refuse(
-				session, "A dead-letter table has every column of its queue; it may have more.",
-				"dead-letter table \"%s\" has no column \"%s\" to write", dead->name, name);
+			return rs_refuse(session, "Give the dead-letter table every column of its queue.",
+							 "dead-letter table \"%s\" has no column \"%s\" to write", dead->name,
+							 name);
 		names[dead->column_count++] = name;
 	}
 	plan->policy.dead_letter_is_table = true;

@@ -166,7 +166,8 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 	plan->policy.has_dead_letter = from->dead_letter != NULL || from->schedule != NULL;
 	plan->policy.max_attempts = from->max_attempts;
 	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)
-		return rs_refuse(session, "Set a dead letter, too.", "max_attempts needs a dead letter");
+		return rs_refuse(session, "Set dead_letter to a group or table.",
+						 "max_attempts needs a dead letter");
 	if (from->max_attempts > 0 && plan->queue.attempt_column == NULL)
 		return rs_refuse(session, "Describe the queue with a column for the attempt.",
 						 "max_attempts needs a queue that counts attempts");
@@ -197,7 +198,8 @@ bind_policy(rs_session *session, rs_plan *plan)
 	if (policy->has_dead_letter || (policy->on_error != RS_OUTCOME_DEAD_LETTER &&
 									policy->on_decode_error != RS_OUTCOME_DEAD_LETTER))
 		return true;
-	return rs_refuse(session, "Set a dead letter, too.", "%s is dead_letter, but there is none",
+	return rs_refuse(session, "Set dead_letter to a group or table.",
+					 "%s is dead_letter, but no dead-letter group or table is set",
 					 policy->on_error == RS_OUTCOME_DEAD_LETTER ? "on_error" : "on_decode_error");
 }
 

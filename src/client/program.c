@@ -271,7 +271,7 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 			error, RUSTSTREAM_SYSTEM, "",
 			"Wait for children by their pids, because waitpid(-1, ..) also collects those "
 			"of the library.",
-			"the process itself has collected the program's exit status");
+			"other code in this process has collected the program's exit status");
 	if (code != 0 && (code < 10 || code > 13))
 	{
 		answer->undecodable = code == 14;

@@ -64,7 +64,7 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 	rs_binding with = rs_binding_of(session, plan);
 
 	if (task->table == NULL)
-		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "a task names no table");
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
 	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan) ||
 		!check_roles(session, &plan->table, task) ||
 		(task->headers != NULL && !check_headers(session, task->headers)))
@@ -138,7 +138,7 @@ move_back(rs_session *session, void *arg)
 	rs_binding with = rs_binding_of(session, &work->plan);
 
 	if (subscription->dead_letter == NULL)
-		return rs_refuse(session, NULL, "subscription \"%s\" has no dead letter",
+		return rs_refuse(session, NULL, "subscription \"%s\" has no dead_letter setting",
 						 subscription->name);
 	omit_state_columns(&work->plan);
 	with.value[RS_PARAM_ID] = rs_text(work->id);

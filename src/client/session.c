@@ -158,8 +158,8 @@ rs_find_argument(rs_session *session, const char *name, size_t length, rs_argume
 {
 	*argument = rs_argument_find(name, length);
 	return *argument != RS_ARGUMENT_COUNT ||
-		   rs_refuse(session, "It may name :id, :payload, :attempt and :headers.",
-					 "the handler names \"%.*s\"", (int) length, name);
+		   rs_refuse(session, "Use :id, :payload, :attempt or :headers.",
+					 "the handler has an unknown parameter \"%.*s\"", (int) length, name);
 }
 
 bool

@@ -118,7 +118,7 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 		return false;
 	if (with->session->found > 0 || !may_be_gone)
 		return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
-						"A trigger of the table may keep it from being ended or changed.",
+						"Check whether a trigger prevents deleting or updating the row.",
 						"the settlement of row %s changed nothing", row->delivery.id);
 	row->is_lost =
 		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));

@@ -122,7 +122,7 @@ reason_to_refuse(const server *me, struct MHD_Connection *connection, bool is_ac
 		return "the token is missing or wrong";
 	*status = MHD_HTTP_FORBIDDEN;
 	if (me->token == NULL && !is_this_machine(header(connection, MHD_HTTP_HEADER_HOST)))
-		return "without a token, only localhost may be asked";
+		return "without a token, the Host header must name localhost";
 	if (is_action && header(connection, "X-Ruststream") == NULL)
 		return "an action needs the header X-Ruststream";
 	if (is_action && !me->allows_actions)
@@ -202,7 +202,8 @@ answer_question(const server *me, struct MHD_Connection *connection, const char 
 	while (asked < QUESTION_COUNT && strcmp(words[asked], word) != 0)
 		asked++;
 	if (asked == QUESTION_COUNT || (asked >= DO_PAUSE) != is_action)
-		return send_json(connection, MHD_HTTP_NOT_FOUND, source_error("no such question", NULL));
+		return send_json(connection, MHD_HTTP_NOT_FOUND,
+						 source_error("there is no such endpoint", NULL));
 	if ((name == NULL && asked != ASK_OVERVIEW) ||
 		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,

@@ -264,7 +264,7 @@ sub programs
 	like($err, qr/the program printed 1 outcomes for 2 rows/, '.. one line for two rows is an error');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');
 	(undef, undef, $err) = $answer->("$read; echo ack; echo done", qw(a b));
-	like($err, qr/output for row 2 is no outcome: "done"/, '.. an unknown word is an error');
+	like($err, qr/output for row 2 is not an outcome: "done"/, '.. an unknown word is an error');
 	(undef, undef, $err) = $answer->("$read; yes ack | head -n 100000", qw(a b));
 	like($err, qr/more than the outcomes of 2 rows/, '.. too much output is an error');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');

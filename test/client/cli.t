@@ -140,12 +140,12 @@ is(sql("SELECT count(*) FROM ruststream_queue WHERE name = 'keyed' AND attempt_c
 for my $case (
 	[['--handler', 'SELEKT'], 'syntax error'],
 	[['--handler', '  '], 'the handler is empty'],
-	[['--handler', 'SELECT :paylod'], 'the handler names ":paylod"'],
+	[['--handler', 'SELECT :paylod'], 'unknown parameter ":paylod"'],
 	[['--handler', 'SELECT :id; ; -- and
-		SELECT ?'], 'the handler names "?"'],
+		SELECT ?'], 'unknown parameter "?"'],
 	[['--handler', 'SELECT 1', '--exec', 'true'], 'a handler or a program, not both'],
 	[['--handler', 'SELECT 1', '--on-error', 'ack'], 'on_error cannot be "ack"'],
-	[['--handler', 'SELECT 1', '--on-error', 'dead_letter'], 'but there is none'],
+	[['--handler', 'SELECT 1', '--on-error', 'dead_letter'], 'no dead-letter group or table is set'],
 	[['--handler', 'SELECT 1', '--backoff', 'random'], 'backoff cannot be'],
 	[['--handler', 'SELECT 1', '--decode', 'xml'], 'decode cannot be'],
 	[['--handler', 'SELECT 1', '--transactional', 'maybe'], 'transactional cannot be'],

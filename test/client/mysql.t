@@ -210,7 +210,7 @@ for my $case (
 	['absent', 'there is no procedure "absent"'],
 	['strange', 'unknown parameter "colour"'],
 	['INSERT INTO nowhere VALUES (:id)', "doesn't exist"],
-	['SELECT :who', 'the handler names ":who"'],
+	['SELECT :who', 'unknown parameter ":who"'],
 	[" ; -- nothing\n", 'the handler is empty'],
 	['SELECT FROM', 'error in your SQL syntax'])
 {
@@ -269,7 +269,7 @@ for my $case (['ack', 0], ['discard', 0], ['retry_after', 1], ['dead_letter', 1]
 	($code, $out, $err) = deliver_one('answers', $case->[0]);
 	is(sql('SELECT COUNT(*) FROM jobs'), $case->[1], "the answer $case->[0]");
 }
-like($err, qr/returned "whatever", which is no outcome/, '.. an unknown outcome is reported');
+like($err, qr/returned "whatever", which is not an outcome/, '.. an unknown outcome is reported');
 deliver_one('answers', 'retry_after');
 is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND AND retry_after < UTC_TIMESTAMP() + INTERVAL 3610 SECOND FROM jobs'), 1,
 	'a delay in seconds');
