@@ -381,7 +381,7 @@ as('leaver', q{SELECT ruststream.create_queue('leaver.jobs');
 		$$ INSERT INTO leaver.done (id) VALUES (job.id) $$;
 	SELECT ruststream.subscribe('leaver', 'leaver.jobs', 'leaver.handle')});
 delivers('leaver', 'a new queue with the same name delivers');
-my $handler = 'CREATE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE sql AS'
+$handler = 'CREATE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE sql AS'
   . ' $$ INSERT INTO leaver.done (id) VALUES (job.id) $$';
 $node->safe_psql('postgres', 'CREATE ROLE heir LOGIN; REASSIGN OWNED BY leaver TO heir; GRANT ALL ON SCHEMA leaver TO leaver');
 as('heir', 'DROP FUNCTION leaver.handle');
@@ -415,7 +415,7 @@ SQL
 		$next, "$command: the next owner may replace the handler");
 }
 is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.status WHERE subscription = 'young'}), 'app',
-	"$command: the next owner has the subscription");
+	'REASSIGN OWNED: the next owner has the subscription');
 
 # If its owner was dropped, another role can take over a subscription.
 $node->safe_psql('postgres', q{ALTER SCHEMA leaver OWNER TO app; ALTER TABLE leaver.jobs OWNER TO app;
