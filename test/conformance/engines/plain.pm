@@ -42,11 +42,13 @@ sub subscribe
 	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
 }
 
-# Only new sessions get the server's default level.
+# Only new sessions get the server's default level.  The scenarios run as a superuser, who may only create a
+# schedule if a superuser owns the queue of schedules.
 sub setup
 {
 	my ($self, $scenario) = @_;
 	$self->{keeps_session} = !$scenario->{server_isolation};
+	$self->sql('ALTER ROLE installer ' . ($scenario->{schedule} ? 'SUPERUSER' : 'NOSUPERUSER'));
 	return $self->SUPER::setup($scenario);
 }
 
