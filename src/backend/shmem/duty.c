@@ -435,8 +435,9 @@ rs_duty_claimed(bool may_be_more)
 	rs_wake_neighbour();
 }
 
-void
-rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
+/* End this worker's turn, and free its place. */
+static void
+release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 {
 	RsDuty *duty = my_duty;
 	TimestampTz now = rs_steady_now();
@@ -452,11 +453,18 @@ rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 }
 
 void
+rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
+{
+	pg_atomic_write_u32(&my_duty->failures, 0);
+	release(look_again, due_at, poll_at);
+}
+
+void
 rs_duty_fail(void)
 {
 	int failures = (int) pg_atomic_add_fetch_u32(&my_duty->failures, 1);
 
 	pg_atomic_write_u64(&my_duty->rests_until, (uint64) TimestampTzPlusMilliseconds(
 												   rs_steady_now(), rs_restart_delay(failures)));
-	rs_duty_release(true, DT_NOEND, DT_NOEND);
+	release(true, DT_NOEND, DT_NOEND);
 }
