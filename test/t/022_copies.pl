@@ -100,7 +100,7 @@ sub resume_all
 	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'jobs' AND task = '$task'",
 		"$what: a resumed subscription delivers", 't', $database);
 	wait_for($on, "SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
-		"$what: the other subscriptions stay quiet", "$what: the other subscriptions do not deliver", $database);
+		"$what: the other subscriptions do not deliver", "running; $quiet; $quiet", $database);
 	sql($on, $database, "SELECT ruststream.resume('odd')");
 	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'odd' AND task = '$task'",
 		"$what: the second subscription delivers after resume", 't', $database);
