@@ -91,8 +91,8 @@ sub test_worker
 	$shut->(150);
 	$publish->(101, 200);
 	$wait_at_gate->();
-	kill 9, $node->safe_psql($database, "SELECT min(pid) $waits");
-	$has->(199, 'its session in the server is killed');
+	kill 9, my $killed = $node->safe_psql($database, "SELECT min(pid) $waits");
+	wait_for($node, "SELECT count(*) > 0 $waits AND pid <> $killed", "$language, $edition: it connects again after its session was killed", 't', $database);
 	$open->();
 	$has->(200, 'and the task that it had');
 
