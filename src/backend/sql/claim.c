@@ -499,3 +499,14 @@ rs_claim_prune_failures(void)
 	if (has_recorded)
 		rs_failure_prune();
 }
+
+TimestampTz
+rs_next_look(RsEngine *engine)
+{
+	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
+	TimestampTz skipped_until = rs_skipped_until(engine);
+
+	if (engine->next_due != 0)
+		next = Min(next, rs_steady_time(engine->next_due));
+	return skipped_until != 0 ? Min(next, skipped_until) : next;
+}

@@ -67,10 +67,10 @@ extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 /* Delete old failures, because there may be no supervisor that does it. */
 extern void rs_claim_prune_failures(void);
 
-/* ------------------------------------------------------------------ wait.c */
-
 /* Return the time at which an engine that has found no row should claim again. */
 extern TimestampTz rs_next_look(RsEngine *engine);
+
+/* ------------------------------------------------------------------ wait.c */
 
 /*
  * Sleep until a transaction has published, or until this time.  Begin before looking for rows, so

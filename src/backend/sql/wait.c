@@ -18,17 +18,6 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_wait);
 
-TimestampTz
-rs_next_look(RsEngine *engine)
-{
-	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
-	TimestampTz skipped_until = rs_skipped_until(engine);
-
-	if (engine->next_due != 0)
-		next = Min(next, rs_steady_time(engine->next_due));
-	return skipped_until != 0 ? Min(next, skipped_until) : next;
-}
-
 void
 rs_wait_for_publisher_begin(void)
 {
