@@ -279,7 +279,7 @@ rs_conclude(rs_row *row, bool is_settled)
 	worker->counts[row->settlement.outcome] += is_settled;
 	if (is_settled && row->settlement.lacks_retry_after)
 		rs_tell(worker->handle,
-				"row %s returns at once: queue \"%s\" has no column for retry_after",
+				"row %s is retried immediately: queue \"%s\" has no column for retry_after",
 				row->delivery.id, worker->plan.table.name);
 	if (!row->has_error)
 		return;

@@ -22,7 +22,7 @@ typedef struct type_rule
 
 #define MYSQL_INTEGERS "tinyint smallint mediumint int bigint"
 #define MYSQL_KEYS MYSQL_INTEGERS " char varchar tinytext text mediumtext longtext uuid enum"
-#define MYSQL_TIME "datetime timestamp", "Times are DATETIME, or TIMESTAMP, in UTC."
+#define MYSQL_TIME "datetime timestamp", "Use a DATETIME or TIMESTAMP column, with times in UTC."
 
 static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = {PG_INTEGERS " uuid text varchar",
@@ -41,22 +41,23 @@ static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
 
 static const type_rule mysql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = {MYSQL_INTEGERS " char varchar binary varbinary uuid inet4 inet6",
-					"An id is an integer, CHAR, VARCHAR, BINARY, VARBINARY or UUID."},
-	[RS_ROLE_PRIORITY] = {MYSQL_INTEGERS, "A priority is an integer."},
-	[RS_ROLE_PARTITION_KEY] = {MYSQL_KEYS, "A partition key is an integer, text or UUID."},
+					"Use a column of an integer type, CHAR, VARCHAR, BINARY, VARBINARY or UUID."},
+	[RS_ROLE_PRIORITY] = {MYSQL_INTEGERS, "Use a column of an integer type."},
+	[RS_ROLE_PARTITION_KEY] = {MYSQL_KEYS, "Use a column of an integer type, text or UUID."},
 	[RS_ROLE_RETRY_AFTER] = {MYSQL_TIME},
-	[RS_ROLE_ATTEMPT] = {MYSQL_INTEGERS, "An attempt is an integer."},
+	[RS_ROLE_ATTEMPT] = {MYSQL_INTEGERS, "Use a column of an integer type."},
 	[RS_ROLE_PROCESSED_AT] = {MYSQL_TIME},
 	[RS_ROLE_LOCKED_UNTIL] = {MYSQL_TIME},
 	[RS_ROLE_HEADERS] = {"json text mediumtext longtext",
-						 "Headers are JSON, TEXT, MEDIUMTEXT or LONGTEXT."},
+						 "Use a column of type JSON, TEXT, MEDIUMTEXT or LONGTEXT."},
 };
 
 static const type_rule lock_key_rules[RS_DIALECT_COUNT] = {
 	[RS_DIALECT_POSTGRESQL] = {PG_KEYS, "Use columns of type integer, text, uuid or boolean. The "
 										"text of other types depends on settings."},
 	[RS_DIALECT_MYSQL] =
-		{MYSQL_KEYS, "The text of other types than integers, text and UUID depends on settings."},
+		{MYSQL_KEYS,
+		 "Use integer, text or UUID columns. The text of other types depends on settings."},
 };
 
 static const char *

@@ -99,7 +99,7 @@ BEGIN
 	IF FOUND AND NOT ruststream.internal_may_manage(found_subscription, caller) THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('must be a member of the owner of subscription "%s"', name),
-			HINT = format('It is owned by %s.', found_subscription.owner_name);
+			HINT = format('Use a role that is a member of %s.', found_subscription.owner_name);
 	END IF;
 	RETURN found_subscription;
 END $$;

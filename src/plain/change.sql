@@ -252,7 +252,7 @@ BEGIN
 	ELSIF class.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits AS i WHERE i.inhparent = source) THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s has inheritance children', label),
-			HINT = 'Use a partitioned table, or follow the tables one by one.';
+			HINT = 'Use a partitioned table, or use each child table separately.';
 	END IF;
 END $$;
 
@@ -324,7 +324,7 @@ BEGIN
 	THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" already exists with another key', s.name),
-			DETAIL = 'Changes that are not handled yet have the old key.',
+			DETAIL = 'The queue may have changes with the old key.',
 			HINT = 'Choose another name, or run ruststream.unsubscribe first.';
 	END IF;
 	s.queue := coalesce(existing.queue, ruststream.internal_create_change_queue(s));
@@ -338,8 +338,8 @@ BEGIN
 		WHERE t.tgrelid = source AND NOT t.tgisinternal AND t.tgtype & 19 = 19) -- before each updated row
 	THEN
 		RAISE NOTICE USING
-			MESSAGE = format('every update of table %s is followed', ruststream.internal_label(source)),
-			DETAIL = 'If a trigger changes a column in each update, such as updated_at, then handlers that write to this table may wake each other forever.',
+			MESSAGE = format('updates of every column of table %s are recorded', ruststream.internal_label(source)),
+			DETAIL = 'If a trigger changes a column such as updated_at in each update, two handlers that write to this table can wake each other forever.',
 			HINT = 'Name the columns that the function reads: columns => ..';
 	END IF;
 	RETURN s.name;

@@ -169,7 +169,7 @@ BEGIN
 	IF report.outcome = 'lost' THEN
 		report.cause := 'lease_lost';
 		report.state := '55000';
-		report.message := format('the delivery of row %s has lost its row', report.id);
+		report.message := format('the claim on row %s was lost before the delivery was settled', report.id);
 		report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
 		report.hint := 'Give the subscription a longer lease: this edition does not extend it while a handler runs.';
 		report.context := NULL;

@@ -148,7 +148,7 @@ BEGIN
 	IF outcome = 'retry_after' AND queue.retry_after_column IS NULL THEN
 		outcome := 'retry';
 		IF report.cause = 'answer' THEN
-			RAISE WARNING 'row % returns at once: queue % has no retry_after column', report.id, ruststream.internal_label(queue.relation)
+			RAISE WARNING 'row % is retried immediately: queue % has no retry_after column', report.id, ruststream.internal_label(queue.relation)
 				USING HINT = 'Attach the queue with retry_after_column to delay its rows.';
 		END IF;
 	ELSIF outcome = 'retry_after' THEN

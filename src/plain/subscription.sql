@@ -194,7 +194,7 @@ BEGIN
 	LOOP
 		IF setting.value NOT IN ('retry', 'retry_after', 'discard', 'dead_letter') THEN
 			problem := format('%s cannot be "%s"', setting.name, setting.value);
-			hint := 'It is "retry", "retry_after", "discard" or "dead_letter".';
+			hint := 'Use "retry", "retry_after", "discard" or "dead_letter".';
 		ELSIF setting.value = 'dead_letter' AND NOT has_dead_letter THEN
 			problem := format('%s is "dead_letter", but the subscription has no dead_letter', setting.name);
 			hint := 'Set dead_letter to a group or table for such rows.';
@@ -202,7 +202,7 @@ BEGIN
 	END LOOP;
 	IF s.backoff NOT IN ('constant', 'linear', 'exponential') THEN
 		problem := format('backoff cannot be "%s"', s.backoff);
-		hint := 'It is "constant", "linear" or "exponential".';
+		hint := 'Use "constant", "linear" or "exponential".';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
 		problem := 'max_attempts needs a dead_letter';
 		hint := 'Set dead_letter to a group or table for rows that reach the limit.';
@@ -261,8 +261,8 @@ BEGIN
 		PERFORM ruststream.internal_check_dead_letter_table(s.dead_letter_table, queue);
 	END IF;
 	IF level = 'repeatable read' AND form <> 'lease' THEN
-		RAISE WARNING 'deliveries of queue % at % get serialization errors if they conflict', label, level
-			USING DETAIL = 'They are rolled back and tried again; no row is lost.';
+		RAISE WARNING 'deliveries of queue % at % can fail with serialization errors', label, level
+			USING DETAIL = 'Such deliveries are rolled back and tried again. No row is lost.';
 	END IF;
 END $$;
 

@@ -192,7 +192,7 @@ wait_for($node, state_of('parts'), 'status shows that the subscription runs agai
 sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
 sql('GRANT UPDATE (handler) ON ruststream.subscription TO bob');
 sql('INSERT INTO parts VALUES (4)');
-wait_for($node, "SELECT state LIKE 'broken: %open to bob' FROM ruststream.status WHERE subscription = 'parts'",
+wait_for($node, "SELECT state LIKE 'broken: %unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
 	'a superuser does not deliver if another role may write the tables of ruststream');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('REVOKE ALL ON ruststream.subscription FROM bob');

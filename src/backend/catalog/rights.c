@@ -256,7 +256,7 @@ check_acl(Oid relid, Oid owner, Datum list, AclMode rights)
 		name = grantee == ACL_ID_PUBLIC ? "PUBLIC"
 										: quote_identifier(GetUserNameFromId(grantee, false));
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("table %s is open to %s", rs_relation_label(relid), name),
+				errmsg("table %s has unsafe privileges for %s", rs_relation_label(relid), name),
 				errdetail("A role that can write the tables of ruststream, or attach triggers to "
 						  "them, can run code as other roles."),
 				errhint("REVOKE ALL ON %s FROM %s.", rs_relation_label(relid), name));

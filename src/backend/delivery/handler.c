@@ -197,7 +197,7 @@ rs_read_outcome(const char *answerer, Datum outcome)
 	word = isnull ? NULL : TextDatumGetCString(value);
 	if (word == NULL || !rs_outcome_find(word, &answer.outcome))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("the handler %s answered an unknown outcome \"%s\"", answerer,
+				errmsg("the handler %s returned an unknown outcome \"%s\"", answerer,
 					   word ? word : "NULL"),
 				errhint("Make outcomes with ruststream.ack(), retry(), retry_after(), discard() "
 						"or dead_letter()."));
@@ -227,12 +227,12 @@ read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
 
 	if (ARR_NDIM(outcomes) > 1)
 		ereport(ERROR, errcode(ERRCODE_ARRAY_SUBSCRIPT_ERROR),
-				errmsg("the handler %s answered an array of %d dimensions", handler->name,
+				errmsg("the handler %s returned an array of %d dimensions", handler->name,
 					   ARR_NDIM(outcomes)),
 				errhint("Return an array of one dimension, with one outcome for each row."));
 	if (count != batch->rows)
 		ereport(ERROR, errcode(ERRCODE_ARRAY_SUBSCRIPT_ERROR),
-				errmsg("the handler %s answered %d outcomes for %d rows", handler->name, count,
+				errmsg("the handler %s returned %d outcomes for %d rows", handler->name, count,
 					   batch->rows),
 				errhint("Return one outcome for each row, in the order of the rows, or declare it "
 						"to return one ruststream.outcome for all."));
@@ -243,7 +243,7 @@ read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
 	{
 		if (isnull)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-					errmsg("the handler %s answered NULL for row %s", handler->name,
+					errmsg("the handler %s returned NULL for row %s", handler->name,
 						   batch->row[i]->id_text),
 					errhint("Return ruststream.ack(), or another outcome, for each row."));
 		answer.each[i] = rs_read_outcome(handler->name, value);
@@ -259,7 +259,7 @@ rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum da
 		return (RsAnswer){.outcome = RS_OUTCOME_ACK};
 	if (isnull)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("the handler %s answered NULL", handler->name),
+				errmsg("the handler %s returned NULL", handler->name),
 				errhint("Return ruststream.ack(), or another outcome."));
 	return handler->answers_each ? read_outcomes(handler, delivery, datum)
 								 : rs_read_outcome(handler->name, datum);

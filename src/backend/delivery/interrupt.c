@@ -186,7 +186,7 @@ word_error(const RsSubscription *subscription, ErrorData *error)
 	error->detail =
 		error->message == NULL || is_interrupt(error)
 			? NULL
-			: psprintf("It did not stop at that, but failed afterwards: %s", error->message);
+			: psprintf("After the cancel, the handler raised this error: %s", error->message);
 	error->sqlerrcode = ERRCODE_QUERY_CANCELED;
 	error->funcname = NULL;
 	error->filename = NULL;
@@ -194,8 +194,9 @@ word_error(const RsSubscription *subscription, ErrorData *error)
 	{
 		error->message = psprintf("the handler was cancelled after its timeout of %s",
 								  rs_interval_text(subscription->timeout));
-		error->hint = psprintf("ruststream.alter_subscription(%s, timeout => ..) gives it longer.",
-							   quote_literal_cstr(subscription->name));
+		error->hint =
+			psprintf("Raise the timeout with ruststream.alter_subscription(%s, timeout => ..).",
+					 quote_literal_cstr(subscription->name));
 	}
 	else
 	{

@@ -124,7 +124,8 @@ rs_write_settlement(RsWork *row)
 	/* The claim has locked the queue, but not the table that a dead letter moves to. */
 	if (operation == RS_OP_MOVE_TABLE && generation != rs_catalog_generation())
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
-				errmsg("the dead-letter table of subscription \"%s\" changed as row %s moved",
+				errmsg("the dead-letter table of subscription \"%s\" changed while row %s "
+					   "was being moved",
 					   engine->subscription->name, delivery->id_text));
 	if (changed == 0)
 	{
@@ -280,7 +281,7 @@ rs_conclude(RsWork *row)
 	rs_forget_lease(&row->delivery);
 	if (row->settlement.lacks_retry_after)
 		ereport(WARNING,
-				errmsg("row %s returns at once: queue %s has no retry_after column",
+				errmsg("row %s is retried immediately: queue %s has no retry_after column",
 					   row->delivery.id_text,
 					   quote_qualified_identifier(table->schema, table->name)),
 				errhint("Attach the queue with retry_after_column to delay its rows."),

@@ -9,7 +9,7 @@
  *
  * Inserts and deliveries normally do not take this lock.  Wake-ups and counters use atomics,
  * the description of a running delivery uses a change count, and each lease has a spinlock.
- * The lock is needed only if a worker changes to another subscription, if a process wakes the
+ * They take the lock if a worker changes to another subscription, if a process wakes the
  * supervisor (at most once per 10 ms), or if a delivery has to cancel an extension of a lease.
  *
  *-------------------------------------------------------------------------

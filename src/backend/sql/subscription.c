@@ -278,7 +278,7 @@ check_name(const char *name)
 				errmsg("the name of a subscription must not be empty"));
 	if (strlen(name) >= NAMEDATALEN)
 		ereport(ERROR, errcode(ERRCODE_NAME_TOO_LONG),
-				errmsg("the name of a subscription is at most %d bytes long", NAMEDATALEN - 1),
+				errmsg("the name of a subscription must not exceed %d bytes", NAMEDATALEN - 1),
 				errdetail("\"%s\" has %zu bytes.", name, strlen(name)));
 }
 

@@ -116,6 +116,6 @@ rs_check_swept(int64 done, int count, const char *what, Oid relid)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("only " INT64_FORMAT " of %d rows of table %s could be %s", done, count,
 					   rs_relation_label(relid), what),
-				errhint("A trigger or a row-level security policy of the table may keep you from "
+				errhint("Check whether a trigger or a row-level security policy keeps you from "
 						"changing them."));
 }

@@ -109,7 +109,8 @@ rs_why_is_set_aside(RsWhy *why)
 				   why->task.id_text) == 0)
 			return answer(why,
 						  psprintf("Task %s was set aside, because its deliveries kept ending "
-								   "their process. Fix the handler first.",
+								   "their process, or it could not become a dead letter. First fix "
+								   "the cause that ruststream.failure shows.",
 								   why->task.id_text),
 						  resume(why));
 	}
