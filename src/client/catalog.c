@@ -107,12 +107,6 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 }
 
 static bool
-write_queue(rs_session *session, void *plan)
-{
-	return rs_store_queue(session, plan);
-}
-
-static bool
 describe(ruststream *handle, rs_plan *plan)
 {
 	static const char dead_letters[] =
@@ -126,7 +120,7 @@ describe(ruststream *handle, rs_plan *plan)
 		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&
 		   check_ids(session, plan, session->found > 0) &&
 		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
-		   rs_transact(session, RS_TRIES, write_queue, plan);
+		   rs_transact(session, RS_TRIES, rs_store_queue, plan);
 }
 
 ruststream_code

@@ -44,8 +44,8 @@ extern rs_value rs_copy_value(rs_arena *arena, const rs_value *value);
 
 /* Read a URL. The result is allocated in the arena. */
 extern bool rs_url_parse(const char *text, rs_arena *arena, rs_url *url, rs_error *error);
-/* Return the value of a URL's parameter, or NULL. */
-extern const char *rs_url_parameter(const rs_url *url, const char *name);
+/* Return the value of a URL's parameter, or its default. */
+extern const char *rs_url_parameter(const rs_url *url, const char *name, const char *otherwise);
 
 extern bool rs_is_utf8(const char *text, size_t length);
 /* Replace bytes that are not UTF-8 by "?", and remove an incomplete character at the end. */
@@ -60,9 +60,6 @@ extern bool rs_is_json(const char *text, size_t length, size_t *problem);
 extern rs_session *rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief,
 								   rs_error *error);
 extern void rs_session_close(rs_session *session); /* NULL is allowed */
-/* Return a parameter of the session's URL, or its default. */
-extern const char *rs_session_option(const rs_session *session, const char *name,
-									 const char *otherwise);
 
 /* Build the arguments "values" and "count" of the following functions. */
 #define RS_VALUES(...) (const rs_value[]){__VA_ARGS__}, RS_COUNT_OF((const rs_value[]){__VA_ARGS__})
@@ -135,7 +132,7 @@ typedef struct rs_plan
 /* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */
 extern bool rs_load_queue(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_load_subscription(rs_session *session, rs_plan *plan, const char *name);
-extern bool rs_store_queue(rs_session *session, rs_plan *plan);
+extern bool rs_store_queue(rs_session *session, void *plan); /* fits rs_transact */
 extern bool rs_store_subscription(rs_session *session, rs_plan *plan);
 /* Check the values that a caller has given, and add the defaults. */
 extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);

@@ -157,10 +157,6 @@ typedef struct rs_session
 /* Set the kind of the session's error, and return false. */
 extern bool rs_fail_as(rs_session *session, rs_failure kind);
 
-/* The hint if a driver could not log in. */
-#define RS_HINT_PASSWORD                                                                           \
-	"The password comes from the URL, or from the environment variable RUSTSTREAM_PASSWORD."
-
 /* The advisory key of a partition key: schema, table, value. */
 #define RS_PARTITION_LOCK "%s.%s:key:%s"
 

@@ -53,8 +53,8 @@ connect_session(rs_session *base, bool is_brief)
 {
 	static pthread_once_t once = PTHREAD_ONCE_INIT;
 	const rs_url *url = base->url;
-	const char *tls = rs_session_option(base, "tls", "off");
-	unsigned timeout = (unsigned) atoi(rs_session_option(base, "connect_timeout", "10"));
+	const char *tls = rs_url_parameter(url, "tls", "off");
+	unsigned timeout = (unsigned) atoi(rs_url_parameter(url, "connect_timeout", "10"));
 	my_bool wants_tls = strcmp(tls, "off") != 0;
 	my_bool verifies = strcmp(tls, "verify") == 0;
 	MYSQL *db;
@@ -71,10 +71,10 @@ connect_session(rs_session *base, bool is_brief)
 	{
 		(void) mysql_options(db, MYSQL_OPT_SSL_ENFORCE, &wants_tls);
 		(void) mysql_options(db, MYSQL_OPT_SSL_VERIFY_SERVER_CERT, &verifies);
-		(void) mysql_options(db, MYSQL_OPT_SSL_CA, rs_url_parameter(url, "tls_ca"));
+		(void) mysql_options(db, MYSQL_OPT_SSL_CA, rs_url_parameter(url, "tls_ca", NULL));
 	}
 	if (mysql_real_connect(db, url->host, url->user, url->password, url->database,
-						   (unsigned) url->port, rs_url_parameter(url, "socket"),
+						   (unsigned) url->port, rs_url_parameter(url, "socket", NULL),
 						   CLIENT_FOUND_ROWS) == NULL)
 		return rs_mysql_fail(base, NULL);
 	prepare_socket((int) mysql_get_socket(db));

@@ -41,7 +41,10 @@ hint_of(unsigned code)
 			   "STATEMENT cannot log. Set it to ROW or MIXED.";
 	if (code == ER_LOCK_WAIT_TIMEOUT)
 		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
-	return code == ER_ACCESS_DENIED_ERROR ? RS_HINT_PASSWORD : NULL;
+	if (code == ER_ACCESS_DENIED_ERROR)
+		return "The password comes from the URL, or from the environment variable "
+			   "RUSTSTREAM_PASSWORD.";
+	return NULL;
 }
 
 /* Report the last error of a statement, or, if it is NULL or has none, that of the connection. */

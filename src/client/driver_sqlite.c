@@ -206,11 +206,11 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 static bool
 open_session(rs_session *base, bool is_brief)
 {
-	const char *mode = rs_session_option(base, "mode", "rw");
+	const char *mode = rs_url_parameter(base->url, "mode", "rw");
 	int flags = (strchr(mode, 'w') != NULL ? SQLITE_OPEN_READWRITE : SQLITE_OPEN_READONLY) |
 				(strchr(mode, 'c') != NULL ? SQLITE_OPEN_CREATE : 0);
-	int64_t limit = atoi(rs_session_option(base, "busy_timeout", "10000")) * RS_MILLISECOND;
-	int foreign_keys = strcmp(rs_session_option(base, "foreign_keys", "on"), "on") == 0;
+	int64_t limit = atoi(rs_url_parameter(base->url, "busy_timeout", "10000")) * RS_MILLISECOND;
+	int foreign_keys = strcmp(rs_url_parameter(base->url, "foreign_keys", "on"), "on") == 0;
 	sqlite3 *db = NULL;
 	int code;
 

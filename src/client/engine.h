@@ -11,7 +11,6 @@
 #include <pthread.h>
 #include <stdatomic.h>
 
-#include "client/failpoint.h"
 #include "client/outside.h"
 
 /* The delivery of one row.  Its memory is the worker's arena. */
@@ -124,13 +123,6 @@ enum
 	RS_COUNTERS
 };
 
-typedef enum rs_handler_kind
-{
-	RS_HANDLER_CALLBACK,
-	RS_HANDLER_SQL,
-	RS_HANDLER_PROGRAM /* or a URL */
-} rs_handler_kind;
-
 struct ruststream_worker
 {
 	ruststream *handle;
@@ -140,8 +132,9 @@ struct ruststream_worker
 	bool needs_transaction;
 
 	rs_plan plan;
-	rs_handler_kind kind;
-	void *connections; /* to the subscription's URL */
+	const char *sql;     /* the subscription's handler, unless the worker has a callback */
+	const char *program; /* the same for its command or URL */
+	void *connections;   /* to the subscription's URL */
 	bool is_loaded;
 	bool has_handled; /* a handler has run in the session */
 
@@ -217,6 +210,14 @@ extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
 extern int64_t rs_let_go(rs_held *held, int64_t now);
+
+/* failpoint.c */
+#ifdef RUSTSTREAM_FAILPOINTS
+extern void rs_failpoint(const char *name);
+#define RS_FAILPOINT(name) rs_failpoint(name)
+#else
+#define RS_FAILPOINT(name) ((void) 0)
+#endif
 
 /* recover.c */
 extern rs_progress rs_recover(rs_claim *claim);

@@ -1,18 +1,18 @@
 /*-------------------------------------------------------------------------
  *
  * failpoint.c
- *	  See failpoint.h.
+ *	  Named points at which a test kills or stops the process.  A release has none.
+ *
+ * RUSTSTREAM_FAILPOINT=name:n in the environment kills the process when it reaches the point for
+ * the n-th time, by default the first.  name:n:stop sends SIGSTOP instead.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/failpoint.h"
+#include "client/engine.h"
 
 #ifdef RUSTSTREAM_FAILPOINTS
 
 #include <signal.h>
-#include <stdatomic.h>
-#include <stdlib.h>
-#include <string.h>
 #include <unistd.h>
 
 void
@@ -38,10 +38,5 @@ rs_failpoint(const char *name)
 	else
 		(void) kill(getpid(), SIGKILL);
 }
-
-#else
-
-/* C requires at least one declaration per file. */
-typedef int rs_no_failpoints;
 
 #endif

@@ -132,8 +132,7 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 		arguments[RS_ARGUMENT_ATTEMPT] = rs_integer(claim->rows->attempt);
 		arguments[RS_ARGUMENT_HEADERS] = rs_text(claim->rows->delivery.headers);
 	}
-	if (!session->driver->call_handler(session, claim->worker->plan.subscription.handler, arguments,
-									   answer))
+	if (!session->driver->call_handler(session, claim->worker->sql, arguments, answer))
 	{
 		answer->undecodable = false;
 		return false;
@@ -190,7 +189,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
 	rs_call call = {
-		.program = worker->plan.subscription.program,
+		.program = worker->program,
 		.tasks = claim->given,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
@@ -203,10 +202,10 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	size_t length;
 	bool done;
 
-	if (worker->kind == RS_HANDLER_CALLBACK)
-		return call_callback(claim, session, answer);
-	if (worker->kind == RS_HANDLER_PROGRAM)
+	if (worker->program != NULL)
 		return call_program_or_url(worker, &call, session->error, answer);
+	if (worker->sql == NULL)
+		return call_callback(claim, session, answer);
 	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)
 		return rs_out_of_memory(session->error);
 	done = call_sql(claim, session, rows, answer);
@@ -227,7 +226,7 @@ in_transaction(const ruststream_worker *worker)
 bool
 rs_is_beyond_rollback(const ruststream_worker *worker)
 {
-	return worker->kind == RS_HANDLER_PROGRAM || !in_transaction(worker);
+	return worker->program != NULL || !in_transaction(worker);
 }
 
 /*
@@ -280,7 +279,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	 * SQL is the exception, because an interrupted statement such as SLEEP may raise no error.
 	 */
 	if (rs_watch_is_cancelled(&worker->watch) &&
-		(!done || worker->kind == RS_HANDLER_SQL || !rs_is_beyond_rollback(worker)))
+		(!done || worker->sql != NULL || !rs_is_beyond_rollback(worker)))
 	{
 		claim->is_interrupted = atomic_load(&worker->interrupts);
 		answer->undecodable = false;

@@ -66,16 +66,14 @@ rs_http_check(const char *url, bool sends, rs_error *error)
 	curl_url_cleanup(parsed);
 	/* No message contains the URL, which may include a password or a token. */
 	if (!is_valid)
-		rs_error_set(error, RUSTSTREAM_REFUSED, "", "Write it as https://host/path.",
-					 "the handler's URL is invalid");
-	else if (sends && read_key(key) <= 0)
-		rs_error_set(error, RUSTSTREAM_REFUSED, "",
-					 "Set it to a secret that the receiver knows: a text of less than 512 bytes, "
-					 "or " ENCODED_PREFIX " and a key in base64.",
-					 "requests cannot be signed, because " SECRET " is missing or invalid");
-	else
-		return true;
-	return false;
+		return rs_error_set(error, RUSTSTREAM_REFUSED, "", "Write it as https://host/path.",
+							"the handler's URL is invalid");
+	return !sends || read_key(key) > 0 ||
+		   rs_error_set(
+			   error, RUSTSTREAM_REFUSED, "",
+			   "Set it to a secret that the receiver knows: a text of less than 512 bytes, "
+			   "or " ENCODED_PREFIX " and a key in base64.",
+			   "requests cannot be signed, because " SECRET " is missing or invalid");
 }
 
 /* ------------------------------------------------------------ the request */

@@ -81,12 +81,6 @@ static const option_text describe_options[] = {
 	{NULL, NULL, NULL}};
 
 static int
-run_forget(const request *asked, ruststream *db)
-{
-	return finish(asked, db, ruststream_forget(db, asked->words[0]));
-}
-
-static int
 run_subscribe(const request *asked, ruststream *db)
 {
 	ruststream_subscription subscription = {
@@ -144,24 +138,6 @@ static const option_text subscribe_options[] = {
 	{"timeout", "TIME", "cancel handlers that run longer"},
 	{"poll-interval", "TIME", "how often an idle worker looks for rows; default 1s"},
 	{NULL, NULL, NULL}};
-
-static int
-run_unsubscribe(const request *asked, ruststream *db)
-{
-	return finish(asked, db, ruststream_unsubscribe(db, asked->words[0]));
-}
-
-static int
-run_pause(const request *asked, ruststream *db)
-{
-	return finish(asked, db, ruststream_pause(db, asked->words[0]));
-}
-
-static int
-run_resume(const request *asked, ruststream *db)
-{
-	return finish(asked, db, ruststream_resume(db, asked->words[0]));
-}
 
 static int
 run_redrive(const request *asked, ruststream *db)
@@ -261,49 +237,52 @@ static const option_text no_options[] = {{NULL, NULL, NULL}};
 
 static const command commands[] = {
 	{"install", "", 0, 0, "create or upgrade ruststream's tables in a database",
-	 "install sqlite:app.db --wal", install_options, run_install,
-	 "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
+	 "install sqlite:app.db --wal", install_options, .run = run_install,
+	 .sql = "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
 	{"describe", "TABLE", 1, 1, "make a table a queue, and name its columns",
 	 "describe sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
 	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",
-	 describe_options, run_describe, "SELECT ruststream.attach_queue('TABLE', 'ID COLUMN', ..)"},
+	 describe_options, .run = run_describe,
+	 .sql = "SELECT ruststream.attach_queue('TABLE', 'ID COLUMN', ..)"},
 	{"forget", "TABLE", 1, 1, "delete the description of a table; the table remains",
-	 "forget sqlite:app.db email", no_options, run_forget,
-	 "SELECT ruststream.detach_queue('TABLE')"},
+	 "forget sqlite:app.db email", no_options, .apply = ruststream_forget,
+	 .sql = "SELECT ruststream.detach_queue('TABLE')"},
 	{"subscribe", "NAME [TABLE]", 1, 2,
 	 "register a handler for the rows of a table, or for a schedule",
 	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent VALUES (:payload)\"\n"
 	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
 	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
-	 subscribe_options, run_subscribe,
-	 "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL)"},
+	 subscribe_options, .run = run_subscribe,
+	 .sql = "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL)"},
 	{"unsubscribe", "NAME", 1, 1, "delete a subscription; the rows remain",
-	 "unsubscribe sqlite:app.db mailer", no_options, run_unsubscribe,
-	 "SELECT ruststream.unsubscribe('NAME')"},
+	 "unsubscribe sqlite:app.db mailer", no_options, .apply = ruststream_unsubscribe,
+	 .sql = "SELECT ruststream.unsubscribe('NAME')"},
 	{"pause", "NAME", 1, 1, "stop the deliveries of a subscription", "pause sqlite:app.db mailer",
-	 no_options, run_pause, "SELECT ruststream.pause('NAME')"},
+	 no_options, .apply = ruststream_pause, .sql = "SELECT ruststream.pause('NAME')"},
 	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
-	 "resume sqlite:app.db mailer", no_options, run_resume, "SELECT ruststream.resume('NAME')"},
+	 "resume sqlite:app.db mailer", no_options, .apply = ruststream_resume,
+	 .sql = "SELECT ruststream.resume('NAME')"},
 	{"redrive", "NAME [ID]", 1, 2,
 	 "move one or all dead letters of a subscription back into its queue",
-	 "redrive sqlite:app.db mailer", no_options, run_redrive,
-	 "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
+	 "redrive sqlite:app.db mailer", no_options, .run = run_redrive,
+	 .sql = "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
 	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
 	 "work @/etc/shop/database-url mailer --grace 1m\n"
 	 "  ruststream work postgres://app@/shop mailer --exec ./send-mail --workers 4",
-	 work_options, run_work, NULL},
+	 work_options, .run = run_work},
 	{"publish", "TABLE [PAYLOAD]", 1, 2, "insert a row (- reads the payload from standard input)",
 	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
-	 run_publish, "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
+	 .run = run_publish, .sql = "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
-	 "status sqlite:app.db", no_options, show_status, "SELECT * FROM ruststream.status"},
+	 "status sqlite:app.db", no_options, .run = show_status,
+	 .sql = "SELECT * FROM ruststream.status"},
 	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
-	 "why sqlite:app.db email 42", no_options, run_why, NULL},
+	 "why sqlite:app.db email 42", no_options, .run = run_why},
 	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
-	 "serve postgres://shop@/shop --allow-actions", serve_options, run_serve, NULL},
+	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve},
 	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
-	 no_options, run_top, NULL},
+	 no_options, .run = run_top},
 };
 
 #define COMMAND_COUNT ((int) (sizeof(commands) / sizeof(commands[0])))
@@ -579,6 +558,8 @@ run(request *asked)
 		return asked->command->run(asked, NULL);
 	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK)
 		result = show_error(asked, db);
+	else if (asked->command->apply != NULL)
+		result = finish(asked, db, asked->command->apply(db, asked->words[0]));
 	else
 	{
 		ruststream_on_notice(db, show_notice, NULL);

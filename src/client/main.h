@@ -64,6 +64,7 @@ typedef struct command
 	const char *example; /* without the leading "ruststream"; may have several lines */
 	const option_text *options;
 	int (*run)(const request *asked, ruststream *db);
+	ruststream_code (*apply)(ruststream *db, const char *name); /* replaces run if it is set */
 	/* The SQL to use instead on PostgreSQL.  NULL: run opens any database itself; db is NULL. */
 	const char *sql;
 } command;

@@ -80,22 +80,17 @@ void
 print_error(const request *asked, int code, const char *message, const char *hint,
 			const char *state)
 {
-	json_t *error;
 	char shown[MOST_SHOWN];
 
-	if (!asked->json)
-	{
+	if (asked->json)
+		print_json(stderr,
+				   json_pack("{s:o, s:o, s:o, s:i}", "error", text_value(message), "hint",
+							 text_value(hint[0] != '\0' ? hint : NULL), "state",
+							 text_value(state[0] != '\0' ? state : NULL), "exit_code", code));
+	else
 		fprintf(stderr, "ruststream: %s\n", printable(message, shown, sizeof(shown)));
-		if (hint[0] != '\0')
-			fprintf(stderr, "hint: %s\n", printable(hint, shown, sizeof(shown)));
-		return;
-	}
-	error = json_object();
-	json_object_set_new(error, "error", text_value(message));
-	json_object_set_new(error, "hint", hint[0] != '\0' ? text_value(hint) : json_null());
-	json_object_set_new(error, "state", state[0] != '\0' ? text_value(state) : json_null());
-	json_object_set_new(error, "exit_code", json_integer(code));
-	print_json(stderr, error);
+	if (!asked->json && hint[0] != '\0')
+		fprintf(stderr, "hint: %s\n", printable(hint, shown, sizeof(shown)));
 }
 
 int

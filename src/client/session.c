@@ -36,14 +36,6 @@ check_parameter(const rs_driver *driver, const char *name, const char *value, rs
 						"the URL has an unknown parameter \"%s\"", name);
 }
 
-const char *
-rs_session_option(const rs_session *session, const char *name, const char *otherwise)
-{
-	const char *value = rs_url_parameter(session->url, name);
-
-	return value != NULL ? value : otherwise;
-}
-
 rs_session *
 rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_error *error)
 {

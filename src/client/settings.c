@@ -222,9 +222,9 @@ rs_load_subscription(rs_session *session, rs_plan *plan, const char *name)
 }
 
 bool
-rs_store_queue(rs_session *session, rs_plan *plan)
+rs_store_queue(rs_session *session, void *plan)
 {
-	return store(session, plan, "ruststream_queue", of_queue, plan->table.name);
+	return store(session, plan, "ruststream_queue", of_queue, ((rs_plan *) plan)->table.name);
 }
 
 bool

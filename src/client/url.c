@@ -170,12 +170,12 @@ rs_url_parse(const char *text, rs_arena *arena, rs_url *url, rs_error *error)
 }
 
 const char *
-rs_url_parameter(const rs_url *url, const char *name)
+rs_url_parameter(const rs_url *url, const char *name, const char *otherwise)
 {
 	for (int i = 0; i < url->parameter_count; i++)
 	{
 		if (strcmp(url->parameter_names[i], name) == 0)
 			return url->parameter_values[i];
 	}
-	return NULL;
+	return otherwise;
 }

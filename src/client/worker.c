@@ -48,17 +48,14 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 						 "the subscription is not transactional",
 						 worker->name);
 	if (worker->handler != NULL || worker->batch_handler != NULL)
-		worker->kind = RS_HANDLER_CALLBACK;
-	else if (subscription->handler != NULL)
-		worker->kind = RS_HANDLER_SQL;
-	else if (subscription->program != NULL)
-		worker->kind = RS_HANDLER_PROGRAM;
-	else
-		return rs_refuse(
-			session,
-			"Subscribe again with a handler or a program, or open its worker with a callback.",
-			"subscription \"%s\" has no handler", worker->name);
-	return true;
+		return true;
+	worker->sql = subscription->handler;
+	worker->program = subscription->program;
+	return worker->sql != NULL || worker->program != NULL ||
+		   rs_refuse(
+			   session,
+			   "Subscribe again with a handler or a program, or open its worker with a callback.",
+			   "subscription \"%s\" has no handler", worker->name);
 }
 
 /* Switch to a newly loaded plan if its settings differ.  *plan then receives the old plan. */
@@ -108,8 +105,7 @@ load(ruststream_worker *worker)
 	if (!worker->is_loaded || rs_monotonic() < worker->next_look)
 		return worker->is_loaded;
 	worker->next_look = rs_monotonic() + LOOK_INTERVAL;
-	return worker->kind != RS_HANDLER_PROGRAM ||
-		   rs_program_check(worker->plan.subscription.program, &handle->error);
+	return worker->program == NULL || rs_program_check(worker->program, &handle->error);
 }
 
 /* -------------------------------------------------------------- reporting */

@@ -32,7 +32,7 @@ LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 		for (int i = 0; i < url.parameter_count; i++)
 		{
 			if (url.parameter_names[i] == NULL || url.parameter_values[i] == NULL ||
-				rs_url_parameter(&url, url.parameter_names[i]) == NULL)
+				rs_url_parameter(&url, url.parameter_names[i], NULL) == NULL)
 				abort();
 		}
 	}
