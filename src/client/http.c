@@ -95,7 +95,7 @@ add_header(transfer *one, rs_arena *arena, const char *name, const char *value)
 static const char *
 escape(const transfer *one, rs_arena *arena, const char *text)
 {
-	char *escaped = curl_easy_escape(one->easy, text, 0);
+	char *escaped = text != NULL ? curl_easy_escape(one->easy, text, 0) : NULL;
 	const char *result = rs_copy(arena, escaped);
 
 	curl_free(escaped);
@@ -130,7 +130,10 @@ static void
 add_headers(transfer *one, const ruststream_delivery *task, const char *body)
 {
 	rs_arena arena = {0};
-	const char *id = escape(one, &arena, task->id);
+	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
+	bool is_run = strcmp(task->queue, rs_schedule_queue.table) == 0;
+	const char *id =
+		escape(one, &arena, is_run ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
 	const char *now = rs_print(&arena, "%lld", (long long) time(NULL));
 	json_t *parsed = json_loads(task->headers, 0, NULL);
 	char *headers = json_dumps(parsed, JSON_COMPACT | JSON_ENSURE_ASCII);

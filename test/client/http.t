@@ -145,6 +145,19 @@ sub parallel
 	return;
 }
 
+sub schedule
+{
+	run('subscribe', $engine->{url}, qw(tick --schedule @yearly --catch-up --on-error retry --retry-delay 1ms --url), $target);
+	my $time = (1899 + (gmtime)[5]) . ($name eq 'mysql' ? '-01-01' : '-01-01T00:00:00+00:00');
+	ask("UPDATE ruststream_schedule SET run_at = '$time', due = '$time'");
+	my $worker = start({}, 'work', $engine->{url}, qw(tick --drain));
+	my @keys = map { my $request = receive(); answer($request, $_); $request->{'Idempotency-Key'} } 500, 200, 200;
+	finish($worker);
+	is($keys[0], $keys[1], "$name: the attempts of a scheduled run have the same key");
+	isnt($keys[1], $keys[2], '.. but the next run has another one');
+	return;
+}
+
 sub refusals
 {
 	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
@@ -185,6 +198,10 @@ for (has_extension() ? 'postgres' : sort keys %ENGINE)
 	requests();
 	responses();
 	parallel();
+	if ($name ne 'postgres')
+	{
+		schedule();
+	}
 	refusals();
 }
 $mysql->stop if $mysql;
