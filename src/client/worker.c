@@ -141,12 +141,15 @@ add_counts(rs_session *session, void *arg)
 	const ruststream_worker *worker = arg;
 	rs_value name = rs_text(worker->name);
 	rs_value values[] = {[RS_COUNTERS] = name};
+	bool has_only_acks = true;
 
 	for (int i = 0; i < RS_COUNTERS; i++)
+	{
 		values[i] = rs_integer(worker->counts[i]);
+		has_only_acks &= i == RS_OUTCOME_ACK || worker->counts[i] == 0;
+	}
 	return rs_put(session, update, insert, values, RS_COUNT_OF(values)) &&
-		   (worker->counts[RS_COUNT_FAILED] == 0 ||
-			rs_query(session, NULL, prune, RS_VALUES(name, name)));
+		   (has_only_acks || rs_query(session, NULL, prune, RS_VALUES(name, name)));
 }
 
 static void

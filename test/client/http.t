@@ -158,6 +158,16 @@ sub schedule
 	return;
 }
 
+sub history
+{
+	ask('INSERT INTO ruststream_failure (at, subscription, queue, message) VALUES ' . join ', ', ("('2026-01-01', 's', 'jobs', '')") x 1000);
+	my $worker = work(['a'], 3600);
+	answer(receive(), 429);
+	finish($worker);
+	is(ask("SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 's'"), 1000, "$name: reasons without a failure are limited, too");
+	return;
+}
+
 sub refusals
 {
 	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
@@ -201,6 +211,7 @@ for (has_extension() ? 'postgres' : sort keys %ENGINE)
 	if ($name ne 'postgres')
 	{
 		schedule();
+		history();
 	}
 	refusals();
 }
