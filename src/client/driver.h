@@ -171,7 +171,8 @@ typedef enum rs_purpose
 /* The answer of a handler. */
 typedef struct rs_answer
 {
-	bool failed; /* an error: ignore the outcome and see the session's error */
+	bool failed;       /* an error: ignore the outcome and see the session's error */
+	bool is_cancelled; /* the error is that the worker has ended the request or the program */
 	bool undecodable;
 	rs_outcome outcome;
 	bool has_delay;

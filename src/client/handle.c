@@ -142,14 +142,11 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 					answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
 }
 
-/* Return true if a program or the requests to a URL must end.  Requests have their own timeouts. */
+/* Return true if a program or the requests to a URL must end. */
 static bool
-is_cancelled(void *arg)
+is_cancelled(void *watch)
 {
-	ruststream_worker *worker = arg;
-
-	return rs_is_http(worker->plan.subscription.program) ? atomic_load(&worker->interrupts)
-														 : rs_watch_is_cancelled(&worker->watch);
+	return rs_watch_is_cancelled(watch);
 }
 
 static bool
@@ -174,7 +171,7 @@ call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, r
 	{
 		rs_row *row = (rs_row *) call->tasks[i];
 
-		row->is_released = row->answer.failed && is_cancelled(worker);
+		row->is_released = row->answer.is_cancelled && atomic_load(&worker->interrupts);
 		if (!row->is_released)
 			continue;
 		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
@@ -196,7 +193,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.timeout = worker->plan.subscription.timeout,
 		.is_cancelled = is_cancelled,
-		.arg = worker,
+		.arg = &worker->watch,
 	};
 	char *rows = NULL;
 	size_t length;
@@ -255,7 +252,8 @@ static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
-	int64_t timeout = worker->plan.subscription.timeout;
+	/* Each request has its own timeout. */
+	int64_t timeout = rs_is_http(worker->program) ? 0 : worker->plan.subscription.timeout;
 	/* Without row locks, the watch cannot write ruststream_worker during our transaction. */
 	bool reports =
 		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));

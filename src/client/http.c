@@ -259,6 +259,7 @@ rs_http_send(const rs_call *call, void **connections)
 		if (transfers == NULL || !start(call, *connections, &transfers[i], call->tasks[i]))
 			continue;
 		transfers[i].answer = call->answers[i];
+		call->answers[i]->is_cancelled = true;
 		strcpy(call->answers[i]->reason, "the request was cancelled");
 	}
 	while (curl_multi_perform(*connections, &left) == CURLM_OK && left > 0 &&

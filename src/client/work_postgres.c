@@ -87,12 +87,12 @@ store_error(worker *me)
 	return false;
 }
 
-/* Wait for the result of a statement.  Cancel it if the worker is interrupted meanwhile. */
+/* Wait for a result.  An interrupt cancels the statement, unless it concerns claimed tasks. */
 static PGresult *
 await_result(const worker *me)
 {
 	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
-	bool may_cancel = stage != STAGE_INTERRUPTED || me->count == 0;
+	bool may_cancel = me->count == 0;
 
 	while (PQisBusy(me->connection))
 	{
@@ -389,7 +389,10 @@ extend_leases(worker *me, int first)
 		return;
 	for (task *one = &me->tasks[first]; one < &me->tasks[me->count]; one++)
 	{
-		if (run_for_task(me, one, "SELECT ruststream.extend($1, $2, $3)",
+		/* Do not wait long for a locked row, because this thread also watches the handler. */
+		if (run_for_task(me, one,
+						 "SELECT ruststream.extend($1, $2, $3)"
+						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)",
 						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
 			(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, 0, 0));
 		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
@@ -527,6 +530,7 @@ call_handler(worker *me)
 		for (int i = 0; i < me->count; i++)
 		{
 			call.answers[i]->failed = true;
+			call.answers[i]->is_cancelled = stage == STAGE_INTERRUPTED;
 			memcpy(call.answers[i]->reason, error.message, sizeof(call.answers[i]->reason));
 		}
 	}
@@ -537,26 +541,23 @@ call_handler(worker *me)
 static bool
 deliver(worker *me)
 {
-	bool is_interrupted;
-	bool has_released = false;
+	bool must_undo;
 
 	if (!call_handler(me))
 		return false;
-	is_interrupted = stage == STAGE_INTERRUPTED;
+	/* Only a program has row locks, and it is cancelled for all of its tasks. */
+	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{
 		task *one = &me->tasks[i];
 
 		extend_leases(me, i);
-		if (one->answer.failed && is_interrupted)
-		{
+		if (one->answer.is_cancelled)
 			release(me, one);
-			has_released = true;
-		}
 		else if (!settle(me, one))
 			return false;
 	}
-	return me->tasks[0].lease[0] != '\0' || run(me, has_released ? "ROLLBACK" : "COMMIT", NULL);
+	return me->tasks[0].lease[0] != '\0' || run(me, must_undo ? "ROLLBACK" : "COMMIT", NULL);
 }
 
 static bool

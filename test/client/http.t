@@ -133,15 +133,16 @@ sub parallel
 	my $worker = work([1 .. 100], 3600, '--batch-size', 100);
 	my %request = receive_all(100);
 	is(keys %request, 100, "$name: 100 requests run in parallel");
-	for my $socket (map { $request{$_}{socket} } 2 .. 99)
+	for my $id (2 .. 99)
 	{
-		print $socket "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+		my ($socket, $status) = ($request{$id}{socket}, $id == 2 ? 500 : 200);
+		print $socket "HTTP/1.1 $status Status\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 		readline $socket;    # the worker closes the connection when it has read the response
 	}
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	is(stop($worker), 0, 'a second signal interrupts the worker');
-	is(ask('SELECT COUNT(*), COUNT(locked_until), COUNT(retry_after) FROM jobs'), '2 0 0', '.. which settles the answered tasks, and releases the others');
+	is(ask('SELECT COUNT(*), COUNT(locked_until), COUNT(retry_after) FROM jobs'), '3 0 1', '.. which settles the answered tasks, and releases the others');
 	return;
 }
 
@@ -165,6 +166,19 @@ sub history
 	answer(receive(), 429);
 	finish($worker);
 	is(ask("SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 's'"), 1000, "$name: reasons without a failure are limited, too");
+	return;
+}
+
+sub cancel
+{
+	ask('DELETE FROM ruststream_worker');
+	my $worker = start({}, 'work', $engine->{url}, 's');
+	becomes(sub { ask('SELECT state FROM ruststream_worker') }, 'running', 'a worker has started');
+	ask("INSERT INTO jobs (id) VALUES ('long')");
+	my $request = receive();
+	ask("UPDATE ruststream_worker SET state = 'cancel task long'");
+	becomes(sub { failure('long') }, 'the request was cancelled', "$name: a user can cancel a request");
+	stop($worker);
 	return;
 }
 
@@ -212,6 +226,7 @@ for (has_extension() ? 'postgres' : sort keys %ENGINE)
 	{
 		schedule();
 		history();
+		cancel();
 	}
 	refusals();
 }

@@ -169,6 +169,39 @@ let_finish();
 like((finish($worker))[2], qr/lease of row 1 is lost/, 'a settlement connects again, and reports a lost lease');
 is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
 
+fresh('row_lock', 'NULL');
+publish(1, 2);
+$worker = start({}, 'work', $url, qw(s --batch-size 2 --grace 0 --exec), "RUSTSTREAM_ID=1; trap 'echo ack; echo fail; exit 0' TERM; $WAITS");
+appears("$place/1");
+stop($worker);
+is(app('SELECT id, attempt FROM jobs'), '2|2', 'the outcomes of a batch that finishes after an interrupt are committed');
+
+# The end of the second program shows that the interrupt has arrived.
+$gate = server()->session('postgres');
+fresh('lease', 'NULL', "lease => '1 h'");
+publish(1, 2);
+$worker = start({}, 'work', $url, qw(s --workers 2 --grace 0 --exec), "$WAITS; [ \$RUSTSTREAM_ID = 1 ] || sleep 600");
+appears("$place/$_") for 1, 2;
+$gate->do('BEGIN; SELECT FROM app.jobs WHERE id = 1 FOR UPDATE');
+let_finish();
+shows("SELECT count(*) $OURS AND wait_event_type = 'Lock'", 1, 'an ack waits for a lock');
+kill 'TERM', $worker->{pid};
+shows("SELECT count(*) $OURS", 1, '.. while the worker is interrupted');
+$gate->do('COMMIT');
+finish($worker);
+is(app('SELECT id FROM jobs') . failures(), 2, '.. and is not cancelled');
+
+fresh('lease', 'NULL', "lease => '1 s'");
+publish(1);
+$worker = start({}, 'work', $url, qw(s --grace 0 --exec), "trap ': >$place/ended; exit 1' TERM; $WAITS");
+appears("$place/1");
+$gate->do('BEGIN; SELECT FROM app.jobs FOR UPDATE');
+shows("SELECT wait_event_type $OURS", 'Lock', 'an extension waits for a lock');
+kill 'TERM', $worker->{pid};
+ok(appears("$place/ended"), '.. but the worker still watches its program');
+$gate->close;
+finish($worker);
+
 # ---------------------------------------------------------- the tables of 0.1
 
 server()->sql('postgres', 'GRANT CREATE ON SCHEMA public TO app');
