@@ -66,6 +66,48 @@ close_file(int *file)
 
 /* --------------------------------------------------------------- starting */
 
+/* Copy the command's first word.  Return false if it has special characters. */
+static bool
+read_first_word(const char *program, char word[PATH_MAX])
+{
+	size_t length;
+
+	program += strspn(program, " \t\n");
+	length = strcspn(program, " \t\n;|&<>");
+	return snprintf(word, PATH_MAX, "%.*s", (int) length, program) < PATH_MAX && length > 0 &&
+		   strpbrk(word, "$`\"'\\*?[]{}()~=#") == NULL;
+}
+
+/* Return true if a word names an executable file, as a path or in a directory of PATH. */
+static bool
+is_file(const char *word)
+{
+	char path[2 * PATH_MAX];
+
+	if (strchr(word, '/') != NULL)
+		return access(word, X_OK) == 0;
+	/* "." is a command of the shell, although each directory has this entry. */
+	for (const char *at = getenv("PATH"); at != NULL && *word != '.'; at = strchr(at, ':'))
+	{
+		at += *at == ':';
+		(void) snprintf(path, sizeof(path), "%.*s/%s", (int) strcspn(at, ":"), at, word);
+		if (access(path, X_OK) == 0)
+			return true;
+	}
+	return false;
+}
+
+/* Let a single program replace the shell, which would die at SIGTERM without its exit status. */
+static const char *
+make_command(rs_arena *arena, const char *program)
+{
+	char word[PATH_MAX];
+	bool is_single =
+		strpbrk(program, ";|&\n") == NULL && read_first_word(program, word) && is_file(word);
+
+	return is_single ? rs_print(arena, "exec %s", program) : program;
+}
+
 /* Create the environment.  The variables of the delivery come first. */
 static char **
 make_environment(rs_arena *arena, const rs_call *call)
@@ -207,19 +249,22 @@ read_streams(stream *output, stream *errors, int timeout_ms)
 static int
 await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 {
-	int64_t killed_at = 0;
+	int64_t cancelled_at = 0;
+	bool is_killed = false;
 	int status;
-	pid_t ended;
+	pid_t ended = 0;
 
-	while ((ended = waitpid(pid, &status, WNOHANG)) == 0)
+	/* After a SIGTERM, also wait for the rest of the group, which may outlive the shell. */
+	while ((ended == 0 && (ended = waitpid(pid, &status, WNOHANG)) == 0) ||
+		   (cancelled_at != 0 && !is_killed && kill(-pid, 0) == 0))
 	{
-		if (call->is_cancelled(call->arg) && killed_at == 0)
+		if (call->is_cancelled(call->arg) && cancelled_at == 0)
 		{
 			(void) kill(-pid, SIGTERM);
-			killed_at = rs_monotonic();
+			cancelled_at = rs_monotonic();
 		}
-		else if (killed_at != 0 && rs_monotonic() - killed_at > TERM_TIME)
-			(void) kill(-pid, SIGKILL);
+		else if (cancelled_at != 0 && rs_monotonic() - cancelled_at > TERM_TIME)
+			is_killed = kill(-pid, SIGKILL) == 0;
 		/* A program that has closed both pipes is usually about to end. */
 		read_streams(output, errors,
 					 output->pipe[0] < 0 && errors->pipe[0] < 0 ? 2 : RS_CANCEL_INTERVAL_MS);
@@ -296,6 +341,7 @@ bool
 rs_program_run(const rs_call *call, rs_error *error)
 {
 	rs_arena arena = {0};
+	const char *command = make_command(&arena, call->program);
 	char **environment = make_environment(&arena, call);
 	rs_answer answer = {0};
 	size_t limit = (size_t) (call->count + 1) * sizeof(answer.reason);
@@ -311,8 +357,7 @@ rs_program_run(const rs_call *call, rs_error *error)
 	if (input < 0 || pipe2(output.pipe, O_CLOEXEC) != 0 || pipe2(errors.pipe, O_CLOEXEC) != 0)
 		problem = errno;
 	else if (environment != NULL && output.text != NULL)
-		problem =
-			spawn(call->program, environment, (int[]){input, output.pipe[1], errors.pipe[1]}, &pid);
+		problem = spawn(command, environment, (int[]){input, output.pipe[1], errors.pipe[1]}, &pid);
 	rs_arena_free(&arena);
 	close_file(&input);
 	close_file(&output.pipe[1]);
@@ -345,21 +390,13 @@ rs_program_run(const rs_call *call, rs_error *error)
 
 /* --------------------------------------------------------------- checking */
 
-/* Return true if the name is a program in PATH or a built-in command of the shell. */
+/* Return true if the shell knows a command. */
 static bool
 command_exists(const char *name)
 {
 	char text[2 * PATH_MAX];
 	FILE *shell;
 
-	/* Search without the shell first, because workers check their programs once per second. */
-	for (const char *at = getenv("PATH"); at != NULL; at = strchr(at, ':'))
-	{
-		at += *at == ':';
-		(void) snprintf(text, sizeof(text), "%.*s/%s", (int) strcspn(at, ":"), at, name);
-		if (access(text, X_OK) == 0)
-			return true;
-	}
 	(void) snprintf(text, sizeof(text), "command -v %s >/dev/null 2>&1", name);
 	shell = popen(text, "re");
 	return shell == NULL || pclose(shell) == 0;
@@ -374,7 +411,6 @@ rs_program_check(const char *program, rs_error *error)
 {
 	struct sigaction action;
 	char path[PATH_MAX];
-	size_t length;
 
 	if (rs_is_http(program))
 		return rs_http_check(program, true, error);
@@ -384,19 +420,15 @@ rs_program_check(const char *program, rs_error *error)
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "",
 							"Set SIGCHLD to SIG_DFL, or to a handler, without SA_NOCLDWAIT.",
 							"programs cannot run while this process ignores SIGCHLD");
-	program += strspn(program, " \t\n");
-	length = strcspn(program, " \t\n;|&<>");
-	if (length == 0 || length >= sizeof(path) || strcspn(program, "$`\"'\\*?[]{}()~=#") < length)
+	if (!read_first_word(program, path) || is_file(path))
 		return true;
-	(void) snprintf(path, length + 1, "%s", program);
 	if (strchr(path, '/') == NULL)
 		return command_exists(path) ||
 			   rs_error_set(
 				   error, RUSTSTREAM_REFUSED, "",
 				   "Correct the name, or install the program in a directory of the worker's PATH.",
 				   "the program \"%s\" cannot be started: it is not found", path);
-	return access(path, X_OK) == 0 ||
-		   rs_error_set(error, RUSTSTREAM_REFUSED, "",
+	return rs_error_set(error, RUSTSTREAM_REFUSED, "",
 						"Correct the path, or install the program there.",
 						"the program \"%s\" cannot be started: %s", path, strerror(errno));
 }

@@ -176,6 +176,19 @@ appears("$place/1");
 stop($worker);
 is(app('SELECT id, attempt FROM jobs'), '2|2', 'the outcomes of a batch that finishes after an interrupt are committed');
 
+fresh('lease', 'NULL');
+publish(1);
+$worker = start({ SCRIPT => "trap 'exit 0' TERM; $WAITS" }, 'work', $url, qw(s --grace 0 --exec), 'sh -c "$SCRIPT"');
+appears("$place/1");
+stop($worker);
+is(app('SELECT count(*) FROM jobs'), 0, 'the exit status of a program that handles SIGTERM counts');
+
+publish(2);
+$worker = start({ SCRIPT => "trap '' TERM; $WAITS" }, 'work', $url, qw(s --grace 0 --exec), qq{flock $place/lock sh -c "\$SCRIPT"; true});
+appears("$place/2");
+stop($worker);
+is(system('flock', '-w', 20, "$place/lock", 'true'), 0, 'a program that ignores it is killed, although its shell has ended');
+
 # The end of the second program shows that the interrupt has arrived.
 $gate = server()->session('postgres');
 fresh('lease', 'NULL', "lease => '1 h'");
