@@ -341,13 +341,13 @@ rs_recover(rs_claim *claim)
 	bool was_settling = claim->stage >= RS_STAGE_SETTLE;
 	bool is_finished = was_settling && rs_is_beyond_rollback(claim->worker) &&
 					   (claim->is_handled || !claim->one_transaction);
-	rs_error error;
+	bool is_connected = rs_undo(claim->worker);
+	rs_error error = handle->error;
 
-	(void) rs_undo(claim->worker);
-	error = handle->error;
 	if (claim->is_interrupted)
 		return release_interrupted(claim);
-	if (was_settling && claim->settling != NULL && claim->settling->is_lost)
+	/* If the keys were lost with the session, a new session can lock them again. */
+	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
 		fail_lost_row(claim, claim->settling);
 	else if (is_finished &&
 			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))

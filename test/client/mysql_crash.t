@@ -5,6 +5,7 @@ use FindBin;
 use lib $FindBin::Bin;
 use ClientTest qw(run start finish program);
 use MysqlServer;
+use POSIX ();
 use Test::More;
 use Time::HiRes qw(sleep time);
 
@@ -120,6 +121,16 @@ for my $form (sort keys %POINTS)
 	kill 'TERM', map { $_->{pid} } @workers;
 	is((finish($_))[0], 0, '.. and exits cleanly') for @workers;
 }
+new_queue('advisory_lock', $HANDLER, qw(--transactional off));
+sql("INSERT INTO jobs (payload) VALUES ('a')");
+my $stopped = start({ RUSTSTREAM_FAILPOINT => 'before_commit:1:stop' }, 'work', $url, '--drain');
+waitpid($stopped->{pid}, POSIX::WUNTRACED());
+sql('KILL ' . sql("SELECT IS_USED_LOCK('app.key-1')"));
+wait_for("SELECT IS_FREE_LOCK('app.key-1')", 1);
+kill 'CONT', $stopped->{pid};
+finish($stopped);
+is(sql('SELECT COUNT(*), (SELECT COUNT(*) FROM jobs) FROM effect') =~ tr/\t|/ /r, '1 0', 'finished work is not repeated if the session ends before the commit');
+
 $server->stop;
 
 done_testing();
