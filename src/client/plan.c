@@ -138,6 +138,9 @@ bind_handler(rs_session *session, rs_plan *plan)
 		return rs_refuse(session,
 						 "Use a queue with leases or advisory locks, and omit transactional.",
 						 RS_HTTP_NEEDS_NO_TRANSACTION);
+	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
+		return rs_refuse(session, "Describe the queue with a column for retry_after.",
+						 "a URL needs a queue that can obey Retry-After");
 	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
 		return false;
 	if (from->batch_size > 0 && plan->policy.transactional)

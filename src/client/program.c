@@ -414,6 +414,9 @@ rs_program_check(const char *program, rs_error *error)
 
 	if (rs_is_http(program))
 		return rs_http_check(program, true, error);
+	/* An empty command, such as an unset variable, would acknowledge every task. */
+	if (program[strspn(program, " \t\n")] == '\0')
+		return rs_error_set(error, RUSTSTREAM_REFUSED, "", NULL, "the command is empty");
 	/* The system would drop each exit status, so a success would look like a failure. */
 	if (sigaction(SIGCHLD, NULL, &action) == 0 &&
 		(action.sa_handler == SIG_IGN || (action.sa_flags & SA_NOCLDWAIT) != 0))

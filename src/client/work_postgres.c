@@ -622,6 +622,9 @@ work_postgres(work_thread *thread, bool only_checks)
 									 : serve_all_functions(&me);
 	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
 	{
+		/* The hint of claim is for callers that choose their isolation level. */
+		if (me.program != NULL && has_state(&me, "25000"))
+			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
 		result = exit_code(me.error.code);
 		if (is_new_problem(thread, me.error.message))
 			print_error(thread->asked, result, me.error.message, me.error.hint, me.error.state);

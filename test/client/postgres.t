@@ -54,6 +54,7 @@ exits(2, qr/option of subscribe/, 'work', 'sqlite:none', '--exec', 'true');
 exits(3, qr/no subscription "other"/, 'work', $url, 'other');
 exits(4, qr/has no handler/, 'work', $url, 's');
 exits(4, qr/cannot be started/, 'work', $url, 's', '--exec', 'no-such-program');
+exits(4, qr/command is empty/, 'work', $url, 's', '--drain', '--exec', '');
 exits(5, qr/not installed/, 'work', server()->url('template1'));
 exits(5, qr/does not exist/, 'work', server()->url('none'));
 
@@ -188,6 +189,10 @@ $worker = start({ SCRIPT => "trap '' TERM; $WAITS" }, 'work', $url, qw(s --grace
 appears("$place/2");
 stop($worker);
 is(system('flock', '-w', 20, "$place/lock", 'true'), 0, 'a program that ignores it is killed, although its shell has ended');
+
+fresh('row_lock', 'NULL');
+app("SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, isolation => 'repeatable read')");
+exits(1, qr/hint: Use leases/, 'work', $url, qw(s --drain --exec true));
 
 # The end of the second program shows that the interrupt has arrived.
 $gate = server()->session('postgres');
