@@ -254,7 +254,8 @@ static const command commands[] = {
 	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
 	 subscribe_options, .run = run_subscribe,
-	 .sql = "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL)"},
+	 .sql = "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL), or "
+			"ruststream.schedule(..)"},
 	{"unsubscribe", "NAME", 1, 1, "delete a subscription; the rows remain",
 	 "unsubscribe sqlite:app.db mailer", no_options, .apply = ruststream_unsubscribe,
 	 .sql = "SELECT ruststream.unsubscribe('NAME')"},
@@ -420,7 +421,8 @@ option_number(const request *asked, const char *name, int64_t least, int64_t mos
 	number = strtoll(text, &end, 10);
 	if (end != text && *end == '\0' && errno == 0 && number >= least && number <= most)
 		return number;
-	complain(asked, "--%s takes a number, not \"%s\"", name, text);
+	complain(asked, "--%s takes a number from %lld to %lld, not \"%s\"", name, (long long) least,
+			 (long long) most, text);
 }
 
 const char *

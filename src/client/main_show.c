@@ -214,7 +214,7 @@ show_row(void *arg, const ruststream_status *row)
 
 	if ((*count)++ == 0)
 		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
-			   "waiting", "in work", "dead", "delivered", "failed");
+			   "waiting", "running", "dead", "delivered", "failed");
 	printf("%-20s %-20s %-10.10s ", printable(row->subscription, name, sizeof(name)),
 		   printable(row->queue, queue, sizeof(queue)),
 		   printable(row->state, shown, sizeof(shown)));

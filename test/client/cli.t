@@ -71,7 +71,7 @@ for my $case (
 	[['--lease', '0'], '--lease must be at least 1ms'],
 	[['--retry-delay', '0.1ms'], '--retry-delay must be at least 1ms'],
 	[['--workers', 'many'], '--workers takes a number'],
-	[['--workers', '65'], '--workers takes a number'])
+	[['--workers', '65'], '--workers takes a number from 1 to 64'])
 {
 	($code, $out, $err) = run('subscribe', $url, 'a', 'b', @{ $case->[0] });
 	ok($code == 2 && index($err, $case->[1]) >= 0, "usage: @{ $case->[0] }");
