@@ -457,6 +457,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
+	report_if_due(worker, how);
 	while (!atomic_load(&worker->stops) && (progress = step(worker)) != RS_PROGRESS_RELEASED)
 	{
 		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;

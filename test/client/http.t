@@ -171,13 +171,11 @@ sub history
 
 sub cancel
 {
-	ask('DELETE FROM ruststream_worker');
-	my $worker = start({}, 'work', $engine->{url}, 's');
-	becomes(sub { ask('SELECT state FROM ruststream_worker') }, 'running', 'a worker has started');
 	ask("INSERT INTO jobs (id) VALUES ('long')");
+	my $worker = start({}, 'work', $engine->{url}, 's');
 	my $request = receive();
 	ask("UPDATE ruststream_worker SET state = 'cancel task long'");
-	becomes(sub { failure('long') }, 'the request was cancelled', "$name: a user can cancel a request");
+	becomes(sub { failure('long') }, 'the request was cancelled', "$name: a user can cancel a request, also a worker's first one");
 	stop($worker);
 	return;
 }
