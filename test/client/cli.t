@@ -249,7 +249,7 @@ sql('DELETE FROM leased');
 # Each result of a program, with the resulting row and failure.
 for my $case (
 	['cat >/dev/null; exit 0', '', ''],
-	['exit 10', undef, undef],
+	['[ $RUSTSTREAM_ATTEMPT = 2 ] && exit; echo again; exit 10', '', 'again'],
 	['echo 3600 not now; exit 11', '2 waits', 'not now'],
 	['exit 12', '', ''],
 	['echo bad >&2; echo worse >&2; exit 3', '2 waits', 'worse: the program ended with status 3'],
@@ -260,7 +260,6 @@ for my $case (
 	['[ "$(cat)" = "pay load" ] && [ $RUSTSTREAM_ATTEMPT = 1 ] && [ $RUSTSTREAM_QUEUE = leased ] && [ $RUSTSTREAM_ID = 1 ]', '', ''])
 {
 	my ($command, $left, $failure) = @$case;
-	next unless defined $left;
 	sql("DELETE FROM leased; DELETE FROM ruststream_failure; INSERT INTO leased (payload) VALUES ('pay load')");
 	run('subscribe', $url, 'p', 'leased', '--exec', $command, '--retry-delay', '1h');
 	($code, $out, $err) = run('work', $url, '--drain');
@@ -424,7 +423,7 @@ for my $signal (qw(INT HUP TERM))
 	close $go;
 	($code, $out, $err) = finish($worker);
 	is($code, 0, "SIG$signal causes a clean exit");
-	is(sql('SELECT count(*) || locked_until IS NULL FROM leased'), 1, 'the running handler finishes, and no other row is claimed') or diag($err);
+	is(sql('SELECT count(*) || count(attempt) FROM leased'), '10', 'the running handler finishes, and no other row is claimed') or diag($err);
 	is(sql('SELECT count(*) FROM ruststream_worker'), 0, 'the worker is gone from the list');
 }
 

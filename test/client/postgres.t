@@ -191,7 +191,8 @@ stop($worker);
 is(system('flock', '-w', 20, "$place/lock", 'true'), 0, 'a program that ignores it is killed, although its shell has ended');
 
 fresh('row_lock', 'NULL');
-app("SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, isolation => 'repeatable read')");
+app("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, isolation => 'repeatable read')",
+	"SELECT ruststream.subscribe('s', 'jobs', NULL)");
 exits(1, qr/hint: Use leases/, 'work', $url, qw(s --drain --exec true));
 
 # The end of the second program shows that the interrupt has arrived.
