@@ -45,8 +45,8 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 }
 
 /* Return the text of an id.  A binary id becomes \x and hexadecimal digits. */
-static const char *
-text_of_id(rs_arena *arena, const rs_value *id)
+const char *
+rs_text_of_id(rs_arena *arena, const rs_value *id)
 {
 	char *text = id->kind == RS_BYTES ? rs_alloc(arena, 2 * id->length + 3) : NULL;
 
@@ -78,7 +78,7 @@ create_rows(rs_claim *claim, const rs_rows *found)
 		row->delivery = (ruststream_delivery){.handle = worker->handle,
 											  .subscription = worker->name,
 											  .queue = worker->plan.subscription.queue,
-											  .id = text_of_id(&worker->arena, &row->id),
+											  .id = rs_text_of_id(&worker->arena, &row->id),
 											  .attempt = row->attempt,
 											  .headers = columns[2].text,
 											  .payload = row->payload.text,

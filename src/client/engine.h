@@ -188,6 +188,7 @@ extern bool rs_commit(ruststream_worker *worker);
 extern bool rs_undo(ruststream_worker *worker);
 
 /* claim.c */
+extern const char *rs_text_of_id(rs_arena *arena, const rs_value *id);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);
 extern bool rs_holds_keys(const rs_row *row);

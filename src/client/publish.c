@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/engine.h"
 
 #include <jansson.h>
 
@@ -96,7 +96,8 @@ ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, si
 		rs_enter(handle, RS_NEEDS_TABLES) && publish(handle->session, &plan, task, &returned);
 
 	if (id != NULL)
-		(void) snprintf(id, size, "%s", done && returned.count > 0 ? returned.row[0][0].text : "");
+		(void) snprintf(id, size, "%s",
+						done && returned.count > 0 ? rs_text_of_id(&arena, returned.row[0]) : "");
 	rs_arena_free(&plan.arena);
 	return rs_leave(handle, &arena, done);
 }

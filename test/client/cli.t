@@ -242,6 +242,10 @@ is(sql("SELECT payload || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'no
 	'{"n": 1}1', 'and the row waits');
 is(sql("SELECT retry_after GLOB '????-??-??T??:??:??*+00:00' FROM leased"), 1, 'its time is text that sorts');
 is((run('publish', $url, 'leased', 'x', '--group', 'g'))[0], 4, 'no group without a column for it');
+sql("CREATE TABLE binary_id (id BLOB NOT NULL PRIMARY KEY DEFAULT x'00ff', payload TEXT, locked_until TEXT)");
+run('describe', $url, qw(binary_id --id id --payload payload --locked-until locked_until --delete-finished));
+is((run('publish', $url, 'binary_id', 'x'))[1], "\\x00ff\n", 'a binary id is printed as handlers get it');
+run('forget', $url, 'binary_id');
 sql('DELETE FROM leased');
 
 # -------------------------------------------------------------------- programs
