@@ -98,10 +98,10 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 			continue;
 		if (creates && !rs_query(handle->session, NULL, missing, NULL, 0))
 			return false;
-		rs_tell(handle, "%s: %s",
-				creates ? "created the index for claims"
-						: "the index for claims is missing; create it before you subscribe",
-				missing);
+		rs_notice(handle, "%s: %s",
+				  creates ? "created the index for claims"
+						  : "the index for claims is missing; create it before you subscribe",
+				  missing);
 	}
 	return rs_check_memory(handle->session, &plan->arena);
 }

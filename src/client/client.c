@@ -83,7 +83,7 @@ rs_leave(ruststream *handle, rs_arena *arena, bool succeeded)
 }
 
 void
-rs_tell(ruststream *handle, const char *format, ...)
+rs_notice(ruststream *handle, const char *format, ...)
 {
 	va_list arguments;
 	char text[2560];

@@ -203,7 +203,7 @@ extern ruststream_code rs_leave(ruststream *handle, rs_arena *arena, bool succee
 /* Return true if a handler runs in the handle's session. */
 extern bool rs_in_handler(const ruststream *handle);
 /* Send a notice to the handle's callback. */
-extern void rs_tell(ruststream *handle, const char *format, ...)
+extern void rs_notice(ruststream *handle, const char *format, ...)
 	__attribute__((format(printf, 2, 3)));
 /* Replace the handle's session by a new one. */
 extern bool rs_connect(ruststream *handle);

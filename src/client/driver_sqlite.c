@@ -404,9 +404,9 @@ install(ruststream *handle, bool with_wal)
 		!rs_query(base, NULL, "SELECT journal_mode = 'wal' FROM pragma_journal_mode", NULL, 0))
 		return false;
 	if (base->number == 0)
-		rs_tell(handle, with_wal ? "write-ahead logging could not be turned on for this database"
-								 : "write-ahead logging is off, so readers and writers wait for "
-								   "each other; install --wal turns it on");
+		rs_notice(handle, with_wal ? "write-ahead logging could not be turned on for this database"
+								   : "write-ahead logging is off, so readers and writers wait for "
+									 "each other; install --wal turns it on");
 	return rs_transact(base, 1, make_tables, scripts);
 }
 

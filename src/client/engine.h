@@ -178,7 +178,7 @@ typedef enum rs_progress
 /* The functions are described where they are defined. */
 
 /* worker.c */
-extern void rs_wait_out(ruststream_worker *worker);
+extern void rs_back_off(ruststream_worker *worker);
 
 /* deliver.c */
 extern rs_progress rs_deliver(ruststream_worker *worker);
@@ -210,7 +210,7 @@ extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
-extern int64_t rs_let_go(rs_held *held, int64_t now);
+extern int64_t rs_expire_held(rs_held *held, int64_t now);
 
 /* failpoint.c */
 #ifdef RUSTSTREAM_FAILPOINTS

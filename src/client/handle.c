@@ -175,8 +175,8 @@ call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, r
 		if (!row->is_released)
 			continue;
 		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-		rs_tell(worker->handle, "subscription \"%s\": released row %s", worker->name,
-				row->delivery.id);
+		rs_notice(worker->handle, "subscription \"%s\": released row %s", worker->name,
+				  row->delivery.id);
 	}
 	return true;
 }

@@ -274,7 +274,7 @@ try_again(rs_claim *claim)
 	}
 	claim->is_handled = false;
 	claim->purpose = RS_FOR_ANOTHER_TRY;
-	rs_wait_out(claim->worker);
+	rs_back_off(claim->worker);
 	return RS_PROGRESS_AGAIN;
 }
 
@@ -324,12 +324,12 @@ release_interrupted(rs_claim *claim)
 
 	release_rows(claim);
 	if (claim->is_batch)
-		rs_tell(worker->handle,
-				"subscription \"%s\": released a batch of %d rows, starting with row %s",
-				worker->name, claim->count, claim->rows->delivery.id);
+		rs_notice(worker->handle,
+				  "subscription \"%s\": released a batch of %d rows, starting with row %s",
+				  worker->name, claim->count, claim->rows->delivery.id);
 	else
-		rs_tell(worker->handle, "subscription \"%s\": released row %s (attempt %lld)", worker->name,
-				claim->rows->delivery.id, (long long) claim->rows->attempt);
+		rs_notice(worker->handle, "subscription \"%s\": released row %s (attempt %lld)",
+				  worker->name, claim->rows->delivery.id, (long long) claim->rows->attempt);
 	return RS_PROGRESS_RELEASED;
 }
 

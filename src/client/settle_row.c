@@ -210,7 +210,7 @@ rs_record_failure(const rs_row *row)
 
 /* Stop skipping the rows whose delay has expired.  Return the next expiry, or INT64_MAX. */
 int64_t
-rs_let_go(rs_held *held, int64_t now)
+rs_expire_held(rs_held *held, int64_t now)
 {
 	int64_t next = INT64_MAX;
 	int count = held->count;
@@ -243,7 +243,7 @@ hold_row(const rs_row *row)
 	if (text == NULL)
 		return;
 	if (held->count == RS_MAX_HELD)
-		(void) rs_let_go(held, held->until[0]);
+		(void) rs_expire_held(held, held->until[0]);
 	held->ids[held->count] = row->id;
 	memcpy(text, row->id.text, row->id.length + 1);
 	held->ids[held->count].text = text;
@@ -258,7 +258,7 @@ rs_report_batch(const rs_claim *claim, const rs_error *error)
 {
 	bool was_given = claim->given_count > 0;
 
-	rs_tell(
+	rs_notice(
 		claim->worker->handle,
 		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
 		claim->worker->name, was_given ? claim->given_count : claim->count,
@@ -278,18 +278,18 @@ rs_conclude(rs_row *row, bool is_settled)
 	worker->transient_count = 0;
 	worker->counts[row->settlement.outcome] += is_settled;
 	if (is_settled && row->settlement.lacks_retry_after)
-		rs_tell(worker->handle,
-				"row %s is retried immediately: queue \"%s\" has no column for retry_after",
-				row->delivery.id, worker->plan.table.name);
+		rs_notice(worker->handle,
+				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
+				  row->delivery.id, worker->plan.table.name);
 	if (!row->has_error)
 		return;
 	worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
 	if (!row->is_told)
-		rs_tell(worker->handle,
-				"subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
-				worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
-				row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
+		rs_notice(worker->handle,
+				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
+				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
+				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY)
 		hold_row(row);
 }

@@ -77,7 +77,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 		!rs_transact(session, RS_TRIES, rs_update_schedule, plan))
 		return false;
 	if (plan->is_paused && !previous.is_paused)
-		rs_tell(worker->handle, "subscription \"%s\" is paused", worker->name);
+		rs_notice(worker->handle, "subscription \"%s\" is paused", worker->name);
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
 	worker->next_look = 0;
@@ -224,8 +224,8 @@ set_state(ruststream_worker *worker, bool is_broken)
 	if (strcmp(state, worker->state) == 0)
 		return;
 	if (is_broken)
-		rs_tell(worker->handle, "subscription \"%s\": %s%s%s", worker->name, error->message,
-				error->hint[0] != '\0' ? ". " : "", error->hint);
+		rs_notice(worker->handle, "subscription \"%s\": %s%s%s", worker->name, error->message,
+				  error->hint[0] != '\0' ? ". " : "", error->hint);
 	memcpy(worker->state, state, sizeof(state));
 	worker->next_seen = 0;
 }
@@ -305,7 +305,7 @@ ruststream_worker_close(ruststream_worker *worker)
 		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
-	(void) rs_let_go(&worker->held, INT64_MAX);
+	(void) rs_expire_held(&worker->held, INT64_MAX);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);
 	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
@@ -364,7 +364,7 @@ wait_for(ruststream_worker *worker, int64_t time)
 
 /* Wait for a random time, which grows with the number of consecutive transient failures. */
 void
-rs_wait_out(ruststream_worker *worker)
+rs_back_off(ruststream_worker *worker)
 {
 	int doublings = worker->transient_count < 8 ? worker->transient_count : 8;
 	int64_t most = RS_MILLISECOND << doublings;
@@ -397,7 +397,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	int64_t time = most;
 
 	if (progress == RS_PROGRESS_HELD)
-		time = rs_let_go(&worker->held, 0) - rs_monotonic();
+		time = rs_expire_held(&worker->held, 0) - rs_monotonic();
 	else if (progress == RS_PROGRESS_NOTHING)
 		time = time_until_due(worker);
 	else if (time > 60 * RS_SECOND)
@@ -416,11 +416,11 @@ step(ruststream_worker *worker)
 	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	(void) rs_let_go(&worker->held, now);
+	(void) rs_expire_held(&worker->held, now);
 	if ((worker->is_loaded && is_current) || load(worker))
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
-		rs_wait_out(worker);
+		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;
 	if (progress == RS_PROGRESS_BROKEN && worker->has_handled)
 	{
