@@ -42,6 +42,7 @@ SQL
 my $claim = q{SELECT id FROM ruststream.claim('jobs')};
 my $unsettled = qr/row 1 of subscription "jobs" is claimed, but not settled/;
 sub settle { return "SELECT ruststream.settle('jobs', '$_[0]')" }
+sub retype { return map { ("ALTER TABLE app.$_ ALTER id DROP IDENTITY", "ALTER TABLE app.$_ ALTER id TYPE $_[0]") } qw(jobs dead) }
 
 like(error_of($claim), $unsettled, 'a claim without a transaction block fails');
 like(error_of('BEGIN', $claim, 'INSERT INTO app.done VALUES (1)', 'COMMIT'), $unsettled, 'a transaction cannot commit with an unsettled row');
@@ -56,8 +57,16 @@ is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $claim, 'SAVEP
 is(run_as('app', 'BEGIN', $claim, settle(2), "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'", 'SELECT count(*) FROM app.jobs'), "2\n\n4",
 	'a transaction that has settled its rows can be prepared');
 
-like(error_of('BEGIN', $claim, 'ALTER TABLE app.jobs ALTER id TYPE integer', settle(3)), qr/was altered after a claim/,
+like(error_of('BEGIN', $claim, retype('integer'), settle(3)), qr/was altered after a claim/,
 	'a row is not settled by an id of another type');
+like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'DROP INDEX app.jobs_priority_retry_after_id_idx', settle(3), 'ROLLBACK TO s',
+	retype('text'), settle(3)), qr/no index.*was altered after a claim/s,
+	'an error in between does not hide the new type');
+like(error_of('BEGIN', <<'SQL', $claim, settle(3)), qr/during another claim or settlement/, 'a trigger of the queue cannot claim');
+CREATE FUNCTION nest() RETURNS trigger LANGUAGE plpgsql AS
+	$$BEGIN PERFORM ruststream.alter_subscription('jobs', lease => '1 h'), ruststream.claim('jobs'); RETURN NULL; END$$;
+CREATE TRIGGER nest AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION nest()
+SQL
 like((run_as('stranger', $claim))[1], qr/must be a member of the owner of subscription "jobs"/, 'strangers cannot claim');
 like(error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}), qr/function "" does not exist/, 'an empty handler name is refused');
 like(error_of(q{SELECT ruststream.rehearse('jobs', '3')}), qr/subscription "jobs" has no handler/, 'a subscription without a handler cannot be rehearsed');

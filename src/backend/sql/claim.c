@@ -56,7 +56,6 @@ get_engine(int32 id)
 		if (engine->subscription_id == id)
 			return engine;
 	}
-	rs_claimed_init();
 	save = MemoryContextSwitchTo(TopMemoryContext);
 	engine = palloc(sizeof(RsEngine));
 	rs_engine_init(engine, &own_session, id, TopMemoryContext);
@@ -72,21 +71,28 @@ get_engine(int32 id)
 static void
 load(RsEngine *engine)
 {
-	if (engine->subscription != NULL && rs_engine_is_outdated(engine))
-	{
-		if (rs_claimed_count(engine) > 0 && !rs_queue_has_its_shape(&engine->subscription->queue))
-			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-					errmsg("the queue of subscription \"%s\" was altered after a claim in this "
-						   "transaction",
-						   engine->subscription->name),
-					errhint("ROLLBACK, and claim again."));
-		rs_engine_forget_subscription(engine);
-	}
-	if (engine->subscription != NULL)
+	const RsSubscription *known = engine->subscription;
+	uint64 generation = rs_catalog_generation();
+	RsSubscription *loaded;
+
+	if (known != NULL && !rs_engine_is_outdated(engine))
 		return;
-	engine->generation = rs_catalog_generation();
-	rs_engine_take_subscription(
-		engine, rs_subscription_load(engine->subscription_id, false, engine->context));
+	/* After an error, keep the known subscription, because it describes the claimed rows. */
+	loaded = rs_subscription_load(engine->subscription_id, false, engine->context);
+	if (known != NULL && rs_claimed_count(engine) > 0 &&
+		(!rs_queue_has_its_shape(&known->queue) ||
+		 memcmp(known->queue.attnum, loaded->queue.attnum, sizeof(known->queue.attnum)) != 0))
+	{
+		MemoryContextDelete(loaded->context);
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("the queue of subscription \"%s\" was altered after a claim in this "
+					   "transaction",
+					   known->name),
+				errhint("ROLLBACK, and claim again."));
+	}
+	rs_engine_forget_subscription(engine);
+	engine->generation = generation;
+	rs_engine_take_subscription(engine, loaded);
 	/* A claim returns whole rows, even if the subscription has a handler that takes the payload. */
 	engine->subscription->handler.input = RS_INPUT_ROW;
 }
@@ -173,6 +179,7 @@ begin(const char *name, RsIdentity *caller)
 				errmsg("subscription \"%s\" was made in another database", name),
 				errhint("Run SELECT ruststream.resume(%s) to start it here.",
 						quote_literal_cstr(name)));
+	rs_claimed_enter();
 	engine = get_engine(id);
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
 	load(engine);
@@ -192,6 +199,7 @@ end(const RsIdentity *caller)
 {
 	rs_become_again(caller);
 	SPI_finish();
+	rs_claimed_leave();
 }
 
 /*

@@ -24,8 +24,12 @@ typedef struct RsClaimed
 	SubTransactionId settled_by; /* InvalidSubTransactionId: not settled yet */
 } RsClaimed;
 
-/* Register callbacks that check and count the claimed rows at the end of each transaction. */
-extern void rs_claimed_init(void);
+/*
+ * Begin and end the use of an engine.  An error ends it too.  A nested use raises 55000, because it
+ * would free the plans and rows of the outer one.
+ */
+extern void rs_claimed_enter(void);
+extern void rs_claimed_leave(void);
 
 /* Add a row to the list of this transaction.  settled_by is as above. */
 extern void rs_claimed_add(const RsWork *row, SubTransactionId settled_by);

@@ -21,6 +21,9 @@
 /* Both the list and its members are in TopTransactionContext. */
 static List *claimed = NIL;
 
+/* The subtransaction that uses an engine right now, if any. */
+static SubTransactionId entered_by = InvalidSubTransactionId;
+
 void
 rs_claimed_add(const RsWork *row, SubTransactionId settled_by)
 {
@@ -159,6 +162,7 @@ end_transaction(XactEvent event, void *arg)
 			break;
 		case XACT_EVENT_ABORT:
 		case XACT_EVENT_PREPARE:
+			rs_claimed_leave();
 			claimed = NIL;
 			break;
 		default:
@@ -173,6 +177,8 @@ end_subtransaction(SubXactEvent event, SubTransactionId ended, SubTransactionId 
 
 	if (event != SUBXACT_EVENT_COMMIT_SUB && event != SUBXACT_EVENT_ABORT_SUB)
 		return;
+	if (entered_by == ended)
+		rs_claimed_leave();
 	foreach (cell, claimed)
 	{
 		RsClaimed *entry = lfirst(cell);
@@ -190,13 +196,24 @@ end_subtransaction(SubXactEvent event, SubTransactionId ended, SubTransactionId 
 }
 
 void
-rs_claimed_init(void)
+rs_claimed_enter(void)
 {
 	static bool registered = false;
 
+	if (entered_by != InvalidSubTransactionId)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("rows cannot be claimed or settled during another claim or settlement"),
+				errhint("Remove the call from the queue's triggers and policies."));
+	entered_by = GetCurrentSubTransactionId();
 	if (registered)
 		return;
 	RegisterXactCallback(end_transaction, NULL);
 	RegisterSubXactCallback(end_subtransaction, NULL);
 	registered = true;
+}
+
+void
+rs_claimed_leave(void)
+{
+	entered_by = InvalidSubTransactionId;
 }
