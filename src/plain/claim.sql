@@ -44,12 +44,12 @@ BEGIN
 		WHEN pg_typeof(value) = ANY ('{text,varchar}'::regtype[]) THEN value::text::jsonb
 		ELSE to_jsonb(value) END;
 EXCEPTION
-	WHEN data_exception THEN
+	WHEN data_exception OR program_limit_exceeded THEN
 		RETURN to_jsonb(value::text);
 END $$;
 
 -- Return the expression that reads a column of a claimed row as jsonb.
-CREATE FUNCTION ruststream.internal_reading(queue ruststream.queue, column_name name)
+CREATE FUNCTION ruststream.internal_reading(queue ruststream.queue, of_row text, column_name name)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -57,8 +57,8 @@ AS $$
 DECLARE
 	type regtype := ruststream.internal_column_type(queue.relation, column_name);
 BEGIN
-	RETURN format(CASE WHEN type IS NULL THEN 'NULL::jsonb' WHEN type = 'jsonb'::regtype THEN '(c.task).%I::jsonb'
-		ELSE 'ruststream.internal_as_json((c.task).%I::%s)' END, column_name, format_type(type, -1));
+	RETURN format(CASE WHEN type IS NULL THEN 'NULL::pg_catalog.jsonb' WHEN type = 'jsonb'::regtype THEN '%s.%I::pg_catalog.jsonb'
+		ELSE 'ruststream.internal_as_json(%s.%I::%s)' END, of_row, column_name, ruststream.internal_type_text(type));
 END $$;
 
 CREATE FUNCTION ruststream.internal_recall(name text, subscription_id integer)
@@ -156,9 +156,9 @@ BEGIN
 	END IF;
 	now := clock_timestamp();
 	FOR id, attempt, lease, others, next_id, next_priority, payload, headers, "row" IN EXECUTE format(
-			'SELECT c.id, c.attempt::integer, c.lease, c.others, c.next_id, c.next_priority, %s, %s, ruststream.internal_as_json(c.task)
-			FROM ruststream.internal_claim_%s($1, $2, $3, $4) AS %s', ruststream.internal_reading(queue, queue.payload_column),
-			ruststream.internal_reading(queue, queue.headers_column), s.id, ruststream.internal_claimed_columns(s.queue))
+			'SELECT c.id, least(c.attempt, 2147483647)::integer, c.lease, c.others, c.next_id, c.next_priority, %s, %s, ruststream.internal_as_json(c.task)
+			FROM ruststream.internal_claim_%s($1, $2, $3, $4) AS %s', ruststream.internal_reading(queue, '(c.task)', queue.payload_column),
+			ruststream.internal_reading(queue, '(c.task)', queue.headers_column), s.id, ruststream.internal_claimed_columns(s.queue))
 		-- SKIP LOCKED does not skip the rows that this transaction has locked.
 		USING max_rows, ARRAY(SELECT jsonb_object_keys(claimed)
 				UNION ALL SELECT k.key FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > now),

@@ -97,7 +97,7 @@ BEGIN
 		'id_type', id_type,
 		'attempt', coalesce(attempt, '1'),
 		'priority', coalesce(priority, 'NULL'),
-		'headers', coalesce('task.' || quote_ident(queue.headers_column), 'NULL'),
+		'headers', ruststream.internal_reading(queue, 'task', queue.headers_column),
 		'order', ruststream.internal_claim_order(queue),
 		'unprocessed', unprocessed,
 		'own_rows', ruststream.internal_own_rows(s, queue),

@@ -14,7 +14,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT $template$
 		report.cause := 'decode_error';
-		ignored := pg_catalog.set_config('ruststream_session.delivery', ROW({name}, {queue}, report.id, report.attempt,
+		ignored := pg_catalog.set_config('ruststream_session.delivery', ROW({name}, {queue}, report.id, LEAST(report.attempt, 2147483647),
 			{headers}, pg_catalog.clock_timestamp(), report.lease)::ruststream.delivery::pg_catalog.text, true);
 		{mark_key}
 		BEGIN
@@ -192,7 +192,7 @@ BEGIN
 		EXECUTE {read_row} INTO task USING claimed.id;
 		{before_claim}
 		tasks := tasks OPERATOR(pg_catalog.||) task;
-		deliveries := deliveries OPERATOR(pg_catalog.||) ROW({name}, {queue}, claimed.id, claimed.attempt, {headers},
+		deliveries := deliveries OPERATOR(pg_catalog.||) ROW({name}, {queue}, claimed.id, LEAST(claimed.attempt, 2147483647), {headers},
 			pg_catalog.clock_timestamp(), claimed.lease)::ruststream.delivery;
 	END LOOP;
 	claimed := rows[1];

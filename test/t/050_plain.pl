@@ -98,6 +98,9 @@ run_as('app', 'DROP TRIGGER refuse ON app.jobs', 'DELETE FROM app.jobs', 'TRUNCA
 run_as('app', insert('delete next', 'deleted', 'g'), q{CALL ruststream.drain('jobs')});
 is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'delete next,g', 'a row that an earlier handler has deleted is not delivered');
 
+run_as('app', insert('odd'), q{ALTER TABLE app.jobs ALTER headers TYPE json USING '{"a": "\u0000"}'}, q{CALL ruststream.drain('jobs')});
+is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold its headers');
+
 # ------------------------------------------------------------------ the plans
 
 # The first claim finds an empty table, and the table is never analyzed afterwards.

@@ -109,6 +109,8 @@ sub test_bad_rows
 
 	is($run->('app', queue('odd'), q{ALTER TABLE odd ADD more json DEFAULT '"\u0000"', ALTER payload DROP DEFAULT, ALTER payload TYPE bytea USING '\xff'}, 'BEGIN',
 		q{SELECT payload #>> '{}', jsonb_typeof("row") FROM ruststream.claim('odd')}), '\xff|string', 'values that jsonb cannot hold are claimed as strings');
+	is($run->('app', queue('deep'), q{ALTER TABLE deep ALTER payload DROP DEFAULT, ALTER payload TYPE text USING repeat('[', 200000), ALTER attempt TYPE bigint USING 5e9},
+		'BEGIN', q{SELECT jsonb_typeof(payload), attempt FROM ruststream.claim('deep')}), 'string|2147483647', 'values beyond a limit are claimed');
 	is($run->('app', queue('frozen', '', q{, retry_delay => '1 h'}), q{ALTER TABLE frozen ADD CHECK (attempt = 1)},
 		(q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}) x 3,
 		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|\n2|\n23514|2",

@@ -76,12 +76,17 @@ try_json(Datum (*convert)(Datum value, Oid type), Datum value, Oid type)
 	}
 	PG_CATCH();
 	{
-		if (ERRCODE_TO_CATEGORY(geterrcode()) != ERRCODE_DATA_EXCEPTION)
-			PG_RE_THROW();
+		ErrorData *error;
+
 		MemoryContextSwitchTo(save_context);
+		error = CopyErrorData();
 		FlushErrorState();
 		RollbackAndReleaseCurrentSubTransaction();
 		MemoryContextSwitchTo(save_context);
+		CurrentResourceOwner = save_owner;
+		if (ERRCODE_TO_CATEGORY(error->sqlerrcode) != ERRCODE_DATA_EXCEPTION &&
+			ERRCODE_TO_CATEGORY(error->sqlerrcode) != ERRCODE_PROGRAM_LIMIT_EXCEEDED)
+			ReThrowError(error);
 		result = as_json(CStringGetTextDatum(rs_datum_text(value, type)), TEXTOID);
 	}
 	PG_END_TRY();
@@ -124,7 +129,7 @@ rs_claimed_put(ReturnSetInfo *result, const RsWork *row)
 	bool nulls[6] = {false};
 
 	values[0] = CStringGetTextDatum(delivery->id_text);
-	values[1] = Int32GetDatum((int32) delivery->attempt);
+	values[1] = Int32GetDatum((int32) Min(delivery->attempt, PG_INT32_MAX));
 	nulls[2] = !get_json(row, RS_ROLE_PAYLOAD, &values[2]);
 	nulls[3] = !get_json(row, RS_ROLE_HEADERS, &values[3]);
 	values[4] = try_json(as_json, delivery->input, row->engine->subscription->queue.row_type);
