@@ -137,7 +137,7 @@ BEGIN
 			WHEN 'advisory_lock' THEN format(' AND hashtextextended(%s, 0) <> ALL (busy)', lock_key)
 			ELSE '' END,
 		'locked_until', coalesce(locked_until, 'NULL'),
-		'lease', format('interval %L', make_interval(secs => ceil(extract(epoch FROM s.lease))::float8)),
+		'lease', format('make_interval(secs => %s)', ceil(extract(epoch FROM s.lease))::bigint),
 		'lease_value', CASE WHEN form = 'lease' THEN 'new_lease' ELSE 'NULL::timestamptz' END,
 		'end_rows', ruststream.internal_ending(queue));
 END $$;

@@ -14,8 +14,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT $template$
 		report.cause := 'decode_error';
+		-- Times in JSON do not depend on DateStyle.
 		ignored := pg_catalog.set_config('ruststream_session.delivery', ROW({name}, {queue}, report.id, LEAST(report.attempt, 2147483647),
-			{headers}, pg_catalog.clock_timestamp(), report.lease)::ruststream.delivery::pg_catalog.text, true);
+			{headers}, pg_catalog.to_json(pg_catalog.clock_timestamp()), pg_catalog.to_json(report.lease))::pg_catalog.text, true);
 		{mark_key}
 		BEGIN
 			input := {input};

@@ -45,7 +45,7 @@ BEGIN
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
-				(q.retry_after_column, (clock_timestamp() + delay)::text),
+				(q.retry_after_column, to_json(clock_timestamp() + delay) #>> '{}'),
 				(q.headers_column, coalesce(headers, '{}')::text),
 				(q.partition_key_column, partition_key::text),
 				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload::text, 'UTF8')::text

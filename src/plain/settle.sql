@@ -117,6 +117,7 @@ CREATE FUNCTION ruststream.internal_decide(subscription text, report ruststream.
 RETURNS ruststream.internal_settlement
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET DateStyle = ISO -- other styles write ambiguous names of time zones into the statements
 AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);

@@ -53,6 +53,7 @@ BEGIN
 	INSERT INTO done VALUES (job.id, word);
 	CASE word
 		WHEN 'assert' THEN ASSERT false;
+		WHEN 'time' THEN ASSERT (ruststream.delivery()).claimed_at BETWEEN now() AND clock_timestamp();
 		WHEN 'commit' THEN CALL commits();
 		WHEN 'rollback' THEN EXECUTE 'ROLLBACK';
 		WHEN 'deferred' THEN INSERT INTO child VALUES (1);
@@ -100,6 +101,9 @@ is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'de
 
 run_as('app', insert('odd'), q{ALTER TABLE app.jobs ALTER headers TYPE json USING '{"a": "\u0000"}'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold its headers');
+
+run_as('app', insert('time'), 'SET DateStyle = SQL', q{SET TimeZone = 'Asia/Shanghai'}, q{CALL ruststream.drain('jobs')});
+is(run_as('app', $waiting), '', 'the time of a delivery does not depend on DateStyle');
 
 # ------------------------------------------------------------------ the plans
 

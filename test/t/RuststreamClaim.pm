@@ -129,6 +129,9 @@ sub test_sessions
 		"t\nt\nt", 'the claim of a lease is flushed without synchronous_commit, too');
 	is($run->('app', 'SET search_path = public', 'BEGIN', q{SELECT ruststream.settle('durable', id, lease => lease) FROM ruststream.claim('durable')}, 'SHOW search_path'),
 		"\npublic", "claim and settle keep the worker's search path");
+	is($run->('app', queue('eastern', q{, 'lease'}), q{SET DateStyle = SQL}, q{SET TimeZone = 'Asia/Shanghai'}, q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
+		q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
+		q{SELECT count(*) FROM eastern WHERE retry_after < now() + '2 h'}), "3\n\n2", 'leases and delays do not depend on DateStyle');
 	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('lines', id) FROM ruststream.claim('lines')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
 	return;
 }
