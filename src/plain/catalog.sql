@@ -47,6 +47,21 @@ BEGIN
 	END IF;
 END $$;
 
+-- Change a user's table with the search path that its triggers expect, and return the number of rows.
+CREATE FUNCTION ruststream.internal_execute(path text, statement text)
+RETURNS bigint
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	changed bigint;
+BEGIN
+	PERFORM set_config('search_path', path, true);
+	EXECUTE statement;
+	GET DIAGNOSTICS changed = ROW_COUNT;
+	RETURN changed;
+END $$;
+
 CREATE FUNCTION ruststream.internal_system_identifier()
 RETURNS bigint
 LANGUAGE plpgsql STABLE

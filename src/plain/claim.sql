@@ -236,6 +236,34 @@ BEGIN
 	END IF;
 END $$;
 
+-- Implement extend.  This gets the caller's search path as an argument.
+CREATE FUNCTION ruststream.internal_extend(path text, subscription text, id text, lease text)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	extended timestamptz := greatest(clock_timestamp() + s.lease, ruststream.internal_lease_of(lease) + interval '1 us');
+	found_rows bigint;
+BEGIN
+	IF queue.locked_until_column IS NULL THEN
+		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
+	END IF;
+	PERFORM ruststream.internal_require('id', id), ruststream.internal_require('lease', lease);
+	found_rows := ruststream.internal_execute(coalesce(s.search_path, path), format(
+		'UPDATE %s AS q SET %I = ruststream.internal_lease_of(%L)
+		WHERE q.%I OPERATOR(pg_catalog.=) %L AND q.%2$I OPERATOR(pg_catalog.=) ruststream.internal_lease_of(%6$L)',
+		ruststream.internal_label(queue.relation), queue.locked_until_column, ruststream.internal_lease_text(extended), queue.id_column, id, lease));
+	IF found_rows = 0 THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
+	END IF;
+	PERFORM ruststream.internal_flush_commit();
+	RETURN ruststream.internal_lease_text(extended);
+END $$;
+
 --- rs_sql_claim
 LANGUAGE plpgsql
 AS $$
@@ -284,28 +312,10 @@ BEGIN
 END $$;
 
 --- rs_sql_extend
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
+LANGUAGE sql
 AS $$
-DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	extended timestamptz := greatest(clock_timestamp() + s.lease, ruststream.internal_lease_of(lease) + interval '1 us');
-	found_rows bigint;
-BEGIN
-	IF queue.locked_until_column IS NULL THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
-	END IF;
-	EXECUTE format('UPDATE %s AS q SET %I = $1 WHERE q.%I = %L AND q.%2$I = $2', ruststream.internal_label(queue.relation),
-		queue.locked_until_column, queue.id_column, id) USING extended, ruststream.internal_lease_of(lease);
-	GET DIAGNOSTICS found_rows = ROW_COUNT;
-	IF found_rows = 0 THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
-	END IF;
-	PERFORM ruststream.internal_flush_commit();
-	RETURN ruststream.internal_lease_text(extended);
-END $$;
+SELECT ruststream.internal_extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
+$$;
 
 --- rs_sql_wait
 LANGUAGE plpgsql

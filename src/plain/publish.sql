@@ -2,7 +2,10 @@
  * Publishing: an INSERT with the caller's privileges.
  */
 
---- rs_sql_publish
+-- Check the arguments of publish, and return its statement.
+CREATE FUNCTION ruststream.internal_publishing(
+	queue regclass, payload text, group_name text, priority bigint, delay interval, headers jsonb, partition_key text)
+RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -10,7 +13,6 @@ DECLARE
 	q ruststream.queue := ruststream.internal_queue_found(queue);
 	payload_type regtype := ruststream.internal_column_type(queue, q.payload_column);
 	missing text;
-	id text;
 BEGIN
 	SELECT a.argument INTO missing
 		FROM (VALUES
@@ -18,8 +20,8 @@ BEGIN
 				('priority', priority::text, q.priority_column),
 				('delay', delay::text, q.retry_after_column),
 				('headers', headers::text, q.headers_column),
-				('partition_key', partition_key::text, q.partition_key_column),
-				('payload', payload::text, q.payload_column)) AS a (argument, value, column_name)
+				('partition_key', partition_key, q.partition_key_column),
+				('payload', payload, q.payload_column)) AS a (argument, value, column_name)
 		WHERE a.value IS NOT NULL AND a.column_name IS NULL;
 	IF FOUND THEN
 		RAISE invalid_parameter_value USING
@@ -39,17 +41,28 @@ BEGIN
 			MESSAGE = format('the payload column of queue %s is of type %s', ruststream.internal_label(queue), payload_type),
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
-	EXECUTE (
-		SELECT format('INSERT INTO %s AS q (%s) VALUES (%s) RETURNING q.%I::text', ruststream.internal_label(queue),
+	RETURN (
+		SELECT format('INSERT INTO %s AS q (%s) VALUES (%s) RETURNING q.%I::pg_catalog.text', ruststream.internal_label(queue),
 			string_agg(quote_ident(v.column_name), ', '), string_agg(coalesce(quote_literal(v.value), 'DEFAULT'), ', '), q.id_column)
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
 				(q.retry_after_column, to_json(clock_timestamp() + delay) #>> '{}'),
 				(q.headers_column, coalesce(headers, '{}')::text),
-				(q.partition_key_column, partition_key::text),
-				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload::text, 'UTF8')::text
-					ELSE payload::text END)) AS v (column_name, value)
-		WHERE v.column_name IS NOT NULL) INTO id;
+				(q.partition_key_column, partition_key),
+				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text
+					ELSE payload END)) AS v (column_name, value)
+		WHERE v.column_name IS NOT NULL);
+END $$;
+
+--- rs_sql_publish
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	id pg_catalog.text;
+BEGIN
+	-- The queue's triggers run with the caller's search path.
+	EXECUTE ruststream.internal_publishing(queue::pg_catalog.regclass, payload::pg_catalog.text, group_name, priority, delay, headers,
+		partition_key::pg_catalog.text) INTO id;
 	RETURN id;
 END $$;

@@ -276,7 +276,10 @@ DECLARE
 	label text;
 	queue ruststream.queue;
 BEGIN
-	IF fifo AND NOT groups THEN
+	PERFORM ruststream.internal_require('name', name);
+	IF cardinality(names) > 2 THEN
+		RAISE invalid_name USING MESSAGE = format('"%s" is not the name of a table', name), HINT = 'Write table or schema.table.';
+	ELSIF fifo AND NOT groups THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'fifo needs groups',
 			HINT = 'Add groups => true: the rows of one group are delivered in order.';
@@ -287,8 +290,8 @@ BEGIN
 	END IF;
 	IF cardinality(names) = 1 THEN
 		PERFORM set_config('search_path', path, true);
-		names := ARRAY[current_schema()::text] || names;
-		PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+		names := ARRAY[current_schema::pg_catalog.text, names[1]];
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	END IF;
 	label := format('%I.%I', names[1], names[2]);
 

@@ -76,9 +76,9 @@ BEGIN
 			ruststream.internal_claim_order(origin), max_rows - moved)
 		LOOP
 			PERFORM ruststream.internal_require_origin(dead.id, dead.origin);
-			EXECUTE (SELECT format('UPDATE %s AS q SET %s WHERE q.%I = %L', ruststream.internal_label(origin.relation),
-					string_agg(format('%I = %s', f.key, f.value), ', '), origin.id_column, dead.id)
-				FROM jsonb_each_text(ruststream.internal_fresh(origin) || jsonb_build_object(origin.group_column, quote_literal(dead.origin))) AS f);
+			PERFORM ruststream.internal_execute(path, format('UPDATE %s AS q SET %s WHERE q.%I OPERATOR(pg_catalog.=) %L', ruststream.internal_label(origin.relation),
+					string_agg(format('%I = %s', f.key, f.value), ', '), origin.id_column, dead.id))
+				FROM jsonb_each_text(ruststream.internal_fresh(origin) || jsonb_build_object(origin.group_column, quote_literal(dead.origin))) AS f;
 			moved := moved + 1;
 		END LOOP;
 	END LOOP;
@@ -97,14 +97,15 @@ BEGIN
 		PERFORM ruststream.internal_require_origin(dead.id, CASE WHEN to_regclass(dead.origin) = ANY (origins) THEN dead.origin END);
 		origin := ruststream.internal_queue_found(dead.origin::regclass);
 		-- A column that is left out gets its default.
-		EXECUTE (SELECT format('WITH q AS (DELETE FROM %s AS q WHERE q.ctid = %L AND q.tableoid = %L RETURNING q.*)
+		PERFORM ruststream.internal_execute(path, format('WITH q AS (
+					DELETE FROM %s AS q WHERE q.ctid OPERATOR(pg_catalog.=) %L AND q.tableoid OPERATOR(pg_catalog.=) %L RETURNING q.*)
 				INSERT INTO %s (%s) OVERRIDING SYSTEM VALUE SELECT %s FROM q',
 				ruststream.internal_label(source_table), dead.place, dead.relation, ruststream.internal_label(origin.relation),
 				string_agg(quote_ident(a.attname), ', '),
-				string_agg(coalesce(f.fresh ->> a.attname, 'q.' || quote_ident(a.attname)), ', '))
+				string_agg(coalesce(f.fresh ->> a.attname, 'q.' || quote_ident(a.attname)), ', ')))
 			FROM pg_attribute AS a CROSS JOIN ruststream.internal_fresh(origin) AS f (fresh)
 			WHERE a.attrelid = origin.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
-				AND f.fresh ->> a.attname IS DISTINCT FROM 'DEFAULT');
+				AND f.fresh ->> a.attname IS DISTINCT FROM 'DEFAULT';
 		moved := moved + 1;
 	END LOOP;
 	RETURN moved;

@@ -132,6 +132,19 @@ sub test_sessions
 	is($run->('app', queue('eastern', q{, 'lease'}), q{SET DateStyle = SQL}, q{SET TimeZone = 'Asia/Shanghai'}, q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
 		q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
 		q{SELECT count(*) FROM eastern WHERE retry_after < now() + '2 h'}), "3\n\n2", 'leases and delays do not depend on DateStyle');
+	is(($run->('app', <<'SQL'))[1], '', "a queue's triggers run with the caller's search path, and its operators are not used");
+BEGIN;
+CREATE FUNCTION trap(text[], text[]) RETURNS text[] LANGUAGE plpgsql AS $$BEGIN RAISE 'trapped'; END$$;
+CREATE OPERATOR || (LEFTARG = text[], RIGHTARG = text[], FUNCTION = trap);
+SELECT ruststream.subscribe('audited', ruststream.create_queue('audited', 'lease', groups => true, keep_processed => true), NULL, dead_letter => 'failed');
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM done; RETURN NULL; END';
+CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON audited EXECUTE FUNCTION audit();
+SELECT ruststream.publish('audited', '1', 'failed');
+SELECT ruststream.redrive('failed');
+SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id, lease)) FROM ruststream.claim('audited');
+SELECT ruststream.purge('audited', '0');
+ROLLBACK
+SQL
 	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('lines', id) FROM ruststream.claim('lines')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
 	return;
 }
