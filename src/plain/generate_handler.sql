@@ -79,6 +79,7 @@ DECLARE
 	settled pg_catalog.int8 := 0;
 	ended pg_catalog.int8;
 	is_first pg_catalog.bool := true;
+	postponed pg_catalog.int4 := 0;
 	started pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 	seqscan pg_catalog.text;
 	planning pg_catalog.text;
@@ -108,6 +109,10 @@ $template$ || ruststream.internal_handler_source() || $template$
 
 		IF {transactional} OR report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
 			trace := trace AND ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
+		END IF;
+		IF ruststream.internal_may_need_deferral(report) THEN
+			postponed := 1;
+			EXIT;
 		END IF;
 		report := ruststream.internal_try_conclude({name}, report, trace);
 		IF report.outcome IS NULL THEN
@@ -144,11 +149,12 @@ $template$ || ruststream.internal_handler_source() || $template$
 		END IF;
 		SET CONSTRAINTS ALL IMMEDIATE;
 		-- If all rows of this claim have ended, the next claim may continue after them.
-		IF report.acked OPERATOR(pg_catalog.=) report.deliveries THEN
+		IF report.acked OPERATOR(pg_catalog.=) report.deliveries AND report.id OPERATOR(pg_catalog.=) claimed.id THEN
 			report.last_id := claimed.next_id;
 			report.last_priority := claimed.next_priority;
 		END IF;
 	END IF;
+	report.deliveries := report.deliveries OPERATOR(pg_catalog.-) postponed;
 	RETURN report;
 EXCEPTION
 	-- Catch errors of the acks.  They must share this subtransaction with the claim.  Otherwise, each row would get a

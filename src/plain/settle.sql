@@ -94,6 +94,20 @@ AS $$
 SELECT state OPERATOR(pg_catalog.=) ANY (ARRAY['40001', '40P01']);
 $$;
 
+/*
+ * Return true if a handler may have failed only because an earlier delivery has made the deferred constraints
+ * immediate.  Its row then stays unchanged for the next transaction.  A constraint trigger can raise any error.
+ */
+CREATE FUNCTION ruststream.internal_may_need_deferral(report ruststream.internal_report)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN report.deliveries > 1 AND report.cause = 'error' AND report.state <> '57014' AND EXISTS (
+		SELECT FROM pg_constraint AS c WHERE c.condeferred AND (c.contype = 't' OR report.state IN ('23503', '23505', '23P01')));
+END $$;
+
 -- Return the delay before a row's next attempt.
 CREATE FUNCTION ruststream.internal_backoff(s ruststream.subscription, attempt bigint)
 RETURNS interval

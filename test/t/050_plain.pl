@@ -57,13 +57,14 @@ BEGIN
 		WHEN 'commit' THEN CALL commits();
 		WHEN 'rollback' THEN EXECUTE 'ROLLBACK';
 		WHEN 'deferred' THEN INSERT INTO child VALUES (1);
+		WHEN 'child first' THEN INSERT INTO child VALUES (job.id); INSERT INTO parent VALUES (job.id);
 		WHEN 'cancel' THEN RAISE query_canceled;
 		WHEN 'sleep' THEN PERFORM pg_sleep(60);
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
 		ELSE NULL;
 	END CASE;
 END $$;
-SELECT ruststream.subscribe('jobs', 'jobs', 'handle', retry_delay => '1 h');
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle', retry_delay => '1 h', max_commit_wait => '1 min');
 SQL
 is($error, '', 'another role makes a queue and subscribes');
 
@@ -104,6 +105,9 @@ is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold i
 
 run_as('app', insert('time'), 'SET DateStyle = SQL', q{SET TimeZone = 'Asia/Shanghai'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'the time of a delivery does not depend on DateStyle');
+
+run_as('app', insert(('child first') x 3), q{CALL ruststream.drain('jobs', 3)});
+is(run_as('app', 'SELECT count(*) FROM app.child'), '3', 'every handler of a shared commit can use deferred constraints');
 
 # ------------------------------------------------------------------ the plans
 
