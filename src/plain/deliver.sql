@@ -114,6 +114,10 @@ BEGIN
 		trace := trace AND ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
 	END IF;
 	RETURN ruststream.internal_settle_here(subscription, rows, report, trace);
+EXCEPTION
+	WHEN serialization_failure OR deadlock_detected THEN
+		report.status := 'transient';
+		RETURN report;
 END $$;
 
 -- Return the report for one row of a batch.

@@ -160,7 +160,8 @@ EXCEPTION
 	-- Catch errors of the acks.  They must share this subtransaction with the claim.  Otherwise, each row would get a
 	-- multixact, and later claims could not mark its index entry as dead.
 	WHEN OTHERS OR assert_failure OR query_canceled THEN
-		IF report.acked IS NULL THEN
+		-- At repeatable read, the claim can have a transient failure.
+		IF report.acked IS NULL AND NOT ruststream.internal_is_transient(SQLSTATE) THEN
 			RAISE;
 		END IF;
 		{take_error}

@@ -114,7 +114,12 @@ BEGIN
 	state.canceled := CASE WHEN report.state = '57014' THEN report.message END;
 	IF state.is_undone THEN
 		state.last_id := NULL;
-		IF report.status = 'at_fault' THEN
+		state.is_empty := false;
+		IF report.id IS NULL THEN
+			-- The claim itself has failed, because another session changed a row after our snapshot.
+			state.words := state.words || 'transient'::text;
+			RETURN state;
+		ELSIF report.status = 'at_fault' THEN
 			state.is_at_fault := true;
 			state.single_rows := report.deliveries - 1;
 		ELSIF report.deliveries > 1 THEN

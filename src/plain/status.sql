@@ -130,12 +130,17 @@ BEGIN
 	FROM (SELECT w.word AS key, count(*) AS value FROM unnest(words) AS w (word) GROUP BY w.word
 		  UNION ALL SELECT 'acked', acked) AS a;
 	IF random() < 0.01 THEN
-		WITH found AS (
-			DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
-				SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = counted FOR UPDATE SKIP LOCKED))
-			RETURNING c.*)
-		INSERT INTO ruststream.internal_counter
-		SELECT counted, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+		BEGIN
+			WITH found AS (
+				DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
+					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = counted FOR UPDATE SKIP LOCKED))
+				RETURNING c.*)
+			INSERT INTO ruststream.internal_counter
+			SELECT counted, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+		EXCEPTION
+			WHEN serialization_failure THEN
+				NULL; -- another session has merged the rows
+		END;
 	END IF;
 END $$;
 

@@ -133,6 +133,24 @@ is(run_as('app', $waiting), '', 'columns may have the names of variables in the 
 run_as('app', insert('i'), q{SET default_transaction_isolation = 'repeatable read'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'the table is also served at another default level');
 
+is(run_as('app', <<'SQL'), "\n\n0", 'a serialization failure of a claim does not end a drain');
+CREATE SEQUENCE claims;
+CREATE FUNCTION collides() RETURNS boolean LANGUAGE plpgsql AS
+	$$BEGIN IF nextval('app.claims') = 1 THEN RAISE serialization_failure; END IF; RETURN true; END$$;
+SELECT ruststream.create_queue('contended') \gset
+INSERT INTO contended (payload) VALUES ('1'), ('2');
+ALTER TABLE contended ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE POLICY collides ON contended USING (collides());
+CREATE FUNCTION pass(contended) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION pass(contended[]) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('contended', 'contended', 'pass');
+CALL ruststream.drain('contended', 1);
+ALTER SEQUENCE claims RESTART;
+SELECT ruststream.subscribe('contended', 'contended', 'pass', batch_size => 2);
+CALL ruststream.drain('contended', 1);
+SELECT count(*) FROM contended
+SQL
+
 my $again = q{CREATE FUNCTION app.handle(job app.jobs) RETURNS void LANGUAGE sql AS $$INSERT INTO app.done VALUES (job.id, 'again')$$};
 (undef, $error) = run_as('app', insert('k'), 'DROP FUNCTION app.handle', q{CALL ruststream.drain('jobs')}, q{CALL ruststream.work('0 s')}, $again,
 	q{CALL ruststream.drain('jobs')});
