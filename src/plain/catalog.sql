@@ -160,7 +160,7 @@ LANGUAGE sql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT coalesce((SELECT coalesce(pg_has_role(caller, c.relowner, 'USAGE'), false)
-				 FROM pg_class AS c WHERE c.oid = relation), true);
+				 FROM pg_class AS c WHERE c.oid = relation), false);
 $$;
 
 /*
@@ -205,7 +205,7 @@ DECLARE
 	one ruststream.subscription;
 	names text[] := '{}';
 BEGIN
-	IF NOT ruststream.internal_owns_table(relation, caller) THEN
+	IF NOT ruststream.internal_owns_table(relation, caller) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation) THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', relation);
 	END IF;
 	FOR one IN SELECT s.* FROM ruststream.subscription AS s WHERE s.queue = relation ORDER BY s.name LOOP
@@ -226,11 +226,21 @@ DECLARE
 	existing ruststream.subscription;
 BEGIN
 	SELECT s.* INTO existing FROM ruststream.subscription AS s WHERE s.name = subscription.name FOR UPDATE;
-	IF NOT ruststream.internal_may_manage(subscription, caller)
-		OR existing.id IS NOT NULL AND NOT ruststream.internal_may_manage(existing, caller)
+	-- Any role can pass any row.  A copy of the database trusts the owner's name, and the original trusts its OID.
+	IF existing.id IS NOT NULL AND NOT ruststream.internal_may_manage(existing, caller)
+		OR (subscription.owner, subscription.owner_name, subscription.database, subscription.system_identifier)
+			IS DISTINCT FROM (existing.owner, existing.owner_name, existing.database, existing.system_identifier)
+		AND NOT EXISTS (SELECT FROM pg_roles AS r
+			WHERE r.oid = subscription.owner AND r.rolname = subscription.owner_name AND pg_has_role(caller, r.oid, 'USAGE'))
 	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('must be a member of the owner of subscription "%s"', subscription.name);
+	-- A superuser's unsubscribe drops a change queue, and the move to the extension creates triggers on its source.
+	ELSIF (subscription.queue, subscription.source) IS DISTINCT FROM (existing.queue, existing.source)
+		AND (has_table_privilege(caller, subscription.queue, 'SELECT') AND (subscription.source IS NULL
+			OR ruststream.internal_owns_table(subscription.source, caller) AND ruststream.internal_owns_table(subscription.queue, caller))) IS NOT TRUE
+	THEN
+		RAISE insufficient_privilege USING MESSAGE = format('permission denied for the tables of subscription "%s"', subscription.name);
 	END IF;
 	subscription.id := coalesce(existing.id, nextval('ruststream.subscription_id'));
 	IF existing.id IS NULL THEN

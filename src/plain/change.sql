@@ -160,6 +160,7 @@ DECLARE
 	schema name := (SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = s.queue);
 	function name := 'ruststream_record_' || s.id;
 	followed record;
+	defined pg_proc;
 BEGIN
 	SELECT string_agg(format('(%s, %L)', c.number, c.name), ', ') AS columns, count(*) AS number INTO followed
 		FROM (SELECT unnest(s.source_key_numbers), unnest(ruststream.internal_current_columns(s, s.source_key, s.source_key_numbers))
@@ -187,15 +188,22 @@ BEGIN
 END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(followed.columns, '(0, '''')'), s.id,
 		ruststream.internal_recording(s, 'INSERT', 'old', 'new'), ruststream.internal_recording(s, 'UPDATE', 'old', 'new'),
 		ruststream.internal_recording(s, 'DELETE', 'old', 'new'), ruststream.internal_recording(s, 'TRUNCATE', 'old', 'new')));
-	IF has_function_privilege('public', format('%I.%I()', schema, function), 'EXECUTE') THEN
-		EXECUTE format('REVOKE ALL ON FUNCTION %I.%I() FROM PUBLIC', schema, function);
-	END IF;
+	SELECT p.* INTO defined FROM pg_proc AS p WHERE p.oid = format('%I.%I()', schema, function)::regprocedure;
+	-- Default privileges may have granted it to more roles than PUBLIC.
+	FOR followed IN SELECT g.grantee FROM aclexplode(coalesce(defined.proacl, acldefault('f', defined.proowner))) AS g WHERE g.grantee <> defined.proowner LOOP
+		EXECUTE format('REVOKE ALL ON FUNCTION %I.%I() FROM %s CASCADE', schema, function, coalesce(nullif(followed.grantee, 0)::regrole::text, 'PUBLIC'));
+	END LOOP;
 	FOR followed IN SELECT CASE WHEN octet_length(t.name) < 64 THEN t.name ELSE format('ruststream_%s_%s', s.id, t.suffix) END AS name, t.events
 		FROM (SELECT format('ruststream_%s_%s', s.name, v.suffix), v.* FROM (VALUES
 				('changes', 'AFTER INSERT OR UPDATE OR DELETE ON %s FOR EACH ROW'),
 				('truncate', 'BEFORE TRUNCATE ON %s FOR EACH STATEMENT')) AS v (suffix, events)) AS t (name, suffix, events)
 	LOOP
 		CONTINUE WHEN EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = s.source AND t.tgname = followed.name);
+		-- Another role may have created the function first, to run its code in the sessions of writers.
+		IF NOT pg_has_role(defined.proowner, (SELECT c.relowner FROM pg_class AS c WHERE c.oid = s.source), 'USAGE') THEN
+			RAISE duplicate_function USING
+				MESSAGE = format('function %I.%I() belongs to role %s', schema, function, defined.proowner::regrole), HINT = 'Drop that function.';
+		END IF;
 		EXECUTE format('CREATE TRIGGER %I %s WHEN (ruststream.internal_depends_on(%L::regclass)) EXECUTE FUNCTION %I.%I()',
 			followed.name, format(followed.events, ruststream.internal_label(s.source)), ruststream.internal_label(s.queue), schema, function);
 	END LOOP;

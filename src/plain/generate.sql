@@ -277,6 +277,10 @@ BEGIN
 	THEN
 		PERFORM pg_advisory_xact_lock(hashtextextended(concat('ruststream.internal_define ', name), 0));
 		EXECUTE format('CREATE OR REPLACE FUNCTION %I.%I%s LANGUAGE plpgsql AS %L', schema, name, signature, body);
+		-- The installer's default privileges may exclude the subscription's owner.
+		IF schema = 'ruststream' THEN
+			EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream.%I TO PUBLIC', name);
+		END IF;
 	END IF;
 END $$;
 

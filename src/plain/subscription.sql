@@ -425,18 +425,18 @@ BEGIN
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream.internal_apply(ruststream.internal_claim_ownership(s), path, path_is_set, handler, settings);
+	RETURN ruststream.internal_apply(ruststream.internal_set_owner(s, current_user), path, path_is_set, handler, settings);
 END $$;
 
--- Make the caller the owner, in this database.
-CREATE FUNCTION ruststream.internal_claim_ownership(s ruststream.subscription)
+-- Make a role the owner, in this database.
+CREATE FUNCTION ruststream.internal_set_owner(s ruststream.subscription, owner name)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	s.owner := ruststream.internal_caller();
-	s.owner_name := pg_get_userbyid(s.owner);
+	s.owner := quote_ident(owner)::regrole;
+	s.owner_name := owner;
 	s.database := (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database());
 	s.system_identifier := ruststream.internal_system_identifier();
 	RETURN s;
@@ -490,18 +490,21 @@ DECLARE
 BEGIN
 	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
 		-- In a copy, the stored OID and column numbers may belong to other objects.
-		s.handler_oid := CASE WHEN s.handler = '' THEN 0 ELSE coalesce(to_regprocedure(s.handler), 0) END;
+		s.handler_oid := CASE WHEN s.handler = '' THEN 0 ELSE s.handler::regprocedure END;
+		s.handler_owner := (SELECT p.proowner FROM pg_proc AS p WHERE p.oid = s.handler_oid);
 		IF s.source IS NOT NULL THEN
 			s := ruststream.internal_find_columns(s);
 		END IF;
-		s := ruststream.internal_claim_ownership(s);
+		s := ruststream.internal_set_owner(s, s.owner_name);
+		PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_found(s.queue));
 		is_copied := true;
 	END IF;
 	PERFORM ruststream.internal_note_pause(name, pause);
 	s.paused := pause;
 	s.set_aside := CASE WHEN pause THEN s.set_aside END;
 	s := ruststream.internal_store_subscription(s);
-	IF is_copied AND s.source IS NOT NULL THEN
+	-- The trigger function runs as its creator, so other roles leave it to the owner's next delivery.
+	IF is_copied AND s.source IS NOT NULL AND s.owner_name = current_user THEN
 		PERFORM ruststream.internal_follow(s);
 	END IF;
 END $$;

@@ -35,6 +35,7 @@ sub run_as
 	return wantarray ? ($out, $error) : $out;
 }
 
+run_as('installer', 'ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC');
 $node->command_ok([ 'psql', '-X', '-q', '-v', 'ON_ERROR_STOP=1', '-U', 'installer', '-d', $node->connstr('plain'), '-f', $script ],
 	'an ordinary role installs it');
 
@@ -356,6 +357,27 @@ is(run_as('postgres', q{SELECT ready FROM ruststream.status WHERE subscription =
 (undef, $error) = run_as('postgres', 'SELECT count(ready) FROM ruststream.status');
 is($error, '', 'the status calls no function in an index');
 is(run_as('stranger', q{SELECT ready FROM ruststream.status WHERE subscription = 'folded'}), '0', 'the owner still sees the counts');
+
+my $jobs = run_as('app', q{SELECT 'app.jobs'::regclass::oid});
+for my $forged ('"owner": 10, "system_identifier": 0', '"owner_name": "postgres"', qq{"source": $jobs}, qq{"queue": $jobs})
+{
+	(undef, $error) = run_as('stranger', "SELECT ruststream.internal_store_subscription(jsonb_populate_record(ruststream.internal_subscription_of('folded'), '{$forged}'))");
+	like($error, qr/must be a member|permission denied for the tables/, "a role cannot store a subscription with $forged");
+}
+(undef, $error) = run_as('stranger', q{SELECT ruststream.internal_store_queue(jsonb_populate_record(ruststream.internal_queue_of('folded'), '{"relation": 999999}'))});
+like($error, qr/must be owner/, 'a role cannot attach a future table');
+
+is(run_as('postgres', q{UPDATE ruststream.subscription SET database = 0 WHERE name = 'jobs'}, q{SELECT ruststream.resume('jobs')},
+	q{SELECT owner::regrole, database <> 0 FROM ruststream.subscription WHERE name = 'jobs'}), "\napp|t", 'a superuser who resumes a copied subscription does not become its owner');
+
+my @follow = ('CREATE TABLE followed (id int PRIMARY KEY)', q{CREATE FUNCTION follow(int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('followed', 'follow')});
+is(run_as('app', 'BEGIN', 'ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO stranger', @follow,
+	q{SELECT has_function_privilege('stranger', oid, 'EXECUTE') FROM pg_proc WHERE proname LIKE 'ruststream_record%'}), "follow\nf",
+	'default privileges do not let a stranger record changes');
+my $next = run_as('postgres', 'SELECT last_value + 1 FROM ruststream.subscription_id');
+run_as('stranger', "CREATE FUNCTION ruststream_record_$next() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'");
+(undef, $error) = run_as('postgres', 'BEGIN', 'SET search_path = stranger', @follow);
+like($error, qr/belongs to role stranger/, "on_change does not attach a stranger's function");
 
 for my $become ('SET ROLE app', 'SET SESSION AUTHORIZATION app')
 {
