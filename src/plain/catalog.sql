@@ -135,6 +135,17 @@ BEGIN
 	RETURN found_subscription;
 END $$;
 
+-- Lock a subscription and return it, so that storing it later undoes no change of another session.
+CREATE FUNCTION ruststream.internal_subscription_locked(name text, caller ruststream.internal_role DEFAULT current_user)
+RETURNS ruststream.subscription
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM FROM ruststream.subscription AS s WHERE s.name = $1 AND ruststream.internal_may_manage(s, caller) FOR NO KEY UPDATE;
+	RETURN ruststream.internal_subscription_found(name, caller);
+END $$;
+
 /*
  * If a subscription's owner is gone, the owner of its queue may manage it.  In a copy of the database, the
  * owner is the role of the same name.

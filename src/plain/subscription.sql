@@ -472,7 +472,7 @@ BEGIN
 		END IF;
 		settings := settings || jsonb_build_object(word, defaults -> word);
 	END LOOP;
-	PERFORM ruststream.internal_apply(ruststream.internal_subscription_found(name), path, path_is_set, handler, settings);
+	PERFORM ruststream.internal_apply(ruststream.internal_subscription_locked(name), path, path_is_set, handler, settings);
 END $$;
 
 /*
@@ -485,7 +485,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(name);
+	s ruststream.subscription := ruststream.internal_subscription_locked(name);
 	is_copied boolean := false;
 BEGIN
 	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN

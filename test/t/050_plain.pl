@@ -289,6 +289,15 @@ run_as('app', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE que
 IPC::Run::finish($_) for @sessions;
 is(run_as('app', 'SELECT count(*), count(DISTINCT (queue, id)) FROM app.effect'), '300|300', 'each task has one effect');
 
+my $pausing = $node->background_psql('plain', extra_params => [ '-U', 'app' ]);
+$pausing->query_safe(q{BEGIN; SELECT ruststream.pause('locked')});
+my $altering = IPC::Run::start([ 'psql', '-X', '-U', 'app', '-d', $node->connstr('plain'), '-c', q{SELECT ruststream.alter_subscription('locked', workers => 2)} ], '>', '/dev/null');
+wait_for($node, 'SELECT count(*) > 0 FROM pg_locks WHERE NOT granted', 'alter_subscription waits for a pause');
+$pausing->query_safe('COMMIT');
+$pausing->quit;
+$altering->finish;
+is(run_as('postgres', q{SELECT paused, workers FROM ruststream.subscription WHERE name = 'locked'}), 't|2', 'both changes are kept');
+
 # ------------------------------------------------------------------ privileges
 
 for my $statement (q{CALL ruststream.drain('jobs')}, q{SELECT ruststream.pause('jobs')}, q{SELECT ruststream.unsubscribe('jobs')},
