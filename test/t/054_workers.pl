@@ -96,6 +96,9 @@ sub test_worker
 	$open->();
 	$has->(200, 'and the task that it had');
 
+	$sql->(q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)});
+	wait_for($node, 'SELECT count(*) FROM reports WHERE id < 0 AND attempt = 2', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
+
 	$shut->(201);
 	$publish->(201, 201);
 	$wait_at_gate->();
@@ -103,8 +106,8 @@ sub test_worker
 	$open->();
 	ok($worker->finish, "$language, $edition: it ends when it is told to") or diag($output);
 	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: it has finished the running task");
-	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure GROUP BY 1'), '23505|1', "$language, $edition: only the month that is there twice has failed");
-	is($sql->('SELECT count(*) FROM reports WHERE attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: and is tried again later");
+	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure WHERE id::int > 0 GROUP BY 1'), '23505|1', "$language, $edition: only the month that is there twice has failed");
+	is($sql->('SELECT count(*) FROM reports WHERE id > 0 AND attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: and is tried again later");
 	return;
 }
 

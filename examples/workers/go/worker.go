@@ -109,7 +109,7 @@ func deliver(ctx context.Context, connection *pgx.Conn, subscription string, han
 		var tasks []Task
 		err := pgx.BeginFunc(ctx, connection, func(tx pgx.Tx) (err error) {
 			var batch pgx.Batch
-			batch.Queue("SELECT id, attempt, payload, lease FROM ruststream.claim($1, $2)", subscription, limit).Query(func(rows pgx.Rows) error {
+			batch.Queue("SELECT id, attempt, payload::text, lease FROM ruststream.claim($1, $2)", subscription, limit).Query(func(rows pgx.Rows) error {
 				tasks, err = pgx.CollectRows(rows, pgx.RowToStructByPos[Task])
 				return err
 			})
@@ -158,7 +158,11 @@ func fail(ctx context.Context, tx pgx.Tx, subscription string, task Task, failur
 		return err
 	}
 	if o := (Outcome{}); errors.As(failure, &o) {
-		return settle(ctx, tx, subscription, task, "ROW($4, nullif($5, '')::interval, nullif($6, ''))", o.Action, o.Delay, o.Reason)
+		err := settle(ctx, tx, subscription, task, "ROW($4, nullif($5, '')::interval, nullif($6, ''))", o.Action, o.Delay, o.Reason)
+		if err != nil && !repeats(err, 1) { // an invalid outcome is a failure of the task
+			return fail(ctx, tx, subscription, task, err)
+		}
+		return err
 	}
 	log.Printf("task %s of %s failed: %v", task.ID, subscription, failure)
 	message := strings.ToValidUTF8(strings.ReplaceAll(failure.Error(), "\x00", ""), "?")

@@ -1,5 +1,6 @@
 """A worker for ruststream.  Copy this file, and write your handlers as in reports.py."""
 
+import json
 import logging
 import os
 import signal
@@ -32,7 +33,8 @@ Handler = Callable[[psycopg.Connection, Task], None]
 
 WAIT = "CALL ruststream.wait(%s, '1 s')"
 # Each of these needs one round trip, and leaves a savepoint for the next task.
-CLAIM = "SELECT id, attempt, payload, lease FROM ruststream.claim(%s, %s); SAVEPOINT t"
+CLAIM = """SELECT id, attempt, payload::text, lease FROM ruststream.claim(%s, %s);
+    SAVEPOINT t"""
 SETTLE = "SELECT ruststream.settle(%s, %s, {}, %s); SAVEPOINT t"
 ACK = SETTLE.format("ruststream.ack()")
 ANSWER = "ROLLBACK TO t; " + SETTLE.format("ROW(%s, %s, %s)")
@@ -76,14 +78,15 @@ def work(subscription: str, handle: Handler, per_commit: int, stopping, idle) ->
                 while not stopping.is_set():
                     if was_idle := count == 0:
                         connection.execute(WAIT, [subscription])
-                    started = time.monotonic()
+                    started = time.perf_counter()
                     count = deliver(connection, subscription, start, limit)
                     if count == 0:
                         if not was_idle:
                             waiting.enter_context(idle)
                         continue
+                    waiting.close()
                     # Quick tasks share a commit: claim as many as take about 50 ms.
-                    seconds = (time.monotonic() - started) / count
+                    seconds = (time.perf_counter() - started) / count
                     limit = max(1, min(per_commit, int(0.05 / seconds)))
         except psycopg.Error as error:
             logging.warning("rolled back, and trying again: %s", error)
@@ -98,11 +101,14 @@ def deliver(connection, subscription: str, handle: Handler, limit: int, tries=1)
             for task in map(Task._make, rows):
                 key = (subscription, task.id)
                 try:
-                    handle(connection, task)
-                    cursor.execute(ACK, [*key, task.lease])
-                except Outcome as outcome:
-                    cursor.execute(ANSWER, [*key, *outcome.args, task.lease])
-                except Exception as error:
+                    try:
+                        # Python cannot decode all JSON, and only this task may fail.
+                        payload = json.loads(task.payload or "null")
+                        handle(connection, task._replace(payload=payload))
+                        cursor.execute(ACK, [*key, task.lease])
+                    except Outcome as outcome:
+                        cursor.execute(ANSWER, [*key, *outcome.args, task.lease])
+                except BaseException as error:
                     if isinstance(error, TRANSIENT) and tries < 10:
                         raise
                     logging.exception("task %s of %s failed", task.id, subscription)

@@ -95,17 +95,19 @@ async function settle(client: Client, name: string, handle: Handler, task: Task,
     client.query(`SELECT ruststream.settle($1, $2, ${outcome}, $3)`, [...key, ...values]);
   await client.query("SAVEPOINT task");
   try {
-    await handle(client, task);
-    await end("ruststream.ack()");
+    try {
+      await handle(client, task);
+      await end("ruststream.ack()");
+    } catch (error) {
+      if (!(error instanceof Outcome)) throw error;
+      await client.query("ROLLBACK TO task");
+      await end("ROW($4, $5, $6)", error.action, error.delay, error.reason);
+    }
   } catch (error) {
     if (repeats(error, tries)) throw error;
     await client.query("ROLLBACK TO task");
-    if (error instanceof Outcome) {
-      await end("ROW($4, $5, $6)", error.action, error.delay, error.reason);
-    } else {
-      console.error(`task ${task.id} of ${name} failed:`, error);
-      const sqlstate = error instanceof DatabaseError ? error.code : null;
-      await end("ruststream.failed($4, $5)", String(error).replaceAll("\0", ""), sqlstate);
-    }
+    console.error(`task ${task.id} of ${name} failed:`, error);
+    const sqlstate = error instanceof DatabaseError ? error.code : null;
+    await end("ruststream.failed($4, $5)", String(error).replaceAll("\0", ""), sqlstate);
   }
 }

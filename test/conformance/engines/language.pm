@@ -25,6 +25,10 @@ BEGIN
 	-- The word error fails in the worker's language, and error_once in SQL.
 	SELECT h.action, h.delay INTO action, delay FROM act(nullif(word, 'error'), nth, id::bigint) AS h;
 	action := CASE word WHEN 'error' THEN word ELSE action END;
+	-- Later attempts fail by an invalid outcome.
+	IF word = 'error' AND nth > 1 THEN
+		SELECT 'retry_after', 'soon' INTO action, delay;
+	END IF;
 	PERFORM reach('after_handler');
 END $$
 SQL
