@@ -71,10 +71,10 @@ sub test_worker
 
 	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
 	$node->safe_psql($database, $install{$edition}, extra_params => $edition eq 'plain' ? [ '-U', 'app' ] : []);
-	$sql->('CREATE TABLE report (month integer PRIMARY KEY)');
+	$sql->('CREATE TABLE report (month integer PRIMARY KEY); INSERT INTO report VALUES (5)');
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
 	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
-	$sql->(q{SELECT ruststream.create_queue('reports')});
+	$sql->(q{TRUNCATE report; SELECT ruststream.create_queue('reports')});
 	$sql->(q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, retry_delay => '1 h')});
 
 	$shut->(50);

@@ -22,6 +22,9 @@ func TestReportHasTheMonthOfItsTask(t *testing.T) {
 	}
 	defer tx.Rollback(ctx)
 
+	if _, err := tx.Exec(ctx, "DELETE FROM report"); err != nil {
+		t.Fatal(err)
+	}
 	if err := writeReport(ctx, tx, Task{Payload: []byte(`{"month": 5}`)}); err != nil {
 		t.Fatal(err)
 	}

@@ -8,7 +8,7 @@ test("a report has the month of its task", async () => {
   const client = new Client({ connectionString: process.env.DATABASE_URL });
   await client.connect();
   try {
-    await client.query("BEGIN");
+    await client.query("BEGIN; DELETE FROM report");
     await writeReport(client, { id: "1", attempt: 1, payload: { month: 5 } });
     const { rows } = await client.query("SELECT month FROM report");
     assert.deepEqual(rows, [{ month: 5 }]);
