@@ -20,7 +20,7 @@ sections = lanes settle statement problem key isolation backoff buffer time sche
 # The external symbols that the core may use: some of <string.h>, and those that
 # compilers insert (clang replaces a memcmp for equality by bcmp).  Sanitizers
 # insert more, so the last two tests fail with them.
-allowed = mem(cpy|set|cmp|chr)|bcmp|str(len|cmp|ncmp|chr|spn|cspn)|rs_[a-z_]+|__stack_chk_fail|_GLOBAL_OFFSET_TABLE_
+allowed = mem(cpy|set|cmp|chr)|bcmp|str(len|cmp|ncmp|chr|spn|cspn|str)|rs_[a-z_]+|__stack_chk_fail|_GLOBAL_OFFSET_TABLE_
 
 all: $(build)/core_test
 
