@@ -740,35 +740,6 @@ extern void rs_wait_for_settlement_end(void);
 /* Wake the sessions that wait for settlements, after rows were settled and committed. */
 extern void rs_wake_waiting(void);
 
-/* --------------------------------------------------------------- process.c */
-
-/* Install the signal handlers of our processes, and unblock signals.  on_cancel handles SIGINT. */
-extern void rs_process_signals(pqsigfunc on_cancel);
-
-/*
- * Connect this process to a database as an owner.  Override settings of the role and the database
- * that would change the role of the session.
- */
-extern void rs_connect_as_owner(Oid database, Oid owner);
-
-/* Set the name that pg_stat_activity shows. */
-extern void rs_process_name(const char *name);
-
-/*
- * Override settings of the role and the database that would disturb the transactions of this
- * process.  For processes that do not run handlers.
- */
-extern void rs_process_settings(void);
-
-/*
- * Handle interrupts that have arrived.  If the process was terminated,
- * rs_process_interrupts_or_exit exits without an error message.  rs_process_wait waits for the
- * latch, at most until the given time, outside any transaction.
- */
-extern void rs_process_interrupts(void);
-extern void rs_process_interrupts_or_exit(int exit_code);
-extern void rs_process_wait(TimestampTz until);
-
 /* --------------------------------------------- launcher.c, supervisor.c, .. */
 
 /* The arguments of a worker or a heartbeat, in its bgw_extra. */
@@ -800,11 +771,6 @@ extern bool rs_slot_stop_requested(void);
  * transaction.
  */
 extern void rs_session_clean(void);
-
-extern PGDLLEXPORT void rs_launcher_main(Datum arg);
-extern PGDLLEXPORT void rs_supervisor_main(Datum arg);
-extern PGDLLEXPORT void rs_worker_main(Datum arg);
-extern PGDLLEXPORT void rs_autonomous_main(Datum arg);
 
 /* Return our wait events.  From PostgreSQL 17 on, they have names. */
 extern uint32 rs_wait_event_idle(void);

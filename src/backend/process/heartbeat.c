@@ -30,6 +30,7 @@
 #include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/process/heartbeat.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 /* The shortest time for an attempt.  A wait for a lock may be as short as a millisecond. */

@@ -38,6 +38,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 /* Wait at most this long for a new supervisor before starting the next one. */

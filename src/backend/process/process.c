@@ -22,6 +22,7 @@
 
 #include "backend/backend.h"
 #include "backend/compat.h"
+#include "backend/process/process.h"
 
 /* ---------------------------------------------------------------- beginning */
 

@@ -39,8 +39,9 @@
 #include "backend/backend.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/process/process.h"
 #include "backend/process/supervisor.h"
+#include "backend/shmem/shared.h"
 
 /* The shortest interval between two deletions of old failures. */
 #define PRUNE_MSEC 10000

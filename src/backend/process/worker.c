@@ -16,6 +16,7 @@
 #include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 #include "access/xact.h"

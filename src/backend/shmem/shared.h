@@ -10,7 +10,8 @@
  * Inserts and deliveries normally do not take this lock.  Wake-ups and counters use atomics,
  * the description of a running delivery uses a change count, and each lease has a spinlock.
  * They take the lock if a worker changes to another subscription, if a process wakes the
- * supervisor (at most once per 10 ms), or if a delivery has to cancel an extension of a lease.
+ * supervisor (at most once per 10 ms), if a delivery is cancelled or has to cancel an extension
+ * of a lease, and while ends.c has recorded a crash.
  *
  *-------------------------------------------------------------------------
  */
