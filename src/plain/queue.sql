@@ -161,11 +161,10 @@ BEGIN
 
 	FOR role IN
 		SELECT r.name, ruststream.internal_role(queue, r.name) AS column_name, r.types, a.*,
-			CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END AS base
+			ruststream.internal_column_type(queue.relation, a.attname)::oid AS base
 		FROM ruststream.internal_roles() AS r
 			LEFT JOIN pg_attribute AS a ON a.attrelid = queue.relation AND NOT a.attisdropped
 				AND a.attname = ruststream.internal_role(queue, r.name)
-			LEFT JOIN pg_type AS t ON t.oid = a.atttypid
 		WHERE ruststream.internal_role(queue, r.name) IS NOT NULL
 	LOOP
 		IF role.attname IS NULL THEN
@@ -242,9 +241,7 @@ BEGIN
 			CONTINUE;
 		END IF;
 		piece := substr(piece, 2, length(piece) - 2);
-		SELECT CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END INTO type
-			FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
-			WHERE a.attrelid = queue.relation AND a.attname = piece AND NOT a.attisdropped;
+		type := ruststream.internal_column_type(queue.relation, piece::name);
 		IF type IS NULL THEN
 			RAISE undefined_column USING
 				MESSAGE = format('column "%s" of table %s does not exist', piece, queue.relation),

@@ -10,10 +10,17 @@ RETURNS regtype
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	type regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped);
+	base regtype;
 BEGIN
-	RETURN (SELECT CASE t.typtype WHEN 'd' THEN t.typbasetype ELSE t.oid END::regtype
-		FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
-		WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped);
+	-- The base type of a domain can be another domain.
+	LOOP
+		SELECT t.typbasetype INTO base FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd';
+		EXIT WHEN NOT FOUND;
+		type := base;
+	END LOOP;
+	RETURN type;
 END $$;
 
 -- Return true if an argument of one type can be passed for a parameter of another.

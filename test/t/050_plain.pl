@@ -407,6 +407,11 @@ is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FR
 	q{SELECT count(*) FROM ruststream.status});
 is($error, '', 'a dropped queue can be made again');
 
+(undef, $error) = run_as('app', 'SET client_min_messages = warning', 'CREATE DOMAIN app.number AS int', 'CREATE DOMAIN app.tries AS app.number',
+	'CREATE TABLE app.nested (id int PRIMARY KEY, attempt app.tries)',
+	q{SELECT ruststream.attach_queue('app.nested', 'id', attempt_column => 'attempt', delete_finished => true)});
+is($error, '', 'a column can have a domain over another domain');
+
 run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE SCHEMA AUTHORIZATION lone');
 test_work(\&run_as);
 
