@@ -11,7 +11,7 @@ use POSIX qw(WNOHANG);
 use Test::More;
 use Time::HiRes qw(sleep time);
 
-our @EXPORT = qw(new_database run start finish said appears sql refuses wait_for url program);
+our @EXPORT = qw(new_database run start finish said appears sql refuses wait_for url program documented);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/build/library/ruststream';
@@ -141,6 +141,14 @@ sub wait_for
 	}
 	diag("waited for \"$wanted\", found \"" . sql($text) . '"');
 	return 0;
+}
+
+# Return the part of docs/client.md that the pattern captures.
+sub documented
+{
+	my ($pattern) = @_;
+	open(my $in, '<', dirname(__FILE__) . '/../../docs/client.md') or die "docs/client.md: $!";
+	return (join('', <$in>) =~ $pattern)[0] // die "docs/client.md does not match $pattern";
 }
 
 1;

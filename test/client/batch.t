@@ -5,7 +5,7 @@ use warnings;
 use Cwd qw(abs_path);
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish program);
+use ClientTest qw(run start finish program documented);
 use File::Temp qw(tempdir);
 use IO::Handle;
 use IPC::Open2;
@@ -347,6 +347,12 @@ sub statements
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. an error fails every row');
 	like($err, qr/batch of 2 rows/, '.. is reported once');
 	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 2, '.. and its writes are undone if there is a transaction');
+
+	my $example = documented($name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
+	fresh(['--handler', "INSERT INTO noted (payload) $example"]);
+	insert(qw(a b));
+	run('work', $engine->url, '--drain');
+	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/client.md works');
 	return;
 }
 

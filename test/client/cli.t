@@ -205,8 +205,7 @@ for my $case (
 
 # The commands of the introduction in docs/client.md, and their output.
 {
-	open(my $in, '<', "$FindBin::Bin/../../docs/client.md") or die "docs/client.md: $!";
-	my ($example) = join('', <$in>) =~ /^## Five minutes\n+```\n(.*?)^```$/ms;
+	my $example = documented(qr/^## Five minutes\n+```\n(.*?)^```$/ms);
 	my $place = tempdir(CLEANUP => 1);
 	symlink(program(), "$place/ruststream") or die "symlink: $!";
 	for my $part (split /^\$[ ]/m, $example)

@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin;
-use ClientTest qw(run start finish said appears program);
+use ClientTest qw(run start finish said appears program documented);
 use File::Temp qw(tempdir);
 use MysqlServer;
 use Test::More;
@@ -167,6 +167,14 @@ work();
 is(left(), '01', 'and it is used');
 
 # ------------------------------------------------------------------ handlers
+
+new_queue('row_lock', qw(--retry-after retry_after));
+sql('CREATE TABLE printer SELECT FALSE AS busy; CREATE TABLE sent (address TEXT); CREATE TABLE dead LIKE jobs');
+sql("DELIMITER //\n" . documented(qr/^(CREATE PROCEDURE mailer .*?^END)$/ms) . '//');
+subscribe('mailer', qw(--dead-letter dead));
+sql(q{INSERT INTO jobs (payload) VALUES ('{"to": "ada"}'), ('{}')});
+work();
+is(sql('SELECT CONCAT(address, payload) FROM sent, dead'), 'ada{}', 'the procedure of docs/client.md works');
 
 new_queue('row_lock', qw(--retry-after retry_after));
 sql(<<'SQL');
