@@ -100,8 +100,8 @@ extern void show_counts(const request *asked, int64_t delivered, int64_t failed)
 extern int fail_with(const request *asked, int code, const char *format, ...)
 	__attribute__((format(printf, 3, 4)));
 /* Report wrong usage and where to read more, and exit. */
-extern _Noreturn void complain(const request *asked, const char *format, ...)
-	__attribute__((format(printf, 2, 3)));
+extern void complain(const request *asked, const char *format, ...)
+	__attribute__((noreturn, format(printf, 2, 3)));
 
 /* main_work.c */
 typedef enum work_stage
