@@ -194,16 +194,40 @@ BEGIN
 	END LOOP;
 END $$;
 
+-- Insert or replace the description of a queue, and return the names of its subscriptions.
 CREATE FUNCTION ruststream.internal_store_queue(queue ruststream.queue, caller ruststream.internal_role DEFAULT current_user)
-RETURNS void
+RETURNS text[]
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	existing ruststream.queue;
+	names text[];
 BEGIN
 	IF NOT ruststream.internal_owns_table(queue.relation, caller) THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', queue.relation);
 	END IF;
-	INSERT INTO ruststream.queue SELECT queue.*;
+	SELECT q.* INTO existing FROM ruststream.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
+	IF NOT FOUND THEN
+		INSERT INTO ruststream.queue SELECT ($1).*;
+		RETURN '{}';
+	END IF;
+	-- This fails if the caller may not change one of the subscriptions.
+	names := ARRAY(SELECT (ruststream.internal_subscription_found(s.name, caller)).name
+		FROM ruststream.subscription AS s WHERE s.queue = existing.relation ORDER BY s.name);
+	IF names <> '{}' AND (existing.id_column, existing.locked_until_column, existing.lock_key)
+		IS DISTINCT FROM (queue.id_column, queue.locked_until_column, queue.lock_key)
+	THEN
+		RAISE object_in_use USING
+			MESSAGE = format('queue %s has subscriptions', queue.relation),
+			DETAIL = 'Its id_column, locked_until_column and lock_key cannot change, because a row that is being handled could be handled twice.',
+			HINT = 'Detach the queue first. That deletes its subscriptions.';
+	END IF;
+	UPDATE ruststream.queue AS q
+		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
+			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, wake, published_at_column) = ROW(($1).*)
+		WHERE q.relation = existing.relation;
+	RETURN names;
 END $$;
 
 -- Delete a queue and its subscriptions, and return their names.

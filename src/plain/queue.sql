@@ -350,12 +350,8 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_check_queue(queue);
 	PERFORM ruststream.internal_delete_dropped();
-	IF (ruststream.internal_queue_of(queue.relation)).relation IS NOT NULL THEN
-		RAISE duplicate_object USING
-			MESSAGE = format('table %s is already a queue', queue.relation),
-			HINT = 'Detach it before you change its description. This deletes its subscriptions.';
-	END IF;
-	PERFORM ruststream.internal_store_queue(queue);
+	-- Check each subscription against the new description, and generate its functions again.
+	PERFORM ruststream.alter_subscription(s.name) FROM unnest(ruststream.internal_store_queue(queue)) AS s (name);
 	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
 		RAISE NOTICE USING
 			MESSAGE = format('queue %s has no index that serves its claims', ruststream.internal_label(queue.relation)),

@@ -30,6 +30,16 @@ my %differences = (
 > ---------+------+------
 >          |    0 | a2
 DIFF
+	# attach_queue refuses a description that would break a subscription, so the next drain succeeds.
+	describe_again => <<'DIFF',
+<  attach_queue 
+< --------------
+<  
+< (1 row)
+< 
+> ERROR
+< ERROR
+DIFF
 	# TRUNCATE reads the keys through an index, and misses rows that row-level security hides.  Subscriptions to
 	# dropped tables are deleted later.  Dropping a change queue needs CASCADE, which prints a notice.  A change
 	# queue may have additional columns if they have defaults.
