@@ -275,6 +275,18 @@ $session = session('BEGIN; LOCK TABLE plain');
 set_workers('on');
 is_cured('plain', $id, 'table_locked', role => 'postgres', like => qr/^Process \d+ has locked public.plain/);
 
+# The holder has connected after the asking transaction has read pg_stat_activity.
+my $asker = session('BEGIN; SELECT count(*) FROM pg_stat_activity');
+$session = session('BEGIN; LOCK TABLE drained');
+like($asker->query_safe("SELECT explanation FROM ruststream.why('drained', '1'); COMMIT"),
+	qr/^Process \d+ has locked .*LOCK TABLE/, 'a session that is newer than the transaction is named');
+$session->query_safe('COMMIT');
+
+$asker->query_safe('BEGIN; SELECT count(*) FROM drained');
+$session->query_until(qr/begun/, "\\echo begun\nALTER TABLE drained ADD note text;\n");
+is_cause('drained', 1, 'table_locked', qr/^Process \d+ .*ALTER TABLE/, 'postgres');
+$asker->query_safe('COMMIT');
+
 make('leased', "form => 'lease'");
 sql("INSERT INTO leased (payload, locked_until) VALUES ('{}', now() + interval '1 h')");
 is_cured('leased', 1, 'leased', like => qr/^A worker that this server does not know has leased task 1 until 20/);

@@ -17,6 +17,7 @@
 
 #include "lib/stringinfo.h"
 #include "miscadmin.h"
+#include "utils/backend_status.h"
 #include "utils/lsyscache.h"
 
 /* Return true for a worker, or a session that drains.  A prepared transaction has the pid 0. */
@@ -135,19 +136,21 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	return holder;
 }
 
+/* A session that waits for a table counts too, because claims queue up behind it. */
 #define HOLDER(condition)                                                                          \
-	"SELECT a.pid, (SELECT x.gid FROM pg_prepared_xacts AS x JOIN pg_locks AS t"                   \
+	"SELECT l.pid, (SELECT x.gid FROM pg_prepared_xacts AS x JOIN pg_locks AS t"                   \
 	" ON t.transactionid = x.transaction WHERE t.virtualtransaction = l.virtualtransaction),"      \
 	" concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', "       \
 	"a.xact_start),"                                                                               \
 	" CASE WHEN a.state IS NOT NULL THEN ', last query: ' || left(a.query, 200) END),"             \
-	" CASE WHEN a.pid = pg_backend_pid() THEN true END,"                                           \
+	" CASE WHEN l.pid = pg_backend_pid() THEN true END,"                                           \
 	" CASE WHEN w.pid IS NOT NULL THEN true END, w.row_id,"                                        \
-	" (SELECT d.queue::oid FROM ruststream.delivery_in_work AS d WHERE d.pid = l.pid)"             \
+	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
+	" WHERE d.pid = l.pid AND d.id = w.row_id)"                                                    \
 	" FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid"                         \
 	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid AND w.delivery_since IS NOT "  \
 	"NULL"                                                                                         \
-	" WHERE l.granted AND " condition
+	" WHERE (l.granted OR l.locktype = 'relation') AND " condition " ORDER BY l.granted DESC"
 
 static const char *const holders[] = {
 	[RS_LOCK_TRANSACTION] =
@@ -166,9 +169,14 @@ bool
 rs_find_holder(RsLock lock, int64 what, RsHolder *holder)
 {
 	char *answers[RS_MAX_ANSWERS] = {NULL};
-	bool found = rs_ask(holders[lock], what, NULL, answers);
 
+	/* Otherwise pg_stat_activity keeps its rows until the end of the transaction. */
+	pgstat_clear_backend_activity_snapshot();
+	(void) rs_ask(holders[lock], what, NULL, answers);
 	*holder = (RsHolder){answers[0], answers[1], answers[2], answers[3],
 						 answers[4], answers[5], answers[6]};
-	return found;
+	/* The views can disagree, because a delivery or a prepared transaction can end at any time. */
+	if (holder->queue == NULL)
+		holder->task = NULL;
+	return holder->pid != NULL || holder->gid != NULL;
 }
