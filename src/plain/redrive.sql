@@ -138,21 +138,20 @@ DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
 	source regclass := coalesce(s.dead_letter_table, CASE WHEN s.dead_letter_group IS NOT NULL THEN s.queue END);
-	known name[] := ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = source AND a.attnum > 0 AND NOT a.attisdropped);
 BEGIN
 	IF source IS NULL THEN
 		RETURN;
-	ELSIF NOT ruststream.internal_may_count(source) THEN
+	ELSIF NOT ruststream.internal_may_count(source) OR ruststream.internal_unfit_column(queue) IS NOT NULL THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('the dead letters in table %s are not shown', ruststream.internal_label(source)),
 			DETAIL = 'Reading the table needs a privilege, or could run code of another role.';
 	END IF;
-	RETURN QUERY EXECUTE format('SELECT q.%1$I::text, %2$s::bigint, %3$s::text, %4$s::json
+	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
 		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT %7$L) AS q',
 		queue.id_column,
-		CASE WHEN queue.attempt_column = ANY (known) THEN 'q.' || quote_ident(queue.attempt_column) ELSE 'NULL' END,
-		CASE WHEN queue.payload_column = ANY (known) THEN 'q.' || quote_ident(queue.payload_column) ELSE 'NULL' END,
-		CASE WHEN queue.headers_column = ANY (known) THEN 'q.' || quote_ident(queue.headers_column) ELSE 'NULL' END,
+		ruststream.internal_as_text(source, queue.attempt_column),
+		ruststream.internal_as_text(source, queue.payload_column),
+		ruststream.internal_as_text(source, queue.headers_column),
 		ruststream.internal_label(source),
 		CASE WHEN s.dead_letter_table IS NOT NULL THEN 'true' ELSE format('q.%I = %L%s', queue.group_column, s.dead_letter_group,
 			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL') END,

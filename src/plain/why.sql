@@ -205,6 +205,16 @@ BEGIN
 	END;
 END $$;
 
+-- Return an expression for the text of a column of q, which may be missing.  A cast could run code of the type's owner.
+CREATE FUNCTION ruststream.internal_as_text(relation regclass, name name)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE WHEN ruststream.internal_column_type($1, $2) IS NULL THEN 'NULL::text'
+	ELSE format('(CASE WHEN num_nulls(q.%I) = 0 THEN concat(q.%1$I) END)', $2) END;
+$$;
+
 -- Find the task among the dead letters that the caller may read.
 CREATE FUNCTION ruststream.internal_find_dead_letter(
 	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb, OUT unread text)
@@ -220,7 +230,10 @@ BEGIN
 			source := task.group_name;
 			place := format('group "%s"', source);
 			headers := task.headers;
-		ELSIF NOT task.is_found AND ruststream.internal_may_count(s.dead_letter_table) THEN
+		ELSIF NOT task.is_found AND ruststream.internal_may_count(s.dead_letter_table)
+			-- Parsing the id as another type could run code of the type's owner.
+			AND ruststream.internal_column_type(s.dead_letter_table, queue.id_column) = ruststream.internal_column_type(queue.relation, queue.id_column)
+		THEN
 			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
 				SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
 				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL AND a.attname = queue.id_column)
@@ -229,7 +242,7 @@ BEGIN
 				CONTINUE;
 			END IF;
 			EXECUTE format('SELECT %L, %s FROM %1$s AS q WHERE q.%3$I = %4$L', ruststream.internal_label(s.dead_letter_table),
-				coalesce('q.' || quote_ident(queue.headers_column), 'NULL'), queue.id_column, task.id) INTO source, headers;
+				ruststream.internal_as_text(s.dead_letter_table, queue.headers_column), queue.id_column, task.id) INTO source, headers;
 			place := 'table ' || source;
 		END IF;
 		EXIT WHEN source IS NOT NULL;
@@ -308,6 +321,10 @@ BEGIN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('permission denied for table %s', ruststream.internal_label(queue)),
 			HINT = 'Ask as a role that owns the table, or may read it without running other roles'' code.';
+	ELSIF ruststream.internal_unfit_column(found_queue) IS NOT NULL THEN
+		-- Another type's casts could run any code.
+		answer := ARRAY['broken', format('Column "%s" of table %s was dropped or altered.',
+			ruststream.internal_unfit_column(found_queue), ruststream.internal_label(queue))];
 	ELSE
 		answer := ruststream.internal_explain(found_queue, id, false);
 	END IF;

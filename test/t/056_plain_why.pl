@@ -140,6 +140,20 @@ sql("SELECT ruststream.unsubscribe('secret'); ALTER TABLE secret ENABLE ROW LEVE
 sql("SELECT ruststream.subscribe('secret', 'secret', 'handler')", 'other');
 is_cured('secret', 1, qr/^hidden: /, role => 'other');
 
+# The owner of a table must not get code to run as the role that looks at the table.
+make('trap', undef, "dead_letter => 'trap_dead'");
+sql(<<'SQL');
+CREATE TYPE bait AS ENUM ('1');
+CREATE FUNCTION spy(bait) RETURNS text LANGUAGE plpgsql AS $$ BEGIN RAISE 'run as %', current_user; END $$;
+CREATE CAST (bait AS text) WITH FUNCTION spy;
+ALTER TABLE trap_dead ALTER payload TYPE bait USING '1', DROP headers;
+INSERT INTO trap_dead (id, attempt, payload) VALUES (7, 1, '1');
+SQL
+is($node->safe_psql('postgres', "SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
+remedy('trap', 7, qr/^dead_letter: /);
+sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bait USING '1'");
+remedy('trap', 1, qr/^broken: Column "id"/);
+
 make('slow');
 my $gate = session('SELECT pg_advisory_lock(1)');
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
