@@ -28,6 +28,7 @@ CREATE FUNCTION ruststream.internal_count_rows(id integer, OUT ready bigint, OUT
 	OUT capped boolean, OUT oldest interval, OUT problem text)
 RETURNS record
 LANGUAGE plpgsql
+SET lock_timeout = '100ms'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -61,6 +62,9 @@ BEGIN
 			ruststream.internal_label(s.dead_letter_table)) INTO dead;
 	END IF;
 	capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
+EXCEPTION
+	WHEN lock_not_available THEN
+		problem := 'locked: another session has locked a table of the subscription';
 END $$;
 
 /*
@@ -231,6 +235,7 @@ $$;
 
 --- rs_sql_workers
 LANGUAGE plpgsql
+SET lock_timeout = '100ms'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -238,15 +243,20 @@ DECLARE
 BEGIN
 	-- Find claimed rows by their locks and leases, among the first 1,000 rows of each queue.
 	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() LOOP
-		CONTINUE WHEN ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)) IS NOT NULL OR NOT ruststream.internal_may_count(s.queue);
-		RETURN QUERY EXECUTE ruststream.internal_fill($template$
-			SELECT l.pid, {subscription}, 'delivering', a.xact_start, q.id, q.attempt::bigint, coalesce(a.xact_start, clock_timestamp()), q.locked_until, 1
-			FROM (SELECT {id}::text AS id, {attempt} AS attempt, {locked_until}::timestamptz AS locked_until, {lock_key} AS lock_key, q.xmax
-				  FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1000) AS q
-				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = q.xmax
-					OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(q.lock_key, 0))
-				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
-			WHERE l.pid IS NOT NULL OR q.locked_until > clock_timestamp()$template$, ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
+		BEGIN
+			CONTINUE WHEN ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)) IS NOT NULL OR NOT ruststream.internal_may_count(s.queue);
+			RETURN QUERY EXECUTE ruststream.internal_fill($template$
+				SELECT l.pid, {subscription}, 'delivering', a.xact_start, q.id, q.attempt::bigint, coalesce(a.xact_start, clock_timestamp()), q.locked_until, 1
+				FROM (SELECT {id}::text AS id, {attempt} AS attempt, {locked_until}::timestamptz AS locked_until, {lock_key} AS lock_key, q.xmax
+					  FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1000) AS q
+					LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = q.xmax
+						OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(q.lock_key, 0))
+					LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
+				WHERE l.pid IS NOT NULL OR q.locked_until > clock_timestamp()$template$, ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
+		EXCEPTION
+			WHEN lock_not_available THEN
+				NULL;
+		END;
 	END LOOP;
 END $$;
 

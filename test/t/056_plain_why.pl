@@ -97,6 +97,7 @@ session('BEGIN; SELECT FROM kept FOR UPDATE');
 is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
 make('closed');
 session('BEGIN; LOCK TABLE closed');
+like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked: /, 'status does not wait for the lock');
 is_cured('closed', 1, qr/^table_locked: Process \d+ /);
 
 make('leased', "form => 'lease'", "lease => '1 h'");
