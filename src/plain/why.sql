@@ -75,6 +75,19 @@ FROM pg_class AS c, pg_roles AS r
 WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;
 
+-- Return a name for a new subscription, because subscribing with a used name replaces that subscription.
+CREATE FUNCTION ruststream.internal_unused_name(stem text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT c.name
+FROM generate_series(1, (SELECT count(*) + 1 FROM ruststream.subscriptions)) AS n, concat(stem, '_' || nullif(n, 1)) AS c (name)
+WHERE c.name NOT IN (SELECT s.name FROM ruststream.subscriptions AS s)
+ORDER BY n
+LIMIT 1;
+$$;
+
 CREATE FUNCTION ruststream.internal_read_task(queue ruststream.queue, id text)
 RETURNS ruststream.internal_task
 LANGUAGE plpgsql
@@ -135,19 +148,25 @@ DECLARE
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
 	drain text := format('CALL ruststream.drain(%L)', s.name);
 	problem text := CASE WHEN s.id IS NOT NULL THEN ruststream.internal_problem(s) END;
-	holder integer := coalesce(task.holder, task.key_holder);
 	is_hidden boolean := ruststream.internal_is_hidden(s);
 	dead record;
 	failure text;
 	first text[];
 BEGIN
-	IF s.id IS NULL THEN
+	SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) INTO failure
+		FROM ruststream.failure AS f WHERE f.queue = queue.relation::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1;
+	IF task.processed_at IS NOT NULL THEN
+		RETURN ARRAY['finished',
+			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
+			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row];
+	ELSIF s.id IS NULL THEN
 		SELECT * INTO dead FROM ruststream.internal_find_dead_letter(queue, task);
 		RETURN CASE
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
-				concat(format('Task %s has been a dead letter in %s', task.id, dead.place), ' since ' || (dead.headers ->> 'ruststream-dead-lettered-at'),
-					': ' || (dead.headers ->> 'ruststream-reason'), '.'),
-				format('SELECT ruststream.redrive(%L, id => %L)', dead.source, task.id)]
+				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || (dead.headers ->> 'ruststream-dead-lettered-at')
+						|| concat(': ' || (dead.headers ->> 'ruststream-reason'), '.'),
+					format('Task %s is a dead letter in %s.%s', task.id, dead.place, failure)),
+				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)', dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
 				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without an index. Ask again after the remedy.', task.id, dead.unread),
 				format('CREATE INDEX ON %s (%I)', dead.unread, queue.id_column)]
@@ -159,27 +178,28 @@ BEGIN
 				change || quote_ident(queue.group_column) || ' = '
 					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream.internal_subscriptions_to(queue.relation) AS o) || this_row]
 			ELSE ARRAY['no_subscription', format('No subscription reads %s. Write your function in place of "handler".', coalesce('group ' || task.group_name, label)),
-				format('SELECT ruststream.subscribe(%L, %L, ''handler'')', coalesce(task.group_name, queue.relation::text), label)] END;
+				format('SELECT ruststream.subscribe(%L, %L, ''handler''%s)',
+					ruststream.internal_unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
+					', group_name => ' || quote_literal(task.group_name))] END;
 	END IF;
 
-	SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) INTO failure
-		FROM ruststream.failure AS f WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1;
 	IF task.first_id <> task.id AND NOT is_first AND NOT ruststream.internal_coalesces(s) THEN
 		first := ruststream.internal_explain(queue, task.first_id, true);
 	END IF;
 	RETURN CASE
-		WHEN task.processed_at IS NOT NULL THEN ARRAY['finished',
-			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
-			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row]
-		WHEN ruststream.internal_is_delivering(holder)
-			THEN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', holder, task.id), NULL]
+		WHEN ruststream.internal_is_delivering(task.holder)
+			THEN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL]
+		-- The lock does not say for which task, or which queue, the session has taken it.
+		WHEN ruststream.internal_is_delivering(task.key_holder)
+			THEN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
+				format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL]
 		WHEN NOT ruststream.internal_is_here(s.database, s.system_identifier)
 			THEN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume]
 		WHEN s.paused THEN ARRAY['paused', format('Subscription %s is paused.', s.name), resume]
 		WHEN problem IS NOT NULL THEN ARRAY['broken', CASE WHEN ruststream.internal_may_manage(s) THEN format('Subscription %s cannot deliver: %s.', s.name, problem)
 			ELSE format('Subscription %s cannot deliver. Its owner can see the reason.', s.name) END, NULL]
 		WHEN is_hidden THEN ARRAY['hidden',
-			format('Row-level security of %s hides task %s from %s, the owner of subscription %s.', label, task.id, s.owner_name, s.name),
+			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.', label, task.id, s.owner_name, s.name),
 			format('CREATE POLICY %I ON %s TO %I USING (true)', s.name, label, s.owner_name)]
 		WHEN task.holder IS NOT NULL THEN ruststream.internal_locked('locked', task.holder, 'task ' || task.id)
 		WHEN task.locked_until > clock_timestamp() THEN ARRAY['leased',
@@ -217,7 +237,8 @@ $$;
 
 -- Find the task among the dead letters that the caller may read.
 CREATE FUNCTION ruststream.internal_find_dead_letter(
-	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb, OUT unread text)
+	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb, OUT unread text,
+	OUT subscription text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -241,11 +262,20 @@ BEGIN
 				unread := ruststream.internal_label(s.dead_letter_table);
 				CONTINUE;
 			END IF;
-			EXECUTE format('SELECT %L, %s FROM %1$s AS q WHERE q.%3$I = %4$L', ruststream.internal_label(s.dead_letter_table),
-				ruststream.internal_as_text(s.dead_letter_table, queue.headers_column), queue.id_column, task.id) INTO source, headers;
+			-- Queues can share the table.  An origin that does not exist may be this queue's old name.
+			EXECUTE format($query$SELECT %L, %s FROM %1$s AS q, json_extract_path_text(%2$s::json, 'ruststream-origin-queue') AS o (origin)
+				WHERE q.%3$I = %4$L AND (o.origin <> $1
+					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
+				ruststream.internal_label(s.dead_letter_table), ruststream.internal_as_text(s.dead_letter_table, queue.headers_column),
+				queue.id_column, task.id) INTO source, headers USING queue.relation::text;
 			place := 'table ' || source;
 		END IF;
-		EXIT WHEN source IS NOT NULL;
+		CONTINUE WHEN source IS NULL;
+		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream.internal_subscriptions_to(queue.relation) AS o
+			WHERE o.name = coalesce(headers ->> 'ruststream-origin-subscription',
+				(SELECT f.subscription FROM ruststream.failure AS f
+				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
+		RETURN;
 	END LOOP;
 END $$;
 
@@ -269,7 +299,7 @@ SELECT c.cause
 FROM ruststream.internal_read_task($1, $2) AS task
 	LEFT JOIN ruststream.internal_subscriptions_to(queue.relation) AS s ON task.is_found AND (queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
-		OR s.group_name = '*' AND task.group_name IS DISTINCT FROM s.dead_letter_group)
+		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, $3) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
@@ -309,6 +339,7 @@ DECLARE
 	holder integer;
 	answer text[];
 BEGIN
+	PERFORM pg_stat_clear_snapshot();
 	SELECT l.pid INTO holder FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
 		WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.relation = queue AND l.pid <> pg_backend_pid()
 			AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')

@@ -153,7 +153,21 @@ sql("CREATE TABLE plain_dead (LIKE plain);
 my %dead = (plain => publish('plain'), grouped => publish('grouped', "group_name => 'known'"));
 is_cause($_, $dead{$_}, 'dead_letter', qr/since 20.*: the handler is broken/) foreach sort keys %dead;
 sql('DELETE FROM broken');
+
+# Other queues use the same dead-letter table, or the same name for their group.
+make('sharing', undef, "dead_letter => 'plain_dead', workers => 0");
+is_cause('sharing', $dead{plain}, 'gone');
+make('twin', 'groups => true', "dead_letter => 'dead', workers => 0");
+sql("INSERT INTO twin OVERRIDING SYSTEM VALUE TABLE grouped");
 is_cured($_, $dead{$_}, 'dead_letter') foreach sort keys %dead;
+is(sql('SELECT group_name FROM twin'), 'dead', 'the dead letter of another queue stays');
+
+$session = session('BEGIN; LOCK TABLE plain_dead');
+is_cause('sharing', 1, 'table_locked', qr/public.plain_dead/);
+$session->query_safe('COMMIT');
+
+is_cured('grouped', publish('grouped', "group_name => 'twin'"), 'no_subscription');
+is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'twin'"), 'twin', 'the remedy replaces no subscription');
 
 # A large dead-letter table is searched only by an index.
 sql("INSERT INTO plain_dead (id, attempt, headers, payload)
@@ -169,7 +183,7 @@ SELECT ruststream.alter_subscription('altered', dead_letter => 'altered_dead');
 ALTER TABLE altered_dead ALTER headers DROP DEFAULT, ALTER headers TYPE bigint USING 0;
 INSERT INTO altered_dead (id, headers) VALUES (77, 4096);
 SQL
-is_cause('altered', 77, 'dead_letter', qr/^Task 77 has been a dead letter in table public.altered_dead\.$/);
+is_cause('altered', 77, 'dead_letter', qr/^Task 77 is a dead letter in table public.altered_dead\.$/);
 
 # Parsing such an id would run the owner's code with the privileges of the caller of why.
 sql(<<'SQL');
@@ -240,7 +254,8 @@ sub set_workers
 }
 
 make('drained', undef, 'workers => 0');
-is_cured('drained', publish('drained'), 'no_workers');
+sql(is_cause('drained', publish('drained', "delay => '1 h'"), 'not_due')->{remedy});
+is_cured('drained', 1, 'no_workers');
 set_workers('off');
 is_cured('plain', publish('plain'), 'no_workers', role => 'postgres');
 
@@ -312,6 +327,7 @@ is_cured('keyed', publish('keyed'), 'lock_key', role => 'postgres', like => qr/^
 # Two queues may have the same keys, and the same ids.
 make('keyed_too', "form => 'advisory_lock', lock_key => 'key-{id}'");
 close_gate();
+sql("SELECT ruststream.subscribe('second', 'keyed', 'handler', workers => 0)");
 $id = publish('keyed', undef, $gated);
 is_cause('keyed', $id, 'running');
 sql("INSERT INTO keyed_too (id, payload) OVERRIDING SYSTEM VALUE VALUES ($id, '{}')");
@@ -398,12 +414,13 @@ $gate->quit;
 $node->stop;
 
 # Without the library in shared_preload_libraries.
-$node = new_node('unloaded', preload => 0);
+$node = new_node('unloaded', preload => 0, conf => q{shared_preload_libraries = '$libdir/plpgsql'});
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 sql($prepare);
 make('plain');
 $id = publish('plain');
-$why = is_cause('plain', $id, 'no_workers', qr/Restart it/);
+unlike(why('plain', $id)->{remedy}, qr/plpgsql/, 'a setting that the server hides is not shown');
+$why = is_cause('plain', $id, 'no_workers', qr/Restart it/, 'postgres');
 $node->safe_psql('postgres', $why->{remedy});
 $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;

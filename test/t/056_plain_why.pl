@@ -113,6 +113,13 @@ is_cured('fifo', 2, qr/^group: Task 2 waits for task 1,.* not due/);
 is_cured('fifo', 3, qr/^no_subscription: /, subscription => 'new');
 is_cured('fifo', 4, qr/^no_subscription: .* no group/);
 
+sql("INSERT INTO fifo (group_name, payload) VALUES ('kept', '{}')");
+is_cured('fifo', 5, qr/^no_subscription: /, subscription => 'kept_2');
+
+make($_, 'groups => true', "dead_letter => 'dead'", "group_name => 'dead'") for qw(one twin);
+is_cured('one', 1, qr/^dead_letter: /);
+is(sql('SELECT group_name FROM twin'), 'dead', 'the dead letter of another queue stays');
+
 make('parted', "form => 'lease', partition_key => true", "lease => '1 h'", "partition_key => 'a', priority => 1");
 sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)");
 is_cured('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/);
@@ -132,6 +139,9 @@ DELETE FROM broken;
 INSERT INTO failing_dead (id, attempt, headers, payload) SELECT n, 1, '{}', to_jsonb(repeat('x', 1500)) FROM generate_series(2, 6000) AS n;
 SQL
 sql(remedy('failing', 1, qr/^gone: .* too large/));
+make('sharing', undef, "dead_letter => 'failing_dead'");
+starts('sharing', 1);
+remedy('sharing', 1, qr/^gone: /);
 is_cured('failing', 1, qr/^dead_letter: .* since 20.*the handler is broken/);
 is(sql('SELECT count(*) FROM failing_dead'), 5999, 'the other dead letters stay');
 is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'), 0, 'hasty: the remedy runs the task');
@@ -159,7 +169,12 @@ make('slow');
 my $gate = session('SELECT pg_advisory_lock(1)');
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
 wait_for($node, "SELECT cause = 'running' FROM ruststream.why('slow', '1')", 'slow: the remedy starts the task');
+make('shared_key', "form => 'advisory_lock', lock_key => 'key'");
+sql("SELECT ruststream.publish('shared_key', '{}')");
+session('SELECT 1')->query_until(qr/begun/, "\\echo begun\nCALL ruststream.drain('shared_key');\n");
+wait_for($node, "SELECT cause = 'lock_key' FROM ruststream.why('shared_key', '2')", 'a task behind its lock key is not running');
 $gate->quit;
+wait_for_empty($node, 'shared_key');
 wait_for_empty($node, 'slow');
 
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");

@@ -60,7 +60,8 @@ typedef struct Search
 	Oid *locked;
 } Search;
 
-typedef void (*ReadRow)(Search *search, TupleTableSlot *slot);
+/* Read a row with the id.  Return false if it is another task. */
+typedef bool (*ReadRow)(Search *search, TupleTableSlot *slot);
 
 /* Return the task's id as a value of the table's id column. */
 static Datum
@@ -86,7 +87,7 @@ find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot
 	TupleTableSlot *slot;
 	TableScanDesc scan;
 	ScanKeyData key;
-	bool found;
+	bool found = false;
 
 	/* Other access methods may ignore the key. */
 	if (relation->rd_rel->relam != HEAP_TABLE_AM_OID)
@@ -100,9 +101,8 @@ find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot
 						   get_opcode(equal), id_value(search, relation, id));
 	slot = table_slot_create(relation, NULL);
 	scan = table_beginscan(relation, snapshot, 1, &key);
-	found = table_scan_getnextslot(scan, ForwardScanDirection, slot);
-	if (found)
-		read(search, slot);
+	while (!found && table_scan_getnextslot(scan, ForwardScanDirection, slot))
+		found = read(search, slot);
 	table_endscan(scan);
 	ExecDropSingleTupleTableSlot(slot);
 	return found;
@@ -117,7 +117,7 @@ find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, 
 	Oid type;
 	ScanKeyData key;
 	IndexScanDesc scan;
-	bool found;
+	bool found = false;
 
 	if (!OidIsValid(index_id))
 		return find_in_heap(search, relation, id, snapshot, read);
@@ -130,9 +130,8 @@ find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, 
 		id_value(search, relation, id));
 	scan = rs_index_beginscan(relation, index, snapshot, 1);
 	index_rescan(scan, &key, 1, NULL, 0);
-	found = index_getnext_slot(scan, ForwardScanDirection, slot);
-	if (found)
-		read(search, slot);
+	while (!found && index_getnext_slot(scan, ForwardScanDirection, slot))
+		found = read(search, slot);
 	index_endscan(scan);
 	ExecDropSingleTupleTableSlot(slot);
 	index_close(index, NoLock);
@@ -244,7 +243,7 @@ find_locker(HeapTupleHeader row)
 	return InvalidTransactionId;
 }
 
-static void
+static bool
 read_task(Search *search, TupleTableSlot *slot)
 {
 	const rs_table *table = &search->queue->table;
@@ -268,13 +267,22 @@ read_task(Search *search, TupleTableSlot *slot)
 		task->series_text = read_text(search, slot, role);
 	if (table->lock_key != NULL)
 		task->lock_key = rs_row_key(table->lock_key, slot);
+	return true;
 }
 
 /* Read only the headers of a dead letter, because its table may lack other columns. */
-static void
+static bool
 read_headers(Search *search, TupleTableSlot *slot)
 {
-	search->task->headers = read_text(search, slot, RS_ROLE_HEADERS);
+	/* Queues can share the table.  An origin that does not exist may be this queue's old name. */
+	static const char is_foreign[] =
+		"SELECT FROM json_extract_path_text($2::json, 'ruststream-origin-queue') AS origin"
+		" WHERE origin <> $1::regclass::text AND origin IN"
+		" (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))";
+	char *headers = read_text(search, slot, RS_ROLE_HEADERS);
+
+	search->task->headers = headers;
+	return headers == NULL || !rs_ask(is_foreign, search->queue->relid, headers, NULL);
 }
 
 Datum

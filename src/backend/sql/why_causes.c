@@ -38,6 +38,21 @@ time_text(TimestampTz time)
 	return OidOutputFunctionCall(F_TIMESTAMPTZ_OUT, TimestampTzGetDatum(time));
 }
 
+/* Say when and why the last delivery failed, if that is known. */
+static const char *
+last_failure(const RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+
+	return rs_ask(
+			   "SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) FROM "
+			   "ruststream.failure AS f"
+			   " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+			   why->relid, why->task.id_text, answers)
+			   ? answers[0]
+			   : "";
+}
+
 /* Return a statement that sets a column of the task. */
 static char *
 set_column(const RsWhy *why, rs_role role, const char *value)
@@ -104,20 +119,33 @@ is_uncommitted(RsWhy *why)
 
 /* Report when and why the task became a dead letter, according to its headers. */
 static bool
-answer_dead_letter(RsWhy *why, const char *place, const char *source)
+answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *source)
 {
 	char *answers[RS_MAX_ANSWERS] = {NULL};
+	const char *id = why->task.id_text;
+	char *name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
 
+	/* If the headers do not name the subscription, the last failure does. */
+	(void) rs_ask("SELECT f.subscription FROM ruststream.failure AS f"
+				  " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+				  why->relid, id, &name);
 	if (why->task.headers != NULL)
-		(void) rs_ask("SELECT ' since ' || ($2::json ->> 'ruststream-dead-lettered-at'),"
-					  " ': ' || ($2::json ->> 'ruststream-reason')",
-					  0, why->task.headers, answers);
-	return answer(why,
-				  psprintf("Task %s has been a dead letter in %s%s%s.", why->task.id_text, place,
-						   answers[0] != NULL ? answers[0] : "",
-						   answers[1] != NULL ? answers[1] : ""),
-				  psprintf("SELECT ruststream.redrive(%s, id => %s)", quote_literal_cstr(source),
-						   quote_literal_cstr(why->task.id_text)));
+		(void) rs_ask("SELECT (h ->> 'ruststream-dead-lettered-at')"
+					  " || concat(': ' || (h ->> 'ruststream-reason')),"
+					  " (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
+					  " AND s.name = h ->> 'ruststream-origin-subscription')"
+					  " FROM CAST($2 AS json) AS h",
+					  why->relid, why->task.headers, answers);
+	/* Without a subscription, redrive would move this id in all queues that have such a group. */
+	return answer(
+		why,
+		answers[0] != NULL
+			? psprintf("Task %s has been a dead letter in %s since %s.", id, place, answers[0])
+			: psprintf("Task %s is a dead letter in %s.%s", id, place, last_failure(why)),
+		psprintf("SELECT ruststream.redrive(%s, subscription => %s, id => %s)",
+				 quote_literal_cstr(source),
+				 quote_literal_cstr(answers[1] != NULL ? answers[1] : name),
+				 quote_literal_cstr(id)));
 }
 
 static bool
@@ -138,7 +166,7 @@ is_dead_letter(RsWhy *why)
 			char *group = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP));
 
 			if (strcmp(group, why->task.group) == 0)
-				return answer_dead_letter(why, psprintf("group \"%s\"", group), group);
+				return answer_dead_letter(why, row, psprintf("group \"%s\"", group), group);
 		}
 		if (!rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE) && !why->task.found)
 		{
@@ -146,11 +174,17 @@ is_dead_letter(RsWhy *why)
 
 			if (rs_why_reads_all(table) &&
 				rs_task_find_dead(why->queue, table, &why->task, &why->locked))
-				return answer_dead_letter(why, psprintf("table %s", rs_relation_label(table)),
+				return answer_dead_letter(why, row, psprintf("table %s", rs_relation_label(table)),
 										  rs_relation_label(table));
 		}
 	}
 	return false;
+}
+
+static bool
+is_dead_table_locked(RsWhy *why)
+{
+	return OidIsValid(why->locked) && is_table_locked(why);
 }
 
 static bool
@@ -186,6 +220,21 @@ is_finished(RsWhy *why)
 				  set_column(why, RS_ROLE_PROCESSED_AT, "NULL"));
 }
 
+/* Return a call of subscribe with an unused name, because a used one replaces its subscription. */
+static char *
+subscribe(const RsWhy *why)
+{
+	const char *group = why->task.group;
+	const char *stem = group != NULL ? group : why->queue->table.name;
+	const char *name = stem;
+
+	for (int i = 2; rs_subscription_row(name) != NULL; i++)
+		name = psprintf("%s_%d", stem, i);
+	return psprintf("SELECT ruststream.subscribe(%s, %s, 'handler'%s)", quote_literal_cstr(name),
+					quote_literal_cstr(why->label),
+					group != NULL ? psprintf(", group_name => %s", quote_literal_cstr(group)) : "");
+}
+
 static bool
 has_no_subscription(RsWhy *why)
 {
@@ -202,9 +251,7 @@ has_no_subscription(RsWhy *why)
 				  psprintf("No subscription reads %s%s. Write your function in place of "
 						   "\"handler\".",
 						   group != NULL ? "group " : "", group != NULL ? group : why->label),
-				  psprintf("SELECT ruststream.subscribe(%s, %s, 'handler')",
-						   quote_literal_cstr(group != NULL ? group : why->queue->table.name),
-						   quote_literal_cstr(why->label)));
+				  subscribe(why));
 }
 
 static bool
@@ -214,10 +261,9 @@ is_running(RsWhy *why)
 	RsHolder holder;
 	int pid;
 
-	if (rs_ask("SELECT w.pid, date_trunc('second', w.delivery_since) FROM "
-			   "ruststream.internal_workers() AS w"
-			   " WHERE w.subscription_id = $1 AND w.row_id = $2",
-			   DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), why->task.id_text, answers))
+	if (rs_ask("SELECT d.pid, date_trunc('second', d.since) FROM ruststream.running_delivery AS d"
+			   " WHERE d.queue = $1::oid AND d.id = $2",
+			   why->relid, why->task.id_text, answers))
 		return answer(why,
 					  psprintf("Task %s has been running in process %s since %s.",
 							   why->task.id_text, answers[0], answers[1]),
@@ -353,21 +399,6 @@ is_key_locked(RsWhy *why)
 
 /* ------------------------------------------------------------------ time */
 
-/* Say when and why the last delivery failed, if that is known. */
-static const char *
-last_failure(const RsWhy *why)
-{
-	char *answers[RS_MAX_ANSWERS];
-
-	return rs_ask(
-			   "SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) FROM "
-			   "ruststream.failure AS f"
-			   " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
-			   why->relid, why->task.id_text, answers)
-			   ? answers[0]
-			   : "";
-}
-
 static bool
 is_not_due(RsWhy *why)
 {
@@ -408,6 +439,7 @@ static const struct
 	{"table_locked", is_table_locked},
 	{"uncommitted", is_uncommitted},
 	{"dead_letter", is_dead_letter},
+	{"table_locked", is_dead_table_locked},
 	{"gone", is_gone},
 	{"finished", is_finished},
 	{"no_subscription", has_no_subscription},
@@ -424,6 +456,7 @@ static const struct
 	{"not_due", is_not_due},
 	{"partition_key", is_behind_in_key},
 	{"lock_key", is_key_locked},
+	{"no_workers", rs_why_needs_drain},
 	{"failed", has_failed},
 	{"no_slot", rs_why_waits_for_slot},
 	{"busy", rs_why_has_busy_workers},

@@ -11,9 +11,11 @@
 #include "backend/sql/why.h"
 
 #include "access/xlog.h"
+#include "catalog/pg_authid_d.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/rls.h"
+#include "utils/varlena.h"
 
 static char *
 resume(const RsWhy *why)
@@ -92,7 +94,7 @@ rs_why_is_hidden(RsWhy *why)
 	owner = GetUserNameFromId(why->subscription->owner, false);
 	return answer(why,
 				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
-						   "of subscription %s.",
+						   "of subscription %s. The remedy opens all rows to that role.",
 						   why->label, why->task.id_text, owner, why->name),
 				  psprintf("CREATE POLICY %s ON %s TO %s USING (true)", quote_identifier(why->name),
 						   why->label, quote_identifier(owner)));
@@ -124,30 +126,55 @@ is_claimed(const RsWhy *why)
 	return !OidIsValid(why->subscription->handler.function);
 }
 
+static char *
+drain(const RsWhy *why)
+{
+	return psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name));
+}
+
+/* Return the statement that adds this library to the preloaded ones. */
+static char *
+preload(void)
+{
+	char *setting = pstrdup(GetConfigOption("shared_preload_libraries", false, false));
+	const char *others = "";
+	List *libraries;
+	ListCell *cell;
+
+	(void) SplitDirectoriesString(setting, ',', &libraries);
+	foreach (cell, libraries)
+		others = psprintf("%s%s, ", others, quote_literal_cstr(lfirst(cell)));
+	return psprintf("ALTER SYSTEM SET shared_preload_libraries = %s'ruststream'", others);
+}
+
 bool
 rs_why_has_no_workers(RsWhy *why)
 {
 	if (RecoveryInProgress())
 		return answer(why, "This server is a standby. The primary runs the tasks.", NULL);
-	if (is_claimed(why))
+	if (is_claimed(why) || why->subscription->workers == 0)
 		return false;
-	if (why->subscription->workers == 0)
-		return answer(why, psprintf("Subscription %s has no workers.", why->name),
-					  psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name)));
-	if (!rs_preloaded())
-	{
-		const char *libraries = GetConfigOption("shared_preload_libraries", true, false);
-
+	/* The remedy shows a setting that the server hides from other roles. */
+	if (!rs_preloaded() && has_privs_of_role(GetUserId(), ROLE_PG_READ_ALL_SETTINGS))
 		return answer(why,
 					  "The server has no workers, because it has not loaded the library. "
 					  "Restart it after the remedy.",
-					  psprintf("ALTER SYSTEM SET shared_preload_libraries = %s%sruststream",
-							   libraries != NULL ? libraries : "",
-							   libraries != NULL && libraries[0] != '\0' ? ", " : ""));
-	}
+					  preload());
+	if (!rs_preloaded())
+		return answer(why,
+					  "The server has no workers. Ask an administrator to add ruststream to "
+					  "shared_preload_libraries, or run the due tasks in a session.",
+					  drain(why));
 	return !rs_workers_enabled &&
 		   answer(why, "The setting ruststream.workers is off.",
 				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
+}
+
+bool
+rs_why_needs_drain(RsWhy *why)
+{
+	return !is_claimed(why) && why->subscription->workers == 0 &&
+		   answer(why, psprintf("Subscription %s has no workers.", why->name), drain(why));
 }
 
 bool
@@ -164,7 +191,7 @@ rs_why_waits_for_slot(RsWhy *why)
 						"or ruststream.max_workers, or run the tasks of subscription %s in a "
 						"session.",
 						why->name),
-			   psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name)));
+			   drain(why));
 }
 
 bool
