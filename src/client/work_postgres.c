@@ -578,8 +578,8 @@ serve_program(worker *me, const char *name)
 
 /* --------------------------------------------------------------- a worker */
 
-static void
-read_options(worker *me, const request *asked)
+void
+check_postgres_url(const request *asked)
 {
 	PQconninfoOption *parsed = PQconninfoParse(asked->url, NULL);
 	bool is_valid = parsed != NULL;
@@ -596,6 +596,12 @@ read_options(worker *me, const request *asked)
 		complain(
 			asked,
 			"invalid database URL: check its parameters, and write special characters as %%XX");
+}
+
+static void
+read_options(worker *me, const request *asked)
+{
+	check_postgres_url(asked);
 	me->program = option_program(asked);
 	me->batch_size = option_number(asked, "batch-size", 1, 10000, 0);
 	me->timeout_option = option_duration(asked, "timeout", 1, 0);

@@ -152,12 +152,12 @@ source_open_postgres(const request *asked)
 	/* Later values override earlier ones.  libpq ignores NULL values. */
 	const char *const names[] = {"fallback_application_name",
 								 "connect_timeout",
-								 "dbname",
 								 "password",
+								 "dbname",
 								 "client_encoding",
 								 NULL};
-	const char *const values[] = {"ruststream", "10", asked->url, getenv("RUSTSTREAM_PASSWORD"),
-								  "UTF8",       NULL};
+	const char *const values[] = {"ruststream", "10",   getenv("RUSTSTREAM_PASSWORD"),
+								  asked->url,   "UTF8", NULL};
 	postgres *me = calloc(1, sizeof(postgres));
 
 	if (me == NULL)
@@ -170,7 +170,9 @@ source_open_postgres(const request *asked)
 		(void) PQsetNoticeReceiver(me->connection, ignore_notice, NULL);
 		return &me->base;
 	}
-	(void) fail_with(asked, EXIT_NO_DATABASE, "%s", PQerrorMessage(me->connection));
+	(void) fail_with(asked, EXIT_NO_DATABASE, "%.*s",
+					 (int) strcspn(PQerrorMessage(me->connection), "\n"),
+					 PQerrorMessage(me->connection));
 	close_source(&me->base);
 	return NULL;
 }

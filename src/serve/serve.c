@@ -114,15 +114,21 @@ has_token(struct MHD_Connection *connection, const char *token)
 
 /* Return the reason to refuse a request, and set its HTTP status.  Return NULL if it is allowed. */
 static const char *
-reason_to_refuse(const server *me, struct MHD_Connection *connection, bool is_action,
-				 unsigned int *status)
+reason_to_refuse(const server *me, struct MHD_Connection *connection, const char *url,
+				 bool is_action, unsigned int *status)
 {
+	const char *site = header(connection, "Sec-Fetch-Site");
+
 	*status = MHD_HTTP_UNAUTHORIZED;
 	if (me->token != NULL && !has_token(connection, me->token))
 		return "the token is missing or wrong";
 	*status = MHD_HTTP_FORBIDDEN;
 	if (me->token == NULL && !is_this_machine(header(connection, MHD_HTTP_HEADER_HOST)))
 		return "without a token, the Host header must name localhost";
+	/* Another site cannot read an answer, but it could measure its time, and load the database. */
+	if ((is_equal(site, "cross-site") || is_equal(site, "same-site")) &&
+		strncmp(url, "/api/", 5) == 0)
+		return "requests of other sites are not allowed";
 	if (is_action && header(connection, "X-Ruststream") == NULL)
 		return "an action needs the header X-Ruststream";
 	if (is_action && !me->allows_actions)
@@ -248,7 +254,7 @@ answer(void *arg, struct MHD_Connection *connection, const char *url, const char
 		*upload_size = 0;
 		return MHD_YES;
 	}
-	why = reason_to_refuse(me, connection, is_action, &status);
+	why = reason_to_refuse(me, connection, url, is_action, &status);
 	if (why != NULL)
 		return send_json(connection, status, source_error(why, NULL));
 	if (!is_action && strcmp(method, MHD_HTTP_METHOD_GET) != 0)

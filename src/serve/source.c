@@ -41,9 +41,11 @@ source *
 source_connect(const request *asked)
 {
 #ifdef RS_WITH_POSTGRES
-	if (strncmp(asked->url, "postgres://", 11) == 0 ||
-		strncmp(asked->url, "postgresql://", 13) == 0)
+	if (is_postgres(asked))
+	{
+		check_postgres_url(asked);
 		return source_open_postgres(asked);
+	}
 #endif
 	return source_open_tables(asked);
 }

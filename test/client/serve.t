@@ -93,6 +93,8 @@ is(status('GET', "${place}api/overview"), 200, 'a lost connection is replaced');
 my %page = ('X-Ruststream' => 'page');
 is(status('GET', "${place}api/overview", Host => $_), 200, "accepted with Host $_") for 'localhost', 'LOCALHOST:80', '127.0.0.1:1', '[::1]:80';
 is(status('GET', "${place}api/overview", Host => $_), 403, "refused with Host $_") for 'evil.example', '127.0.0.1.evil.example', 'localhost.evil.example', '[::2]', '10.0.0.1';
+is(status('GET', "${place}api/why?name=jobs&id=1", 'Sec-Fetch-Site' => 'cross-site'), 403, 'another site cannot cause a query');
+unlike((run('top', $_))[2], qr/secret/, 'an invalid URL does not reveal its password') for 'postgres://a:secret%zz@/x', 'postgres://a:b@secret@/x';
 is(status('GET', "${place}api/pause?name=jobs", %page), 404, 'a GET does nothing');
 is(status('POST', "${place}api/pause?name=jobs", %page), 403, 'actions need --allow-actions');
 is(status('DELETE', "${place}api/pause?name=jobs", %page), 405, 'other methods are refused');
