@@ -174,11 +174,10 @@ function failure(one) {
 }
 
 function deadLetter(one, name) {
-	const from = one.headers && (one.headers['ruststream-origin-group'] || one.headers['ruststream-origin-queue']);
 	return h('li', {class: 'line', 'data-key': one.id},
 		h('details', {},
 			h('summary', {}, h('span', {class: 'message'}, one.reason || 'no reason is known'),
-				h('span', {class: 'facts'}, `task ${one.id}`, one.at && ' · ', one.at && ago(one.at), from && ` · from ${plain(from)}`,
+				h('span', {class: 'facts'}, `task ${one.id}`, one.at && ' · ', one.at && ago(one.at), one.origin && ` · from ${plain(one.origin)}`,
 					one.attempt !== null && ` · attempt ${one.attempt}`, one.sqlstate && ` · ${one.sqlstate}`)),
 			h('pre', {}, one.payload === null ? 'no payload' : one.payload)),
 		button('Redrive', 'redrive', name, one.id));

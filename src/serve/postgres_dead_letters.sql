@@ -4,7 +4,7 @@ SELECT jsonb_build_object('dead_letters', coalesce(
 		'id', d.id,
 		'attempt', d.attempt,
 		'payload', left(d.payload, 20000),
-		'headers', d.headers,
+		'origin', coalesce(d.headers ->> 'ruststream-origin-group', d.headers ->> 'ruststream-origin-queue'),
 		'reason', coalesce(d.headers ->> 'ruststream-reason', f.message),
 		'sqlstate', coalesce(d.headers ->> 'ruststream-sqlstate', f.sqlstate),
 		'at', coalesce(d.headers ->> 'ruststream-dead-lettered-at', to_jsonb(f.at) ->> 0))),

@@ -208,7 +208,8 @@ answer_dead_letters(tables *me, const char *name)
 		letters = tables_find(me, plan, TASK,
 							  TASKS("{table} WHERE {group} = :dead_group" UNFINISHED), NULL);
 	for (size_t i = 0; i < json_array_size(letters); i++)
-		tables_add_origin(json_array_get(letters, i));
+		tables_add_origin(me, plan->subscription.queue, text_of(json_array_get(letters, i), "id"),
+						  json_array_get(letters, i));
 	return json_pack("{s:O}", "dead_letters", letters);
 }
 

@@ -69,8 +69,14 @@ extern json_t *tables_dead_letter(tables *me, const rs_plan *plan, const char *i
  */
 extern json_t *tables_workers(tables *me, const char *queue);
 
-/* Add the members "reason", "sqlstate" and "at" to a dead letter, from its headers. */
-extern void tables_add_origin(json_t *letter);
+/*
+ * Replace a dead letter's headers with the texts "origin", "subscription", "reason", "sqlstate" and
+ * "at".  If the headers lack them, use the task's last failure.
+ */
+extern void tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter);
+
+/* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
+extern const char *tables_shell_quote(tables *me, const char *text);
 
 /* Return a shell command "ruststream VERB URL NAME [SECOND]", with safely quoted arguments. */
 extern const char *tables_command(tables *me, const char *verb, const char *name,

@@ -231,6 +231,16 @@ has_dead_index(tables *me, const rs_plan *plan)
 	return false;
 }
 
+/* Return the headers of a row, or NULL.  They last until the end of the question. */
+static json_t *
+read_headers(tables *me, const json_t *row)
+{
+	json_t *headers =
+		json_loads(text_of(row, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
+
+	return json_array_append_new(me->results, headers) == 0 ? headers : NULL;
+}
+
 json_t *
 tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread)
 {
@@ -238,10 +248,22 @@ tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unr
 	static const char letter[] =
 		"SELECT [headers:{headers}][!headers:NULL] FROM {dest} WHERE {id} = :id";
 	rs_plan dead = tables_dead_plan(plan);
+	const json_t *rows;
+	json_t *row;
+	size_t i;
 
 	*is_unread =
 		!has_dead_index(me, plan) && first_row(tables_find(me, &dead, "", is_large, NULL)) != NULL;
-	return *is_unread ? NULL : first_row(tables_find(me, &dead, "headers", letter, id));
+	rows = *is_unread ? NULL : tables_find(me, &dead, "headers", letter, id);
+	/* Queues can share the table. */
+	json_array_foreach(rows, i, row)
+	{
+		const char *origin = text_of(read_headers(me, row), "ruststream-origin-queue");
+
+		if (origin == NULL || is_equal(origin, plan->subscription.queue))
+			return row;
+	}
+	return NULL;
 }
 
 json_t *
@@ -258,19 +280,30 @@ tables_workers(tables *me, const char *queue)
 }
 
 void
-tables_add_origin(json_t *letter)
+tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter)
 {
-	json_t *headers = json_loads(text_of(letter, "headers"), 0, NULL);
+	static const char *const members[][2] = {{"origin", "ruststream-origin-queue"},
+											 {"origin", "ruststream-origin-group"},
+											 {"subscription", "ruststream-origin-subscription"},
+											 {"reason", "ruststream-reason"},
+											 {"sqlstate", "ruststream-sqlstate"},
+											 {"at", "ruststream-dead-lettered-at"}};
+	static const char failure[] =
+		"SELECT subscription, message, `sqlstate`, at FROM ruststream_failure"
+		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
+		" AND id = ? ORDER BY number DESC LIMIT 1";
+	json_t *headers = read_headers(me, letter);
 
-	json_object_set(letter, "reason", json_object_get(headers, "ruststream-reason"));
-	json_object_set(letter, "sqlstate", json_object_get(headers, "ruststream-sqlstate"));
-	json_object_set(letter, "at", json_object_get(headers, "ruststream-dead-lettered-at"));
-	json_object_set_new(letter, "headers", headers != NULL ? headers : json_null());
+	for (size_t i = 0; i < sizeof(members) / sizeof(members[0]); i++)
+		json_object_set_new(letter, members[i][0], json_string(text_of(headers, members[i][1])));
+	if (text_of(letter, "at") == NULL && id != NULL)
+		json_object_update(letter, first_row(tables_query(me, "subscription,reason,sqlstate,at",
+														  failure, queue, id)));
+	json_object_del(letter, "headers");
 }
 
-/* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
-static const char *
-shell_quote(tables *me, const char *text)
+const char *
+tables_shell_quote(tables *me, const char *text)
 {
 	static const char safe[] =
 		"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/@";
@@ -308,7 +341,7 @@ tables_command(tables *me, const char *verb, const char *name, const char *secon
 	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
 
 	return rs_print(&me->arena, "ruststream %s %s %s%s%s%s", verb,
-					shell_quote(me, url_without_password(me)), has_dash ? "-- " : "",
-					shell_quote(me, name), second != NULL ? " " : "",
-					second != NULL ? shell_quote(me, second) : "");
+					tables_shell_quote(me, url_without_password(me)), has_dash ? "-- " : "",
+					tables_shell_quote(me, name), second != NULL ? " " : "",
+					second != NULL ? tables_shell_quote(me, second) : "");
 }

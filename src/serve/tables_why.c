@@ -82,7 +82,7 @@ read_task(inquiry *why, const char *id)
 	why->id = id;
 	why->task =
 		find_row(why, "id,group,partition_key,headers,finished,due,lease,lock_key", template);
-	if (why->task != NULL)
+	if (text_of(why->task, "id") != NULL)
 		why->id = text_of(why->task, "id");
 }
 
@@ -152,12 +152,13 @@ is_dead_letter(inquiry *why)
 								  why->id, place);
 		if (letter == NULL)
 			continue;
-		tables_add_origin(letter);
+		tables_add_origin(why->me, why->queue, why->id, letter);
 		/* Subscriptions may share a group for dead letters, but each moves back only its own. */
-		if (text_of(json_object_get(letter, "headers"), "ruststream-origin-subscription") != NULL)
-			name = text_of(json_object_get(letter, "headers"), "ruststream-origin-subscription");
+		if (text_of(letter, "subscription") != NULL)
+			name = text_of(letter, "subscription");
 		return answer(why,
-					  PRINT("Task %s has been a dead letter in %s%s%s.", why->id, place,
+					  PRINT("Task %s %s a dead letter in %s%s%s.", why->id,
+							text_of(letter, "at") != NULL ? "has been" : "is", place,
 							if_known(why, " since ", letter, "at"),
 							if_known(why, ": ", letter, "reason")),
 					  tables_command(why->me, "redrive", name, why->id));
@@ -185,6 +186,22 @@ is_finished(inquiry *why)
 				  set_column(why, "{processed_at}", "NULL"));
 }
 
+/* Return a subscribe command with an unused name, because a used one replaces its subscription. */
+static const char *
+subscribe(inquiry *why, const char *group)
+{
+	static const char is_used[] = "SELECT 1 FROM ruststream_subscription WHERE name = ?";
+	const char *stem = group != NULL ? group : why->queue;
+	const char *name = stem;
+	const char *verb = "subscribe --exec ./handler";
+
+	for (int i = 2; first_row(tables_query(why->me, "", is_used, name, NULL)) != NULL; i++)
+		name = PRINT("%s_%d", stem, i);
+	if (group != NULL && name != stem)
+		verb = PRINT("%s --group %s", verb, tables_shell_quote(why->me, group));
+	return name != NULL && verb != NULL ? tables_command(why->me, verb, name, why->queue) : NULL;
+}
+
 static bool
 has_no_subscription(inquiry *why)
 {
@@ -200,7 +217,7 @@ has_no_subscription(inquiry *why)
 	return answer(why,
 				  PRINT("No subscription reads %s%s. Write your program in place of \"./handler\".",
 						group != NULL ? "group " : "", name),
-				  tables_command(why->me, "subscribe --exec ./handler", name, why->queue));
+				  subscribe(why, group));
 }
 
 static bool
@@ -501,6 +518,18 @@ explain(inquiry *why)
 		why->cause++;
 }
 
+/* Let the database compare the groups as a claim does, because the collation may ignore case. */
+static bool
+is_in_group(const inquiry *why, const char *group)
+{
+	static const char template[] = "SELECT 1 FROM {table} WHERE {id} = :id AND {group} = :group";
+	rs_plan plan = *why->plan;
+
+	plan.group = group;
+	return plan.table.column[RS_ROLE_GROUP] == NULL ||
+		   first_row(tables_find(why->me, &plan, "", template, why->id)) != NULL;
+}
+
 /* Explain the task for each subscription that reads it.  Keep the cause that is listed last. */
 static void
 find_cause(inquiry *why)
@@ -513,8 +542,7 @@ find_cause(inquiry *why)
 
 		each.subscription = json_array_get(asked.subscriptions, i);
 		each.name = text_of(each.subscription, "name");
-		if (asked.plan->table.column[RS_ROLE_GROUP] != NULL &&
-			!is_equal(text_of(each.subscription, "group"), text_of(asked.task, "group")))
+		if (!is_in_group(&asked, text_of(each.subscription, "group")))
 			continue;
 		each.plan = tables_subscription(why->me, each.name);
 		if (each.plan == NULL)

@@ -29,6 +29,8 @@ SQL
 app(q{CALL ruststream.drain('mails')}) unless has_extension();
 becomes(sub { app('SELECT count(*) FROM dead_mails') }, 3, 'there are dead letters');
 
+app(q{UPDATE dead_mails SET headers = headers || '{"ruststream-origin-group": 7, "large": 1e30}' WHERE id = 1});
+
 my ($child, $place) = serve({ PGTZ => 'America/New_York' }, 'app', '--allow-actions');
 my $browser = Browser->new;
 

@@ -127,8 +127,16 @@ sub check_tasks
 	sql('INSERT INTO mail_dead (id) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 101) SELECT a.i * 1000 + b.i FROM n AS a, n AS b');
 	remedy('mail', 1001, qr/^gone: .* too large/);
 	sql('CREATE UNIQUE INDEX dead_id ON mail_dead (id)');
-	remedy('mail', 1001, qr/^dead_letter: /);
+	remedy('mail', 1001, qr/^dead_letter: Task 1001 is a/);
+	sql(q{UPDATE mail_dead SET headers = '{"ruststream-origin-queue": "other"}' WHERE id = 1001});
+	remedy('mail', 1001, qr/^gone: /);
+	add('mail', payload => "'false'");
+	command('work', 'mail', '--drain');
+	sql("UPDATE mail_dead SET headers = NULL WHERE id = $id");
+	remedy('mail', $id, qr/^dead_letter: .* since 20.*status 1/);
 
+	is_cured('fifo', add('fifo', kind => "'mail'"), qr/^no_subscription: /, subscription => 'mail_2');
+	execute(remedy('fifo', add('fifo', kind => "'FIFO'"), qr/^no_workers: /)) if $server;
 	is_cured('fifo', add('fifo'), qr/^no_subscription: .* no group/);
 	is_cured('fifo', add('fifo', kind => q{'--it''s $(false)'}), qr/^no_subscription: /, subscription => q{--it's $(false)});
 	my $first = add('fifo', kind => "'fifo'", priority => 1, due => $later);
