@@ -76,8 +76,11 @@ function duration(seconds) {
 	return `${number(value < 10 ? Number(value.toPrecision(2)) : Math.round(value))} ${unit}`;
 }
 
+/* Add the time zone to a time without one.  MySQL's times are in UTC. */
+const zoned = text => /(Z|[+-]\d\d(:\d\d)?)$/.test(text) ? text : text.replace(' ', 'T') + 'Z';
+
 function ago(text) {
-	const time = /(Z|[+-]\d\d(:\d\d)?)$/.test(text) ? text : text.replace(' ', 'T') + 'Z'; // MySQL's are in UTC
+	const time = zoned(text);
 	const seconds = Math.max(0, (Date.now() - Date.parse(time)) / 1000);
 	return h('time', {datetime: time, title: new Date(time).toLocaleString()},
 		seconds < 5 ? 'just now' : `${duration(seconds).replace(/[.,]\d/, '')} ago`);
@@ -204,7 +207,7 @@ function setting([name, value]) {
 
 function schedule(one, name) {
 	return section('Schedule',
-		h('p', {}, `${one.schedule} (${one.time_zone})`, one.next_time && ` · next ${new Date(one.next_time).toLocaleString()}`,
+		h('p', {}, `${one.schedule} (${one.time_zone})`, one.next_time && ` · next ${new Date(zoned(one.next_time)).toLocaleString()}`,
 			one.result && ` · ${one.result} `, one.last_time && ago(one.last_time)),
 		button('Run now', 'run', name));
 }

@@ -88,6 +88,11 @@ static const char settings_query[] =
 	"poll_interval_ms / 1e3, NULLIF(`coalesce`, 0), schedule, NULLIF(catch_up, 0) FROM "
 	"ruststream_subscription WHERE name = ?";
 
+static const char schedule_query[] =
+	"SELECT s.schedule, 'UTC', CASE WHEN NOT s.paused THEN r.due END"
+	" FROM ruststream_subscription AS s JOIN ruststream_schedule AS r ON r.id = s.name"
+	" WHERE s.name = ? AND s.schedule IS NOT NULL";
+
 static const char failures_query[] =
 	"SELECT 0, at, id, `sqlstate`, message, hint FROM ruststream_failure "
 	"WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
@@ -179,13 +184,15 @@ static json_t *
 answer_subscription(tables *me, const char *name)
 {
 	json_t *settings = first_row(tables_query(me, SETTINGS, settings_query, name, NULL));
+	json_t *schedule =
+		first_row(tables_query(me, "schedule,time_zone,next_time", schedule_query, name, NULL));
 	const json_t *failures =
 		tables_query(me, "count,at,id,sqlstate,message,hint", failures_query, name, NULL);
 
 	if (settings == NULL)
 		return source_error("there is no such subscription", NULL);
-	return json_pack("{s:O, s:o, s:o}", "settings", settings, "failures", group_failures(failures),
-					 "running", find_running(me, name));
+	return json_pack("{s:O, s:O?, s:o, s:o}", "settings", settings, "schedule", schedule,
+					 "failures", group_failures(failures), "running", find_running(me, name));
 }
 
 static json_t *
@@ -221,6 +228,13 @@ result_of(tables *me, ruststream_code code)
 	return code == RUSTSTREAM_OK ? json_object() : tables_fail(me);
 }
 
+/* Return an error if the last statement has found no row. */
+static json_t *
+require_row(const tables *me, const char *message)
+{
+	return me->db->session->found > 0 ? json_object() : source_error(message, NULL);
+}
+
 /* Ask a worker to cancel its task.  The worker sees the request at its next report. */
 static json_t *
 cancel(tables *me, const char *name, const char *id)
@@ -229,7 +243,39 @@ cancel(tables *me, const char *name, const char *id)
 						"UPDATE ruststream_worker SET state = REPLACE(state, 'running task ', "
 						"'cancel task ') WHERE subscription = ? AND state = ?",
 						name, rs_print(&me->arena, "running task %s", id));
-	return json_object();
+	return require_row(me, "no worker reports that it runs this task");
+}
+
+/* Run a schedule now.  It continues with the first time after run_at, so its next time stays. */
+static json_t *
+run_now(tables *me, const rs_plan *plan)
+{
+	static const char template[] =
+		"UPDATE ruststream_schedule"
+		" SET due = :now, run_at = CASE WHEN run_at > :now THEN :now ELSE run_at END"
+		" WHERE id = :id AND due > :now"
+		" AND id IN (SELECT s.name FROM ruststream_subscription AS s WHERE NOT s.paused)";
+
+	if (plan == NULL)
+		return tables_fail(me);
+	if (plan->subscription.schedule == NULL)
+		return source_error("this subscription has no schedule", NULL);
+	me->now -= me->now % RS_SECOND;
+	(void) tables_find(me, plan, "", template, plan->subscription.name);
+	return require_row(me, "the schedule is paused, or its run is already due");
+}
+
+static json_t *
+redrive(tables *me, const char *name, const char *id)
+{
+	int64_t moved;
+
+	if (ruststream_redrive(me->db, name, id, &moved) != RUSTSTREAM_OK)
+		return tables_fail(me);
+	return moved > 0
+			   ? json_object()
+			   : source_error("no dead letter was moved",
+							  "Redrive it on the page of the subscription that it came from.");
 }
 
 static json_t *
@@ -239,6 +285,8 @@ retry(tables *me, const char *name, const char *id)
 
 	if (plan == NULL)
 		return tables_fail(me);
+	if (plan->subscription.schedule != NULL)
+		return run_now(me, plan);
 	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
 		(void) tables_find(
 			me, plan, "",
@@ -271,9 +319,9 @@ answer(tables *me, question asked, const char *name, const char *id)
 		case DO_RETRY:
 			return retry(me, name, id);
 		case DO_REDRIVE:
-			return result_of(me, ruststream_redrive(me->db, name, id, NULL));
+			return redrive(me, name, id);
 		default:
-			return source_error("this subscription has no schedule", NULL);
+			return run_now(me, tables_subscription(me, name));
 	}
 }
 

@@ -107,6 +107,20 @@ set_column(inquiry *why, const char *column, const char *value)
 				 tables_render(why->me, why->plan, "{id}"), literal(why, why->id));
 }
 
+/* Return a statement that makes the task due now. */
+static const char *
+make_due(inquiry *why)
+{
+	const tables *me = why->me;
+	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
+	const char *now = literal(why, time.text);
+
+	/* A schedule continues after run_at, so an early run would otherwise replace the next one. */
+	if (why->plan->subscription.schedule != NULL)
+		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);
+	return set_column(why, "{retry_after}", now);
+}
+
 /* --------------------------------------------------------- the task itself */
 
 static bool
@@ -447,13 +461,11 @@ is_not_due(inquiry *why)
 {
 	const char *time = text_of(why->task, "due");
 	const char *failure = time != NULL ? last_failure(why) : NULL;
-	rs_time_text now =
-		why->me->db->driver->format_time(why->me->now - why->me->now % RS_SECOND, false);
 
 	return time != NULL && answer(why,
 								  PRINT("Task %s is not due until %s.%s", why->id, time,
 										failure != NULL ? failure : ""),
-								  set_column(why, "{retry_after}", literal(why, now.text)));
+								  make_due(why));
 }
 
 static bool

@@ -22,7 +22,7 @@ sub shows { return ok($browser->wait_for("document.body.textContent.includes('$_
 
 sub check
 {
-	my ($engine, $url) = @_;
+	my ($engine, $url, $sql) = @_;
 	for my $command (
 		[ 'install', $url ],
 		[ 'describe', $url, 'task', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
@@ -68,10 +68,21 @@ sub check
 	shows('ready2waiting0', "$engine: retry");
 
 	run('subscribe', $url, qw(mailer task --dead-letter task_dead --max-attempts 1 --exec), 'grep -qv long || exec sleep 600');
+	run('subscribe', $url, qw(report --schedule @yearly --exec true));
 	$running{worker} = start({}, 'work', $url);
 	press('[data-action=cancel][data-id="1"]');
 	shows('cancelled by a user', "$engine: cancel");
 	shows('There is no task 4', "$engine: .. and the next task runs");
+
+	my $next = sub { return $ask->('subscription?name=report')->{schedule}{next_time} };
+	my $planned = $next->();
+	$browser->go("$place#report");
+	press('[data-action=run]');
+	shows('1 delivered', "$engine: run a schedule now");
+	is($next->(), $planned, "$engine: .. which keeps its next time");
+	$sql->($ask->('why?name=ruststream_schedule&id=report')->{remedy});
+	shows('2 delivered', "$engine: the remedy of why runs it, too");
+	is($next->(), $planned, "$engine: .. and keeps its next time");
 
 	kill 'TERM', map { $_->{pid} } values %running;
 	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;
@@ -83,7 +94,7 @@ sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, atte
 	CREATE TABLE task_dead (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT, headers TEXT);
 	CREATE TABLE note (text TEXT CHECK (length(text) < 5))");
 sql('DELETE FROM ruststream_queue');
-check('SQLite', url());
+check('SQLite', url(), \&sql);
 
 SKIP:
 {
@@ -92,7 +103,7 @@ SKIP:
 	my $columns = 'payload TEXT, attempt INT, retry_after DATETIME(6), locked_until DATETIME, headers JSON';
 	$server->sql("CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
 		  . 'CREATE TABLE note (text TEXT CHECK (length(text) < 5))');
-	check($server->{kind}, $server->url);
+	check($server->{kind}, $server->url, sub { $server->sql(@_) });
 }
 
 done_testing();
