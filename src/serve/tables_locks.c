@@ -104,9 +104,6 @@ tables_table_holder(tables *me, const rs_plan *plan)
 {
 	if (is_sqlite(me))
 		return find_writer(me);
-	/* MySQL raises this timeout to a second.  MariaDB does not wait at all. */
-	if (tables_query(me, "", "SET SESSION lock_wait_timeout = 0", NULL, NULL) == NULL)
-		return no_holder;
 	if (ignore_error(me, tables_find(me, plan, "one",
 									 "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE", NULL)) !=
 			NULL ||

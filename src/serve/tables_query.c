@@ -61,6 +61,8 @@ row_json(const char *names, const rs_value *columns)
 bool
 tables_begin(tables *me)
 {
+	/* A locked table must not block the page.  MySQL raises this timeout to a second. */
+	static const char no_wait[] = "SET SESSION lock_wait_timeout = 0";
 	ruststream *db = me->db;
 
 	me->arena = (rs_arena){0};
@@ -70,7 +72,9 @@ tables_begin(tables *me)
 	/* The connection may have been lost since the last question. */
 	return ((db->session != NULL && rs_check_version(db->session)) ||
 			(rs_connect(db) && rs_check_version(db->session))) &&
-		   db->driver->now(db->session, &me->now);
+		   db->driver->now(db->session, &me->now) &&
+		   (db->driver->dialect != RS_DIALECT_MYSQL ||
+			rs_query(db->session, NULL, no_wait, NULL, 0));
 }
 
 json_t *
