@@ -20,8 +20,8 @@
 #include <unistd.h>
 
 #define REFRESH_MS 2000
-#define NAME_WIDTH 24
-#define FIGURE_WIDTH 9
+#define FIGURE_WIDTH 8
+#define COUNT_LIMIT 10000 /* the database stops counting tasks here */
 
 static volatile sig_atomic_t is_stopped;
 
@@ -32,8 +32,8 @@ stop(int signal_number)
 	is_stopped = 1;
 }
 
-/* Print a text, truncated or padded to width characters. */
-static void
+/* Print at most width characters of a text, and return the unused width. */
+static int
 print_cell(const char *text, int width)
 {
 	char shown[1024];
@@ -42,10 +42,10 @@ print_cell(const char *text, int width)
 	{
 		/* The first byte of a character. */
 		if ((*at & 0xC0) != 0x80 && --width < 0)
-			return;
+			return 0;
 		putchar(*at);
 	}
-	printf("%*s", width, "");
+	return width;
 }
 
 static void
@@ -58,23 +58,37 @@ print_figure(const json_t *value, bool may_be_more)
 	else if (json_is_integer(value))
 		(void) snprintf(text, sizeof(text), "%lld%s", (long long) json_integer_value(value),
 						may_be_more && json_integer_value(value) > 0 ? "+" : "");
-	printf("%*s", FIGURE_WIDTH, text);
+	printf(" %*s", FIGURE_WIDTH - 1, text);
+}
+
+static json_int_t
+count_of(const json_t *row, const char *name)
+{
+	return json_integer_value(json_object_get(row, name));
+}
+
+/* Return the width of the first column.  On 80 columns, it leaves ten for the state. */
+static int
+name_width(int width)
+{
+	return width >= 48 ? width / 4 : 12;
 }
 
 static void
 print_row(const json_t *row, int width)
 {
-	static const char *const counts[] = {"ready", "waiting", "dead"};
-	bool is_capped = json_is_true(json_object_get(row, "capped"));
+	bool is_capped =
+		count_of(row, "ready") + count_of(row, "waiting") + count_of(row, "running") >= COUNT_LIMIT;
 
-	print_cell(text_of(row, "subscription"), NAME_WIDTH);
+	printf("%*s", print_cell(text_of(row, "subscription"), name_width(width)), "");
 	print_figure(json_object_get(row, "rate"), false);
 	print_figure(json_object_get(row, "running"), false);
-	for (size_t i = 0; i < sizeof(counts) / sizeof(counts[0]); i++)
-		print_figure(json_object_get(row, counts[i]), is_capped);
+	print_figure(json_object_get(row, "ready"), is_capped);
+	print_figure(json_object_get(row, "waiting"), is_capped);
+	print_figure(json_object_get(row, "dead"), count_of(row, "dead") >= COUNT_LIMIT);
 	print_figure(json_object_get(row, "failed"), false);
 	printf("  ");
-	print_cell(text_of(row, "state"), width - NAME_WIDTH - 6 * FIGURE_WIDTH - 2);
+	(void) print_cell(text_of(row, "state"), width - name_width(width) - 6 * FIGURE_WIDTH - 2);
 	putchar('\n');
 }
 
@@ -89,11 +103,11 @@ print_overview(const json_t *overview, int lines, int width)
 
 	if (error != NULL)
 	{
-		print_cell(error, width);
+		(void) print_cell(error, width);
 		return;
 	}
-	printf("%-*s%9s%9s%9s%9s%9s%9s  %s\n", NAME_WIDTH, "subscription", "per s", "running", "ready",
-		   "waiting", "dead", "failed", "state");
+	printf("%-*s%8s%8s%8s%8s%8s%8s  %s\n", name_width(width), "subscription", "per s", "running",
+		   "ready", "waiting", "dead", "failed", "state");
 	json_array_foreach(rows, i, row)
 	{
 		if ((int) i + 2 >= lines)
@@ -122,7 +136,7 @@ static void
 refresh_until_stopped(source *from, history *all)
 {
 	const struct sigaction action = {.sa_handler = stop};
-	struct winsize size = {.ws_row = 24, .ws_col = 80};
+	struct winsize size;
 	struct termios before;
 	struct termios raw;
 
@@ -137,7 +151,8 @@ refresh_until_stopped(source *from, history *all)
 	{
 		json_t *overview = source_overview(from, all);
 
-		(void) ioctl(STDOUT_FILENO, TIOCGWINSZ, &size);
+		if (ioctl(STDOUT_FILENO, TIOCGWINSZ, &size) != 0 || size.ws_col == 0)
+			size = (struct winsize){.ws_row = 24, .ws_col = 80};
 		printf("\033[H\033[J");
 		print_overview(overview, size.ws_row, size.ws_col);
 		(void) fflush(stdout);
@@ -154,13 +169,16 @@ run_top(const request *asked, ruststream *db)
 	history *all = history_create();
 
 	(void) db;
-	if (from != NULL && isatty(STDOUT_FILENO) && isatty(STDIN_FILENO))
+	if (from != NULL && !asked->json && isatty(STDOUT_FILENO) && isatty(STDIN_FILENO))
 		refresh_until_stopped(from, all);
 	else if (from != NULL)
 	{
-		json_t *overview = source_overview(from, all);
+		json_t *overview = source_overview(from, NULL);
 
-		print_overview(overview, INT_MAX, 200);
+		if (!asked->json)
+			print_overview(overview, INT_MAX, 160);
+		else if (json_dumpf(overview, stdout, JSON_COMPACT) == 0)
+			putchar('\n');
 		json_decref(overview);
 	}
 	history_free(all);

@@ -51,7 +51,9 @@ sub check
 	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
 	is_deeply([ map { [ @$_{qw(id payload)} ] } @$dead ], [ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ], "$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
-	like((run('top', $url))[1], qr/^mailer +0\.0 +0 +0 +1 +2 +2  no worker/m, "$engine: top");
+	like((run('top', $url))[1], qr/^mailer +- +0 +0 +1 +2 +2  no worker/m, "$engine: top");
+	is(decode_json((run('top', $url, '--json'))[1])->{subscriptions}[0]{dead}, 2, "$engine: .. as JSON");
+	like(`echo q | script -qec "stty cols 80 rows 24; @{[ program() ]} top '$url'" /dev/null`, qr/no worker/, "$engine: .. on 80 columns");
 
 	$browser->go($place);
 	press('a[href="#mailer"]');
