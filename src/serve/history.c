@@ -140,6 +140,19 @@ minutes_array(const growth *counter, time_t minute)
 	return result;
 }
 
+/* Free the series of subscriptions that have not appeared for an hour. */
+static void
+prune(history *all, time_t minute)
+{
+	for (size_t i = all->count; i-- > 0;)
+	{
+		if (minute - all->all[i].minute <= MINUTES)
+			continue;
+		free(all->all[i].name);
+		all->all[i] = all->all[--all->count];
+	}
+}
+
 void
 history_add(history *all, json_t *overview, time_t now)
 {
@@ -147,6 +160,7 @@ history_add(history *all, json_t *overview, time_t now)
 	size_t i;
 	json_t *row;
 
+	prune(all, minute);
 	json_array_foreach(json_object_get(overview, "subscriptions"), i, row)
 	{
 		json_int_t delivered = json_integer_value(json_object_get(row, "delivered"));
