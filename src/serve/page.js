@@ -103,7 +103,7 @@ const lastHour = row => `In the last hour: ${number(sum(row.delivered_by_minute)
 /* Draw the last hour with one bar per minute.  Failures are stacked on top of deliveries. */
 function chart(row) {
 	const delivered = row.delivered_by_minute, failed = row.failed_by_minute;
-	const top = Math.max(1, most(row));
+	const top = 1.03 * Math.max(1, most(row)); // with room for the smallest bar of failures
 	const bars = (values, below) => values.map((value, i) => value === 0 ? '' :
 		`M${i + 0.1} ${(40 - 40 * below[i] / top).toFixed(2)}h.8v${(-Math.max(1, 40 * value / top)).toFixed(2)}h-.8z`).join('');
 	return h('svg', {viewBox: '0 0 60 40', preserveAspectRatio: 'none', role: 'img', 'aria-label': lastHour(row), class: 'chart'},
@@ -118,8 +118,12 @@ const hourPart = row => h('figure', {},
 	chart(row),
 	h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${number(most(row))} per minute`), h('span', {}, 'now')));
 
+const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
+	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due'};
+
 const figure = (label, value, mark) =>
-	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : '')}, h('span', {}, label), h('b', {}, value));
+	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
+		h('span', {}, label), h('b', {}, value));
 
 const figures = row => [
 	figure('per second', rate(row.rate)),
@@ -163,7 +167,7 @@ function overviewPage() {
 	return h('main', {'data-key': 'all'},
 		h('header', {}, h('h1', {}, headline(rows))),
 		hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')}),
-		rows.length > 8 && h('input', {type: 'search', placeholder: `Find among ${rows.length} subscriptions`, 'aria-label': 'Find a subscription', 'data-key': 'filter'}),
+		rows.length > 8 && h('input', {type: 'search', value: filter, placeholder: `Find among ${rows.length} subscriptions`, 'aria-label': 'Find a subscription', 'data-key': 'filter'}),
 		h('div', {class: 'rows', 'data-key': 'rows'}, shown.map(subscriptionRow)));
 }
 
@@ -190,7 +194,7 @@ function deadLetters(row, more, name) {
 	const letters = more.letters.dead_letters;
 	return section('Dead letters',
 		letters ? h('ul', {}, letters.map(one => deadLetter(one, name))) : h('p', {}, more.letters.error),
-		letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are the newest of ${count(row, 'dead')}.`),
+		letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are ${letters.length} of ${count(row, 'dead')}.`),
 		letters && letters.length > 1 && button('Redrive all', 'redrive', name));
 }
 
@@ -246,9 +250,9 @@ function subscriptionPage(name) {
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
-		h('header', {}, h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state.split(':')[0]),
+		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state.split(':')[0]),
 			h('div', {class: 'actions'}, /^(paused|copied|rows set aside)/.test(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
-		row.state.includes(':') && h('p', {class: 'notice ' + kind(row)}, row.state),
+		row.state.includes(':') && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.state),
 		h('div', {class: 'figures'}, figures(row), figure('oldest', row.oldest === null ? '–' : duration(row.oldest))),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
@@ -286,7 +290,9 @@ function show() {
 
 /* Send a request to the server.  Throw if the answer is an error. */
 async function ask(question, parameters, method = 'GET') {
-	const response = await fetch(`api/${question}?${new URLSearchParams(parameters)}`, {method, headers: {'X-Ruststream': 'page'}});
+	// A relative URL would inherit a token from the page's URL, which fetch refuses.
+	const url = new URL(`api/${question}?${new URLSearchParams(parameters)}`, location.origin + location.pathname);
+	const response = await fetch(url, {method, headers: {'X-Ruststream': 'page'}});
 	const answer = await response.json();
 	if (answer.error)
 		throw Object.assign(new Error(answer.error + (answer.hint ? `. ${answer.hint}` : '')), {known: true});

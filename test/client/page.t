@@ -122,9 +122,15 @@ is_deeply($browser->value("Promise.allSettled([$attack, mode: 'no-cors'}), $atta
 isnt(state(), 'paused', '.. and causes no action');
 
 stop($child);
-($child, $place) = serve({}, 'app');
-$browser->go("$place#report");
+($child, $place) = serve({ RUSTSTREAM_TOKEN => 'a-token-of-many-characters' }, 'app');
+app(q{SELECT ruststream.subscribe('more_' || n, 'mails', 'send', workers => 0) FROM generate_series(1, 6) AS n});
+$browser->go($place =~ s{//}{//me:a-token-of-many-characters\@}r);
+ok($browser->wait_for(q{document.querySelector('[type=search]')}), 'a token in the URL opens the page');
+$browser->type('[type=search]', 'report');
+$browser->click('.row');
 ok($browser->wait_for(q{document.querySelector('dl') && !document.querySelector('[data-action]')}), 'a read-only page has no actions');
+$browser->click('.back');
+ok($browser->wait_for(q{document.querySelector('[type=search]')?.value === 'report'}), 'the overview still shows its filter');
 stop($child);
 ok($browser->wait_for(q{document.querySelector('.live.off')}), 'the page says that the program is gone');
 
