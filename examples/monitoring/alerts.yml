@@ -18,6 +18,17 @@ groups:
           summary: "A task of {{ $labels.subscription }} has been due for {{ $value | humanizeDuration }}"
           description: "Raise its workers, or ask ruststream.why what the task waits for."
 
+      # Queues without times have no oldest task, so this rule notices their missing workers.
+      - alert: NoProgress
+        expr: >
+          ruststream_tasks{state="ready"} > 0
+          unless ignoring (state, outcome) increase(ruststream_deliveries_total[10m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subscription }} has due tasks, but delivers none"
+          description: "Check that its workers are running, and that it is not paused."
+
       - alert: ManyFailures
         expr: >
           rate(ruststream_failures_total[10m])
