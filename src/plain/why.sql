@@ -70,7 +70,8 @@ SELECT CASE
 	WHEN NOT c.relrowsecurity OR r.rolsuper OR r.rolbypassrls OR c.oid = 'ruststream.schedule'::regclass
 		OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity THEN false
 	WHEN NOT EXISTS (SELECT FROM pg_policy AS p CROSS JOIN unnest(p.polroles) AS m (id)
-		WHERE p.polrelid = c.oid AND p.polpermissive AND CASE WHEN m.id = 0 THEN true ELSE pg_has_role(r.oid, m.id, 'USAGE') END) THEN true END
+		WHERE p.polrelid = c.oid AND p.polpermissive AND p.polcmd IN ('*', 'w')
+			AND CASE WHEN m.id = 0 THEN true ELSE pg_has_role(r.oid, m.id, 'USAGE') END) THEN true END
 FROM pg_class AS c, pg_roles AS r
 WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;

@@ -236,6 +236,8 @@ $session = session("BEGIN; INSERT INTO secret (id, payload) OVERRIDING SYSTEM VA
 is(why('secret', 100, 'other')->{cause}, 'gone', 'an uncommitted task is not revealed');
 is(why('secret', 100)->{cause}, 'uncommitted', 'the owner of the table learns of the task');
 $session->query_safe('ROLLBACK');
+is_cause('secret', $id, 'hidden');
+sql('DROP POLICY nothing ON secret; CREATE POLICY reading ON secret FOR SELECT USING (true)');
 is_cured('secret', $id, 'hidden');
 
 make('fatal_end', undef, "retry_delay => '10 ms'");

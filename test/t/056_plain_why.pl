@@ -149,6 +149,7 @@ is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT coun
 make('secret');
 sql("SELECT ruststream.unsubscribe('secret'); ALTER TABLE secret ENABLE ROW LEVEL SECURITY; GRANT ALL ON secret TO other");
 sql("SELECT ruststream.subscribe('secret', 'secret', 'handler')", 'other');
+sql('CREATE POLICY reading ON secret FOR SELECT USING (true)');
 is_cured('secret', 1, qr/^hidden: /, role => 'other');
 
 # The owner of a table must not get code to run as the role that looks at the table.

@@ -85,13 +85,19 @@ rs_why_is_broken(RsWhy *why)
 bool
 rs_why_is_hidden(RsWhy *why)
 {
+	static const char may_update[] =
+		"SELECT FROM pg_policy AS p, unnest(p.polroles) AS r WHERE p.polrelid = $1::oid"
+		" AND p.polpermissive AND p.polcmd IN ('*', 'w')"
+		" AND CASE WHEN r = 0 THEN true ELSE pg_has_role($2::name, r, 'USAGE') END";
 	char *owner;
 
 	/* Without a policy, the task is newer than the snapshot, or has just finished. */
-	if (why->is_visible ||
-		check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
+	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
 	owner = GetUserNameFromId(why->subscription->owner, false);
+	/* A claim locks or changes the row, so it also needs a policy for UPDATE. */
+	if (why->is_visible && rs_ask(may_update, why->relid, owner, NULL))
+		return false;
 	return answer(why,
 				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
 						   "of subscription %s. The remedy opens all rows to that role.",
