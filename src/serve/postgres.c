@@ -68,12 +68,16 @@ error_of(const postgres *me, const PGresult *result)
 	const char *message =
 		result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_PRIMARY) : NULL;
 	const char *hint = result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_HINT) : NULL;
+	json_t *error;
 
 	/* Our schema, or one of its views or functions, does not exist. */
 	if (hint == NULL && state != NULL && message != NULL && strstr(message, "ruststream") != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
 		hint = "Install ruststream 0.2 or later in this database.";
-	return source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);
+	error = source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);
+	json_object_set_new(error, "not_found",
+						json_boolean(is_equal(state, "42704") || is_equal(state, "42P01")));
+	return error;
 }
 
 static json_t *

@@ -97,8 +97,11 @@ tables_fail(tables *me)
 {
 	const char *hint = ruststream_hint(me->db);
 
-	if (me->error == NULL)
-		me->error = source_error(ruststream_message(me->db), hint[0] != '\0' ? hint : NULL);
+	if (me->error != NULL)
+		return NULL;
+	me->error = source_error(ruststream_message(me->db), hint[0] != '\0' ? hint : NULL);
+	json_object_set_new(me->error, "not_found",
+						json_boolean(ruststream_error(me->db) == RUSTSTREAM_NOT_FOUND));
 	return NULL;
 }
 

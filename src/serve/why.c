@@ -23,14 +23,16 @@ run_why(const request *asked, ruststream *db)
 {
 	source *from = source_connect(asked);
 	json_t *answer;
+	int failure;
 	int result = EXIT_DONE;
 
 	(void) db;
 	if (from == NULL)
 		return EXIT_NO_DATABASE;
 	answer = from->ask(from, ASK_WHY, asked->words[0], asked->words[1]);
-	if (source_report(asked, answer, EXIT_FAILED))
-		result = EXIT_FAILED;
+	failure = json_is_true(json_object_get(answer, "not_found")) ? EXIT_NOT_FOUND : EXIT_FAILED;
+	if (source_report(asked, answer, failure))
+		result = failure;
 	else if (asked->json)
 	{
 		(void) json_dumpf(answer, stdout, JSON_COMPACT);

@@ -120,7 +120,7 @@ sub check_tasks
 	command('pause', 'mail');
 	like(command('why', 'mail', add('mail')), qr/\ASubscription mail is paused\.\ncause:  paused\nremedy: ruststream resume \S+ mail\n\z/, "$engine: the answer as text");
 	is_cured('mail', $id, qr/^paused: /);
-	like((run('why', $url, 'none', 1))[2], qr/"none"/, "$engine: a table that is not a queue");
+	like(join(' ', run('why', $url, 'none', 1)), qr/^3 .*"none"/, "$engine: a table that is not a queue");
 
 	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead');
 	is_cured($_, add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"), qr/^dead_letter: .* since 20.*status 1/) for qw(mail fifo);
