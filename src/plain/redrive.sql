@@ -63,7 +63,7 @@ BEGIN
 
 	FOREACH origin.relation IN ARRAY origins LOOP
 		origin := ruststream.internal_queue_found(origin.relation);
-		CONTINUE WHEN origin.group_column IS NULL;
+		CONTINUE WHEN origin.group_column IS NULL OR origin.relation <> chosen.queue;
 		-- Without a header, a row goes to the group of the named or only subscription.
 		SELECT CASE WHEN count(DISTINCT coalesce(s.group_name, s.name)) = 1 THEN min(coalesce(s.group_name, s.name)) END INTO target
 			FROM ruststream.internal_of_dead_letter(source, NULL) AS s
