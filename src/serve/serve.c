@@ -355,14 +355,11 @@ run_serve(const request *asked, ruststream *db)
 	server me = {.token = getenv("RUSTSTREAM_TOKEN"),
 				 .allows_actions = option_flag(asked, "allow-actions")};
 	struct addrinfo *address = find_address(asked, host != NULL ? host : "127.0.0.1", me.token);
-	int result = EXIT_USAGE;
+	int result = EXIT_NO_DATABASE;
 
 	(void) db;
-	if (address == NULL)
-		return result;
 	me.source = source_open(asked);
 	me.history = history_create();
-	result = EXIT_NO_DATABASE;
 	if (me.source != NULL && me.history != NULL)
 		result = listen_at(asked, &me, address);
 	if (me.source != NULL)

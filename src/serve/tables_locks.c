@@ -107,7 +107,7 @@ tables_table_holder(tables *me, const rs_plan *plan)
 	if (ignore_error(me, tables_find(me, plan, "one",
 									 "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE", NULL)) !=
 			NULL ||
-		me->db->error.code != RUSTSTREAM_BUSY)
+		me->db->error.kind != RS_TRANSIENT)
 		return no_holder;
 	return (holder){.who = "Another session"};
 }

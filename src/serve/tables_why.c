@@ -306,6 +306,10 @@ writing_worker(inquiry *why)
 static bool
 has_busy_workers(inquiry *why)
 {
+	/* On SQLite, only one process can use advisory locks. */
+	bool is_exclusive =
+		why->me->db->driver->dialect == RS_DIALECT_SQLITE && why->plan->table.lock_key != NULL;
+
 	if (writing_worker(why) != NULL)
 		return answer(why,
 					  PRINT("Worker %s is writing, and SQLite allows one writer at a time.",
@@ -319,9 +323,10 @@ has_busy_workers(inquiry *why)
 			return false;
 	}
 	return answer(why,
-				  PRINT("All workers of subscription %s are busy with other tasks.", why->name),
-				  PRINT("UPDATE ruststream_subscription SET workers = workers + 1 WHERE name = %s",
-						literal(why, why->name)));
+				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
+						"raise that setting and restart them.",
+						why->name),
+				  is_exclusive ? NULL : drain_command(why));
 }
 
 /* --------------------------------------------------- locks and other tasks */

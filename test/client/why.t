@@ -171,7 +171,8 @@ sub check_workers
 	remedy('locking', $first, qr/^running: .* worker .*:$worker->{pid}:/);
 	my $second = add('locking', kind => "'a'");
 	remedy('locking', $second, qr/^lock_key: .* waits for task $first,.* running/);
-	execute(remedy('locking', add('locking', kind => "'b'"), qr/^busy: All workers/));
+	remedy('hasty', add('hasty', payload => $gated), qr/^running: /);
+	execute(remedy('hasty', add('hasty'), qr/^busy: All workers/));
 	has_started($id);
 	touch('open');
 	has_started($second);
