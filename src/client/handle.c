@@ -254,7 +254,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	ruststream_worker *worker = claim->worker;
 	/* Each request has its own timeout. */
 	int64_t timeout = rs_is_http(worker->program) ? 0 : worker->plan.subscription.timeout;
-	/* Without row locks, the watch cannot write ruststream_worker during our transaction. */
+	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
 	bool reports =
 		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));
 	bool done;

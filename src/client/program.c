@@ -97,7 +97,7 @@ is_file(const char *word)
 	return false;
 }
 
-/* Let a single program replace the shell, which would die at SIGTERM without its exit status. */
+/* Add "exec" to a single program, or SIGTERM would kill the shell and lose the exit status. */
 static const char *
 make_command(rs_arena *arena, const char *program)
 {

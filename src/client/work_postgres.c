@@ -240,7 +240,7 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* End with an unlimited call, because the counter stays 0 without preloading. */
+		/* Either nothing is due, or the counter is off (no preloading), so drain without limit. */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));
@@ -545,7 +545,7 @@ deliver(worker *me)
 
 	if (!call_handler(me))
 		return false;
-	/* Only a program has row locks, and it is cancelled for all of its tasks. */
+	/* Check one task: only programs run with row locks, and a cancel affects their whole batch. */
 	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{
@@ -628,7 +628,7 @@ work_postgres(work_thread *thread, bool only_checks)
 									 : serve_all_functions(&me);
 	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
 	{
-		/* The hint of claim is for callers that choose their isolation level. */
+		/* Replace the server's hint, because our user cannot choose the transaction's level. */
 		if (me.program != NULL && has_state(&me, "25000"))
 			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
 		result = exit_code(me.error.code);

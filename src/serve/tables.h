@@ -18,7 +18,7 @@ typedef struct tables
 	const char *url; /* as it was given, perhaps with a password */
 	int files[2];    /* SQLite's database and its -shm file, to see their locks; -1: not open */
 
-	/* These last for one question. */
+	/* The following members are reset for each question. */
 	rs_arena arena;
 	struct kept_plan *plans;
 	json_t *results; /* owns the rows of all queries */

@@ -147,7 +147,7 @@ if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
 static bool
 is_dead_letter(inquiry *why)
 {
-	/* A subscription may read the dead letters of another one. */
+	/* A task that a subscription reads is not dead, even if it is in a dead-letter group. */
 	for (size_t i = 0; i < json_array_size(why->subscriptions) && why->subscription == NULL; i++)
 	{
 		const char *name = text_of(json_array_get(why->subscriptions, i), "name");
@@ -367,7 +367,7 @@ is_leased(inquiry *why)
 								  set_column(why, "{locked_until}", "NULL"));
 }
 
-/* If the other task shares this member's value, answer that ours waits for it, and explain it. */
+/* If both tasks have the same "member", answer that ours waits, and explain the other task too. */
 static bool
 is_behind(inquiry *why, const json_t *other, const char *member, const char *what)
 {

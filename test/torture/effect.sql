@@ -1,6 +1,6 @@
 -- Each task leaves one row in the table effect.
 --
--- A violation of its unique constraint is counted in "times".  An error would hide the repetition, because it
+-- A repeated task increments "times".  A unique violation would hide the repetition, because an error
 -- only leads to another attempt.  "turn" numbers the effects of a FIFO group or partition key.  The handler
 -- reads the last number before it waits, so two tasks that run at the same time get the same one.
 

@@ -58,7 +58,7 @@ def next_step(step, word):
 
 
 class Trace:
-	"""Follows a file that has a line for each step of each delivery.  The group in the prefix tells deliverers apart."""
+	"""Follows a file with one line per step of a delivery.  The regular expression "prefix" captures the deliverer's number."""
 
 	def __init__(self, path, prefix):
 		self.file = open(path, 'rb', buffering=0)

@@ -25,7 +25,7 @@ class Program(Postgres):
 
 	command: starts the worker
 	add: a statement that adds a task for each row of "new", and returns their ids
-	unfinished: a query of the id of each unfinished task, and whether the task is_locked beyond the end of its worker
+	unfinished: a query of the unfinished tasks, with the columns id and is_locked (true if the task has a lock that outlasts its worker)
 	"""
 
 	kinds = {WORKER: 85, SESSION: 10, POSTMASTER: 4, FAIL_OVER: 1}
@@ -62,7 +62,7 @@ class Program(Postgres):
 				self.tasks.clear()
 
 	def aim(self, kind):
-		"""Prefer no step, because aiming at the settlement would exaggerate the repetitions of other queues."""
+		"""Kill during any step, because aiming at the settlement would exaggerate the repetitions of other queues."""
 		return self.until(lambda: self.strike(kind, STEPS), f'a delivery during which to kill {kind}')
 
 	def strike(self, kind, _steps):

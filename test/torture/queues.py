@@ -202,7 +202,7 @@ class Plain(Queues):
 log_min_messages = notice
 client_min_messages = error
 """
-	# A new session serves the subscriptions by name, each for 100 ms, so the last one needs this long.
+	# A new session serves the subscriptions in name order, each for 100 ms, so it needs this long to reach the last one.
 	pause = 2
 	sessions = ()
 

@@ -58,7 +58,7 @@ class Subject(threading.Thread):
 
 	# How often a process of each kind is killed, relative to the others.
 	kinds = {}
-	# A run with a number of kills continues until each of these has happened.
+	# A run continues beyond the requested number of kills until each of these events has happened.
 	accidents = {}
 	# The longest time between a recovery and the next kill, in seconds.
 	pause = 0.1
@@ -129,7 +129,7 @@ class Subject(threading.Thread):
 		raise TimeoutError(f'Waited {PATIENCE} seconds for {what}.')
 
 	def until_none_left(self, count, what):
-		"""Wait until a function returns 0, as long as its result keeps falling."""
+		"""Wait until a function returns 0.  Fail if its result stops falling."""
 		while left := count():
 			self.until(lambda: count() < left, what, 0.3)
 			self.watch(0.3, interval=0.05)
@@ -166,7 +166,7 @@ class Subject(threading.Thread):
 		self.until(lambda: shutil.disk_usage(self.disk).total != before, "the disk's new size")
 
 	def fill_disk(self):
-		"""Leave no space on the disk, until a second after a write has failed.  A database may have enough space in its files."""
+		"""Keep the disk full until a second after a write has failed.  Give up after 10 s, because a database may reuse space in its files."""
 		usage = shutil.disk_usage(self.disk)
 		self.resize_disk(usage.used + (1 << 24))
 		with open(f'{self.disk}/ballast', 'wb') as file:

@@ -334,7 +334,7 @@ deliver(RsClaim *claim)
 		if (!claim->is_batch || claim->batch.delivery.rows > 0)
 		{
 			rs_handle(claim);
-			/* In this case, commit the earlier deliveries.  The next claim takes this row again. */
+			/* If the row needs a new transaction, commit now.  The next claim takes it again. */
 			if (must_be_first(claim))
 				break;
 			settle_call(claim, false);
@@ -391,7 +391,7 @@ rs_deliver(RsEngine *engine)
 	if (progress == RS_PROGRESS_NOTHING && skips)
 		progress = RS_PROGRESS_SKIPPED;
 	engine->was_rolled_back = progress == RS_PROGRESS_TRANSIENT;
-	/* After a failure among several rows, single_rows rows are claimed one at a time. */
+	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
 	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0)
 		engine->single_rows--;
 	rs_stats_delivery_end();

@@ -144,8 +144,9 @@ extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
 /*
- * Execute one of three searches, and return the number of rows.  They claim whole rows, claim
- * payloads, or find candidates.  A candidate is a due row of which only the id and keys are read.
+ * Execute a search, and return the number of rows.  "operations" lists its three variants: one
+ * claims whole rows, one claims payloads, and one finds candidates.  A candidate is a due row of
+ * which only the id and keys are read.
  */
 extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates,
 				   const RsValues *values, RsWork *rows);
@@ -192,8 +193,8 @@ extern int rs_claim_groups(RsEngine *engine, RsWork *rows, int limit);
 extern bool rs_find_group_candidate(RsEngine *engine, RsWork *candidate);
 
 /*
- * Return true if the lease has expired and another session claims a row of the same series.  That
- * can be a more urgent or a newer row, so the token of this row does not show the loss.
+ * Return true if the lease has expired and another session claims a row of the same series.  The
+ * token cannot show this loss if that session takes a different row, such as a more urgent one.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
 

@@ -68,8 +68,8 @@ lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 }
 
 /*
- * Lock the queue as a delivery does, unless another session alters it.  Before a change queue, lock
- * the table that it follows, as writers and DROP TABLE do, to avoid deadlocks with them.
+ * Lock the queue as a delivery does, unless another session alters it.  For a change queue, first
+ * lock the table that it follows.  Writers and DROP TABLE use this order, so it avoids deadlocks.
  */
 static bool
 lock_queue(RsEngine *engine)

@@ -39,7 +39,7 @@ rs_give_up(RsWork *work)
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
 
-	/* If claims count the attempt, it includes both process deaths and ordinary failures. */
+	/* With leases and advisory locks, "attempt" counts process deaths as well as failures. */
 	if (ends == 0 || (ends < limit && !(has_cap && work->delivery.attempt > policy->max_attempts)))
 		return false;
 	work->is_set_aside = !policy->has_dead_letter || ends > limit;

@@ -97,7 +97,7 @@ free_name(const RsSeriesList *list, NullableDatum series)
 		pfree(DatumGetPointer(series.value));
 }
 
-/* Insert a series "behind" places after the next one.  Return false if it is in the list. */
+/* Insert a series at position list->next + behind.  Return false if it is already in the list. */
 static bool
 add_series(RsEngine *engine, int behind, NullableDatum series)
 {

@@ -5,9 +5,9 @@
  *
  * A cancel must hit only the running handler, never the settlement, the next delivery or another
  * process.  So the timer is armed only during the call.  ruststream.cancel first marks the run in
- * the worker's slot, which succeeds only while that run lasts, and then sends SIGINT.  If a process
- * finds its run marked at the end, it receives that signal before it continues.  If the handler's
- * language has taken over SIGINT, the handler finishes, but still counts as cancelled.
+ * the worker's slot, which succeeds only while that run lasts, and then sends SIGINT.  If a marked
+ * run ends before the signal arrives, the worker waits for the signal.  If the handler's language
+ * has taken over SIGINT, the handler finishes, but still counts as cancelled.
  *
  * pg_cancel_backend and statement_timeout also send SIGINT.  While a handler runs, this file
  * receives the signal first and notes its origin, because the handler may turn the cancel into

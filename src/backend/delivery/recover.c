@@ -27,7 +27,7 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
  * Apply row->settlement if "settles", and record the failure if "records", in a new transaction.
  * Return false if that transaction fails.
  *
- * The row was free in between.  If another session has locked or changed it, it stays unsettled.
+ * If another session has locked or changed the row since the rollback, the row stays unsettled.
  */
 static bool
 try_to_settle(RsWork *row, bool settles, bool records)

@@ -290,7 +290,7 @@ rs_conclude(RsWork *row)
 	{
 		if (!row->is_reported)
 			rs_report_failure(row);
-		/* It is due again immediately, for other workers. */
+		/* The row is due again immediately, so this worker skips it.  Others may claim it. */
 		if (row->is_unsettled || (outcome == RS_OUTCOME_RETRY && !row->is_set_aside))
 			rs_skip_row(engine, &row->delivery);
 		rs_stats_count(RS_COUNT_FAILED);

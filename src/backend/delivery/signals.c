@@ -79,8 +79,8 @@ told_to_quit(int signal_number, siginfo_t *info, void *context)
 }
 
 /*
- * The transaction is not rolled back yet, so no other worker can claim the row before this end is
- * counted.
+ * Count this process's exit if its delivery caused it.  The transaction is not rolled back yet,
+ * so no other worker can claim the row before the exit is counted.
  */
 static void
 exit_in_delivery(int code, Datum arg)
