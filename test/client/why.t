@@ -81,7 +81,7 @@ sub remedy
 
 sub execute
 {
-	my ($remedy) = @_;
+	my $remedy = $_[0] =~ s{\./handler}{$place/handler}r;
 	return sql($remedy) if $remedy =~ /^[A-Z]/;
 	return system("cd $place && $remedy >/dev/null 2>&1") == 0 || die "$remedy has failed\n";
 }
