@@ -204,7 +204,7 @@ $$;
 /*
  * Return the states of the subscriptions that this session serves.  Reuse the existing states.
  *
- * Procedures that commit cannot catch an error of a claim, so try an empty claim here.  If it fails, leave the
+ * The row lock form does not catch an error of a claim, so try an empty claim here.  If it fails, leave the
  * subscription out, so that the others continue.
  */
 CREATE FUNCTION ruststream.internal_turns(states ruststream.internal_state[])
@@ -226,6 +226,7 @@ BEGIN
 		BEGIN
 			state := ruststream.internal_turn((SELECT o FROM unnest(states) AS o WHERE o.subscription = s.name), s.name);
 			EXECUTE ruststream.internal_claiming(s) USING 0, state.held, NULL::text, NULL::bigint;
+			state.survives_errors := true;
 			result := result || state;
 		EXCEPTION
 			WHEN OTHERS THEN
@@ -276,6 +277,7 @@ BEGIN
 		is_idle := true;
 		FOR i IN 1 .. pg_catalog.cardinality(states) LOOP
 			state := states[i];
+			CONTINUE WHEN state.broken_at OPERATOR(pg_catalog.>) looked;
 			CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 			states[i] := state;
 			is_idle := is_idle AND (state.is_empty OR state.is_over);

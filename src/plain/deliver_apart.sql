@@ -12,12 +12,18 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	statement text := ruststream.internal_stamping(s);
+	changed bigint;
 BEGIN
 	IF statement IS NOT NULL THEN
 		IF s.search_path IS NOT NULL THEN
 			PERFORM pg_catalog.set_config('search_path', s.search_path, true);
 		END IF;
 		EXECUTE statement USING ARRAY(SELECT r.id FROM pg_catalog.unnest(rows) AS r), rows[1].lease;
+		GET DIAGNOSTICS changed = ROW_COUNT;
+		IF changed OPERATOR(pg_catalog.<) pg_catalog.cardinality(rows) THEN
+			RAISE object_not_in_prerequisite_state USING MESSAGE = 'the claim of a row changed nothing',
+				HINT = 'Check whether a trigger keeps the owner from changing the row.';
+		END IF;
 	END IF;
 END $$;
 
@@ -92,18 +98,41 @@ BEGIN
 	LOOP
 		EXIT WHEN state.is_over OR state.canceled IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		trace := trace AND ruststream.internal_trace('BEGIN');
-		EXECUTE claim INTO rows USING LEAST(state.next_rows, state.remaining)::pg_catalog.int4, state.held, state.last_id, state.last_priority;
+		-- Lock and update the rows in the same subtransaction.  Otherwise, each row would get a multixact.
+		BEGIN
+			EXECUTE claim INTO rows USING LEAST(state.next_rows, state.remaining)::pg_catalog.int4, state.held, state.last_id, state.last_priority;
+			IF rows[1].lease IS NOT NULL THEN
+				PERFORM ruststream.internal_stamp(s, rows);
+				SET CONSTRAINTS ALL IMMEDIATE;
+			END IF;
+		EXCEPTION
+			WHEN OTHERS OR assert_failure THEN
+				IF NOT state.survives_errors THEN
+					RAISE;
+				END IF;
+				state := ruststream.internal_broken(state, SQLERRM);
+				EXIT;
+		END;
 		trace := trace AND ruststream.internal_trace(pg_catalog.concat('CLAIM ', COALESCE(pg_catalog.cardinality(rows), 0)))
 			AND ruststream.internal_trace('COMMIT');
 		IF rows IS NULL THEN
 			state := ruststream.internal_note(state, NULL, COALESCE(s.batch_size, 1), s.retry_delay);
 			EXIT;
 		END IF;
-		IF rows[1].lock_key IS NULL THEN
-			PERFORM ruststream.internal_stamp(s, rows);
-		ELSE
+		IF rows[1].lock_key IS NOT NULL THEN
 			CALL ruststream.internal_end_transaction(false, 'read committed');
-			rows := ruststream.internal_take(s, rows, trace);
+			BEGIN
+				rows := ruststream.internal_take(s, rows, trace);
+				SET CONSTRAINTS ALL IMMEDIATE;
+			EXCEPTION
+				WHEN OTHERS OR assert_failure THEN
+					PERFORM ruststream.internal_unlock(r.lock_key, r.guard_key) FROM pg_catalog.unnest(rows) AS r;
+					IF NOT state.survives_errors THEN
+						RAISE;
+					END IF;
+					state := ruststream.internal_broken(state, SQLERRM);
+					EXIT;
+			END;
 			-- Other sessions may have been faster.  Then the next claim finds other candidates.
 			CONTINUE WHEN rows IS NULL;
 		END IF;

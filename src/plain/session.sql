@@ -10,6 +10,7 @@
  *	last_id, ..			where the next claim may continue; "looks" counts such claims
  *	transients			consecutive transient failures, by id
  *	words, acked		counts that have not been added to the counters yet
+ *	survives_errors		an error of a claim does not end the CALL; "broken_at" is the time of the last one
  */
 CREATE TYPE ruststream.internal_state AS (
 	subscription text,
@@ -28,7 +29,9 @@ CREATE TYPE ruststream.internal_state AS (
 	is_undone boolean,
 	is_at_fault boolean,
 	is_over boolean,
-	canceled text
+	canceled text,
+	survives_errors boolean,
+	broken_at timestamptz
 );
 
 -- Refuse to run a handler in a session that is not the owner's.
@@ -76,7 +79,7 @@ BEGIN
 	PERFORM ruststream.internal_require_session(s, state.subscription IS NULL);
 	IF state.subscription IS NULL THEN
 		state := ROW(subscription, least(coalesce(s.batch_size, s.deliveries_per_commit), max_deliveries), 0, max_deliveries, '{}', '{}',
-			NULL, NULL, 0, '{}', '{}', 0, false, false, false, false, NULL);
+			NULL, NULL, 0, '{}', '{}', 0, false, false, false, false, NULL, false, NULL);
 	ELSIF state.acked > 0 OR state.words <> '{}' THEN
 		PERFORM ruststream.internal_count(subscription, state.words, state.acked);
 		state.acked := 0;
@@ -161,6 +164,20 @@ BEGIN
 	state.last_id := CASE WHEN state.looks > 0 THEN report.last_id END;
 	state.last_priority := report.last_priority;
 	state.next_rows := least(CASE WHEN state.single_rows > 0 THEN 1 ELSE max_rows END, state.remaining);
+	RETURN state;
+END $$;
+
+-- Update the state after a claim has failed.  Warn once per CALL.
+CREATE FUNCTION ruststream.internal_broken(state ruststream.internal_state, message text)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF state.broken_at IS NULL THEN
+		RAISE WARNING 'subscription "%" cannot deliver: %', state.subscription, message;
+	END IF;
+	state.broken_at := clock_timestamp();
 	RETURN state;
 END $$;
 

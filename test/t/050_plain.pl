@@ -415,4 +415,9 @@ is($error, '', 'a column can have a domain over another domain');
 run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE SCHEMA AUTHORIZATION lone');
 test_work(\&run_as);
 
+(undef, $error) = run_as('lone', q{CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'},
+	'CREATE TRIGGER skip BEFORE UPDATE ON bad_lease FOR EACH ROW EXECUTE FUNCTION skip()', q{SELECT ruststream.publish('bad_lease', '1')},
+	q{CALL ruststream.drain('lone bad_lease', 1)});
+like($error, qr/ERROR:  the claim of a row changed nothing/, 'a row is not delivered if a trigger has skipped its lease');
+
 done_testing();

@@ -169,6 +169,22 @@ SQL
 	is($out, 'first,second', 'work delivers for the subscriptions of its role that workers would serve');
 	is(join(',', $error =~ /(WARNING|ERROR):/g), 'WARNING,WARNING', 'it warns of broken subscriptions, and continues');
 
+	$run->('lone', <<'SQL');
+SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"')
+FROM unnest(ARRAY[ruststream.create_queue('bad_lease', 'lease'), ruststream.create_queue('bad_key', 'advisory_lock', lock_key => '{id}')]) AS q;
+CREATE TABLE allowed AS SELECT 1 AS attempt;
+ALTER TABLE allowed ADD PRIMARY KEY (attempt);
+SQL
+	for my $constraint ('CHECK (attempt = 1)', 'FOREIGN KEY (attempt) REFERENCES allowed INITIALLY DEFERRED')
+	{
+		($out, $error) = $run->('lone', 'TRUNCATE handled', q{INSERT INTO first (payload) VALUES ('"other"')},
+			(map { ("ALTER TABLE $_ ADD CONSTRAINT refuse $constraint", "CALL ruststream.drain('lone $_')") } qw(bad_lease bad_key)),
+			q{CALL ruststream.work('0 s')}, $handled, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()},
+			map { "ALTER TABLE $_ DROP CONSTRAINT refuse" } qw(bad_lease bad_key));
+		is(join(',', $error =~ /(WARNING|ERROR):.*"refuse"/g), 'ERROR,ERROR,WARNING,WARNING', "if $constraint refuses a claim, drain fails and work warns");
+		is($out, "other\n0", 'work continues with the other subscriptions, and no key stays locked');
+	}
+
 	# The first handler always has a next task.  The second cancels the CALL as soon as it has a turn.
 	(undef, $error) = $run->('lone', <<'SQL');
 CREATE OR REPLACE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql AS $$
