@@ -296,7 +296,7 @@ BEGIN
 	IF outcome.action OPERATOR(pg_catalog.=) 'ack' THEN
 		report.outcome := ruststream.internal_conclude(subscription, report, false);
 	ELSE
-		report := ruststream.internal_conclude_or_retry(subscription, report, false);
+		report := ruststream.internal_conclude_or_retry(subscription, report, false, may_set_aside => false);
 		PERFORM ruststream.internal_note_returned(s, report);
 	END IF;
 	IF report.outcome OPERATOR(pg_catalog.=) 'lost' THEN

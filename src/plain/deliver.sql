@@ -176,7 +176,7 @@ BEGIN
 		IF report.status OPERATOR(pg_catalog.=) ANY (ARRAY['failed', 'at_fault']) THEN
 			report.cause := 'settle_error';
 		END IF;
-		report := ruststream.internal_conclude_or_retry(state.subscription, report, trace);
+		report := ruststream.internal_conclude_or_retry(state.subscription, report, trace, may_set_aside => true);
 	END IF;
 	state := ruststream.internal_settled(state, report, retry_delay);
 	trace := trace AND ruststream.internal_trace('COMMIT');

@@ -100,7 +100,8 @@ BEGIN
 		'headers', ruststream.internal_reading(queue, 'task', queue.headers_column),
 		'order', ruststream.internal_claim_order(queue),
 		'unprocessed', unprocessed,
-		'own_rows', ruststream.internal_own_rows(s, queue),
+		-- The ids that are set aside are a constant, so they cost nothing while there are none.
+		'own_rows', concat(ruststream.internal_own_rows(s, queue), ' AND ' || id || '::text <> ALL (' || quote_literal(s.set_aside) || ')'),
 		'without_priority', coalesce(' AND ' || priority || ' IS NULL', ''),
 		'of_level', coalesce(' AND ' || priority || ' = level', ''),
 		'without_delay', coalesce(' AND ' || retry_after || ' IS NULL', ''),

@@ -19,7 +19,7 @@ CREATE TYPE ruststream.internal_row AS (
  * describe its last delivery.  "cause" is "answer" if the handler returned an outcome, and otherwise "error",
  * "decode_error" or "settle_error".  "stays" is true if the row cannot move to its dead-letter destination.  "held"
  * lists failed rows that are due again immediately.  "others" is the text of an array with the ids of the other rows
- * of a coalesced run.
+ * of a coalesced run.  "handler_error" keeps the handler's message if the settlement fails too.
  */
 CREATE TYPE ruststream.internal_report AS (
 	status text,
@@ -39,6 +39,7 @@ CREATE TYPE ruststream.internal_report AS (
 	detail text,
 	hint text,
 	context text,
+	handler_error text,
 	held text[],
 	last_id text,
 	last_priority bigint
@@ -379,6 +380,9 @@ BEGIN
 	RETURN report;
 EXCEPTION
 	WHEN OTHERS OR assert_failure OR query_canceled THEN
+		IF report.cause OPERATOR(pg_catalog.=) ANY (ARRAY['error', 'decode_error']) THEN
+			report.handler_error := report.message;
+		END IF;
 		GET STACKED DIAGNOSTICS report.state = RETURNED_SQLSTATE, report.message = MESSAGE_TEXT,
 			report.detail = PG_EXCEPTION_DETAIL, report.hint = PG_EXCEPTION_HINT, report.context = PG_EXCEPTION_CONTEXT;
 		report.outcome := NULL;
@@ -387,10 +391,47 @@ EXCEPTION
 END $$;
 
 /*
- * Settle a row whose handler has left no writes in this transaction.  If the policy cannot be applied, for example
- * because the dead-letter table has the id already, try the row again later.  If that fails too, the outcome is "stuck".
+ * Set aside a row that could not become a dead letter at max_attempts, with the other rows of its run.  Claims then skip
+ * them until ruststream.resume.  Return false if the cause may be temporary, if too many rows are set aside already, or
+ * if another session has taken the row.  The rules are those of src/backend/delivery/give_up.c.
  */
-CREATE FUNCTION ruststream.internal_conclude_or_retry(subscription text, report ruststream.internal_report, trace boolean)
+CREATE FUNCTION ruststream.internal_set_aside(subscription text, report ruststream.internal_report)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	locked ruststream.internal_row;
+BEGIN
+	IF report.attempt >= s.max_attempts IS NOT TRUE OR cardinality(s.set_aside) >= 1000
+		OR report.state ~ '^(53|57|58|55P03)' OR ruststream.internal_is_transient(report.state)
+	THEN
+		RETURN false;
+	END IF;
+	EXECUTE ruststream.internal_locking(s) INTO locked.id, locked.attempt USING report.id;
+	IF locked.id IS NULL THEN
+		RETURN false;
+	END IF;
+	s := ruststream.internal_subscription_locked(subscription);
+	s.set_aside := ARRAY(SELECT DISTINCT unnest(s.set_aside || report.id || report.others::text[]));
+	report.detail := concat_ws(' ', 'The row is set aside: no worker claims it any more.', nullif(report.detail, ''),
+		'The delivery had failed before: ' || report.handler_error);
+	report.hint := format('Fix the cause, then SELECT ruststream.resume(%L).', subscription);
+	PERFORM ruststream.internal_store_subscription(s), ruststream.internal_record(subscription, report);
+	RAISE WARNING 'row % of subscription "%" is set aside: %', report.id, subscription, report.message USING HINT = report.hint;
+	RETURN true;
+EXCEPTION
+	WHEN deadlock_detected OR lock_not_available OR insufficient_privilege THEN
+		RETURN false;
+END $$;
+
+/*
+ * Settle a row whose handler has left no writes in this transaction.  If the policy cannot be applied, for example
+ * because the dead-letter table has the id already, set the row aside or try it again later.  If that fails too, the
+ * outcome is "stuck".
+ */
+CREATE FUNCTION ruststream.internal_conclude_or_retry(subscription text, report ruststream.internal_report, trace boolean, may_set_aside boolean)
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql
 AS $$
@@ -407,6 +448,9 @@ BEGIN
 				USING HINT = 'Fix the reported cause. This session skips the row.';
 			PERFORM ruststream.internal_record(subscription, report);
 			report.outcome := 'stuck';
+			EXIT;
+		ELSIF may_set_aside AND report.cause OPERATOR(pg_catalog.=) 'settle_error' AND ruststream.internal_set_aside(subscription, report) THEN
+			report.outcome := 'retry';
 			EXIT;
 		END IF;
 		report.cause := CASE WHEN report.cause OPERATOR(pg_catalog.=) 'settle_error' THEN 'stays' ELSE 'settle_error' END;

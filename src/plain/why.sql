@@ -121,10 +121,10 @@ BEGIN
 		task.line_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.line)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.
 		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
-				WHERE true%s ORDER BY (q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
+				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY (q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
 			queue.id_column, label, line_column, task.line, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
-			INTO task.first_id USING task.line_holder;
+			INTO task.first_id USING task.line_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.internal_subscriptions_to(queue.relation) AS s);
 	END IF;
 	RETURN task;
 END $$;
@@ -202,6 +202,8 @@ BEGIN
 		WHEN is_hidden THEN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.', label, task.id, s.owner_name, s.name),
 			format('CREATE POLICY %I ON %s TO %I USING (true)', s.name, label, s.owner_name)]
+		WHEN task.id = ANY (s.set_aside) THEN ARRAY['set_aside',
+			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', task.id), resume]
 		WHEN task.holder IS NOT NULL THEN ruststream.internal_locked('locked', task.holder, 'task ' || task.id)
 		WHEN task.locked_until > clock_timestamp() THEN ARRAY['leased',
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
@@ -302,7 +304,7 @@ FROM ruststream.internal_read_task($1, $2) AS task
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, $3) AS c (cause)
-ORDER BY array_position('{finished,running,copied,paused,broken,hidden,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
+ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 

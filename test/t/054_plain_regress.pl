@@ -11,24 +11,9 @@ use Test::More;
 
 # For each test, the lines that only the extension prints (<), and the lines that only the plain edition prints (>).
 my %differences = (
-	# Rows that cannot become dead letters are retried instead of being set aside, so they join the run of a3.
+	# A handler's error is recorded without a warning.
 	coalesce => <<'DIFF',
 < WARNING
-<  handled | left |                               state                               
-< ---------+------+-------------------------------------------------------------------
-<  b1      |    2 | rows set aside: 2 (fix what ruststream.failure says, then resume)
->  handled | left |              state               
-> ---------+------+----------------------------------
->  b1      |    2 | no workers: drained by CALL only
-<  a3      |    2
->  a3      |    0
-< WARNING
-<  handled | left | dead  
-< ---------+------+-------
-<          |    0 | a2 a2
->  handled | left | dead 
-> ---------+------+------
->          |    0 | a2
 DIFF
 	# attach_queue refuses a description that would break a subscription, so the next drain succeeds.
 	describe_again => <<'DIFF',
