@@ -141,7 +141,7 @@ settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
 	if (result == FAILED)
 	{
 		add_error(row, &claim->worker->handle->error);
-		decide_to_release(row, rs_default_on_error(&plan->table));
+		decide_to_release(row, rs_on_settle_error(&plan->table, &plan->policy));
 		result = settle_separately(claim, row, true);
 	}
 	if (result == FAILED)

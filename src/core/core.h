@@ -585,6 +585,13 @@ typedef struct rs_policy
 extern rs_outcome rs_default_on_error(const rs_table *table);
 extern rs_outcome rs_default_on_decode_error(const rs_table *table, bool has_dead_letter);
 
+/*
+ * Return the outcome for a row whose settlement has failed.  The row is always tried again, because
+ * its handler may have succeeded.  It is not delayed if on_error is retry, because a delay would
+ * move it behind the other rows of its FIFO group.
+ */
+extern rs_outcome rs_on_settle_error(const rs_table *table, const rs_policy *policy);
+
 typedef struct rs_settlement
 {
 	rs_outcome outcome;     /* the outcome, after the policy and max_attempts were applied */

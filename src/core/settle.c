@@ -126,17 +126,19 @@ rs_default_on_decode_error(const rs_table *table, bool has_dead_letter)
 	return has_dead_letter ? RS_OUTCOME_DEAD_LETTER : rs_default_on_error(table);
 }
 
+rs_outcome
+rs_on_settle_error(const rs_table *table, const rs_policy *policy)
+{
+	return policy->on_error == RS_OUTCOME_RETRY ? RS_OUTCOME_RETRY : rs_default_on_error(table);
+}
+
 static bool
 tries_again(rs_outcome outcome)
 {
 	return outcome == RS_OUTCOME_RETRY || outcome == RS_OUTCOME_RETRY_AFTER;
 }
 
-/*
- * Return the requested outcome, before the table's roles and max_attempts are considered.  If the
- * settlement failed, the row is tried again whatever the error policy says, because its handler did
- * not fail, and its writes were undone.
- */
+/* Return the requested outcome, before the table's roles and max_attempts are considered. */
 static rs_outcome
 wanted_outcome(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_outcome answer)
 {
@@ -147,7 +149,7 @@ wanted_outcome(const rs_table *table, const rs_policy *policy, rs_cause cause, r
 		case RS_CAUSE_DECODE_ERROR:
 			return policy->on_decode_error;
 		case RS_CAUSE_SETTLE_ERROR:
-			return rs_default_on_error(table);
+			return rs_on_settle_error(table, policy);
 		case RS_CAUSE_ERROR:
 			break;
 	}

@@ -149,7 +149,8 @@ BEGIN
 		WHEN 'error' THEN coalesce(s.on_error, try_again)
 		WHEN 'decode_error' THEN coalesce(s.on_decode_error, CASE WHEN has_dead_letter THEN 'dead_letter' END, try_again)
 		WHEN 'transient' THEN 'retry'
-		ELSE try_again END;
+		-- The settlement has failed.  With on_error = retry, the row must keep its place in its FIFO group.
+		ELSE CASE s.on_error WHEN 'retry' THEN 'retry' ELSE try_again END END;
 	IF outcome = 'dead_letter' AND NOT has_dead_letter THEN
 		outcome := coalesce(s.on_error, try_again);
 		report.cause := 'error';

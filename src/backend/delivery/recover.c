@@ -113,7 +113,8 @@ settle_after_rollback(RsWork *row, rs_cause cause)
 		bool is_set_aside =
 			row->settlement.outcome == RS_OUTCOME_DEAD_LETTER && rs_give_up_dead_letter(row);
 
-		decide_without_cap(row, is_set_aside ? RS_OUTCOME_RETRY : rs_default_on_error(table));
+		decide_without_cap(row, is_set_aside ? RS_OUTCOME_RETRY
+											 : rs_on_settle_error(table, &subscription->policy));
 		if (!try_to_settle(row, true, true))
 			(void) try_to_settle(row, false, true);
 	}
