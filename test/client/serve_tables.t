@@ -86,6 +86,9 @@ sub check
 	shows('2 delivered', "$engine: the remedy of why runs it, too");
 	is($next->(), $planned, "$engine: .. and keeps its next time");
 
+	run('subscribe', $url, qw(hook --schedule @yearly --url https://example.org/secret));
+	is($ask->('subscription?name=hook')->{settings}{program}, 'an HTTP URL', "$engine: the URL of a handler is not shown");
+
 	kill 'TERM', map { $_->{pid} } values %running;
 	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;
 	return;
