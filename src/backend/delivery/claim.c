@@ -129,13 +129,13 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * - Only an ended row becomes a mark.  After any other outcome, and after a
  *	 delivery that has, or may have, inserted into the queue, the next claim starts
  *	 at the beginning.
- * - A mark lasts ten times as long as the last claim from the beginning took: usually
- *	 a fraction of a millisecond, and never more than a quarter of a second.  This limits the wait
+ * - A mark lasts 20 times as long as the last claim from the beginning took: usually
+ *	 a few milliseconds, and never more than a quarter of a second.  This limits the wait
  *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from
- *	 the beginning then take a tenth of the time.
+ *	 the beginning then take 5 % of the time.
  * - Only a claim from the beginning can say that nothing is due.
  */
-#define RS_MARK_LIFE 10
+#define RS_MARK_LIFE 20
 #define RS_MARK_MAX_LIFE 250000 /* microseconds */
 
 void
