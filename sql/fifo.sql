@@ -139,7 +139,7 @@ CALL ruststream.drain('n');
 RESET client_min_messages;
 SELECT handled(), (SELECT string_agg(id::text, ' ') FROM dead_numbers) AS dead;
 
--- a failed settlement delays the row if the table has retry_after
+-- with on_error retry, the row keeps its place after a failed settlement
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'refused'; END $$;
 CREATE TRIGGER refuse BEFORE DELETE ON jobs FOR EACH ROW WHEN (old.payload->>'job' = '1' AND old.attempt < 2) EXECUTE FUNCTION refuse();
 SELECT add('a', '1'), add('a', '2');

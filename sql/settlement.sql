@@ -178,7 +178,7 @@ BEGIN
 	END LOOP;
 END $$;
 RESET ruststream.trace;
--- the error policy does not apply, because the handler has not failed
+-- with on_error retry, a failed settlement does not delay the row
 SELECT ruststream.alter_subscription('settlement', on_error => 'retry');
 CALL try('{"do": "ack"}');
 CALL drain_until_empty();
