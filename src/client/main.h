@@ -133,6 +133,8 @@ extern bool is_new_problem(work_thread *me, const char *message);
 /* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
 extern int work_postgres(work_thread *thread, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
+/* Connect to the URL.  The caller checks PQstatus, and calls PQfinish. */
+extern struct pg_conn *connect_postgres(const request *asked);
 
 /* src/serve */
 extern int run_serve(const request *asked, ruststream *db);

@@ -152,16 +152,20 @@ print_notice(void *arg, const PGresult *notice)
 	show_notice(arg, PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY));
 }
 
-static bool
-open_session(worker *me)
+PGconn *
+connect_postgres(const request *asked)
 {
-	const request *asked = me->thread->asked;
-
-	/* Later values override earlier ones. */
-	me->connection = PQconnectdbParams(
+	/* Later values override earlier ones.  libpq ignores NULL values. */
+	return PQconnectdbParams(
 		PARAMETERS("fallback_application_name", "connect_timeout", "password", "dbname",
 				   "client_encoding"),
 		PARAMETERS("ruststream", "10", getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"), 1);
+}
+
+static bool
+open_session(worker *me)
+{
+	me->connection = connect_postgres(me->thread->asked);
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return store_error(me);
 	(void) PQsetNoticeReceiver(me->connection, print_notice, NULL);

@@ -153,22 +153,13 @@ close_source(source *base)
 source *
 source_open_postgres(const request *asked)
 {
-	/* Later values override earlier ones.  libpq ignores NULL values. */
-	const char *const names[] = {"fallback_application_name",
-								 "connect_timeout",
-								 "password",
-								 "dbname",
-								 "client_encoding",
-								 NULL};
-	const char *const values[] = {"ruststream", "10",   getenv("RUSTSTREAM_PASSWORD"),
-								  asked->url,   "UTF8", NULL};
 	postgres *me = calloc(1, sizeof(postgres));
 
 	if (me == NULL)
 		return NULL;
 	me->base.ask = ask;
 	me->base.close = close_source;
-	me->connection = PQconnectdbParams(names, values, 1);
+	me->connection = connect_postgres(asked);
 	if (PQstatus(me->connection) == CONNECTION_OK)
 	{
 		(void) PQsetNoticeReceiver(me->connection, ignore_notice, NULL);
