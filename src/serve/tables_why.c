@@ -309,12 +309,12 @@ has_busy_workers(inquiry *why)
 	/* On SQLite, only one process can use advisory locks. */
 	bool is_exclusive =
 		why->me->db->driver->dialect == RS_DIALECT_SQLITE && why->plan->table.lock_key != NULL;
+	const char *writer = writing_worker(why);
 
-	if (writing_worker(why) != NULL)
-		return answer(why,
-					  PRINT("Worker %s is writing, and SQLite allows one writer at a time.",
-							writing_worker(why)),
-					  NULL);
+	if (writer != NULL)
+		return answer(
+			why, PRINT("Worker %s is writing, and SQLite allows one writer at a time.", writer),
+			NULL);
 	for (size_t i = 0; i < json_array_size(why->workers); i++)
 	{
 		const json_t *worker = json_array_get(why->workers, i);
