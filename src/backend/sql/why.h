@@ -61,6 +61,9 @@ extern void rs_why_explain(RsWhy *why);
 
 /* ------------------------------------------------------ why_subscription.c */
 
+/* Return the statement that runs the subscription's due tasks in a session. */
+extern char *rs_why_drain_remedy(const RsWhy *why);
+
 /* Each of these fills in the answer and returns true if its cause applies. */
 extern bool rs_why_is_copied(RsWhy *why);
 extern bool rs_why_is_paused(RsWhy *why);

@@ -425,7 +425,7 @@ has_failed(RsWhy *why)
 				  psprintf("Its worker tries task %s again after the retry delay of "
 						   "subscription %s.%s",
 						   why->task.id_text, why->name, failure),
-				  psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name)));
+				  rs_why_drain_remedy(why));
 }
 
 /* ---------------------------------------------------------------------- the list */

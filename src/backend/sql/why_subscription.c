@@ -132,8 +132,8 @@ is_claimed(const RsWhy *why)
 	return !OidIsValid(why->subscription->handler.function);
 }
 
-static char *
-drain(const RsWhy *why)
+char *
+rs_why_drain_remedy(const RsWhy *why)
 {
 	return psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name));
 }
@@ -170,7 +170,7 @@ rs_why_has_no_workers(RsWhy *why)
 		return answer(why,
 					  "The server has no workers. Ask an administrator to add ruststream to "
 					  "shared_preload_libraries, or run the due tasks in a session.",
-					  drain(why));
+					  rs_why_drain_remedy(why));
 	return !rs_workers_enabled &&
 		   answer(why, "The setting ruststream.workers is off.",
 				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
@@ -180,7 +180,8 @@ bool
 rs_why_needs_drain(RsWhy *why)
 {
 	return !is_claimed(why) && why->subscription->workers == 0 &&
-		   answer(why, psprintf("Subscription %s has no workers.", why->name), drain(why));
+		   answer(why, psprintf("Subscription %s has no workers.", why->name),
+				  rs_why_drain_remedy(why));
 }
 
 bool
@@ -197,7 +198,7 @@ rs_why_waits_for_slot(RsWhy *why)
 						"or ruststream.max_workers, or run the tasks of subscription %s in a "
 						"session.",
 						why->name),
-			   drain(why));
+			   rs_why_drain_remedy(why));
 }
 
 bool
