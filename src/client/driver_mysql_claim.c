@@ -6,9 +6,10 @@
  *	any table		One locking read for each range of the claim's index, until enough rows are
  *					found.
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
- *					skips locked ones.  If the counts agree, no row is running: take the first
- *(head). partition keys	Read candidates without locks.  Take the named lock of the first one's
- *key. Find the head of that key, lock it, and take it if it can still be claimed.
+ *					skips locked ones.  If the counts agree, no row is running, so take the first
+ *					one (the head).
+ *	partition keys	Read candidates without locks.  Take the named lock of the first one's key.
+ *					Find the head of that key, lock it, and take it if it can still be claimed.
  *
  * A worker unlocks a key after its commit or rollback.  So the head must come from a snapshot that
  * is newer than the lock.  At READ COMMITTED each plain read has its own snapshot.  At other levels
