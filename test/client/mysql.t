@@ -673,8 +673,10 @@ for my $form (qw(row_lock lease))
 	sql("DELETE FROM jobs; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 	$session->do('START TRANSACTION');
 	$session->do("SELECT id FROM jobs WHERE payload = 'b' FOR UPDATE");
+	sql('DELETE FROM ruststream_counter');
 	work();
 	is(sql('SELECT COUNT(*) FROM jobs'), 2, 'a claim skips the group if another session has locked one of its rows');
+	cmp_ok(sql('SELECT SUM(transient) FROM ruststream_counter'), '>=', 7, '.. after many retries, because the lock may belong to another claim');
 	sql('DELETE FROM ruststream_counter');
 	my $waiting = start_worker();
 	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1), '.. a worker retries many times');
