@@ -35,7 +35,7 @@ command_ok([ '/usr/bin/python3', "$source/test/torture/test_counting.py" ], 'the
 
 my ($status, $report) = torture(12, $ENV{TEMP_CONFIG}, qw(extension plain python));
 is($status, 0, 'the run has no problem') or diag($report);
-like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| 0 \|/m, "$_: no task is lost, repeated or out of order")
+like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| [0-] \|/m, "$_: no task is lost, repeated or out of order")
   for 'The extension', 'The plain SQL edition', 'The worker in Python';
 
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle.c");

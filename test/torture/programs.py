@@ -29,7 +29,8 @@ class Program(Postgres):
 	"""
 
 	kinds = {WORKER: 85, SESSION: 10, POSTMASTER: 4, FAIL_OVER: 1}
-	pause = 0.4
+	# River records its completed jobs every 250 ms, so shorter pauses would exaggerate its repetitions.
+	pause = 3
 	worker = None
 
 	def __init__(self, options, place, _disk):
@@ -159,7 +160,7 @@ class Procrastinate(Peer):
 	# Procrastinate advises against an application in the main module.
 	command = [sys.executable, '-c', 'import with_procrastinate']
 	add = "INSERT INTO procrastinate_jobs (queue_name, task_name) SELECT 'default', 'task' FROM new RETURNING id"
-	unfinished = "SELECT id, status = 'doing' AS is_locked FROM procrastinate_jobs WHERE status IN ('todo', 'doing')"
+	unfinished = "SELECT id, status = 'doing' AS is_locked FROM procrastinate_jobs WHERE task_name = 'task' AND status IN ('todo', 'doing')"
 
 
 class River(Peer):

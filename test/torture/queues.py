@@ -150,7 +150,7 @@ class Queues(Postgres):
 		return results
 
 	def dead_letters(self, name):
-		return self.ids(f'SELECT id FROM {DEAD_LETTERS[name]}') if name in DEAD_LETTERS else set()
+		return [row for row, in self.sql(f'SELECT id FROM {DEAD_LETTERS[name]}')] if name in DEAD_LETTERS else []
 
 	def result_of_schedule(self):
 		"""Treat each second as a task."""
@@ -164,7 +164,7 @@ class Queues(Postgres):
 		"""Treat each category as a task, which is lost if its number of articles is wrong."""
 		sizes = self.sql("""SELECT coalesce(a.count, 0) <> coalesce(c.articles, 0) FROM category_size AS c
 			FULL JOIN (SELECT category_id, count(*) FROM article GROUP BY category_id) AS a USING (category_id)""")
-		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), 0, 0, len(set_aside), 0)
+		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), None, None, len(set_aside), 0)
 
 
 class Extension(Queues):

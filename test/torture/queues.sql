@@ -44,12 +44,13 @@ CREATE FUNCTION count_articles(changed_id int) RETURNS void LANGUAGE sql AS $$
 	ON CONFLICT (category_id) DO UPDATE SET articles = excluded.articles;
 $$;
 
--- Insert, move and delete articles.  Only the newest categories change, because a later change would repair a lost one.
+-- Insert, move and delete articles.  A later change of a category would repair a lost one.  So each article
+-- has its own category, and after its insertion it is either moved, deleted or never changed again.
 CREATE FUNCTION change_articles() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
 	last int := (SELECT coalesce(max(id), 0) FROM article);
 BEGIN
-	INSERT INTO article SELECT id, id / 3 FROM generate_series(last + 1, last + 5) AS id;
-	UPDATE article SET category_id = category_id + 1 WHERE id = last - 1;
-	DELETE FROM article WHERE id = last - 3;
+	INSERT INTO article SELECT id, id FROM generate_series(last + 1, last + 3) AS id;
+	UPDATE article SET category_id = -category_id WHERE id = last - 1;
+	DELETE FROM article WHERE id = last - 2;
 END $$;

@@ -32,8 +32,15 @@ log_error_verbosity = terse
 log_min_error_statement = panic
 """
 
-# Crashes that no kill has caused, and findings of the sanitizers.  A full disk causes a PANIC, and so signal 6.
-DEFECT = re.compile(r'(?:terminated by signal (?![369]:)|PANIC:(?!.*No space left)|TRAP:|ERROR: \w+Sanitizer|runtime error:).*')
+# Crashes that no kill has caused, and findings of the sanitizers.
+DEFECT = re.compile(r'((?:\(PID (\d+)\) was terminated by signal (?![39]:)|PANIC:(?!.*No space left)|TRAP:|ERROR: \w+Sanitizer|runtime error:).*)')
+FULL_DISK_PANIC = re.compile(r'(\d+)\|\w+\|PANIC:.*No space left')
+
+
+def find_defects(text, excused):
+	"""Return the defects in a part of the log.  Add the processes that abort because of a full disk to the set "excused"."""
+	excused.update(FULL_DISK_PANIC.findall(text))
+	return [line for line, pid in DEFECT.findall(text) if pid not in excused]
 
 
 class Postgres(Subject):
@@ -41,6 +48,7 @@ class Postgres(Subject):
 
 	def set_up(self):
 		self.log = f'{self.place}/log'
+		self.excused = set()
 		# Clients find the current primary through this link.
 		self.host = f'{self.place}/primary'
 		self.set_clock(0)
@@ -80,7 +88,7 @@ class Postgres(Subject):
 		self.read_log(self.trace.read())
 
 	def read_log(self, text):
-		self.problems += DEFECT.findall(text)
+		self.problems += find_defects(text, self.excused)
 		self.has_met_full_disk |= 'No space left' in text
 
 	# ------------------------------------------------------------------ statements

@@ -19,6 +19,7 @@ FULL_DISK = 'the disk was full, and a write failed'
 # A subject that makes no progress for so many seconds has failed.
 PATIENCE = 120
 
+# A count is None if it does not apply to the queue.
 Result = collections.namedtuple('Result', 'queue tasks lost repeated out_of_order set_aside dead_letters')
 
 
@@ -27,11 +28,11 @@ def read_file(name):
 		return file.read()
 
 
-def examine(queue, published, effects, set_aside=frozenset(), dead=frozenset()):
+def examine(queue, published, effects, set_aside=frozenset(), dead=()):
 	"""Compare the published ids with the effects (id, times, attempt, key, turn), which are sorted by turn."""
-	done = {effect[0] for effect in effects}
-	# A dead letter must have no effect.
-	repeated = sum(effect[1] for effect in effects) - len(done & published - dead)
+	ended = {effect[0] for effect in effects}.union(dead)
+	# Each task must have either one effect or one dead letter.
+	repeated = sum(effect[1] for effect in effects) + len(dead) - len(ended & published)
 	out_of_order = 0
 	last = {}
 	for row, _, attempt, key, turn in effects:
@@ -42,9 +43,8 @@ def examine(queue, published, effects, set_aside=frozenset(), dead=frozenset()):
 		# A task may overtake one that was set aside.  Except in a FIFO group, it may also overtake one that has failed.
 		if row not in set_aside and (attempt == 1 or 'fifo' in queue.lower()):
 			out_of_order += row < last_row
-			last_row = row
-		last[key] = (last_row, turn)
-	return Result(queue, len(published), len(published - done - dead), repeated, out_of_order, len(set_aside), len(dead))
+		last[key] = (max(row, last_row), turn)
+	return Result(queue, len(published), len(published - ended), repeated, out_of_order if last else None, len(set_aside), len(dead))
 
 
 class Subject(threading.Thread):

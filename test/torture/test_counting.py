@@ -4,6 +4,7 @@ import functools
 import unittest
 
 from process import next_step
+from server import find_defects
 from subject import examine
 
 
@@ -20,6 +21,7 @@ class Counting(unittest.TestCase):
 	def test_repeated(self):
 		self.assertEqual(defects((1, 3, 1, 1), (2, 1, 1, 2)), (0, 2, 0))
 		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 2), dead={2}), (0, 1, 0))
+		self.assertEqual(defects((1, 1, 1, 1), dead=[2, 2]), (0, 1, 0))
 
 	def test_at_the_same_time(self):
 		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 1)), (0, 0, 1))
@@ -29,6 +31,12 @@ class Counting(unittest.TestCase):
 		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 1, 2), set_aside={1}), (0, 0, 0))
 		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2)), (0, 0, 0))
 		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2), queue='FIFO'), (0, 0, 1))
+		self.assertEqual(defects((2, 1, 2, 1), (1, 1, 1, 2)), (0, 0, 1))
+
+	def test_abort(self):
+		abort = '1|00000|LOG:  server process (PID 7) was terminated by signal 6: Aborted'
+		self.assertTrue(find_defects(abort, set()))
+		self.assertFalse(find_defects('7|53100|PANIC:  could not write: No space left on device\n' + abort, set()))
 
 	def test_steps(self):
 		for words, step in {

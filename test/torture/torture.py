@@ -22,12 +22,18 @@ SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb':
 def print_table(head, rows):
 	print('\n| ' + ' | '.join(head) + ' |\n| --- |' + ' ---: |' * (len(head) - 1))
 	for row in rows:
-		print('| ' + ' | '.join(f'{cell:,}' if isinstance(cell, int) else cell for cell in row) + ' |')
+		print('| ' + ' | '.join(f'{cell:,}' if isinstance(cell, int) else cell or '-' for cell in row) + ' |')
 
 
 def percentiles(times):
 	"""Return the median and the 99th percentile."""
 	return [f'{sorted(times)[math.ceil(len(times) * share) - 1] * 1000:,.0f} ms' if times else '' for share in (0.5, 0.99)]
+
+
+def total(counts):
+	"""Return the sum of the counts that apply, or None if none does."""
+	known = [count for count in counts if count is not None]
+	return sum(known) if known else None
 
 
 def report(subjects):
@@ -44,7 +50,7 @@ def report(subjects):
 			print(f'\nProblem: {problem}')
 	print('\n### Summary')
 	print_table(['subject', 'kills', *counts, *times],
-		[[subject.name, subject.kills.total(), *map(sum, list(zip(*subject.results))[1:]), *percentiles(sum(subject.times.values(), []))]
+		[[subject.name, subject.kills.total(), *map(total, list(zip(*subject.results))[1:]), *percentiles(sum(subject.times.values(), []))]
 			for subject in subjects if subject.results])
 
 
