@@ -108,6 +108,11 @@ BEGIN
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
 			DETAIL = 'With "coalesce", several rows share a run, and a lease does not show which ones.',
 			HINT = 'Use the row lock form, or subscribe without "coalesce".';
+	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation = 'repeatable read' THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
+			DETAIL = 'Claims in FIFO groups and partition keys need read committed, but the queue demands a higher isolation level.',
+			HINT = 'Attach the queue again without isolation.';
 	ELSIF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
 		AND current_setting('transaction_isolation') NOT IN ('read committed', 'read uncommitted')
 	THEN

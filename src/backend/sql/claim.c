@@ -121,6 +121,14 @@ check_queue(const RsSubscription *subscription)
 				errdetail("With \"coalesce\", several rows share a run, and a lease does not show "
 						  "which ones."),
 				errhint("Use the row lock form, or subscribe without \"coalesce\"."));
+	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
+		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
+		 table->isolation == RS_ISOLATION_SERIALIZABLE))
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s cannot be claimed", label),
+				errdetail("Claims in FIFO groups and partition keys need read committed, but the "
+						  "queue demands a higher isolation level."),
+				errhint("Attach the queue again without isolation."));
 	if (IsolationUsesXactSnapshot() &&
 		(rs_table_form(table) == RS_FORM_LEASE || rs_table_series(table) != RS_SERIES_NONE))
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
