@@ -184,7 +184,8 @@ add_row(void *rows, const ruststream_status *row)
 	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
 	json_object_set_new(object, "ready", count_value(row->ready));
 	json_object_set_new(object, "waiting", count_value(row->waiting));
-	json_object_set_new(object, "in_work", count_value(row->in_work));
+	json_object_set_new(object, "running", count_value(row->running));
+	json_object_set_new(object, "in_work", count_value(row->running)); /* its name in 0.1 */
 	json_object_set_new(object, "dead", count_value(row->dead));
 	json_object_set_new(object, "capped", json_boolean(row->capped));
 	json_object_set_new(object, "oldest", text_value(row->oldest));
@@ -220,7 +221,7 @@ show_row(void *arg, const ruststream_status *row)
 		   printable(row->state, shown, sizeof(shown)));
 	print_count(row->ready);
 	print_count(row->waiting);
-	print_count(row->in_work);
+	print_count(row->running);
 	print_count(row->dead);
 	printf("%10lld%9lld%s\n", (long long) row->delivered, (long long) row->failed,
 		   row->capped ? "  (counted up to 10,000)" : "");

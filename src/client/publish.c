@@ -181,7 +181,7 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 	status->ready = depth.row[0][0].integer;
 	status->waiting = depth.row[0][1].integer;
 	status->oldest = depth.row[0][2].text;
-	status->in_work = plan->form == RS_FORM_LEASE ? depth.row[0][3].integer : -1;
+	status->running = plan->form == RS_FORM_LEASE ? depth.row[0][3].integer : -1;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
 	if (plan->subscription.dead_letter == NULL)
 		return true;
@@ -208,7 +208,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 								.failed = row[6].integer,
 								.last_error = row[7].text,
 								.last_error_at = row[8].text,
-								.in_work = -1,
+								.running = -1,
 								.dead = -1};
 	rs_plan plan = {0};
 	bool done;

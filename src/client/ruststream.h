@@ -312,7 +312,11 @@ typedef struct ruststream_status
 	int64_t workers_wanted;
 	int64_t ready;
 	int64_t waiting;
-	int64_t in_work;    /* running rows; -1 unless the queue has leases */
+	union
+	{
+		int64_t running; /* -1 unless the queue has leases */
+		int64_t in_work; /* its name in 0.1, which the next version removes */
+	};
 	int64_t dead;       /* dead letters; -1 if dead_letter is not set */
 	bool capped;        /* a count stopped at its limit */
 	const char *oldest; /* the time since which the oldest ready row has been due, or NULL */

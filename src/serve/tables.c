@@ -41,7 +41,7 @@ add_status(void *arg, const ruststream_status *row)
 					   "subscription", row->subscription, "queue", row->queue, "state", row->state,
 					   "workers", (json_int_t) row->workers, "workers_wanted",
 					   (json_int_t) row->workers_wanted, "ready", (json_int_t) row->ready,
-					   "waiting", (json_int_t) row->waiting, "running", count_json(row->in_work),
+					   "waiting", (json_int_t) row->waiting, "running", count_json(row->running),
 					   "dead", count_json(row->dead), "capped", row->capped, "since", row->oldest,
 					   "delivered", (json_int_t) row->delivered, "failed", (json_int_t) row->failed,
 					   "last_error", row->last_error));
