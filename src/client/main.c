@@ -119,7 +119,7 @@ static const option_text subscribe_options[] = {
 	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
 	{"group", "NAME", "the group to read; by default the subscription's name"},
 	{"transactional", "on|off",
-	 "off: keep the handler's writes for every outcome; default on, for programs off"},
+	 "off: keep the writes for every outcome; default on, except for programs, URLs and batches"},
 	{"workers", "N", "number of workers; default 1"},
 	{"batch-size", "N", "the handler takes up to N rows at once; not transactional"},
 	{"coalesce", NULL, "call the handler once per partition key, with its newest due row"},

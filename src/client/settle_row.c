@@ -32,7 +32,7 @@ rs_decide(rs_row *row)
 	row->settlement = rs_settle(&plan->table, &policy, row->has_error ? failure : RS_CAUSE_ANSWER,
 								answer->outcome, answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
-		rs_fail_row(row, "55000", "Subscribe again with a dead letter.",
+		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
 					"the handler returned dead_letter, but subscription \"%s\" has none%s%s",
 					row->worker->name, answer->reason[0] != '\0' ? "; its reason: " : "",
 					answer->reason);

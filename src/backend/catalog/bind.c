@@ -471,7 +471,8 @@ check_series_column(Relation relation, const RsQueue *queue)
 			errmsg("column \"%s\" cannot be the %s column: its collation is not deterministic",
 				   NameStr(attribute->attname), rs_role_word(role)),
 			errdetail("Rows with equal values are delivered one at a time, under a lock that is "
-					  "named after the value. Here, equal values can have different names."),
+					  "named after the value. With this collation, equal values can have "
+					  "different spellings, and so different locks."),
 			errhint("Give the column a deterministic collation."));
 }
 

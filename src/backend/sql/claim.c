@@ -181,7 +181,7 @@ begin(const char *name, RsIdentity *caller)
 	if (rs_subscription_in_handler != NULL || rs_my_slot != NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled by a handler inside the server"),
-				errhint("Publish to the other queue instead."));
+				errhint("Publish a task to that subscription's queue instead."));
 	if (rs_subscription_is_copied(row))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("subscription \"%s\" was made in another database", name),
