@@ -326,7 +326,8 @@ BEGIN
 	SELECT a.attname INTO missing FROM pg_attribute AS a
 		WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
 			AND NOT EXISTS (SELECT FROM pg_attribute AS b WHERE b.attrelid = dead_letter_table
-				AND b.attname = a.attname AND b.atttypid = a.atttypid AND b.attgenerated = '' AND NOT b.attisdropped);
+				AND b.attname = a.attname AND b.atttypid = a.atttypid AND b.atttypmod IN (-1, a.atttypmod)
+				AND b.attgenerated = '' AND NOT b.attisdropped);
 	IF FOUND THEN
 		RAISE undefined_column USING
 			MESSAGE = format('dead-letter table %s has no column "%s" of the queue''s type', dead_letter_table, missing),
