@@ -454,6 +454,24 @@ LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
 COMMENT ON FUNCTION ruststream.dead_letters(text, integer) IS 'show the newest dead letters of a subscription';
 
+CREATE FUNCTION ruststream.internal_policy_remedy(queue regclass, owner name)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT string_agg(s.statement, '; ' ORDER BY s.statement)
+FROM format('current_user = %L', owner) AS is_owner, CAST('ruststream_' || owner AS name) AS new_name, LATERAL (
+	SELECT format('CREATE POLICY %I ON %s TO %I USING (%s)', new_name, queue, owner, is_owner)
+	WHERE NOT EXISTS (SELECT FROM pg_policy AS p WHERE p.polrelid = queue AND p.polname = new_name)
+	UNION ALL
+	SELECT format('ALTER POLICY %I ON %s%s%s', p.polname, queue,
+		' USING (' || is_owner || ' OR ' || pg_get_expr(p.polqual, queue) || ')',
+		' WITH CHECK (' || is_owner || ' OR ' || pg_get_expr(p.polwithcheck, queue) || ')')
+	FROM pg_policy AS p
+	WHERE p.polrelid = queue AND NOT p.polpermissive AND p.polcmd <> 'a'
+		AND EXISTS (SELECT FROM unnest(p.polroles) AS r WHERE r = 0 OR pg_has_role(owner, r, 'USAGE'))) AS s (statement);
+$$;
+
 CREATE FUNCTION ruststream.why(
 	queue regclass,
 	id text,
@@ -483,7 +501,7 @@ REVOKE ALL ON ruststream.schedule, ruststream.schedules FROM PUBLIC;
 REVOKE ALL ON FUNCTION ruststream.internal_settle_schedule() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ruststream.internal_owns_schedule, ruststream.internal_next_time,
 	ruststream.schedule, ruststream.run_now, ruststream.unschedule, ruststream.why,
-	ruststream.rehearse, ruststream.dead_letters TO PUBLIC;
+	ruststream.rehearse, ruststream.dead_letters, ruststream.internal_policy_remedy TO PUBLIC;
 GRANT SELECT ON ruststream.subscriptions, ruststream.schedules TO PUBLIC;
 GRANT SELECT, UPDATE (name, due, attempt, processed_at) ON ruststream.schedule TO PUBLIC;
 CREATE FUNCTION ruststream.on_change(

@@ -201,7 +201,7 @@ BEGIN
 			ELSE format('Subscription %s cannot deliver. Its owner can see the reason.', s.name) END, NULL]
 		WHEN is_hidden THEN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.', label, task.id, s.owner_name, s.name),
-			format('CREATE POLICY %I ON %s TO %I USING (true)', s.name, label, s.owner_name)]
+			ruststream.internal_policy_remedy(s.queue, s.owner_name)]
 		WHEN task.id = ANY (s.set_aside) THEN ARRAY['set_aside',
 			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', task.id), resume]
 		WHEN task.holder IS NOT NULL THEN ruststream.internal_locked('locked', task.holder, 'task ' || task.id)
@@ -221,7 +221,8 @@ BEGIN
 		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain]
 		WHEN is_hidden IS NULL THEN ARRAY['ready',
-			format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL]
+			format('Task %s is due, unless a row-level security policy of %s hides it from %s. If so, the remedy opens all rows to that role.', task.id, label, s.owner_name),
+			ruststream.internal_policy_remedy(s.queue, s.owner_name)]
 		WHEN s.handler_oid = 0 THEN ARRAY['ready',
 			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL]
 		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain]

@@ -240,6 +240,17 @@ is_cause('secret', $id, 'hidden');
 sql('DROP POLICY nothing ON secret; CREATE POLICY reading ON secret FOR SELECT USING (true)');
 is_cured('secret', $id, 'hidden');
 
+as('postgres', 'CREATE ROLE member LOGIN IN ROLE other');
+foreach my $command (qw(UPDATE SELECT ALL))
+{
+	sql(qq{CREATE POLICY "no $command" ON secret AS RESTRICTIVE FOR $command USING (EXISTS (SELECT WHERE secret.id < 0))});
+	is_cured('secret', publish('secret'), 'hidden');
+}
+publish('secret', "delay => '1 h'");
+is(as('member', 'SELECT count(*) FROM secret'), 0, 'restrictive policies still apply to other roles');
+sql(qq{DROP POLICY "$_" ON secret}) foreach 'reading', 'no SELECT', 'no ALL';
+is(as('member', 'SELECT count(*) FROM secret'), 0, 'the new policy opens no row to other roles');
+
 make('fatal_end', undef, "retry_delay => '10 ms'");
 sql("INSERT INTO fatal VALUES ('fatal_end')");
 $id = publish('fatal_end');

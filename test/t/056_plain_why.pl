@@ -169,7 +169,10 @@ make('secret');
 sql("SELECT ruststream.unsubscribe('secret'); ALTER TABLE secret ENABLE ROW LEVEL SECURITY; GRANT ALL ON secret TO other");
 sql("SELECT ruststream.subscribe('secret', 'secret', 'handler')", 'other');
 sql('CREATE POLICY reading ON secret FOR SELECT USING (true)');
+sql('CREATE POLICY secret ON secret AS RESTRICTIVE USING (false) WITH CHECK (false)');
 is_cured('secret', 1, qr/^hidden: /, role => 'other');
+sql("CREATE POLICY never ON secret AS RESTRICTIVE USING (false); SELECT ruststream.publish('secret', '{}')");
+is_cured('secret', 2, qr/^ready: .* unless a row-level/, role => 'other');
 
 # The owner of a table must not get code to run as the role that looks at the table.
 make('trap', undef, "dead_letter => 'trap_dead'");

@@ -82,28 +82,48 @@ rs_why_is_broken(RsWhy *why)
 				  is_ours ? remedy_of(problem->hint) : NULL);
 }
 
+/* Clear is_visible if the policies for UPDATE reject the task.  Unlike a claim, lock no row. */
+static void
+check_update_policies(RsSubscription *subscription, void *arg)
+{
+	static const char policies[] =
+		"SELECT concat('(', coalesce(string_agg(e, ' OR ') FILTER (WHERE polpermissive), 'false'),"
+		" ')', string_agg(' AND ' || e, '') FILTER (WHERE NOT polpermissive))"
+		" FROM pg_policy, pg_get_expr(polqual, polrelid) AS e"
+		" WHERE polrelid = $1::oid AND polcmd IN ('*', 'w')"
+		" AND EXISTS (SELECT FROM unnest(polroles) AS r WHERE r = 0 OR pg_has_role(r, 'USAGE'))";
+	RsWhy *why = arg;
+	char *condition;
+
+	(void) rs_ask(policies, why->relid, NULL, &condition);
+	if (rs_ask(psprintf("SELECT FROM %s WHERE %s = %s AND (%s) IS NOT TRUE", why->label,
+						quote_identifier(subscription->queue.table.column[RS_ROLE_ID]),
+						quote_literal_cstr(why->task.id_text), condition),
+			   0, NULL, NULL))
+		why->is_visible = false;
+}
+
 bool
 rs_why_is_hidden(RsWhy *why)
 {
-	static const char may_update[] =
-		"SELECT FROM pg_policy AS p, unnest(p.polroles) AS r WHERE p.polrelid = $1::oid"
-		" AND p.polpermissive AND p.polcmd IN ('*', 'w')"
-		" AND CASE WHEN r = 0 THEN true ELSE pg_has_role($2::name, r, 'USAGE') END";
 	char *owner;
+	char *remedy;
 
 	/* Without a policy, the task is newer than the snapshot, or has just finished. */
 	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
-	owner = GetUserNameFromId(why->subscription->owner, false);
-	/* A claim locks or changes the row, so it also needs a policy for UPDATE. */
-	if (why->is_visible && rs_ask(may_update, why->relid, owner, NULL))
+	/* Ignore errors, because a policy's text may name a schema that the owner cannot use. */
+	(void) rs_look(why->row, check_update_policies, why, &why->locked);
+	if (why->is_visible)
 		return false;
+	owner = GetUserNameFromId(why->subscription->owner, false);
+	(void) rs_ask("SELECT ruststream.internal_policy_remedy($1::oid, $2::name)", why->relid, owner,
+				  &remedy);
 	return answer(why,
 				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
 						   "of subscription %s. The remedy opens all rows to that role.",
 						   why->label, why->task.id_text, owner, why->name),
-				  psprintf("CREATE POLICY %s ON %s TO %s USING (true)", quote_identifier(why->name),
-						   why->label, quote_identifier(owner)));
+				  remedy);
 }
 
 bool
