@@ -292,6 +292,14 @@ BEGIN
 			MESSAGE = format('role "%s" lacks the privilege to %s on table %s', s.owner_name, lacking.privilege, lacking.relation),
 			HINT = format('GRANT %s ON %s TO %I.', lacking.privilege, ruststream.internal_label(lacking.relation), s.owner_name);
 	END LOOP;
+	FOR lacking IN SELECT n.nspname FROM pg_namespace AS n WHERE NOT has_schema_privilege(s.owner, n.oid, 'USAGE') AND n.oid IN (
+		(SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = queue.relation),
+		(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid))
+	LOOP
+		RAISE insufficient_privilege USING
+			MESSAGE = format('role "%s" may not use schema "%s"', s.owner_name, lacking.nspname),
+			HINT = format('GRANT USAGE ON SCHEMA %I TO %I.', lacking.nspname, s.owner_name);
+	END LOOP;
 	IF NOT has_function_privilege(s.owner, s.handler_oid, 'EXECUTE') THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('role "%s" may not execute function %s', s.owner_name, s.handler),

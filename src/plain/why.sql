@@ -76,6 +76,24 @@ FROM pg_class AS c, pg_roles AS r
 WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;
 
+-- Return the reason why a subscription cannot deliver, or NULL.  If a privilege is missing, also return its GRANT.
+CREATE FUNCTION ruststream.internal_diagnose(s ruststream.subscription, OUT problem text, OUT remedy text)
+RETURNS record
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	problem := ruststream.internal_problem(s);
+	-- In this edition, tasks start even if they could not become dead letters.
+	s.dead_letter_table := NULL;
+	PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_of(s.queue)) WHERE problem IS NULL;
+EXCEPTION
+	WHEN insufficient_privilege THEN
+		GET STACKED DIAGNOSTICS remedy = PG_EXCEPTION_HINT;
+		remedy := substring(remedy FROM '^(GRANT .*)[.]$');
+		problem := CASE WHEN remedy IS NOT NULL THEN SQLERRM END;
+END $$;
+
 -- Return a name for a new subscription, because subscribing with a used name replaces that subscription.
 CREATE FUNCTION ruststream.internal_unused_name(stem text)
 RETURNS text
@@ -148,7 +166,7 @@ DECLARE
 	this_row text := format(' WHERE %I = %L', queue.id_column, task.id);
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
 	drain text := format('CALL ruststream.drain(%L)', s.name);
-	problem text := CASE WHEN s.id IS NOT NULL THEN ruststream.internal_problem(s) END;
+	broken record;
 	is_hidden boolean := ruststream.internal_is_hidden(s);
 	dead record;
 	failure text;
@@ -184,6 +202,7 @@ BEGIN
 					', group_name => ' || quote_literal(task.group_name))] END;
 	END IF;
 
+	broken := ruststream.internal_diagnose(s);
 	IF task.first_id <> task.id AND NOT is_first AND NOT ruststream.internal_coalesces(s) THEN
 		first := ruststream.internal_explain(queue, task.first_id, true);
 	END IF;
@@ -197,8 +216,9 @@ BEGIN
 		WHEN NOT ruststream.internal_is_here(s.database, s.system_identifier)
 			THEN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume]
 		WHEN s.paused THEN ARRAY['paused', format('Subscription %s is paused.', s.name), resume]
-		WHEN problem IS NOT NULL THEN ARRAY['broken', CASE WHEN ruststream.internal_may_manage(s) THEN format('Subscription %s cannot deliver: %s.', s.name, problem)
-			ELSE format('Subscription %s cannot deliver. Its owner can see the reason.', s.name) END, NULL]
+		WHEN broken.problem IS NOT NULL THEN CASE WHEN ruststream.internal_may_manage(s)
+			THEN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), broken.remedy]
+			ELSE ARRAY['broken', format('Subscription %s cannot deliver. Its owner can see the reason.', s.name), NULL] END
 		WHEN is_hidden THEN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.', label, task.id, s.owner_name, s.name),
 			ruststream.internal_policy_remedy(s.queue, s.owner_name)]

@@ -205,6 +205,52 @@ my $index = sql("SELECT indexname FROM pg_indexes WHERE tablename = 'indexed' AN
 sql("BEGIN; DROP INDEX $index; SELECT ruststream.publish('indexed', '{}'); COMMIT");
 is_cured('indexed', 1, 'broken', like => qr/no index that serves its claims/);
 
+# Each case has its own role, queue and handler.  "@" stands for their name.
+my @damages = (
+	[ 'REVOKE UPDATE ON @ FROM @', qr/privilege to UPDATE/ ],
+	[ 'REVOKE ALL ON FUNCTION @ FROM PUBLIC', qr/may not execute/ ],
+	[ 'ALTER TABLE @ DROP CONSTRAINT @_pkey', qr/not unique/ ],
+	[ 'ALTER TABLE @ ADD "New" varchar(5)', qr/no column "New"/ ],
+	[ 'ALTER TABLE @_dead ALTER payload TYPE text', qr/of type text/ ],
+	[ 'ALTER TABLE @_dead ADD note text NOT NULL', qr/has no default/ ],
+	[ 'ALTER TABLE @_dead DROP id, ADD id bigint GENERATED ALWAYS AS (1) STORED', qr/generated/ ],
+	[ 'ALTER TABLE @_dead SET UNLOGGED', qr/not permanent/ ],
+	[ 'DROP TABLE @_dead', qr/does not exist any more/, 'as its owner' ],
+	[ 'ALTER ROLE @ SET default_transaction_read_only = on', qr/read-only/ ],
+	[ 'ALTER ROLE @ SET default_transaction_isolation = serializable', qr/at serializable/ ],
+	[ 'ALTER ROLE @ SET row_security = off; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON @ USING (true)', qr/row-level/ ],
+	[ 'REVOKE CONNECT ON DATABASE postgres FROM @', qr/CONNECT/ ],
+	$node->pg_version < 17 ? [ 'ALTER ROLE @ NOLOGIN', qr/LOGIN/ ] : ());
+as('postgres', 'GRANT CONNECT ON DATABASE postgres TO app, other; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
+foreach my $i (0 .. $#damages)
+{
+	my ($damage, $like, $as_owner) = @{ $damages[$i] };
+	my $name = "damaged_$i";
+
+	as('postgres', (<<'SQL' . "$damage; COMMIT") =~ s/@/$name/gr);
+BEGIN;
+CREATE ROLE @ LOGIN;
+SELECT ruststream.create_queue('@', form => 'lease');
+CREATE TABLE @_dead (LIKE @);
+CREATE FUNCTION @(jsonb, ruststream.delivery) RETURNS void LANGUAGE sql AS 'INSERT INTO started VALUES ($2.queue, $2.id)';
+GRANT CONNECT ON DATABASE postgres TO @;
+GRANT CREATE ON SCHEMA public TO @;
+GRANT ALL ON @, @_dead, started TO @;
+SELECT ruststream.publish('@', '{}');
+SET ROLE @;
+SELECT ruststream.subscribe('@', '@', '@', dead_letter => '@_dead');
+RESET ROLE;
+SQL
+	as($as_owner ? $name : 'postgres', is_cause($name, 1, 'broken', $like, 'postgres')->{remedy});
+	has_started($name, 1);
+	as('postgres', "SELECT ruststream.unsubscribe('$name')");
+}
+as('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');
+
+sql("CREATE FUNCTION dropped(jsonb) RETURNS void LANGUAGE sql AS '';
+	SELECT ruststream.subscribe('indexed', 'indexed', 'dropped', workers => 0); DROP FUNCTION dropped");
+is(is_cause('indexed', publish('indexed'), 'broken', qr/does not exist\. Create it again/)->{remedy}, undef, 'a dropped handler has no remedy');
+
 # The error of a policy must not become a remedy, because an administrator may execute the remedy.
 make('hinting', undef, 'workers => 0');
 sql(<<'SQL');

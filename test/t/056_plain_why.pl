@@ -174,6 +174,18 @@ is_cured('secret', 1, qr/^hidden: /, role => 'other');
 sql("CREATE POLICY never ON secret AS RESTRICTIVE USING (false); SELECT ruststream.publish('secret', '{}')");
 is_cured('secret', 2, qr/^ready: .* unless a row-level/, role => 'other');
 
+sql('CREATE SCHEMA private AUTHORIZATION app', 'postgres');
+make('denied');
+sql("CREATE FUNCTION private.run(jsonb, ruststream.delivery) RETURNS void LANGUAGE sql AS 'SELECT handler(\$1, \$2)';
+	SELECT ruststream.alter_subscription('denied', 'private.run')");
+foreach my $privilege ('UPDATE ON denied', 'EXECUTE ON FUNCTION private.run', 'USAGE ON SCHEMA private')
+{
+	my $id = sql("SELECT ruststream.publish('denied', '{}'); REVOKE $privilege FROM app, PUBLIC");
+
+	sql(remedy('denied', $id, qr/^broken: .* role "app"/));
+	is(starts('denied', $id), 1, "the remedy restores $privilege");
+}
+
 # The owner of a table must not get code to run as the role that looks at the table.
 make('trap', undef, "dead_letter => 'trap_dead'");
 sql(<<'SQL');

@@ -448,7 +448,7 @@ check_id(Relation relation, Form_pg_attribute attribute)
 			errmsg("id column %s of table %s is not unique on its own", name, label),
 			errdetail("It must be the only column of a valid unique index, in its own collation, "
 					  "that is neither partial nor deferrable."),
-			errhint("Run CREATE UNIQUE INDEX ON %s (%s), or name another id_column.", label, name));
+			errhint("Run CREATE UNIQUE INDEX ON %s (%s).", label, name));
 }
 
 /*

@@ -11,6 +11,7 @@
 
 #include "access/relation.h"
 #include "catalog/pg_class.h"
+#include "commands/defrem.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -41,25 +42,27 @@ check_moved_column(Form_pg_attribute attribute, Relation destination)
 {
 	const char *name = NameStr(attribute->attname);
 	const char *label = rs_relation_label(RelationGetRelid(destination));
+	const char *column = quote_identifier(name);
+	const char *type = format_type_with_typemod(attribute->atttypid, attribute->atttypmod);
 	Form_pg_attribute target = column_named(RelationGetDescr(destination), name);
 
 	if (target == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
 				errmsg("dead-letter table %s has no column \"%s\"", label, name),
-				errhint("Create the table with CREATE TABLE .. (LIKE the queue)."));
+				errhint("Run ALTER TABLE %s ADD COLUMN %s %s.", label, column, type));
 	if (target->attgenerated != '\0')
-		ereport(
-			ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
-			errmsg("column \"%s\" of dead-letter table %s is a generated column", name, label),
-			errhint("Make it an ordinary column, because dead letters contain a value for it."));
+		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
+				errmsg("column \"%s\" of dead-letter table %s is a generated column", name, label),
+				errhint("Run ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION.", label, column));
 	if (target->atttypid != attribute->atttypid ||
 		(target->atttypmod != -1 && target->atttypmod != attribute->atttypmod))
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column \"%s\" of dead-letter table %s is of type %s, but the queue's is of "
 					   "type %s",
 					   name, label, format_type_with_typemod(target->atttypid, target->atttypmod),
-					   format_type_with_typemod(attribute->atttypid, attribute->atttypmod)),
-				errhint("Give both the same type."));
+					   type),
+				errhint("Run ALTER TABLE %s ALTER COLUMN %s TYPE %s USING %s::%s.", label, column,
+						type, column, format_type_with_typemod(attribute->atttypid, -1)));
 }
 
 /*
@@ -79,7 +82,9 @@ check_own_column(Form_pg_attribute attribute, TupleDesc source, Relation destina
 	ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 			errmsg("column \"%s\" of dead-letter table %s is NOT NULL and has no default",
 				   NameStr(attribute->attname), rs_relation_label(RelationGetRelid(destination))),
-			errhint("Add a default, because the queue has no such column."));
+			errhint("Run ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL.",
+					rs_relation_label(RelationGetRelid(destination)),
+					quote_identifier(NameStr(attribute->attname))));
 }
 
 /* List the columns that a move into the destination copies: all that are not generated. */
@@ -111,6 +116,21 @@ list_moved_columns(Relation source, Relation destination, RsSubscription *subscr
 	};
 }
 
+/* Add a hint with the statements that give a subscription a new dead-letter table. */
+static int
+hint_new_table(const RsSubscription *subscription)
+{
+	const RsQueue *queue = &subscription->queue;
+	const char *name =
+		ChooseRelationName(queue->table.name, NULL, "dead", get_rel_namespace(queue->relid), false);
+	const char *label = quote_qualified_identifier(queue->table.schema, name);
+
+	return errhint("Run CREATE TABLE %s (LIKE %s); "
+				   "SELECT ruststream.alter_subscription(%s, dead_letter => %s).",
+				   label, rs_relation_label(queue->relid), quote_literal_cstr(subscription->name),
+				   quote_literal_cstr(label));
+}
+
 void
 rs_bind_dead_letter_table(RsSubscription *subscription)
 {
@@ -130,7 +150,7 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("the dead-letter table of subscription \"%s\" does not exist any more",
 					   subscription->name),
-				errhint("Name another with ruststream.alter_subscription(.., dead_letter => ..)."));
+				hint_new_table(subscription));
 	source = relation_open(subscription->queue.relid, AccessShareLock);
 
 	if (destination->rd_rel->relkind != RELKIND_RELATION &&
@@ -142,7 +162,9 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 		destination->rd_rel->relpersistence != source->rd_rel->relpersistence)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("dead-letter table %s is not permanent", rs_relation_label(relid)),
-				errhint("Use a permanent table, so that no dead letter is lost."));
+				destination->rd_rel->relpersistence == RELPERSISTENCE_UNLOGGED
+					? errhint("Run ALTER TABLE %s SET LOGGED.", rs_relation_label(relid))
+					: errhint("Use a permanent table, so that no dead letter is lost."));
 	id = TupleDescAttr(RelationGetDescr(source), subscription->queue.attnum[RS_ROLE_ID] - 1);
 	if (!is_moved(id))
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),

@@ -57,25 +57,17 @@ lock_without_waiting(const RsRow *row, AttrNumber column, Oid *locked)
 }
 
 ErrorData *
-rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg), void *arg,
-		Oid *locked)
+rs_try(void (*function)(void *arg), void *arg)
 {
 	MemoryContext save_context = CurrentMemoryContext;
 	ResourceOwner save_owner = CurrentResourceOwner;
 	ErrorData *volatile error = NULL;
-	RsIdentity viewer;
 
 	BeginInternalSubTransaction(NULL);
 	MemoryContextSwitchTo(save_context);
 	PG_TRY();
 	{
-		rs_become(rs_subscription_owner(row), &viewer);
-		rs_ignore_search_path();
-		lock_without_waiting(row, RS_SUBSCRIPTION_QUEUE, locked);
-		lock_without_waiting(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, locked);
-		if (!OidIsValid(*locked))
-			look(rs_subscription_build(row, CurrentMemoryContext), arg);
-		rs_become_again(&viewer);
+		function(arg);
 	}
 	PG_CATCH();
 	{
@@ -91,6 +83,36 @@ rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg),
 	if (error != NULL && error->sqlerrcode == ERRCODE_QUERY_CANCELED)
 		ReThrowError(error);
 	return error;
+}
+
+typedef struct Look
+{
+	const RsRow *row;
+	void (*function)(RsSubscription *subscription, void *arg);
+	void *arg;
+	Oid *locked;
+} Look;
+
+static void
+look_as_owner(void *arg)
+{
+	const Look *look = arg;
+	RsIdentity viewer;
+
+	rs_become(rs_subscription_owner(look->row), &viewer);
+	rs_ignore_search_path();
+	lock_without_waiting(look->row, RS_SUBSCRIPTION_QUEUE, look->locked);
+	lock_without_waiting(look->row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, look->locked);
+	if (!OidIsValid(*look->locked))
+		look->function(rs_subscription_build(look->row, CurrentMemoryContext), look->arg);
+	rs_become_again(&viewer);
+}
+
+ErrorData *
+rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg), void *arg,
+		Oid *locked)
+{
+	return rs_try(look_as_owner, &(Look){row, look, arg, locked});
 }
 
 bool

@@ -35,4 +35,7 @@ extern ErrorData *rs_look(const RsRow *row, void (*look)(RsSubscription *subscri
  */
 extern bool rs_ask(const char *sql, int64 number, const char *text, char **answers);
 
+/* Call a function in a subtransaction, and roll back.  Return its error, but raise a cancel. */
+extern ErrorData *rs_try(void (*function)(void *arg), void *arg);
+
 #endif /* RUSTSTREAM_LOOK_H */

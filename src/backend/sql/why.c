@@ -140,17 +140,26 @@ find_cause(RsWhy *why)
 		rs_why_explain(why);
 }
 
+static void
+load_queue(void *arg)
+{
+	RsWhy *why = arg;
+	RsQueue *queue = palloc(sizeof(RsQueue));
+
+	rs_queue_load(why->relid, queue);
+	why->queue = queue;
+}
+
 /*
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
- * subscription's owner; 22P02 the id is not valid for its type; any error of a table that no
- * longer fits its description.
+ * subscription's owner; 22P02 the id is not valid for its type.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
 {
 	RsWhy why = {.relid = PG_GETARG_OID(0)};
-	RsQueue queue;
+	const ErrorData *unfit = NULL;
 	Relation relation;
 	TupleDesc descriptor;
 	Datum values[3];
@@ -167,10 +176,17 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	if (relation != NULL)
 	{
 		table_close(relation, NoLock);
-		rs_queue_load(why.relid, &queue);
-		why.queue = &queue;
-		rs_task_find(&queue, rs_task_id(&queue, text_to_cstring(PG_GETARG_TEXT_PP(1))), &why.task,
-					 &why.locked);
+		unfit = rs_try(load_queue, &why);
+	}
+	if (unfit != NULL)
+	{
+		why.word = "broken";
+		(void) rs_why_answer_error(&why, psprintf("Queue %s", why.label), unfit);
+	}
+	else if (why.queue != NULL)
+	{
+		rs_task_find(why.queue, rs_task_id(why.queue, text_to_cstring(PG_GETARG_TEXT_PP(1))),
+					 &why.task, &why.locked);
 		find_cause(&why);
 	}
 	else

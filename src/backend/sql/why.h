@@ -64,6 +64,9 @@ extern void rs_why_explain(RsWhy *why);
 /* Return the statement that runs the subscription's due tasks in a session. */
 extern char *rs_why_drain_remedy(const RsWhy *why);
 
+/* Answer with one of our errors.  A hint such as "Run CREATE INDEX ..." becomes the remedy. */
+extern bool rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error);
+
 /* Each of these fills in the answer and returns true if its cause applies. */
 extern bool rs_why_is_copied(RsWhy *why);
 extern bool rs_why_is_paused(RsWhy *why);

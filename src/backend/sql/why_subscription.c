@@ -41,19 +41,41 @@ rs_why_is_paused(RsWhy *why)
 		   answer(why, psprintf("Subscription %s is paused.", why->name), resume(why));
 }
 
-/* Return the statement of a hint such as "Run CREATE INDEX ..", or else the hint. */
-static char *
-remedy_of(const char *hint)
+bool
+rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error)
 {
-	char *remedy;
+	char *sentence = psprintf("%s cannot deliver: %s.", subject, error->message);
+	const char *hint = error->hint;
 
 	if (hint == NULL)
-		return NULL;
-	remedy = pstrdup(strncmp(hint, "Run ", 4) == 0 ? hint + 4 : hint);
-	if (!isupper((unsigned char) remedy[0]) || !isupper((unsigned char) remedy[1]))
-		return pstrdup(hint);
-	if (remedy[strlen(remedy) - 1] == '.')
-		remedy[strlen(remedy) - 1] = '\0';
+		return answer(why, sentence, NULL);
+	if (strncmp(hint, "Run ", 4) == 0)
+		hint += 4;
+	if (isupper((unsigned char) hint[0]) && isupper((unsigned char) hint[1]))
+		return answer(why, sentence, pnstrdup(hint, strlen(hint) - 1));
+	return answer(why, psprintf("%s %s", sentence, error->hint), NULL);
+}
+
+/*
+ * Return the statement that lets workers run as the owner, or NULL.  Users' code can forge the
+ * reason, so the reason alone selects only settings that the owner could change anyway.
+ */
+static char *
+owner_remedy(const RsWhy *why, const char *reason)
+{
+	static const char query[] =
+		"SELECT format(CASE"
+		" WHEN $2 ~ 'has no LOGIN' AND NOT rolcanlogin THEN 'ALTER ROLE %I LOGIN'"
+		" WHEN NOT has_database_privilege(oid, current_database(), 'CONNECT')"
+		" THEN 'GRANT CONNECT ON DATABASE %2$I TO %1$I'"
+		" ELSE 'ALTER ROLE %I IN DATABASE %I SET ' || CASE"
+		" WHEN $2 ~ 'read-only transaction' THEN 'default_transaction_read_only = off'"
+		" WHEN $2 ~ 'affected by row-level security' THEN 'row_security = on'"
+		" WHEN $2 ~ 'transactionally at' THEN 'default_transaction_isolation = \"read committed\"'"
+		" END END, rolname, current_database()) FROM pg_roles WHERE oid = $1::oid";
+	char *remedy = NULL;
+
+	(void) rs_ask(query, rs_subscription_owner(why->row), reason, &remedy);
 	return remedy;
 }
 
@@ -61,8 +83,6 @@ bool
 rs_why_is_broken(RsWhy *why)
 {
 	const ErrorData *problem = why->problem;
-	/* After the load, errors can come from users' code.  Never offer its hints as a remedy. */
-	bool is_ours = problem != NULL && why->subscription == NULL;
 	char *answers[RS_MAX_ANSWERS];
 
 	if (problem == NULL &&
@@ -76,10 +96,13 @@ rs_why_is_broken(RsWhy *why)
 			why,
 			psprintf("Subscription %s cannot deliver. Its owner can see the reason.", why->name),
 			NULL);
+	/* After the load, errors can come from users' code.  Never offer its hints as a remedy. */
+	if (problem != NULL && why->subscription == NULL)
+		return rs_why_answer_error(why, psprintf("Subscription %s", why->name), problem);
 	return answer(why,
 				  psprintf("Subscription %s cannot deliver: %s.", why->name,
 						   problem != NULL ? problem->message : answers[0]),
-				  is_ours ? remedy_of(problem->hint) : NULL);
+				  problem != NULL ? NULL : owner_remedy(why, answers[0]));
 }
 
 /* Clear is_visible if the policies for UPDATE reject the task.  Unlike a claim, lock no row. */
