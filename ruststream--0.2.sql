@@ -102,9 +102,8 @@ COMMENT ON FUNCTION ruststream.failed(text, text) IS 'outcome: the handler raise
 ------------------------------------------------------------ inside a handler
 
 /*
- * attempt: return the attempt as it was before the claim, so the first delivery
- * returns 1.  delivery: return the current delivery.  Both return NULL outside a
- * handler.
+ * attempt: return the number of the current attempt, which is 1 at the first delivery.
+ * delivery: return the current delivery.  Both return NULL outside a handler.
  */
 CREATE FUNCTION ruststream.attempt()
 RETURNS integer
@@ -352,8 +351,9 @@ CREATE EVENT TRIGGER ruststream_forget_dropped ON sql_drop
 ALTER EVENT TRIGGER ruststream_forget_dropped ENABLE ALWAYS;
 
 /*
- * When a handler gets a new owner, store that owner.  From then on, only the new
- * owner may drop the handler and create it again.
+ * When a handler gets a new owner, store that owner.  If the handler is later dropped
+ * and created again, the subscription accepts the new function only if it belongs to the
+ * stored owner, to the subscription's owner, or to a role that can become a superuser.
  *
  * Tables directly manipulated: ruststream.subscription.
  */
@@ -462,7 +462,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
  * unsuitable type, 22023 an invalid combination of arguments, 55000 the id is not
- * unique, or subscriptions rely on a column that would change.
+ * unique, 55006 the queue has subscriptions, and its id_column, locked_until_column or
+ * lock_key would change.
  */
 CREATE FUNCTION ruststream.attach_queue(
 	queue regclass,
@@ -512,9 +513,8 @@ COMMENT ON FUNCTION ruststream.wake() IS 'trigger function: wakes idle workers o
  * subscribe: register a function as the handler of a queue.  The caller owns the
  * subscription: claims, handlers and settlements run as that role.
  *
- * If the caller is a member of the owner of an existing subscription with this
- * name and queue, the call replaces it.  Settings that are not given then return
- * to their defaults.
+ * If a subscription with this name and queue exists, the call replaces it.  The caller must be a
+ * member of its owner.  Settings that are not given then return to their defaults.
  *
  *	name			the name of the subscription, up to 63 bytes
  *	queue			an attached queue
@@ -546,8 +546,8 @@ COMMENT ON FUNCTION ruststream.wake() IS 'trigger function: wakes idle workers o
  *	deliveries_per_commit	how many deliveries may share a claim and a commit; row
  *					lock form only
  *	max_commit_wait	how long such a shared commit may be delayed, at most 60 s
- *	coalesce		deliver all due rows of a partition key in one run, with the newest
- *					of them; row lock and lease form only.  SQL needs quotes around the
+ *	coalesce		deliver all due rows of a partition key in one run; the handler gets
+ *					the newest row; row lock and lease form only.  SQL needs quotes around the
  *					name: "coalesce" => true
  *
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
@@ -615,7 +615,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
 /*
  * on_change: run a function after each change of a table, with the key of the changed row.  One
  * call creates the change queue, the triggers that fill it, and the subscription.  Changes of one key
- * are handled one at a time.  Changes of one key that were committed before a run share that run.
+ * are handled one at a time.  One run handles all changes of its key that were committed before it
+ * began.
  *
  *	source		a table that the caller owns
  *	handler		a function that takes the columns of the key, and optionally a ruststream.delivery
@@ -624,7 +625,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
  *	columns		record an update only if it changes one of these columns or the key; NULL: record
  *				every update that changes the row
  *	name		the name of the subscription; NULL: the handler's name
- *	backfill	also handle the rows that exist already, after newer changes
+ *	backfill	also handle the rows that exist already; new changes take priority over them
  *	..			the settings of subscribe
  *
  * If the subscription exists already, the call changes its settings.  Returns its name.  Errors:
@@ -674,7 +675,8 @@ COMMENT ON FUNCTION ruststream.record_change() IS 'trigger function: records a c
  * was copied, resume also starts the subscription in the copy.  It then looks up
  * the owner by name.
  * unsubscribe: delete the subscription and its failure history.  The queue's rows
- * remain.
+ * remain, unless on_change created the subscription.  In that case, unsubscribe also
+ * drops the change queue and the triggers that fill it.
  * Only members of the owner may call them.  Errors: 42704 no such subscription,
  * 42501.
  */
@@ -703,8 +705,8 @@ COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a pau
 
 /*
  * schedule: run a function at given times.  If the schedule exists already, the call changes its
- * settings.  A running function then finishes, and the next time stays the same unless the call
- * changes the times.
+ * settings.  A run in progress still finishes.  The next run keeps its time, unless the call
+ * changes the argument schedule or time_zone.  Even then, a run that is already due is kept.
  *
  *	name			the name of the schedule and of its subscription
  *	schedule		a cron expression ('0 3 * * *', '@daily') or an interval ('30 s')
@@ -982,7 +984,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_rehearse';
 COMMENT ON FUNCTION ruststream.rehearse(text, text) IS 'run a handler on a task, and roll back everything';
 
 /*
- * dead_letters: return a subscription's newest dead letters.  Their headers say why and when
+ * dead_letters: return a subscription's newest dead letters.  If there are more than 10,000,
+ * it chooses among the first 10,000 that it finds.  The dead letters' headers say why and when
  * they failed.  Only members of the subscription's owner may call it, and it reads the rows as
  * that owner.  Errors: 42704 no such subscription, 42501, 55P03 the table is locked, and any
  * error of a broken subscription.
@@ -1014,7 +1017,7 @@ COMMENT ON FUNCTION ruststream.dead_letters(text, integer) IS 'show the newest d
  * the subscription may call it.  It runs with the privileges of the queue's owner
  * if the caller is a member of that role, otherwise with the caller's.
  *
- * Errors: 42704 source is not a dead_letter, or there is no such subscription, 42725
+ * Errors: 42704 source is not a dead_letter, or there is no such subscription, 42P08
  * source is both a group and a table, 42501, 55000 a row has no destination, 23505 a
  * row's id exists in the queue again, 22P02 id is not of the queue's type.
  */
@@ -1340,7 +1343,7 @@ FROM ruststream.internal_subscription AS s
 		ORDER BY h.id DESC
 		LIMIT 1) AS f ON f.at >= l.started_at;
 
--- The steps of a delivery for each form, mode and outcome.  The workers use the same table.
+-- The steps of a delivery for each form, mode and outcome.  The workers execute these same steps.
 CREATE VIEW ruststream.transaction_plan AS
 SELECT p.form::ruststream.form AS form, p.transactional, p.outcome, p.step, p.action
 FROM ruststream.internal_transaction_plan() AS p;

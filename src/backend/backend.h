@@ -93,8 +93,7 @@ typedef struct RsHandler
 	bool takes_delivery;   /* it takes a ruststream.delivery after the input */
 	bool takes_deliveries; /* it takes an array of them, one for each row of a batch */
 	bool is_procedure;     /* it can COMMIT, so it is not transactional */
-	bool returns_void; /* otherwise it returns ruststream.outcome, a procedure in its last argument
-						*/
+	bool returns_void; /* false: the outcome is its result, or a procedure's last argument */
 	bool answers_each; /* it returns an array of outcomes, one for each row of a batch */
 	bool strict;
 } RsHandler;
@@ -158,8 +157,9 @@ extern RsSubscription *rs_subscription_load(int32 id, bool missing_ok, MemoryCon
 extern int32 rs_subscription_id(const char *name, bool missing_ok);
 
 /*
- * Raise an error if transactional deliveries would not see that their lease was extended.  If the
- * queue declares no isolation level, the default of this session counts.
+ * Raise an error for a transactional subscription to a lease queue at repeatable read or higher,
+ * because a delivery's snapshot would not see that its lease was extended.  If the queue declares
+ * no isolation level, the default of this session counts.
  */
 extern void rs_subscription_check_level(const RsSubscription *subscription);
 
@@ -170,8 +170,8 @@ extern void rs_subscription_check_level(const RsSubscription *subscription);
 extern void rs_queue_load(Oid relid, RsQueue *queue);
 
 /*
- * Return true if the table still has the columns that it had when this was loaded.  The table is
- * locked.
+ * Return true if the table still has the columns that it had when the queue was loaded.  The
+ * caller must have locked the table.
  */
 extern bool rs_queue_has_its_shape(const RsQueue *queue);
 
@@ -220,11 +220,11 @@ extern bool rs_may_be_superuser(Oid role);
  * Return the role as which our statements on a table should run, in a function that the current
  * user has called.
  *
- * The triggers and index functions of the table run as that role.  So it must not be a superuser if
- * another role owns them.  This returns the first owner that is not a superuser, among the owners
- * of the table, of its partitions, and of a second table that the same statements use (other, or
- * InvalidOid).  If there is no such owner, or if the current user lacks the owner's privileges, it
- * returns the current user.
+ * The triggers and index functions of the table run as that role.  A superuser must not run
+ * another role's code.  So check the owners of the table, of its partitions, and of a second table
+ * that the same statements use (other, or InvalidOid).  Return the first owner that cannot become
+ * a superuser, if the current user has that owner's privileges or may become a superuser.
+ * Otherwise return the current user.
  */
 extern Oid rs_role_for_table(Oid relid, Oid other);
 
@@ -327,8 +327,8 @@ typedef struct RsDelivery
 	Datum others;
 
 	/*
-	 * Lease form: the token that the claim wrote, and the token that an extension
-	 * may have written since.  Both are up to date once extensions have stopped
+	 * Lease form: the token that the claim wrote, and the token that the heartbeat
+	 * may have written since.  Both are up to date once the lease is no longer being extended
 	 * (is_extended is false).  is_leased stays true until the row is settled or
 	 * released, or another session has claimed it.
 	 */
@@ -365,8 +365,8 @@ typedef struct RsSession
 	 * Remove the handler's session state between two deliveries that share a
 	 * transaction.  Return false if some state remains that only "clean" can remove.
 	 * The guards of series belong to the claim, so they must not count as the handler's
-	 * state.  For this, remember_claimed (may be NULL) is called after such a claim.
-	 * It saves them in the given context until "clean" is called.
+	 * state.  So if a claim takes rows of several series, it calls remember_claimed (may be NULL),
+	 * which records the guards in the given context until "clean" is called.
 	 */
 	bool (*clean_within)(void);
 	void (*remember_claimed)(MemoryContext context);
@@ -413,7 +413,7 @@ typedef struct RsEngine
 	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* a worker only tries to lock it; InvalidOid: wait for it */
+	Oid queue; /* set by a worker, which does not wait for the table's lock; InvalidOid: wait */
 	RsSubscription *subscription;
 	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
@@ -504,7 +504,7 @@ typedef struct RsAnswer
 	struct RsAnswer *each; /* batches: one per row; NULL: this outcome applies to all rows */
 } RsAnswer;
 
-/* Read a ruststream.outcome, which must not be NULL.  Errors name its source. */
+/* Read a ruststream.outcome, which must not be NULL.  "answerer" names the handler in errors. */
 extern RsAnswer rs_read_outcome(const char *answerer, Datum outcome);
 
 /* How a subscription calls its handler. */
@@ -663,8 +663,8 @@ extern int rs_ends_in_a_row(void);
 extern void rs_ends_forget(int32 subscription, const char *id);
 
 /*
- * Until rs_ends_stop_helping, this process helps the process with this pid.  If that process is
- * delivering a row, a crash of this process counts for that row.
+ * Register the current process as a helper of process "pid", until rs_ends_stop_helping.  If
+ * process "pid" is delivering a row, a crash of the helper counts for that row.
  */
 extern void rs_ends_help(int pid);
 extern void rs_ends_stop_helping(void);

@@ -115,10 +115,10 @@ watch_leases(rs_claim *claim, rs_binding *with)
 }
 
 /*
- * Coalesce the due rows of the found row's partition key (a run): claim the newest one instead,
- * and list the others.  They need no locks or leases, because the newest row holds the key.  If
- * the found row has no key, or another session has locked the newest one, claim only the found
- * row.
+ * Claim a coalesced run: all due rows that share the found row's partition key.  Claim only the
+ * newest row, which replaces the found row, and list the others.  They need no locks or leases,
+ * because the newest row holds the key.  If the found row has no key, or another session has
+ * locked the newest one, claim only the found row.
  */
 static bool
 claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
@@ -161,7 +161,7 @@ claim_directly(rs_claim *claim)
 		return false;
 	if (found.count > 0 && worker->plan.table.coalesce && !claim_run(&with, &found, &others))
 		return false;
-	/* Some databases return a row by one statement and change it by another. */
+	/* Write the leases, if this database's search has only read the rows. */
 	for (int i = 0; i < found.count; i++)
 	{
 		with.value[RS_PARAM_ID] = found.row[i][0];
@@ -187,7 +187,7 @@ claim_directly(rs_claim *claim)
 	return watch_leases(claim, &with);
 }
 
-/* Renew a lease whose extension the failed transaction may have blocked.  Return false if lost. */
+/* Renew a lease, which the watch may have been unable to extend.  Return false on failure. */
 static bool
 renew_lease(rs_row *row)
 {

@@ -146,7 +146,7 @@ extern bool rs_bind_dead_table(rs_session *session, rs_plan *plan);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
 
-/* plan.c: bind the queue, and check the subscription's settings. */
+/* plan.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);
 
 /* Values for the statements of a plan.  The clock is read once, when a statement needs it. */
@@ -160,7 +160,7 @@ typedef struct rs_binding
 	rs_time_text until_text;
 } rs_binding;
 
-/* Return a binding with the subscription's groups. */
+/* Return a binding in which the subscription's group and dead-letter group are set. */
 extern rs_binding rs_binding_of(rs_session *session, rs_plan *plan);
 extern bool rs_bind_now(rs_binding *with);
 extern bool rs_bind_until(rs_binding *with, int64_t delay);
@@ -219,8 +219,8 @@ extern uint32_t rs_random(void);
 
 extern bool rs_check_version(rs_session *session);
 /*
- * Create our tables, or upgrade them and keep their rows.  run executes scripts[n] on tables of
- * version n.  Each script ends by writing its version.  Released upgrades never change.
+ * Create our tables, or upgrade them and keep their rows.  If they have version n, pass scripts[n]
+ * to run().  Each script ends by writing its version.  Released upgrades never change.
  */
 extern bool rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
 						   bool (*run)(rs_session *session, const char *script));
@@ -239,7 +239,7 @@ extern bool rs_check_schedule(rs_session *session, const ruststream_subscription
 /* Create, move or delete the row of the plan's schedule, in the open transaction. */
 extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
 							 rs_schedule_event event);
-/* Call rs_move_schedule after a change (for rs_transact), or after a claim (rereads the row). */
+/* Call rs_move_schedule after a change, or after a claim.  rs_begin_run then rereads the row. */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 

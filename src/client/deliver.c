@@ -109,7 +109,7 @@ take_step(rs_claim *claim, rs_row *row, rs_step step)
 }
 
 /*
- * Settle rows, but leave a shared COMMIT to the caller.  The rows of a batch that did not decode
+ * Settle rows.  In the row lock form, leave COMMIT to the caller.  In a batch, undecodable rows
  * are settled before the handler runs, and all others afterwards.
  */
 static bool

@@ -172,7 +172,7 @@ typedef enum rs_purpose
 typedef struct rs_answer
 {
 	bool failed;       /* an error: ignore the outcome and see the session's error */
-	bool is_cancelled; /* the error is that the worker has ended the request or the program */
+	bool is_cancelled; /* it failed because the worker ended the HTTP request or the program */
 	bool undecodable;
 	rs_outcome outcome;
 	bool has_delay;
@@ -206,7 +206,7 @@ typedef struct rs_driver
 	const char *url_hint; /* names these parameters */
 
 	/*
-	 * Connect.  A brief session is a worker's second connection, for short statements.  They time
+	 * Connect.  A brief session is a worker's second connection.  Its short statements time
 	 * out early, because they might be waiting for a lock of the worker's own transaction.
 	 */
 	bool (*open)(rs_session *session, bool is_brief);
@@ -244,7 +244,7 @@ typedef struct rs_driver
 	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*
 	 * Append the id of the first due row with the partition key of row :id, if any.  The caller
-	 * has locked the key.  NULL if the dialect's RS_OP_TAKE_ROW already checks this order.
+	 * has locked the key.  A driver leaves this NULL if its RS_OP_TAKE_ROW takes only a first row.
 	 */
 	bool (*find_head)(struct rs_binding *with, rs_rows *head);
 
@@ -258,7 +258,7 @@ typedef struct rs_driver
 	 * Read the structure of a table.  The columns of the results are:
 	 *
 	 *	table	schema, name.  A missing or unsuitable table is an error
-	 *	columns	name, type in lower case, is nullable, is generated, reuses deleted rows' values
+	 *	columns	name, type in lower case, and three flags: nullable, generated, reuses deleted ids
 	 *	indexes	name, is unique, column (NULL if it is a prefix or descending), CREATE INDEX if
 	 *			partial; ordered by index and position
 	 */

@@ -24,7 +24,7 @@
 
 /* ------------------------------------------------------------------- keys */
 
-/* The name of the lock for a key, which is the parameter.  See LOCK_NAME in statement_mysql.c. */
+/* SQL for the name of a key's lock; "?" is the key.  See LOCK_NAME in statement_mysql.c. */
 #define FROM_NAME                                                                                  \
 	" FROM (SELECT CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?) AS name)"              \
 	" AS ruststream_name"
@@ -71,7 +71,7 @@ rs_mysql_release_guard(rs_session *base)
 
 /* ----------------------------------------------------------- transactions */
 
-/* Return true if the server's last response had this status flag, which a handler can change. */
+/* Return true if the server's last response, to us or to a handler, had this status flag. */
 static bool
 has_status(rs_session *base, unsigned flag)
 {

@@ -29,7 +29,7 @@ typedef struct rs_mysql_session
 
 	unsigned code;     /* the number of the last error */
 	bool is_lost;      /* the connection is unusable */
-	bool may_be_open;  /* a transaction may be open: the server does not report this with errors */
+	bool may_be_open;  /* a transaction may be open; error responses have no status flags */
 	bool needs_set_up; /* before the next transaction, because a handler has changed settings */
 	char *guard;       /* the named lock of a partition key, held until the transaction ends */
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */

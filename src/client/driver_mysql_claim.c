@@ -149,7 +149,7 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 
 	with->value[RS_PARAM_ID] = candidate[0];
 	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
-	/* A run contains all due rows of the key, so it does not matter which one is the first. */
+	/* With coalesce, all due rows of the key run together, so the first one is not needed. */
 	if (candidate[2].kind != RS_NULL && !with->plan->table.coalesce)
 	{
 		if (!rs_mysql_find_head(with, &head))
@@ -236,9 +236,9 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 #define MAX_MISSES 8
 
 /*
- * A row is locked by a delivery, or by another claim that is counting.  If two claims collide,
- * neither takes a row.  So the worker repeats the claim a few times, after a short random wait
- * outside the transaction.
+ * Handle a claim that found a row locked, by a delivery or by another claim that is counting.  If
+ * two claims collide, neither takes a row.  So the worker repeats the claim a few times, after a
+ * short random wait outside the transaction.
  */
 static bool
 report_collision(rs_mysql_session *session)

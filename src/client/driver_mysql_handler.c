@@ -220,8 +220,8 @@ run_statement(rs_session *base, statement *one, const rs_value *arguments)
 }
 
 /*
- * Read the outcome, the delay in microseconds and the reason.  Restore the settings on which our
- * statements depend, if the handler has changed them or they make this query fail.
+ * Read the outcome, the delay in microseconds and the reason.  If the handler has changed settings
+ * that our statements need, restore them.  Do so too if this query fails with an ordinary error.
  */
 static bool
 read_variables(rs_session *base, rs_rows *rows)

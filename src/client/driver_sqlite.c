@@ -93,7 +93,7 @@ rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value 
 	return code == SQLITE_OK || rs_sqlite_fail(base);
 }
 
-/* Convert an argument or a column.  Unprotected values are safe with SQLITE_OPEN_NOMUTEX. */
+/* Convert an argument or a column.  With SQLITE_OPEN_NOMUTEX, reading it needs no SQLite mutex. */
 rs_value
 rs_sqlite_value(sqlite3_value *value)
 {

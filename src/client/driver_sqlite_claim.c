@@ -40,7 +40,7 @@ find_key(rs_sqlite_session *session, const char *key)
 	return at;
 }
 
-/* Return a session on the same file that holds the key, or any if key is NULL.  Needs the mutex. */
+/* Find the session of this database that holds key (any session if NULL).  Needs the mutex. */
 static const rs_sqlite_session *
 find_session(const rs_sqlite_session *like, const char *key)
 {
@@ -256,7 +256,7 @@ rs_sqlite_register_claims(rs_session *base)
 /* ----------------------------------------------------------------- claims */
 
 /*
- * Each statement finds one row, and skips the earlier ones.  A single delivery needs only one
+ * Each statement finds one row, and skips rows already found.  A single delivery needs only one
  * candidate, because no other process can take its key.
  */
 bool

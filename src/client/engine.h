@@ -43,7 +43,7 @@ typedef struct rs_row
 	rs_settlement settlement;
 } rs_row;
 
-/* The current stage of a claim.  rs_recover treats a failure according to it. */
+/* How far the delivery of an rs_claim has got.  This decides how rs_recover treats a failure. */
 typedef enum rs_stage
 {
 	RS_STAGE_CLAIM,
@@ -81,9 +81,9 @@ typedef struct rs_claim
  *
  * A token is the end of a lease, as stored in the row, and proves ownership.  The thread sets
  * rs_row.announced before it writes a new token, so the table always has the current or the
- * announced one.  A settlement calls rs_watch_stop and accepts both.  It need not wait for a
- * running extension, which changes nothing after the settlement.  If it is unclear whether a token
- * was written, the thread writes it again before it announces another one.
+ * announced one.  A settlement calls rs_watch_stop and accepts both.  It need not wait for the
+ * thread's UPDATE, because that UPDATE does not match a settled row.  If it is unclear whether a
+ * token was written, the thread writes it again before it announces another one.
  */
 typedef struct rs_watch
 {
@@ -109,9 +109,9 @@ typedef struct rs_watch
 
 	/* The thread lists a long-running task in ruststream_worker, where a user can cancel it. */
 	const char *task;         /* its id; NULL: there is nothing to report */
-	int64_t next_report;      /* changes with each call */
+	int64_t next_report;      /* when to list the task next; set again when a new task starts */
 	bool is_revoked;          /* a user has cancelled the call */
-	atomic_bool has_reported; /* the worker must write its own state again; needs no mutex */
+	atomic_bool has_reported; /* the thread has overwritten the worker's state; needs no mutex */
 } rs_watch;
 
 /* The columns of ruststream_counter: one per outcome, and then these. */
@@ -142,7 +142,7 @@ struct ruststream_worker
 	rs_held held;
 	rs_watch watch;
 
-	char *transient_id;  /* the last row with a transient failure; NULL: a claim */
+	char *transient_id;  /* the last row with a transient failure; NULL if the claim failed */
 	int transient_count; /* the number of its consecutive transient failures */
 	int limit;           /* rows per claim; reduced after a batch could not be settled */
 	int miss_count;      /* consecutive claims that found candidates but could take none */

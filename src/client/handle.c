@@ -7,7 +7,7 @@
  */
 #include "client/engine.h"
 
-/* Check that the payload has the form that the subscription requires, or fail the row. */
+/* Check that the payload has the format that the subscription requires, or fail the row. */
 static void
 decode_row(rs_row *row, const char *form)
 {
@@ -252,7 +252,7 @@ static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
-	/* Each request has its own timeout. */
+	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
 	int64_t timeout = rs_is_http(worker->program) ? 0 : worker->plan.subscription.timeout;
 	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
 	bool reports =
@@ -273,7 +273,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 	RS_FAILPOINT("after_handler");
 
 	/*
-	 * The answer of a cancelled handler that finished anyway counts if its work cannot be undone.
+	 * If a cancelled handler finished anyway and its work cannot be undone, accept its answer.
 	 * SQL is the exception, because an interrupted statement such as SLEEP may raise no error.
 	 */
 	if (rs_watch_is_cancelled(&worker->watch) &&
@@ -290,7 +290,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 						"the handler was cancelled after its timeout of %lld ms",
 						(long long) timeout);
 	}
-	/* If the handler's writes are to be committed, their errors count as the handler's. */
+	/* If the handler's writes are to be committed, check them now.  An error fails the handler. */
 	if (!done || rs_is_beyond_rollback(worker) || (answer->failed && !claim->is_batch) ||
 		(worker->plan.policy.transactional && answer->outcome != RS_OUTCOME_ACK))
 		return done;

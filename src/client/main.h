@@ -65,7 +65,7 @@ typedef struct command
 	const option_text *options;
 	int (*run)(const request *asked, ruststream *db);
 	ruststream_code (*apply)(ruststream *db, const char *name); /* replaces run if it is set */
-	/* The SQL to use instead on PostgreSQL.  NULL: run opens any database itself; db is NULL. */
+	/* The SQL to use instead on PostgreSQL.  If NULL, run() gets no db and connects itself. */
 	const char *sql;
 } command;
 

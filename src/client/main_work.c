@@ -19,7 +19,7 @@
 #include <unistd.h>
 
 #define DEFAULT_GRACE 30000
-/* The time that interrupted workers have to end, including killed programs and waits for locks. */
+/* The time for workers to end after an interrupt.  It covers killing programs, and lock waits. */
 #define LEAVE_SECONDS 30
 /* A worker's thread reports to the main thread that it has finished. */
 #define SIGNAL_DONE SIGUSR1
@@ -28,7 +28,7 @@
 static work_thread *threads;
 static bool has_several_subscriptions;
 static atomic_int running_count;
-/* Guards the field worker of all threads. */
+/* Guards work_thread.worker of all threads. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 
 _Atomic work_stage stage;
@@ -142,8 +142,8 @@ add_threads(const request *asked, const char *name, int64_t count)
 }
 
 /*
- * Add the threads of a subscription if it is to be served.  0 workers means that it is only
- * drained, and a negative number that another program serves it with a callback.
+ * Add the threads of a subscription if it is to be served.  If workers is 0, it is served only
+ * by name or with --drain.  If workers is negative, another program serves it with a callback.
  */
 static void
 add_subscription(void *arg, const char *name, int workers)
@@ -299,7 +299,7 @@ supervise_workers(const request *asked, const sigset_t *signals, int64_t grace)
 	if (!await_signal(asked, *signals))
 		return;
 
-	/* Use a signal handler, because interrupting blocks if a server does not answer. */
+	/* Exit from a signal handler, because set_stage can hang if a server does not answer. */
 	(void) alarm(LEAVE_SECONDS);
 	for (int number = 1; number < NSIG; number++)
 	{
@@ -402,7 +402,7 @@ run_work(const request *asked, ruststream *db)
 	int result;
 
 	(void) db;
-	/* Some supervisors ignore this signal.  Then the exit status of children would be lost. */
+	/* Some service managers start us with SIGCHLD ignored, which loses children's exit status. */
 	(void) signal(SIGCHLD, SIG_DFL);
 	become_init();
 	result = is_postgres(asked) ? choose_from_arguments(asked) : choose_from_tables(asked);

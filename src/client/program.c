@@ -97,7 +97,7 @@ is_file(const char *word)
 	return false;
 }
 
-/* Add "exec" to a single program, or SIGTERM would kill the shell and lose the exit status. */
+/* Prefix a simple command with "exec", so that its exit status is not lost after a SIGTERM. */
 static const char *
 make_command(rs_arena *arena, const char *program)
 {
@@ -417,7 +417,7 @@ rs_program_check(const char *program, rs_error *error)
 	/* An empty command, such as an unset variable, would acknowledge every task. */
 	if (program[strspn(program, " \t\n")] == '\0')
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "", NULL, "the command is empty");
-	/* The system would drop each exit status, so a success would look like a failure. */
+	/* If SIGCHLD is ignored, exit statuses are lost, so a success would look like a failure. */
 	if (sigaction(SIGCHLD, NULL, &action) == 0 &&
 		(action.sa_handler == SIG_IGN || (action.sa_flags & SA_NOCLDWAIT) != 0))
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "",

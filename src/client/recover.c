@@ -4,7 +4,7 @@
  *	  Recover after a transaction of a claim has failed.
  *
  * The transaction is rolled back.  After a transient failure or a lost connection, the handler
- * runs again, unless it has finished work that no rollback undoes.  Then only the settlements are
+ * runs again.  But if it has finished and its work cannot be undone, only the settlements are
  * repeated.  After any other failure, the rows are settled as failed in new transactions.
  *
  *-------------------------------------------------------------------------
@@ -212,7 +212,7 @@ static void
 repeat_settlements(rs_claim *claim, rs_failure kind)
 {
 	ruststream_worker *worker = claim->worker;
-	/* The COMMIT may have succeeded.  A handler may also end its row while it holds the key. */
+	/* The row may have ended already: by our COMMIT, or by a handler that held the row's key. */
 	bool may_be_done = claim->stage == RS_STAGE_COMMIT ||
 					   (worker->plan.form == RS_FORM_ADVISORY_LOCK && kind != RS_LOST);
 
@@ -346,7 +346,7 @@ rs_recover(rs_claim *claim)
 
 	if (claim->is_interrupted)
 		return release_interrupted(claim);
-	/* If the keys were lost with the session, a new session can lock them again. */
+	/* If the session was lost, keep the row: a new session can lock its keys again. */
 	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
 		fail_lost_row(claim, claim->settling);
 	else if (is_finished &&

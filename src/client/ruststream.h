@@ -26,8 +26,8 @@
  *			_DATABASE, _SYSTEM or _NO_MEMORY, in addition to the codes in its comment. If opening a
  *			handle or worker has failed, only read the error and close it.
  * Memory	The library copies your strings and structures if it needs them after the call. Strings
- *			from a call or callback belong to the library, and its comment says how long they are
- *			valid.  A call that returns RUSTSTREAM_NO_MEMORY has changed nothing.
+ *			from a call or callback belong to the library.  Each call's comment says how long they
+ *			are valid.  A call that returns RUSTSTREAM_NO_MEMORY has changed nothing.
  * Threads	A handle is one connection.  Only one thread at a time may use a handle and its worker.
  *			Different handles are independent.  As an exception, any thread may call
  *			ruststream_worker_stop, _interrupt and _counts on an open worker, and a signal handler
@@ -217,7 +217,7 @@ typedef struct ruststream_subscription
 {
 	const char *name;
 	const char *queue;      /* a described table; NULL for a schedule */
-	const char *handler;    /* SQL text, or the name of a stored procedure or function */
+	const char *handler;    /* SQL text, or the name of a stored procedure */
 	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
 	const char *group_name; /* the group to read; by default the subscription's name */
 	const char *transactional; /* "on" or "off"; NULL: off for programs and batches, on otherwise */
@@ -226,7 +226,7 @@ typedef struct ruststream_subscription
 	const char *dead_letter;   /* a group, or a table if the queue has no groups */
 	const char *on_error;      /* "retry", "retry_after", "discard", "dead_letter" */
 	const char *on_decode_error;
-	const char *decode;      /* the required form of payloads: "any" (default), "text", "json" */
+	const char *decode;      /* the required format of payloads: "any" (default), "text", "json" */
 	int64_t retry_delay;     /* 1000 by default */
 	const char *backoff;     /* "exponential" (default), "linear", "constant" */
 	int64_t max_retry_delay; /* 3600000 by default */
@@ -239,13 +239,13 @@ typedef struct ruststream_subscription
 	bool create_index; /* create the index that coalesce needs, if it is missing */
 	/* A cron expression in UTC, or an interval such as "5 min".  The payload is a run's time. */
 	const char *schedule;
-	bool catch_up; /* run every time that was missed, not only the latest one */
+	bool catch_up; /* make up for all missed runs, not only the latest one */
 } ruststream_subscription;
 
 /*
  * Create a subscription, or replace the one with this name, which must have the same queue.
- * Running workers apply it within their poll interval.  RUSTSTREAM_NOT_FOUND: the queue is not
- * described.  RUSTSTREAM_REFUSED: a setting is invalid; the message says which.
+ * Workers check for changes before a claim, about once per second.  RUSTSTREAM_NOT_FOUND: the
+ * queue is not described.  RUSTSTREAM_REFUSED: a setting is invalid; the message says which.
  */
 RUSTSTREAM_API ruststream_code ruststream_subscribe(ruststream *handle,
 													const ruststream_subscription *subscription);
@@ -289,7 +289,7 @@ typedef struct ruststream_task
 
 /*
  * Insert a row.  A plain INSERT works too.  Inside a handler, with the worker's own handle, the row
- * is part of the delivery, and appears when its ack commits.
+ * is part of the delivery, and appears when the delivery's ack commits.
  *
  * 	id, size	receives the row's id as text, truncated to size; may be NULL, 0
  *
@@ -364,8 +364,8 @@ typedef enum ruststream_outcome
 /* A delivery.  It is valid while its handler runs. */
 typedef struct ruststream_delivery
 {
-	ruststream *handle; /* rows published through it are part of the delivery; other calls return
-						   RUSTSTREAM_MISUSE, and closing it has no effect */
+	ruststream *handle; /* ruststream_publish with this handle is part of the delivery.  Other
+						   database calls return RUSTSTREAM_MISUSE; closing it has no effect */
 	const char *subscription;
 	const char *queue;   /* the name in ruststream_queue */
 	const char *id;      /* as text; bytes are \x and hexadecimal digits */
@@ -389,7 +389,7 @@ typedef ruststream_outcome (*ruststream_handler)(ruststream_delivery *delivery, 
  *
  * count is the number of deliveries, one per row.  The array and its contents are valid only during
  * the call.  All deliveries have the same connection.  In the row lock form, it is in the claim's
- * transaction, and in the other forms in none.
+ * transaction.  In the other forms, it has no open transaction.
  *
  * The handler calls ruststream_answer for single rows, and returns the outcome of all others.  If
  * it returns RUSTSTREAM_FAIL, the whole batch fails: on_error settles each row with its own
@@ -432,8 +432,8 @@ RUSTSTREAM_API ruststream_code ruststream_worker_open(ruststream *handle, const 
 													  ruststream_worker **worker);
 
 /*
- * The same for a subscription with a batch_size.  RUSTSTREAM_REFUSED: the subscription has none.
- * (ruststream_worker_open with a callback refuses subscriptions that have one.)
+ * Open a worker for batches.  This is like ruststream_worker_open, but refuses a callback if the
+ * subscription has no batch_size.  ruststream_worker_open refuses one if batch_size is set.
  *
  * 	handler		is called with arg; NULL: use the subscription's own handler or program
  */
@@ -482,7 +482,7 @@ RUSTSTREAM_API void ruststream_worker_stop(ruststream_worker *worker);
  * released, and a notice reports this.  May be called from any thread.
  *
  * A rollback does not undo the work of programs, and of callbacks that are not transactional.  If
- * such a handler finishes anyway, its outcome counts.  A callback that gives up returns
+ * such a handler finishes anyway, its outcome counts.  To give up, a callback should return
  * RUSTSTREAM_FAIL, which releases its row.
  */
 RUSTSTREAM_API void ruststream_worker_interrupt(ruststream_worker *worker);

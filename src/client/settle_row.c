@@ -101,8 +101,8 @@ is_visible_to_others(rs_binding with)
 
 /*
  * The settlement changed no row.  Decide whether this is correct.  In the lease form, the delivery
- * has usually lost its lease.  In the other forms, the handler may have ended the row itself.  This
- * is correct if the settlement also ends the row, or if the handler's writes are kept.
+ * has usually lost its lease.  In the other forms, the handler may have ended the row itself.
+ * Accept such an ended row if the outcome is ack, or if the subscription is not transactional.
  *
  * The advisory lock form locks a key and not the row.  So a session with another key, such as a
  * worker with a newer description of the queue, may have delivered the row too.
@@ -150,7 +150,7 @@ settle_others(const rs_row *row, rs_binding *with, bool ends)
 	return true;
 }
 
-/* Write the settlement in the open transaction.  A lost row fails with is_lost, but no error. */
+/* Write the settlement in the open transaction.  If it sets is_lost, it fails without an error. */
 bool
 rs_write_settlement(rs_row *row)
 {
@@ -164,7 +164,7 @@ rs_write_settlement(rs_row *row)
 	row->is_lost = false;
 	if (is_schedule && ends)
 		operation = RS_OP_RELEASE;
-	/* The newest row of a run may have been waiting when an older one came due. */
+	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
 	if (row->others.count > 0 && !ends)
 		operation = RS_OP_RETRY_AFTER;
 	if (operation == RS_OP_RETRY_AFTER &&

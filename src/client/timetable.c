@@ -25,7 +25,7 @@ enum
 {
 	RUN_AT,    /* the scheduled time of the current run, or of the next one */
 	DUE,       /* the same, or the time of the run's next attempt */
-	PAUSED_AT, /* the times between this and RESUMED_AT never run */
+	PAUSED_AT, /* runs scheduled between this and RESUMED_AT are skipped */
 	RESUMED_AT,
 	LOCKED_UNTIL,
 	ATTEMPT,

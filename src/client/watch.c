@@ -195,7 +195,7 @@ watch_main(void *arg)
 		}
 		if (row != NULL && row->next_extension < until)
 			until = row->next_extension;
-		/* Wake at next_report even if the handler has ended, so short calls need no signal. */
+		/* Wake at next_report even if no handler runs, so a new handler need not wake us. */
 		if (watch->next_report > now && watch->next_report < until)
 			until = watch->next_report;
 		watch->sleeps_until = until;

@@ -111,7 +111,7 @@ await_result(const worker *me)
 	return PQgetResult(me->connection);
 }
 
-/* Execute a statement with PARAMETERS(..), or several with NULL.  Return false after an error. */
+/* Execute sql, which may be several statements if parameters is NULL.  Return false on error. */
 static bool
 run(worker *me, const char *sql, const char *const *parameters)
 {
@@ -244,7 +244,7 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* Either nothing is due, or the counter is off (no preloading), so drain without limit. */
+		/* Nothing was counted.  Drain any remaining rows, because counting needs preloading. */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));
@@ -271,7 +271,7 @@ serve_function(worker *me, const char *name)
 		if (me->drains || stage != STAGE_RUNNING)
 			return true;
 		me->thread->problem[0] = '\0';
-		/* Queues that refuse claim also refuse wait, for example those with advisory locks. */
+		/* Like ruststream.claim, ruststream.wait refuses some queues (e.g. advisory locks). */
 		can_wait = can_wait && wait_for_task(me, name);
 		if (!can_wait && !has_state(me, "0A000"))
 			break;
@@ -384,7 +384,7 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 	return is_done;
 }
 
-/* Extend the leases of tasks[first] and later ones, if due.  Settlements report lost leases. */
+/* When it is time, extend the leases from tasks[first] on.  Ignore lost ones until settle(). */
 static void
 extend_leases(worker *me, int first)
 {
@@ -469,7 +469,7 @@ settle(worker *me, task *one)
 {
 	bool is_settled = write_answer(me, one);
 
-	/* For example, a foreign key prevents the row's deletion.  That is a failure of this task. */
+	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
 	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE)
 	{
 		one->answer = (rs_answer){.failed = true};
@@ -549,7 +549,7 @@ deliver(worker *me)
 
 	if (!call_handler(me))
 		return false;
-	/* Check one task: only programs run with row locks, and a cancel affects their whole batch. */
+	/* Only programs run with row locks to undo, and their tasks are all cancelled together. */
 	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{

@@ -345,7 +345,7 @@ ruststream_worker_counts(const ruststream_worker *worker, int64_t *delivered, in
 
 /* ---------------------------------------------------------------- waiting */
 
-/* Wait for some microseconds, until the worker must stop, or until there may be new rows. */
+/* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
 static void
 wait_for(ruststream_worker *worker, int64_t time)
 {

@@ -20,10 +20,10 @@ typedef struct rs_catalogue_entry
 {
 	const char *statements[RS_MAX_STATEMENTS];
 	rs_role needs;     /* the operation needs this role */
-	unsigned forms;    /* the forms for which it exists .. */
-	unsigned any_form; /* .. and, in any form, the kinds of series */
+	unsigned forms;    /* the forms for which it exists */
+	unsigned any_form; /* tables with these kinds of series are exempt from "forms" */
 	unsigned series;   /* the kinds of series for which it exists */
-	bool of_runs;      /* it exists for coalescing tables; for others, only in the named forms */
+	bool of_runs;      /* coalescing tables are exempt from "forms", in which 0 then means none */
 } rs_catalogue_entry;
 
 /* The order of the search for rows that can be claimed. */

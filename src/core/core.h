@@ -33,13 +33,13 @@
 	X(RS_ROLE_PAYLOAD, "payload")                                                                  \
 	X(RS_ROLE_PUBLISHED_AT, "published_at")
 
-/* The form: how rows are claimed.  The description determines it (see rs_table_form). */
+/* The form: how rows are claimed.  rs_table_form derives it from a table's description. */
 #define RS_FORMS(X)                                                                                \
 	X(RS_FORM_ROW_LOCK, "row_lock")                                                                \
 	X(RS_FORM_LEASE, "lease")                                                                      \
 	X(RS_FORM_ADVISORY_LOCK, "advisory_lock")
 
-/* The outcomes that a handler can return.  The error and decode policies use the same words. */
+/* The outcomes that a handler can return.  on_error and on_decode_error use the same words. */
 #define RS_OUTCOMES(X)                                                                             \
 	X(RS_OUTCOME_ACK, "ack")                                                                       \
 	X(RS_OUTCOME_RETRY, "retry")                                                                   \
@@ -237,8 +237,7 @@ typedef struct rs_table
 	bool fifo;                         /* process one row of a group at a time */
 	bool headers_are_json;             /* of type json, not jsonb */
 	bool only;                         /* a plain table, read without its inheritance children */
-	bool never_null; /* PostgreSQL: priority and retry_after; indexes sort them without NULLS FIRST
-					  */
+	bool never_null;      /* PostgreSQL: priority and retry_after are NOT NULL; omit NULLS FIRST */
 	const char *lock_key; /* key template of the advisory lock form, or NULL */
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite's */
@@ -374,14 +373,14 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
  * in order.
  */
 #define RS_OPERATIONS(X)                                                                           \
-	/* Row lock and lease: id, attempt, headers, the row, priority, retry_after. */                \
+	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
 	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* the same, after a row without a priority */   \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. with a priority */       \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
-	/* The head of a series. */                                                                    \
+	/* Claim the head of a series: the row that must be delivered next. */                         \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
 	X(RS_OP_CLAIM_SERIES_PAYLOAD, "claim_series_payload")                                          \
 	/* The rows of a partition key in one run: the newest, and the ids of the others. */           \
@@ -395,7 +394,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
 	X(RS_OP_CANDIDATES_BEHIND_PRIORITY, "candidates_behind_priority")                              \
-	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. whose keys are free; locks them */         \
+	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. whose keys are free; locks the rows */     \
 	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* .. the first row that belongs to no series */ \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
@@ -421,11 +420,11 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_FIND_DEAD_ROW, "find_dead_row")     /* the same for one id */                          \
 	X(RS_OP_REDRIVE_GROUP, "redrive_group")     /* move these back to their groups */              \
 	X(RS_OP_REDRIVE_TABLE, "redrive_table")     /* .. from the dead-letter table */                \
-	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: all dead letters of one group */        \
-	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. of one queue */                              \
+	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: redrive a group's dead letters */       \
+	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. a queue's, from the dead-letter table */     \
 	X(RS_OP_FIND_PROCESSED, "find_processed")   /* ids of rows that have been processed */         \
 	X(RS_OP_PURGE, "purge")                     /* delete these */                                 \
-	X(RS_OP_DEPTH, "depth")                     /* ready, waiting, counted up to a limit */        \
+	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
@@ -467,7 +466,7 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ASIDE, "aside")     /* rows that were set aside, which are ignored; or NULL */      \
 	X(RS_PARAM_ATTEMPT, "attempt") /* the current attempt of the row, bigint */                    \
 	X(RS_PARAM_LIMIT, "limit")     /* how many rows at most, bigint */                             \
-	X(RS_PARAM_ANNOUNCED, "announced")           /* the token of a running extension */            \
+	X(RS_PARAM_ANNOUNCED, "announced")           /* new token of a lease being extended */         \
 	X(RS_PARAM_KEY, "key")                       /* the advisory key, text */                      \
 	X(RS_PARAM_PRIORITY, "priority")             /* bigint */                                      \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
@@ -578,9 +577,9 @@ typedef struct rs_policy
 } rs_policy;
 
 /*
- * Return the default of a policy.  For errors, it is retry_after if the table has that role, and
- * retry otherwise.  For rows that do not decode, it is dead_letter if there is a destination, and
- * the default for errors otherwise.
+ * Return the default of on_error or on_decode_error.  For errors, it is retry_after if the table
+ * has that role, and retry otherwise.  For rows that do not decode, it is dead_letter if there is
+ * a destination, and the default for errors otherwise.
  */
 extern rs_outcome rs_default_on_error(const rs_table *table);
 extern rs_outcome rs_default_on_decode_error(const rs_table *table, bool has_dead_letter);

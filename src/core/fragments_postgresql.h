@@ -32,7 +32,7 @@
 #define READ_KEY WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"
 
-/* Lease form: the row has no live lease, or still has the lease of this delivery. */
+/* Lease form: the row has no live lease (UNLEASED), or still has this delivery's (GUARD). */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
@@ -84,7 +84,7 @@
 	", [retry_after:ruststream_row.{retry_after}][!retry_after:NULL::pg_catalog.timestamptz]"      \
 	"[published_at:, ruststream_row.{published_at} AS ruststream_published]"
 
-/* NOT .. ANY is hashed, so the keys are read once. <> ALL is not. */
+/* PostgreSQL hashes the subquery of NOT .. = ANY, unlike <> ALL, so it reads pg_locks once. */
 #define KEY_IS_FREE                                                                                \
 	WHERE " NOT pg_catalog.hashtextextended({key}, 0) OPERATOR(pg_catalog.=) ANY ("                \
 		  "SELECT (k.classid::pg_catalog.int8 OPERATOR(pg_catalog.<<) 32)"                         \
@@ -106,7 +106,10 @@
  */
 #define PLACE "[row_lock:, ruststream_row.tableoid, ruststream_row.ctid]"
 
-/* Lock the rows that a claim finds.  Rows without a key belong to no series. */
+/*
+ * Lock the rows that a claim finds.  If the table has partition keys, this claim finds only rows
+ * without a key, which belong to no series.
+ */
 #define OF_NO_KEY "[partition_key:" WHERE " ruststream_row.{partition_key} IS NULL]"
 #define KEY_FIRST "[partition_key: ruststream_row.{partition_key},]"
 #define OF_CLAIM(carried)                                                                          \
@@ -180,7 +183,7 @@
 	"ruststream_series.series, "
 #define END_WALK " FROM ruststream_series WHERE ruststream_series.series IS NOT NULL"
 
-/* Take a row only if it still matches its candidate. */
+/* Take a candidate only if it is still due and still has the key that the worker has locked. */
 #define TAKE_FOUND(carried)                                                                        \
 	FOUND "SELECT " CLAIMED(                                                                       \
 		carried) " FROM {table} AS ruststream_row{}" THIS_ROW READ_GROUP UNPROCESSED DUE WHERE     \

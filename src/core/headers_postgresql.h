@@ -7,10 +7,11 @@
  * Headers are an object of strings.  If a user has stored any other value, the statement must
  * neither fail nor change it.  In a json column, the new headers are inserted as text before
  * the last brace, without parsing the value, because jsonb refuses some values that json
- * accepts.  Templates use braces for placeholders, so literals contain them as \x7b and \x7d,
- * and a function returns {}.
+ * accepts.  Templates use braces for placeholders, so literals contain them as \x7b and \x7d, and
+ * the empty object is written as json_build_object() or jsonb_build_object().
  *
- * :origin is the text of an object with at least one header.  The group is the row's group.
+ * :origin is the text of an object with at least one header.  The header ruststream-origin-group
+ * is added from the row's group column.
  *
  *-------------------------------------------------------------------------
  */

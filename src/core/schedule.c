@@ -282,7 +282,10 @@ parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *pro
 	return true;
 }
 
-/* An interval begins with one number and a letter; the first two fields have no letters. */
+/*
+ * Return true if the text begins with a number and a letter.  A cron expression never does,
+ * because its first two fields have no letters.
+ */
 static bool
 is_interval(const char *text)
 {
@@ -433,7 +436,8 @@ next_of_every_hour(const rs_schedule *schedule, const rs_zone *zone, int64_t aft
 				return time;
 		}
 		/*
-		 * The day must be the mismatch, so continue shortly before the next matching day.
+		 * The schedule includes every hour, so it must exclude this day.  Continue shortly before
+		 * the next matching day.
 		 */
 		day_begins = zone->to_utc(zone, next_match(schedule, zone->to_local(zone, time)));
 		if (time < day_begins - LONGEST_SHIFT)

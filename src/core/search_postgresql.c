@@ -60,8 +60,8 @@
 	limit ") AS ruststream_found WHERE ruststream_level.priority IS NOT NULL" limit
 
 /*
- * The claims of a table with retry_after.  Here .. stands for the claim above, with the condition,
- * the rest of the order, and the limit.
+ * The claims of a table with retry_after.  Each (.. condition ..) stands for the usual claim of
+ * statement_postgresql.c, including its ORDER BY and LIMIT, with that condition added.
  *
  * SELECT * FROM (.. ruststream_row."retry_after" IS NULL ..) AS ruststream_undelayed
  * UNION ALL SELECT * FROM (.. ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now ..)
@@ -91,8 +91,8 @@
  * WHERE ruststream_level.priority IS NOT NULL
  * LIMIT :limit
  *
- * For a table with partition keys, these claims find the rows without a key. series is the
- * condition that selects the rows of one key.
+ * For a table with partition keys, these claims find the rows without a key.  The macro argument
+ * "series" is the condition that selects the rows of one key.
  */
 #define IN_ONE(found, series) FIND(found, series)
 #define BY_DELAY(found, series, limit) FIND_BY_DELAY(found, series), limit
@@ -162,7 +162,7 @@ static const char *const key_candidate[] = HEAD_CANDIDATE(HEAD);
 static const char *const key_candidate_by_delay[] = HEAD_CANDIDATE(HEAD_BY_DELAY);
 static const char *const key_candidate_by_level[] = HEAD_CANDIDATE(HEAD_BY_LEVEL);
 
-/* .. and its id alone, unless another row of the key is leased. */
+/* Return the id of the key's leased row, or of its head if no row is leased. */
 #define FIRST_OF_KEY(...)                                                                          \
 	{                                                                                              \
 		SERIES_FIRST, __VA_ARGS__, END_SERIES_FIRST, NULL                                          \

@@ -31,8 +31,8 @@ static const rs_step row_lock_opening[] = {RS_STEP_BEGIN, RS_STEP_CLAIM, RS_STEP
 										   RS_STEP_HANDLER, RS_STEP_END};
 
 /*
- * The claim's transaction ends before the handler's transaction starts, so the claim remains in the
- * row.
+ * The claim's transaction ends before the handler's transaction starts, so the lease stays in the
+ * row even if the handler is rolled back.
  */
 static const rs_step lease_opening[] = {RS_STEP_BEGIN, RS_STEP_CLAIM,   RS_STEP_COMMIT,
 										RS_STEP_BEGIN, RS_STEP_HANDLER, RS_STEP_END};

@@ -45,7 +45,7 @@
 /*
  * Exclude the rows that this worker skips for now.  While such a row is due, also exclude the
  * other rows of its partition key, because the skipped row goes first.  The driver repeats the
- * text between the two :skipped comments for each such row.  With coalesce, a newer row lets the
+ * text between the two "held" comments for each such row.  With coalesce, a newer row lets the
  * worker claim the key again.
  */
 #define NOT_SKIPPED                                                                                \
@@ -116,9 +116,9 @@
 	" [payload:ruststream_row.{payload}][!payload:NULL]"
 
 /*
- * The name of an advisory lock for a text, in the form that all clients use.  MySQL accepts no
- * characters beyond U+FFFF in names, so such names are hashed there, too.  Only MariaDB reads the
- * text in the special comment.
+ * The name of an advisory lock for a text, in the form that all clients use.  Names of more than
+ * 64 characters are hashed.  On MySQL, so are names with characters beyond U+FFFF, which it does
+ * not accept.  MariaDB skips that test, because only MariaDB executes the "M!" comment.
  */
 #define FULL_NAME(text) "CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', " text ")"
 #define LOCK_NAME(text)                                                                            \
@@ -394,8 +394,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * SELECT 1 FROM `db`.`table`
 	 * WHERE `id` = :id AND (`locked_until` = :token OR `locked_until` = :announced) FOR UPDATE
 	 *
-	 * The guard of each settlement.  In the row lock form, another worker may have locked the row
-	 * in the meantime.  It is then skipped:
+	 * Check that the worker may still settle a row after a rollback.  In the row lock form,
+	 * another worker may have locked the row in the meantime.  It is then skipped:
 	 *
 	 * SELECT 1 FROM `db`.`table` AS ruststream_row
 	 * WHERE `id` = :id AND ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS
@@ -510,7 +510,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * DELETE FROM `db`.`dest` WHERE .. the same .. AND `id` IN (SELECT `id` FROM `db`.`table`)
 	 *
-	 * A row that has become a dead letter since the INSERT is not in the queue any more.
+	 * The last condition keeps the DELETE from removing dead letters that arrived after the
+	 * INSERT, because their ids are not in the queue.
 	 */
 	[RS_OP_GIVE_BACK_TABLE] =
 		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}])"
@@ -524,7 +525,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * UPDATE `db`.`table` SET `locked_until` = :until WHERE `id` = :id AND (.. the token ..)
 	 *
-	 * If the connection was lost while a token was written, the token is written again.
+	 * The statement accepts the old and the new token, so the client can repeat it if the
+	 * connection was lost during the update.
 	 */
 	[RS_OP_EXTEND] = {.statements = {"UPDATE {table} SET {locked_until} = :until" THIS_ROW GUARD},
 					  .needs = RS_ROLE_LOCKED_UNTIL},

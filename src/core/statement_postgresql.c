@@ -257,7 +257,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 							   .series = KEYS},
 
 	/*
-	 * Of these candidates, the ones that are free:
+	 * Like RS_OP_CANDIDATES, but only rows whose key no other session holds:
 	 *
 	 *     AND NOT pg_catalog.hashtextextended(the key, 0) OPERATOR(pg_catalog.=) ANY (
 	 *         .. the advisory keys that other sessions hold ..)
@@ -467,7 +467,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * VALUES (:group, :priority, :until, :partition_key, :headers, :payload)
 	 * RETURNING ruststream_row."id"::pg_catalog.text
 	 *
-	 * See publish_defaults for a description with none of these.
+	 * If the table has none of these columns, postgresql_publish_defaults is used instead.
 	 */
 	[RS_OP_PUBLISH] =
 		{.statements = {"INSERT INTO {into} AS ruststream_row"
@@ -597,7 +597,7 @@ static const char *const postgresql_publish_defaults[] = {
  * CREATE INDEX ON "schema"."table" ("group", "priority" NULLS FIRST,
  *     "retry_after" NULLS FIRST, "id") WHERE ("processed_at" IS NULL)
  *
- * and, of partition keys, (.. "partition_key", "priority" ..); of leases
+ * The index for partition keys has (.. "partition_key", "priority" ..).  The index for leases is
  *
  * CREATE INDEX ON "schema"."table" ("group", "locked_until")
  *     WHERE ("locked_until" IS NOT NULL)

@@ -19,7 +19,7 @@
  *
  *	ruststream_is_held(id)				true if this worker skips the row, which has just failed
  *	ruststream_held_id(n)				the id of the n-th such row, from 0; NULL after the last
- *	ruststream_key_is_held(key)			true if this process holds the advisory key in this file
+ *	ruststream_key_is_held(key)			true if this process holds this database's advisory key
  *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
  *
  * The comment above each template shows the resulting statement for a table that has all roles
@@ -34,7 +34,7 @@
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
 
-/* Lease form: the row has no live lease, or still has the lease of this delivery. */
+/* Lease form: the row has no live lease (UNLEASED), or still has this delivery's (GUARD). */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
 	" OR ruststream_row.{locked_until} <= :now)]"
@@ -147,8 +147,8 @@
 /*
  * Find the next priority by one descent of the index.  Waiting tasks may have as many priorities as
  * there are tasks.  So from the hundredth priority on, each step passes 300 rows or one priority,
- * whichever is more.  It continues with the first priority among them that has a due row, or to
- * the last one.
+ * whichever is more.  The search continues with the first priority among these rows that has a due
+ * row.  If none has, it continues with the last priority among them.
  */
 #define PRIORITY "ruststream_row.{priority}"
 #define IN_ORDER(selected, which)                                                                  \
@@ -170,7 +170,7 @@
 	") END, ruststream_level.number + 1"                                                           \
 	" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL)"
 
-/* Find a candidate like a claim does, but only the head of a partition key. */
+/* Take a candidate if it is still due.  If it has a partition key, it must be that key's head. */
 #define TAKE                                                                                       \
 	"[attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT "]"                             \
 	"[!attempt:SELECT " CLAIMED " FROM {table} AS ruststream_row]" THIS_ROW READ_GROUP UNPROCESSED \
@@ -303,7 +303,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     AND ruststream_row."processed_at" IS NULL
 	 *     AND ruststream_row."locked_until" IN (:token, :announced)
 	 *
-	 * The guard of each settlement.  In the advisory lock form, the last condition is instead
+	 * Check that the worker may still settle a row after a rollback.  In the advisory lock form,
+	 * the last condition is instead
 	 *
 	 *     AND max(ifnull(ruststream_row."attempt", 1), 1) = :attempt
 	 *

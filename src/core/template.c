@@ -133,8 +133,8 @@ typedef struct key_words
 } key_words;
 
 /*
- * All clients write the key in this form.  The columns may have different collations, so
- * PostgreSQL's text names one.
+ * All clients write the key in this form.  The columns may have different collations, so the
+ * expression for PostgreSQL adds COLLATE "C".
  */
 static const key_words key_words_of[RS_DIALECT_COUNT] = {
 	[RS_DIALECT_POSTGRESQL] = {.begin = "(pg_catalog.concat(",
@@ -194,7 +194,7 @@ put_key(rendering *out)
 	put_text(out, words->end);
 }
 
-/* Join the table's name, a purpose and the text of a column, as MySQL does. */
+/* Write a MySQL expression that joins the table's name, ":key:" or ":row:", and a column. */
 static void
 put_lock_text(rendering *out, const char *purpose, const char *column)
 {

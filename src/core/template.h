@@ -11,7 +11,8 @@
  *	{dest}				the dead-letter table
  *	{columns}			the columns that a move copies, separated by commas
  *	{moved}				the values of these columns.  A lease becomes NULL, and headers
- *						come from ruststream_headers.ruststream_made
+ *						come from ruststream_headers.ruststream_made, a column that the
+ *						template must compute in a subquery
  *	{key}				the advisory key of the row with the alias ruststream_row
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key

@@ -147,8 +147,8 @@ BEGIN
 END $$;
 
 /*
- * If a subscription's owner is gone, the owner of its queue may manage it.  In a copy of the database, the
- * owner is the role of the same name.
+ * If a subscription's owner is gone, the owner of its queue may manage it.  In a copy of the database, such
+ * as a restored dump, look up the subscription's owner by name instead of by OID.
  */
 CREATE FUNCTION ruststream.internal_may_manage(subscription ruststream.subscription, caller ruststream.internal_role DEFAULT current_user)
 RETURNS boolean
@@ -270,7 +270,9 @@ BEGIN
 	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('must be a member of the owner of subscription "%s"', subscription.name);
-	-- A superuser's unsubscribe drops a change queue, and the move to the extension creates triggers on its source.
+	-- Check the caller's privileges on the tables, because a superuser may later act on them: unsubscribe
+	-- drops the queue of an on_change subscription, and replacing this edition by the extension creates
+	-- triggers on the source table.
 	ELSIF (subscription.queue, subscription.source) IS DISTINCT FROM (existing.queue, existing.source)
 		AND (has_table_privilege(caller, subscription.queue, 'SELECT') AND (subscription.source IS NULL
 			OR ruststream.internal_owns_table(subscription.source, caller) AND ruststream.internal_owns_table(subscription.queue, caller))) IS NOT TRUE

@@ -1,5 +1,6 @@
 /*
- * ruststream.on_change: follow the changes of a table, and wait until they are handled.
+ * ruststream.on_change: follow the changes of a table, and wait until they are handled.  That table is the
+ * "source".  Its triggers record the keys of changed rows as tasks in a "change queue".
  *
  * Recording a change can run code of the change queue's owner, so it must run as that role.  A single
  * function cannot do this for every role.  So each subscription N has its own trigger function,
@@ -109,9 +110,9 @@ $$;
  * Return the statement that records the keys of a change.  "before" and "after" name the old and the new row.
  *
  * An update that changes nothing is not recorded, because two handlers could otherwise wake each other
- * forever.  A run's change of its own key is not recorded either.  That exception applies only in the
- * owner's sessions, because only they run the handler.  To record a key once per statement, look at the
- * newest queue row with that key.
+ * forever.  If a handler changes a row with the key that it is handling, that change is not recorded either.
+ * That exception applies only in the owner's sessions, because only they run the handler.  To record a key
+ * once per statement, look at the newest queue row with that key.
  */
 CREATE FUNCTION ruststream.internal_recording(s ruststream.subscription, event text, before text, after text)
 RETURNS text

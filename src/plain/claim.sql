@@ -5,11 +5,12 @@
  *	BEGIN; claim; SAVEPOINT; the handler's writes; settle; COMMIT
  *	if the handler fails: ROLLBACK TO SAVEPOINT; settle with failed(..); COMMIT
  *
- * A session remembers the following for subscription N in settings, because these follow savepoints:
+ * A session remembers the following for subscription N in configuration parameters, because a rollback to a
+ * savepoint restores their values:
  *
  *	claimed_N	the rows of this transaction by id, each with its attempt and the other rows of its run; null if it is settled
  *	skipped_N	rows that have failed and are due again immediately, by id, each with the time until which claims skip it
- *	mark_N		the id and the priority behind which the next claim begins, and until when
+ *	mark_N		the id and the priority after which the next claim begins, and when this mark expires
  *	checked_N	the time until which the generated functions count as current
  */
 
@@ -173,7 +174,8 @@ BEGIN
 		RETURN NEXT;
 	END LOOP;
 	IF FOUND AND NOT only_looks THEN
-		-- Claims from the front of the index step over all finished rows.  Limit them to a tenth of the time.
+		-- Claims from the front of the index step over all finished rows.  So keep the mark for ten times as
+		-- long as such a claim took, but at most 250 ms.
 		PERFORM ruststream.internal_remember('claimed', s.id, claimed), ruststream.internal_remember('mark', s.id, jsonb_build_object(
 			'id', next_id, 'priority', next_priority,
 			'until', coalesce((mark ->> 'until')::timestamptz, now + least((clock_timestamp() - now) * 10, '250 ms'))));
@@ -297,7 +299,8 @@ DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
 	report ruststream.internal_report := ruststream.internal_claimed(s, id, outcome, lease);
 BEGIN
-	-- Only a failed ack raises its error.  After any other outcome, the worker could only claim the same row again.
+	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
+	-- because after an error the worker would only claim the same row again.
 	IF outcome.action OPERATOR(pg_catalog.=) 'ack' THEN
 		report.outcome := ruststream.internal_conclude(subscription, report, false);
 	ELSE
@@ -312,7 +315,8 @@ BEGIN
 	END IF;
 	-- The queue's triggers have run with the subscription's search path.
 	PERFORM pg_catalog.set_config('search_path', path, true), ruststream.internal_count(subscription, ARRAY[report.outcome, report.cause], 0);
-	-- Here, the worker can still undo the handler's writes and report the error.
+	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the
+	-- error.
 	SET CONSTRAINTS ALL IMMEDIATE;
 END $$;
 

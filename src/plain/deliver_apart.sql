@@ -190,8 +190,8 @@ BEGIN
 END $$;
 
 /*
- * End a transaction that has run a handler, and settle each row that it has not settled in a transaction of
- * its own.
+ * End a transaction that has run a handler.  Then settle the rows that are still unsettled, each in a new
+ * transaction.
  */
 CREATE PROCEDURE ruststream.internal_end_deliveries(INOUT state ruststream.internal_state, rows ruststream.internal_row[],
 	report ruststream.internal_report, retry_delay interval, transactional boolean, trace boolean)

@@ -100,7 +100,7 @@ BEGIN
 		'headers', ruststream.internal_reading(queue, 'task', queue.headers_column),
 		'order', ruststream.internal_claim_order(queue),
 		'unprocessed', unprocessed,
-		-- The ids that are set aside are a constant, so they cost nothing while there are none.
+		-- Write the ids of set-aside rows as a literal.  If there are none, the condition is omitted.
 		'own_rows', concat(ruststream.internal_own_rows(s, queue), ' AND ' || id || '::text <> ALL (' || quote_literal(s.set_aside) || ')'),
 		'without_priority', coalesce(' AND ' || priority || ' IS NULL', ''),
 		'of_level', coalesce(' AND ' || priority || ' = level', ''),

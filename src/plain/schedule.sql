@@ -105,7 +105,8 @@ BEGIN
 	RETURN result;
 END $$;
 
--- Skip the times that a newer one replaces.
+-- Unless catch_up is set, advance run_at to the latest time that is due, and count the earlier times as
+-- missed.
 CREATE FUNCTION ruststream.internal_newest_run(row_of ruststream.schedule, now timestamptz)
 RETURNS ruststream.schedule
 LANGUAGE plpgsql STABLE
@@ -341,7 +342,8 @@ BEGIN
 	ELSIF new.resumed_at IS DISTINCT FROM old.resumed_at AND new.run_at > new.paused_at
 		OR (new.schedule, new.time_zone) <> (old.schedule, old.time_zone) AND new.run_at > now
 	THEN
-		-- A run that is already due still happens.
+		-- The schedule was resumed or changed, so compute its next run.  The condition above keeps a run that
+		-- was already due before the pause or the change.
 		new.run_at := ruststream.internal_next_run(new, now);
 		new.due := new.run_at;
 		new.attempt := 1;

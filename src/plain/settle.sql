@@ -17,9 +17,10 @@ CREATE TYPE ruststream.internal_row AS (
 /*
  * The report of internal_deliver_N and internal_handle_N about one transaction.  The fields from "id" to "context"
  * describe its last delivery.  "cause" is "answer" if the handler returned an outcome, and otherwise "error",
- * "decode_error" or "settle_error".  "stays" is true if the row cannot move to its dead-letter destination.  "held"
- * lists failed rows that are due again immediately.  "others" is the text of an array with the ids of the other rows
- * of a coalesced run.  "handler_error" keeps the handler's message if the settlement fails too.
+ * "decode_error" or "settle_error".  The cause becomes "stays" if the row cannot move to its dead-letter
+ * destination.  "held" lists failed rows that are due again immediately.  "others" is the text of an array
+ * with the ids of the other rows of a coalesced run.  "handler_error" keeps the handler's message if the
+ * settlement fails too.
  */
 CREATE TYPE ruststream.internal_report AS (
 	status text,
@@ -97,7 +98,8 @@ $$;
 
 /*
  * Return true if a handler may have failed only because an earlier delivery has made the deferred constraints
- * immediate.  Its row then stays unchanged for the next transaction.  A constraint trigger can raise any error.
+ * immediate.  Its row then stays unchanged for the next transaction.  If the database has a deferred
+ * constraint trigger, any error except a cancel counts, because such a trigger can raise any SQLSTATE.
  */
 CREATE FUNCTION ruststream.internal_may_need_deferral(report ruststream.internal_report)
 RETURNS boolean

@@ -42,7 +42,8 @@ BEGIN
 		RETURN;
 	END IF;
 	capped := false;
-	-- Another type's casts and operators could run any code.
+	-- Do not count if a column's type no longer fits, because that type's casts and operators could run any
+	-- code.
 	IF NOT ruststream.internal_may_count(queue.relation) OR ruststream.internal_unfit_column(queue) IS NOT NULL THEN
 		RETURN;
 	END IF;

@@ -375,7 +375,7 @@ BEGIN
 		END IF;
 	END IF;
 	s := jsonb_populate_record(s, settings);
-	-- The default applies only if deliveries can share a commit.
+	-- Ignore deliveries_per_commit (20 by default) if deliveries cannot share a commit.
 	IF s.batch_size IS NOT NULL OR ruststream.internal_form(queue) <> 'row_lock' THEN
 		s.deliveries_per_commit := 1;
 	END IF;
@@ -492,8 +492,8 @@ BEGIN
 END $$;
 
 /*
- * In a copy of the database, resuming a subscription starts it there, as the role of the same
- * name.
+ * In a copy of the database, resuming a subscription starts it there.  The role with the original owner's
+ * name becomes its owner.
  */
 CREATE FUNCTION ruststream.internal_pause(name text, pause boolean)
 RETURNS void
@@ -519,7 +519,8 @@ BEGIN
 	s.paused := pause;
 	s.set_aside := CASE WHEN pause THEN s.set_aside END;
 	s := ruststream.internal_store_subscription(s);
-	-- The trigger function runs as its creator, so other roles leave it to the owner's next delivery.
+	-- The trigger function runs as its creator, so only the owner generates it here.  If another role
+	-- resumes, the owner's next delivery generates it.
 	IF is_copied AND s.source IS NOT NULL AND s.owner_name = current_user THEN
 		PERFORM ruststream.internal_follow(s);
 	END IF;

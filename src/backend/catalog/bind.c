@@ -307,9 +307,9 @@ find_index(Relation relation, rs_index which, const RsQueue *queue)
 }
 
 /*
- * Return true if claims may use plain indexes, without NULLS FIRST, as other
- * clients of the table do.  This needs priority and retry_after to be NOT NULL.
- * An index with NULLS FIRST takes precedence, because it may be the only one.
+ * Return true if claims may use indexes without NULLS FIRST, like other programs that claim from
+ * the table.  This needs priority and retry_after to be NOT NULL.  If the table has a claim index
+ * with NULLS FIRST, return false, because that might be its only claim index.
  */
 static bool
 uses_plain_indexes(Relation relation, const RsQueue *queue)

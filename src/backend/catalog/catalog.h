@@ -267,12 +267,12 @@ extern void rs_bind_dead_letter_table(RsSubscription *subscription);
 extern bool rs_owns_table(Oid relid);
 
 /*
- * Return the first of a table and its partitions that does not belong to a superuser, or
+ * Check a table and then its partitions.  Return the first one whose owner is not a superuser, or
  * InvalidOid. rs_watch_relation is called for each of them.
  */
 extern Oid rs_not_of_superuser(Oid relid);
 
-/* Raise an error if the owner is a superuser, but the table's owner is not. */
+/* Raise an error if a subscription's owner is a superuser, but the table's owner is not. */
 extern void rs_check_superuser(Oid owner, Oid relid);
 
 /* Raise an error if the subscription's owner is a superuser, but the handler's owner is not. */

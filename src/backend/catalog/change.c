@@ -61,7 +61,7 @@ find_column(const RsRow *row, Datum name, Datum number, Oid relation)
 	return get_attnum(relation, current);
 }
 
-/* Find the columns that are listed by name and by number in the row.  Return their number. */
+/* Find the columns that are listed by name and by number in the row.  Return their count. */
 static int
 find_columns(const RsRow *row, AttrNumber names, AttrNumber numbers, Oid relation,
 			 AttrNumber *columns)

@@ -38,7 +38,7 @@ text_setting(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
-/* Return an integer setting, or absent if it is NULL. */
+/* Return an integer setting.  If it is NULL, return the argument "absent". */
 static int32
 integer_setting(const RsRow *row, AttrNumber column, const char *name, int32 min, int32 max,
 				int32 absent)

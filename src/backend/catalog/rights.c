@@ -148,7 +148,7 @@ rs_check_owner(const RsSubscription *subscription)
 			errmsg("the owner of subscription \"%s\" does not exist any more", subscription->name),
 			errhint("Subscribe again as another role, or unsubscribe."));
 	rs_check_superuser(owner, relid);
-	/* Any role may update the columns that settlements write in its own schedules. */
+	/* Schedules need no check, because every role has the privileges to settle its own. */
 	if (relid == rs_objects(false)->schedule)
 		return;
 	rs_check_schema_usage(owner, relid);

@@ -64,8 +64,8 @@ triggers_run_code(const TriggerDesc *triggers)
 }
 
 /*
- * Check CHECK constraints, domains, and generated columns that are computed for the column or from
- * it.
+ * Return true if an update of this column would run users' code in a CHECK constraint, a domain or
+ * a generated column.
  */
 static bool
 columns_run_code(TupleDesc descriptor, const char *column)

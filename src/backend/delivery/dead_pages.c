@@ -63,8 +63,8 @@ is_found(IndexFetchTableData *fetch, ItemPointerData row, Snapshot snapshot, Tup
 }
 
 /*
- * Return true if this copy of a page has entries of ended rows only.  If a row ended after the
- * scan's snapshot was taken, later scans with this snapshot must still find it.
+ * Return true if this copy of a page has entries of ended rows only.  A row that the scan's
+ * snapshot still sees does not count as ended, because later scans may use the same snapshot.
  */
 static bool
 is_dead(IndexScanDesc scan, Page page)

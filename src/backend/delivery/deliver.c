@@ -82,7 +82,7 @@ claim_rows(RsClaim *claim)
 		claim->stage = RS_STAGE_DECODE;
 		if (lane->keep != NULL)
 			lane->keep(claim->rows, claim->count);
-		/* A batch shows the lease of its first row, which was unknown when it was decoded. */
+		/* Give the batch its first row's lease, which had not started during decoding. */
 		if (claim->batch.delivery.rows > 0)
 		{
 			RsDelivery *batch = &claim->batch.delivery;
@@ -370,7 +370,7 @@ rs_deliver(RsEngine *engine)
 		return RS_PROGRESS_SKIPPED;
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
-	engine->delivered = 1; /* the count if rs_recover settles a row */
+	engine->delivered = 1; /* the default, in case an error leaves one row to rs_recover */
 	engine->may_be_more = true;
 	rs_stats_state(RS_WORKER_CLAIMING);
 

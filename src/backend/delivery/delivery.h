@@ -139,7 +139,7 @@ extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 /* Return a value as its type prints it, in the current context. */
 extern char *rs_datum_text(Datum value, Oid type);
 
-/* Copy a row that a claim or a take has returned into a delivery, in the claim's memory. */
+/* Copy a row from the result of a claim's statement into a delivery, in the claim's memory. */
 extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
@@ -164,7 +164,7 @@ extern void rs_adapt_limit(const RsClaim *claim);
 /* The most subtransaction ids per commit.  The server caches 64 per session. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
-/* Skip a row for the retry delay.  Return when the first skipped row is due again, or 0. */
+/* Skip a row for the retry delay; get the earliest time at which a skipped row is due, or 0. */
 extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery);
 extern TimestampTz rs_skipped_until(RsEngine *engine);
 
@@ -212,12 +212,12 @@ extern bool rs_guard_try(const RsGuard *guard, bool for_session);
 extern bool rs_guard_is_held(const RsGuard *guard);
 extern void rs_guard_release(const RsGuard *guard, bool for_session);
 
-/* Return true if an earlier row needs the same lock.  A session could acquire that lock twice. */
+/* Return true if an earlier row needs the same lock.  rs_guard_try would succeed for both rows. */
 extern bool rs_is_repeated(const RsWork *rows, int number);
 
 /* ------------------------------------------------------------------- lanes */
 
-/* Find rows as the row lock and the lease form claim them, in claim order. */
+/* Find and claim rows, in claim order.  The row lock form and the lease form use this. */
 extern int rs_find_rows(RsEngine *engine, RsWork *rows, int limit);
 
 /* Stop extending the lease, if there is one, and learn which tokens the row may hold. */
@@ -226,7 +226,7 @@ extern void rs_stop_lease(RsDelivery *delivery);
 /* Note that the delivery no longer has a lease to release when the process exits. */
 extern void rs_forget_lease(RsDelivery *delivery);
 
-/* Lock a lost key again without waiting.  Return false if there is none or it is taken. */
+/* Try to lock a key that the handler released.  Return false if there is no key, or it is busy. */
 extern bool rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery);
 
 /* Release the key, if there is one and the handler has not released it before. */
@@ -265,7 +265,7 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 
 /* --------------------------------------------------------------- signals.c */
 
-/* Install our signal handlers before the first delivery, and restore the session's own. */
+/* Install our signal handlers before the first delivery; restore the session's after the last. */
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
 
@@ -339,8 +339,8 @@ extern void rs_release_row(RsWork *row);
 extern void rs_lose(RsWork *row);
 
 /*
- * Recover from an error that has rolled back the current transaction: row->error, in the settlement
- * of one row, or claim->error.  Settle the rows in new transactions, or let them be claimed again.
+ * Recover after an error has rolled back the settlement of one row (row->error) or a claim's
+ * transaction (claim->error).  Settle the rows in new transactions, or let them be claimed again.
  * Raise the error again if the subscription is broken, or if drain's caller was cancelled.
  */
 extern void rs_recover_row(RsWork *row);

@@ -78,7 +78,7 @@ lock_queue(RsEngine *engine)
 	Oid source = known != NULL ? known->source : InvalidOid;
 	Oid queue = known != NULL ? known->queue.relid : engine->queue;
 
-	/* A worker tries again as if another session held a guard. */
+	/* If a table is locked, was_blocked makes the worker try again soon, as for a busy guard. */
 	engine->was_blocked = (OidIsValid(source) && !lock_table(engine, source, AccessShareLock)) ||
 						  (OidIsValid(queue) && !lock_table(engine, queue, RowExclusiveLock));
 	if (!engine->was_blocked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
@@ -118,7 +118,7 @@ load_subscription(RsEngine *engine)
 {
 	RsSubscription *subscription;
 
-	/* This may wait for locks of other tables. */
+	/* Loading may wait for locks of other tables, so let another worker serve the other duties. */
 	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_DEFAULT);
 	if (!lock_queue(engine))

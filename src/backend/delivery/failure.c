@@ -27,7 +27,7 @@
 /* The largest size of a text, so that the history has a limited size in bytes, too. */
 #define RS_FAILURE_TEXT_BYTES 8192
 
-/* The owner's statement, which each backend prepares once. */
+/* The statement that records a failure.  Each backend prepares it once. */
 static SPIPlanPtr insert_plan;
 
 static const char insert_text[] =
@@ -37,9 +37,9 @@ static const char insert_text[] =
 
 /*
  * Keep the newest RS_FAILURES_KEPT failures of each subscription, and delete those of deleted
- * subscriptions.  MATERIALIZED makes the server search the limit once per subscription, and not
- * once per failure.  The statement waits for no other transaction, and skips the rows that another
- * one is deleting.
+ * subscriptions.  MATERIALIZED makes the server find the newest id to delete ("cut") once per
+ * subscription, and not once per failure.  The statement waits for no other transaction, and skips
+ * the rows that another one is deleting.
  */
 static const char prune_text[] =
 	"WITH c AS MATERIALIZED (SELECT d.subscription_id, "

@@ -14,7 +14,7 @@
  *
  * There may be a million series, most of them busy or waiting, and a claim must not take longer
  * because of them.  So the engine keeps a short list of series that may have a row to take, and
- * tries them in turn.  The list may be outdated, because a claim checks the series itself.  A
+ * tries them in turn.  An outdated list does no harm, because a claim checks each series again.  A
  * series without a row to take leaves the list.
  *
  * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
@@ -52,7 +52,7 @@
 
 struct RsSeriesList
 {
-	Oid type; /* the type of the names, which are in the subscription's memory */
+	Oid type; /* of the group names or keys below, which are in the subscription's memory */
 	int16 length;
 	bool byval;
 
@@ -138,8 +138,8 @@ guard_of(RsEngine *engine, Datum name)
 }
 
 /*
- * Note when the series can continue: when the first row of its FIFO group is due, or a lease ends.
- * Return true if there is such a lease.
+ * Record the time until which the series waits, for the first row of its FIFO group to come due or
+ * for a lease to end.  Return true if a row of the series is leased.
  */
 static bool
 note_waits(RsEngine *engine, const RsValues *values)

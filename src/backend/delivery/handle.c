@@ -68,7 +68,7 @@ keep_handler_error(RsClaim *claim, RsWork *work)
 					  : RS_CAUSE_ERROR;
 }
 
-/* Raise a transient error or a cancel again, so that the whole transaction is rolled back. */
+/* Rethrow a transient error, or a cancel of drain's caller, to roll back the whole transaction. */
 static void
 raise_unless_failure(const RsWork *work)
 {
@@ -148,7 +148,7 @@ run(void *arg)
 	RsWork *call = claim->call;
 	const RsSubscription *subscription = claim->engine->subscription;
 
-	/* This is a part of the handler's run, because a large payload may end the process. */
+	/* Decode only after rs_give_up's check, because decoding a large payload may crash, too. */
 	claim->stage = RS_STAGE_DECODE;
 	rs_handler_decode(subscription, &call->delivery);
 	claim->stage = RS_STAGE_HANDLER;

@@ -4,9 +4,9 @@
  *	  Cancel a handler after its subscription's timeout, or for ruststream.cancel.
  *
  * A cancel must hit only the running handler, never the settlement, the next delivery or another
- * process.  So the timer is armed only during the call.  ruststream.cancel first marks the run in
- * the worker's slot, which succeeds only while that run lasts, and then sends SIGINT.  If a marked
- * run ends before the signal arrives, the worker waits for the signal.  If the handler's language
+ * process.  So the timer is armed only during the handler's call.  ruststream.cancel marks the
+ * call in the worker's RsSlot.run, which fails if the call is over, and then sends SIGINT.  If a
+ * marked call ends before the signal arrives, the worker waits for it.  If the handler's language
  * has taken over SIGINT, the handler finishes, but still counts as cancelled.
  *
  * pg_cancel_backend and statement_timeout also send SIGINT.  While a handler runs, this file
@@ -30,7 +30,7 @@
 #include "utils/builtins.h"
 #include "utils/timeout.h"
 
-/* The reason why the current or last run was cancelled. */
+/* The reason why the current or last call of the handler was cancelled. */
 typedef enum Cause
 {
 	CAUSE_NONE,
@@ -43,7 +43,7 @@ static volatile sig_atomic_t cause = CAUSE_NONE;
 /* The signal of ruststream.cancel has arrived. */
 static volatile sig_atomic_t signal_seen = false;
 
-/* True if the latest cancel was aimed at the session, not only at the handler's run. */
+/* True if the latest cancel was aimed at the session, not only at the handler's call. */
 static volatile sig_atomic_t session_cancelled = false;
 
 static uint32 last_run = 0;
@@ -92,7 +92,7 @@ run_signalled(int signal_number)
 	errno = save_errno;
 }
 
-/* ------------------------------------------------------------------------ the run */
+/* ----------------------------------------------------------------------- the call */
 
 /* Install our handler of SIGINT.  "previous" may be NULL. */
 static void
@@ -129,9 +129,9 @@ enter_run(const RsSubscription *subscription)
 }
 
 /*
- * Receive the signal of a cancel that has marked this run.  The sender holds the lock, so the
- * signal is pending once we get the lock, and arrives before sigprocmask returns.  If the
- * handler's language has swallowed it, the run counts as cancelled too.
+ * Receive the signal of a cancel that has marked this call.  The sender holds RsShared.lock, so
+ * the signal is pending once we get that lock, and arrives before sigprocmask returns.  If the
+ * handler's language has swallowed it, the call counts as cancelled too.
  */
 static void
 receive_cancel(void)
@@ -144,7 +144,7 @@ receive_cancel(void)
 		cause = CAUSE_CANCEL;
 }
 
-/* End the run.  No cancel of it can hit later steps. */
+/* End the call.  No cancel of it can hit later steps. */
 static void
 leave_run(const RsSubscription *subscription)
 {
@@ -179,7 +179,7 @@ rs_is_session_cancel(const ErrorData *error)
 		   (session_cancelled || is_interrupt(error));
 }
 
-/* Turn the error with which a cancelled run ended into one that names the cancel. */
+/* Turn the error with which a cancelled call ended into one that names the cancel. */
 static void
 word_error(const RsSubscription *subscription, ErrorData *error)
 {

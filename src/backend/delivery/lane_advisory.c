@@ -124,8 +124,8 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
 /* ------------------------------------------------------------------ the lane */
 
 /*
- * Take a row of another partition key, because the keys of the first rows are busy.  Try only a few
- * times, because the guard of a partition key may be free while the key of its row is locked.
+ * Take a row of another partition key, because the first due rows could not be taken.  Try only a
+ * few times, because a partition key's guard may be free while its first row's lock_key is held.
  */
 static int
 take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)

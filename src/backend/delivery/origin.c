@@ -29,7 +29,7 @@
 #include "utils/datetime.h"
 #include "utils/json.h"
 
-/* The largest size of a reason in the headers.  The history contains the whole text. */
+/* The largest size of a reason in the headers.  The history keeps up to 8,192 bytes. */
 #define REASON_BYTES 1024
 
 static const char *const names[] = {

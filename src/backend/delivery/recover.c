@@ -60,7 +60,7 @@ try_to_settle(RsWork *row, bool settles, bool records)
 	}
 	PG_END_TRY();
 
-	/* Let a lease expire, because a second cancel could interrupt its release. */
+	/* On a cancel, do not release the lease, because a second cancel could interrupt that. */
 	if (error != NULL && rs_is_callers_cancel(engine, error))
 	{
 		rs_unlock_key(engine, &row->delivery);

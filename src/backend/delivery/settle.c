@@ -210,7 +210,7 @@ rs_take_step(RsClaim *claim, RsWork *row, rs_step step)
 			return settle(claim, row);
 		case RS_STEP_COMMIT:
 			RS_FAILPOINT("before_commit");
-			/* User code that the commit would run could release the key. */
+			/* Finish deferred user code before checking the key, which that code may unlock. */
 			if (row->delivery.key != NULL)
 				rs_end_user_code(engine->session);
 			if (!rs_guard_is_held(&row->delivery.guard))

@@ -193,8 +193,8 @@ execute(RsReader *reader, uint64 number)
 	SPI_finish();
 
 	/*
-	 * Run deferred triggers and the queries of cursors WITH HOLD now, while the caller's settings
-	 * are still active.  The commit would run them otherwise.
+	 * Fire deferred triggers now, while the caller's settings are still active.  Drop all cursors,
+	 * because the commit would otherwise run the queries of those declared WITH HOLD.
 	 */
 	rs_fire_deferred_constraints();
 	PortalHashTableDeleteAll();

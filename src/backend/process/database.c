@@ -70,7 +70,7 @@ static ProcessUtility_hook_type previous_process_utility = NULL;
  * count them.
  *
  * A process that is still starting will not find its cookie, and exits before it connects.
- * This process does not count, because a handler can run the command.
+ * The current process is skipped, because it may be a worker whose handler runs the command.
  */
 static int
 evict(Oid dboid, bool signal)
@@ -286,7 +286,7 @@ drops_extension(const DropStmt *stmt)
 /*
  * Stop our processes if the command needs a database without sessions.
  *
- * Raise the error for commands that cannot run inside a transaction block here, so that no
+ * Some of these commands cannot run inside a transaction block.  Check that first, so that no
  * process is stopped needlessly.
  */
 static void

@@ -141,9 +141,9 @@ note_committed(const Extension *extension, bool written)
 }
 
 /*
- * Store the result after a rollback, so the row still has the old token.  Return true if the
- * failure should be logged: it is the first one of a lease that is still held, and not a blocked
- * attempt.
+ * Store the result of an extension that was rolled back.  The row still has the old token.  Return
+ * true if the failure should be logged: it is the first one of a lease that is still held, and not
+ * a blocked attempt.
  */
 static bool
 note_failed(const Extension *extension, bool blocked, bool disturbed)
@@ -248,7 +248,7 @@ write_token(const Extension *extension)
 	/* Lock the table first, so that its description stays valid. */
 	LockRelationOid(extension->queue, RowExclusiveLock);
 
-	/* Undo settings that triggers of the table change. */
+	/* The table's triggers may change settings.  This nest level lets us restore them. */
 	nest_level = NewGUCNestLevel();
 	PushActiveSnapshot(GetTransactionSnapshot());
 	entry = get_queue(extension->queue);

@@ -70,7 +70,7 @@ look_at_leases(void)
 	}
 }
 
-/* Return the time by which a lease must be extended.  A blocked lease has to wait. */
+/* Return the deadline for extending a lease.  A blocked lease has none, so others go first. */
 static TimestampTz
 serve_by(const RsSeenLease *lease)
 {
@@ -110,8 +110,10 @@ next_due(void)
 }
 
 /*
- * Return the time for an attempt, in milliseconds.  All leases that become due before the first
- * deadline share the time until then.  Blocked leases share only the remaining time.
+ * Return how long an attempt may take, in milliseconds.  The available time ends at the earliest
+ * deadline (serve_by) of another lease, and is at most half of the chosen lease's length.  The
+ * leases that are due within this time share it equally.  Blocked leases get a share only if the
+ * chosen one is blocked, too.
  */
 static long
 slice(const RsSeenLease *chosen, TimestampTz now)

@@ -9,9 +9,8 @@
  * the subscriptions in a short transaction, and starts missing processes and stops
  * unneeded ones.
  *
- * Its only other state is how often starts have failed, so an error may end it at any
- * time.  The launcher then starts a new supervisor, which finds the processes in
- * shared memory.
+ * An error may safely end the supervisor at any time, because only its counts of failed starts are
+ * lost.  The launcher then starts a new supervisor, which finds the processes in shared memory.
  *
  * It is connected as the bootstrap superuser.  So it reads only our own catalogs, and
  * never a user's table.
@@ -129,7 +128,7 @@ get_subscription(int32 id)
 	save = MemoryContextSwitchTo(TopMemoryContext);
 	subscription = palloc0(sizeof(RsSupervised));
 	subscription->id = id;
-	/* An earlier supervisor may have reported a problem, so start with a text that matches none. */
+	/* Start with "?", so that our first report always replaces that of an earlier supervisor. */
 	strlcpy(subscription->reported, "?", RS_REASON_BYTES);
 	subscriptions = lappend(subscriptions, subscription);
 	MemoryContextSwitchTo(save);
@@ -330,8 +329,8 @@ reconcile(void)
 /* -------------------------------------------------------------------- failures */
 
 /*
- * Delete old failures.  Return the time at which to do so again, or DT_NOEND.  The next
- * recorded failure then sets our latch.
+ * Delete old failures.  Return the time at which to do so again.  If there are no new failures,
+ * return DT_NOEND, because the next recorded failure will set our latch.
  */
 static TimestampTz
 prune_failures(void)

@@ -16,8 +16,8 @@
  * them crashes, the process that delivers is only told to quit.  So these helpers store their pids
  * in that process's slot, and remove them when they have finished or are told to quit.
  *
- * The list begins with the delivery that was counted last.  If it is full, the last entry is
- * dropped.
+ * The counts are in the list RsShared.ends, with the most recently counted delivery first.  If the
+ * list is full, the oldest entry is dropped.
  *
  *-------------------------------------------------------------------------
  */

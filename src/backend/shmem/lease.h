@@ -18,7 +18,8 @@
 #include "backend/backend.h"
 
 /*
- * The lease of a row with a longer id is not extended, so its handler must finish within one lease.
+ * The space for a row's id in a lease.  If the id does not fit, the lease is not extended, so the
+ * handler must finish within one lease.
  */
 #define RS_LEASE_ID_BYTES 1024
 
@@ -46,7 +47,8 @@ extern void rs_lease_start(const RsSubscription *subscription, RsDelivery *deliv
  * Stop extending the lease, and cancel a running extension without waiting for it.
  *
  * Afterwards, delivery->token and delivery->announced are the tokens that the row may have.  They
- * are equal if no extension was running.  Does nothing if the lease was not extended.
+ * are equal if no extension was running.  Does nothing if rs_lease_start has not given the lease
+ * to the heartbeat, or if the lease is already stopped.
  */
 extern void rs_lease_stop(RsDelivery *delivery);
 

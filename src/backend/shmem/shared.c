@@ -16,7 +16,10 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-/* Crashes count as consecutive if they are at most this time, or this many delays, apart. */
+/*
+ * Two crashes count as consecutive if the time between them is at most CRASH_ROW_MSEC, or at most
+ * CRASH_ROW_DELAYS times ruststream.crash_restart_delay.
+ */
 #define CRASH_ROW_MSEC (5 * 60 * 1000)
 #define CRASH_ROW_DELAYS 60
 #define CRASH_MAX_FACTOR 30

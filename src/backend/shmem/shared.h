@@ -4,14 +4,19 @@
  *	  The layout of our shared memory, and the functions that access it.
  *
  * RsShared.lock guards everything, unless a comment below says otherwise.  It is held only
- * while a function scans a few small arrays, and never during an allocation, a catalog
- * lookup or a wait.
+ * while a function scans a few small arrays, and not during an allocation, a catalog
+ * lookup or a wait.  As an exception, rs_database_get and get_counters call ereport under the
+ * lock, the first time that they find their array full.
  *
  * Inserts and deliveries normally do not take this lock.  Wake-ups and counters use atomics,
  * the description of a running delivery uses a change count, and each lease has a spinlock.
- * They take the lock if a worker changes to another subscription, if a process wakes the
- * supervisor (at most once per 10 ms), if a delivery is cancelled or has to cancel an extension
- * of a lease, and while ends.c has recorded a crash.
+ * Inserts and deliveries do take RsShared.lock in these cases:
+ *
+ *	- a worker loads a subscription, or changes to another one
+ *	- a process wakes the supervisor because no worker is idle (at most once per 10 ms)
+ *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
+ *	- a delivery is cancelled, or has to cancel an extension of a lease
+ *	- RsShared.ends lists a crash (ends.c)
  *
  *-------------------------------------------------------------------------
  */
@@ -121,8 +126,9 @@ typedef struct RsEntry
 } RsEntry;
 
 /*
- * Flags in RsSlot.run: the run was cancelled, or it is over and can no longer be cancelled.  The
- * other bits are the number of the run, which is never 0.
+ * Flags in RsSlot.run, which describes one call of the handler.  They say that the call
+ * was cancelled, or that it is over and can no longer be cancelled.  The other bits are the number
+ * of the call, which is never 0.
  */
 #define RS_RUN_CANCELLED 1u
 #define RS_RUN_OVER 2u
@@ -139,7 +145,10 @@ typedef struct RsSlot
 {
 	RsEntry entry;
 
-	/* The cookies of the last worker that has connected, and of the last one that gave way. */
+	/*
+	 * The cookies of the last worker that has connected, and of the last one that gave way, which
+	 * means that it exited to free this slot for a waiting role.
+	 */
 	uint64 connected;
 	uint64 gave_way;
 
@@ -155,9 +164,9 @@ typedef struct RsSlot
 
 	/*
 	 * The number of the running handler call, with the flags above; 0: none (interrupt.c).  The
-	 * process of the slot sets it after it has written the row's description, and clears it before
-	 * it changes that.  Other processes cancel the run by compare and exchange, while they hold
-	 * RsShared.lock.
+	 * process of the slot sets the number after describing the row in the members below, and
+	 * clears the number before changing that description.  Other processes cancel the call by
+	 * compare and exchange, while they hold RsShared.lock.
 	 */
 	pg_atomic_uint32 run;
 
@@ -416,7 +425,7 @@ extern void rs_supervisor_absent(void);
 extern void rs_supervisor_looks(void);
 extern bool rs_supervisor_wanted(void);
 
-/* The supervisor has found the extension, so the launcher may start the next supervisor. */
+/* Report that the extension exists, so the launcher may start another database's supervisor. */
 extern void rs_supervisor_settled(void);
 
 /*
@@ -465,8 +474,9 @@ extern void rs_slots_missing(bool starving, const RsWaiting *waiting);
 /*
  * Return true if this worker must exit so that a waiting role gets its slot.
  *
- * An idle worker always gives way.  A busy one does after it has run for a second, if its role has
- * more workers than the waiting role.
+ * An idle worker gives way, unless its own role is the waiting one.  A busy worker must also have
+ * run for a second, and its role must have more workers than the waiting role.  Only one worker
+ * gives way at a time, so none does before RsShared.room_until.
  */
 extern bool rs_slot_gives_way(bool idle, TimestampTz now);
 
@@ -536,8 +546,8 @@ extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bo
 
 /*
  * Return true if an additional worker of this role could have something to do.  If polls is true,
- * this includes subscriptions whose poll interval has ended.  Otherwise, lower *until to the time
- * at which there may be something.
+ * this includes subscriptions whose poll interval has ended.  If there is nothing to do now, lower
+ * *until to the time at which there may be something.
  */
 extern bool rs_duty_is_waiting(Oid owner, bool polls, TimestampTz now, TimestampTz *until);
 
@@ -551,8 +561,8 @@ extern void rs_duty_watch(void);
 extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
 
 /*
- * Release the taken duty.  If look_again is true, more rows may be due now, otherwise at these
- * times.
+ * Release the taken duty.  If look_again is true, more rows may be due now.  Otherwise, workers
+ * look again at due_at or poll_at, whichever is earlier.
  */
 extern void rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at);
 

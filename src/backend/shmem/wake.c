@@ -146,8 +146,9 @@ rs_wake_waiting(void)
 /*
  * Wake the sessions in ruststream.wait.
  *
- * A session enters the list before it looks for rows.  So a session that is not in the list yet
- * will see the committed rows.  If the list is empty, no lock is needed.
+ * A session enters the wait list of the condition variable before it looks for rows.  So a session
+ * that is not in the list yet will see the committed rows.  If the list is empty, no lock is
+ * needed.
  */
 static void
 wake_claimers(void)
@@ -173,7 +174,7 @@ wake_supervisor(Oid dboid)
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Wake the supervisor at the first failure since it has deleted old ones. */
+/* Count a failure.  If it is the first since the history was pruned, wake the supervisor. */
 static void
 wake_pruner(void)
 {

@@ -152,8 +152,8 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 			continue;
 
 		/*
-		 * Any role may call this function.  pg_monitor sees numbers, members of the owner also
-		 * texts.
+		 * Any role may call this function.  Members of pg_monitor see the numbers.  Only members
+		 * of the subscription's owner see the error text.
 		 */
 		seen = rs_subscription_visibility(subscription);
 		if (seen == RS_SEES_NOTHING)

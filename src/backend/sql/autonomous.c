@@ -84,8 +84,9 @@ PG_FUNCTION_INFO_V1(rs_sql_autonomous);
 /* ---------------------------------------------------------------- privileges */
 
 /*
- * The caller must be able to connect as the same role.  So the call is refused if the current user
- * is not the session's user.
+ * The helper connects as the current user, so that must be a role that the caller could connect
+ * as.  Refuse the call unless the current user is the session's user or, in a handler, the
+ * subscription's owner.
  */
 static void
 check_user(void)

@@ -56,7 +56,7 @@ cancel_in_slot(RsSlot *slot, List *subscriptions, Oid queue, uint64 id_hash, con
 		slot->queue != queue || run == 0 || (run & (RS_RUN_CANCELLED | RS_RUN_OVER)) != 0 ||
 		!list_member_int(subscriptions, slot->subscription))
 		return false;
-	/* If this run is still active afterwards, the data belongs to it. */
+	/* If the exchange below succeeds, the run has not changed, so the slot's id belongs to it. */
 	pg_read_barrier();
 	if (slot->id_hash != id_hash || strncmp(slot->id, id, strnlen(slot->id, RS_ID_BYTES)) != 0 ||
 		!pg_atomic_compare_exchange_u32(&slot->run, &run, run | RS_RUN_CANCELLED))

@@ -177,7 +177,7 @@ begin(const char *name, RsIdentity *caller)
 	RsRow *row = find_subscription(name, id);
 	RsEngine *engine;
 
-	/* The transaction of such a handler belongs to its worker. */
+	/* A handler inside the server runs in a transaction that its worker controls. */
 	if (rs_subscription_in_handler != NULL || rs_my_slot != NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled by a handler inside the server"),
@@ -211,7 +211,7 @@ end(const RsIdentity *caller)
 }
 
 /*
- * Return true if no row is due because the subscription is paused or was made in another database.
+ * Return true if the subscription is paused or was made in another database.  Then no row is due.
  */
 static bool
 is_quiet(const char *name)
@@ -256,7 +256,8 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 		limit = Min(limit, RS_MAX_GUARDS);
 	engine->next_due = 0;
 	/*
-	 * Otherwise, the run of a later row would include the rows of its key that are already claimed.
+	 * With coalesce, claim nothing if this transaction has claimed rows already.  A new run could
+	 * include those rows again, because it takes the older rows of its key.
 	 */
 	if (limit <= 0 || (subscription->coalesce && before > 0))
 		return 0;
@@ -439,8 +440,9 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	}
 	end(&caller);
 	/*
-	 * Here, the worker can still undo the handler's writes and report the error.  At COMMIT, a
-	 * violation would roll back the whole transaction, and the next one would fail again.
+	 * Check deferred constraints now, while the worker can still undo the handler's writes and
+	 * report a violation.  At COMMIT, a violation would roll back the whole transaction, and the
+	 * row's next delivery would fail in the same way.
 	 */
 	rs_fire_deferred_constraints();
 	PG_RETURN_VOID();

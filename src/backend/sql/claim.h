@@ -63,8 +63,8 @@ extern bool rs_claimed_settle(RsWork *row, Datum outcome);
 /* ----------------------------------------------------------------- claim.c */
 
 /*
- * Return true if a row is due.  This claims the row, so the caller must roll back.  Otherwise,
- * lower *until to the time at which to look again.
+ * Return true if a row is due.  This claims the row, so the caller must roll back.  If no row is
+ * due, lower *until to the time at which to look again.
  */
 extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 

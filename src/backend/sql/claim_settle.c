@@ -118,7 +118,7 @@ rs_claimed_settle(RsWork *row, Datum outcome)
 													: write_failure(row)))
 		return false;
 	rs_record_failure(row);
-	/* The row may be due again, or the next one of its group or key. */
+	/* Wake a worker, because this row or the next row of its group or key may be due now. */
 	if (row->delivery.has_series || row->settlement.outcome != RS_OUTCOME_ACK)
 		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
 	return true;

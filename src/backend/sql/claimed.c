@@ -110,8 +110,9 @@ refuse_unsettled(void)
 }
 
 /*
- * Let the next claim begin after the last row, unless a row may now be due in front of it.  Both
- * publishing and any outcome except ack have marked the queue for a wake-up.
+ * Let the next claim begin after the last row, unless a row may now be due in front of it.  That
+ * can happen after publishing, or after any outcome except ack.  Both request a wake-up for the
+ * queue, so check for that request.
  */
 static void
 mark_last_row(void)

@@ -3,8 +3,10 @@
  * dead_letters.c
  *	  ruststream.dead_letters: the newest dead letters of a subscription.
  *
- * A query reads them as the subscription's owner, because it runs the code that users have attached
- * to the table.
+ * If there are more than 10,000, the function chooses among the first 10,000 that it finds.
+ *
+ * A query can run code that users have attached to the table.  So the function executes its query
+ * as the subscription's owner.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,8 +41,9 @@ column(const RsQueue *queue, Oid relid, rs_role role, const char *type)
 }
 
 /*
- * Return the query for the dead letters of group $1, or of a table, and at most $2 of them.  The
- * newest have the largest ids.  The innermost limit bounds the time.
+ * Return a query that reads at most $2 dead letters, from group $1 or from the dead-letter table.
+ * The newest have the largest ids.  To stay fast, the query sorts only the first 10,000 dead
+ * letters that it finds, so it can miss newer ones.
  */
 static char *
 query_text(const RsSubscription *subscription)

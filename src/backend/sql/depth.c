@@ -56,7 +56,7 @@ PG_FUNCTION_INFO_V1(rs_sql_depth);
 /* Check the time each time this many blocks of a dead-letter table were read. */
 #define DEPTH_BLOCKS 16
 
-/* The view ruststream.status recognizes such a problem by this word. */
+/* The prefix of problems that a lock causes.  The view ruststream.status looks for it. */
 #define LOCKED "locked: "
 
 typedef struct Depth

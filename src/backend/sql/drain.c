@@ -187,8 +187,8 @@ refuse_caller(const char *name, const char *owner)
 }
 
 /*
- * Require that the owner has connected, and is also the session user and the current
- * user.
+ * Require that the session has logged in as the subscription's owner, and that this role is still
+ * the session user and the current user.
  *
  * A handler can run RESET ROLE or RESET SESSION AUTHORIZATION.  In a session of a
  * superuser that has become the owner, it would then be a superuser.  The engine

@@ -90,8 +90,8 @@ read_locks(void)
 }
 
 /*
- * Return the modes in which these locks include the given one.  The locks keep their order, so
- * start at the last position.
+ * Find a lock in the list by its tag, and return its modes, or 0.  Locks keep their order between
+ * two calls of read_locks, so start the search at the expected position, "near".
  */
 static LOCKMASK
 modes_among(const HeldLocks *locks, const LOCKTAG *tag, int near)
@@ -129,9 +129,10 @@ release_locks(void)
 /* ------------------------------------------------------- state of the session */
 
 /*
- * The query of other state that a session keeps after a commit.  It runs before the
- * first delivery and again after deliveries.  Anything new was left by a handler.
- * The query takes longer than a delivery, so it runs only if may_have_left is set.
+ * This query lists the session's prepared statements, cursors, LISTEN channels and temporary
+ * objects, which can all outlast a commit.  It runs before the first delivery and again after
+ * deliveries.  Anything new was left by a handler.  The query takes longer than a delivery, so it
+ * runs only if may_have_left is set.
  */
 #define CURSORS "SELECT 'cursor', c.name, 0, 0 FROM pg_catalog.pg_cursors AS c"
 
@@ -414,9 +415,9 @@ static List *callers_settings;
 static Oid callers_session_user;
 
 /*
- * Return the settings that a session can change and RESET ALL would reset, as such
- * pairs in the current context.  The view pg_settings does not show custom settings
- * that no library has defined ("my.own").
+ * Return the settings that a session can change and RESET ALL would reset.  The result is a list
+ * of (name, value) pairs in the current context.  Do not use pg_settings, because that view omits
+ * custom settings that no library has defined ("my.own").
  */
 static List *
 read_settings(void)

@@ -3,8 +3,9 @@
  * holder.c
  *	  Find the session whose advisory lock keeps rows from being claimed.
  *
- * Other clients use the same locks for groups, partition keys and rows.  So any role
- * can take such a lock and hold it as long as it likes.
+ * Groups, partition keys and rows have ordinary advisory locks, because other programs that claim
+ * from the table must take them too.  So any role can take such a lock and hold it as long as it
+ * likes.
  *
  *-------------------------------------------------------------------------
  */
@@ -53,7 +54,7 @@ rs_held_locks(void)
 	return result;
 }
 
-/* Append the text of a column, as names of locks contain it.  Return false if it is NULL. */
+/* Append a column's value as text to the name of a lock.  Return false if it is NULL. */
 static bool
 append_column(StringInfo name, TupleTableSlot *slot, const char *column)
 {

@@ -373,8 +373,8 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	set_values(fcinfo, publisher, &values);
 
 	/*
-	 * Other roles run the table's triggers and defaults with their own privileges, as with an
-	 * INSERT.
+	 * If the caller can become a superuser, insert as the table's owner.  Any other caller runs
+	 * the table's triggers and defaults with its own privileges, as with an INSERT.
 	 */
 	if (rs_may_be_superuser(role))
 		role = rs_role_for_table(key.queue, InvalidOid);
@@ -382,8 +382,9 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	if (as_other)
 	{
 		/*
-		 * Fire deferred triggers now, because the commit would run them as the caller, which the
-		 * server refuses.
+		 * Make all constraints immediate, so that the insert defers no trigger.  The server
+		 * refuses to defer triggers while we act as another role, because the commit could run
+		 * them as the caller.
 		 */
 		rs_fire_deferred_constraints();
 		rs_become(role, &caller);

@@ -122,7 +122,7 @@ recorder_of(const TriggerData *trigger)
 
 /* ----------------------------------------------------------------- recording */
 
-/* Do not remember longer keys, but record them each time. */
+/* A key that does not fit into this many bytes is not remembered, so it is recorded each time. */
 #define REMEMBERED_BYTES 40
 #define REMEMBERED 64
 

@@ -360,7 +360,10 @@ dead_table_as_queue(const Target *target, Relation dead)
 	if (rs_queue_row(relid) != NULL)
 		rs_queue_load(relid, queue);
 	queue->relid = relid;
-	/* Parsing an id as the table's own type could run code of the table's owner. */
+	/*
+	 * Parse ids with the id type of the target queue.  The id type of the dead-letter table could
+	 * run code of that table's owner.
+	 */
 	queue->type[RS_ROLE_ID] = target->queue.type[RS_ROLE_ID];
 	queue->table.schema = target->dead.schema;
 	queue->table.name = target->dead.name;

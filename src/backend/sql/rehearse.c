@@ -88,7 +88,7 @@ static const char counts[] =
 	"SELECT json_object_agg(c.relid, json_build_array(c.n_tup_ins, c.n_tup_upd, c.n_tup_del))"
 	" FROM (" COUNTS ") AS c";
 
-/* The same since an earlier query, whose result is $2. */
+/* The numbers of rows changed after the query "counts" ran.  $2 is the result of that query. */
 static const char changes[] =
 	"SELECT json_object_agg(d.name, json_build_object('inserted', d.i, 'updated', d.u, 'deleted', "
 	"d.d) ORDER BY d.name) FROM (SELECT c.relid::regclass::text AS name,"

@@ -3,10 +3,10 @@
  * schedule.c
  *	  Schedules: tasks that come due again.
  *
- * A schedule is a row of ruststream.schedule, which is a queue of the advisory lock form, and a
- * subscription that reads the group of its name.  So the engine delivers it like any other
- * task: it finds the handler, retries errors, records failures, pauses and resumes.  The key
- * of the lock is the name, so runs of one schedule never overlap.
+ * A schedule has two parts: a row of ruststream.schedule, and a subscription to that table.  The
+ * table is a queue of the advisory lock form, with one group per schedule.  So the engine delivers
+ * a schedule like any other task: it finds the handler, retries errors, records failures, pauses
+ * and resumes.  The key of the lock is the name, so runs of one schedule never overlap.
  *
  * Only one thing is different: when the task would end, a trigger sets its next time instead.  The
  * trigger runs within the UPDATE that settles the delivery, in one commit with the handler's
@@ -161,8 +161,8 @@ next_time(const Timetable *timetable, TimestampTz after)
 }
 
 /*
- * Return the latest time up to now, starting at first, and add the number of earlier ones to
- * *missed.
+ * Return the latest scheduled time between "first" and "now".  Add the number of earlier times in
+ * that range to *missed.
  */
 static TimestampTz
 newest_time(const Timetable *timetable, TimestampTz first, TimestampTz now, int64 *missed)
@@ -335,8 +335,8 @@ is_other_text(const RsRow *old, const RsRow *new, AttrNumber column)
  * sets processed_at, a dead letter changes the group, and a retry sets the time when the row is
  * due.
  *
- * A concurrent run can change the row until it is locked.  So schedule() and resume() also let
- * this trigger set the next time.
+ * schedule() and resume() also let this trigger compute the next time, because the trigger runs
+ * with the row locked.  Until the row is locked, a concurrent run could still change it.
  */
 Datum
 rs_sql_settle_schedule(PG_FUNCTION_ARGS)
@@ -436,8 +436,8 @@ subscribe(FunctionCallInfo fcinfo)
 }
 
 /*
- * ruststream.schedule: if the schedule exists, its current run and the next time remain as they
- * are, unless the times have changed.
+ * ruststream.schedule: if the schedule exists, its next run keeps its time, unless schedule or
+ * time_zone has changed.  Even then, a run that is in progress or already due is kept.
  */
 Datum
 rs_sql_schedule(PG_FUNCTION_ARGS)

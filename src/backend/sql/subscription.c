@@ -3,8 +3,9 @@
  * subscription.c
  *	  subscribe, alter_subscription, unsubscribe, pause, resume.
  *
- * Each function makes the subscription's new row, loads a subscription from it to
- * check the settings, and stores the row.
+ * subscribe, alter_subscription and resume make the subscription's new row, load a
+ * subscription from it to check the settings, and store the row.  pause and unsubscribe
+ * do not check the settings.
  *
  *-------------------------------------------------------------------------
  */
@@ -223,8 +224,8 @@ role_exists(Oid role)
 }
 
 /*
- * Return true if the caller may change this subscription: as a member of its owner,
- * or, if that role does not exist in this server, of the queue's owner.
+ * Return true if the caller may change this subscription.  Members of its owner may.  If that role
+ * does not exist in this server, members of the queue's owner may.
  */
 static bool
 may_change(const RsRow *row)
@@ -375,8 +376,8 @@ set_handler(RsRow *row, const char *handler)
 }
 
 /*
- * Refuse to replace a subscription to another queue.  Its tasks would lose
- * their handler, and the caller would not learn of it.
+ * Refuse to replace an existing subscription if it reads a different queue.  That queue's tasks
+ * would lose their handler, and the caller would not learn of it.
  */
 static void
 check_same_queue(const RsRow *existing, Oid queue)

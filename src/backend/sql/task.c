@@ -60,7 +60,7 @@ typedef struct Search
 	Oid *locked;
 } Search;
 
-/* Read a row with the id.  Return false if it is another task. */
+/* Read a row that has the task's id.  Return false if it is a dead letter of another queue. */
 typedef bool (*ReadRow)(Search *search, TupleTableSlot *slot);
 
 /* Return the task's id as a value of the table's id column. */
@@ -274,7 +274,10 @@ read_task(Search *search, TupleTableSlot *slot)
 static bool
 read_headers(Search *search, TupleTableSlot *slot)
 {
-	/* Queues can share the table.  An origin that does not exist may be this queue's old name. */
+	/*
+	 * Several queues can share a dead-letter table, so skip a row whose origin is another table.
+	 * Accept an origin that names no existing table, because it may be this queue's old name.
+	 */
 	static const char is_foreign[] =
 		"SELECT FROM json_extract_path_text($2::json, 'ruststream-origin-queue') AS origin"
 		" WHERE origin <> $1::regclass::text AND origin IN"

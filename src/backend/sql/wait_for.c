@@ -9,8 +9,9 @@
  * order in which they began.  A change whose transaction id lies in the future was restored from
  * another server.  It also counts as an earlier change.
  *
- * Each check starts at the row that the last check found, because all earlier changes before it are
- * handled.  It ends at the largest id that existed at the beginning.  So later changes do not make
+ * The call searches the queue for earlier changes until none is left.  Each search starts at the
+ * row that the previous search found, because no awaited change with a smaller id is left.
+ * Each search ends at the largest id that existed at the beginning, so later changes do not make
  * it slower.
  *
  *-------------------------------------------------------------------------

@@ -3,8 +3,9 @@
  * work.c
  *	  CALL ruststream.work(..): drain all subscriptions of the caller, in turns.
  *
- * The plain SQL edition has no other workers.  The extension has this procedure so that the
- * jobs of such an installation continue after a move, and for servers without workers.
+ * The plain SQL edition has no background workers, so cron jobs or clients call this procedure.
+ * The extension has it too, so that these calls still work after a switch to the extension.  It is
+ * also useful on servers without workers.
  *
  *-------------------------------------------------------------------------
  */
