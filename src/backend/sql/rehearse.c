@@ -217,7 +217,7 @@ rehearse_and_undo(Rehearsal *rehearsal, char *id)
 
 /*
  * Require that the owner itself has connected, as in drain.c.  In a session that has become the
- * owner by SET ROLE, the handler could return to the role that has connected.
+ * owner by SET ROLE, the handler could switch back to the session's login role.
  *
  * Check this before loading the subscription, because only its owner may see errors of the load.
  */

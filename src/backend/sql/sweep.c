@@ -60,8 +60,8 @@ rs_sweep(RsSweep *sweep)
 	int64 done = 0;
 
 	/*
-	 * Fire deferred triggers now, because the commit would run them as the caller, which the server
-	 * refuses.
+	 * Fire deferred triggers now.  At the commit they would run as the caller, and the server does
+	 * not allow that.
 	 */
 	if (role != GetUserId())
 		rs_fire_deferred_constraints();
