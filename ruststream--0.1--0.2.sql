@@ -98,7 +98,7 @@ COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval,
 COMMENT ON FUNCTION ruststream.publish(ruststream.internal_queue, json, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
 
--- Lease queues no longer claim several rows at a time, so subscriptions with such a setting would fail.
+-- Lease queues no longer allow deliveries_per_commit above 1, so such subscriptions would fail.
 UPDATE ruststream.subscription AS s SET deliveries_per_commit = 1
 FROM ruststream.queue AS q
 WHERE q.relation = s.queue AND q.locked_until_column IS NOT NULL;

@@ -16,7 +16,7 @@ END $$;
 CREATE TRIGGER refresh_shelf AFTER INSERT OR UPDATE ON product FOR EACH ROW EXECUTE FUNCTION refresh_shelf_trigger();
 INSERT INTO product VALUES (1, 'A', 10), (2, 'A', 5);
 
--- After: the same statement in a function of the key, and one transaction for the switch.
+-- After: a function takes the shelf and runs the same statement.  It replaces the trigger in one transaction.
 CREATE FUNCTION refresh_shelf(changed_shelf text) RETURNS void LANGUAGE sql AS $$
     INSERT INTO shelf_report SELECT changed_shelf, coalesce(sum(stock), 0) FROM product WHERE shelf = changed_shelf
         ON CONFLICT (shelf) DO UPDATE SET stock = excluded.stock

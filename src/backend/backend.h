@@ -714,8 +714,8 @@ extern void rs_wake_pruner_at_commit(void);
 extern void rs_wake_neighbour(void);
 
 /*
- * Do the same after a claim that has found rows.  Another worker also looks for more rows of this
- * duty: immediately if may_be_more is true, otherwise only if the delivery takes long.
+ * Do the same after a claim that has found rows.  Also let another worker look for more rows of
+ * this duty: immediately if may_be_more is true, otherwise only if the delivery takes long.
  */
 extern void rs_duty_claimed(bool may_be_more);
 
@@ -755,8 +755,8 @@ typedef struct RsChildArgs
  * Attach this worker to the slot that the supervisor has allocated.  Return false if the slot is no
  * longer for this process, which must then exit.
  *
- * A worker calls this before it connects.  It then frees its slot last, when it is no longer
- * connected to its database.
+ * A worker calls this before it connects.  Exit callbacks run in reverse order, so an exiting
+ * worker leaves its database before it frees its slot.
  */
 extern bool rs_slot_attach(const RsChildArgs *args);
 

@@ -239,7 +239,7 @@ extern bool rs_check_schedule(rs_session *session, const ruststream_subscription
 /* Create, move or delete the row of the plan's schedule, in the open transaction. */
 extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
 							 rs_schedule_event event);
-/* Call rs_move_schedule after a change, or after a claim.  rs_begin_run then rereads the row. */
+/* Wrappers of rs_move_schedule for a change and for a claim.  The second rereads the row. */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 

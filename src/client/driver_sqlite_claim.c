@@ -256,8 +256,8 @@ rs_sqlite_register_claims(rs_session *base)
 /* ----------------------------------------------------------------- claims */
 
 /*
- * Each statement finds one row, and skips rows already found.  A single delivery needs only one
- * candidate, because no other process can take its key.
+ * Each statement finds one row, and skips rows already found.  Without batches, one candidate is
+ * enough, because the statement skips held advisory keys, and no other process can lock a key.
  */
 bool
 rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)

@@ -50,7 +50,7 @@ typedef enum settle_result
 	FAILED
 } settle_result;
 
-/* Make one attempt for settle_separately.  Reclaim the row, which another session may have now. */
+/* Make one attempt for settle_separately.  Settle only if no other session has taken the row. */
 static settle_result
 settle_once(rs_row *row, bool settles)
 {

@@ -244,7 +244,7 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* Nothing was counted.  Drain any remaining rows, because counting needs preloading. */
+		/* Same count: no row was due, or the server keeps no counters.  Drain without limit. */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));
@@ -549,7 +549,7 @@ deliver(worker *me)
 
 	if (!call_handler(me))
 		return false;
-	/* Only programs run with row locks to undo, and their tasks are all cancelled together. */
+	/* In the row lock form, the handler is a program, so all tasks are cancelled or none. */
 	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{

@@ -353,10 +353,7 @@ extern rs_problem rs_mode_declare(rs_dialect dialect, const char *word, rs_mode 
 
 /* ------------------------------------------------------------------- key.c */
 
-/*
- * Check a lock key template. rs_key_column finds the n-th placeholder (counted from 0) of a valid
- * template, and returns false after the last one.
- */
+/* Check a lock key template. */
 extern rs_problem rs_key_check(const char *lock_key);
 
 /*
@@ -364,6 +361,8 @@ extern rs_problem rs_key_check(const char *lock_key);
  * brace is one character of text.  *cursor starts at the template.  Return false at its end.
  */
 extern bool rs_key_next(const char **cursor, bool *is_column, const char **start, size_t *length);
+
+/* Find the n-th placeholder (from 0) of a valid template.  Return false after the last one. */
 extern bool rs_key_column(const char *lock_key, int n, const char **start, size_t *length);
 
 /* ------------------------------------------------------------- statement.c */
@@ -386,7 +385,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* The rows of a partition key in one run: the newest, and the ids of the others. */           \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
-	X(RS_OP_SERIES, "series") /* the first series, and when the head of each comes due */          \
+	X(RS_OP_SERIES, "series") /* list up to :limit series, and when each head comes due */         \
 	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
 	X(RS_OP_SERIES_WAITS, "series_waits")   /* when its head is due, and when its lease ends */    \
 	X(RS_OP_SERIES_FIRST, "series_first")   /* the id of its leased row, else that of its head */  \

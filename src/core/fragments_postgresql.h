@@ -147,7 +147,7 @@
 
 /*
  * The rows that follow the last claimed row, have the same priority, and have no delay.  With
- * these conditions, the index scan starts there.
+ * these conditions, the index scan starts directly after the last claimed row.
  */
 #define BEHIND                                                                                     \
 	"[retry_after:" WHERE " ruststream_row.{retry_after} IS NULL]" WHERE                           \

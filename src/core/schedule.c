@@ -436,8 +436,8 @@ next_of_every_hour(const rs_schedule *schedule, const rs_zone *zone, int64_t aft
 				return time;
 		}
 		/*
-		 * The schedule includes every hour, so it must exclude this day.  Continue shortly before
-		 * the next matching day.
+		 * No minute matched, although the schedule includes every hour.  So this day does not
+		 * match.  Continue shortly before the next matching day.
 		 */
 		day_begins = zone->to_utc(zone, next_match(schedule, zone->to_local(zone, time)));
 		if (time < day_begins - LONGEST_SHIFT)

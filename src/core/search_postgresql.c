@@ -237,8 +237,9 @@ static const char *const keys_behind_by_level[] = WALK_KEYS(KEYS_BEHIND, SERIES_
 
 /*
  * Find the time at which the next row is due.  The statement steps through the priorities as
- * above, and notes the earliest future "retry_after" that each step has read.  A priority may have
- * more rows, so the statement also looks up its first future "retry_after" in the index:
+ * above, and notes the earliest future "retry_after" that each step has read.  A step may have
+ * read only some rows of its last priority, so the statement also looks up that priority's first
+ * future "retry_after" in the index:
  *
  * WITH RECURSIVE ruststream_level (priority, due, number) AS (..)
  * SELECT pg_catalog.min(ruststream_due.due) FROM (

@@ -156,7 +156,7 @@ wanted_outcome(const rs_table *table, const rs_policy *policy, rs_cause cause, r
 	return policy->on_error;
 }
 
-/* Return the error policy, if there is no dead-letter destination. */
+/* Return the outcome that replaces dead_letter in a subscription without a destination. */
 static rs_outcome
 error_outcome_without_dead_letter(const rs_table *table, const rs_policy *policy)
 {

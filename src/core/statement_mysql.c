@@ -117,8 +117,9 @@
 
 /*
  * The name of an advisory lock for a text, in the form that all clients use.  Names of more than
- * 64 characters are hashed.  On MySQL, so are names with characters beyond U+FFFF, which it does
- * not accept.  MariaDB skips that test, because only MariaDB executes the "M!" comment.
+ * 64 characters are hashed.  MySQL does not accept characters beyond U+FFFF in a lock's name, so
+ * such names are hashed too.  MariaDB skips this second test, because it executes the "M!"
+ * comment, which MySQL ignores.
  */
 #define FULL_NAME(text) "CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', " text ")"
 #define LOCK_NAME(text)                                                                            \
@@ -245,10 +246,11 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 					 .needs = RS_ROLE_PRIORITY},
 
 	/*
-	 * SELECT COUNT(*), COUNT(CASE WHEN ruststream_row.`locked_until` > :now THEN 1 END) FROM ..
+	 * SELECT COUNT(*) FROM ..
 	 * WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
 	 *
-	 * and again with FOR UPDATE SKIP LOCKED: if both counts are equal, no row of the group is being
+	 * The second statement adds FOR UPDATE SKIP LOCKED, and also counts the leased rows.  If both
+	 * statements find the same number of rows and none is leased, no row of the group is being
 	 * processed, and all of them are locked now.
 	 */
 	[RS_OP_COUNT_GROUP] = {.statements = {"SELECT COUNT(*)" ROWS READ_GROUP UNPROCESSED,

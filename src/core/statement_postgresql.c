@@ -263,8 +263,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *         .. the advisory keys that other sessions hold ..)
 	 * ORDER BY .. LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
-	 * A row that another session has locked could not be taken, and would hide the rows behind it.
-	 * The locks end with the transaction of the search.
+	 * SKIP LOCKED omits rows that another session has locked.  The worker cannot take such rows,
+	 * so they must not use up the LIMIT.  The search holds its own row locks only until its
+	 * transaction ends.
 	 */
 	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, "")}, .forms = KEYED},
 
@@ -410,7 +411,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_GROUP},
 
 	/*
-	 * INSERT INTO "schema"."dest" ("id", "payload") OVERRIDING SYSTEM VALUE
+	 * INSERT INTO "schema"."dest" ("id", "headers", "payload") OVERRIDING SYSTEM VALUE
 	 * SELECT "id", ruststream_headers.ruststream_made, "payload"
 	 * FROM "schema"."table" AS ruststream_row
 	 *     CROSS JOIN LATERAL (SELECT .. headers with :origin ..)

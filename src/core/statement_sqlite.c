@@ -234,7 +234,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     AND NOT ruststream_key_is_held(the key)
 	 *     AND NOT ruststream_partition_is_held(ruststream_row."partition_key") ..)
 	 *
-	 * One row is enough, because no other process can take a key.
+	 * Only one process may serve a database's advisory lock queues (driver_sqlite_claim.c).  So no
+	 * other process can take the candidate's key, and one candidate is enough.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
 
@@ -486,7 +487,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 };
 
 /*
- * With retry_after.  Here (..) stands for the search above, with the condition.
+ * The searches for a table with retry_after.  Each (.. condition ..) stands for the subquery of
+ * RS_OP_CLAIM_ROW, with that condition added.
  *
  * coalesce((.. ruststream_row."retry_after" IS NULL ..),
  *     (.. ruststream_row."retry_after" <= :now ..))

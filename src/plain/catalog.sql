@@ -261,7 +261,8 @@ DECLARE
 	existing ruststream.subscription;
 BEGIN
 	SELECT s.* INTO existing FROM ruststream.subscription AS s WHERE s.name = subscription.name FOR UPDATE;
-	-- Any role can pass any row.  A copy of the database trusts the owner's name, and the original trusts its OID.
+	-- Any role can call this function with a forged row, so check both the OID and the name of the row's owner.
+	-- The original database identifies the owner by OID, and a copy of the database identifies it by name.
 	IF existing.id IS NOT NULL AND NOT ruststream.internal_may_manage(existing, caller)
 		OR (subscription.owner, subscription.owner_name, subscription.database, subscription.system_identifier)
 			IS DISTINCT FROM (existing.owner, existing.owner_name, existing.database, existing.system_identifier)

@@ -145,9 +145,9 @@ BEGIN
 END $$;
 
 /*
- * Create the triggers of a subscription, and its trigger function unless that is up to date.  Renaming a
- * column or the queue later must not make writers fail, so the function then generates its statement
- * again.
+ * Create the triggers of a subscription, and its trigger function unless that is up to date.  If a column
+ * or the queue is renamed later, the trigger function builds its statement with the new names at each call, so
+ * that writers do not fail.
  *
  * The triggers' condition is always true.  It only creates dependencies, so that DROP .. CASCADE of the
  * queue or of the schema ruststream also drops the triggers.
@@ -373,8 +373,9 @@ END $$;
 
 /*
  * Run a backfill task.  Record the next 1,000 keys of the source after the key in the task's headers,
- * and add a task for the remaining keys.  The new rows get a retry_after in the past, so that live
- * changes come first.  If wait_for waits for this task, it also waits for the new rows.
+ * and add a task for the remaining keys.  The new rows get the current time as their retry_after.  So they are
+ * due, but sort after live changes, whose retry_after is NULL.
+ * If wait_for waits for this task, it also waits for the new rows.
  */
 CREATE FUNCTION ruststream.internal_backfill(subscription text, transaction_id xid8, headers jsonb)
 RETURNS void

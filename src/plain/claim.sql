@@ -156,7 +156,7 @@ BEGIN
 	IF (ruststream.internal_recall('checked', s.id) ->> 'until')::timestamptz BETWEEN now AND now + interval '1 s' IS NOT TRUE THEN
 		PERFORM ruststream.internal_refresh(subscription), ruststream.internal_remember('checked', s.id, jsonb_build_object('until', now + interval '1 s'));
 	END IF;
-	-- The mark of FIFO groups and partition keys does not expire, because it makes them take turns.
+	-- Discard an expired mark, except with FIFO groups or partition keys, which need the mark to take turns.
 	IF NOT queue.fifo AND queue.partition_key_column IS NULL AND (mark ->> 'until')::timestamptz NOT BETWEEN now AND now + interval '250 ms' THEN
 		mark := '{}';
 	END IF;

@@ -227,7 +227,8 @@ BEGIN
 			report := ruststream.internal_report_of(report, claimed, i);
 			IF report.status OPERATOR(pg_catalog.=) 'lost' THEN
 				trace := trace AND ruststream.internal_trace('LEASE LOST');
-				-- The handler may have unlocked the key.  If no other session has it, the delivery has failed.
+				-- The handler may have unlocked the key.  If this session can lock the key again, it may still
+				-- settle the row, so treat the delivery as failed instead of lost.
 				IF claimed.lock_key IS NOT NULL AND ruststream.internal_lock(claimed.lock_key, NULL) THEN
 					trace := trace AND ruststream.internal_trace('LOCK');
 					report.status := 'delivered';

@@ -17,7 +17,7 @@ CREATE TYPE ruststream.internal_row AS (
 /*
  * The report of internal_deliver_N and internal_handle_N about one transaction.  The fields from "id" to "context"
  * describe its last delivery.  "cause" is "answer" if the handler returned an outcome, and otherwise "error",
- * "decode_error" or "settle_error".  The cause becomes "stays" if the row cannot move to its dead-letter
+ * "decode_error", "settle_error" or "transient".  The cause becomes "stays" if the row cannot move to its dead-letter
  * destination.  "held" lists failed rows that are due again immediately.  "others" is the text of an array
  * with the ids of the other rows of a coalesced run.  "handler_error" keeps the handler's message if the
  * settlement fails too.
@@ -47,9 +47,9 @@ CREATE TYPE ruststream.internal_report AS (
 );
 
 /*
- * The statements that settle a row, and the values to record.  Unless must_change is true, they may change
- * nothing because the row is gone.  The query "unsettled" checks this.  "of_others" settles the other rows
- * of a run.
+ * The statements that settle a row, and the values to record.  Without a lease, a statement that changes no
+ * row is an error if must_change is true, or if the query "unsettled" still finds the row.  "of_others"
+ * settles the other rows of a run.
  */
 CREATE TYPE ruststream.internal_settlement AS (
 	outcome text,

@@ -285,7 +285,7 @@ BEGIN
 			(queue.relation, 'SELECT'), (queue.relation, 'UPDATE'),
 			(CASE WHEN queue.processed_at_column IS NULL THEN queue.relation END, 'DELETE'),
 			(s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
-		-- Every role may update the columns of schedules that settlements write.
+		-- Skip ruststream.schedule, because every role has the column privileges that a settlement needs on that table.
 		WHERE v.relation <> 'ruststream.schedule'::regclass AND NOT has_table_privilege(s.owner, v.relation, v.privilege)
 	LOOP
 		RAISE insufficient_privilege USING

@@ -149,8 +149,8 @@ END $$;
 
 /*
  * Return the cause to fix first: its word, a sentence, and SQL that lets the task start.  s is a subscription
- * that could take the task, or NULL.  If another task waits for this task, this task is the head of its group
- * or key.
+ * that could take the task, or NULL.  is_first means that another task waits for this task, so do not look
+ * for a task ahead of this one.
  */
 CREATE FUNCTION ruststream.internal_cause(
 	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
@@ -249,7 +249,8 @@ BEGIN
 	END;
 END $$;
 
--- Return an expression for the text of a column of q, which may be missing.  A cast could run code of the type's owner.
+-- Return an expression that reads a column of the table alias q as text, or gives NULL if there is no such column.
+-- It avoids a cast, which could run code of the type's owner.
 CREATE FUNCTION ruststream.internal_as_text(relation regclass, name name)
 RETURNS text
 LANGUAGE sql STABLE

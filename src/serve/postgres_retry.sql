@@ -1,5 +1,5 @@
 -- Return the statement that makes task $2 of subscription $1 due now.  That statement fires the queue's
--- triggers, so only the subscription's owner may run it.  Another role would lend its privileges to them.
+-- triggers, so only the subscription's owner may run it.  Otherwise the triggers would get another role's privileges.
 SELECT CASE
 	WHEN s.owner::text NOT IN (current_user::text, quote_ident(current_user))
 		THEN jsonb_build_object('error', 'only the owner of the subscription can retry a task', 'hint', format('Connect as %s.', s.owner))

@@ -248,7 +248,10 @@ cancel(tables *me, const char *name, const char *id)
 	return require_row(me, "no worker reports that it runs this task");
 }
 
-/* Run a schedule now.  It continues with the first time after run_at, so its next time stays. */
+/*
+ * Run a schedule now.  Its next time is computed from run_at, so move run_at back to now.
+ * Otherwise this run would replace the next regular run.
+ */
 static json_t *
 run_now(tables *me, const rs_plan *plan)
 {

@@ -141,7 +141,7 @@ tables_inserter(tables *me, const rs_plan *plan, const char *id)
 holder
 tables_key_holder(tables *me, const char *key)
 {
-	/* Workers hash a name that the server would refuse, so ask for both. */
+	/* If the server would refuse a lock's name, workers use its hash.  So try both names. */
 	static const char *const queries[] = {
 		"SELECT CONCAT(IS_USED_LOCK(CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?)))",
 		"SELECT CONCAT(IS_USED_LOCK(SHA2(CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?), "

@@ -115,7 +115,7 @@ make_due(inquiry *why)
 	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
 	const char *now = literal(why, time.text);
 
-	/* A schedule continues after run_at, so an early run would otherwise replace the next one. */
+	/* A schedule's next time is computed from run_at.  Move run_at back, so no run is skipped. */
 	if (why->plan->subscription.schedule != NULL)
 		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);
 	return set_column(why, "{retry_after}", now);
@@ -367,7 +367,10 @@ is_leased(inquiry *why)
 								  set_column(why, "{locked_until}", "NULL"));
 }
 
-/* If both tasks have the same "member", answer that ours waits, and explain the other task too. */
+/*
+ * If both tasks have the same group or key, answer that our task waits, and explain the other task
+ * too.  member names the JSON member to compare.
+ */
 static bool
 is_behind(inquiry *why, const json_t *other, const char *member, const char *what)
 {

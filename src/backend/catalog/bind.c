@@ -307,9 +307,9 @@ find_index(Relation relation, rs_index which, const RsQueue *queue)
 }
 
 /*
- * Return true if claims may use indexes without NULLS FIRST, like other programs that claim from
- * the table.  This needs priority and retry_after to be NOT NULL.  If the table has a claim index
- * with NULLS FIRST, return false, because that might be its only claim index.
+ * Return true if our claims may use indexes without NULLS FIRST.  Other queue libraries that claim
+ * from the same table use such indexes.  Both priority and retry_after must be NOT NULL.  If the
+ * table has a claim index with NULLS FIRST, return false, because that might be its only one.
  */
 static bool
 uses_plain_indexes(Relation relation, const RsQueue *queue)

@@ -194,7 +194,7 @@ extern bool rs_find_group_candidate(RsEngine *engine, RsWork *candidate);
 
 /*
  * Return true if the lease has expired and another session claims a row of the same series.  The
- * token cannot show this loss if that session takes a different row, such as a more urgent one.
+ * token may not reveal this, because it stays unchanged if that session takes a different row.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
 
@@ -276,8 +276,8 @@ extern void rs_signals_suspect(void);
 extern void rs_signals_restore(void);
 
 /*
- * Count an exit during a delivery, unless an administrator, a shutdown or a lost client caused it.
- * Call this after leasing rows, so that the exit is counted before the leases are released.
+ * Register a callback that counts an exit during a delivery, unless an administrator, shutdown or
+ * lost client caused it.  Register it after leasing rows, so it runs before they are released.
  */
 extern void rs_signals_watch_exit(void);
 

@@ -3,8 +3,8 @@
  * lease.h
  *	  Take, extend and end the lease of a running delivery.
  *
- * The token of a lease is the row's locked_until.  An extension writes a new token.  The
- * heartbeat announces that token in shared memory first, so the row always has either the
+ * The token of a lease is the row's locked_until.  To extend a lease, the heartbeat writes a new
+ * token.  It announces that token in shared memory first, so the row always has either the
  * current token or the announced one.
  *
  * A settlement first stops further extensions, and cancels a running one, because that may be

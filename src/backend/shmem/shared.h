@@ -350,7 +350,7 @@ typedef struct RsShared
 	Latch *launcher; /* NULL: no launcher is running */
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
-	RsWaiting waiting;      /* the role that gets the next slot; first read without the lock */
+	RsWaiting waiting;      /* next role to get a slot; workers also read it without the lock */
 	Oid room_for;           /* a worker gave way to a role of this database */
 	TimestampTz room_until; /* until then, other databases cannot take its slot */
 	RsDatabase database[RS_MAX_DATABASES];

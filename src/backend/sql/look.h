@@ -17,7 +17,7 @@
 extern Relation rs_open_without_waiting(Oid relid, Oid *locked);
 
 /*
- * Load a subscription, and call a function with it as the subscription's owner.  So missing
+ * Become a subscription's owner, load the subscription, and pass it to a function.  So missing
  * privileges of the owner raise an error.  The subscription is in the current context.
  *
  * This runs in a subtransaction that is rolled back, so it leaves no locks behind.  Returns the

@@ -217,8 +217,8 @@ plan_run(RsRow *row, TimestampTz time)
 }
 
 /*
- * A worker takes the run.  Return false if a later time has come meanwhile, which replaces this
- * run.
+ * Begin the run that a worker is claiming.  Return false if a later run of the schedule is already
+ * due and replaces this one.
  *
  * The worker's statement returns the row as it was before the trigger, so the worker would run the
  * older time.  To avoid that, this function writes the later time with another UPDATE, which does

@@ -11,8 +11,8 @@
  *
  * The call searches the queue for earlier changes until none is left.  Each search starts at the
  * row that the previous search found, because no awaited change with a smaller id is left.
- * Each search ends at the largest id that existed at the beginning, so later changes do not make
- * it slower.
+ * Each search ends at the largest id that existed at the beginning (or after the backfill, if one
+ * was unfinished), so later changes do not make it slower.
  *
  *-------------------------------------------------------------------------
  */
@@ -36,7 +36,7 @@ typedef struct Wait
 	const char *queue; /* its schema and name */
 	Datum snapshot;    /* the snapshot of the beginning */
 	bool has_last;     /* last is set */
-	int64 last;        /* the largest id at the beginning */
+	int64 last;        /* the largest id at the beginning, or after the backfill */
 	int64 found;       /* all changes before this id are handled */
 } Wait;
 

@@ -24,7 +24,7 @@ typedef struct RsWhy
 	RsTask task;
 	bool is_first; /* another task waits for this one */
 
-	/* One of the subscriptions that could take it; NULL: there is none. */
+	/* One of the subscriptions that could take the task; NULL: there is none. */
 	const RsRow *row;
 	char *name;
 	bool is_member; /* the caller is a member of its owner */

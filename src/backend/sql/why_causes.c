@@ -136,7 +136,7 @@ answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *
 					  " AND s.name = h ->> 'ruststream-origin-subscription')"
 					  " FROM CAST($2 AS json) AS h",
 					  why->relid, why->task.headers, answers);
-	/* Without a subscription, redrive would move this id in all queues that have such a group. */
+	/* Name the subscription, or redrive would move this id in every queue that has this group. */
 	return answer(
 		why,
 		answers[0] != NULL
@@ -333,7 +333,7 @@ answer_behind(RsWhy *why, Datum id, const char *what)
 				  first.remedy);
 }
 
-/* Report the session that has locked this name, if any.  For a worker, explain its task instead. */
+/* Report the holder of this advisory lock, if any.  For a worker, explain its task instead. */
 static bool
 is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 {

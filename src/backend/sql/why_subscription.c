@@ -57,8 +57,10 @@ rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error)
 }
 
 /*
- * Return the statement that lets workers run as the owner, or NULL.  Users' code can forge the
- * reason, so the reason alone selects only settings that the owner could change anyway.
+ * Return the statement that lets workers run as the owner, or NULL.  reason is the message that
+ * says why the subscription is broken.  Users' code can forge that message, so check the catalog
+ * before offering LOGIN or CONNECT.  The other remedies change only settings that the owner could
+ * change anyway.
  */
 static char *
 owner_remedy(const RsWhy *why, const char *reason)
@@ -96,7 +98,10 @@ rs_why_is_broken(RsWhy *why)
 			why,
 			psprintf("Subscription %s cannot deliver. Its owner can see the reason.", why->name),
 			NULL);
-	/* After the load, errors can come from users' code.  Never offer its hints as a remedy. */
+	/*
+	 * Offer a hint as the remedy only if loading the subscription failed.  Later errors can come
+	 * from users' code, whose hints are untrusted.
+	 */
 	if (problem != NULL && why->subscription == NULL)
 		return rs_why_answer_error(why, psprintf("Subscription %s", why->name), problem);
 	return answer(why,
@@ -132,7 +137,7 @@ rs_why_is_hidden(RsWhy *why)
 	char *owner;
 	char *remedy;
 
-	/* Without a policy, the task is newer than the snapshot, or has just finished. */
+	/* If no policy applies, an invisible task is newer than the snapshot, or has just finished. */
 	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
 	/* Ignore errors, because a policy's text may name a schema that the owner cannot use. */
