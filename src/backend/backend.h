@@ -93,8 +93,8 @@ typedef struct RsHandler
 	bool takes_delivery;   /* it takes a ruststream.delivery after the input */
 	bool takes_deliveries; /* it takes an array of them, one for each row of a batch */
 	bool is_procedure;     /* it can COMMIT, so it is not transactional */
-	bool returns_void; /* false: the outcome is its result, or a procedure's last argument */
-	bool answers_each; /* it returns an array of outcomes, one for each row of a batch */
+	bool returns_void;     /* false: the outcome is its result, or a procedure's last argument */
+	bool answers_each;     /* it returns an array of outcomes, one for each row of a batch */
 	bool strict;
 } RsHandler;
 

@@ -275,7 +275,7 @@ typedef struct rs_driver
 	bool (*call_handler)(rs_session *session, const char *handler, const rs_value *arguments,
 						 rs_answer *answer);
 	void (*forget_handler)(rs_session *session);
-	/* After a failed callback: fail if the connection's last error is transient.  May be NULL. */
+	/* After a failed callback: fail if the connection's last error is transient. */
 	bool (*check_failure)(rs_session *session);
 	/* Fail if a handler has ended our transaction, or has violated a deferred constraint. */
 	bool (*check_writes)(rs_session *session);

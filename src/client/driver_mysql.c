@@ -354,6 +354,7 @@ const rs_driver rs_mysql_driver = {
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,
 	.forget_handler = rs_mysql_forget_handler,
+	.check_failure = rs_mysql_check_failure,
 	.check_writes = check_writes,
 	.left_open = left_open,
 	.interrupt = rs_mysql_interrupt,

@@ -54,6 +54,7 @@ extern void rs_mysql_interrupt(rs_session *base);
 
 /* driver_mysql_statement.c */
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
+extern bool rs_mysql_check_failure(rs_session *base);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
 extern bool rs_mysql_prepare(rs_session *base, void **prepared, const char *text);

@@ -65,6 +65,12 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
 }
 
+bool
+rs_mysql_check_failure(rs_session *base)
+{
+	return kind_of(mysql_errno(base->native)) != RS_TRANSIENT || rs_mysql_fail(base, NULL);
+}
+
 /* Reset the error number before a statement.  If the session is lost, fail with its last error. */
 static bool
 check_usable(rs_session *base)

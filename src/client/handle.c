@@ -114,7 +114,7 @@ call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
 		return true;
 	if (outcome != RUSTSTREAM_FAIL)
 		return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "the handler returned no outcome");
-	if (session->driver->check_failure != NULL && !session->driver->check_failure(session))
+	if (!session->driver->check_failure(session))
 		return false;
 	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s", failure_of(answer));
 }

@@ -21,7 +21,7 @@ LIBRARIES = $(shell $(PKG_CONFIG) --libs jansson libcurl libcrypto $(patsubst sq
 programs = url_test utf8_test json_test statement_test client_test memory_test
 # The programs in "served" need a server, so a .t file starts one and runs them.
 engines = $(shell $(MAKE) -s -C $(client) drivers)
-served = batch_call $(if $(filter mysql,$(engines)),mysql_statement_test)
+served = batch_call $(if $(filter mysql,$(engines)),mysql_call mysql_statement_test)
 
 all: library $(programs:%=$(build)/%) $(served:%=$(build)/%)
 
@@ -29,7 +29,7 @@ library:
 	$(MAKE) -s -C $(client) BUILD=$(CURDIR)/$(build)/library CFLAGS='-O1 -g $(SANITIZE)' \
 		CLIENT_CFLAGS='-DRUSTSTREAM_FAILPOINTS -Werror' all
 
-$(build)/mysql_statement_test: FLAGS += $(shell $(PKG_CONFIG) --cflags libmariadb)
+$(build)/mysql_call $(build)/mysql_statement_test: FLAGS += $(shell $(PKG_CONFIG) --cflags libmariadb)
 $(build)/%: %.c tap.h library
 	$(COMPILE) -o $@ $< $(build)/library/libruststream.a $(LIBRARIES)
 

@@ -638,6 +638,18 @@ is($code, 1, '.. the server hangs, but the worker still exits');
 sql("KILL QUERY $_") for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
+# --------------------------------------------------------------- callbacks
+
+for my $form (sort keys %FORM)
+{
+	new_queue($form);
+	sql("INSERT INTO jobs (payload) VALUES ('deadlock'), ('error')");
+	must('subscribe', $url, qw(s jobs --on-error discard));
+	my ($deadlock, $error) = map { "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = $_" } 1213, 1644;
+	is(system(program() =~ s{library/ruststream$}{mysql_call}r, $url, 's', $deadlock, 'INSERT INTO effect (id) VALUES (1)', $error), 0, "$form: a callback fails twice");
+	is(sql('SELECT transient, acked, discarded FROM ruststream_counter'), '1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
+}
+
 # ----------------------------------------------------------- FIFO and keys
 
 my $TIMED = 'INSERT INTO effect (id, attempt, at) VALUES (:id, :attempt, SYSDATE(6)); DO SLEEP(0.01);'

@@ -1,0 +1,48 @@
+/*-------------------------------------------------------------------------
+ *
+ * mysql_call.c
+ *	  A worker whose callback uses the connection to MySQL or MariaDB.  mysql.t runs it.
+ *
+ *	  mysql_call URL SUBSCRIPTION STATEMENT ..
+ *
+ * It drains the queue.  Each call of the callback executes the next statement, and fails if the
+ * statement fails.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include <mysql.h>
+
+#include "client/ruststream.h"
+
+static char **next_statement;
+
+static ruststream_outcome
+handle(ruststream_delivery *delivery, void *arg)
+{
+	MYSQL *connection = ruststream_connection(delivery->handle);
+
+	(void) arg;
+	if (*next_statement == NULL || mysql_query(connection, *next_statement++) != 0)
+		return RUSTSTREAM_FAIL;
+	return RUSTSTREAM_ACK;
+}
+
+int
+main(int argc, char **argv)
+{
+	ruststream *db = NULL;
+	ruststream_worker *worker = NULL;
+	ruststream_code code;
+
+	if (argc < 4)
+		return 2;
+	next_statement = argv + 3;
+	code = ruststream_open(argv[1], &db);
+	if (code == RUSTSTREAM_OK)
+		code = ruststream_worker_open(db, argv[2], handle, NULL, &worker);
+	if (code == RUSTSTREAM_OK)
+		code = ruststream_worker_run(worker, RUSTSTREAM_DRAIN);
+	ruststream_worker_close(worker);
+	ruststream_close(db);
+	return (int) code;
+}
