@@ -125,11 +125,11 @@ read_number(word given, int64_t *result)
 	*result = 0;
 	for (size_t i = 0; i < given.length; i++)
 	{
-		if (!is_digit(given.text[i]))
+		if (!is_digit(given.text[i]) || i == 9)
 			return false;
 		*result = *result * 10 + (given.text[i] - '0');
 	}
-	return given.length > 0 && given.length <= 9;
+	return given.length > 0;
 }
 
 static bool
