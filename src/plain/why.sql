@@ -241,8 +241,7 @@ BEGIN
 		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain]
 		WHEN is_hidden IS NULL THEN ARRAY['ready',
-			format('Task %s is due, unless a row-level security policy of %s hides it from %s. If so, the remedy opens all rows to that role.', task.id, label, s.owner_name),
-			ruststream.internal_policy_remedy(s.queue, s.owner_name)]
+			format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL]
 		WHEN s.handler_oid = 0 THEN ARRAY['ready',
 			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL]
 		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain]

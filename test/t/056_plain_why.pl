@@ -172,7 +172,8 @@ sql('CREATE POLICY reading ON secret FOR SELECT USING (true)');
 sql('CREATE POLICY secret ON secret AS RESTRICTIVE USING (false) WITH CHECK (false)');
 is_cured('secret', 1, qr/^hidden: /, role => 'other');
 sql("CREATE POLICY never ON secret AS RESTRICTIVE USING (false); SELECT ruststream.publish('secret', '{}')");
-is_cured('secret', 2, qr/^ready: .* unless a row-level/, role => 'other');
+like(sql("SELECT cause, explanation FROM ruststream.why('secret', '2') WHERE remedy IS NULL"), qr/^ready\|.* unless a row-level/,
+	'no remedy weakens the policies for a task that may be visible');
 
 sql('CREATE SCHEMA private AUTHORIZATION app', 'postgres');
 make('denied');
