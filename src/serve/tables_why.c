@@ -324,7 +324,7 @@ has_busy_workers(inquiry *why)
 	}
 	return answer(why,
 				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
-						"raise that setting and restart them.",
+						"raise the setting workers and restart them.",
 						why->name),
 				  is_exclusive ? NULL : drain_command(why));
 }

@@ -8,14 +8,32 @@
 #include "serve/serve.h"
 
 #include <stdio.h>
+#include <string.h>
+
+#define MAX_LINE 65536
 
 static void
 print_line(const char *label, const char *text)
 {
-	char shown[8192];
+	char shown[MAX_LINE];
 
 	if (text != NULL)
 		printf("%s%s\n", label, printable(text, shown, sizeof(shown)));
+}
+
+/* Print a remedy with its line breaks, because it would not be valid SQL with escaped ones. */
+static void
+print_remedy(const char *remedy)
+{
+	for (const char *label = "remedy: "; remedy != NULL; label = "")
+	{
+		const char *end = strchrnul(remedy, '\n');
+		char line[MAX_LINE];
+
+		(void) snprintf(line, sizeof(line), "%.*s", (int) (end - remedy), remedy);
+		print_line(label, line);
+		remedy = *end != '\0' ? end + 1 : NULL;
+	}
 }
 
 int
@@ -42,7 +60,7 @@ run_why(const request *asked, ruststream *db)
 	{
 		print_line("", text_of(answer, "explanation"));
 		print_line("cause:  ", text_of(answer, "cause"));
-		print_line("remedy: ", text_of(answer, "remedy"));
+		print_remedy(text_of(answer, "remedy"));
 	}
 	json_decref(answer);
 	from->close(from);

@@ -82,6 +82,10 @@ my %used = map { s/_total$//r => 1 } `cat $FindBin::Bin/../../examples/monitorin
 like($metrics, qr/^# TYPE $_ /m, "$_ of the dashboard and the alerts exists") for sort keys %used;
 
 like((run('why', server->url =~ s/postgres\@/app\@/r, 'jobs', 9))[1], qr/^remedy: CALL ruststream\.drain\(/m, '"ruststream why" asks ruststream.why');
+app(q{SELECT ruststream.subscribe(E'two\nlines', ruststream.create_queue('lines'), 'handle', workers => 0)},
+	q{SELECT ruststream.pause(E'two\nlines'), ruststream.publish('lines', '{}')});
+like((run('why', server->url =~ s/postgres\@/app\@/r, 'lines', 1))[1], qr/^remedy: SELECT ruststream\.resume\('two\nlines'\)$/m, '.. and keeps the line breaks of a remedy');
+app(q{SELECT ruststream.unsubscribe(E'two\nlines')});
 is((run('why', server->url, 'none', 9))[0], 3, '.. and ends with status 3 if there is no such queue');
 like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1 +1 +2 +2  no workers/m, '"ruststream top" shows the overview');
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
