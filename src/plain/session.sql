@@ -49,7 +49,7 @@ BEGIN
 	ELSIF begins AND s.owner <> (SELECT a.usesysid FROM pg_stat_get_activity(pg_backend_pid()) AS a) THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('only a session of its owner, %s, can deliver for subscription "%s"', s.owner_name, s.name),
-			DETAIL = 'A handler could switch back to the session's login role.',
+			DETAIL = 'A handler could switch back to the session''s login role.',
 			HINT = 'Connect as that role.';
 	ELSIF s.handler_oid = 0 THEN
 		RAISE object_not_in_prerequisite_state USING
