@@ -364,9 +364,10 @@ typedef struct RsSession
 	/*
 	 * Remove the handler's session state between two deliveries that share a
 	 * transaction.  Return false if some state remains that only "clean" can remove.
-	 * The guards of series belong to the claim, so they must not count as the handler's
-	 * state.  So if a claim takes rows of several series, it calls remember_claimed (may be NULL),
-	 * which records the guards in the given context until "clean" is called.
+	 *
+	 * remember_claimed (may be NULL) is called after a claim of rows from several series.  It
+	 * records the claim's guards, so that clean_within does not mistake them for the handler's
+	 * locks.  The record is allocated in the given context, and is used until "clean" is called.
 	 */
 	bool (*clean_within)(void);
 	void (*remember_claimed)(MemoryContext context);

@@ -244,7 +244,7 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* Same count: no row was due, or the server keeps no counters.  Drain without limit. */
+		/* If the counter is unchanged (no row was due, or no counters), drain without limit. */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));

@@ -23,7 +23,7 @@ typedef struct rs_catalogue_entry
 	unsigned forms;    /* the forms for which it exists */
 	unsigned any_form; /* tables with these kinds of series are exempt from "forms" */
 	unsigned series;   /* the kinds of series for which it exists */
-	bool of_runs;      /* it exists only if the table coalesces or its form is in "forms" */
+	bool of_runs;      /* exempt coalescing tables from "forms"; forms = 0 then means none */
 } rs_catalogue_entry;
 
 /* The order of the search for rows that can be claimed. */

@@ -375,7 +375,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* the same, after a row without a priority */   \
+	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* .. starting at a mark without a priority */   \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. with a priority */       \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
@@ -431,7 +431,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due")   /* .. and rows whose delay is over */              \
 	X(RS_OP_CANDIDATES_UNDELAYED, "candidates_undelayed")                                          \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
-	X(RS_OP_LEVEL, "level")             /* the lowest priority; the lowest above another */        \
+	X(RS_OP_LEVEL, "level")             /* the first priority, or the one after :priority */       \
 	X(RS_OP_COUNT_GROUP, "count_group") /* FIFO: count all rows, and the unlocked rows */          \
 	/* The first due row with a given row's partition key, from one index range or two. */         \
 	X(RS_OP_HEAD, "head")                                                                          \

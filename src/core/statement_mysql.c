@@ -163,7 +163,8 @@
 		CLAIM_ORDER " LIMIT 1 FOR UPDATE"
 
 /*
- * The rows that could be taken, the key or series that must be locked first, and the partition key.
+ * Find rows that could be taken.  For each row, return its id, the name that the worker must lock
+ * first (of its lock key or its series), and its partition key.
  */
 #define CANDIDATES(range, order)                                                                   \
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \
@@ -403,7 +404,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE `id` = :id AND ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS
 	 * NULL AND GREATEST(IFNULL(`attempt`, 1), 1) = :attempt FOR UPDATE SKIP LOCKED
 	 *
-	 * and in the advisory lock form FOR UPDATE alone.  So one failure is never settled twice.
+	 * The advisory lock form uses the same statement without SKIP LOCKED.  Comparing the token or
+	 * the attempt ensures that one failure is never settled twice.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
 										  UNPROCESSED GUARD "[!locked_until:[attempt:" WHERE

@@ -146,9 +146,9 @@
 
 /*
  * Find the next priority by one descent of the index.  Waiting tasks may have as many priorities as
- * there are tasks.  So from the hundredth priority on, each step passes 300 rows or one priority,
- * whichever is more.  The search continues with the first priority among these rows that has a due
- * row.  If none has, it continues with the last priority among them.
+ * there are tasks.  So from the hundredth priority on, each step reads up to 300 rows of the
+ * following priorities.  The search continues with the first priority among these rows that has a
+ * due row.  If none has, it continues with the last priority among them.
  */
 #define PRIORITY "ruststream_row.{priority}"
 #define IN_ORDER(selected, which)                                                                  \

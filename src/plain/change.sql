@@ -427,9 +427,9 @@ END $$;
 
 /*
  * Look for a change that is visible in the snapshot and still in the queue.  A change with a future
- * transaction id was restored from another server, and counts too.  This set only shrinks.  So each
- * search starts at the first row that the previous search found, and ends at the largest id that existed
- * when the wait began.
+ * transaction id was restored from another server, and counts too.  Once the backfill has ended, the queue
+ * gets no more such changes.  So each search starts at the first row that the previous search found, and
+ * ends at the largest id that existed at the first search after the backfill.
  */
 CREATE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
 RETURNS record

@@ -97,9 +97,10 @@ SELECT state OPERATOR(pg_catalog.=) ANY (ARRAY['40001', '40P01']);
 $$;
 
 /*
- * Return true if a handler may have failed only because an earlier delivery has made the deferred constraints
- * immediate.  Its row then stays unchanged for the next transaction.  If the database has a deferred
- * constraint trigger, any error except a cancel counts, because such a trigger can raise any SQLSTATE.
+ * Return true if a handler may have failed only because an earlier delivery in the same transaction has made the
+ * deferred constraints immediate.  The caller then leaves the failed row unchanged, for the next transaction to deliver.
+ * If the database has a deferred constraint trigger, any error except a cancel counts,
+ * because such a trigger can raise any SQLSTATE.
  */
 CREATE FUNCTION ruststream.internal_may_need_deferral(report ruststream.internal_report)
 RETURNS boolean

@@ -84,7 +84,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	problem := ruststream.internal_problem(s);
-	-- In this edition, tasks start even if they could not become dead letters.
+	-- Do not check the privilege on the dead-letter table, because this edition starts tasks without that privilege.
 	s.dead_letter_table := NULL;
 	PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_of(s.queue)) WHERE problem IS NULL;
 EXCEPTION
@@ -286,7 +286,8 @@ BEGIN
 				unread := ruststream.internal_label(s.dead_letter_table);
 				CONTINUE;
 			END IF;
-			-- Queues can share the table.  An origin that does not exist may be this queue's old name.
+			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
+			-- If the named table does not exist, accept the row, because this queue may have been renamed.
 			EXECUTE format($query$SELECT %L, %s FROM %1$s AS q, json_extract_path_text(%2$s::json, 'ruststream-origin-queue') AS o (origin)
 				WHERE q.%3$I = %4$L AND (o.origin <> $1
 					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
@@ -377,7 +378,7 @@ BEGIN
 			MESSAGE = format('permission denied for table %s', ruststream.internal_label(queue)),
 			HINT = 'Ask as a role that owns the table, or may read it without running other roles'' code.';
 	ELSIF ruststream.internal_unfit_column(found_queue) IS NOT NULL THEN
-		-- Another type's casts could run any code.
+		-- Do not read the task, because the column's type may have changed, and casts of the new type could run any code.
 		answer := ARRAY['broken', format('Column "%s" of table %s was dropped or altered.',
 			ruststream.internal_unfit_column(found_queue), ruststream.internal_label(queue))];
 	ELSE

@@ -309,7 +309,8 @@ find_index(Relation relation, rs_index which, const RsQueue *queue)
 /*
  * Return true if our claims may use indexes without NULLS FIRST.  Other queue libraries that claim
  * from the same table use such indexes.  Both priority and retry_after must be NOT NULL.  If the
- * table has a claim index with NULLS FIRST, return false, because that might be its only one.
+ * table has a claim index with NULLS FIRST, return false so that claims use that index, because
+ * the table may have no other claim index.
  */
 static bool
 uses_plain_indexes(Relation relation, const RsQueue *queue)

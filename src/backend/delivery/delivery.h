@@ -203,7 +203,7 @@ extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, cons
 /* The most keys that a process locks, because all sessions share the server's lock table. */
 #define RS_MAX_GUARDS 100
 
-/* Add a lock to a guard: that of a name, or those of a FIFO group or partition key. */
+/* Add the advisory locks for a name or for a series to an RsGuard, without acquiring them. */
 extern void rs_guard_add(RsGuard *guard, const char *name);
 extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
 

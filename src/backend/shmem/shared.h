@@ -476,7 +476,7 @@ extern void rs_slots_missing(bool starving, const RsWaiting *waiting);
  *
  * An idle worker gives way, unless its own role is the waiting one.  A busy worker must also have
  * run for a second, and its role must have more workers than the waiting role.  Only one worker
- * gives way at a time, so none does before RsShared.room_until.
+ * gives way at a time.  It sets RsShared.room_until, and no other worker gives way until then.
  */
 extern bool rs_slot_gives_way(bool idle, TimestampTz now);
 

@@ -137,7 +137,10 @@ rs_why_is_hidden(RsWhy *why)
 	char *owner;
 	char *remedy;
 
-	/* If no policy applies, an invisible task is newer than the snapshot, or has just finished. */
+	/*
+	 * If row-level security does not apply to the owner, the task is not hidden.  is_visible can
+	 * still be false, because the task may be newer than the snapshot, or may have just finished.
+	 */
 	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
 	/* Ignore errors, because a policy's text may name a schema that the owner cannot use. */
