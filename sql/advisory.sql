@@ -230,7 +230,8 @@ CALL try('full', '{"do": "ack"}', 'ack');
 SELECT held FROM held;
 SELECT pg_advisory_unlock_all();
 
--- every level can be declared; the next holder of a key sees the previous holder's commit
+-- the queue can declare any isolation level; the next holder of a key sees the previous holder's
+-- commit
 CREATE TABLE account (id int PRIMARY KEY, balance int);
 INSERT INTO account VALUES (7, 100);
 CREATE TABLE strict (id bigint PRIMARY KEY, account int, payload jsonb);
@@ -249,7 +250,7 @@ INSERT INTO strict SELECT i, 7 FROM generate_series(1, 5) AS i;
 CALL ruststream.drain('strict');
 SELECT * FROM account;
 
--- the same with a trigger, and with a deferred one
+-- if a deferred trigger of the settlement releases the key, the delivery fails
 CREATE FUNCTION unlock() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_unlock_all(); RETURN NULL; END $$;
 CREATE TABLE unlocking (id int PRIMARY KEY, attempt int, payload jsonb);
 SELECT ruststream.attach_queue('unlocking', 'id', attempt_column => 'attempt', payload_column => 'payload', lock_key => 'unlocking-{id}', delete_finished => true);

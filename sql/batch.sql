@@ -64,7 +64,7 @@ SELECT arguments || ': ' || subscribing(arguments) FROM unnest(ARRAY[
 	$$'told', batch_size => 1$$,
 	$$'either'$$,
 	$$'either', batch_size => 10000$$]) AS arguments;
--- the mode and the handler are checked at each change
+-- alter_subscription also checks that the settings and the handler fit together
 SELECT call || ': ' || answer('ruststream.alter_subscription(''x'', ' || call || ')') FROM unnest(ARRAY[
 	$$transactional => true$$,
 	$$deliveries_per_commit => 2$$,
@@ -252,7 +252,7 @@ RESET ruststream.trace;
 SELECT string_agg(did, ' ' ORDER BY did) FROM effect;
 SELECT * FROM state;
 SELECT * FROM failures();
--- at max_attempts, both are set aside, and move when the foreign key no longer holds them
+-- at max_attempts, both are set aside; after resume, they can leave the queue if no row refers to them
 UPDATE jobs SET attempt = 5, retry_after = NULL;
 SET client_min_messages = error;
 CALL ruststream.drain('s');

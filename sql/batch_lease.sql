@@ -135,7 +135,7 @@ SELECT * FROM state;
 SELECT count(*) AS effects FROM effect;
 TRUNCATE effect;
 
--- if the handler has updated some rows itself, only the extension of their leases has to wait
+-- if the handler has updated some rows itself, the leases of the other rows are still extended
 CREATE FUNCTION change_some(jobs jobs[], d ruststream.delivery) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN

@@ -1,5 +1,5 @@
--- Deliveries that share a commit.  Each has its own attempt, outcome and order, and sees only the
--- committed effects of the others.
+-- Deliveries that share a commit.  Each has its own attempt, outcome and order, and sees the same
+-- effects of earlier deliveries as if they had committed separately.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -247,8 +247,9 @@ CALL drain_hot(1);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
 CALL drain_hot(50);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
--- A worker can skip 1,000 rows, so at most that many share a commit.  The history keeps 900 of
--- their failures, and 100 others.
+-- A worker must remember these failed rows to skip them.  It can remember 1,000, so at most that
+-- many share a commit.  The history keeps the newest 1,000 of the 1,100 failures: 900 from the
+-- first commit, and the 100 after it.
 CALL drain_hot(1100);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
 SELECT max(n) FROM (SELECT count(*) AS n FROM ruststream.failure_history WHERE subscription = 'hot' GROUP BY xmin) AS commits;
@@ -277,8 +278,8 @@ TABLE rows;
 SELECT ruststream.resume('work');
 CALL ruststream.drain('work');
 
--- A deferred constraint is deferred for each delivery, although checking it makes it immediate for
--- the rest of the transaction.  A constraint that is not deferrable fails immediately.
+-- Checking a deferred constraint makes it immediate for the rest of the transaction, but the next
+-- delivery must still find it deferred.  A constraint that is not deferrable fails immediately.
 CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (parent int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
 CALL fill('{"note": "a"}',

@@ -58,7 +58,7 @@ SELECT handled(), waiting();
 CALL ruststream.drain('b');
 SELECT handled(), waiting();
 
--- the head is not due: the rows behind it wait, even if they are due, and other groups do not
+-- the head is not due: the rows behind it wait, even if they are due; other groups continue
 SELECT add('a', '1', priority => 1, delay => '1 hour'), add('a', '2', priority => 2), add('b', '1');
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
@@ -90,11 +90,12 @@ RESET client_min_messages;
 SELECT handled(), waiting();
 SELECT ruststream.alter_subscription('a', reset => '{on_error,retry_delay}');
 
--- retry_after moves the row behind rows that are due earlier, and later rows wait for it
+-- retry_after moves the row behind rows that are due earlier, but rows with a less urgent priority
+-- still wait for it
 SELECT add('a', '1', '{"do": "retry_after", "until": 1}'), add('a', '2'), add('a', '4', priority => 1);
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
--- the same if another row is due before it
+-- another delayed row that is due earlier also goes before the retried row
 SELECT add('a', '3', delay => '30 min');
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
@@ -149,7 +150,8 @@ RESET client_min_messages;
 SELECT handled(), waiting();
 DROP TRIGGER refuse ON jobs;
 
--- the delivery holds both names of the guard while its handler runs, and releases them afterwards
+-- the delivery holds the guard's two locks (named with and without the schema) while its handler
+-- runs, and releases them afterwards
 SELECT add('a', '1', jsonb_build_object('sql', $$
 	INSERT INTO rs_fifo.noted (grp, job, attempt)
 	SELECT 'guards', count(*), 1 FROM pg_locks

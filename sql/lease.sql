@@ -283,7 +283,7 @@ SELECT subscription, lease_lost FROM ruststream.stat_subscription WHERE lease_lo
 CREATE TABLE rounded (id bigint PRIMARY KEY, locked_until timestamptz(3));
 SELECT ruststream.attach_queue('rounded', 'id', locked_until_column => 'locked_until', delete_finished => true);
 
--- At these levels, a delivery does not see that its lease was extended.
+-- At repeatable read and serializable, a delivery does not see that its lease was extended.
 CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.create_queue('rr', form => 'lease', isolation => 'repeatable read');
 \set VERBOSITY default

@@ -85,7 +85,7 @@ SELECT handled(), count(*) AS left FROM keys;
 UPDATE keys SET locked_until = now();
 CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
--- a leased key with more rows than the search reads in order
+-- the first due rows all belong to a leased key, so the claim must search for other keys
 SELECT count(add('keys', 'a', i::text)) FROM generate_series(1, 100) AS i;
 SELECT count(add('keys', 'k' || lpad(i::text, 3, '0'), '', priority => 1, delay => CASE i % 20 WHEN 0 THEN NULL ELSE interval '1 hour' END)) FROM generate_series(1, 100) AS i;
 SELECT add('keys', NULL, '', priority => 2);

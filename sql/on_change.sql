@@ -132,7 +132,8 @@ INSERT INTO item SELECT i, CASE WHEN i % 3 > 0 THEN 3 END FROM generate_series(1
 SELECT recorded('"by category_changes"');
 UPDATE item SET category = NULL WHERE id = 100;
 SELECT recorded('"by category_changes"');
--- with columns, only changes of these columns are recorded, including those by a trigger
+-- with the argument "columns", only changes of the listed columns are recorded, including changes
+-- that a trigger makes
 SELECT ruststream.on_change('item', 'note', name => 'titles', columns => '{title}', backfill => false, workers => 0);
 CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN new.title := new.price; RETURN new; END $$;
 CREATE TRIGGER fill BEFORE UPDATE ON item FOR EACH ROW WHEN (new.price > 100) EXECUTE FUNCTION fill();
@@ -140,7 +141,7 @@ UPDATE item SET price = 5 WHERE id = 1;
 SELECT recorded('titles_changes');
 UPDATE item SET price = 200 WHERE id = 1;
 SELECT recorded('titles_changes');
--- a notice explains that such a trigger can cause endless changes
+-- without "columns", a notice explains that a BEFORE UPDATE trigger can cause endless changes
 SELECT ruststream.on_change('item', 'note', workers => 0);
 SELECT ruststream.unsubscribe('by category'), ruststream.unsubscribe('titles');
 DROP TRIGGER fill ON item;
@@ -333,7 +334,7 @@ SELECT count(*) FROM pg_temp.note_changes;
 SET search_path = rs_change;
 SELECT recorded('rs_change.note_changes');
 DROP INDEX indexed;
--- changes of the queue by its owner are respected
+-- if the owner alters the change queue, recording a change checks the new column types and constraints
 ALTER TABLE note_changes ALTER published_at TYPE text;
 INSERT INTO shared VALUES (3);
 ALTER TABLE note_changes ALTER published_at TYPE timestamptz USING NULL, ADD CHECK (key <> '4'), ADD more int NOT NULL DEFAULT 1;
@@ -357,7 +358,7 @@ INSERT INTO wrong VALUES (1);
 CALL ruststream.wait_for('note');
 INSERT INTO rs_change.note_changes (key) VALUES ('7');
 CALL ruststream.wait_for('note', '0 s');
--- the same for changes that were restored from a server with higher transaction ids
+-- wait_for also waits for changes that were restored from a server with higher transaction ids
 UPDATE rs_change.note_changes SET transaction_id = '1000000000000';
 CALL ruststream.wait_for('note', '0 s');
 SELECT ready, oldest < '1 hour' AS has_age FROM ruststream.status WHERE subscription = 'note';

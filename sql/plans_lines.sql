@@ -67,7 +67,7 @@ CALL ruststream.drain('fifo_waiting', 500);
 SELECT scans() - :before AS sequential_scans, blocks('fifo_ten') AS ten, blocks('fifo_many') AS many, blocks('fifo_busy') AS busy,
 	blocks('fifo_waiting') AS waiting \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :busy <= 2 * :ten AS busy;
--- the search reads all groups once, and then four groups per claim that are not due
+-- the search reads all groups once, and afterwards each claim reads about four groups that are not due
 SELECT :waiting <= 2 * 20000 * 10 + 500 * (4 * 10 + 2 * :ten / 500) AS waiting;
 
 -- with wrong statistics, which say that all rows are in one group, or that there are hardly any
@@ -116,7 +116,7 @@ SELECT scans() - :before AS sequential_scans, blocks('keys_ten') AS ten, blocks(
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :delayed <= 2 * :ten AS delayed;
 ANALYZE keys_delayed, keys_many;
 UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_lines'::regnamespace AND relkind IN ('r', 'i') AND relname ~ 'keys_ten';
--- an index that would be usable, except for its missing predicate
+-- additional indexes and planner settings that could lead to a worse plan
 CREATE INDEX ON keys_delayed (id);
 CREATE INDEX ON keys_delayed (partition_key);
 SET random_page_cost = 10000;
@@ -137,7 +137,8 @@ RESET plan_cache_mode;
 SELECT (SELECT count(*) FROM keys_ten WHERE xmax <> 0) + (SELECT count(*) FROM keys_many WHERE xmax <> 0)
 	+ (SELECT count(*) FROM keys_delayed WHERE xmax <> 0) AS locked;
 SELECT (SELECT count(*) FROM keys_ten), (SELECT count(*) FROM keys_many), (SELECT count(*) FROM keys_delayed);
--- polling finds no due row; the table has no dead rows, because a snapshot of autovacuum could keep them
+-- A poll that finds no due row reads only a few blocks.  First remove the dead rows by truncating
+-- and refilling the table.  VACUUM might leave them, because autovacuum may hold an old snapshot.
 CREATE TABLE waiting AS SELECT * FROM keys_delayed WHERE retry_after IS NOT NULL;
 TRUNCATE keys_delayed;
 INSERT INTO keys_delayed OVERRIDING SYSTEM VALUE SELECT * FROM waiting;

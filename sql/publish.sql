@@ -33,7 +33,7 @@ SELECT id, group_name, partition_key, priority, attempt, headers, payload,
     retry_after BETWEEN now() + interval '59 min' AND now() + interval '61 min' AS in_an_hour
 FROM jobs ORDER BY id;
 
--- A delay of 0 means due now, by the current time.
+-- A delay of 0 makes the task due at clock_timestamp(), not at the start of the transaction.
 BEGIN;
 SELECT ruststream.publish('jobs', '5', 'mail', delay => '0');
 SELECT retry_after > now() AS after_begin, retry_after <= clock_timestamp() AS due FROM jobs WHERE id = 5;
@@ -81,7 +81,7 @@ SELECT refused($$SELECT ruststream.publish('as_int', '1')$$);
 SELECT ruststream.publish('as_int', NULL);
 
 --
--- A queue with few roles refuses arguments without a column
+-- publish refuses an argument if the queue has no column for it
 --
 CREATE TABLE bare (id uuid PRIMARY KEY DEFAULT '12345678-1234-1234-1234-123456789abc', note text DEFAULT 'by default');
 SELECT ruststream.attach_queue('bare', 'id', delete_finished => true);
@@ -115,7 +115,7 @@ SELECT refused($$SELECT ruststream.publish('headed', NULL, partition_key => 'no 
 CREATE FUNCTION keep_out() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
 CREATE TRIGGER keep_out BEFORE INSERT ON as_json FOR EACH ROW EXECUTE FUNCTION keep_out();
 SELECT ruststream.publish('as_json', '1') IS NULL AS kept_out;
--- The new function makes the session prepare its statements again.
+-- This trigger creates a function, which makes the session prepare its statements again.
 CREATE FUNCTION countdown() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF NEW.payload::int > 0 THEN
@@ -142,7 +142,7 @@ ALTER TABLE any_types ALTER partition_key TYPE int USING 0;
 SELECT ruststream.publish('any_types', '7', partition_key => 8::smallint);
 SELECT refused($$SELECT ruststream.publish('any_types', '8', partition_key => 'x')$$);
 SELECT refused($$SELECT ruststream.publish('no_queue', '9')$$);
--- Drivers that ask for the types of parameters get these.
+-- Show the parameter types that the server reports to a driver.
 PREPARE by_driver AS SELECT ruststream.publish($1, $2, partition_key => $3);
 SELECT parameter_types FROM pg_prepared_statements WHERE name = 'by_driver';
 DEALLOCATE by_driver;
@@ -182,7 +182,7 @@ DELETE FROM waits;
 INSERT INTO dead_waits (id, attempt, headers, published_at) VALUES (1, 3, '{}', now() - interval '9 hours');
 SELECT ruststream.redrive('dead_waits');
 SELECT oldest('waits');
--- A table that has only this role.
+-- A table whose only roles are id and published_at.
 CREATE TABLE bare_waits (id int PRIMARY KEY, made timestamptz DEFAULT clock_timestamp(), local timestamp);
 SELECT refused($$SELECT ruststream.attach_queue('bare_waits', 'id', published_at_column => 'local', delete_finished => true)$$);
 SELECT ruststream.attach_queue('bare_waits', 'id', published_at_column => 'made', delete_finished => true);

@@ -186,7 +186,7 @@ SELECT ruststream.redrive('kept', id => 'x');
 DELETE FROM kept;
 DELETE FROM orders;
 
--- A trigger of one queue changes the id column of the next one.
+-- While redrive processes one queue, a trigger changes the type of the next queue's id column.
 SELECT ruststream.create_queue('swept_first', groups => true);
 CREATE TABLE swept_second (id text PRIMARY KEY, group_name text NOT NULL, payload jsonb);
 CREATE INDEX ON swept_second (group_name, id);
@@ -221,7 +221,7 @@ SELECT ruststream.redrive('dead');
 SET search_path = rs_redrive;
 DROP SCHEMA rs_trap CASCADE;
 
------------------------------------------------------------------- one of them
+---------------------------------------------------------- single dead letters
 SELECT ruststream.create_queue('single');
 CREATE TABLE single_dead (LIKE single);
 SELECT ruststream.subscribe('single', 'single', 'serve', workers => 0, max_attempts => 1, dead_letter => 'single_dead');

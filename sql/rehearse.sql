@@ -28,7 +28,7 @@ INSERT INTO orders (payload) VALUES ('{"item": "book", "amount": 1}'), ('{"item"
 	('{"item": "book", "amount": 1, "later": true}'), ('{"item": "sofa", "amount": 1}');
 INSERT INTO orders (payload, attempt, retry_after) VALUES ('{"item": "book", "amount": 3}', 2, 'infinity');
 
--- Earlier changes of the transaction do not count.
+-- rehearse does not report changes that the transaction made before the call.
 BEGIN;
 UPDATE stock SET amount = 2;
 SELECT i, outcome, error, notices, jsonb_pretty(changes) AS changes, duration IS NOT NULL AS lasted
@@ -55,8 +55,8 @@ CREATE PROCEDURE steps(task leased) LANGUAGE plpgsql AS 'BEGIN COMMIT; END';
 SELECT ruststream.subscribe('steps', 'leased', 'steps', workers => 0, transactional => false);
 SELECT ruststream.rehearse('steps', '1');
 
--- A session that has become the owner is refused, because the handler could get the privileges of
--- the role that has connected.
+-- rehearse refuses a session that has switched to the subscription's owner, for example by SET
+-- ROLE, because the handler could get the privileges of the role that logged in.
 \c - :admin
 SELECT ruststream.rehearse('ship', '1');
 SET ROLE regress_ruststream_app;

@@ -26,8 +26,8 @@ BEGIN
 	PERFORM ruststream.alter_subscription(name, workers => 0);
 END $$;
 
--- Use years, counted from the current one, so that the result does not depend on the time of the
--- day.
+-- Return the year of a time, relative to the current year.  The tests show only such years, so that
+-- their output does not depend on when they run.
 CREATE FUNCTION year(timestamptz) RETURNS int LANGUAGE sql
 	AS $$ SELECT extract(year FROM $1 AT TIME ZONE 'UTC') - extract(year FROM now() AT TIME ZONE 'UTC') $$;
 
@@ -77,7 +77,7 @@ SELECT plan('future', '0 0 1 1 *', 'note', time_zone => 'Asia/Tokyo');
 SELECT next_time = date_trunc('year', now(), 'Asia/Tokyo') + interval '1 year' AS in_tokyo FROM ruststream.schedules WHERE name = 'future';
 SELECT ruststream.unschedule('future');
 
--- resume also plans the next time again, if the clock was ahead
+-- resume also corrects a next run that was planned while the server's clock was ahead
 SELECT ruststream.pause('yearly');
 \c - :superuser
 UPDATE ruststream.schedule SET run_at = run_at + interval '3 years', due = due + interval '3 years';

@@ -91,7 +91,7 @@ CALL try('{"do": "ack"}');
 SELECT ruststream.alter_subscription('settlement', reset => '{max_attempts}');
 SELECT ruststream.resume('settlement');
 
--- a deferred foreign key fails in the ack's settlement, or in the COMMIT of another outcome
+-- a deferred foreign key fails during the settlement if the outcome is ack, and otherwise at COMMIT
 ALTER TABLE child DROP CONSTRAINT child_id;
 ALTER TABLE child ADD CONSTRAINT child_id FOREIGN KEY (id) REFERENCES jobs DEFERRABLE INITIALLY DEFERRED NOT VALID;
 CALL try('{"do": "ack"}');
@@ -296,7 +296,7 @@ SELECT ruststream.alter_subscription('settlement', reset => '{max_attempts}');
 SELECT setval('failures', 1, false);
 CALL try('{"do": "ack", "sql": "SELECT rs_settlement.fail_times(9, $$40001$$)"}');
 
--- failed rows are settled again at READ COMMITTED, regardless of the queue's level
+-- after its transaction was rolled back, a row is settled at READ COMMITTED, regardless of the queue's level
 SELECT ruststream.detach_queue('jobs');
 SET client_min_messages = error;
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',

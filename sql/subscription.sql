@@ -155,7 +155,7 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
 CREATE INDEX ON slow (prio NULLS FIRST, id);
 SELECT ruststream.subscribe('slow', 'slow', 'on_slow', workers => 0);
 
--- At these levels, deliveries can conflict.
+-- Above read committed, deliveries can conflict.
 SELECT ruststream.create_queue('strict', isolation => 'serializable');
 SELECT ruststream.subscribe('strict', 'strict', 'note', workers => 0);
 
@@ -234,7 +234,7 @@ SELECT name, queue, owner, handler, max_attempts, dead_letter, retry_delay FROM 
 SELECT count(*) AS workers FROM ruststream.stat_worker;
 SELECT count(*) AS deliveries FROM ruststream.running_delivery;
 
--- A broken subscription shows its reason, and the rows of the others are unaffected.
+-- A broken subscription shows its reason, and status still shows the other subscriptions as usual.
 ALTER TABLE slow RENAME COLUMN prio TO priority;
 DROP FUNCTION on_bare, handle(jobs);
 SELECT refused($$SELECT ruststream.resume('slow')$$);

@@ -1,5 +1,5 @@
--- The tables that both sides of the benchmark use.  Run this as role bench, which is not a
--- superuser.
+-- The tables for the benchmark of the extension's workers against clients outside the server.
+-- Run this as role bench, which is not a superuser.
 SELECT ruststream.create_queue('task');
 
 -- Dead entries at the front of the index slow down every claim, most of all those of the

@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * client_test.c
- *	  Tests of the library through its public header, on SQLite, that the
- *	  conformance suite cannot express.
+ *	  Tests the library through its public header, on SQLite.  Covers the cases
+ *	  that the conformance suite cannot express.
  *
  *	  client_test DIRECTORY
  *
@@ -219,7 +219,10 @@ by_payload(ruststream_delivery *delivery, void *arg)
 	return RUSTSTREAM_ACK;
 }
 
-/* A handler can only publish with the delivery's handle.  Other calls would end its transaction. */
+/*
+ * A handler may use the delivery's handle only to publish.  Other calls would end the delivery's
+ * transaction.
+ */
 static ruststream_outcome
 misuses(ruststream_delivery *delivery, void *arg)
 {
@@ -794,7 +797,10 @@ test_interrupt(const char *queue)
 	ruststream_close(db);
 }
 
-/* The work of a callback outside the delivery's transaction stays, so its outcome is applied. */
+/*
+ * If the subscription is not transactional, an interrupt cannot undo the callback's writes.  So
+ * the worker applies the callback's outcome instead of releasing the row.
+ */
 static void
 test_interrupt_not_transactional(void)
 {
@@ -816,7 +822,7 @@ test_interrupt_not_transactional(void)
 	ruststream_close(db);
 }
 
-/* The system discards exit codes.  Without them, a successful program would run again and again. */
+/* If SIGCHLD is ignored, exit codes are lost, so a successful program would run repeatedly. */
 static void
 test_ignored_children(void)
 {
@@ -903,7 +909,7 @@ count_running(ruststream_delivery *delivery, void *arg)
 	return RUSTSTREAM_ACK;
 }
 
-/* Keep running until another delivery runs in parallel, but only once. */
+/* Wait until two deliveries have run in parallel.  Later calls do not wait. */
 static ruststream_outcome
 wait_for_overlap(ruststream_delivery *delivery, void *arg)
 {

@@ -28,7 +28,7 @@ static const char *const valid[] = {
 	"-9223372036854775809",
 	"1e400",
 	"0.1234567890123456789012345678901",
-	/* Each escape, a name with a zero, a pair of surrogates. */
+	/* Each escape, an object key that contains U+0000, a pair of surrogates. */
 	"\"\\\"\\\\\\/\\b\\f\\n\\r\\t\\u0000\\u00e9\"",
 	"{\"\\u0000\": 1}",
 	"\"\\ud83d\\uDE00\"",
@@ -79,7 +79,7 @@ static const struct
 	{"\xEF\xBB\xBF{}", 0},
 };
 
-/* Return true if depth opening brackets, followed by closed closing brackets, are valid JSON. */
+/* Return true if a text that opens "depth" brackets and closes "closed" of them is valid JSON. */
 static bool
 is_nested(int depth, int closed)
 {

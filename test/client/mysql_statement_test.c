@@ -143,7 +143,7 @@ read_plan(MYSQL_STMT *prepared, const char *text)
 		plans++;
 		for (unsigned i = 0; i < count; i++)
 			values[i][nulls[i] ? 0 : lengths[i]] = '\0';
-		/* The texts of MariaDB and MySQL. */
+		/* MariaDB and MySQL use different words for a plan that reads no table. */
 		if (strstr(values[extra], "Impossible WHERE") != NULL ||
 			strstr(values[extra], "no matching row in const table") != NULL)
 			reads_something = false;
@@ -224,8 +224,8 @@ check_table(const rs_table *table)
 				operation != RS_OP_HEAD_COME_DUE)
 				continue;
 			/*
-			 * The row has often been ended by other sessions meanwhile.  The statement must then
-			 * not search for its key.
+			 * Another session often ends the row before this statement runs.  The statement must
+			 * then not search the queue for that row's key.
 			 */
 			id = 1000;
 			check_statement(text, (rs_operation) operation, &rendered);

@@ -149,7 +149,7 @@ check_table(const rs_table *table)
 	}
 }
 
-/* Return true if the statement that takes this row, whose key is "k", returns it. */
+/* Try to take the row with this id and the key "k".  Return true if it was taken. */
 static bool
 takes(const rs_table *table, int id)
 {

@@ -5,7 +5,7 @@
  *	  expected/ contain the correct output.
  *
  *	  core_test lanes | settle | statement | problem | key | isolation |
- *				backoff | buffer | time | schedule | statement_sqlite
+ *				backoff | buffer | time | schedule | scan | statement_sqlite | statement_mysql
  *
  *-------------------------------------------------------------------------
  */

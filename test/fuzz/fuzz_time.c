@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * fuzz_time.c
- *	  Reads any text as a time for SQLite.  A valid time must be written as the same time, and the
- *	  texts must sort in the order of the times.
+ *	  Parses arbitrary text as a time for SQLite.  If a formatted time is parsed and formatted
+ *	  again, its text must not change.  Formatted times must sort in chronological order.
  *
  *-------------------------------------------------------------------------
  */
@@ -58,7 +58,7 @@ LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 
 		/*
 		 * Compare the times that the texts contain.  Times outside the supported years become the
-		 * nearest one.
+		 * nearest supported time.
 		 */
 		(void) rs_time_parse(text, strlen(text), &first);
 		(void) rs_time_parse(other, strlen(other), &second);

@@ -14,7 +14,7 @@ BEGIN
 	RETURN ruststream.ack();
 END $$;
 
--- Add tasks if few of the newest ones wait.  Counting all tasks would read every row that has ended.
+-- Add tasks if the backlog is small.  Count only the newest tasks, because counting all tasks would read every row that has ended.
 CREATE FUNCTION publish(queue text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
 	key_column name := (SELECT attname FROM pg_attribute WHERE attrelid = quote_ident(queue)::regclass AND attname IN ('group_name', 'partition_key'));
@@ -44,8 +44,9 @@ CREATE FUNCTION count_articles(changed_id int) RETURNS void LANGUAGE sql AS $$
 	ON CONFLICT (category_id) DO UPDATE SET articles = excluded.articles;
 $$;
 
--- Insert, move and delete articles.  A later change of a category would repair a lost one.  So each article
--- has its own category, and after its insertion it is either moved, deleted or never changed again.
+-- Insert, move and delete articles.  If a change were lost, a later change in the same category would
+-- repair the count and hide the loss.  So each article has its own category, and after its insertion
+-- it is either moved, deleted or never changed again.
 CREATE FUNCTION change_articles() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
 	last int := (SELECT coalesce(max(id), 0) FROM article);

@@ -1,4 +1,4 @@
-# Build the programs of the SUBJECTS, and install the packages that they need into the directory build.
+# Build the programs of the systems under test (SUBJECTS), and install the packages that they need into build/.
 
 EXAMPLES = ../../../examples/workers
 PIP = /usr/bin/python3 -m pip install --upgrade --quiet --root-user-action=ignore --target build/python
