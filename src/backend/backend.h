@@ -45,7 +45,7 @@ extern TimestampTz rs_steady_time(TimestampTz time);
 typedef struct RsObjects
 {
 	Oid schema;
-	Oid owner; /* the extension's owner, as whom our tables are written */
+	Oid owner; /* the extension's owner; we write our tables as this role */
 	Oid queue; /* the table ruststream.queue */
 	Oid subscription;
 	Oid failure_history;
@@ -68,7 +68,7 @@ typedef struct RsQueue
 	AttrNumber attnum[RS_ROLE_COUNT]; /* 0: no column has the role */
 	Oid type[RS_ROLE_COUNT];          /* the column's type, or InvalidOid */
 	Oid row_type;
-	TupleDesc shape; /* the table's columns when this was loaded */
+	TupleDesc shape; /* the table's columns when the queue was loaded */
 	bool wake;       /* a trigger wakes workers after inserts */
 } RsQueue;
 
@@ -84,16 +84,16 @@ typedef enum RsHandlerInput
 typedef struct RsHandler
 {
 	char *name;   /* schema.fn(argtypes), quoted, for messages */
-	Oid function; /* InvalidOid: none, because workers outside the server claim the rows */
+	Oid function; /* InvalidOid: no handler, because workers outside the server claim the rows */
 	RsHandlerInput input;
 	Oid input_type;
 	bool takes_nothing; /* the handler of a schedule can have no argument */
-	int key_count;      /* RS_INPUT_KEY: the number of arguments for the key, whose types follow */
+	int key_count;      /* RS_INPUT_KEY: the number of key arguments; key_type has their types */
 	Oid key_type[INDEX_MAX_KEYS];
 	bool takes_delivery;   /* it takes a ruststream.delivery after the input */
 	bool takes_deliveries; /* it takes an array of them, one for each row of a batch */
 	bool is_procedure;     /* it can COMMIT, so it is not transactional */
-	bool returns_void;     /* false: the outcome is its result, or a procedure's last argument */
+	bool returns_void;     /* false: it returns an outcome (a procedure, in its last argument) */
 	bool answers_each;     /* it returns an array of outcomes, one for each row of a batch */
 	bool strict;
 } RsHandler;
@@ -114,12 +114,12 @@ typedef struct RsSubscription
 	RsHandler handler;
 	rs_policy policy;
 	int64 lease;                /* lease form: the length of a lease, in microseconds */
-	int64 timeout;              /* the longest time of a handler, in microseconds; 0: no limit */
+	int64 timeout;              /* how long a handler may run, in microseconds; 0: no limit */
 	Oid dead_letter_table;      /* InvalidOid: there is no dead-letter table */
 	char *dead_letter_group;    /* NULL: there is no dead-letter group */
 	rs_destination destination; /* the dead-letter table, if there is one */
 	bool paused;
-	bool copied; /* it was made in another database, and does not deliver until it is resumed */
+	bool copied; /* it was copied from another database, and does not deliver until resumed */
 	int workers;
 	bool coalesce;             /* deliver the due rows of a partition key in one run */
 	int batch_size;            /* the largest batch; 0: the handler takes one row */
@@ -127,8 +127,8 @@ typedef struct RsSubscription
 	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */
 	int64 max_commit_wait;     /* microseconds */
 	char *search_path;         /* for the handler; NULL: the session's */
-	Oid source;                /* on_change: the followed table, or InvalidOid */
-	int key_count;             /* the number of columns in its key, whose types follow */
+	Oid source;                /* on_change: the table whose changes are handled, or InvalidOid */
+	int key_count;             /* the number of key columns in source; key_type has their types */
 	Oid *key_type;
 	int set_aside_count;   /* the number of rows that are never claimed (give_up.c) */
 	Datum *set_aside;      /* their ids */
@@ -159,7 +159,7 @@ extern int32 rs_subscription_id(const char *name, bool missing_ok);
 /*
  * Raise an error for a transactional subscription to a lease queue at repeatable read or higher,
  * because a delivery's snapshot would not see that its lease was extended.  If the queue declares
- * no isolation level, the default of this session counts.
+ * no isolation level, check this session's default level.
  */
 extern void rs_subscription_check_level(const RsSubscription *subscription);
 
@@ -175,13 +175,10 @@ extern void rs_queue_load(Oid relid, RsQueue *queue);
  */
 extern bool rs_queue_has_its_shape(const RsQueue *queue);
 
-/*
- * Return a list of CREATE INDEX statements for the missing indexes that claims need, in the current
- * context.
- */
+/* Return CREATE INDEX statements, in the current context, for missing indexes that claims need. */
 extern List *rs_queue_missing_indexes(const RsQueue *queue);
 
-/* Return the index of the unfinished rows, whose first column is the group, or InvalidOid. */
+/* Return the index that claims scan, or InvalidOid.  Its first column is the group, if any. */
 extern Oid rs_queue_claim_index(const RsQueue *queue);
 
 /* -------------------------------------------------------------- identity.c */
@@ -217,8 +214,7 @@ extern void rs_ignore_search_path(void);
 extern bool rs_may_be_superuser(Oid role);
 
 /*
- * Return the role as which our statements on a table should run, in a function that the current
- * user has called.
+ * Choose the role that runs our statements on a table on behalf of the current user.
  *
  * The triggers and index functions of the table run as that role.  A superuser must not run
  * another role's code.  So check the owners of the table, of its partitions, and of a second table
@@ -240,9 +236,9 @@ typedef struct RsValues
 typedef struct RsPlans RsPlans;
 
 /*
- * The prepared statements of one queue.  Each is prepared at its first use and
- * kept in a memory context below parent.  queue and destination must outlive
- * the statements.  rs_plans_free also frees SPI's plans.
+ * Create the cache of a queue's prepared statements.  Each statement is prepared at its first use
+ * and kept in a memory context below parent.  The arguments "queue" and "destination" must outlive
+ * the cache.  rs_plans_free also frees SPI's plans.
  */
 extern RsPlans *rs_plans_create(const RsQueue *queue, const rs_destination *destination,
 								MemoryContext parent);
@@ -270,7 +266,7 @@ extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsVal
 
 /* --------------------------------------------------------------- planner.c */
 
-/* Installed by init.c: plans our statements so that they never scan or sort a queue. */
+/* Install the planner hook, which keeps our statements from scanning or sorting a whole queue. */
 extern void rs_planner_init(void);
 
 /*
@@ -293,7 +289,7 @@ typedef struct RsDelivery
 {
 	Datum id; /* in its column's type, in the delivery's context */
 	char *id_text;
-	int64 attempt; /* its value before the claim */
+	int64 attempt; /* the value of the attempt column before the claim */
 	Datum headers;
 	bool headers_isnull;
 	Datum input; /* the row or the raw payload */
@@ -302,15 +298,15 @@ typedef struct RsDelivery
 	int64 priority;
 	bool priority_isnull;
 	bool was_delayed;         /* the row had a retry_after */
-	TimestampTz due;          /* its value */
+	TimestampTz due;          /* the row's retry_after, if was_delayed */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	TimestampTz claimed_at;
 	Oid place_table; /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
 
 	/*
-	 * The rows of a batch, or rows = 0 for a single row.  In a batch, the
-	 * other members of this structure describe the first row.
+	 * A batch has "rows" rows, which the array "row" lists.  The other members of this structure
+	 * then describe its first row.  For a single row, "rows" is 0.
 	 */
 	int rows;
 	struct RsDelivery **row;
@@ -327,19 +323,18 @@ typedef struct RsDelivery
 	Datum others;
 
 	/*
-	 * Lease form: the token that the claim wrote, and the token that the heartbeat
-	 * may have written since.  Both are up to date once the lease is no longer being extended
-	 * (is_extended is false).  is_leased stays true until the row is settled or
-	 * released, or another session has claimed it.
+	 * Lease form: the claim wrote "token" to the row, and the heartbeat may have written
+	 * "announced" since.  Both are up to date once the lease is no longer being extended
+	 * (is_extended is false).  is_leased stays true until the row is settled or released, or
+	 * another session has claimed it.
 	 */
 	bool is_extended;
-	int lease_number; /* in shared memory, from 1; 0: nothing extends it */
+	int lease_number; /* the lease's number in shared memory, from 1; 0: not being extended */
 	bool is_leased;
 	TimestampTz token;
 	TimestampTz announced;
 
-	/* Advisory lock form: the row's key, and the held locks of that key and the partition key.
-	 */
+	/* Advisory lock form: the row's lock key, and the locks held for it and the partition key. */
 	char *key;
 	RsGuard guard;
 
@@ -354,11 +349,11 @@ typedef struct RsSession
 	/* Begin a transaction, connect to SPI, and set an active snapshot. */
 	void (*begin)(rs_isolation isolation);
 	void (*commit)(void);
-	void (*rollback)(void);                             /* also after an error, from any depth */
+	void (*rollback)(void);                             /* also after errors and in savepoints */
 	void (*clean)(void);                                /* remove the handler's session state */
 	void (*drop_cursors)(void);                         /* drop the handler's cursors */
 	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
-	bool rethrows_cancel;                               /* a cancel is not a failure */
+	bool rethrows_cancel;                               /* a session cancel is raised again */
 	bool is_process;                                    /* true in a worker */
 
 	/*
@@ -373,9 +368,9 @@ typedef struct RsSession
 	void (*remember_claimed)(MemoryContext context);
 
 	/*
-	 * Begin and end the transaction in which a procedure starts.  It has no
-	 * SPI connection, snapshot or savepoint, so the procedure may commit it.
-	 * Ending it also resets the procedure's settings.
+	 * Begin and end the transaction in which a procedure starts.  This transaction has no SPI
+	 * connection, snapshot or savepoint, so the procedure may commit it.  Ending the transaction
+	 * also resets the procedure's settings.
 	 */
 	void (*begin_procedure)(void);
 	void (*commit_procedure)(void);
@@ -394,7 +389,7 @@ typedef struct RsSkipped
 
 /*
  * The number of consecutive transient failures of a row, even if other rows were delivered in
- * between.  Each row maps to one element of the array.
+ * between.  The hash of the row's id selects its element in RsEngine.transient.
  */
 #define RS_MAX_TRANSIENT 1000
 
@@ -414,21 +409,21 @@ typedef struct RsEngine
 	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* set by a worker, which does not wait for the table's lock; InvalidOid: wait */
+	Oid queue; /* workers set this to avoid waiting for the table's lock; InvalidOid: do wait */
 	RsSubscription *subscription;
 	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
-	bool handler_apart; /* the handler has transactions of its own, which keep its writes */
+	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	uint64 generation;  /* the catalog's generation at the last load */
 	RsPlans *plans;
 
 	/* Rows that have failed and are due again immediately: this worker skips them for a while. */
 	int skipped_count;
 	RsSkipped skipped[RS_MAX_SKIPPED];
-	Oid skipped_type;       /* of their ids */
+	Oid skipped_type;       /* the type of their ids */
 	TimestampTz rest_until; /* no claim until then, after failed claims or too many failed rows */
 
-	/* Transient failures of the last rows that had any, and of the claim itself. */
+	/* Counts of transient failures: for each row that recently had one, and for claims. */
 	RsTransient transient[RS_MAX_TRANSIENT];
 	int transient_claims;
 
@@ -448,16 +443,16 @@ typedef struct RsEngine
 
 	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see groups.c */
 	bool was_rolled_back; /* the last claim was rolled back, so its rows can be claimed again */
-	bool was_blocked;     /* another session held some guard in this claim .. */
-	int blocked_claims;   /* .. and in this many consecutive claims that found nothing */
+	bool was_blocked;     /* this claim found a guard that another session held */
+	int blocked_claims;   /* the number of consecutive blocked claims that found no row */
 	bool may_be_more;     /* other workers may find more rows */
 
 	bool has_recorded_failures; /* the failure history may need pruning */
 
 	/*
-	 * The limit for the next claim, estimated from recent claims; 0: the subscription's
-	 * limit.  If a claim of several rows has failed outside a handler, single_rows
-	 * counts the rows to claim one at a time first.
+	 * "limit" is the most rows that the next claim takes, estimated from recent claims; 0 means
+	 * the subscription's limit.  After a failure in a transaction that several deliveries shared,
+	 * rows are claimed one at a time.  single_rows is the number of such claims that remain.
 	 */
 	int limit;
 	int single_rows;
@@ -474,14 +469,14 @@ typedef enum RsProgress
 	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
 	RS_PROGRESS_NOTHING,   /* nothing is due; next_due may be set */
 	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
-	RS_PROGRESS_QUIET      /* paused, copied or gone: do not deliver */
+	RS_PROGRESS_QUIET      /* the subscription is paused, copied, gone or without a handler */
 } RsProgress;
 
 extern void rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id,
 						   MemoryContext parent);
 extern void rs_engine_free(RsEngine *engine);
 
-/* Set the level of the transaction that has just begun. */
+/* Set the isolation level of the transaction that has just begun. */
 extern void rs_set_isolation(rs_isolation isolation);
 
 /*
@@ -513,18 +508,18 @@ typedef struct RsHandlerUse
 {
 	const RsQueue *queue;
 	bool transactional;
-	bool batch;    /* never transactional */
-	int key_count; /* on_change: it takes the columns of the key; 0: a row or payload */
+	bool batch;    /* the handler takes a batch, so it is not transactional */
+	int key_count; /* on_change: the number of key arguments; 0: the input is a row or payload */
 	const Oid *key_type;
 } RsHandlerUse;
 
 /*
  * Find and check the handler of a subscription, at registration and at each load.  "function" is
- * the previous handler, which may have been renamed.  If it is InvalidOid, look up "text", which
- * is "schema.fn" or "fn(argtype, ..)".  If the previous handler was dropped, accept a suitable
- * function of the same name.  That function must belong to function_owner (the previous handler's
- * owner, if known), to owner or to a superuser.  Raise an error if the handler does not fit its
- * use, or if owner may not execute it.
+ * the handler's stored oid, which survives a rename.  If it is InvalidOid, look up "text", which
+ * is "schema.fn" or "fn(argtype, ..)".  If the stored function was dropped, accept a suitable
+ * function of the same name.  The replacement must belong to function_owner (the dropped
+ * function's owner, if known), to "owner" (the subscription's owner) or to a superuser.  Raise an
+ * error if the handler does not fit "use", or if "owner" may not execute it.
  */
 extern void rs_handler_resolve(const char *text, Oid function, Oid function_owner,
 							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
@@ -539,11 +534,12 @@ extern void rs_handler_decode(const RsSubscription *subscription, RsDelivery *de
 extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery);
 
 /*
- * Set the handler's search path, as SET (GUC_ACTION_SET) or for the current nest level (.._SAVE).
+ * Set the handler's search path.  With GUC_ACTION_SET, this works like SET.  With GUC_ACTION_SAVE,
+ * the path lasts only for the current nest level.
  */
 extern void rs_handler_search_path(const RsSubscription *subscription, GucAction action);
 
-/* Build a handler's second argument, and read its result.  For functions and procedures. */
+/* Build a handler's second argument, or read the handler's result.  Procedures use these too. */
 extern Datum rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delivery);
 extern RsAnswer rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum datum,
 								  bool isnull);
@@ -623,28 +619,28 @@ typedef enum RsWorkerState
  * These functions do nothing if the library was not preloaded.
  *
  * rs_stats_attach finds the subscription's counters.  A session that drains also gets a slot here,
- * while a worker already has one from its supervisor.  rs_stats_detach releases both, and is also
- * called at exit.
+ * but a worker already has one from its supervisor.  rs_stats_detach releases the counters and the
+ * slot, and is also called at exit.
  */
 extern void rs_stats_attach(const RsSubscription *subscription);
 extern void rs_stats_detach(void);
 extern void rs_stats_count(RsCounter counter);
 
-/* Count for this subscription from now on, in a session without a slot.  Never raises an error. */
+/* Use this subscription's counters from now on, in a session without a slot.  Raises no error. */
 extern void rs_stats_count_for(int32 subscription);
 extern void rs_stats_state(RsWorkerState state);
 extern void rs_stats_delivery_begin(const RsDelivery *delivery);
 extern void rs_stats_delivery_end(void);
 
 /*
- * Count how long a row has waited, and how long a handler has run.  rs_stats_call_begins counts the
- * wait of each row of a call, and returns the time for rs_stats_ran.
+ * Record how long a row has waited, and how long a handler has run.  rs_stats_call_begins records
+ * the waiting time of each row in a handler call, and returns the start time for rs_stats_ran.
  */
 extern void rs_stats_waited(const RsDelivery *row, TimestampTz now);
 extern void rs_stats_ran(TimestampTz since);
 extern TimestampTz rs_stats_call_begins(const RsDelivery *call);
 
-/* Store the reason why a subscription cannot deliver, for ruststream.status, or NULL. */
+/* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
 extern void rs_stats_broken(int32 subscription_id, const char *reason);
 
 /* Return the hash of a row's id.  Shared memory has only the beginning of a long id. */
@@ -653,9 +649,9 @@ extern uint64 rs_id_hash(const char *id);
 /* ------------------------------------------------------------------ ends.c */
 
 /*
- * rs_ends_by_delivery records that the current delivery is ending this process.  rs_ends_in_a_row
- * returns the number of consecutive deliveries of a row that have done so.  It returns 0 for a
- * batch, because any of its rows could be the cause.
+ * rs_ends_by_delivery records that the current delivery is making this process exit.
+ * rs_ends_in_a_row returns how many consecutive deliveries of the current row have ended their
+ * process.  It returns 0 for a batch, because any row of the batch could be the cause.
  */
 extern void rs_ends_by_delivery(void);
 extern int rs_ends_in_a_row(void);
@@ -671,8 +667,8 @@ extern void rs_ends_help(int pid);
 extern void rs_ends_stop_helping(void);
 
 /*
- * Return true if a batch has ended its process, so that rows must be delivered one at a time to
- * find the responsible one.  For a batch of n rows, this lasts for the next n rows.
+ * Return true if a process has died while delivering a batch.  Rows must then be delivered one at
+ * a time to find the responsible row.  For a batch of n rows, this lasts for the next n rows.
  */
 extern bool rs_ends_of_batch(int32 subscription);
 extern void rs_ends_forget_all(int32 subscription);
@@ -680,8 +676,9 @@ extern void rs_ends_forget_all(int32 subscription);
 /* ---------------------------------------------------------------- status.c */
 
 /*
- * What the current user may see of a subscription.  Members of its owner see everything.  Members
- * of pg_monitor and of the table's owner see numbers, but no ids of rows and no texts of errors.
+ * The current user's access to a subscription's status.  Members of the role that owns the
+ * subscription see everything.  Members of pg_monitor or of the role that owns the table see
+ * numbers, but no row ids and no error texts.
  */
 typedef enum RsVisibility
 {
@@ -697,7 +694,7 @@ extern RsVisibility rs_subscription_visibility(int32 id);
 /* After this transaction has committed, wake an idle worker of the queue. */
 extern void rs_wake_at_commit(Oid queue);
 
-/* The same for one subscription, if only that one can read the new row. */
+/* Do the same for one subscription, if no other subscription can read the new row. */
 extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
 
 /* Return true if this transaction may have inserted into the queue. */
@@ -715,8 +712,9 @@ extern void rs_wake_pruner_at_commit(void);
 extern void rs_wake_neighbour(void);
 
 /*
- * Do the same after a claim that has found rows.  Also let another worker look for more rows of
- * this duty: immediately if may_be_more is true, otherwise only if the delivery takes long.
+ * Like rs_wake_neighbour, for a claim that has found rows.  Also ask another worker to look for
+ * more rows of this subscription: immediately if may_be_more is true, otherwise only if the
+ * delivery takes long.
  */
 extern void rs_duty_claimed(bool may_be_more);
 
@@ -762,8 +760,8 @@ typedef struct RsChildArgs
 extern bool rs_slot_attach(const RsChildArgs *args);
 
 /*
- * Return true if this worker should exit after its running delivery.  Such a request also sets its
- * latch.
+ * Return true if this worker was asked to exit after its running delivery.  Such a request also
+ * sets the worker's latch.
  */
 extern bool rs_slot_stop_requested(void);
 

@@ -1,10 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * work_postgres.c
- *	  ruststream work postgres://..: a worker over the SQL interface of either edition.
+ *	  ruststream work postgres://..: a worker for the extension or the plain SQL edition.
  *
- * Functions run inside the server, so the worker only keeps calling work or drain.  For a program
- * or a URL, it calls claim, extend, settle and wait, like a worker in any other language.
+ * If the handler is an SQL function, the worker only keeps calling ruststream.work or drain.  If
+ * it is a program or a URL, the worker calls the SQL routines claim, extend, settle and wait.
  *
  * An error that does not concern a single task closes the session, because a failed CALL may leave
  * settings and locks behind.  main_work.c then starts the worker again.
@@ -21,7 +21,7 @@
 /* Keep each CALL short, because a worker can stop cleanly only between calls. */
 #define CALL_TIME (RS_SECOND / 4)
 #define MAX_CALL_DELIVERIES 1024
-/* The number of tries of a settlement, one per second.  Then the task is delivered again. */
+/* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
@@ -30,7 +30,7 @@ typedef struct task
 {
 	ruststream_delivery delivery;
 	rs_answer answer;
-	char lease[64]; /* "": the row lock form */
+	char lease[64]; /* the lease's token; empty in the row lock form */
 } task;
 
 typedef struct worker
@@ -43,7 +43,7 @@ typedef struct worker
 	const char *program; /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;  /* 0: one task at a time */
 	int64_t timeout_option;
-	void *connections; /* to the URL */
+	void *connections; /* the HTTP connections, if the handler is a URL */
 
 	/* The subscription's settings; times are in microseconds. */
 	PGresult *settings;
@@ -87,7 +87,7 @@ store_error(worker *me)
 	return false;
 }
 
-/* Wait for a result.  An interrupt cancels the statement, unless it concerns claimed tasks. */
+/* Wait for a result.  An interrupt cancels the statement, unless the worker has claimed tasks. */
 static PGresult *
 await_result(const worker *me)
 {
@@ -244,7 +244,10 @@ drain(worker *me, const char *name)
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
-		/* If the counter is unchanged (no row was due, or no counters), drain without limit. */
+		/*
+		 * If the last CALL counted no delivery, either nothing is due or the server keeps no
+		 * counters.  Rows may remain in the second case, so finish with an unlimited drain.
+		 */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
 		counted = atoll(PQgetvalue(me->result, 0, 0));
@@ -271,7 +274,7 @@ serve_function(worker *me, const char *name)
 		if (me->drains || stage != STAGE_RUNNING)
 			return true;
 		me->thread->problem[0] = '\0';
-		/* Like ruststream.claim, ruststream.wait refuses some queues (e.g. advisory locks). */
+		/* ruststream.wait raises 0A000 for some queues (e.g. advisory locks), so poll those. */
 		can_wait = can_wait && wait_for_task(me, name);
 		if (!can_wait && !has_state(me, "0A000"))
 			break;
@@ -361,8 +364,8 @@ claim(worker *me)
 }
 
 /*
- * Execute a statement for a claimed task, so that its error does not affect the other tasks.  A
- * lease outlasts its session, so connect again if necessary.
+ * Execute a statement for a claimed task in its own transaction or savepoint, so that an error
+ * does not affect other tasks.  If the session is lost, reconnect for a leased task.
  */
 static bool
 run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
@@ -384,7 +387,7 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 	return is_done;
 }
 
-/* When it is time, extend the leases from tasks[first] on.  Ignore lost ones until settle(). */
+/* Extend the leases of tasks[first] and later tasks if needed.  settle() reports lost leases. */
 static void
 extend_leases(worker *me, int first)
 {
@@ -405,7 +408,7 @@ extend_leases(worker *me, int first)
 	me->extended_at = rs_monotonic();
 }
 
-/* Return true if a program has run too long.  Requests have timeouts of their own. */
+/* Return true if a program has run too long.  HTTP requests have timeouts of their own. */
 static bool
 is_timed_out(const worker *me)
 {
@@ -413,7 +416,7 @@ is_timed_out(const worker *me)
 		   rs_monotonic() - me->claimed_at >= me->timeout;
 }
 
-/* Keep the leases while a handler runs.  Return true if it must end. */
+/* Extend the leases while a handler runs.  Return true if the handler must be cancelled. */
 static bool
 watch_handler(void *arg)
 {
@@ -421,7 +424,7 @@ watch_handler(void *arg)
 	return stage == STAGE_INTERRUPTED || is_timed_out(arg);
 }
 
-/* Write a task's answer.  Try again after a lost connection, so that its work is not repeated. */
+/* Write a task's answer.  Retry after a lost connection, so the handler need not run again. */
 static bool
 write_answer(worker *me, task *one)
 {
@@ -486,8 +489,9 @@ settle(worker *me, task *one)
 }
 
 /*
- * Release a task whose handler was interrupted.  At its last attempt, a retry would make it a dead
- * letter, so its lease is left to expire.  A row lock ends with the rollback.
+ * Release a task whose handler was interrupted, by settling it as a retry.  At the last attempt,
+ * let the lease expire instead, because a retry would make the task a dead letter.  In the row
+ * lock form, the caller's rollback releases the task.
  */
 static void
 release(worker *me, task *one)
@@ -549,7 +553,8 @@ deliver(worker *me)
 
 	if (!call_handler(me))
 		return false;
-	/* In the row lock form, the handler is a program, so all tasks are cancelled or none. */
+	/* Only the row lock form uses must_undo, and claim() refuses URLs in that form. */
+	/* A program's tasks are all cancelled together, so checking the first is enough. */
 	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{
@@ -588,7 +593,7 @@ check_postgres_url(const request *asked)
 	PQconninfoOption *parsed = PQconninfoParse(asked->url, NULL);
 	bool is_valid = parsed != NULL;
 
-	/* libpq's messages would show the password of an invalid URL, or its part after an @. */
+	/* Check the URL here, because libpq's error messages could show all or part of a password. */
 	for (const PQconninfoOption *one = parsed; is_valid && one->keyword != NULL; one++)
 	{
 		if (strcmp(one->keyword, "host") == 0 && one->val != NULL &&
@@ -632,7 +637,7 @@ work_postgres(work_thread *thread, bool only_checks)
 									 : serve_all_functions(&me);
 	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
 	{
-		/* Replace the server's hint, because our user cannot choose the transaction's level. */
+		/* Replace the server's hint, because this command always claims at READ COMMITTED. */
 		if (me.program != NULL && has_state(&me, "25000"))
 			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
 		result = exit_code(me.error.code);

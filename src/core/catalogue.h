@@ -11,7 +11,7 @@
 
 #include "core.h"
 
-/* The tables for which an operation exists, as bits; 0: all tables. */
+/* Bits that limit an operation to certain forms or kinds of series.  A mask of 0 allows all. */
 #define RS_IN_FORM(form) (1u << (form))
 #define RS_WITH_SERIES(series) (1u << (series))
 
@@ -19,11 +19,16 @@
 typedef struct rs_catalogue_entry
 {
 	const char *statements[RS_MAX_STATEMENTS];
-	rs_role needs;     /* the operation needs this role */
-	unsigned forms;    /* the forms for which it exists */
-	unsigned any_form; /* tables with these kinds of series are exempt from "forms" */
-	unsigned series;   /* the kinds of series for which it exists */
-	bool of_runs;      /* exempt coalescing tables from "forms"; forms = 0 then means none */
+	rs_role needs;     /* the operation exists only if a column has this role */
+	unsigned forms;    /* the forms for which the operation exists */
+	unsigned any_form; /* ignore "forms" if the table has one of these kinds of series */
+	unsigned series;   /* the kinds of series for which the operation exists */
+
+	/*
+	 * If true, the operation exists for every table with rs_table.coalesce, whatever its form.
+	 * For other tables, it exists only in the forms that "forms" names, and 0 names no form.
+	 */
+	bool of_runs;
 } rs_catalogue_entry;
 
 /* The order of the search for rows that can be claimed. */
@@ -51,11 +56,11 @@ typedef struct rs_catalogue_variant
 typedef struct rs_catalogue
 {
 	const rs_catalogue_entry *operations; /* RS_OPERATION_COUNT of them */
-	const rs_catalogue_variant *variants; /* the first match applies; or NULL */
-	const char *const *publish_defaults;  /* for tables without a column to fill */
-	const char *before_lease;             /* NULL: a separate statement writes the lease */
+	const rs_catalogue_variant *variants; /* may be NULL; the first matching variant applies */
+	const char *const *publish_defaults;  /* the INSERT for tables with no column to fill */
+	const char *before_lease;             /* prefix that makes a claim write the lease, or NULL */
 	const char *after_lease;
-	const char *before_candidate;        /* NULL: nothing */
+	const char *before_candidate;        /* prefix of RS_OP_CANDIDATES, or NULL */
 	const char *indexes[RS_INDEX_COUNT]; /* NULL: not needed in this dialect */
 } rs_catalogue;
 

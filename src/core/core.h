@@ -3,10 +3,10 @@
  * core.h
  *	  All enums, structs and prototypes of the core.
  *
- * The core decides how rows are settled, and contains the texts of all statements and
- * problems.  It does no I/O, allocates no memory, reads no clock and keeps no state.  So
- * src/backend and src/client can call it at any time, and an error that jumps out of it leaks
- * nothing.  Results are written into the caller's buffers.
+ * The core decides how rows are settled.  It contains the texts of all statements, and the
+ * messages for invalid table descriptions.  It does no I/O, allocates no memory, reads no clock
+ * and keeps no state.  So src/backend and src/client can call it at any time, and a longjmp out of
+ * the core leaks nothing.  Results are written into the caller's buffers.
  *
  *-------------------------------------------------------------------------
  */
@@ -55,7 +55,8 @@
 	X(RS_ISOLATION_SERIALIZABLE, "serializable")
 
 /*
- * The time at which a transaction takes SQLite's write lock.  SQLite has no other isolation levels.
+ * SQLite's transaction modes, which say when a transaction takes the write lock.  A table declares
+ * a mode instead of an isolation level, because SQLite is always serializable.
  */
 #define RS_MODES(X)                                                                                \
 	X(RS_MODE_DEFAULT, "default")                                                                  \
@@ -74,8 +75,8 @@
 	X(RS_BACKOFF_EXPONENTIAL, "exponential")
 
 /*
- * The steps of a delivery, as ruststream.transaction_plan and ruststream.trace show them.  After
- * RS_STEP_SETTLE they show the outcome, and after RS_STEP_CLAIM the number of rows.
+ * The steps of a delivery, as ruststream.transaction_plan and ruststream.trace show them.  In that
+ * output, the outcome follows the word SETTLE, and the number of rows follows the word CLAIM.
  */
 #define RS_STEPS(X)                                                                                \
 	X(RS_STEP_END, "")                                                                             \
@@ -134,7 +135,7 @@ typedef enum rs_step
 	RS_STEPS(RS_ENUM_MEMBER) RS_STEP_COUNT
 } rs_step;
 
-/* Return the word of a member, a string constant.  It is never NULL for a valid member. */
+/* Return the name of an enum value, as a string constant.  It is never NULL for a valid value. */
 extern const char *rs_role_word(rs_role role);
 extern const char *rs_form_word(rs_form form);
 extern const char *rs_outcome_word(rs_outcome outcome);
@@ -145,9 +146,9 @@ extern const char *rs_backoff_word(rs_backoff backoff);
 extern const char *rs_step_word(rs_step step);
 
 /*
- * Find the member that a word names.  Return false without changing *result if there is none.
- * Isolation levels and modes may be written in any case, as in SQL. For these, "default" means that
- * none is declared.
+ * Find the enum value that a word names.  Return false without changing *result if there is none.
+ * Isolation levels and modes are case-insensitive, as in SQL.  The word "default" means that no
+ * level or mode is declared.
  */
 extern bool rs_form_find(const char *word, rs_form *result);
 extern bool rs_outcome_find(const char *word, rs_outcome *result);
@@ -158,8 +159,8 @@ extern bool rs_mode_find(const char *word, rs_mode *result);
 /* -------------------------------------------------------------- problems */
 
 /*
- * The problems that a description can have: symbol, text and hint.  If the text contains a %s,
- * rs_problem.subject replaces it.
+ * The problems that a table description (rs_table) can have: symbol, text and hint.  If the text
+ * contains a %s, rs_problem.subject replaces the %s.
  */
 #define RS_PROBLEMS(X)                                                                             \
 	X(RS_OK, "", "")                                                                               \
@@ -235,14 +236,14 @@ typedef struct rs_table
 	const char *name;
 	const char *column[RS_ROLE_COUNT]; /* NULL: no column plays the role */
 	bool fifo;                         /* process one row of a group at a time */
-	bool headers_are_json;             /* of type json, not jsonb */
+	bool headers_are_json;             /* the headers column has type json, not jsonb */
 	bool only;                         /* a plain table, read without its inheritance children */
 	bool never_null;      /* PostgreSQL: priority and retry_after are NOT NULL; omit NULLS FIRST */
 	const char *lock_key; /* key template of the advisory lock form, or NULL */
 	rs_isolation isolation;
-	rs_mode mode;            /* SQLite's */
+	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
-	bool coalesce;           /* SQLite and MySQL: the subscription handles runs of partition keys */
+	bool coalesce;           /* SQLite, MySQL: one handler call for a partition key's due rows */
 } rs_table;
 
 /* Return a description's form.  Its lease column and its lock key determine the form. */
@@ -270,7 +271,7 @@ extern rs_role rs_series_role(const rs_table *table);
  */
 extern rs_problem rs_table_check(const rs_table *table);
 
-/* Check whether a dialect's engine supports a description that has passed rs_table_check. */
+/* Check whether a database system supports a description that has passed rs_table_check. */
 extern rs_problem rs_table_check_dialect(rs_dialect dialect, const rs_table *table);
 
 /* ----------------------------------------------------------------- role.c */
@@ -282,7 +283,7 @@ extern rs_problem rs_table_check_dialect(rs_dialect dialect, const rs_table *tab
 extern const char *rs_role_refuses_type(rs_dialect dialect, rs_role role, const char *type);
 extern const char *rs_key_refuses_type(rs_dialect dialect, const char *type);
 
-/* Return true if a payload of this type of SQLite or MySQL is bytes, not text. */
+/* SQLite and MySQL: return true if a payload column of this type stores bytes, not text. */
 extern bool rs_type_stores_bytes(rs_dialect dialect, const char *type);
 
 /* Test whether settlements write the role's column, and whether the column must allow NULL. */
@@ -310,14 +311,14 @@ typedef struct rs_token
 /* Return the next token after spaces and comments, and move the cursor past it. */
 extern rs_token rs_scan(rs_dialect dialect, const char **cursor);
 
-/* Write a token without its quotes.  Return false if it is not a name, or is too long. */
+/* Copy a token into "name", without quotes.  Return false if it is not a name, or is too long. */
 #define RS_NAME_SIZE 512
 extern bool rs_token_name(rs_token token, char name[RS_NAME_SIZE]);
 
-/* Return true if the word is one of the words, which are separated by spaces. */
+/* Return true if "word" occurs in the space-separated list "words". */
 extern bool rs_is_among(const char *word, const char *words);
 
-/* The values that an SQL handler can name. */
+/* The parameters, such as :id, that a handler written in SQL can use. */
 typedef enum rs_argument
 {
 	RS_ARGUMENT_ID,
@@ -336,7 +337,9 @@ extern bool rs_is_empty_sql(rs_dialect dialect, const char *text);
 /* Return true if MySQL ends the open transaction when it executes this statement. */
 extern bool rs_mysql_commits(const char *text);
 
-/* If the condition of SQLite's CREATE INDEX is "column IS NULL", write the column and return true.
+/*
+ * "index" is the text of an SQLite CREATE INDEX.  If its WHERE clause is "c IS NULL" for some
+ * column c, copy that column's name into "column" and return true.
  */
 extern bool rs_sqlite_null_condition(const char *index, char column[RS_NAME_SIZE]);
 
@@ -357,8 +360,9 @@ extern rs_problem rs_mode_declare(rs_dialect dialect, const char *word, rs_mode 
 extern rs_problem rs_key_check(const char *lock_key);
 
 /*
- * Return the next piece of a valid template: the column of a placeholder, or text.  An escaped
- * brace is one character of text.  *cursor starts at the template.  Return false at its end.
+ * Find the next piece of a valid template, which is either a placeholder's column name or literal
+ * text.  An escaped brace is one character of text.  Before the first call, point *cursor at the
+ * template.  Return false at the end of the template.
  */
 extern bool rs_key_next(const char **cursor, bool *is_column, const char **start, size_t *length);
 
@@ -369,60 +373,64 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 
 /*
  * The operations of a delivery on the database.  An operation is one or more statements, executed
- * in order.
+ * in order.  A comment that starts with ".." describes a variant of the operation before it.
+ *
+ * The "mark" is the position of the last ended row.  A "candidate" is a due row that a worker has
+ * found but not yet claimed.  A "run" is the due rows of one partition key, coalesced into one
+ * handler call.
  */
 #define RS_OPERATIONS(X)                                                                           \
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* .. starting at a mark without a priority */   \
+	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* .. after a mark whose priority is NULL */     \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. with a priority */       \
+	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. is not NULL */           \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* Claim the head of a series: the row that must be delivered next. */                         \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
 	X(RS_OP_CLAIM_SERIES_PAYLOAD, "claim_series_payload")                                          \
-	/* The rows of a partition key in one run: the newest, and the ids of the others. */           \
+	/* Claim a run: return its newest row, and the ids of its other rows. */                       \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
 	X(RS_OP_SERIES, "series") /* list up to :limit series, and when each head comes due */         \
 	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
-	X(RS_OP_SERIES_WAITS, "series_waits")   /* when its head is due, and when its lease ends */    \
-	X(RS_OP_SERIES_FIRST, "series_first")   /* the id of its leased row, else that of its head */  \
-	/* Advisory lock: the id, the key and the partition key of rows that could be taken. */        \
+	X(RS_OP_SERIES_WAITS, "series_waits")   /* a series' due time and the end of its lease */      \
+	X(RS_OP_SERIES_FIRST, "series_first")   /* the id of a series' leased row, or of its head */   \
+	/* Advisory lock form: find candidates, and return their id, lock key and partition key. */    \
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
 	X(RS_OP_CANDIDATES_BEHIND_PRIORITY, "candidates_behind_priority")                              \
-	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. whose keys are free; locks the rows */     \
+	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. with free keys, and lock their rows */     \
 	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
-	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* .. the first row that belongs to no series */ \
+	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
 	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
 	X(RS_OP_UNSETTLED, "unsettled") /* test whether a row can still be claimed */                  \
 	X(RS_OP_VISIBLE, "visible")     /* test whether the current user sees a row */                 \
-	X(RS_OP_READ_ROW, "read_row")   /* lock any row, and return it like a claim */                 \
+	X(RS_OP_READ_ROW, "read_row")   /* lock a row by id, and return it like a claim */             \
 	X(RS_OP_READ_PAYLOAD, "read_payload")                                                          \
 	X(RS_OP_ACK, "ack") /* end the row: delete it, or mark it as processed */                      \
 	X(RS_OP_RETRY, "retry")                                                                        \
-	X(RS_OP_RELEASE, "release") /* lease: a retry, whose attempt the claim has counted */          \
+	X(RS_OP_RELEASE, "release") /* lease form: retry a row by clearing its lease */                \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
 	X(RS_OP_MOVE_TABLE, "move_table")                                                              \
 	X(RS_OP_LIST_RUN, "list_run")         /* client: the ids of a row's run */                     \
-	X(RS_OP_END_OTHERS, "end_others")     /* the other rows of a run: end them */                  \
+	X(RS_OP_END_OTHERS, "end_others")     /* end all rows of a run except the newest */            \
 	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
 	X(RS_OP_EXTEND, "extend")             /* extend a lease that is still held */                  \
 	X(RS_OP_PUBLISH, "publish")                                                                    \
 	X(RS_OP_FIND_DEAD, "find_dead")             /* dead letters: id, origin, ctid, tableoid */     \
 	X(RS_OP_FIND_DEAD_ROW, "find_dead_row")     /* the same for one id */                          \
-	X(RS_OP_REDRIVE_GROUP, "redrive_group")     /* move these back to their groups */              \
+	X(RS_OP_REDRIVE_GROUP, "redrive_group")     /* move dead letters back to their groups */       \
 	X(RS_OP_REDRIVE_TABLE, "redrive_table")     /* .. from the dead-letter table */                \
 	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: redrive a group's dead letters */       \
-	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. a queue's, from the dead-letter table */     \
+	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. from the dead-letter table */                \
 	X(RS_OP_FIND_PROCESSED, "find_processed")   /* ids of rows that have been processed */         \
-	X(RS_OP_PURGE, "purge")                     /* delete these */                                 \
+	X(RS_OP_PURGE, "purge")                     /* delete those processed rows */                  \
 	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
@@ -431,13 +439,13 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due")   /* .. and rows whose delay is over */              \
 	X(RS_OP_CANDIDATES_UNDELAYED, "candidates_undelayed")                                          \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
-	X(RS_OP_LEVEL, "level")             /* the first priority, or the one after :priority */       \
+	X(RS_OP_LEVEL, "level")             /* the first priority, or the next after :priority */      \
 	X(RS_OP_COUNT_GROUP, "count_group") /* FIFO: count all rows, and the unlocked rows */          \
-	/* The first due row with a given row's partition key, from one index range or two. */         \
+	/* Find the head of row :id's partition key: among all due rows, or in one index range. */     \
 	X(RS_OP_HEAD, "head")                                                                          \
 	X(RS_OP_HEAD_UNDELAYED, "head_undelayed")                                                      \
 	X(RS_OP_HEAD_COME_DUE, "head_come_due")                                                        \
-	X(RS_OP_LOCK_CANDIDATE, "lock_candidate") /* .. and claim it */                                \
+	X(RS_OP_LOCK_CANDIDATE, "lock_candidate") /* lock that head, and return it like a claim */     \
 	X(RS_OP_STAMP, "stamp")                   /* lease: write the token and count the attempt */   \
 	X(RS_OP_COUNT_ATTEMPT, "count_attempt")   /* advisory lock: count a taken row's attempt */
 
@@ -457,12 +465,12 @@ extern const char *rs_operation_word(rs_operation operation);
 #define RS_PARAMETERS(X)                                                                           \
 	X(RS_PARAM_ID, "id")                 /* the row's id, in its column's own type */              \
 	X(RS_PARAM_GROUP, "group")           /* the group that is read, text */                        \
-	X(RS_PARAM_NOW, "now")               /* the one "now" of the statement, timestamptz */         \
-	X(RS_PARAM_UNTIL, "until")           /* due again, or leased until then, timestamptz */        \
+	X(RS_PARAM_NOW, "now")               /* the current time, timestamptz */                       \
+	X(RS_PARAM_UNTIL, "until")           /* usually a new due time or lease end, timestamptz */    \
 	X(RS_PARAM_TOKEN, "token")           /* the lease token that is held, timestamptz */           \
 	X(RS_PARAM_DEAD_GROUP, "dead_group") /* the group dead letters go to, text */                  \
 	X(RS_PARAM_SKIPPED, "skipped") /* rows that this worker skips, an array of the id's type */    \
-	X(RS_PARAM_ASIDE, "aside")     /* rows that were set aside, which are ignored; or NULL */      \
+	X(RS_PARAM_ASIDE, "aside")     /* the ids of rows that were set aside, or NULL */              \
 	X(RS_PARAM_ATTEMPT, "attempt") /* the current attempt of the row, bigint */                    \
 	X(RS_PARAM_LIMIT, "limit")     /* how many rows at most, bigint */                             \
 	X(RS_PARAM_ANNOUNCED, "announced")           /* new token of a lease being extended */         \
@@ -472,7 +480,7 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers of a dead letter, an object as text */ \
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
-	X(RS_PARAM_GROUPS, "groups")                 /* the group of each of these, text[] */          \
+	X(RS_PARAM_GROUPS, "groups")                 /* the group for each id in :ids, text[] */       \
 	X(RS_PARAM_TIDS, "tids")       /* rows of a dead-letter table: their ctids, tid[] */           \
 	X(RS_PARAM_TABLES, "tables")   /* .. and their partitions, oid[] */                            \
 	X(RS_PARAM_HEADERS, "headers") /* in the column's own type */                                  \
@@ -489,8 +497,8 @@ extern const char *rs_parameter_word(rs_parameter parameter);
 extern rs_parameter rs_series_parameter(const rs_table *table);
 
 /*
- * PostgreSQL ($1) and SQLite (?1) number each parameter once.  MySQL (?) needs a value for each
- * use.
+ * The most parameters of a statement.  PostgreSQL ($1) and SQLite (?1) number each parameter once,
+ * but MySQL (?) needs a value for each use.
  */
 #define RS_MAX_PARAMETERS 48
 
@@ -511,17 +519,17 @@ typedef struct rs_statement
 } rs_statement;
 
 /*
- * Return the number of statements that an operation has for this table; 0 if it does not exist.  A
- * retry needs no statement if the table does not count attempts, or in the advisory lock form,
- * because its claim has counted the attempt.
+ * Return the number of statements that an operation has for this table, or 0 if the operation does
+ * not apply.  A retry needs no statement if the table does not count attempts.  It needs none in
+ * the advisory lock form either, because the claim has already counted the attempt.
  */
 extern int rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *table);
 
 /*
- * Write statement number "index" of an operation into buffer.  The text is terminated if size > 0,
- * and names are always quoted. destination may be NULL, except for operations on the dead-letter
- * table.  If the returned length is not smaller than size, the buffer was too small: call again
- * with length + 1 bytes.  If the operation has no such statement, the text is empty.
+ * Write statement number "index" of an operation into buffer.  The text is NUL-terminated if size
+ * > 0, and names are always quoted.  "destination" may be NULL, except for operations on the
+ * dead-letter table.  If the returned length is not smaller than size, the buffer was too small,
+ * so call again with length + 1 bytes.  If the operation has no such statement, the text is empty.
  */
 extern rs_statement rs_statement_render(rs_dialect dialect, rs_operation operation, int index,
 										const rs_table *table, const rs_destination *destination,
@@ -531,7 +539,7 @@ extern rs_statement rs_statement_render(rs_dialect dialect, rs_operation operati
 typedef enum rs_index
 {
 	RS_INDEX_CLAIM,  /* the rows of a group in claim order */
-	RS_INDEX_SERIES, /* .. of a partition key; FIFO groups have the one above */
+	RS_INDEX_SERIES, /* the rows of a partition key; FIFO groups use RS_INDEX_CLAIM */
 	RS_INDEX_LEASE,  /* the leased rows of a series */
 	RS_INDEX_COUNT
 } rs_index;
@@ -540,11 +548,15 @@ extern bool rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_ind
 
 /*
  * Write the statement that creates an index for the claims of a table.  The result is as for
- * rs_statement_render, without parameters. rs_index_columns writes the roles of its columns into
- * roles[], in order, and returns their number, which is at most RS_ROLE_COUNT. All columns are
- * ascending. priority and retry_after are NULLS FIRST, as in the claim order.  The index of leases
- * contains only leased rows.  The others contain only unprocessed rows, if the table has
- * processed_at.  MySQL has no partial indexes, so processed_at is one of the columns there.
+ * rs_statement_render, without parameters.
+ *
+ * rs_index_columns writes the roles of the index's columns into roles[], in order.  It returns
+ * their number, which is at most RS_ROLE_COUNT.  All columns are ascending.  The columns priority
+ * and retry_after are NULLS FIRST, unless never_null is set.
+ *
+ * The lease index contains only leased rows.  The other indexes contain only unprocessed rows, if
+ * the table has processed_at.  MySQL has no partial indexes, so it uses processed_at as an index
+ * column instead.
  */
 extern rs_statement rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index,
 									char *buffer, size_t size);
@@ -553,7 +565,7 @@ extern int rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index 
 
 /* ----------------------------------------------------------------- settle.c */
 
-/* How a delivery ended, before any policy is applied. */
+/* How a delivery ended, before the subscription's settings (rs_policy) are applied. */
 typedef enum rs_cause
 {
 	RS_CAUSE_ANSWER,       /* the handler returned an outcome */
@@ -566,9 +578,9 @@ typedef struct rs_policy
 {
 	rs_outcome on_error;        /* never RS_OUTCOME_ACK */
 	rs_outcome on_decode_error; /* never RS_OUTCOME_ACK */
-	bool transactional;         /* otherwise the handler's writes are kept, whatever it returns */
+	bool transactional;         /* false: the handler's writes are kept, whatever it returns */
 	bool has_dead_letter;
-	bool dead_letter_is_table; /* otherwise it is a group */
+	bool dead_letter_is_table; /* false: dead letters move to a group */
 	int max_attempts;          /* 0: no cap */
 	rs_backoff backoff;
 	int64_t retry_delay;     /* microseconds, the backoff's unit */
@@ -576,9 +588,9 @@ typedef struct rs_policy
 } rs_policy;
 
 /*
- * Return the default of on_error or on_decode_error.  For errors, it is retry_after if the table
- * has that role, and retry otherwise.  For rows that do not decode, it is dead_letter if there is
- * a destination, and the default for errors otherwise.
+ * Return the default of on_error or on_decode_error.  The default of on_error is retry_after if
+ * the table has a retry_after column, and retry otherwise.  The default of on_decode_error is
+ * dead_letter if there is a dead-letter destination, and otherwise the same as for on_error.
  */
 extern rs_outcome rs_default_on_error(const rs_table *table);
 extern rs_outcome rs_default_on_decode_error(const rs_table *table, bool has_dead_letter);
@@ -594,17 +606,17 @@ typedef struct rs_settlement
 {
 	rs_outcome outcome;     /* the outcome, after the policy and max_attempts were applied */
 	rs_operation operation; /* the operation that settles the row */
-	bool counts_attempt;    /* true if it adds one to attempt */
-	bool capped;            /* max_attempts turned it into a dead letter */
-	bool lacks_retry_after; /* a delay was requested, but the table does not have the role */
-	bool lacks_dead_letter; /* dead_letter was returned without a destination: an error */
+	bool counts_attempt;    /* the operation increments the attempt column */
+	bool capped;            /* the row becomes a dead letter because of max_attempts */
+	bool lacks_retry_after; /* a delay was requested, but there is no retry_after column */
+	bool lacks_dead_letter; /* error: dead_letter was returned, but no destination is set */
 	bool delay_is_given;    /* use the handler's delay, not the backoff */
 	const rs_step *steps;   /* the steps after the handler, ended by RS_STEP_END */
 } rs_settlement;
 
 /*
- * Decide how to settle one delivery. answer and has_answer_delay (the handler returned a delay) are
- * used only with RS_CAUSE_ANSWER. attempt is 1 for the first delivery.
+ * Decide how to settle one delivery.  The arguments "answer" and has_answer_delay (the handler
+ * returned a delay) are used only with RS_CAUSE_ANSWER.  "attempt" is 1 for the first delivery.
  */
 extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause,
 							   rs_outcome answer, bool has_answer_delay, int64_t attempt);
@@ -627,15 +639,15 @@ extern const rs_step *rs_lane_ending(rs_form form, bool transactional, rs_outcom
 #define RS_TIME_SIZE 30
 
 /*
- * Write a time as terminated text.  Times before the year 0 or after 9999 become the nearest
- * possible one.
+ * Write a time as NUL-terminated text.  Times outside the years 0 to 9999 are clamped to that
+ * range.
  */
 extern void rs_time_format(int64_t time, char buffer[RS_TIME_SIZE]);
 
 /*
- * Read a time in that form, with up to nine digits of a fraction and any offset or "Z"; digits
- * beyond microseconds are ignored.  A space may replace the "T", and a missing offset means UTC.
- * Return false without changing *result for any other text.
+ * Parse a time in the format above.  The fraction may have up to nine digits, but digits beyond
+ * microseconds are ignored.  Any offset or "Z" is accepted, and a missing offset means UTC.  A
+ * space may replace the "T".  Return false without changing *result for any other text.
  */
 extern bool rs_time_parse(const char *text, size_t length, int64_t *result);
 
@@ -647,16 +659,16 @@ typedef struct rs_date
 	int64_t day;   /* 1 to 31 */
 } rs_date;
 
-/* Return the date of a day.  days counts from 1970-01-01. */
+/* Convert a number of days since 1970-01-01 to a date. */
 extern rs_date rs_date_of_days(int64_t days);
 extern int64_t rs_days_in_month(int64_t year, int64_t month);
 
 /* --------------------------------------------------------------- schedule.c */
 
 /*
- * The times at which a task comes due: a cron expression or an interval.  Bit n of a field stands
- * for its value n.  All times are seconds since 1970-01-01 00:00, either UTC or the local time of a
- * zone.
+ * The times at which a task comes due: a cron expression or an interval.  Each cron field is a bit
+ * mask, in which bit n is set if the value n matches.  All times are seconds since 1970-01-01
+ * 00:00, either in UTC or in the local time of a zone.
  */
 typedef struct rs_schedule
 {
@@ -666,10 +678,10 @@ typedef struct rs_schedule
 	uint32_t days; /* bit 0: the last day of the month */
 	uint32_t months;
 	uint32_t weekdays; /* Sunday is 0 */
-	bool either_day;   /* a day of the month or a weekday is enough, else both must match */
+	bool either_day;   /* true: "days" or "weekdays" must match; false: both must match */
 } rs_schedule;
 
-/* The invalid part of a text, and a sentence that describes the valid values. */
+/* The invalid part of a schedule's text, and a sentence that describes the valid values. */
 typedef struct rs_schedule_problem
 {
 	const char *part;
@@ -677,7 +689,7 @@ typedef struct rs_schedule_problem
 	const char *text;
 } rs_schedule_problem;
 
-/* Return false, with the problem, if the text is not a schedule or names no date at all. */
+/* Parse a schedule.  Return false and set *problem if it is invalid or never comes due. */
 extern bool rs_schedule_parse(const char *text, rs_schedule *schedule,
 							  rs_schedule_problem *problem);
 
@@ -697,10 +709,12 @@ extern int64_t rs_schedule_next(const rs_schedule *schedule, const rs_zone *zone
 /* ---------------------------------------------------------------- backoff.c */
 
 /*
- * Return the delay before attempt number attempt + 1, in microseconds.  It is the unit (constant),
- * attempt times the unit (linear), or the unit doubled with each attempt (exponential), and never
- * longer than cap.  Jitter subtracts up to a quarter, so that rows which failed together do not
- * return together. random is any 32 random bits; 0 means no jitter.  The result never overflows.
+ * Return the delay after the given attempt, in microseconds.  Constant backoff gives "unit",
+ * linear backoff gives attempt * unit, and exponential backoff doubles the delay with each
+ * attempt.  The delay never exceeds "cap" and never overflows.
+ *
+ * Jitter subtracts up to a quarter, so that rows which failed together are not retried together.
+ * Pass 32 random bits as "random", or 0 for no jitter.
  */
 extern int64_t rs_backoff_delay(rs_backoff backoff, int64_t unit, int64_t cap, int64_t attempt,
 								uint32_t random);

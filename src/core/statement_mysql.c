@@ -21,13 +21,15 @@
  *
  * At REPEATABLE READ, plain reads see the transaction's snapshot, and at SERIALIZABLE they take
  * locks.  So every read that decides something is a locking read.  Plain reads only find
- * candidates, and run outside such a transaction.
+ * candidates (rows that the worker then tries to claim), and run outside transactions at these
+ * levels.
  *
  * UPDATE and DELETE have no alias, because MariaDB's DELETE does not accept one.
  *
  * The comment above each template shows the resulting statement for a table that has all roles
- * mentioned in the template.  In it each column has the name of its role, and parameters are
- * shown by name.
+ * mentioned in the template.  In these comments, each column has the name of its role, and
+ * parameters are shown by name.  The "head" of a FIFO group or partition key is the row that must
+ * be delivered next.
  */
 
 /* Starts the WHERE clause before the first condition, and continues it before the others. */
@@ -43,10 +45,10 @@
 	" OR ruststream_row.{locked_until} <= :now)]"
 
 /*
- * Exclude the rows that this worker skips for now.  While such a row is due, also exclude the
- * other rows of its partition key, because the skipped row goes first.  The driver repeats the
- * text between the two "held" comments for each such row.  With coalesce, a newer row lets the
- * worker claim the key again.
+ * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
+ * other rows of its partition key, because the skipped row goes first.  With coalesce, rows that
+ * are newer than the skipped row are not excluded.  The driver repeats the SQL between the two
+ * "held" markers for each skipped row.
  */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT (/*held*/ruststream_row.{id} <=> :skipped[partition_key: OR"                       \
@@ -66,8 +68,8 @@
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
- * The headers of a row that becomes a dead letter.  If they are an object, they say where the row
- * came from.
+ * The headers of a row that becomes a dead letter.  If they are NULL or a JSON object, add the
+ * origin headers, which say where the row came from.
  */
 #define WITH_ORIGIN(headers)                                                                       \
 	"JSON_MERGE_PATCH(" headers                                                                    \
@@ -78,7 +80,7 @@
 						 " WHEN JSON_TYPE({headers}) <> 'OBJECT' THEN {headers}"                   \
 						 " ELSE " WITH_ORIGIN("{headers}") " END"
 
-/* The headers of a dead letter without its origin, and a test that it came from this queue. */
+/* Remove a dead letter's origin headers.  FROM_HERE tests that the origin is "here" or unknown. */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
 	"CASE WHEN JSON_VALID({headers}) THEN JSON_REMOVE({headers}, '$.\"ruststream-origin-queue\"'," \
 	" '$.\"ruststream-origin-group\"', '$.\"ruststream-origin-subscription\"',"                    \
@@ -116,10 +118,10 @@
 	" [payload:ruststream_row.{payload}][!payload:NULL]"
 
 /*
- * The name of an advisory lock for a text, in the form that all clients use.  Names of more than
- * 64 characters are hashed.  MySQL does not accept characters beyond U+FFFF in a lock's name, so
- * such names are hashed too.  MariaDB skips this second test, because it executes the "M!"
- * comment, which MySQL ignores.
+ * The name of the advisory lock for a text.  All clients must build it in the same way.  Names of
+ * more than 64 characters are hashed.  MySQL does not accept characters beyond U+FFFF in a lock's
+ * name, so names with such characters are hashed too.  On MariaDB, the "M!" comment turns off the
+ * test for these characters.  MySQL ignores that comment.
  */
 #define FULL_NAME(text) "CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', " text ")"
 #define LOCK_NAME(text)                                                                            \
@@ -133,9 +135,10 @@
 #define KEY "CONVERT({key} USING utf8mb4)"
 
 /*
- * Skip rows whose key is being processed.  Such keys are locked by name.  In the lease form, the
- * lock lasts only for the claim.  Afterwards, the leased rows show which keys are being processed.
- * A separate index finds these few rows (RS_INDEX_LEASE).
+ * Skip rows whose lock key or partition key is being processed.  The worker that processes a key
+ * holds a named lock (GET_LOCK) for it.  In the lease form, the lock lasts only for the claim.
+ * Afterwards, the leased rows show which keys are being processed.  A separate index finds these
+ * few rows (RS_INDEX_LEASE).
  */
 #define PARTITION "CONVERT({partition} USING utf8mb4)"
 #define KEY_UNLEASED                                                                               \
@@ -151,8 +154,8 @@
 #define UNSETTLED "SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED GUARD
 
 /*
- * The rows to take: one, or several for a batch.  The head of a FIFO group is chosen among the rows
- * that the claim has locked.
+ * CLAIM locks and returns one row, or several for a batch.  HEAD returns the head of a FIFO group,
+ * after RS_OP_COUNT_GROUP has locked the group's rows.
  */
 #define CLAIM(range, order)                                                                        \
 	"SELECT " CLAIMED ROWS READ_GROUP UNPROCESSED range UNLEASED NOT_SKIPPED order                 \
@@ -163,8 +166,9 @@
 		CLAIM_ORDER " LIMIT 1 FOR UPDATE"
 
 /*
- * Find rows that could be taken.  For each row, return its id, the name that the worker must lock
- * first (of its lock key or its series), and its partition key.
+ * Find candidates.  Return three columns: the id, the name of the lock that the worker needs
+ * before it takes the row, and the partition key.  The name is the row's lock key in the advisory
+ * lock form, and {partition} in the other forms.
  */
 #define CANDIDATES(range, order)                                                                   \
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \
@@ -172,9 +176,9 @@
 		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_IN_WORK order " LIMIT :limit"
 
 /*
- * The first row of a range with the same key as row :id.  Keys are compared byte for byte, like the
- * names of locks.  If row :id no longer exists, the optimizer notices this and reads nothing.
- * Otherwise the search ends at that row at the latest.
+ * Find the first row in an index range that has the same partition key as row :id.  Keys are
+ * compared byte for byte, like the names of locks.  If row :id no longer exists, the optimizer
+ * notices this and reads nothing.  Otherwise the search reads no further than row :id.
  */
 #define HEAD_OF_KEY(range, order)                                                                  \
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"                                 \
@@ -212,8 +216,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * ORDER BY ruststream_row.`priority`, ruststream_row.`retry_after`, ruststream_row.`id`
 	 * LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
-	 * This scan also reads the waiting rows.  It is used for tables without retry_after, and for
-	 * transactions at SERIALIZABLE, in which RS_OP_LEVEL would take locks.
+	 * This scan also reads rows that are not due yet.  It is used for tables without retry_after.
+	 * It is also used at SERIALIZABLE, because the search by priority (RS_OP_LEVEL) would take
+	 * locks at that level.
 	 *
 	 * For a FIFO group, after RS_OP_COUNT_GROUP has locked its rows:
 	 *
@@ -237,7 +242,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * SELECT ruststream_row.`priority` FROM .. WHERE .. ORDER BY ruststream_row.`priority` LIMIT 1
 	 *
-	 * and the next one: .. AND ruststream_row.`priority` > :priority ..
+	 * The second statement finds the next one: .. AND ruststream_row.`priority` > :priority ..
 	 */
 	[RS_OP_LEVEL] = {.statements = {"SELECT ruststream_row.{priority}" ROWS READ_GROUP UNPROCESSED
 									" ORDER BY ruststream_row.{priority} LIMIT 1",
@@ -268,7 +273,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *     AND IS_FREE_LOCK(the name of the partition key's lock) = 1
 	 * ORDER BY .. LIMIT :limit
 	 *
-	 * in the other forms, for tables with partition_key,
+	 * That is the advisory lock form.  In the other forms, a table with partition_key uses:
 	 *
 	 * SELECT ruststream_row.`id`, COALESCE(CONCAT('db.table:key:', ruststream_row.`partition_key`),
 	 *     CONCAT('db.table:row:', ruststream_row.`id`)), CONCAT(ruststream_row.`partition_key`)
@@ -279,9 +284,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *     AND IS_FREE_LOCK(..) = 1
 	 * ORDER BY .. LIMIT :limit
 	 *
-	 * A candidate only names a key.  A lock may have been released while the rows were read, so an
-	 * earlier row of the key may be missing.  After the worker has locked the key, RS_OP_HEAD finds
-	 * its next row.
+	 * A candidate only tells the worker which partition key to lock.  It may not be that key's
+	 * head, because another worker may have released the key after the scan passed the head.  So
+	 * the worker locks the key, and then finds the head with RS_OP_HEAD.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {CANDIDATES(DUE, CLAIM_ORDER)}},
 	[RS_OP_CANDIDATES_UNDELAYED] = {.statements = {CANDIDATES(UNDELAYED, BY_ID)},
@@ -299,9 +304,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *         = CAST(CONCAT(ruststream_chosen.`partition_key`) AS BINARY)
 	 * ORDER BY .. LIMIT 1
 	 *
-	 * The session must hold the key's lock, and its snapshot must be newer than the lock.  The
-	 * statement locks nothing, because if another session has locked the head, no other row of its
-	 * key may be taken.
+	 * The session must lock the partition key before it takes its snapshot.  The statement is a
+	 * plain read, so it finds the head even if another session has locked that row.  SKIP LOCKED
+	 * would return a later row of the key, which the worker must not take.
 	 */
 	[RS_OP_HEAD] = {.statements = {HEAD_OF_KEY(DUE, CLAIM_ORDER)}, .series = KEYS},
 	[RS_OP_HEAD_UNDELAYED] = {.statements = {HEAD_OF_KEY(UNDELAYED, BY_ID)},
@@ -313,10 +318,10 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * SELECT .. as a claim .. WHERE ruststream_row.`id` = :id AND .. it can still be claimed ..
-	 *     AND CONVERT(what is to be locked for its key USING utf8mb4) COLLATE utf8mb4_bin = :key
+	 *     AND CONVERT(the partition key's lock name USING utf8mb4) COLLATE utf8mb4_bin = :key
 	 * FOR UPDATE SKIP LOCKED
 	 *
-	 * If the row's key has changed since it was found, this worker must not take it.
+	 * The last condition rejects a row whose partition key has changed since the search.
 	 */
 	[RS_OP_LOCK_CANDIDATE] = {.statements = {"SELECT " CLAIMED
 											 " FROM {table} AS ruststream_row" WHERE
@@ -327,8 +332,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 							  .forms = UNKEYED},
 
 	/*
-	 * The ids of the rows with the partition key of row :id that are due or wait for a retry.
-	 * The session holds the key's lock, and its snapshot is newer than that lock.
+	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
+	 * that wait for a retry.  The session must lock the key before it takes its snapshot.
 	 */
 	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
 
@@ -397,8 +402,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * SELECT 1 FROM `db`.`table`
 	 * WHERE `id` = :id AND (`locked_until` = :token OR `locked_until` = :announced) FOR UPDATE
 	 *
-	 * Check that the worker may still settle a row after a rollback.  In the row lock form,
-	 * another worker may have locked the row in the meantime.  It is then skipped:
+	 * Check that the worker may still settle a row after a rollback.  The statement above is for
+	 * the lease form.  The row lock form skips the row if another worker has locked it meanwhile:
 	 *
 	 * SELECT 1 FROM `db`.`table` AS ruststream_row
 	 * WHERE `id` = :id AND ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS
@@ -413,9 +418,10 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 									  " FOR UPDATE[row_lock: SKIP LOCKED]"}},
 
 	/*
-	 * SELECT 1 FROM .. the same without the attempt .. FOR UPDATE
+	 * SELECT 1 FROM .. as in RS_OP_RECLAIM, without comparing the attempt .. FOR UPDATE
 	 *
-	 * The second statement is for a session that must not wait for the delivery's transaction.
+	 * The second statement omits FOR UPDATE, so that another session can look for the row without
+	 * waiting for the delivery's transaction.
 	 */
 	[RS_OP_UNSETTLED] = {.statements = {UNSETTLED " FOR UPDATE", UNSETTLED}},
 
@@ -460,7 +466,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * SET `headers` = .. with :origin .., `group` = :dead_group, `locked_until` = NULL
 	 * WHERE `id` = :id AND (.. the token ..)
 	 *
-	 * The order matters, because each assignment reads the results of the previous ones.
+	 * "headers" must be assigned before "group", because the headers record the old group and each
+	 * assignment sees the results of the previous ones.
 	 */
 	[RS_OP_MOVE_GROUP] = {.statements = {"UPDATE {table} SET"
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN ",]"
@@ -474,8 +481,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * DELETE FROM `db`.`table` WHERE .. the same ..
 	 *
-	 * In the lease form the column of the lease is written as NULL. If the table has headers, FROM
-	 * is
+	 * In the lease form, the copy gets NULL in locked_until.  If the table has headers, the INSERT
+	 * reads from this subquery:
 	 *
 	 * (SELECT `id`, `headers`, `payload`, .. headers with :origin .. AS ruststream_made
 	 *  FROM `db`.`table` WHERE ..) AS ruststream_headers
@@ -605,8 +612,9 @@ static const char *const mysql_publish_defaults[] = {"INSERT INTO {into} () VALU
 /*
  * ALTER TABLE `db`.`table` ADD INDEX (`group`, `processed_at`, `priority`, `retry_after`, `id`)
  *
- * MySQL has no partial indexes, so processed rows are in a separate part of the index.  The server
- * chooses the name, so it cannot collide with that of an earlier index.
+ * MySQL has no partial indexes, so the column processed_at keeps processed rows in a separate
+ * range of the index.  The server chooses the index's name, which avoids a collision with existing
+ * names.
  */
 static const char mysql_claim_index[] =
 	"ALTER TABLE {into} ADD INDEX ([group:{group}, ][processed_at:{processed_at}, ]"

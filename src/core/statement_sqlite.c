@@ -12,19 +12,22 @@
  * -----------------------------------------------------------
  *
  * SQLite locks the whole database, so there is no row lock form.  A claim is one statement that
- * finds a row and writes the lease.  Its session is the only writer, so FIFO groups and partition
- * keys need no other guard.  Times are text that sorts in the order of the times (time.c).
+ * finds a row and writes the lease.  No other session can write meanwhile, so FIFO groups and
+ * partition keys need no locks of their own.  Times are text that sorts chronologically (time.c).
  *
  * The client's driver registers these functions on the connection:
  *
  *	ruststream_is_held(id)				true if this worker skips the row, which has just failed
  *	ruststream_held_id(n)				the id of the n-th such row, from 0; NULL after the last
- *	ruststream_key_is_held(key)			true if this process holds this database's advisory key
+ *	ruststream_key_is_held(key)			true if this process has locked "key" for this database
  *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
  *
  * The comment above each template shows the resulting statement for a table that has all roles
- * mentioned in the template.  In it each column has the name of its role, and parameters are
- * shown by name.
+ * mentioned in the template.  In these comments, each column has the name of its role, and
+ * parameters are shown by name.
+ *
+ * The "head" of a FIFO group or partition key is the row that must be delivered next.  A
+ * "candidate" is a due row that a worker has found but not yet claimed.
  */
 
 /* Starts the WHERE clause before the first condition, and continues it before the others. */
@@ -34,7 +37,7 @@
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
 
-/* Lease form: the row has no live lease (UNLEASED), or still has this delivery's (GUARD). */
+/* Lease form: UNLEASED tests that no lease is live, and GUARD tests that the row has our token. */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
 	" OR ruststream_row.{locked_until} <= :now)]"
@@ -42,8 +45,8 @@
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
- * The headers of a row that becomes a dead letter.  If they are an object, they say where the row
- * came from.
+ * The headers of a row that becomes a dead letter.  If they are NULL or a JSON object, add the
+ * origin headers, which say where the row came from.
  */
 #define HEADERS "ruststream_row.{headers}"
 #define WITH_ORIGIN(headers)                                                                       \
@@ -56,7 +59,7 @@
 												  ") <> 'object' THEN " HEADERS                    \
 												  " ELSE " WITH_ORIGIN(HEADERS) " END"
 
-/* The headers of a dead letter without its origin, and a test that it came from this queue. */
+/* Remove a dead letter's origin headers.  FROM_HERE tests that the origin is "here" or unknown. */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
 	"CASE WHEN json_valid({headers}) THEN json_remove({headers}, '$.\"ruststream-origin-queue\"'," \
 	" '$.\"ruststream-origin-group\"', '$.\"ruststream-origin-subscription\"',"                    \
@@ -82,8 +85,8 @@
 	" [payload:{payload}][!payload:NULL]"
 
 /*
- * Skip rows whose key is being processed.  A separate index finds the few leased rows
- * (RS_INDEX_LEASE).  The + prevents SQLite from using another index.
+ * Skip rows whose lock key or partition key is being processed.  A separate index finds the few
+ * leased rows (RS_INDEX_LEASE).  The unary + prevents SQLite from using another index.
  */
 #define KEY_NOT_IN_WORK                                                                            \
 	"[partition_key:[locked_until:" WHERE " (ruststream_row.{partition_key} IS NULL"               \
@@ -93,8 +96,11 @@
 	"[advisory_lock:" WHERE " NOT ruststream_key_is_held({key})"                                   \
 	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
-/* While a row that this worker skips is due, also exclude the other rows of its key. */
-/* With coalesce, a newer row lets the worker claim the key again. */
+/*
+ * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
+ * other rows of its partition key.  With coalesce, rows that are newer than the skipped row are
+ * not excluded.
+ */
 #define NOT_SKIPPED                                                                                \
 	WHERE " NOT ruststream_is_held(ruststream_row.{id})"                                           \
 		  "[partition_key: AND (ruststream_row.{partition_key} IS NULL"                            \
@@ -111,12 +117,12 @@
 		  " OR ruststream_held.{retry_after} <= :now)]"                                            \
 		  " AND ruststream_held.{partition_key} IS NOT NULL))]"
 
-/* The first row of an index range that can be claimed. */
+/* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
 	"(SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED range    \
 		UNLEASED KEY_NOT_IN_WORK NOT_SKIPPED CLAIM_ORDER " LIMIT 1)"
 
-/* The first row of an index range with the key :partition_key, even if the key is held. */
+/* Find the first row of :partition_key in an index range, even if that key is locked. */
 #define FIND_OF_KEY(range)                                                                         \
 	"(SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED WHERE    \
 	" ruststream_row.{partition_key} = :partition_key" range CLAIM_ORDER " LIMIT 1)"
@@ -145,10 +151,10 @@
 #define OF_LEVEL WHERE " ruststream_row.{priority} = ruststream_level.priority"
 
 /*
- * Find the next priority by one descent of the index.  Waiting tasks may have as many priorities as
- * there are tasks.  So from the hundredth priority on, each step reads up to 300 rows of the
- * following priorities.  The search continues with the first priority among these rows that has a
- * due row.  If none has, it continues with the last priority among them.
+ * List the priorities ("levels") to search.  Each step finds the next priority by one descent of
+ * the index.  That would be slow if every waiting task had a different priority.  So from the
+ * hundredth priority on, each step reads ahead by up to 300 rows.  It jumps to the priority of the
+ * first due row among them, or to the priority of the last row if none is due.
  */
 #define PRIORITY "ruststream_row.{priority}"
 #define IN_ORDER(selected, which)                                                                  \
@@ -200,7 +206,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     ORDER BY ruststream_row."priority", ruststream_row."id" LIMIT 1)
 	 * RETURNING "id", "attempt" - 1, "headers", "payload"
 	 *
-	 * See the claims below for retry_after.  With partition_key also
+	 * For tables with retry_after, see sqlite_find_by_delay.  With partition_key, the subquery
+	 * adds
 	 *
 	 *         AND (ruststream_row."partition_key" IS NULL OR ruststream_row."partition_key" NOT IN
 	 * ( SELECT +ruststream_leased."partition_key" FROM "main"."table" AS ruststream_leased WHERE
@@ -240,12 +247,12 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
 
 	/*
-	 * The ids of the rows with the partition key of row :id that are due or wait for a retry.
-	 * The + keeps SQLite from reading the whole table in the order of the ids.
+	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
+	 * that wait for a retry.  The unary + keeps SQLite from reading the whole table in id order.
 	 */
 	[RS_OP_LIST_RUN] = {.statements = {LIST_RUN}, .of_runs = true},
 
-	/* Lease the newest row of a run, like a claim. */
+	/* Lease the newest row of a run.  sqlite_before_lease supplies the UPDATE before ":id". */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {":id"}, .of_runs = true},
 
 	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
@@ -267,13 +274,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     AND (ruststream_row."retry_after" IS NULL OR ruststream_row."retry_after" <= :now)
 	 *     AND the key = :key
 	 *     AND (ruststream_row."partition_key" IS NULL OR ruststream_row."id" = (
-	 *         .. the first id of that key, in the ranges of a claim ..))
+	 *         .. the id of that partition key's head ..))
 	 * RETURNING "id", "attempt" - 1, "headers", "payload"
 	 *
 	 * or, without attempt, SELECT "id", 1, "headers", "payload" FROM .. the same ..
 	 *
-	 * Keys may be released during the search for a candidate, so the candidate might not be the
-	 * first row of its key.
+	 * The last condition is needed because a candidate may not be the head of its partition key.
+	 * Another worker may have released the key after the search passed the head.
 	 */
 	[RS_OP_TAKE_ROW] = {.statements = {TAKE
 									   "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},
@@ -367,8 +374,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * DELETE FROM "main"."table" AS ruststream_row WHERE .. the same ..
 	 *
-	 * In the lease form the column of the lease is written as NULL. If the table has headers, FROM
-	 * is
+	 * In the lease form, the copy gets NULL in locked_until.  If the table has headers, the INSERT
+	 * reads from this subquery:
 	 *
 	 * (SELECT "id", "headers", "payload", .. headers with :origin .. AS ruststream_made
 	 *  FROM "main"."table" AS ruststream_row WHERE ..) AS ruststream_headers
@@ -537,7 +544,7 @@ static const char *const sqlite_take_by_level[] = {
 	" LIMIT 1)))" TAKE_END,
 	NULL};
 
-/* The text around the search, for claims and for candidates. */
+/* statement.c puts these texts around a search, to lease the row or return it as a candidate. */
 static const char sqlite_before_lease[] =
 	"UPDATE {table} AS ruststream_row SET {locked_until} = :token[attempt:, " COUNT_ATTEMPT "]"
 	" WHERE ruststream_row.{id} = ";
@@ -550,7 +557,7 @@ static const char sqlite_before_candidate[] =
 /*
  * INSERT INTO "main"."table" DEFAULT VALUES RETURNING "id"
  *
- * An empty list of columns is not SQL.
+ * SQLite does not accept an empty list of columns.
  */
 static const char *const sqlite_publish_defaults[] = {
 	"INSERT INTO {into} DEFAULT VALUES RETURNING {id}", NULL};

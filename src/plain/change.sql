@@ -2,11 +2,10 @@
  * ruststream.on_change: follow the changes of a table, and wait until they are handled.  That table is the
  * "source".  Its triggers record the keys of changed rows as tasks in a "change queue".
  *
- * Recording a change can run code of the change queue's owner, so it must run as that role.  A single
- * function cannot do this for every role.  So each subscription N has its own trigger function,
- * ruststream_record_N, in the schema of its change queue.  The function is SECURITY DEFINER and belongs to
- * the subscription's owner.  Other roles may not execute it, so they cannot attach it to another table and
- * add keys.
+ * Inserting into a change queue can run code that the queue's owner wrote, so the insert must run as that owner.  A
+ * SECURITY DEFINER function can run as only one role.  So each subscription N has its own trigger function,
+ * ruststream_record_N, in the schema of its change queue.  The function is SECURITY DEFINER and belongs to the
+ * subscription's owner.  Other roles may not execute it, so they cannot attach it to another table and add keys.
  */
 
 /*
@@ -25,7 +24,7 @@ FROM ruststream.internal_is_here(s.database, s.system_identifier) AS is_here
 		AND CASE WHEN is_here THEN a.attnum = c.number ELSE a.attname = c.name END;
 $$;
 
--- Return the types of the key's columns.  NULL: the subscription follows no table.
+-- Return the types of the key's columns, or NULL if the subscription has no source.
 CREATE FUNCTION ruststream.internal_key_types(s ruststream.subscription)
 RETURNS regtype[]
 LANGUAGE sql STABLE
@@ -86,8 +85,8 @@ BEGIN
 END $$;
 
 /*
- * Return an expression for a row's key as text, in the same format as the extension.  The expression needs
- * the time zone UTC, and is NULL if a column of the key is null.
+ * Return an expression for a row's key as text, in the format that the C extension uses.  The expression must run
+ * with the time zone UTC.  It gives NULL if a column of the key is null.
  */
 CREATE FUNCTION ruststream.internal_key_text(s ruststream.subscription, of_row text)
 RETURNS text
@@ -109,10 +108,12 @@ $$;
 /*
  * Return the statement that records the keys of a change.  "before" and "after" name the old and the new row.
  *
- * An update that changes nothing is not recorded, because two handlers could otherwise wake each other
- * forever.  If a handler changes a row with the key that it is handling, that change is not recorded either.
- * That exception applies only in the owner's sessions, because only they run the handler.  To record a key
- * once per statement, look at the newest queue row with that key.
+ * An update that changes nothing is not recorded, because two handlers could otherwise wake each other forever.  A
+ * handler's changes to the key that it is handling are not recorded either.  This second rule applies only in
+ * sessions of the subscription's owner, because only these sessions run the handler.
+ *
+ * Each key is recorded only once per statement.  The INSERT skips a key if the current statement has written the
+ * key's newest row in the queue.
  */
 CREATE FUNCTION ruststream.internal_recording(s ruststream.subscription, event text, before text, after text)
 RETURNS text
@@ -145,9 +146,9 @@ BEGIN
 END $$;
 
 /*
- * Create the triggers of a subscription, and its trigger function unless that is up to date.  If a column
- * or the queue is renamed later, the trigger function builds its statement with the new names at each call, so
- * that writers do not fail.
+ * Create a subscription's triggers.  Also create their trigger function, unless it is up to date.  If a column or the
+ * queue is renamed later, the trigger function builds its statement with the new names at each call, so that writes
+ * to the source do not fail.
  *
  * The triggers' condition is always true.  It only creates dependencies, so that DROP .. CASCADE of the
  * queue or of the schema ruststream also drops the triggers.
@@ -190,7 +191,7 @@ END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(foll
 		ruststream.internal_recording(s, 'INSERT', 'old', 'new'), ruststream.internal_recording(s, 'UPDATE', 'old', 'new'),
 		ruststream.internal_recording(s, 'DELETE', 'old', 'new'), ruststream.internal_recording(s, 'TRUNCATE', 'old', 'new')));
 	SELECT p.* INTO defined FROM pg_proc AS p WHERE p.oid = format('%I.%I()', schema, function)::regprocedure;
-	-- Default privileges may have granted it to more roles than PUBLIC.
+	-- Default privileges may have granted EXECUTE to other roles besides PUBLIC.
 	FOR followed IN SELECT g.grantee FROM aclexplode(coalesce(defined.proacl, acldefault('f', defined.proowner))) AS g WHERE g.grantee <> defined.proowner LOOP
 		EXECUTE format('REVOKE ALL ON FUNCTION %I.%I() FROM %s CASCADE', schema, function, coalesce(nullif(followed.grantee, 0)::regrole::text, 'PUBLIC'));
 	END LOOP;
@@ -200,7 +201,8 @@ END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(foll
 				('truncate', 'BEFORE TRUNCATE ON %s FOR EACH STATEMENT')) AS v (suffix, events)) AS t (name, suffix, events)
 	LOOP
 		CONTINUE WHEN EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = s.source AND t.tgname = followed.name);
-		-- Another role may have created the function first, to run its code in the sessions of writers.
+		-- An attacker may have created a function of this name first, to run code in sessions that write to the
+		-- source.
 		IF NOT pg_has_role(defined.proowner, (SELECT c.relowner FROM pg_class AS c WHERE c.oid = s.source), 'USAGE') THEN
 			RAISE duplicate_function USING
 				MESSAGE = format('function %I.%I() belongs to role %s', schema, function, defined.proowner::regrole), HINT = 'Drop that function.';
@@ -217,7 +219,7 @@ AS $$
 SELECT true;
 $$;
 
--- Drop the triggers and the function that internal_follow has created, and the change queue.
+-- Drop the change queue, and the triggers and function that internal_follow has created.
 CREATE FUNCTION ruststream.internal_unfollow(s ruststream.subscription)
 RETURNS void
 LANGUAGE plpgsql
@@ -354,7 +356,7 @@ BEGIN
 	RETURN s.name;
 END $$;
 
--- Return the columns of a key, as text.
+-- Split the text of a key into the values of its columns.
 CREATE FUNCTION ruststream.internal_split_key(key text, expected integer)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
@@ -372,10 +374,13 @@ BEGIN
 END $$;
 
 /*
- * Run a backfill task.  Record the next 1,000 keys of the source after the key in the task's headers,
- * and add a task for the remaining keys.  The new rows get the current time as their retry_after.  So they are
- * due, but sort after live changes, whose retry_after is NULL.
- * If wait_for waits for this task, it also waits for the new rows.
+ * Run a backfill task, which covers the rows that the source had before on_change was called.  The task's header
+ * "after" has the last key recorded so far.  Record the next 1,000 keys, and add a backfill task for the remaining
+ * keys.
+ *
+ * The new tasks get the current time as their retry_after.  So they are due, but sort after the changes that triggers
+ * record, whose retry_after is NULL.  They also inherit this task's transaction_id, so a ruststream.wait_for that
+ * waits for this task waits for them too.
  */
 CREATE FUNCTION ruststream.internal_backfill(subscription text, transaction_id xid8, headers jsonb)
 RETURNS void
@@ -426,10 +431,12 @@ BEGIN
 END $$;
 
 /*
- * Look for a change that is visible in the snapshot and still in the queue.  A change with a future
- * transaction id was restored from another server, and counts too.  Once the backfill has ended, the queue
- * gets no more such changes.  So each search starts at the first row that the previous search found, and
- * ends at the largest id that existed at the first search after the backfill.
+ * Set first_id to the first queued change that ruststream.wait_for must wait for, or to NULL if there is none.  It
+ * must wait for changes whose transaction is visible in "snapshot".  It must also wait for changes with a future
+ * transaction id, because these were restored from another server.
+ *
+ * While a backfill task remains, return both ids unchanged.  After the backfill, wait_for can ignore all new rows.
+ * So the first search stores the queue's largest id in last_id, and each search reads only from first_id to last_id.
  */
 CREATE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
 RETURNS record
@@ -440,7 +447,7 @@ DECLARE
 	label text := ruststream.internal_label(queue);
 	is_recording boolean;
 BEGIN
-	-- Rows from before on_change may still have to be recorded.
+	-- A task without a key is a backfill task, which may still record more keys.
 	EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE key IS NULL)', label) INTO is_recording;
 	IF is_recording THEN
 		RETURN;
@@ -464,8 +471,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	-- This edition's triggers use generated functions instead.  In a BEFORE row trigger, returning NULL would discard
-	-- the row.
+	-- This function records nothing, because the plain SQL edition uses ruststream_record_N instead.  Refuse BEFORE
+	-- triggers, in which returning NULL would discard the row.
 	IF TG_WHEN <> 'AFTER' THEN
 		RAISE trigger_protocol_violated USING
 			MESSAGE = 'function "ruststream.record_change" must be called after each row',

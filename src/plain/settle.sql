@@ -1,8 +1,9 @@
 /*
- * Settling a row that its handler did not simply ack.
+ * Settle a row after any result of its handler other than a simple ack.
  */
 
--- The metadata of a claimed row.  "others" contains the other rows of a coalesced run.
+-- The metadata of a claimed row.  With coalesce, one handler call (a "run") covers several rows.  The handler
+-- receives the newest row, and "others" has the ids of the older rows.
 CREATE TYPE ruststream.internal_row AS (
 	id text,
 	attempt bigint,
@@ -15,12 +16,14 @@ CREATE TYPE ruststream.internal_row AS (
 );
 
 /*
- * The report of internal_deliver_N and internal_handle_N about one transaction.  The fields from "id" to "context"
- * describe its last delivery.  "cause" is "answer" if the handler returned an outcome, and otherwise "error",
- * "decode_error", "settle_error" or "transient".  The cause becomes "stays" if the row cannot move to its dead-letter
- * destination.  "held" lists failed rows that are due again immediately.  "others" is the text of an array
- * with the ids of the other rows of a coalesced run.  "handler_error" keeps the handler's message if the
- * settlement fails too.
+ * The result of one transaction, as reported by internal_deliver_N and internal_handle_N, the functions generated for
+ * subscription N.  The fields from "id" to "context" describe the transaction's last delivery.
+ *
+ * "cause" is 'answer' if the handler returned an outcome, and otherwise 'error', 'decode_error', 'settle_error' or
+ * 'transient'.  It changes to 'stays' if the row cannot move to its dead-letter destination.
+ *
+ * "held" lists failed rows that are due again immediately.  "others" has the ids of a run's older rows, as an array
+ * literal.  "handler_error" keeps the handler's error message if the settlement fails too.
  */
 CREATE TYPE ruststream.internal_report AS (
 	status text,
@@ -47,9 +50,11 @@ CREATE TYPE ruststream.internal_report AS (
 );
 
 /*
- * The statements that settle a row, and the values to record.  Without a lease, a statement that changes no
- * row is an error if must_change is true, or if the query "unsettled" still finds the row.  "of_others"
- * settles the other rows of a run.
+ * The statements that settle a row, and the report for the failure history.  "of_others" is the statement that
+ * settles the older rows of a run.
+ *
+ * One of "statements" may turn out to change no row.  In the lease form, this means that the lease is lost.  In the
+ * other forms, it is an error if must_change is true, or if the query in "unsettled" still finds the row.
  */
 CREATE TYPE ruststream.internal_settlement AS (
 	outcome text,
@@ -97,10 +102,12 @@ SELECT state OPERATOR(pg_catalog.=) ANY (ARRAY['40001', '40P01']);
 $$;
 
 /*
- * Return true if a handler may have failed only because an earlier delivery in the same transaction has made the
- * deferred constraints immediate.  The caller then leaves the failed row unchanged, for the next transaction to deliver.
- * If the database has a deferred constraint trigger, any error except a cancel counts,
- * because such a trigger can raise any SQLSTATE.
+ * Return true if a handler's error may come from a constraint that should have been deferred.  If deliveries share a
+ * transaction, an earlier delivery may have made all constraints immediate, and later handlers can fail because of
+ * that.  The caller then leaves the failed row unchanged, and the next transaction delivers it again.
+ *
+ * If the database has a deferred constraint trigger, suspect every error except a cancel, because such a trigger can
+ * raise any SQLSTATE.
  */
 CREATE FUNCTION ruststream.internal_may_need_deferral(report ruststream.internal_report)
 RETURNS boolean
@@ -127,9 +134,9 @@ BEGIN
 END $$;
 
 /*
- * Decide how a row is settled.  The report says why: the handler's answer, an error, or a settlement
- * that failed.  In the last case the row is tried again whatever on_error says, because its handler
- * has not failed.
+ * Decide how to settle a row.  report.cause says whether the handler returned an outcome, an error occurred, or an
+ * earlier settlement failed.  After a failed settlement, the row is tried again whatever on_error says, because the
+ * error was not the handler's.
  */
 CREATE FUNCTION ruststream.internal_decide(subscription text, report ruststream.internal_report)
 RETURNS ruststream.internal_settlement
@@ -195,8 +202,8 @@ BEGIN
 END $$;
 
 /*
- * Return the statement that ends or delays the other rows of a run, like its newest row.  If the newest
- * row's lease has ended, another session may have taken some of them.
+ * Return the statement that ends or delays a run's older rows in the same way as its newest row.  The statement skips
+ * locked and leased rows, because another session may have taken them after our lease expired.
  */
 CREATE FUNCTION ruststream.internal_settling_others(
 	queue ruststream.queue, report ruststream.internal_report, outcome text, until timestamptz)
@@ -284,8 +291,8 @@ $$;
 
 /*
  * Return true if another session has claimed a row of the same FIFO group or partition key, or is about to.
- * This can happen after our lease has ended, without any change to our row.  If the result is false, the
- * guard blocks such claims until this transaction ends.
+ * This can happen after our lease has expired, without any change to our row.  So if the lease has expired, take the
+ * advisory lock of the group or key, which blocks such claims until this transaction ends.
  */
 CREATE FUNCTION ruststream.internal_line_is_lost(subscription text, report ruststream.internal_report)
 RETURNS boolean
@@ -367,8 +374,8 @@ BEGIN
 END $$;
 
 /*
- * Settle a row below a savepoint, and add its outcome to the report.  After an error, the report has that error
- * instead, its outcome is NULL, and its status is "failed".
+ * Settle a row in a subtransaction, and add the outcome to the report.  If the settlement fails, store its error in
+ * the report, and set report.outcome to NULL and report.status to 'failed'.
  */
 CREATE FUNCTION ruststream.internal_try_conclude(subscription text, report ruststream.internal_report, trace boolean)
 RETURNS ruststream.internal_report
@@ -395,9 +402,9 @@ EXCEPTION
 END $$;
 
 /*
- * Set aside a row that could not become a dead letter at max_attempts, with the other rows of its run.  Claims then skip
- * them until ruststream.resume.  Return false if the cause may be temporary, if too many rows are set aside already, or
- * if another session has taken the row.  The rules are those of src/backend/delivery/give_up.c.
+ * Set aside a row that could not become a dead letter at max_attempts.  Also set aside the other rows of its run.
+ * Claims then skip these rows until ruststream.resume.  Return false if the error may be temporary, if too many rows
+ * are set aside already, or if another session has taken the row.  src/backend/delivery/give_up.c has the same rules.
  */
 CREATE FUNCTION ruststream.internal_set_aside(subscription text, report ruststream.internal_report)
 RETURNS boolean
@@ -431,9 +438,9 @@ EXCEPTION
 END $$;
 
 /*
- * Settle a row whose handler has left no writes in this transaction.  If the policy cannot be applied, for example
- * because the dead-letter table has the id already, set the row aside or try it again later.  If that fails too, the
- * outcome is "stuck".
+ * Settle a row in a transaction that contains no writes of its handler.  The settlement can fail, for example because
+ * the dead-letter table already has the id.  In that case, set the row aside or settle it as a retry.  If the retry
+ * cannot be written either, the outcome is 'stuck'.
  */
 CREATE FUNCTION ruststream.internal_conclude_or_retry(subscription text, report ruststream.internal_report, trace boolean, may_set_aside boolean)
 RETURNS ruststream.internal_report

@@ -1,12 +1,13 @@
 /*
  * ruststream.why and ruststream.rehearse: why a task waits, and what its handler would do.
  *
- * Plain SQL does not see tasks whose transaction has not committed.  The words and sentences are those of
- * src/backend/sql/why_causes.c.
+ * Unlike the extension, plain SQL cannot see tasks whose transaction has not committed.  The causes have the same
+ * names and explanations as in src/backend/sql/why_causes.c.
  */
 
--- The state of a task.  The holders are the sessions that have locked its row, its group or partition key, and its lock
--- key.
+-- The state of a task.  "line" is its FIFO group or partition key, and first_id is the task that goes first in that
+-- group or key.  The last three fields are pids: "holder" has locked the task's row, line_holder has locked its group
+-- or partition key, and key_holder has locked its lock key.
 CREATE TYPE ruststream.internal_task AS (
 	id text,
 	is_found boolean,
@@ -22,7 +23,7 @@ CREATE TYPE ruststream.internal_task AS (
 	key_holder integer
 );
 
--- Return the other session that holds a transaction's lock or an advisory lock, or NULL.
+-- Return the pid of another session that runs the given transaction or holds the named advisory lock, or NULL.
 CREATE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
 RETURNS integer
 LANGUAGE sql
@@ -34,7 +35,8 @@ WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction
 		AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()));
 $$;
 
--- Return the answer that a session has locked something, with the facts that the caller may see.
+-- Return the cause, explanation and remedy for a lock that process "holder" has on "what".  The explanation includes
+-- the details from pg_stat_activity that the caller may see.
 CREATE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
 RETURNS text[]
 LANGUAGE sql
@@ -58,8 +60,9 @@ SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.quer
 $$;
 
 /*
- * Return true if row-level security hides all rows of a queue from the subscription's owner, and false if it does
- * not apply.  Return NULL if that depends on a policy, because only the owner could evaluate it.
+ * Return true if row-level security hides all rows of a queue from the subscription's owner.  Return false if the
+ * owner is not subject to row-level security.  Return NULL if a policy decides, because only the owner could evaluate
+ * the policy.
  */
 CREATE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
 RETURNS boolean
@@ -76,7 +79,7 @@ FROM pg_class AS c, pg_roles AS r
 WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;
 
--- Return the reason why a subscription cannot deliver, or NULL.  If a privilege is missing, also return its GRANT.
+-- Return the reason why a subscription cannot deliver, or NULL.  If a privilege is missing, the remedy is a GRANT.
 CREATE FUNCTION ruststream.internal_diagnose(s ruststream.subscription, OUT problem text, OUT remedy text)
 RETURNS record
 LANGUAGE plpgsql STABLE
@@ -84,7 +87,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	problem := ruststream.internal_problem(s);
-	-- Do not check the privilege on the dead-letter table, because this edition starts tasks without that privilege.
+	-- Ignore the dead-letter table, because the plain SQL edition delivers tasks even without privileges on that
+	-- table.
 	s.dead_letter_table := NULL;
 	PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_of(s.queue)) WHERE problem IS NULL;
 EXCEPTION
@@ -94,7 +98,7 @@ EXCEPTION
 		problem := CASE WHEN remedy IS NOT NULL THEN SQLERRM END;
 END $$;
 
--- Return a name for a new subscription, because subscribing with a used name replaces that subscription.
+-- Return an unused subscription name, because subscribe would replace an existing subscription of the same name.
 CREATE FUNCTION ruststream.internal_unused_name(stem text)
 RETURNS text
 LANGUAGE sql STABLE
@@ -148,9 +152,9 @@ BEGIN
 END $$;
 
 /*
- * Return the cause to fix first: its word, a sentence, and SQL that lets the task start.  s is a subscription
- * that could take the task, or NULL.  is_first means that another task waits for this task, so do not look
- * for a task ahead of this one.
+ * Return the cause to fix first, as an array: its name, an explanation, and SQL that lets the task start.  "s" is a
+ * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
+ * task of a FIFO group or partition key.  That call does not look for an earlier task.
  */
 CREATE FUNCTION ruststream.internal_cause(
 	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
@@ -209,7 +213,7 @@ BEGIN
 	RETURN CASE
 		WHEN ruststream.internal_is_delivering(task.holder)
 			THEN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL]
-		-- The lock does not say for which task, or which queue, the session has taken it.
+		-- An advisory lock does not show which task or queue its holder is processing.
 		WHEN ruststream.internal_is_delivering(task.key_holder)
 			THEN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
 				format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL]
@@ -248,8 +252,8 @@ BEGIN
 	END;
 END $$;
 
--- Return an expression that reads a column of the table alias q as text, or gives NULL if there is no such column.
--- It avoids a cast, which could run code of the type's owner.
+-- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
+-- avoids a cast, which could run code that the owner of the column's type wrote.
 CREATE FUNCTION ruststream.internal_as_text(relation regclass, name name)
 RETURNS text
 LANGUAGE sql STABLE
@@ -276,7 +280,8 @@ BEGIN
 			place := format('group "%s"', source);
 			headers := task.headers;
 		ELSIF NOT task.is_found AND ruststream.internal_may_count(s.dead_letter_table)
-			-- Parsing the id as another type could run code of the type's owner.
+			-- Require the same id type in both tables, because parsing the id as a user-defined type could run any
+			-- code.
 			AND ruststream.internal_column_type(s.dead_letter_table, queue.id_column) = ruststream.internal_column_type(queue.relation, queue.id_column)
 		THEN
 			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
@@ -304,7 +309,7 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Return the subscriptions to a queue, for members of their owners and for roles that may read its table.
+-- Return a queue's subscriptions: all if the caller may read the table, otherwise those that the caller may manage.
 CREATE FUNCTION ruststream.internal_subscriptions_to(queue regclass, caller ruststream.internal_role DEFAULT current_user)
 RETURNS SETOF ruststream.subscription
 LANGUAGE sql STABLE SECURITY DEFINER
@@ -314,7 +319,7 @@ SELECT s.* FROM ruststream.subscription AS s
 WHERE s.queue = $1 AND (ruststream.internal_may_manage(s, caller) OR has_table_privilege(caller, $1, 'SELECT'));
 $$;
 
--- If several subscriptions read the task, answer for the subscription that is closest to running it.
+-- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
 CREATE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text, is_first boolean)
 RETURNS text[]
 LANGUAGE sql
@@ -330,7 +335,8 @@ ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside
 LIMIT 1;
 $$;
 
--- Return how many rows this transaction has inserted, updated and deleted in each table since the given earlier result.
+-- Return how many rows this transaction has inserted, updated and deleted in each table.  Subtract the counts in
+-- "before", which is an earlier result of this function.
 CREATE FUNCTION ruststream.internal_changed_rows(before jsonb)
 RETURNS jsonb
 LANGUAGE sql
@@ -344,7 +350,7 @@ FROM (SELECT c.name, c.n_tup_ins - coalesce((b.counts ->> 'inserted')::bigint, 0
 WHERE d.i + d.u + d.d > 0;
 $$;
 
--- Return the statement that locks an unfinished row, and returns its id and attempt.
+-- Build a SELECT that locks an unfinished row and returns the row's id and attempt.
 CREATE FUNCTION ruststream.internal_locking(s ruststream.subscription)
 RETURNS text
 LANGUAGE sql STABLE

@@ -3,9 +3,10 @@
  * tables_why.c
  *	  Say why a task of SQLite, MySQL or MariaDB waits, and what to do about it.
  *
- * The causes have the same names as in ruststream.why.  The end of this file lists them in the
- * order in which a user must fix them.  If several subscriptions could take the task, the answer
- * is for the one that is closest to delivering it, whose cause comes last in the list.
+ * The causes have the same names as in ruststream.why.  The array "causes" lists them in the order
+ * in which a user must fix them.  If several subscriptions could take the task, each has its own
+ * cause.  We report the cause that comes latest in the array, because that subscription is closest
+ * to delivering the task.
  *
  * A remedy is an SQL statement, or a shell command if it begins with a lower-case letter.
  *
@@ -23,11 +24,12 @@ typedef struct inquiry
 	const json_t *workers;       /* of those subscriptions */
 	holder table_holder;
 	const char *id;
-	json_t *task;  /* NULL: it is not in the queue */
-	bool is_first; /* another task waits for this one */
+	json_t *task;  /* NULL: the task is not in the queue */
+	bool is_first; /* this task blocks the task that the user asked about */
 
 	/*
-	 * A subscription that reads the task, or NULL.  If it is NULL or broken, plan is the queue's.
+	 * A subscription that reads the task, or NULL.  "plan" describes the subscription and its
+	 * table.  If the subscription is NULL or cannot be loaded, "plan" describes only the table.
 	 */
 	const json_t *subscription;
 	const char *name;
@@ -97,7 +99,7 @@ literal(inquiry *why, const char *text)
 	return quoted != NULL ? quoted : "NULL";
 }
 
-/* Return a statement that sets a column of the task.  The column is a template. */
+/* Return an UPDATE that sets a column of the task.  "column" is a template such as "{group}". */
 static const char *
 set_column(inquiry *why, const char *column, const char *value)
 {
@@ -115,7 +117,10 @@ make_due(inquiry *why)
 	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
 	const char *now = literal(why, time.text);
 
-	/* A schedule's next time is computed from run_at.  Move run_at back, so no run is skipped. */
+	/*
+	 * A schedule continues with its first time after run_at.  If run_at is in the future, set it
+	 * to now, so that running the task early does not replace its next regular run.
+	 */
 	if (why->plan->subscription.schedule != NULL)
 		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);
 	return set_column(why, "{retry_after}", now);
@@ -137,7 +142,7 @@ is_uncommitted(inquiry *why)
 			   "COMMIT");
 }
 
-/* Return an optional member with a prefix, or "". */
+/* Return the prefix followed by the row's JSON member "name", or "" if that member is missing. */
 static const char *
 if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
 {
@@ -147,7 +152,7 @@ if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
 static bool
 is_dead_letter(inquiry *why)
 {
-	/* A task that a subscription reads is not dead, even if it is in a dead-letter group. */
+	/* If a subscription reads the task's group, do not report the task as a dead letter. */
 	for (size_t i = 0; i < json_array_size(why->subscriptions) && why->subscription == NULL; i++)
 	{
 		const char *name = text_of(json_array_get(why->subscriptions, i), "name");
@@ -159,7 +164,7 @@ is_dead_letter(inquiry *why)
 
 		if (plan != NULL && plan->policy.dead_letter_is_table)
 			letter = tables_dead_letter(why->me, plan, why->id, &is_unread);
-		/* is_gone keeps this sentence. */
+		/* If no dead letter is found, is_gone reports this sentence instead of its own. */
 		if (is_unread)
 			why->sentence = PRINT("Task %s is not in the queue. It may be a dead letter, but %s is "
 								  "too large to search without an index on the id.",
@@ -167,7 +172,7 @@ is_dead_letter(inquiry *why)
 		if (letter == NULL)
 			continue;
 		tables_add_origin(why->me, why->queue, why->id, letter);
-		/* Subscriptions may share a group for dead letters, but each moves back only its own. */
+		/* Subscriptions may share a dead-letter group, but each redrives only its own tasks. */
 		if (text_of(letter, "subscription") != NULL)
 			name = text_of(letter, "subscription");
 		return answer(why,
@@ -200,7 +205,7 @@ is_finished(inquiry *why)
 				  set_column(why, "{processed_at}", "NULL"));
 }
 
-/* Return a subscribe command with an unused name, because a used one replaces its subscription. */
+/* Return a subscribe command.  Use a new name, so that no existing subscription is replaced. */
 static const char *
 subscribe(inquiry *why, const char *group)
 {
@@ -270,7 +275,10 @@ is_broken(inquiry *why)
 		why, PRINT("Subscription %s cannot deliver: %s.", why->name, why->problem.message), remedy);
 }
 
-/* Return the command that runs the due tasks, or NULL if the handler is a program's callback. */
+/*
+ * Return the command that runs the due tasks, or NULL if the handler is an application's callback,
+ * which the command line cannot call.
+ */
 static const char *
 drain_command(inquiry *why)
 {
@@ -291,7 +299,7 @@ has_no_workers(inquiry *why)
 			   drain_command(why));
 }
 
-/* Return the worker that holds SQLite's write lock, or NULL.  Its name is host:pid:number. */
+/* Return the name (host:pid:number) of the worker that holds SQLite's write lock, or NULL. */
 static const char *
 writing_worker(inquiry *why)
 {
@@ -306,7 +314,7 @@ writing_worker(inquiry *why)
 static bool
 has_busy_workers(inquiry *why)
 {
-	/* On SQLite, only one process can use advisory locks. */
+	/* On SQLite, only one process can use advisory locks, so do not suggest a second process. */
 	bool is_exclusive =
 		why->me->db->driver->dialect == RS_DIALECT_SQLITE && why->plan->table.lock_key != NULL;
 	const char *writer = writing_worker(why);
@@ -331,7 +339,11 @@ has_busy_workers(inquiry *why)
 
 /* --------------------------------------------------- locks and other tasks */
 
-/* Workers report only long deliveries, so the holder may be a worker, too. */
+/*
+ * If the lock has a holder, name the holder in the answer.  The holder may be a worker in a short
+ * delivery.  is_running misses such workers, because the table ruststream_worker shows a delivery
+ * only after it has run for a while.
+ */
 static bool
 answer_locked(inquiry *why, holder found, const char *what)
 {
@@ -368,8 +380,9 @@ is_leased(inquiry *why)
 }
 
 /*
- * If both tasks have the same group or key, answer that our task waits, and explain the other task
- * too.  member names the JSON member to compare.
+ * Return true if why->task has the same group or key as the task "other".  In that case, answer
+ * that why->task waits for "other", and add the explanation for "other".  The argument "member"
+ * names the field to compare: "group", "partition_key" or "lock_key".
  */
 static bool
 is_behind(inquiry *why, const json_t *other, const char *member, const char *what)
@@ -421,7 +434,7 @@ is_behind_in_group(inquiry *why)
 static bool
 is_behind_in_key(inquiry *why)
 {
-	/* No index begins with the key, so look for its first task only at the front of the queue. */
+	/* No index begins with the partition key, so search only the first 1,000 tasks. */
 	static const char head[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {partition_key}[priority:, {priority}]"
 		"[retry_after:, {retry_after}] " UNFINISHED CLAIM_ORDER
@@ -501,8 +514,9 @@ is_ready(inquiry *why)
 /* ---------------------------------------------------------------- the list */
 
 /*
- * The tests from is_running on can rely on why->subscription.  Those after is_broken can also rely
- * on its plan.
+ * explain() calls these functions in order until one returns true.  So is_running and all later
+ * functions can assume that why->subscription is set.  The functions after is_broken can also
+ * assume that why->plan describes that subscription.
  */
 static const struct
 {
@@ -550,7 +564,7 @@ is_in_group(const inquiry *why, const char *group)
 		   first_row(tables_find(why->me, &plan, "", template, why->id)) != NULL;
 }
 
-/* Explain the task for each subscription that reads it.  Keep the cause that is listed last. */
+/* Explain the task for each subscription that reads it.  Keep the cause latest in causes[]. */
 static void
 find_cause(inquiry *why)
 {

@@ -10,7 +10,7 @@
 
 #include "backend/backend.h"
 
-/* The current stage of a claim, which decides what an error means. */
+/* The stage that a delivery has reached.  It decides what an error means. */
 typedef enum RsStage
 {
 	RS_STAGE_CLAIM,
@@ -28,11 +28,11 @@ typedef struct RsWork
 	ErrorData *error; /* why the delivery failed, in the claim's memory */
 	rs_cause cause;   /* whether the handler answered, or where the error was raised */
 	rs_settlement settlement;
-	bool is_reported;  /* the error is the whole batch's, which is reported once */
+	bool is_reported;  /* do not report the error for this row (a batch reports it once) */
 	bool is_given_up;  /* its handler was not called: see give_up.c */
 	bool is_set_aside; /* it stays in the queue as it is, and is not claimed again */
 	bool is_unsettled; /* no settlement has succeeded */
-	bool is_over;      /* it has been reported and counted */
+	bool is_over;      /* the row's outcome has been reported and counted */
 } RsWork;
 
 /* The rows of one claim.  Lives in the frame of rs_deliver, across its PG_TRY. */
@@ -49,7 +49,7 @@ typedef struct RsClaim
 	RsWork *call_rows; /* the rows of this call: one, or all */
 	int call_row_count;
 	RsWork *settling; /* the row whose settlement is under way */
-	ErrorData *error; /* why the current transaction was lost */
+	ErrorData *error; /* the error that aborted the current transaction */
 
 	int subtransactions; /* the most subtransaction ids that one delivery has used */
 
@@ -60,9 +60,9 @@ typedef struct RsClaim
 } RsClaim;
 
 /*
- * The differences between the forms.  "claim" is called inside a transaction.  It takes up to limit
- * rows in claim order, and returns their number.  If there are none, it ends the transaction.
- * "keep" is optional, and is called after the claim was committed separately.
+ * The operations that differ between the forms.  "claim" is called inside a transaction.  It takes
+ * up to limit rows in claim order, and returns their number.  If there are none, it ends the
+ * transaction.  The optional "keep" starts extending the leases after the claim has committed.
  */
 typedef struct RsLane
 {
@@ -77,13 +77,14 @@ extern const RsLane rs_advisory_lock_lane;
 
 /* ---------------------------------------------------------------- engine.c */
 
-/* Give the engine a loaded subscription, or free it so that the next claim loads it again. */
+/* Give the engine a loaded subscription, or free the subscription so that it is loaded again. */
 extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription);
 extern void rs_engine_forget_subscription(RsEngine *engine);
 
 /*
- * Begin the claim's transaction, after reloading the subscription if it has changed.  Return false
- * without a transaction if nothing can be claimed.  Set *progress to the result of an empty claim.
+ * Begin the claim's transaction, after reloading the subscription if it has changed.  Return
+ * false, with no transaction open, if nothing can be claimed.  *progress receives the value that
+ * the caller should return if it claims no row.
  */
 extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 
@@ -92,7 +93,7 @@ extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 /* Report a step by its name in ruststream.transaction_plan, if ruststream.trace is on. */
 extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
 
-/* Build an error in the claim's memory without raising it, or add a sentence to its detail. */
+/* Build an error in the claim's memory without raising it, or extend an error's detail. */
 extern ErrorData *rs_make_error(const RsEngine *engine, int sqlstate, const char *message,
 								const char *detail, const char *hint);
 extern void rs_add_detail(const RsEngine *engine, ErrorData *error, const char *sentence);
@@ -103,8 +104,9 @@ extern bool rs_is_transient(const ErrorData *error);
 /*
  * Begin or end a transaction, and switch to the delivery's memory.
  *
- * A claim's separate commit does not wait for the flush, because a crash of the server also ends
- * the delivery.  With max_attempts it waits, so that the attempt is counted even after a crash.
+ * is_claim means that the transaction contains only a claim.  Its commit is asynchronous, because
+ * a server crash that loses the claim also aborts the delivery.  With max_attempts it is a normal
+ * commit, so that a crash does not lose the counted attempt.
  */
 extern void rs_engine_begin(RsEngine *engine, rs_isolation isolation);
 extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);
@@ -114,7 +116,7 @@ extern void rs_engine_rollback(RsEngine *engine);
 /* Return true if something that the subscription was loaded from has changed. */
 extern bool rs_engine_is_outdated(const RsEngine *engine);
 
-/* Fire deferred triggers and constraints now, while the savepoint can still undo them. */
+/* Fire deferred triggers and constraints now, while the handler's savepoint is still open. */
 extern void rs_fire_deferred_constraints(void);
 
 /* Fire deferred triggers and drop cursors WITH HOLD, so that the commit runs no user code. */
@@ -158,20 +160,23 @@ extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool cand
 /* Return the number of rows that the next claim takes at most. */
 extern int rs_claim_limit(const RsEngine *engine);
 
-/* Adapt that number to the time and the subtransactions that this claim's deliveries have used. */
+/* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
 extern void rs_adapt_limit(const RsClaim *claim);
 
 /* The most subtransaction ids per commit.  The server caches 64 per session. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
-/* Skip a row for the retry delay; get the earliest time at which a skipped row is due, or 0. */
+/*
+ * rs_skip_row makes this worker skip a row for retry_delay.  rs_skipped_until returns the earliest
+ * time at which the worker may claim a skipped row again, or 0 if it skips none.
+ */
 extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery);
 extern TimestampTz rs_skipped_until(RsEngine *engine);
 
 /* Increment or reset the number of a row's consecutive transient failures, and return it. */
 extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
 
-/* Let the next claim begin after this row, which has ended. */
+/* Set the mark, so that the next claim starts its search after this ended row. */
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
 /* Find the first due rows.  If there are none, lower engine->next_due to the next due time. */
@@ -181,38 +186,42 @@ extern void rs_note_due(RsEngine *engine, TimestampTz due);
 
 /* ------------------------------------------------------------ dead_pages.c */
 
-/* Skip pages of this table's indexes in our statements, if all their rows have ended. */
+/* Make our scans of this table's indexes skip pages that contain only ended rows. */
 extern void rs_skip_dead_pages(Oid table);
 
 /* ---------------------------------------------------------------- groups.c */
 
-/* Claim from a queue with FIFO groups or partition keys: at most one row of each. */
+/* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
 extern int rs_claim_groups(RsEngine *engine, RsWork *rows, int limit);
 
-/* Find the first row of a partition key whose guard no other session holds. */
+/* Find a partition key whose guard is free, and store its first row in *candidate. */
 extern bool rs_find_group_candidate(RsEngine *engine, RsWork *candidate);
 
 /*
- * Return true if the lease has expired and another session claims a row of the same series.  The
- * token may not reveal this, because it stays unchanged if that session takes a different row.
+ * Return true if our lease has expired and another session has claimed, or is claiming, a row of
+ * the same series.  If that session takes a different row, our row keeps its token, so comparing
+ * tokens is not enough.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
 
 /* ----------------------------------------------------------------- guard.c */
 
-/* The most keys that a process locks, because all sessions share the server's lock table. */
+/* The most keys or series that a claim locks.  All sessions share the server's lock table. */
 #define RS_MAX_GUARDS 100
 
-/* Add the advisory locks for a name or for a series to an RsGuard, without acquiring them. */
+/* Add lock tags to an RsGuard, but lock nothing.  "name" is any text, or names a series. */
 extern void rs_guard_add(RsGuard *guard, const char *name);
 extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
 
-/* Lock all or none, without waiting, for the transaction or for the session. */
+/* Acquire all locks of an RsGuard or none, without waiting, for the transaction or session. */
 extern bool rs_guard_try(const RsGuard *guard, bool for_session);
 extern bool rs_guard_is_held(const RsGuard *guard);
 extern void rs_guard_release(const RsGuard *guard, bool for_session);
 
-/* Return true if an earlier row needs the same lock.  rs_guard_try would succeed for both rows. */
+/*
+ * Return true if rows[number] needs the same lock as an earlier row.  rs_guard_try cannot detect
+ * this, because a session can acquire an advisory lock that it already holds.
+ */
 extern bool rs_is_repeated(const RsWork *rows, int number);
 
 /* ------------------------------------------------------------------- lanes */
@@ -223,28 +232,28 @@ extern int rs_find_rows(RsEngine *engine, RsWork *rows, int limit);
 /* Stop extending the lease, if there is one, and learn which tokens the row may hold. */
 extern void rs_stop_lease(RsDelivery *delivery);
 
-/* Note that the delivery no longer has a lease to release when the process exits. */
+/* Record that the lease is gone, so that this process does not try to release it at exit. */
 extern void rs_forget_lease(RsDelivery *delivery);
 
 /* Try to lock a key that the handler released.  Return false if there is no key, or it is busy. */
 extern bool rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery);
 
-/* Release the key, if there is one and the handler has not released it before. */
+/* Release the row's key, unless the row has none or the handler has already released it. */
 extern void rs_unlock_key(const RsEngine *engine, RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- handle.c */
 
-/* Decode each row of a batch, or set its error.  claim->batch represents the decoded rows. */
+/* Decode each row of a batch, or set the row's error.  Put the decoded rows in claim->batch. */
 extern void rs_decode_batch(RsClaim *claim);
 
 /*
- * Call the handler with claim->call, and store its answer or error there.  Raise only transient
- * errors, and a cancel of drain's caller.  The delivery's transaction stays open, and so does the
- * savepoint if the settlement has to undo the handler's writes.
+ * Call the handler with claim->call, and store the answer or error in claim->call.  Raise an error
+ * only if it is transient, or if drain's caller was cancelled.  The delivery's transaction stays
+ * open.  The savepoint also stays open if the settlement has to undo the handler's writes.
  */
 extern void rs_handle(RsClaim *claim);
 
-/* Copy the caught error into the claim's memory, and mention the delivery's earlier error. */
+/* Copy the caught error into the claim's memory.  Add the message of "earlier" to its detail. */
 extern ErrorData *rs_keep_error(RsEngine *engine, const ErrorData *earlier);
 
 /* Return true if drain's caller was cancelled, which is not a failure of the delivery. */
@@ -252,7 +261,10 @@ extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 
 /* -------------------------------------------------------------- backfill.c */
 
-/* Handle a backfill task: record the next existing rows, and a new task for the remaining ones. */
+/*
+ * Run a backfill task, which covers the rows that a table had before on_change was called.  Insert
+ * a task for each key in the next portion of the table, and a new backfill task for the rest.
+ */
 extern RsAnswer rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery);
 
 /* ------------------------------------------------------------- interrupt.c */
@@ -269,15 +281,16 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
 
-/* Note that user code may have replaced signal handlers, and restore ours now or soon. */
+/* Record that user code may have replaced our signal handlers, and restore them now or soon. */
 extern void rs_signals_suspect(void);
 
 /* Restore our signal handlers before the session waits. */
 extern void rs_signals_restore(void);
 
 /*
- * Register a callback that counts an exit during a delivery, unless an administrator, shutdown or
- * lost client caused it.  Register it after leasing rows, so it runs before they are released.
+ * Register an exit callback.  If the process exits during a delivery, the callback counts a crash
+ * for the row, unless an administrator, a shutdown or a lost client caused the exit.  Call this
+ * after leasing rows, so that the callback runs before the exit callback that releases leases.
  */
 extern void rs_signals_watch_exit(void);
 
@@ -310,27 +323,27 @@ extern Datum rs_origin_headers(void);
 /* Decide how to settle a row, by its answer or error. */
 extern void rs_decide(RsWork *row);
 
-/* Take one of the steps after the handler.  Return false if the row is lost. */
+/* Execute a step that follows the handler.  Return false if the row's lease or key is lost. */
 extern bool rs_take_step(RsClaim *claim, RsWork *row, rs_step step);
 
 /*
- * Execute the statements of a settlement.  Return false if the lease is lost; nothing has changed
- * then.  Raise 55000 if nothing has changed although the row is still there.
+ * Execute the statements of a settlement.  If the lease is lost, change nothing and return false.
+ * Raise 55000 if the statements change nothing although the row is still in the queue.
  */
 extern bool rs_write_settlement(RsWork *row);
 
-/* Write the error, or the reason given with any answer but ack, into the history of failures. */
+/* Add the row's error to the failure history, or the handler's reason unless it returned ack. */
 extern void rs_record_failure(const RsWork *row);
 
 /* Report an error to the log or to drain's caller. */
 extern void rs_report_failure(const RsWork *work);
 
-/* After the commit, report and count how the row ended, and skip it if it may fail again. */
+/* After the commit, report and count the outcome.  Skip a failed row that is due immediately. */
 extern void rs_conclude(RsWork *row);
 
 /* --------------------------------------------------------------- recover.c */
 
-#define RS_TRANSIENT_LIMIT 10 /* the tenth consecutive one is an ordinary failure */
+#define RS_TRANSIENT_LIMIT 10 /* a row's tenth consecutive transient failure is ordinary */
 
 /* Release a row unchanged, for any session to claim. */
 extern void rs_release_row(RsWork *row);
@@ -339,9 +352,10 @@ extern void rs_release_row(RsWork *row);
 extern void rs_lose(RsWork *row);
 
 /*
- * Recover after an error has rolled back the settlement of one row (row->error) or a claim's
- * transaction (claim->error).  Settle the rows in new transactions, or let them be claimed again.
- * Raise the error again if the subscription is broken, or if drain's caller was cancelled.
+ * Recover after a rollback.  rs_recover_row handles a failed settlement (row->error), and
+ * rs_recover a claim's failed transaction (claim->error).  Settle the rows in new transactions, or
+ * let them be claimed again.  Rethrow if the subscription is broken or drain's caller was
+ * cancelled.
  */
 extern void rs_recover_row(RsWork *row);
 extern RsProgress rs_recover(RsClaim *claim);

@@ -12,11 +12,11 @@
  * the description of a running delivery uses a change count, and each lease has a spinlock.
  * Inserts and deliveries do take RsShared.lock in these cases:
  *
- *	- a worker loads a subscription, or changes to another one
+ *	- a worker loads a subscription, or switches to another one
  *	- a process wakes the supervisor because no worker is idle (at most once per 10 ms)
  *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
- *	- a delivery is cancelled, or has to cancel an extension of a lease
- *	- RsShared.ends lists a crash (ends.c)
+ *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
+ *	- RsShared.ends is not empty, so each delivery must look for its row there (ends.c)
  *
  *-------------------------------------------------------------------------
  */
@@ -46,8 +46,8 @@
 #define RS_RATE_BUCKET_USEC INT64CONST(10000000)
 
 /*
- * A role that may have rows to deliver, while all of its workers are busy and there is no free
- * slot for another one.
+ * A role that waits for a worker slot.  It may have rows to deliver, but all of its workers are
+ * busy and no slot is free.
  */
 typedef struct RsWaiting
 {
@@ -81,7 +81,7 @@ typedef struct RsDatabase
 	pid_t pid;
 	Latch *latch;
 	TimestampTz started_at;
-	bool settled; /* the supervisor has found the extension */
+	bool settled; /* the supervisor has found that ruststream is installed */
 
 	/*
 	 * The number of consecutive failures of the supervisor, and the time at which it may start
@@ -90,16 +90,16 @@ typedef struct RsDatabase
 	int restarts;
 	TimestampTz next_start;
 
-	/* The number of failures recorded since old ones were last deleted. */
+	/* The number of delivery failures recorded since the failure history was last pruned. */
 	pg_atomic_uint32 failures;
 
-	bool starving; /* a process could not be started, so wake the supervisor for each free slot */
-	RsWaiting waiting; /* the first of its waiting roles */
+	bool starving;     /* a process could not start, so wake the supervisor when a slot is freed */
+	RsWaiting waiting; /* the role of this database that should get a slot next */
 } RsDatabase;
 
 /*
- * A process that a supervisor starts.  This is the first member of a worker's slot and of a
- * heartbeat.  RsShared.lock guards everything except "stop".
+ * The entry of a process that a supervisor starts.  It is the first member of RsSlot and of
+ * RsHeartbeat.  RsShared.lock guards everything except "stop".
  *
  * The supervisor allocates the entry, and the process attaches to it.  The process frees it when
  * it exits.  If the process could not start, the supervisor frees the entry.
@@ -113,16 +113,16 @@ typedef struct RsEntry
 	uint64 cookie; /* 0: free */
 	pid_t pid;     /* 0: not attached yet */
 	Oid database;
-	Oid owner; /* the role as which it is connected */
+	Oid owner; /* the role as which the process is connected */
 
 	/*
-	 * The latch of the process that attached last, or NULL.  It is read without the lock, so it is
-	 * never reset.  A latch exists as long as shared memory.  If another process uses it by then,
-	 * that process wakes up needlessly.
+	 * The latch of the process that attached last, or NULL.  This pointer is read without the
+	 * lock, so it is never reset.  A stale pointer is harmless, because latches exist as long as
+	 * shared memory.  At worst, another process now owns the latch and wakes up needlessly.
 	 */
 	Latch *latch;
 	TimestampTz attached_at;
-	pg_atomic_uint32 stop; /* 1: exit after the running delivery, or when no lease is held */
+	pg_atomic_uint32 stop; /* 1: exit after this delivery (heartbeat: once no lease is held) */
 } RsEntry;
 
 /*
@@ -134,28 +134,30 @@ typedef struct RsEntry
 #define RS_RUN_OVER 2u
 #define RS_RUN_STEP 4u
 
-/* The largest number of helper processes of one delivery.  Crashes of further ones do not count. */
+/* The size of RsSlot.helper.  If a delivery has more helpers, their crashes are not counted. */
 #define RS_MAX_HELPERS 16
 
 /*
- * The slot of a process that delivers: first the slots of the workers, then those of sessions that
- * drain.
+ * The slot of a process that delivers.  In RsShared.slot, the workers' slots come first, followed
+ * by the slots of sessions that call drain.
  */
 typedef struct RsSlot
 {
 	RsEntry entry;
 
 	/*
-	 * The cookies of the last worker that has connected, and of the last one that gave way, which
-	 * means that it exited to free this slot for a waiting role.
+	 * "connected" is the cookie of this slot's last worker that connected to its database.
+	 * gave_way is the cookie of the last worker that gave way, which means that it exited to free
+	 * this slot for a waiting role.
 	 */
 	uint64 connected;
 	uint64 gave_way;
 
 	/*
-	 * Guarded by RsShared.lock.  A publisher reads the database, subscription, queue and latch
-	 * without the lock after it has seen that idle is 1, because the worker sets idle after them.
-	 * If the slot gets another worker in the meantime, that worker wakes up needlessly.
+	 * Guarded by RsShared.lock.  But once a publisher has seen that "idle" is 1, it reads the
+	 * database, subscription, queue and latch without the lock.  This is safe because the worker
+	 * writes these members before it sets "idle".  If the slot gets another worker in the
+	 * meantime, that worker wakes up needlessly.
 	 */
 	Oid queue;
 	int32 subscription;
@@ -180,29 +182,30 @@ typedef struct RsSlot
 	pg_atomic_uint32 helper[RS_MAX_HELPERS];
 
 	/*
-	 * Only the process of the slot writes the following members, without a lock.  The count is odd
-	 * while it writes.  A reader copies the members, and starts again if the count was odd or has
-	 * changed.
+	 * Only the process of the slot writes the following members, without a lock.  changecount is
+	 * odd while the process writes.  A reader copies the members, and starts again if changecount
+	 * was odd or has changed.
 	 */
 	pg_atomic_uint32 changecount;
 	RsWorkerState state;
 	TimestampTz since;
 	bool delivering;
-	char id[RS_ID_BYTES]; /* a long id is cut */
+	char id[RS_ID_BYTES]; /* the row's id, truncated if it is long */
 	uint64 id_hash;       /* the hash of the complete id */
 	int64 attempt;
-	int rows; /* the size of the batch, of which id is the first row */
+	int rows; /* the size of the batch; "id" names its first row */
 	TimestampTz delivery_since;
-	TimestampTz lease_until; /* the lease that the claim has written; 0: none */
-	int lease_number; /* the number of the lease in RsShared.lease, plus 1; 0: the slot's own */
+	TimestampTz lease_until; /* the lease's end, as the claim wrote it; 0: no lease */
+	int lease_number;        /* the index in RsShared.lease, plus 1; 0: the slot's own lease */
 } RsSlot;
 
 /*
- * A subscription that workers serve.  It is a duty of every worker of its owner.
+ * A duty: a subscription that workers serve.  Any worker of the subscription's owner may serve it.
  *
- * A supervisor writes the first members while it holds RsShared.lock.  Publishers and workers read
- * them without the lock.  If the entry gets another subscription in the meantime, a worker wakes up
- * needlessly, or releases its place immediately.  duty.c describes why no worker misses a row.
+ * A supervisor writes the non-atomic members while it holds RsShared.lock.  Publishers and workers
+ * read them without the lock, so the entry may be reused for another subscription meanwhile.  At
+ * worst, a worker then wakes up needlessly, or takes the duty and releases it immediately.  duty.c
+ * describes why no worker misses a row.
  */
 typedef struct RsDuty
 {
@@ -214,12 +217,12 @@ typedef struct RsDuty
 
 	pg_atomic_uint32 taken;       /* how many workers serve it now */
 	pg_atomic_uint32 announced;   /* 1: rows may be due */
-	pg_atomic_uint32 called;      /* 1: the supervisor knows that no worker is idle */
+	pg_atomic_uint32 called;      /* 1: the supervisor was woken because no worker is idle */
 	pg_atomic_uint32 failures;    /* consecutive failed attempts to serve it */
 	pg_atomic_uint64 rests_until; /* after a failure, do not serve it before this time */
 	pg_atomic_uint64 due_at;      /* the time at which the next known row is due */
-	pg_atomic_uint64 poll_at;     /* the time at which to look for unknown rows */
-	pg_atomic_uint64 turn_at;     /* the waiting duty with the earliest time has its turn next */
+	pg_atomic_uint64 poll_at;     /* the time at which to poll for rows that woke no worker */
+	pg_atomic_uint64 turn_at;     /* workers serve the waiting duty with the lowest value next */
 } RsDuty;
 
 /*
@@ -228,9 +231,9 @@ typedef struct RsDuty
 typedef struct RsHeartbeat
 {
 	/*
-	 * A delivery that takes a lease reads the database, owner and latch without the lock, after it
-	 * has written the lease.  If it does not find a heartbeat that is just starting, the lease is
-	 * extended anyway, because a heartbeat reads all leases when it starts.
+	 * After a delivery has recorded its lease, it looks for the heartbeat by reading the database,
+	 * owner and latch without the lock.  It may miss a heartbeat that is just starting.  The lease
+	 * is extended anyway, because a heartbeat reads all leases when it starts.
 	 */
 	RsEntry entry;
 
@@ -244,15 +247,15 @@ typedef struct RsHeartbeat
 /*
  * The lease of a running row.  Its mutex guards all members.
  *
- * RsShared.lease first has one lease for each slot, in the order of the slots.  After them come
- * the leases that all batches share.  Such a lease belongs to a slot from its reservation until
- * its row is settled.
+ * RsShared.lease begins with one lease for each slot, in the order of the slots.  The rest of the
+ * array is a pool for batches.  A lease from the pool belongs to a slot from the time that a claim
+ * reserves it until its row is settled.
  *
  *	slot			the slot that it belongs to; RS_NO_SLOT: none
- *	held			the process of the slot sets this, and clears it before it settles
+ *	held			the slot's process sets this flag, and clears it before it settles the row
  *	extender != 0	the heartbeat with this cookie is writing the token "announced"; otherwise
- *					both tokens are equal
- *	lost			an extension has found that the row no longer has this token
+ *					"token" and "announced" are equal
+ *	lost			the heartbeat has found that the row no longer has the lease's token
  */
 typedef struct RsLease
 {
@@ -260,7 +263,7 @@ typedef struct RsLease
 	int slot;
 	bool held;
 	bool lost;
-	bool blocked;  /* the last extension has failed */
+	bool blocked;  /* the last attempt to extend it has failed */
 	bool reported; /* such a failure was logged */
 	uint64 serial; /* a number that is different for each leased row */
 	uint64 extender;
@@ -270,27 +273,26 @@ typedef struct RsLease
 	TimestampTz token;
 	TimestampTz announced;
 	int64 length;    /* microseconds */
-	TimestampTz due; /* the time of the next extension */
+	TimestampTz due; /* the time at which to extend the lease next */
 	char id[RS_LEASE_ID_BYTES];
 } RsLease;
 
 /*
- * Counters of a subscription.  The key and the texts are guarded by
- * RsShared.lock; the numbers are atomics.
+ * Counters of a subscription.  RsShared.lock guards the members that are not atomics.
  */
 typedef struct RsCounters
 {
 	Oid database; /* InvalidOid: free */
 	int32 subscription;
 	TimestampTz reset_at;
-	char broken[RS_REASON_BYTES];  /* a worker's reason; empty: none */
+	char broken[RS_REASON_BYTES];  /* why a worker cannot deliver; empty: no such error */
 	char problem[RS_REASON_BYTES]; /* why the supervisor cannot start workers */
 
 	pg_atomic_uint64 count[RS_COUNTER_COUNT];
 	pg_atomic_uint64 rate[RS_RATE_BUCKETS]; /* bucket number << 32 | deliveries */
 
 	RsHistogram waiting; /* from the time at which a task was due until its handler began */
-	RsHistogram running; /* the calls of the handler */
+	RsHistogram running; /* the durations of handler calls */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */
@@ -314,17 +316,17 @@ typedef struct RsEnds
 {
 	Oid database; /* InvalidOid: this entry and all later ones are free */
 	int32 subscription;
-	int rows;  /* above 1 in the single entry for all batches of the subscription */
-	int count; /* process deaths; for batches, the rows still to be delivered one at a time */
+	int rows;  /* the batch size; above 1, the entry covers all batches of the subscription */
+	int count; /* one row: its process deaths; batches: rows still to be delivered one at a time */
 	uint64 id_hash;
 } RsEnds;
 
 /* The last crash.  The postmaster keeps it while shared memory is created again. */
 typedef struct RsCrash
 {
-	int in_a_row; /* 0: none since the server was started */
+	int in_a_row; /* the number of consecutive crashes; 0: none since the server was started */
 	TimestampTz at;
-	RsCrashed delivery; /* pid 0: another process has crashed */
+	RsCrashed delivery; /* its pid is 0 if the crashed process ran no delivery */
 } RsCrash;
 
 typedef struct RsShared
@@ -333,7 +335,7 @@ typedef struct RsShared
 	ConditionVariable left;      /* broadcast when a process of ours has exited */
 	ConditionVariable started;   /* broadcast when a heartbeat is being started */
 	ConditionVariable settled;   /* broadcast after each settlement */
-	ConditionVariable published; /* broadcast after a transaction that has published */
+	ConditionVariable published; /* broadcast when a transaction has committed new tasks */
 
 	/* Set at start, constant afterwards. */
 	int worker_slots;
@@ -350,14 +352,14 @@ typedef struct RsShared
 	Latch *launcher; /* NULL: no launcher is running */
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
-	RsWaiting waiting;      /* next role to get a slot; workers also read it without the lock */
-	Oid room_for;           /* a worker gave way to a role of this database */
-	TimestampTz room_until; /* until then, other databases cannot take its slot */
+	RsWaiting waiting;      /* the next role to get a slot; workers read this without the lock */
+	Oid room_for;           /* the database for whose waiting role a worker freed its slot */
+	TimestampTz room_until; /* until this time, other databases cannot take the freed slot */
 	RsDatabase database[RS_MAX_DATABASES];
 	RsCounters counters[RS_MAX_SUBSCRIPTIONS];
 	RsHeartbeat heartbeat[RS_MAX_HEARTBEATS];
 
-	int duties; /* all entries from this index on are free */
+	int duties; /* all elements of "duty" from this index on are free */
 	RsDuty duty[RS_MAX_DUTIES];
 
 	RsLesseeSet lessees[RS_LESSEE_SETS];
@@ -382,7 +384,7 @@ extern bool rs_slot_has_crashed(const RsSlot *slot);
 
 /* ------------------------------------------------------------- databases.c */
 
-/* The caller of these functions holds RsShared.lock, exclusively except for rs_database_find. */
+/* Callers hold RsShared.lock exclusively.  For rs_database_find, a shared lock is enough. */
 
 /* Return the entry of a database, or NULL. */
 extern RsDatabase *rs_database_find(Oid dboid);
@@ -391,8 +393,8 @@ extern RsDatabase *rs_database_find(Oid dboid);
 extern RsDatabase *rs_database_get(Oid dboid);
 
 /*
- * Wake the database's supervisor, or the launcher if there is none, to read the subscriptions
- * again.
+ * Ask the database's supervisor to read the subscriptions again.  If there is no supervisor, wake
+ * the launcher to start one.
  */
 extern void rs_database_want(RsDatabase *database);
 
@@ -419,13 +421,13 @@ extern void rs_supervisor_absent(void);
 
 /*
  * A supervisor calls rs_supervisor_looks before it reads the subscriptions.  rs_supervisor_wanted
- * then returns true if it must read them again.  Check that before waiting, because waiting for a
- * lock may have reset the latch.
+ * returns true if the supervisor has since been asked to read them again.  The supervisor must
+ * check this before it sleeps, because a lock wait may have reset its latch and lost the wake-up.
  */
 extern void rs_supervisor_looks(void);
 extern bool rs_supervisor_wanted(void);
 
-/* Report that the extension exists, so the launcher may start another database's supervisor. */
+/* Report that ruststream is installed here.  The launcher may then go on to the next database. */
 extern void rs_supervisor_settled(void);
 
 /*
@@ -448,9 +450,9 @@ extern void rs_entry_attach(RsEntry *entry);
 extern void rs_entry_free(RsEntry *entry);
 
 /*
- * Stop the workers and heartbeats of a database: free the entries of those that have not attached
- * yet, and terminate the others.  If signal is false, do not terminate them.  Return the number of
- * attached processes, without this one.
+ * Stop the workers and heartbeats of a database.  Free the entries of processes that have not
+ * attached yet.  If "signal" is true, terminate the attached processes.  Return the number of
+ * attached processes, not counting the caller.
  */
 extern int rs_entries_evict(Oid database, bool signal);
 
@@ -466,27 +468,29 @@ extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
 extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
 
 /*
- * A supervisor reports whether it could not start a process, and which role waits for a worker, if
- * any. If a worker of another role is idle, wake it, so that it gives way.
+ * Record whether this supervisor failed to start a process ("starving"), and which role waits for
+ * a worker, if any.  If another role has an idle worker, wake that worker so that it gives way.
  */
 extern void rs_slots_missing(bool starving, const RsWaiting *waiting);
 
 /*
  * Return true if this worker must exit so that a waiting role gets its slot.
  *
- * An idle worker gives way, unless its own role is the waiting one.  A busy worker must also have
- * run for a second, and its role must have more workers than the waiting role.  Only one worker
- * gives way at a time.  It sets RsShared.room_until, and no other worker gives way until then.
+ * An idle worker gives way, unless its own role is the waiting one.  A busy worker gives way only
+ * if it started at least a second ago, and its role has more workers than the waiting role.
+ *
+ * Only one worker gives way at a time.  It sets RsShared.room_until, and no other worker gives way
+ * until then.
  */
 extern bool rs_slot_gives_way(bool idle, TimestampTz now);
 
 /* Return true if this idle worker may exit.  The last worker of a role may not. */
 extern bool rs_slot_can_be_spared(void);
 
-/* This worker has connected to its database, so it has not failed to start. */
+/* Record that this worker has connected, so that its exit does not count as a failed start. */
 extern void rs_slot_connected(void);
 
-/* Take a slot for this session while it drains, if one is free, and release it. */
+/* Take a slot, if one is free, when this session begins to drain; release the slot afterwards. */
 extern void rs_slot_attach_session(void);
 extern void rs_slot_detach_session(void);
 
@@ -525,7 +529,7 @@ extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 
 /* ----------------------------------------------------------------- counters.c */
 
-/* Store the reason why the supervisor cannot start a subscription's workers, or NULL. */
+/* Store the reason why the supervisor cannot start a subscription's workers.  NULL clears it. */
 extern void rs_stats_problem(int32 subscription_id, const char *reason);
 extern bool rs_stats_is_broken(int32 subscription_id);
 
@@ -538,26 +542,29 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 /* ------------------------------------------------------------------ duty.c */
 
 /*
- * The supervisor lets the owner's workers serve this subscription.  places is how many may do so in
- * parallel. If is_new is true, the subscription has changed, so earlier failures do not count.
+ * Let up to "places" workers of the owner serve this subscription in parallel.  The supervisor
+ * calls this.  If is_new is true, the subscription has changed, so earlier failures do not count.
  * Return false if there is no free entry.
  */
 extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool is_new);
 
 /*
- * Return true if an additional worker of this role could have something to do.  If polls is true,
- * this includes subscriptions whose poll interval has ended.  If there is nothing to do now, lower
- * *until to the time at which there may be something.
+ * Return true if an additional worker of this role could have work now.  If "polls" is true, a
+ * subscription whose poll interval has ended counts as work.  If the result is false, lower *until
+ * to the earliest time at which there may be work.
  */
 extern bool rs_duty_is_waiting(Oid owner, bool polls, TimestampTz now, TimestampTz *until);
 
 /*
- * The supervisor calls this before it looks at the duties.  Workers and publishers then wake it
- * again if needed.
+ * Clear RsDuty.called in this database, so that workers and publishers can wake the supervisor
+ * again.  The supervisor calls this before it looks at the duties.
  */
 extern void rs_duty_watch(void);
 
-/* Take a place of the duty whose turn it is.  Return NULL if no duty is due before *until. */
+/*
+ * Take one of the places of the duty that is next in turn, and return that duty.  If no duty is
+ * due, return NULL and set *until to the time at which to look again.
+ */
 extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
 
 /*
