@@ -170,7 +170,7 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 	plan->policy.max_attempts = from->max_attempts;
 	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)
 		return rs_refuse(session, "Set dead_letter to a group or table.",
-						 "max_attempts needs the setting dead_letter");
+						 "max_attempts needs a dead_letter");
 	if (from->max_attempts > 0 && plan->queue.attempt_column == NULL)
 		return rs_refuse(session, "Describe the queue with a column for the attempt.",
 						 "max_attempts needs a queue that counts attempts");

@@ -149,7 +149,7 @@ for my $case (
 	[['--handler', 'SELECT 1', '--backoff', 'random'], 'backoff cannot be'],
 	[['--handler', 'SELECT 1', '--decode', 'xml'], 'decode cannot be'],
 	[['--handler', 'SELECT 1', '--transactional', 'maybe'], 'transactional cannot be'],
-	[['--handler', 'SELECT 1', '--max-attempts', '3'], 'max_attempts needs the setting dead_letter'],
+	[['--handler', 'SELECT 1', '--max-attempts', '3'], 'max_attempts needs a dead_letter'],
 	[['--handler', 'SELECT 1', '--dead-letter', 'leased'], 'cannot go into the same table'],
 	[['--handler', 'SELECT 1', '--dead-letter', 'keyed'], 'has no column "retry_after"'])
 {
