@@ -516,8 +516,10 @@ for my $form (sort keys %FORM)
 	for my $options ([], [qw(--transactional on)], [qw(--batch-size 5)])
 	{
 		$worker = start_program($form, @$options);
-		sql("KILL CONNECTION $_") for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
-		ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app'", 1), '.. its worker has lost its connection');
+		# Wait only for these connections, because the worker opens a new one to report a long task.
+		my $killed = sql("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
+		sql("KILL CONNECTION $_") for split /,/, $killed;
+		ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID IN ($killed)", 0), '.. its worker has lost its connection');
 		touch('go');
 		ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. its row is settled through another one');
 		is(runs(), 1, '.. and it has run once');
@@ -599,7 +601,7 @@ stop_worker($_) for @workers;
 
 sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('x')");
 @workers = (start_worker());
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND COMMAND = 'Sleep'", 1), 'a lease is extended by another connection');
+ok(wait_for("SELECT COUNT(*) > 2 FROM information_schema.PROCESSLIST WHERE DB = 'app'", 1), 'a lease is extended by another connection');
 ok(wait_for($LEFT, '01'), '.. until the handler ends');
 my $other = sql("SELECT MAX(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
 sql("KILL CONNECTION $other; INSERT INTO jobs (payload) VALUES ('x')");

@@ -164,7 +164,13 @@ sub check_workers
 	make('locking', '--lock-key key-{kind}');
 	unlink "$place/open";
 	my $worker = start({}, 'work', $url, 'hasty', 'locking');
-	execute(remedy('hasty', add('hasty', payload => "'! mkdir $engine'"), qr/^failed: .*status 1/));
+	my $drain = remedy('hasty', add('hasty', payload => "'! mkdir $engine'"), qr/^failed: .*status 1/);
+	# A drain skips the row while a poll of the worker has locked it.
+	for (1 .. 20)
+	{
+		execute($drain);
+		last if -e "$place/started-$id";
+	}
 	has_started($id);
 
 	my $first = add('locking', kind => "'a'", payload => $gated);

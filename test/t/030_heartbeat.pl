@@ -266,7 +266,7 @@ for my $payload ('{}', '{"retry": true}')
 	publish('jobs', $id, $payload);
 	is_extended('jobs', $id, 1, 'a lease is extended');
 	my @stopped = (worker_of($id), heartbeat_of('clerk'));
-	is(kill('STOP', @stopped), 2, 'the worker and the heartbeat are stopped');
+	ok(kill('STOP', $stopped[0]) && stop_while_idle($node, $stopped[1]), 'the worker and the heartbeat are stopped');
 	wait_for($node, "SELECT locked_until <= clock_timestamp() FROM jobs WHERE id = $id", 'the lease ends');
 	my $theirs = $node->safe_psql('postgres', sprintf($take, $id));
 	isnt($theirs, '', 'another client takes the row');
@@ -293,7 +293,7 @@ $gate->query_safe('SELECT pg_advisory_lock(32)');
 publish('jobs', 32, '{}');
 in_work('jobs', '32', 'a row is running');
 my @stopped = (worker_of(32), heartbeat_of('clerk'));
-is(kill('STOP', @stopped), 2, 'the worker and the heartbeat are stopped');
+ok(kill('STOP', $stopped[0]) && stop_while_idle($node, $stopped[1]), 'the worker and the heartbeat are stopped');
 $gate->quit;
 wait_for_empty($node, 'jobs', 'the other worker takes the row and delivers it');
 is(kill('CONT', @stopped), 2, 'the worker and the heartbeat continue');

@@ -135,7 +135,7 @@ ask("INSERT INTO long (partition_key) VALUES ('a')");
 wait_for($node, $running, 'a run has begun');
 ask("INSERT INTO long (partition_key) VALUES ('a')");
 my $heartbeat = ask("SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'");
-kill 'STOP', $heartbeat;
+ok(stop_while_idle($node, $heartbeat), 'the heartbeat is stopped');
 wait_for($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE id = '5'", 'another run has begun, with a newer row');
 $holder->query_safe('SELECT pg_advisory_unlock(4)');
 wait_for($node, "SELECT count(*) = 0 FROM ruststream.running_delivery WHERE id = '4'", 'the first run ends');

@@ -78,8 +78,14 @@ sub is_cause
 	my ($name, $id, $cause, $like, $role) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	$node->poll_query_until('postgres', "SELECT cause = '$cause' FROM ruststream.why('$name', '$id')");
-	my $why = why($name, $id, $role);
+	# A cause can vanish briefly, for example while a new worker tries a broken subscription.
+	my $why;
+	foreach (1 .. 100)
+	{
+		my $is_seen = poll_until($node, "SELECT cause = '$cause' FROM ruststream.why('$name', '$id')");
+		$why = why($name, $id, $role);
+		last if !$is_seen || ($why->{cause} eq $cause && (!defined $like || $why->{explanation} =~ $like));
+	}
 	is($why->{cause}, $cause, "$name: $cause");
 	like($why->{explanation}, $like, "$name: the explanation has the details") if defined $like;
 	note("$why->{explanation}  ", $why->{remedy} // '');
@@ -309,6 +315,7 @@ sub set_workers
 	my ($value) = @_;
 	as('postgres', "ALTER SYSTEM SET ruststream.workers = $value; SELECT pg_reload_conf()");
 	wait_for($node, "SELECT current_setting('ruststream.workers') = '$value'", "the workers are $value");
+	wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", 'they have exited') if $value eq 'off';
 	return;
 }
 

@@ -212,6 +212,7 @@ wait_for($node, "SELECT cause = 'lock_key' FROM ruststream.why('shared_key', '2'
 $gate->quit;
 wait_for_empty($node, 'shared_key');
 wait_for_empty($node, 'slow');
+$_->quit for @sessions[ -2, -1 ];    # wait until both drains have ended
 
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");
 remedy('slow', 2, qr/^broken: .* does not exist/);

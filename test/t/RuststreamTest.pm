@@ -16,7 +16,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty poll_until backends_of
-  build_handlers schedule_times);
+  build_handlers schedule_times stop_while_idle);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -85,6 +85,21 @@ sub poll_until
 
 		return $result if $@ eq '';
 		die $@ unless $@ =~ /Broken pipe/;
+	}
+	return 0;
+}
+
+# Send SIGSTOP to a process while it is idle, so that it holds no locks.  Return true on success.
+sub stop_while_idle
+{
+	my ($node, $pid) = @_;
+
+	for (1 .. 100)
+	{
+		kill 'STOP', $pid;
+		return 1 if $node->safe_psql('postgres', "SELECT state FROM pg_stat_activity WHERE pid = $pid") eq 'idle';
+		kill 'CONT', $pid;
+		poll_until($node, "SELECT state = 'idle' FROM pg_stat_activity WHERE pid = $pid") or last;
 	}
 	return 0;
 }
