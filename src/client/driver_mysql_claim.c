@@ -228,11 +228,7 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 /* The number of repetitions of the two counts, in case rows are inserted in between. */
 #define MAX_COUNTS 5
 
-/*
- * The number of claims before a worker assumes that a row is running.  The longest random wait
- * between them doubles up to 128 ms.  With only four claims, two workers sometimes chose the same
- * waits every time, and both gave up.  It must stay below TRANSIENT_LIMIT of recover.c.
- */
+/* Enough claims that two workers do not collide in all of them, but below TRANSIENT_LIMIT. */
 #define MAX_MISSES 8
 
 /*

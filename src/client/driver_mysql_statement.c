@@ -132,6 +132,15 @@ rs_mysql_drop(void *prepared)
 		(void) mysql_stmt_close(prepared);
 }
 
+/* Close a statement and return false.  While one awaits rows, Connector/C closes no other. */
+static bool
+drop_failed(void **prepared)
+{
+	rs_mysql_drop(*prepared);
+	*prepared = NULL;
+	return false;
+}
+
 /* Prepare a text, unless *prepared is set. */
 bool
 rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
@@ -144,9 +153,7 @@ rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
 	if (*prepared != NULL && mysql_stmt_prepare(*prepared, text, (unsigned long) strlen(text)) == 0)
 		return true;
 	(void) rs_mysql_fail(base, *prepared);
-	rs_mysql_drop(*prepared);
-	*prepared = NULL;
-	return false;
+	return drop_failed(prepared);
 }
 
 /* Execute a prepared statement.  The caller reads its results. */
@@ -245,8 +252,9 @@ read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, colum
 }
 
 static bool
-read_rows(rs_session *base, MYSQL_STMT *prepared, int count, rs_rows *rows)
+read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 {
+	int count = (int) mysql_stmt_field_count(prepared);
 	MYSQL_BIND binds[RS_MAX_COLUMNS];
 	column columns[RS_MAX_COLUMNS];
 	rs_value values[RS_MAX_COLUMNS];
@@ -288,11 +296,10 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 
 		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))
 			return false;
-		rs_mysql_drop(*prepared);
-		*prepared = NULL;
+		(void) drop_failed(prepared);
 	}
 	if (mysql_stmt_field_count(*prepared) > 0)
-		return read_rows(base, *prepared, (int) mysql_stmt_field_count(*prepared), rows);
+		return read_rows(base, *prepared, rows) || drop_failed(prepared);
 	/* Return the generated id of an inserted row, as RETURNING does in other databases. */
 	id = rs_integer((int64_t) mysql_stmt_insert_id(*prepared));
 	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))

@@ -640,6 +640,13 @@ is($code, 1, '.. the server hangs, but the worker still exits');
 sql("KILL QUERY $_") for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
+# The query for a handler's outcome gets an error instead of a row.  The sanitizer fails the worker if statements leak.
+new_queue('row_lock');
+sql("INSERT INTO jobs (payload) VALUES ('x')");
+subscribe('SET @ruststream_delay = 1e308', qw(--on-error discard));
+($code, $out, $err) = work();
+ok($code == 0 && $err =~ /out of range/, 'statements are closed after one has failed in the middle of its result') or diag($err);
+
 # --------------------------------------------------------------- callbacks
 
 for my $form (sort keys %FORM)
