@@ -1,5 +1,5 @@
 -- The advisory lock form with each outcome, transactional and not.  Each test shows the trace of a
--- delivery beside its plan, and then the tables.
+-- delivery beside the expected steps from ruststream.transaction_plan, and then the tables.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

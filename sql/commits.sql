@@ -72,7 +72,7 @@ TABLE commits;
 TABLE rows;
 TABLE failures;
 
--- The same at a level at which all deliveries read one snapshot.
+-- The same at the isolation level serializable, at which all deliveries read one snapshot.
 CREATE TABLE strict (LIKE jobs INCLUDING ALL);
 SELECT ruststream.attach_queue('strict', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', isolation => 'serializable', delete_finished => true);
@@ -204,7 +204,7 @@ RESET ruststream.trace;
 SELECT id, attempt FROM effect ORDER BY ctid;
 TABLE rows;
 
--- The COMMIT fails.
+-- A handler's write fails in a deferred trigger.  The other deliveries still share one commit.
 CREATE TABLE once (id bigint);
 CREATE FUNCTION refuse_second() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -375,8 +375,8 @@ TRUNCATE effect;
 INSERT INTO jobs (id, payload) SELECT n, '{"blocks": 10}' FROM generate_series(1, 12) AS n;
 CALL ruststream.drain('work');
 TABLE sharing;
--- A delivery that needs more subtransactions has a commit of its own.  Rows that do not fit into a
--- commit are released soon.
+-- A delivery that needs more than 64 subtransactions has a commit of its own.  That commit releases
+-- the other claimed rows, and later claims take fewer rows.
 TRUNCATE effect;
 INSERT INTO jobs (id, payload) SELECT n, '{"blocks": 80}' FROM generate_series(1, 4) AS n;
 SET ruststream.trace = on;

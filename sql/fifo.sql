@@ -10,7 +10,7 @@ SET search_path = rs_fifo;
 
 SELECT ruststream.create_queue('jobs', groups => true, fifo => true);
 
--- This handler records its row.  It returns the outcome in the payload until the attempt reaches the payload's "until".
+-- This handler records its row.  It returns the outcome in the payload until the attempt exceeds the payload's "until".
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, grp text, job text, attempt int);
 CREATE FUNCTION work(j jobs, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
@@ -72,7 +72,8 @@ UPDATE jobs SET retry_after = now();
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
 
--- a row that the handler adds in front is delivered next, and a row behind the others is not
+-- rows that the handler adds to its own group are delivered in the queue's order (a NULL priority
+-- goes first)
 SELECT add('a', '2', jsonb_build_object('sql', $$SELECT rs_fifo.add('a', '1', priority => -1), rs_fifo.add('a', '4', priority => 1)$$)), add('a', '3');
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
@@ -271,7 +272,8 @@ CREATE INDEX ON bare (grp, until);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, until) WHERE until IS NOT NULL;
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
--- the name of a group is also the name of its lock
+-- a guard is named after its FIFO group or partition key, so equal values must have the same bytes,
+-- and nondeterministic collations are refused
 CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
 CREATE TABLE cased (id int PRIMARY KEY, grp text COLLATE any_case);
 SELECT refused($$SELECT ruststream.attach_queue('cased', 'id', group_column => 'grp', fifo => true, delete_finished => true)$$);

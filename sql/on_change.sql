@@ -211,7 +211,7 @@ SELECT ruststream.on_change('refused', 'note', key => '{id}', name => 'parent');
 DROP TABLE refused CASCADE;
 
 --
--- Partitions: changes by statements that name the partition, attached partitions, and moved rows
+-- Partitions: newly attached partitions, direct writes to a partition, and rows that move to another
 --
 CREATE TABLE parted (id int, region text, title text, PRIMARY KEY (region, id)) PARTITION BY LIST (region);
 CREATE TABLE north (title text, gone int, id int NOT NULL, region text NOT NULL);
@@ -229,7 +229,7 @@ UPDATE parted SET region = 'n' WHERE id = 2;
 SELECT recorded('note_part_changes');
 TRUNCATE parted;
 SELECT recorded('note_part_changes');
--- a table that becomes a partition is still followed by its own subscription
+-- if a table becomes a partition, its changes are still recorded for its own subscription
 CREATE TABLE west (id int PRIMARY KEY, title text, region text NOT NULL);
 SELECT ruststream.on_change('west', 'note', name => 'west', backfill => false, workers => 0);
 ALTER TABLE west DROP CONSTRAINT west_pkey;
@@ -240,7 +240,7 @@ DROP TABLE parted;
 SELECT subscription FROM ruststream.status WHERE subscription IN ('west', 'note_part');
 
 --
--- If a handler changes the key that it runs for, this is not recorded for its own subscription
+-- If a handler changes the row that it was called for, this is not recorded for its own subscription
 --
 CREATE TABLE self (id int PRIMARY KEY, n int, other int);
 CREATE FUNCTION touch(int) RETURNS void LANGUAGE sql AS $$ UPDATE self SET n = n + 1 WHERE id IN ($1, $1 + 1) $$;
@@ -304,7 +304,8 @@ SELECT subscription FROM ruststream.status WHERE subscription = 'note';
 
 --
 -- Privileges.  Writers need no privilege on the change queue, and cannot replace it with a
--- temporary table.  Other roles can neither follow a table nor add keys.
+-- temporary table.  Roles that do not own a table can neither call on_change for it nor add keys to
+-- its change queue.
 --
 CREATE TABLE shared (id int PRIMARY KEY, n int);
 SELECT ruststream.on_change('shared', 'note', workers => 0);

@@ -67,7 +67,8 @@ CALL ruststream.drain('fifo_waiting', 500);
 SELECT scans() - :before AS sequential_scans, blocks('fifo_ten') AS ten, blocks('fifo_many') AS many, blocks('fifo_busy') AS busy,
 	blocks('fifo_waiting') AS waiting \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :busy <= 2 * :ten AS busy;
--- the search reads all groups once, and afterwards each claim reads about four groups that are not due
+-- in fifo_waiting, the search for due groups reads all groups once; afterwards, each claim reads
+-- about four groups that are not due
 SELECT :waiting <= 2 * 20000 * 10 + 500 * (4 * 10 + 2 * :ten / 500) AS waiting;
 
 -- with wrong statistics, which say that all rows are in one group, or that there are hardly any
@@ -88,7 +89,8 @@ SELECT (SELECT count(*) FROM fifo_ten WHERE xmax <> 0) + (SELECT count(*) FROM f
 	+ (SELECT count(*) FROM fifo_busy WHERE xmax <> 0) AS locked;
 SELECT (SELECT count(*) FROM fifo_ten), (SELECT count(*) FROM fifo_many), (SELECT count(*) FROM fifo_busy);
 
--- a subscription for one of many groups, whose head is not due, reads only a few blocks
+-- if a subscription serves one of many groups and that group's head is not due, a claim reads only
+-- a few blocks
 SELECT ruststream.subscribe('busy', 'fifo_busy', 'handle', workers => 0);
 :flush
 SELECT start('fifo_busy');

@@ -121,7 +121,7 @@ RESET client_min_messages;
 SELECT * FROM runs();
 SELECT * FROM planned;
 
--- No outcome ends a schedule.
+-- A schedule continues, whichever outcome its handler returns.
 CREATE TABLE answer (outcome ruststream.outcome);
 CREATE FUNCTION respond(at timestamptz) RETURNS ruststream.outcome LANGUAGE plpgsql SET search_path = rs_schedule AS $$
 DECLARE

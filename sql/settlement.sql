@@ -128,7 +128,8 @@ DROP TRIGGER t ON jobs;
 CREATE CONSTRAINT TRIGGER t AFTER UPDATE ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
 	EXECUTE FUNCTION raise('at commit', 'RS003');
 CALL try('{"do": "ack"}');
--- the attempt cannot be counted either, so the row is unchanged, and its worker skips it
+-- the trigger makes every UPDATE fail, including the one that counts the attempt, so the row is
+-- unchanged, and its worker skips it
 CALL try('{"do": "retry"}');
 CALL try('{"do": "retry_after"}');
 DROP TRIGGER t ON jobs;
@@ -216,7 +217,7 @@ CALL ruststream.drain('rls');
 SELECT id, attempt, retry_after > now() AS later FROM jobs ORDER BY id;
 SELECT id FROM effect ORDER BY id;
 SELECT id, attempt, sqlstate, message, hint FROM ruststream.failure;
--- the owner does not see rows that it cannot lock
+-- a claim skips a row if the UPDATE policy does not let the owner lock it
 DROP POLICY change ON jobs;
 CREATE POLICY change ON jobs FOR UPDATE USING (id <> 4);
 INSERT INTO jobs VALUES (4), (5);
@@ -284,7 +285,7 @@ SELECT setval('failures', 1, false);
 CREATE TRIGGER t BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION failing(1000, '40P01');
 CALL try('{"do": "ack"}');
 DROP TRIGGER t ON jobs;
--- with on_error => discard, this settles the row
+-- with on_error => discard, the row is discarded at the tenth transient failure
 SELECT setval('failures', 1, false);
 SELECT ruststream.alter_subscription('settlement', on_error => 'discard');
 CALL try('{"do": "ack", "sql": "SELECT rs_settlement.fail_times(1000, $$40001$$)"}');

@@ -295,7 +295,8 @@ SELECT subscription, owner, state, ready FROM ruststream.status ORDER BY 1;
 RESET ROLE;
 UPDATE ruststream.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
 SELECT subscription, owner, state FROM ruststream.status WHERE subscription = 'full';
--- The table's owner can also resume or delete it.
+-- If the owner of a copied subscription does not exist here, resume fails, but the table's owner
+-- can replace the subscription.
 SET ROLE sub_owner;
 SELECT refused($$SELECT ruststream.resume('full')$$);
 SELECT ruststream.subscribe('full', 'mail', 'handle(jsonb)', workers => 0);

@@ -353,7 +353,7 @@ typedef struct RsSession
 	void (*clean)(void);                                /* remove the handler's session state */
 	void (*drop_cursors)(void);                         /* drop the handler's cursors */
 	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
-	bool rethrows_cancel;                               /* a session cancel is raised again */
+	bool rethrows_cancel;                               /* true if a query cancel ends the drain */
 	bool is_process;                                    /* true in a worker */
 
 	/*
@@ -481,8 +481,8 @@ extern void rs_set_isolation(rs_isolation isolation);
 
 /*
  * Claim, deliver and settle one row, or several rows in one commit.  Store the number of rows in
- * engine->delivered.  Call this outside any transaction of ours.  Roll back and raise an error if
- * the subscription is broken, or after a cancel if the session rethrows cancels.
+ * engine->delivered.  If the subscription is broken or drain's caller was cancelled, roll back and
+ * raise an error.  The caller must be outside any transaction of ours.
  */
 extern RsProgress rs_deliver(RsEngine *engine);
 

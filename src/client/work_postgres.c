@@ -553,7 +553,7 @@ deliver(worker *me)
 
 	if (!call_handler(me))
 		return false;
-	/* Only the row lock form uses must_undo, and claim() refuses URLs in that form. */
+	/* Only the row lock form uses must_undo.  In that form, the handler is always a program. */
 	/* A program's tasks are all cancelled together, so checking the first is enough. */
 	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)

@@ -26,7 +26,7 @@ typedef struct rs_catalogue_entry
 
 	/*
 	 * If true, the operation exists for every table with rs_table.coalesce, whatever its form.
-	 * For other tables, it exists only in the forms that "forms" names, and 0 names no form.
+	 * For other tables, the form's bit must be set in "forms", so a mask of 0 excludes them all.
 	 */
 	bool of_runs;
 } rs_catalogue_entry;

@@ -385,7 +385,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
 	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* .. after a mark whose priority is NULL */     \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority") /* .. is not NULL */           \
+	/* The same claims, starting after a mark whose priority is not NULL. */                       \
+	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* Claim the head of a series: the row that must be delivered next. */                         \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
@@ -401,7 +402,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
 	X(RS_OP_CANDIDATES_BEHIND_PRIORITY, "candidates_behind_priority")                              \
-	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* .. with free keys, and lock their rows */     \
+	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* lock candidate rows whose key is free */      \
 	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \

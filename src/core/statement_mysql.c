@@ -168,7 +168,8 @@
 /*
  * Find candidates.  Return three columns: the id, the name of the lock that the worker needs
  * before it takes the row, and the partition key.  The name is the row's lock key in the advisory
- * lock form, and {partition} in the other forms.
+ * lock form.  In the other forms, it is built from the row's partition key, or from the id if the
+ * row has no partition key.
  */
 #define CANDIDATES(range, order)                                                                   \
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \

@@ -118,8 +118,9 @@ make_due(inquiry *why)
 	const char *now = literal(why, time.text);
 
 	/*
-	 * A schedule continues with its first time after run_at.  If run_at is in the future, set it
-	 * to now, so that running the task early does not replace its next regular run.
+	 * run_at is the scheduled time of this run, and the worker computes the next run from it.  If
+	 * run_at is in the future, set it to now, so that the early run does not replace the regular
+	 * run.
 	 */
 	if (why->plan->subscription.schedule != NULL)
 		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);

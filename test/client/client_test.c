@@ -822,7 +822,10 @@ test_interrupt_not_transactional(void)
 	ruststream_close(db);
 }
 
-/* If SIGCHLD is ignored, exit codes are lost, so a successful program would run repeatedly. */
+/*
+ * A handler can be an external program.  If SIGCHLD is ignored, the worker cannot get the
+ * program's exit code, so it would run the program again even after a success.
+ */
 static void
 test_ignored_children(void)
 {

@@ -19,7 +19,7 @@ to_millisecond(int64_t time)
 	return time - ((time % 1000) + 1000) % 1000;
 }
 
-/* Write, read and write a time.  The text and the millisecond must stay the same. */
+/* Format a time, parse it, and format it again.  The text must stay the same. */
 static void
 check_round(int64_t time, char text[RS_TIME_SIZE])
 {

@@ -332,7 +332,7 @@ extern bool rs_take_step(RsClaim *claim, RsWork *row, rs_step step);
  */
 extern bool rs_write_settlement(RsWork *row);
 
-/* Add the row's error to the failure history, or the handler's reason unless it returned ack. */
+/* Record the row's error, or the reason for an outcome other than ack, in the failure history. */
 extern void rs_record_failure(const RsWork *row);
 
 /* Report an error to the log or to drain's caller. */

@@ -309,6 +309,9 @@ typedef struct RsCrashed
 /*
  * The number of consecutive deliveries of a row that have ended their process.  See ends.c.  The
  * latest entry comes first in RsShared.ends.
+ *
+ * If a batch ends its process, the responsible row is unknown.  So all batches of a subscription
+ * share one entry, whose "count" is the number of rows that must still be delivered one at a time.
  */
 #define RS_MAX_ENDS 256
 
@@ -316,8 +319,8 @@ typedef struct RsEnds
 {
 	Oid database; /* InvalidOid: this entry and all later ones are free */
 	int32 subscription;
-	int rows;  /* the batch size; above 1, the entry covers all batches of the subscription */
-	int count; /* one row: its process deaths; batches: rows still to be delivered one at a time */
+	int rows;  /* the batch size; greater than 1 only in the shared entry for batches */
+	int count; /* how often the row's deliveries ended their process; for batches, see above */
 	uint64 id_hash;
 } RsEnds;
 
