@@ -49,7 +49,7 @@ BEGIN
 	END CASE;
 END $$;
 
--- Return a row as text, with times relative to now.
+-- Return a row as JSON, with times relative to now.
 CREATE FUNCTION in_words(r jsonb) RETURNS jsonb
 LANGUAGE sql AS $$
 	SELECT jsonb_object_agg(key, CASE

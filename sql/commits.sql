@@ -221,8 +221,8 @@ TABLE commits;
 TABLE rows;
 DROP TABLE once;
 
--- Failed rows that cannot be delayed are not retried in a busy loop.  None is tried again before
--- the retry delay has passed, with or without shared commits.
+-- Even without a retry_after column, failed rows are not retried in a busy loop.  The worker skips
+-- them until retry_delay has passed, with or without shared commits.
 CREATE TABLE hot (id bigint PRIMARY KEY, attempt int, payload jsonb);
 SELECT ruststream.attach_queue('hot', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 CREATE TABLE tried (id text, attempt int, at timestamptz DEFAULT clock_timestamp());
@@ -354,8 +354,8 @@ RESET work_mem;
 --
 -- Subtransactions
 --
--- Each delivery that writes uses a subtransaction.  Other sessions see up to 64 of them cheaply, so
--- the commit happens before another delivery could exceed that.
+-- Each delivery that writes uses a subtransaction.  More than 64 in one transaction would slow down
+-- other sessions, so the worker commits before another delivery could exceed that number.
 CREATE FUNCTION handle_blocks(job jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	FOR i IN 1 .. (job->>'blocks')::int LOOP

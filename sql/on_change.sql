@@ -109,7 +109,8 @@ SELECT recorded();
 UPDATE item SET long = reverse(long);
 SELECT recorded();
 
--- each transaction records a key again, also after a rollback to a savepoint
+-- a statement records its key even if an earlier statement of the transaction has recorded the same
+-- key, so a rollback to a savepoint cannot make the trigger miss a later change
 BEGIN;
 UPDATE item SET title = 'c';
 SAVEPOINT s;

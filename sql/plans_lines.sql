@@ -11,7 +11,8 @@ CREATE SCHEMA rs_plans_lines;
 SET search_path = rs_plans_lines;
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 
--- Create a queue with a subscription for all its groups or keys, make its plans, and then fill it.
+-- Create a queue with a subscription for all its groups or keys.  To make the plans while a queue
+-- is empty, a test drains the queue before it calls fill().
 CREATE FUNCTION make(name text, fifo boolean) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -26,7 +27,8 @@ BEGIN
 		(SELECT attname FROM pg_attribute WHERE attrelid = name::regclass AND attname IN ('group_name', 'partition_key')), line)
 		USING priority, due, rows;
 END $$;
--- Return the blocks read since the last call, and the sequential scans.
+-- blocks() counts a table's blocks read since the last call.  scans() counts all sequential scans
+-- of the queues.
 CREATE TABLE seen (name text PRIMARY KEY, blocks bigint);
 CREATE FUNCTION blocks(name text) RETURNS bigint
 LANGUAGE plpgsql AS $$

@@ -70,10 +70,10 @@ END $$;
 SELECT ruststream.subscribe('settlement', 'jobs', 'handle', workers => 0, dead_letter => 'jobs_dead', retry_delay => '1 hour');
 SET ruststream.trace = on;
 
--- a foreign key prevents the end of the row
+-- a foreign key prevents the deletion of the row, but only if another row refers to it
 CREATE TABLE child (id int REFERENCES jobs);
 CALL try('{"do": "ack"}');
--- the handler's own write causes this
+-- the handler itself inserts the referring row
 CALL try('{"do": "ack", "sql": "INSERT INTO rs_settlement.child VALUES (1)"}');
 DROP TABLE child;
 CREATE TABLE child (id int);

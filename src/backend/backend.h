@@ -409,7 +409,7 @@ typedef struct RsEngine
 	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* workers set this to avoid waiting for the table's lock; InvalidOid: do wait */
+	Oid queue; /* set only in workers; if it is set, a claim does not wait for a locked table */
 	RsSubscription *subscription;
 	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
@@ -708,7 +708,7 @@ extern void rs_wake_pruner_at_commit(void);
 
 /* ------------------------------------------------------------------ duty.c */
 
-/* Let another worker serve the other subscriptions (duties), because this worker is now busy. */
+/* This worker is now busy.  If needed, wake another to serve the owner's other subscriptions. */
 extern void rs_wake_neighbour(void);
 
 /*

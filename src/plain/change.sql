@@ -435,9 +435,9 @@ END $$;
  * must wait for changes whose transaction is visible in "snapshot".  It must also wait for changes with a future
  * transaction id, because these were restored from another server.
  *
- * While a backfill task remains, leave first_id and last_id unchanged.  After the backfill, wait_for can ignore all
- * new rows.  So the first search stores the queue's largest id in last_id, and each search reads only from first_id
- * to last_id.
+ * While a backfill task remains, leave first_id and last_id unchanged.  Once no backfill task remains, the queue
+ * receives no more changes that wait_for must wait for.  So the first call that finds no backfill task stores the
+ * queue's largest id in last_id.  That call and all later ones search only from first_id to last_id.
  */
 CREATE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
 RETURNS record

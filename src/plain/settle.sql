@@ -291,8 +291,11 @@ $$;
 
 /*
  * Return true if another session has claimed a row of the same FIFO group or partition key, or is about to.
- * This can happen after our lease has expired, without any change to our row.  So if the lease has expired, take the
- * advisory lock of the group or key, which blocks such claims until this transaction ends.
+ * This can happen after our lease has expired, without any change to our row.
+ *
+ * If the lease has expired, try to take the advisory lock of the group or key.  Return true if another session holds
+ * that lock, or if a row of the group or key has a live lease.  Otherwise our lock blocks new claims of the group or
+ * key until this transaction ends.
  */
 CREATE FUNCTION ruststream.internal_line_is_lost(subscription text, report ruststream.internal_report)
 RETURNS boolean

@@ -435,7 +435,7 @@ is_behind_in_group(inquiry *why)
 static bool
 is_behind_in_key(inquiry *why)
 {
-	/* No index begins with the partition key, so search only the first 1,000 tasks. */
+	/* The partition key may have no index, so search only the first 1,000 tasks. */
 	static const char head[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {partition_key}[priority:, {priority}]"
 		"[retry_after:, {retry_after}] " UNFINISHED CLAIM_ORDER

@@ -28,7 +28,7 @@ static const char *directory;
 static char path[512];
 static char url[600];
 
-/* Execute SQL on a separate connection.  Return the first value of the result as text, or "". */
+/* Execute SQL on a separate connection.  Return the last row's first value as text, or "". */
 static const char *
 sql(const char *text)
 {
@@ -1063,8 +1063,8 @@ let_other_work(ruststream_delivery *delivery, void *arg)
 }
 
 /*
- * The advisory key of a partition key's first row is held by another session.  The later rows of
- * that partition key must wait as well.
+ * If a row must wait because another session holds its advisory lock, later rows with the same
+ * partition key must wait as well.
  */
 static void
 test_busy_head(void)

@@ -122,7 +122,7 @@ extern void rs_fire_deferred_constraints(void);
 /* Fire deferred triggers and drop cursors WITH HOLD, so that the commit runs no user code. */
 extern void rs_end_user_code(const RsSession *session);
 
-/* Restart the claim's transaction if it would otherwise keep using an older snapshot. */
+/* At repeatable read or higher, restart the claim's transaction to get a new snapshot. */
 extern void rs_engine_renew(RsEngine *engine);
 
 /* Lock the queue again after the claim.  Raise a transient error if its row type has changed. */
@@ -281,7 +281,7 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
 
-/* Record that user code may have replaced our signal handlers, and restore them now or soon. */
+/* Mark our signal handlers as possibly replaced.  Restore them, unless we did so recently. */
 extern void rs_signals_suspect(void);
 
 /* Restore our signal handlers before the session waits. */
