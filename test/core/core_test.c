@@ -883,14 +883,15 @@ test_to_utc(const rs_zone *zone, int64_t local)
 		.zone = {.to_local = test_to_local, .to_utc = test_to_utc}, __VA_ARGS__                    \
 	}
 
+/* The year is in the past, because updates of tzdata change the future shifts of servers. */
 static const test_zone zones[] = {
 	ZONE(.name = "UTC"),
 	ZONE(.name = "Europe/Berlin", .offset = 3600,
-		 .shifts = {{"2026-03-29T01:00:00Z", 7200}, {"2026-10-25T01:00:00Z", 3600}}),
+		 .shifts = {{"2015-03-29T01:00:00Z", 7200}, {"2015-10-25T01:00:00Z", 3600}}),
 	ZONE(.name = "America/Havana", .offset = -18000,
-		 .shifts = {{"2026-03-08T05:00:00Z", -14400}, {"2026-11-01T05:00:00Z", -18000}}),
+		 .shifts = {{"2015-03-08T05:00:00Z", -14400}, {"2015-11-01T05:00:00Z", -18000}}),
 	ZONE(.name = "Australia/Lord_Howe", .offset = 39600,
-		 .shifts = {{"2026-04-04T15:00:00Z", 37800}, {"2026-10-03T15:30:00Z", 39600}}),
+		 .shifts = {{"2015-04-04T15:00:00Z", 37800}, {"2015-10-03T15:30:00Z", 39600}}),
 };
 
 /*
@@ -997,28 +998,28 @@ test_schedule(void)
 		 {"1 s", "30 s", "30s", "90 seconds", "5 min", "1 h 30 min", "2 hours", "1 day", "1 week"}},
 		/* The clocks go forward at 2:00, and back at 3:00. */
 		{"Europe/Berlin",
-		 "2026-03-28T12:00:00Z",
+		 "2015-03-28T12:00:00Z",
 		 {"30 2 * * *", "0 2,3 * * *", "0 3 * * *", "0 */2 * * *"}},
 		{"Europe/Berlin",
-		 "2026-03-29T00:30:00Z",
+		 "2015-03-29T00:30:00Z",
 		 {"*/20 * * * *", "0 * * * *", "*/20 2 * * *", "15,45 * 29 3 *", "15,45 1-3 * * *"}},
 		{"Europe/Berlin",
-		 "2026-10-24T12:00:00Z",
+		 "2015-10-24T12:00:00Z",
 		 {"30 2 * * *", "0 2,3 * * *", "0 3 * * *", "0 */2 * * *"}},
 		{"Europe/Berlin",
-		 "2026-10-24T23:50:00Z",
+		 "2015-10-24T23:50:00Z",
 		 {"*/20 * * * *", "0 * * * *", "*/20 2 * * *", "30 * 25 10 *", "59 1-2 * * *"}},
-		{"Europe/Berlin", "2026-10-25T00:45:00Z", {"30 2 * * *", "30 * * * *"}},
-		{"Europe/Berlin", "2026-06-01T00:00:00Z", {"0 0 1 1 *", "0 * 1 1 *", "0 0 L * *"}},
+		{"Europe/Berlin", "2015-10-25T00:45:00Z", {"30 2 * * *", "30 * * * *"}},
+		{"Europe/Berlin", "2015-06-01T00:00:00Z", {"0 0 1 1 *", "0 * 1 1 *", "0 0 L * *"}},
 		/* The clocks go forward at 0:00, and back at 1:00. */
-		{"America/Havana", "2026-03-07T12:00:00Z", {"0 0 * * *", "@weekly", "0 * 8 3 *"}},
-		{"America/Havana", "2026-10-31T12:00:00Z", {"0 0 * * *", "30 0 * 11 *", "30 * 1 11 *"}},
+		{"America/Havana", "2015-03-07T12:00:00Z", {"0 0 * * *", "@weekly", "0 * 8 3 *"}},
+		{"America/Havana", "2015-10-31T12:00:00Z", {"0 0 * * *", "30 0 * 11 *", "30 * 1 11 *"}},
 		/* The clocks go back by 30 minutes at 2:00, and forward at 2:00. */
 		{"Australia/Lord_Howe",
-		 "2026-04-04T14:20:00Z",
+		 "2015-04-04T14:20:00Z",
 		 {"*/15 * * * *", "0 * * * *", "45 1 * * *", "0 2 * * *"}},
 		{"Australia/Lord_Howe",
-		 "2026-10-03T15:10:00Z",
+		 "2015-10-03T15:10:00Z",
 		 {"*/15 * * * *", "0 * * * *", "10,30 2 * * *", "15 2 * * *"}},
 		{"UTC",
 		 "",
