@@ -16,7 +16,7 @@ sub workers
 {
 	my ($count, $role) = @_;
 	return "SELECT count(*) = $count FROM pg_stat_activity"
-	  . " WHERE backend_type = 'ruststream worker' AND state = 'idle' AND wait_event = 'Extension'"
+	  . " WHERE backend_type = 'ruststream worker' AND state = 'idle' AND wait_event_type = 'Extension'"
 	  . (defined $role ? " AND usename = '$role'" : '');
 }
 

@@ -17,6 +17,7 @@ restart_after_crash = on
 ruststream.crash_restart_delay = 10ms
 ruststream.max_workers = 20
 CONF
+my $force_parallel = $node->pg_version >= 16 ? 'debug_parallel_query' : 'force_parallel_mode';
 
 # Repeat the query while the server restarts.
 sub sql
@@ -44,7 +45,7 @@ sub publish
 # worker, in an autonomous session, or in a trigger of the queue.
 sql(<<"SQL");
 CREATE FUNCTION end_process(text) RETURNS void LANGUAGE c PARALLEL SAFE AS '$library';
-CREATE FUNCTION end_in_parallel(how text) RETURNS void LANGUAGE plpgsql SET force_parallel_mode = on AS \$\$
+CREATE FUNCTION end_in_parallel(how text) RETURNS void LANGUAGE plpgsql SET $force_parallel = on AS \$\$
 BEGIN
 	PERFORM end_process(how);
 END \$\$;
