@@ -74,7 +74,7 @@ SELECT handled(), waiting();
 
 -- rows that the handler adds to its own group are delivered in the queue's order (a NULL priority
 -- goes first)
-SELECT add('a', '2', jsonb_build_object('sql', $$SELECT rs_fifo.add('a', '1', priority => -1), rs_fifo.add('a', '4', priority => 1)$$)), add('a', '3');
+SELECT add('a', '2', jsonb_build_object('sql', $$SELECT rs_fifo.add('a', '1', priority => -1), rs_fifo.add('a', '4', priority => 1)$$)), add('a', '3', priority => 0);
 CALL ruststream.drain('a');
 SELECT handled(), waiting();
 
