@@ -382,7 +382,7 @@ BEGIN
 	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('permission denied for table %s', ruststream.internal_label(queue)),
-			HINT = 'Ask as a role that owns the table, or may read it without running other roles'' code.';
+			HINT = 'Ask as the owner of the table. Other roles need SELECT, and are refused if reading the table could run code of another role.';
 	ELSIF ruststream.internal_unfit_column(found_queue) IS NOT NULL THEN
 		-- Do not read the task, because the column's type may have changed, and casts of the new type could run any code.
 		answer := ARRAY['broken', format('Column "%s" of table %s was dropped or altered.',

@@ -333,7 +333,7 @@ has_busy_workers(inquiry *why)
 	}
 	return answer(why,
 				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
-						"raise the setting workers and restart them.",
+						"increase its setting \"workers\" and restart the workers.",
 						why->name),
 				  is_exclusive ? NULL : drain_command(why));
 }
