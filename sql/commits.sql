@@ -63,7 +63,7 @@ $$;
 --
 -- Order, outcomes, attempts
 --
--- Each outcome in one commit.  A failed delivery undoes only its own writes.
+-- Different outcomes share one commit.  A failed delivery undoes only its own writes.
 CALL fill('{}', '{"do": "error"}', '{"do": "retry_after"}', '{}', '{"do": "discard"}', '{"do": "dead_letter"}', '{}');
 SET ruststream.trace = on;
 CALL ruststream.drain('work');

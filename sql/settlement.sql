@@ -277,7 +277,7 @@ DROP TRIGGER t ON effect;
 -- a failure that the handler has caught itself
 CALL try('{"do": "ack", "sql": "DO $do$ BEGIN RAISE EXCEPTION USING ERRCODE = $$40P01$$; EXCEPTION WHEN deadlock_detected THEN NULL; END $do$"}');
 
--- after ten consecutive ones, it is an ordinary failure
+-- the tenth consecutive transient failure counts as an ordinary failure
 RESET ruststream.trace;
 SELECT setval('failures', 1, false);
 CALL try('{"do": "ack", "sql": "SELECT rs_settlement.fail_times(1000, $$40001$$)"}');

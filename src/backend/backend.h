@@ -368,9 +368,9 @@ typedef struct RsSession
 	void (*remember_claimed)(MemoryContext context);
 
 	/*
-	 * Begin and end the transaction in which a procedure starts.  This transaction has no SPI
-	 * connection, snapshot or savepoint, so the procedure may commit it.  Ending the transaction
-	 * also resets the procedure's settings.
+	 * begin_procedure begins a transaction without an SPI connection, snapshot or savepoint, so
+	 * that a procedure may commit it.  The other two callbacks end the transaction that is open
+	 * when the procedure returns or fails.  They also reset the procedure's settings.
 	 */
 	void (*begin_procedure)(void);
 	void (*commit_procedure)(void);
@@ -409,7 +409,7 @@ typedef struct RsEngine
 	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* set only in workers; if it is set, a claim does not wait for a locked table */
+	Oid queue; /* the queue's table, in workers only; if set, claims do not wait to lock it */
 	RsSubscription *subscription;
 	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
@@ -643,7 +643,7 @@ extern TimestampTz rs_stats_call_begins(const RsDelivery *call);
 /* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
 extern void rs_stats_broken(int32 subscription_id, const char *reason);
 
-/* Return the hash of a row's id.  Shared memory has only the beginning of a long id. */
+/* Hash a row's id.  The hash identifies the row in shared memory, where long ids are truncated. */
 extern uint64 rs_id_hash(const char *id);
 
 /* ------------------------------------------------------------------ ends.c */

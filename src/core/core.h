@@ -383,7 +383,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind") /* .. after a mark whose priority is NULL */     \
+	/* The same claims, starting after a mark whose priority is NULL. */                           \
+	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind")                                                  \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
 	/* The same claims, starting after a mark whose priority is not NULL. */                       \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \

@@ -185,7 +185,7 @@ BEGIN
 			MESSAGE = format('there is no outcome "%s"', outcome),
 			HINT = 'Use the functions that make an outcome, such as ruststream.ack().';
 	END IF;
-	-- If a run is retried immediately, its delayed rows must become due as well.
+	-- A run can include rows that an earlier attempt has delayed.  An immediate retry must make these rows due, too.
 	until := clock_timestamp() + coalesce(delay, CASE WHEN report.others IS NOT NULL AND outcome = 'retry' THEN interval '0' END);
 	IF report.cause = 'answer' THEN
 		report.state := NULL;

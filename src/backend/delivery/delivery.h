@@ -163,7 +163,7 @@ extern int rs_claim_limit(const RsEngine *engine);
 /* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
 extern void rs_adapt_limit(const RsClaim *claim);
 
-/* The most subtransaction ids per commit.  The server caches 64 per session. */
+/* Commit once deliveries have used this many subtransaction ids.  A session caches only 64. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
 /*
@@ -209,7 +209,7 @@ extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, cons
 /* The most keys or series that a claim locks.  All sessions share the server's lock table. */
 #define RS_MAX_GUARDS 100
 
-/* Add lock tags to an RsGuard, but lock nothing.  "name" is any text, or names a series. */
+/* Add the tag of one named lock, or all lock tags of a series, to an RsGuard.  Lock nothing. */
 extern void rs_guard_add(RsGuard *guard, const char *name);
 extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
 
@@ -281,7 +281,7 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
 
-/* Mark our signal handlers as possibly replaced.  Restore them, unless we did so recently. */
+/* User code may have replaced our signal handlers.  Restore them, unless recently restored. */
 extern void rs_signals_suspect(void);
 
 /* Restore our signal handlers before the session waits. */
