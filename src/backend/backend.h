@@ -2,7 +2,8 @@
  *
  * backend.h
  *	  Declarations that the directories of the backend share.  src/README.md
- *	  describes the directories, the processes and the invariants.
+ *	  describes the directories, the processes and the invariants.  Its section
+ *	  "One delivery" defines the terms used here, such as engine, series and guard.
  *
  *-------------------------------------------------------------------------
  */
@@ -93,7 +94,7 @@ typedef struct RsHandler
 	bool takes_delivery;   /* it takes a ruststream.delivery after the input */
 	bool takes_deliveries; /* it takes an array of them, one for each row of a batch */
 	bool is_procedure;     /* it can COMMIT, so it is not transactional */
-	bool returns_void;     /* false: it returns an outcome (a procedure, in its last argument) */
+	bool returns_void;     /* it returns no outcome */
 	bool answers_each;     /* it returns an array of outcomes, one for each row of a batch */
 	bool strict;
 } RsHandler;
@@ -214,13 +215,10 @@ extern void rs_ignore_search_path(void);
 extern bool rs_may_be_superuser(Oid role);
 
 /*
- * Choose the role that runs our statements on a table on behalf of the current user.
- *
- * The triggers and index functions of the table run as that role.  A superuser must not run
- * another role's code.  So check the owners of the table, of its partitions, and of a second table
- * that the same statements use (other, or InvalidOid).  Return the first owner that cannot become
- * a superuser, if the current user has that owner's privileges or may become a superuser.
- * Otherwise return the current user.
+ * Return the role that should run our statements on a table.  "other" is a second table that the
+ * statements use, or InvalidOid.  Triggers and index functions run as this role, and a superuser
+ * must not run another role's code.  So the result is either the current user or the owner of one
+ * of these tables or their partitions.  See rights.c for the choice.
  */
 extern Oid rs_role_for_table(Oid relid, Oid other);
 
@@ -305,8 +303,8 @@ typedef struct RsDelivery
 	ItemPointerData place;
 
 	/*
-	 * A batch has "rows" rows, which the array "row" lists.  The other members of this structure
-	 * then describe its first row.  For a single row, "rows" is 0.
+	 * The size of a batch, and pointers to its rows.  The size is 0 if this is not a batch.  In a
+	 * batch, the other members of this structure describe the first row.
 	 */
 	int rows;
 	struct RsDelivery **row;
@@ -323,18 +321,19 @@ typedef struct RsDelivery
 	Datum others;
 
 	/*
-	 * Lease form: the claim wrote "token" to the row, and the heartbeat may have written
-	 * "announced" since.  Both are up to date once the lease is no longer being extended
-	 * (is_extended is false).  is_leased stays true until the row is settled or released, or
-	 * another session has claimed it.
+	 * Lease form.  A token is the lease's expiry time, and proves that we own the row.  Call
+	 * rs_stop_lease before reading the tokens.  See "Leases and the heartbeat" in src/README.md.
 	 */
-	bool is_extended;
-	int lease_number; /* the lease's number in shared memory, from 1; 0: not being extended */
-	bool is_leased;
-	TimestampTz token;
-	TimestampTz announced;
+	bool is_extended;      /* the heartbeat is responsible for extending the lease */
+	int lease_number;      /* the index in RsShared.lease, plus 1; 0: not being extended */
+	bool is_leased;        /* the row has not yet been settled, released or lost */
+	TimestampTz token;     /* the last token known to be in the row */
+	TimestampTz announced; /* the newest token, which may not be in the row yet */
 
-	/* Advisory lock form: the row's lock key, and the locks held for it and the partition key. */
+	/*
+	 * Advisory lock form.  "key" is the row's lock key.  "guard" contains the lock on that key,
+	 * and also the lock on the row's partition key if the row has one.
+	 */
 	char *key;
 	RsGuard guard;
 
@@ -343,13 +342,16 @@ typedef struct RsDelivery
 	int sqlstate;       /* the error's code; 0: the handler returned an outcome */
 } RsDelivery;
 
-/* Callbacks that control transactions: directly in a worker, and through SPI in drain. */
+/*
+ * Callbacks that control transactions: directly in a worker, and through SPI in drain.
+ * "rollback" may also be called after an error, or while a savepoint is open.
+ */
 typedef struct RsSession
 {
 	/* Begin a transaction, connect to SPI, and set an active snapshot. */
 	void (*begin)(rs_isolation isolation);
 	void (*commit)(void);
-	void (*rollback)(void);                             /* also after errors and in savepoints */
+	void (*rollback)(void);                             /* abort the whole transaction */
 	void (*clean)(void);                                /* remove the handler's session state */
 	void (*drop_cursors)(void);                         /* drop the handler's cursors */
 	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
@@ -357,12 +359,11 @@ typedef struct RsSession
 	bool is_process;                                    /* true in a worker */
 
 	/*
-	 * Remove the handler's session state between two deliveries that share a
-	 * transaction.  Return false if some state remains that only "clean" can remove.
-	 *
-	 * remember_claimed (may be NULL) is called after a claim of rows from several series.  It
-	 * records the claim's guards, so that clean_within does not mistake them for the handler's
-	 * locks.  The record is allocated in the given context, and is used until "clean" is called.
+	 * clean_within removes the handler's session state between two deliveries that share a
+	 * transaction.  It returns false if some state remains that only "clean" can remove.
+	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
+	 * does not mistake them for the handler's locks.  It stores this record in "context", which
+	 * must last until "clean" runs.
 	 */
 	bool (*clean_within)(void);
 	void (*remember_claimed)(MemoryContext context);
@@ -378,19 +379,17 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
-/* A row that a worker skips for a while.  If there are too many, the worker pauses its claims. */
+/* The most failed rows that an engine can skip at a time.  At this limit, it pauses its claims. */
 #define RS_MAX_SKIPPED 1000
 
+/* A row that a worker skips for a while. */
 typedef struct RsSkipped
 {
 	Datum id; /* a copy in the engine's context */
 	TimestampTz until;
 } RsSkipped;
 
-/*
- * The number of consecutive transient failures of a row, even if other rows were delivered in
- * between.  The hash of the row's id selects its element in RsEngine.transient.
- */
+/* The number of rows whose consecutive transient failures an engine can count. */
 #define RS_MAX_TRANSIENT 1000
 
 typedef struct RsTransient
@@ -401,6 +400,7 @@ typedef struct RsTransient
 
 typedef struct RsSeriesList RsSeriesList;
 
+/* The state that a session keeps to deliver the rows of one subscription. */
 typedef struct RsEngine
 {
 	const RsSession *session;
@@ -409,7 +409,7 @@ typedef struct RsEngine
 	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
 	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* the queue's table, in workers only; if set, claims do not wait to lock it */
+	Oid queue; /* the queue's table; InvalidOid if this session is not a worker (engine.c) */
 	RsSubscription *subscription;
 	const struct RsLane *lane; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
@@ -427,10 +427,7 @@ typedef struct RsEngine
 	RsTransient transient[RS_MAX_TRANSIENT];
 	int transient_claims;
 
-	/*
-	 * The mark: the row that ended last.  Until the mark expires, claims start after this row.
-	 * See claim.c.
-	 */
+	/* The mark, which is the position at which the next claim starts its search.  See claim.c. */
 	MemoryContext mark_context;
 	int16 id_length; /* of the id's type */
 	bool id_byval;
@@ -449,13 +446,9 @@ typedef struct RsEngine
 
 	bool has_recorded_failures; /* the failure history may need pruning */
 
-	/*
-	 * "limit" is the most rows that the next claim takes, estimated from recent claims; 0 means
-	 * the subscription's limit.  After a failure in a transaction that several deliveries shared,
-	 * rows are claimed one at a time.  single_rows is the number of such claims that remain.
-	 */
-	int limit;
-	int single_rows;
+	/* Limits on the number of rows per claim.  rs_claim_limit applies them. */
+	int limit;       /* estimated from recent claims; 0: use the subscription's limit */
+	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
 
 	int64 delivery_limit; /* the most rows that one rs_deliver may deliver; 0: no limit */
 	int delivered;        /* the number of rows that the last rs_deliver delivered */
@@ -514,21 +507,18 @@ typedef struct RsHandlerUse
 } RsHandlerUse;
 
 /*
- * Find and check the handler of a subscription, at registration and at each load.  "function" is
- * the handler's stored oid, which survives a rename.  If it is InvalidOid, look up "text", which
- * is "schema.fn" or "fn(argtype, ..)".  If the stored function was dropped, accept a suitable
- * function of the same name.  The replacement must belong to function_owner (the dropped
- * function's owner, if known), to "owner" (the subscription's owner) or to a superuser.  Raise an
- * error if the handler does not fit "use", or if "owner" may not execute it.
+ * Find a subscription's handler by its oid ("function"), or by its name ("text") if the oid is
+ * InvalidOid.  Raise an error if the handler does not fit "use", or if the subscription's owner
+ * ("owner") may not execute it.  function_owner is the handler's last known owner.  It matters
+ * only if the handler was dropped and created again: see check_successor in handler_find.c.
  */
 extern void rs_handler_resolve(const char *text, Oid function, Oid function_owner,
 							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
 
 /*
- * Decode the row for the handler, and call the handler, in the current
- * transaction.  Errors of the first function are decode errors, and errors of
- * the second are handler errors.  For a batch, decode each row separately, and
- * then the batch itself.
+ * rs_handler_decode converts a row to the handler's input, and rs_handler_call calls the handler.
+ * Both run in the current transaction, and may raise errors.  For a batch, call rs_handler_decode
+ * for each row, and then for the batch itself.
  */
 extern void rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery);
 extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery);
@@ -643,7 +633,7 @@ extern TimestampTz rs_stats_call_begins(const RsDelivery *call);
 /* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
 extern void rs_stats_broken(int32 subscription_id, const char *reason);
 
-/* Hash a row's id.  The hash identifies the row in shared memory, where long ids are truncated. */
+/* Return the hash that identifies a row in shared memory. */
 extern uint64 rs_id_hash(const char *id);
 
 /* ------------------------------------------------------------------ ends.c */
@@ -656,7 +646,7 @@ extern uint64 rs_id_hash(const char *id);
 extern void rs_ends_by_delivery(void);
 extern int rs_ends_in_a_row(void);
 
-/* Reset the count of a row after a delivery that did not end its process. */
+/* Reset a row's count of process exits.  Call this when the process has survived a delivery. */
 extern void rs_ends_forget(int32 subscription, const char *id);
 
 /*
@@ -667,8 +657,8 @@ extern void rs_ends_help(int pid);
 extern void rs_ends_stop_helping(void);
 
 /*
- * Return true if a process has died while delivering a batch.  Rows must then be delivered one at
- * a time to find the responsible row.  For a batch of n rows, this lasts for the next n rows.
+ * rs_ends_of_batch returns true while rows must be delivered one at a time because a process died
+ * during a batch.  rs_ends_forget_all resets all of a subscription's counts of process exits.
  */
 extern bool rs_ends_of_batch(int32 subscription);
 extern void rs_ends_forget_all(int32 subscription);
@@ -694,7 +684,7 @@ extern RsVisibility rs_subscription_visibility(int32 id);
 /* After this transaction has committed, wake an idle worker of the queue. */
 extern void rs_wake_at_commit(Oid queue);
 
-/* Do the same for one subscription, if no other subscription can read the new row. */
+/* After this transaction has committed, wake an idle worker for this subscription only. */
 extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
 
 /* Return true if this transaction may have inserted into the queue. */
@@ -708,13 +698,15 @@ extern void rs_wake_pruner_at_commit(void);
 
 /* ------------------------------------------------------------------ duty.c */
 
-/* This worker is now busy.  If needed, wake another to serve the owner's other subscriptions. */
+/*
+ * Call this when this worker becomes busy with one subscription.  If other subscriptions of the
+ * same database role need a worker meanwhile, this function wakes or requests one.
+ */
 extern void rs_wake_neighbour(void);
 
 /*
- * Like rs_wake_neighbour, for a claim that has found rows.  Also ask another worker to look for
- * more rows of this subscription: immediately if may_be_more is true, otherwise only if the
- * delivery takes long.
+ * Call this when a claim has found rows.  It asks another worker to look for more rows, and calls
+ * rs_wake_neighbour.  For may_be_more, see "Waking workers" in src/README.md.
  */
 extern void rs_duty_claimed(bool may_be_more);
 

@@ -2,6 +2,8 @@
  *
  * delivery.h
  *	  The structures and functions that the files of the delivery loop share.
+ *	  "One delivery" in src/README.md defines the terms used here, such as lane,
+ *	  series, guard, key and mark.
  *
  *-------------------------------------------------------------------------
  */
@@ -102,11 +104,8 @@ extern void rs_add_detail(const RsEngine *engine, ErrorData *error, const char *
 extern bool rs_is_transient(const ErrorData *error);
 
 /*
- * Begin or end a transaction, and switch to the delivery's memory.
- *
- * is_claim means that the transaction contains only a claim.  Its commit is asynchronous, because
- * a server crash that loses the claim also aborts the delivery.  With max_attempts it is a normal
- * commit, so that a crash does not lose the counted attempt.
+ * Begin or end a transaction, and switch to the delivery's memory context.  Set is_claim if the
+ * transaction contains only a claim.  The commit is then asynchronous, unless max_attempts is set.
  */
 extern void rs_engine_begin(RsEngine *engine, rs_isolation isolation);
 extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);
@@ -146,9 +145,9 @@ extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
 /*
- * Execute a search, and return the number of rows.  "operations" lists its three variants: one
- * claims whole rows, one claims payloads, and one finds candidates.  A candidate is a due row of
- * which only the id and keys are read.
+ * Search for due rows, store them in "rows", and return their number.  If "candidates" is true,
+ * only identify the rows, without claiming them.  "operations" must list three versions of the
+ * search, in this order: for whole rows, for payloads, and for candidates.
  */
 extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates,
 				   const RsValues *values, RsWork *rows);
@@ -163,7 +162,7 @@ extern int rs_claim_limit(const RsEngine *engine);
 /* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
 extern void rs_adapt_limit(const RsClaim *claim);
 
-/* Commit once deliveries have used this many subtransaction ids.  A session caches only 64. */
+/* Limits the subtransaction ids of a shared commit, because PostgreSQL caches only 64. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
 /*
@@ -179,10 +178,10 @@ extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 /* Set the mark, so that the next claim starts its search after this ended row. */
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
-/* Find the first due rows.  If there are none, lower engine->next_due to the next due time. */
+/* Find the first due rows.  If there are none, rs_look_ahead finds the next due time. */
 extern int rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit);
-extern void rs_look_ahead(RsEngine *engine, TimestampTz since);
-extern void rs_note_due(RsEngine *engine, TimestampTz due);
+extern void rs_look_ahead(RsEngine *engine, TimestampTz since); /* calls rs_note_due */
+extern void rs_note_due(RsEngine *engine, TimestampTz due);     /* may make next_due earlier */
 
 /* ------------------------------------------------------------ dead_pages.c */
 
@@ -198,9 +197,8 @@ extern int rs_claim_groups(RsEngine *engine, RsWork *rows, int limit);
 extern bool rs_find_group_candidate(RsEngine *engine, RsWork *candidate);
 
 /*
- * Return true if our lease has expired and another session has claimed, or is claiming, a row of
- * the same series.  If that session takes a different row, our row keeps its token, so comparing
- * tokens is not enough.
+ * Return true if our lease has expired and another session has claimed, or is claiming, any row of
+ * the same series.  This can be true even if our own row is unchanged.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
 
@@ -209,7 +207,7 @@ extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, cons
 /* The most keys or series that a claim locks.  All sessions share the server's lock table. */
 #define RS_MAX_GUARDS 100
 
-/* Add the tag of one named lock, or all lock tags of a series, to an RsGuard.  Lock nothing. */
+/* Add a lock to an RsGuard by its name, or add the locks of a series.  Neither acquires a lock. */
 extern void rs_guard_add(RsGuard *guard, const char *name);
 extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
 
@@ -229,7 +227,7 @@ extern bool rs_is_repeated(const RsWork *rows, int number);
 /* Find and claim rows, in claim order.  The row lock form and the lease form use this. */
 extern int rs_find_rows(RsEngine *engine, RsWork *rows, int limit);
 
-/* Stop extending the lease, if there is one, and learn which tokens the row may hold. */
+/* Stop extending the lease, if any, and update delivery->token and delivery->announced. */
 extern void rs_stop_lease(RsDelivery *delivery);
 
 /* Record that the lease is gone, so that this process does not try to release it at exit. */
@@ -253,7 +251,7 @@ extern void rs_decode_batch(RsClaim *claim);
  */
 extern void rs_handle(RsClaim *claim);
 
-/* Copy the caught error into the claim's memory.  Add the message of "earlier" to its detail. */
+/* Copy the caught error into the claim's memory, and add earlier->message to the copy's detail. */
 extern ErrorData *rs_keep_error(RsEngine *engine, const ErrorData *earlier);
 
 /* Return true if drain's caller was cancelled, which is not a failure of the delivery. */
@@ -261,10 +259,7 @@ extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 
 /* -------------------------------------------------------------- backfill.c */
 
-/*
- * Run a backfill task, which covers the rows that a table had before on_change was called.  Insert
- * a task for each key in the next portion of the table, and a new backfill task for the rest.
- */
+/* Add tasks for some of the rows that existed before on_change was called.  See backfill.c. */
 extern RsAnswer rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery);
 
 /* ------------------------------------------------------------- interrupt.c */
@@ -281,16 +276,15 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
 
-/* User code may have replaced our signal handlers.  Restore them, unless recently restored. */
+/* Call this after user code has run, because it may replace signal handlers.  See signals.c. */
 extern void rs_signals_suspect(void);
 
 /* Restore our signal handlers before the session waits. */
 extern void rs_signals_restore(void);
 
 /*
- * Register an exit callback.  If the process exits during a delivery, the callback counts a crash
- * for the row, unless an administrator, a shutdown or a lost client caused the exit.  Call this
- * after leasing rows, so that the callback runs before the exit callback that releases leases.
+ * Register a callback that counts this process's exit if a delivery caused it.  Call this after
+ * leasing rows, so that this callback runs before the one that releases leases at exit.
  */
 extern void rs_signals_watch_exit(void);
 
@@ -299,7 +293,7 @@ extern void rs_signals_watch_exit(void);
 /* Return true, and set work->answer, if the row's deliveries have ended their process too often. */
 extern bool rs_give_up(RsWork *work);
 
-/* Return the error that is recorded for such a row. */
+/* Return the error to record for a row for which rs_give_up returned true. */
 extern ErrorData *rs_give_up_error(const RsWork *work);
 
 /*
@@ -308,7 +302,7 @@ extern ErrorData *rs_give_up_error(const RsWork *work);
  */
 extern bool rs_give_up_dead_letter(RsWork *work);
 
-/* Add the row to the ids that all claims of the subscription skip, in this transaction. */
+/* Record in the catalog that the subscription must not claim this row.  The caller commits. */
 extern void rs_set_aside(const RsWork *work);
 
 /* ---------------------------------------------------------------- origin.c */
@@ -332,30 +326,33 @@ extern bool rs_take_step(RsClaim *claim, RsWork *row, rs_step step);
  */
 extern bool rs_write_settlement(RsWork *row);
 
-/* Record the row's error, or the reason for an outcome other than ack, in the failure history. */
+/*
+ * Write the row's error to the failure history.  If there is no error, but the handler gave a
+ * reason for an outcome other than ack, write that reason.
+ */
 extern void rs_record_failure(const RsWork *row);
 
 /* Report an error to the log or to drain's caller. */
 extern void rs_report_failure(const RsWork *work);
 
-/* After the commit, report and count the outcome.  Skip a failed row that is due immediately. */
+/* Finish a delivery after its commit: report any error, and update counters and skipped rows. */
 extern void rs_conclude(RsWork *row);
 
 /* --------------------------------------------------------------- recover.c */
 
-#define RS_TRANSIENT_LIMIT 10 /* a row's tenth consecutive transient failure is ordinary */
+#define RS_TRANSIENT_LIMIT 10 /* see "Transient failures" in docs/concepts.md */
 
 /* Release a row unchanged, for any session to claim. */
 extern void rs_release_row(RsWork *row);
 
-/* Record that the delivery has lost its lease or its key.  Its transaction is rolled back. */
+/* Record that the delivery has lost its lease or its key.  The caller must have rolled back. */
 extern void rs_lose(RsWork *row);
 
 /*
- * Recover after a rollback.  rs_recover_row handles a failed settlement (row->error), and
- * rs_recover a claim's failed transaction (claim->error).  Settle the rows in new transactions, or
- * let them be claimed again.  Rethrow if the subscription is broken or drain's caller was
- * cancelled.
+ * Settle rows in new transactions, or let them be claimed again (see recover.c).  The caller must
+ * have rolled back.  Use rs_recover_row if one row's settlement failed with row->error.  Use
+ * rs_recover if the transaction failed with claim->error.  The error is raised again if the
+ * subscription is broken or drain's caller was cancelled.
  */
 extern void rs_recover_row(RsWork *row);
 extern RsProgress rs_recover(RsClaim *claim);
