@@ -283,9 +283,12 @@ extern void rs_signals_suspect(void);
 extern void rs_signals_restore(void);
 
 /*
- * Register a callback that counts this process's exit if a delivery caused it.  Call this after
- * leasing rows, so that this callback runs before the one that releases leases at exit.
+ * Count a crash for the row if its delivery has caused this process to exit.  An exiting process
+ * must call this before it releases the row, so that the next worker sees the count.
  */
+extern void rs_signals_count_exit(int code, Datum arg);
+
+/* Make PostgreSQL call rs_signals_count_exit when this process exits, before it rolls back. */
 extern void rs_signals_watch_exit(void);
 
 /* --------------------------------------------------------------- give_up.c */

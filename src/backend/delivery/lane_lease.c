@@ -72,6 +72,7 @@ release_at_exit(int code, Datum arg)
 
 	if (rows == NULL)
 		return;
+	rs_signals_count_exit(code, arg);
 	AbortOutOfAnyTransaction();
 	session = rows[0].engine->session;
 	for (int i = 0; i < count; i++)

@@ -78,16 +78,15 @@ told_to_quit(int signal_number, siginfo_t *info, void *context)
 	call_session(signal_number);
 }
 
-/*
- * Count this process's exit if its delivery caused it.  The transaction is not rolled back yet,
- * so no other worker can claim the row before the exit is counted.
- */
-static void
-exit_in_delivery(int code, Datum arg)
+void
+rs_signals_count_exit(int code, Datum arg)
 {
-	if (rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
+	static bool was_called = false;
+
+	if (!was_called && rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
 		!ClientConnectionLost && PostmasterIsAlive())
 		rs_ends_by_delivery();
+	was_called = true;
 }
 
 void
@@ -96,7 +95,7 @@ rs_signals_watch_exit(void)
 	static bool registered = false;
 
 	if (!registered)
-		before_shmem_exit(exit_in_delivery, (Datum) 0);
+		before_shmem_exit(rs_signals_count_exit, (Datum) 0);
 	registered = true;
 }
 
