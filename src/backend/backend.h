@@ -362,7 +362,7 @@ typedef struct RsSession
 	 * clean_within removes the handler's session state between two deliveries that share a
 	 * transaction.  It returns false if some state remains that only "clean" can remove.
 	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
-	 * does not mistake them for the handler's locks.  It stores this record in "context", which
+	 * does not mistake them for the handler's locks.  The record is allocated in "context", which
 	 * must last until "clean" runs.
 	 */
 	bool (*clean_within)(void);
@@ -421,7 +421,7 @@ typedef struct RsEngine
 	int skipped_count;
 	RsSkipped skipped[RS_MAX_SKIPPED];
 	Oid skipped_type;       /* the type of their ids */
-	TimestampTz rest_until; /* no claim until then, after failed claims or too many failed rows */
+	TimestampTz rest_until; /* no claim until then, after errors such as a full disk */
 
 	/* Counts of transient failures: for each row that recently had one, and for claims. */
 	RsTransient transient[RS_MAX_TRANSIENT];
@@ -609,8 +609,8 @@ typedef enum RsWorkerState
  * These functions do nothing if the library was not preloaded.
  *
  * rs_stats_attach finds the subscription's counters.  A session that drains also gets a slot here,
- * but a worker already has one from its supervisor.  rs_stats_detach releases the counters and the
- * slot, and is also called at exit.
+ * but a worker already has one from its supervisor.  After a drain, rs_stats_detach stops counting
+ * and releases the session's slot.  An exiting process releases its slot automatically.
  */
 extern void rs_stats_attach(const RsSubscription *subscription);
 extern void rs_stats_detach(void);
@@ -711,8 +711,8 @@ extern void rs_wake_neighbour(void);
 extern void rs_duty_claimed(bool may_be_more);
 
 /*
- * Mark this worker as idle, so that publishers can wake it.  Call this before the last look for due
- * rows, and then sleep.
+ * Mark this worker as idle, so that publishers can wake it.  Call this before the last check for
+ * subscriptions that need a worker, and then sleep.
  */
 extern void rs_wake_idle(bool idle);
 

@@ -8,11 +8,11 @@
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
  *					skips locked ones.  If the counts agree, no row is running, so take the first
  *					one (the head).
- *	partition keys	Read candidates without locks.  Take the named lock of the first one's key.
+ *	partition keys	Read candidates without locks.  Lock the first candidate's key (GET_LOCK).
  *					Find the head of that key, lock it, and take it if it can still be claimed.
  *
- * A worker unlocks a key after its commit or rollback.  So the head must come from a snapshot that
- * is newer than the lock.  At READ COMMITTED each plain read has its own snapshot.  At other levels
+ * To see the commit of a key's previous holder, we find the head with a snapshot taken after we
+ * locked the key.  At READ COMMITTED each non-locking read has its own snapshot.  At other levels
  * these reads run before the transaction begins, so the handler's snapshot is also new enough.
  *
  * Nothing here waits for a lock.
@@ -89,7 +89,7 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 					  command->statement.parameter_count);
 }
 
-/* The statements of a search: for tables without retry_after, undelayed rows, and delayed rows. */
+/* Statements for [0] a table without retry_after, [1] undelayed rows, and [2] delayed rows. */
 typedef rs_operation ranges[3];
 
 static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_UNDELAYED, RS_OP_CLAIM_COME_DUE};
@@ -149,7 +149,7 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 
 	with->value[RS_PARAM_ID] = candidate[0];
 	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
-	/* With coalesce, all due rows of the key run together, so the first one is not needed. */
+	/* With coalesce, all due rows of the key run together, so we need not find the head. */
 	if (candidate[2].kind != RS_NULL && !with->plan->table.coalesce)
 	{
 		if (!rs_mysql_find_head(with, &head))
@@ -228,7 +228,7 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 /* The number of repetitions of the two counts, in case rows are inserted in between. */
 #define MAX_COUNTS 5
 
-/* Enough claims that two workers do not collide in all of them, but below TRANSIENT_LIMIT. */
+/* How often a worker tries a claim that collides with another.  Must be below TRANSIENT_LIMIT. */
 #define MAX_MISSES 8
 
 /*

@@ -132,7 +132,7 @@ rs_mysql_drop(void *prepared)
 		(void) mysql_stmt_close(prepared);
 }
 
-/* Close a statement and return false.  While one awaits rows, Connector/C closes no other. */
+/* Close a failed statement, or libmariadb may refuse to close other statements.  Return false. */
 static bool
 drop_failed(void **prepared)
 {
@@ -190,7 +190,7 @@ rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, i
 
 /* ---------------------------------------------------------------- results */
 
-/* The memory for a column of the current row.  A longer text is fetched separately. */
+/* The memory for a column of the current row.  Values too long for it are fetched separately. */
 typedef struct column
 {
 	rs_value value;
@@ -233,7 +233,7 @@ read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, colum
 		   rs_arena *arena, rs_value *value)
 {
 	*value = from->is_null ? RS_VALUE_NULL : from->value;
-	/* An unsigned integer that does not fit becomes text, which compares exactly, too. */
+	/* Return an unsigned integer above INT64_MAX as text, so that comparisons stay exact. */
 	if (value->integer < 0 && bind.is_unsigned)
 		*value = rs_text(rs_print(arena, "%llu", (unsigned long long) value->integer));
 	else if (value->kind == RS_TEXT || value->kind == RS_BYTES)
@@ -260,7 +260,7 @@ read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 	rs_value values[RS_MAX_COLUMNS];
 	bool done = count <= RS_MAX_COLUMNS || rs_refuse(base, NULL, "a result has too many columns");
 
-	/* An error can arrive instead of a row.  Freeing the result would then wait for more rows. */
+	/* Read all rows first, because freeing an unbuffered result can hang after an error. */
 	if (mysql_stmt_store_result(prepared) != 0)
 		return rs_mysql_fail(base, prepared);
 	for (int i = 0; done && i < count; i++)

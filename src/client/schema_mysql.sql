@@ -4,8 +4,8 @@
 -- does.  Times are in UTC, flags are 0 and 1, and delays are milliseconds.  CREATE TABLE commits, so each
 -- statement must be repeatable, and the version is written last.
 --
--- upgrade_mysql_N.sql run afterwards and add the newer tables.  The columns that they add to existing tables
--- are also here, so that a new installation does not need the ALTER privilege.
+-- The scripts upgrade_mysql_N.sql run afterwards and add the newer tables.  The columns that they add to
+-- existing tables are also here, so that a new installation does not need the ALTER privilege.
 
 CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INT NOT NULL PRIMARY KEY
@@ -127,6 +127,6 @@ FROM ruststream_subscription AS s
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;
 
--- Write version 1, so that all upgrades run.  They are needed if the statements above have kept tables from
--- an interrupted installation of an earlier version.
+-- Write version 1, so that all upgrades run.  Even those that only add columns may be needed, because an
+-- interrupted installation of an earlier version may have left tables without these columns.
 INSERT IGNORE INTO ruststream_version VALUES (1);

@@ -4,7 +4,7 @@
 -- does.  Times are text in UTC: YYYY-MM-DDTHH:MM:SS[.fff]+00:00.  Flags are 0 and 1, and delays are
 -- milliseconds.
 --
--- These are the tables of version 1.  upgrade_sqlite_N.sql add the rest, also in a new database.
+-- These are the tables of version 1.  The scripts upgrade_sqlite_N.sql add the rest, even in a new database.
 
 CREATE TABLE ruststream_version (
 	version INTEGER NOT NULL
@@ -22,11 +22,11 @@ CREATE TABLE ruststream_queue (
 	retry_after_column TEXT,
 	attempt_column TEXT,
 	processed_at_column TEXT,
-	locked_until_column TEXT, -- the lease form
+	locked_until_column TEXT, -- selects the lease form
 	headers_column TEXT,
 	payload_column TEXT,
 	fifo INTEGER NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
-	lock_key TEXT,            -- or the advisory lock form
+	lock_key TEXT,            -- selects the advisory lock form
 	isolation TEXT CONSTRAINT "SQLite is always serializable: declare a mode instead"
 		CHECK (isolation IS NULL),
 	mode TEXT CHECK (mode IN ('deferred', 'immediate', 'exclusive')),
@@ -42,11 +42,11 @@ CREATE TABLE ruststream_subscription (
 	queue TEXT NOT NULL REFERENCES ruststream_queue (name),
 	handler TEXT,          -- SQL
 	program TEXT,          -- or a command for /bin/sh; neither: a callback of a program of yours
-	group_name TEXT,       -- the name, unless given
+	group_name TEXT,       -- if NULL, the group has the name of the subscription
 	transactional TEXT CHECK (transactional IN ('on', 'off')),
 	workers INTEGER NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
 	max_attempts INTEGER CHECK (max_attempts >= 1),
-	dead_letter TEXT,      -- a group, or a table where the queue has no groups
+	dead_letter TEXT,      -- a group, or a table if the queue has no groups
 	on_error TEXT CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	on_decode_error TEXT CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	decode TEXT NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),

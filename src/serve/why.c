@@ -21,7 +21,7 @@ print_line(const char *label, const char *text)
 		printf("%s%s\n", label, printable(text, shown, sizeof(shown)));
 }
 
-/* Print a remedy with its line breaks, because it would not be valid SQL with escaped ones. */
+/* Print a remedy line by line.  print_line escapes line breaks, which would make SQL invalid. */
 static void
 print_remedy(const char *remedy)
 {

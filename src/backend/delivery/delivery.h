@@ -21,7 +21,7 @@ typedef enum RsStage
 	RS_STAGE_SETTLE
 } RsStage;
 
-/* A claimed row.  If delivery.rows is not 0, it represents a whole batch while the handler runs. */
+/* A claimed row, or a whole batch while its handler runs.  Only a batch has delivery.rows > 0. */
 typedef struct RsWork
 {
 	RsEngine *engine;
@@ -178,7 +178,7 @@ extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 /* Set the mark, so that the next claim starts its search after this ended row. */
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
-/* Find the first due rows.  If there are none, rs_look_ahead finds the next due time. */
+/* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
 extern int rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit);
 extern void rs_look_ahead(RsEngine *engine, TimestampTz since); /* calls rs_note_due */
 extern void rs_note_due(RsEngine *engine, TimestampTz due);     /* may make next_due earlier */

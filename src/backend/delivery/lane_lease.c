@@ -11,7 +11,7 @@
  * session claims the row.  That time is the delivery's token: each settlement compares it
  * in the statement itself, so a delivery that has lost its row changes nothing.  The
  * heartbeat moves the token forward while the handler runs (see lease.h).  A settlement first
- * stops these extensions, and then knows the two tokens that the row may hold.
+ * tells the heartbeat to stop extending the lease, and then accepts the old or the new token.
  *
  *-------------------------------------------------------------------------
  */
@@ -47,7 +47,7 @@ release_rows(const RsWork *rows, int count)
 	relation = try_relation_open(queue->relid, NoLock);
 	if (relation == NULL)
 		return;
-	/* Nothing could interrupt user code in a process that exits. */
+	/* Skip the release if it would run user code, which cannot be interrupted during an exit. */
 	runs_code = rs_update_runs_code(relation, queue->table.column[RS_ROLE_LOCKED_UNTIL]) ||
 				(attempt != NULL && rs_update_runs_code(relation, attempt));
 	for (int i = 0; i < count && !runs_code; i++)

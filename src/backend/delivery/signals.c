@@ -9,8 +9,8 @@
  * first delivery, and restores them after the handlers of tasks have run.
  *
  * If a process ends in the middle of a delivery, the delivery is to blame, with two
- * exceptions: another process has sent SIGTERM, or the postmaster has sent SIGQUIT,
- * because another process has crashed.  So this file receives these two signals first.
+ * exceptions: another process has sent SIGTERM, or the postmaster has sent SIGQUIT after another
+ * process crashed.  To detect these cases, this file catches both signals and then passes them on.
  *
  *-------------------------------------------------------------------------
  */
@@ -35,7 +35,7 @@
 static void terminated(int signal_number, siginfo_t *info, void *context);
 static void told_to_quit(int signal_number, siginfo_t *info, void *context);
 
-/* SIGINT is not among them, because interrupt.c sets it for each run of a handler. */
+/* The preserved signals.  SIGINT is omitted, because interrupt.c sets it up for each delivery. */
 static struct
 {
 	int number;
@@ -46,7 +46,7 @@ static struct
 	{SIGTERM, terminated}, {SIGQUIT, told_to_quit}, {SIGHUP}, {SIGALRM}, {SIGUSR1},
 };
 
-static bool handler_has_run = false; /* since they were restored */
+static bool handler_has_run = false; /* a task's handler ran since the last rs_signals_restore */
 static TimestampTz restored_at = 0;
 
 static volatile sig_atomic_t terminated_by_other = false;
@@ -154,7 +154,7 @@ rs_signals_restore(void)
 		struct sigaction found;
 
 		sigaction(signals[i].number, &signals[i].ours, &found);
-		/* The postmaster signals a shutdown once, and the handler may have swallowed it. */
+		/* The postmaster sends SIGTERM only once, and user code may have swallowed it. */
 		if (signals[i].number == SIGTERM && found.sa_sigaction != terminated &&
 			server_is_stopping())
 			kill(MyProcPid, SIGTERM);
