@@ -35,8 +35,10 @@ command_ok([ '/usr/bin/python3', "$source/test/torture/test_counting.py" ], 'the
 
 my ($status, $report) = torture(12, $ENV{TEMP_CONFIG}, qw(extension plain python));
 is($status, 0, 'the run has no problem') or diag($report);
-like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| [0-] \|/m, "$_: no task is lost, repeated or out of order")
-  for 'The extension', 'The plain SQL edition', 'The worker in Python';
+# The queue of the worker in Python promises no order.
+my %out_of_order = ('The extension' => 0, 'The plain SQL edition' => 0, 'The worker in Python' => '-');
+like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| $out_of_order{$_} \|/m, "$_: no task is lost, repeated or out of order")
+  for sort keys %out_of_order;
 
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle.c");
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS', "DESTDIR=$place/stage", 'install');
