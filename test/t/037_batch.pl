@@ -7,6 +7,7 @@ use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
+use List::Util qw(max);
 use Test::More;
 
 my $node = new_node('batch', conf => <<'CONF');
@@ -181,18 +182,24 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 ask(<<'SQL');
 CREATE TABLE bare (id bigint PRIMARY KEY, payload integer);
 SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true);
-CREATE FUNCTION fail(bare[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'no good'; END $$;
+CREATE FUNCTION fail(bare[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE LOG 'bare batch in worker %', pg_backend_pid();
+	RAISE 'no good';
+END $$;
 INSERT INTO bare SELECT i FROM generate_series(1, 1500) AS i;
 SELECT ruststream.subscribe('bare', 'bare', 'fail', batch_size => 1500, retry_delay => '1 h', poll_interval => '10 ms');
 SQL
-my $skipping = "SELECT bool_or(state = 'skipping') FROM ruststream.stat_worker WHERE subscription = 'bare'";
+my $skipping = "SELECT count(*) > 0 FROM ruststream.stat_worker AS w JOIN pg_stat_activity AS a USING (pid)"
+  . " WHERE w.subscription = 'bare' AND w.state = 'skipping'";
 wait_for($node, $skipping, 'the worker rests after its rows have failed');
-ask('INSERT INTO bare VALUES (0)');
-is(ask("SELECT deliveries = failed, deliveries / 1500 <= (SELECT count(*) FROM pg_stat_activity"
-		  . " WHERE backend_type = 'ruststream worker') FROM ruststream.stat_subscription WHERE subscription = 'bare'"), 't|t',
-	'no worker has delivered a row twice');
+my $published = ask('INSERT INTO bare VALUES (0); SELECT clock_timestamp()');
+wait_for($node, "$skipping AND a.state_change > '$published'", 'the worker rests again after a wake-up');
+# Each worker of the pool rests separately, so each may try the rows once.
+my %batches;
+$batches{$_}++ foreach slurp_file($node->logfile) =~ /LOG:  bare batch in worker (\d+)/g;
+is(max(values %batches), 1, 'no worker has delivered a second batch');
 is(ask('SELECT count(*) FROM bare'), '1501', 'no row is lost');
-is(ask($skipping), 't', 'a wake-up does not end the rest');
 
 # A worker counts transient failures in 1,000 counters.  The two rows of this batch share one.
 $node->safe_psql('postgres', <<'SQL');
