@@ -13,7 +13,7 @@ CREATE TABLE IF NOT EXISTS ruststream_version (
 
 -- One row per queue: the roles of its table's columns.
 CREATE TABLE IF NOT EXISTS ruststream_queue (
-	name VARCHAR(64) NOT NULL PRIMARY KEY COMMENT 'the table',
+	name VARCHAR(64) NOT NULL PRIMARY KEY COMMENT 'the name of the table',
 	id_column VARCHAR(64) NOT NULL,
 	group_column VARCHAR(64),
 	priority_column VARCHAR(64),
@@ -21,11 +21,11 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 	retry_after_column VARCHAR(64),
 	attempt_column VARCHAR(64),
 	processed_at_column VARCHAR(64),
-	locked_until_column VARCHAR(64) COMMENT 'the lease form',
+	locked_until_column VARCHAR(64) COMMENT 'if set, the queue uses leases',
 	headers_column VARCHAR(64),
 	payload_column VARCHAR(64),
 	fifo TINYINT NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
-	lock_key VARCHAR(700) COMMENT 'or the advisory lock form; neither: the row lock form',
+	lock_key VARCHAR(700) COMMENT 'if set, the queue uses advisory locks with this key',
 	isolation VARCHAR(20) CHECK (isolation IN ('read uncommitted', 'read committed', 'repeatable read', 'serializable')),
 	mode VARCHAR(20),
 	CONSTRAINT `only SQLite has transaction modes` CHECK (mode IS NULL),
@@ -38,12 +38,12 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	name VARCHAR(190) NOT NULL PRIMARY KEY,
 	queue VARCHAR(64) NOT NULL,
 	handler TEXT COMMENT 'a stored procedure, or SQL',
-	program TEXT COMMENT 'or a command for /bin/sh; neither: a callback of a program of yours',
-	group_name VARCHAR(700) COMMENT 'the name, unless given',
+	program TEXT COMMENT 'a shell command; if both handler and program are NULL, a C callback handles the rows',
+	group_name VARCHAR(700) COMMENT 'the group to read; by default the name of the subscription',
 	transactional VARCHAR(3) CHECK (transactional IN ('on', 'off')),
 	workers INT NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
 	max_attempts INT CHECK (max_attempts >= 1),
-	dead_letter VARCHAR(700) COMMENT 'a group, or a table where the queue has no groups',
+	dead_letter VARCHAR(700) COMMENT 'the group for dead letters, or their table if the queue has no groups',
 	on_error VARCHAR(20) CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	on_decode_error VARCHAR(20) CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	decode VARCHAR(20) NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),
@@ -54,7 +54,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	timeout_ms BIGINT CHECK (timeout_ms > 0),
 	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
-	batch_size INT COMMENT 'the handler takes so many rows at once' CHECK (batch_size BETWEEN 1 AND 10000),
+	batch_size INT COMMENT 'the maximum number of rows per handler call' CHECK (batch_size BETWEEN 1 AND 10000),
 	`coalesce` TINYINT NOT NULL DEFAULT 0 CHECK (`coalesce` IN (0, 1)),
 	schedule TEXT,
 	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
@@ -98,7 +98,7 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	subscription VARCHAR(190) NOT NULL,
 	started_at DATETIME(6) NOT NULL,
 	seen_at DATETIME(6) NOT NULL,
-	state VARCHAR(1024) NOT NULL COMMENT 'running, or broken: ..'
+	state VARCHAR(1024) NOT NULL COMMENT '"running", or "broken: " and the reason'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- One row per subscription: its state, its counters and its last error.

@@ -33,9 +33,8 @@ rs_decide(rs_row *row)
 								answer->outcome, answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
 		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
-					"the handler returned dead_letter, but subscription \"%s\" has none%s%s",
-					row->worker->name, answer->reason[0] != '\0' ? "; its reason: " : "",
-					answer->reason);
+					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,
+					answer->reason[0] != '\0' ? "; the handler's reason: " : "", answer->reason);
 }
 
 /* ---------------------------------------------------------------- writing */

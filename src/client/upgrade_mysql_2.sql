@@ -8,7 +8,7 @@ SET @ruststream_step = IF(
 		AND table_name = 'ruststream_subscription' AND column_name = 'batch_size') > 0,
 	'DO 0',
 	'ALTER TABLE ruststream_subscription
-		ADD COLUMN batch_size INT COMMENT ''the handler takes so many rows at once'' CHECK (batch_size BETWEEN 1 AND 10000),
+		ADD COLUMN batch_size INT COMMENT ''the maximum number of rows per handler call'' CHECK (batch_size BETWEEN 1 AND 10000),
 		ADD CONSTRAINT `batches are not transactional: leave out one of the two`
 			CHECK (batch_size IS NULL OR transactional IS NULL OR transactional <> ''on'')');
 PREPARE ruststream_step FROM @ruststream_step;

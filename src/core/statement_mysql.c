@@ -400,8 +400,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
-	 * SELECT 1 FROM `db`.`table`
-	 * WHERE `id` = :id AND (`locked_until` = :token OR `locked_until` = :announced) FOR UPDATE
+	 * SELECT 1 FROM `db`.`table` AS ruststream_row
+	 * WHERE `id` = :id AND .. in the group, and not processed ..
+	 *     AND (`locked_until` = :token OR `locked_until` = :announced) FOR UPDATE
 	 *
 	 * Check that the worker may still settle a row after a rollback.  The statement above is for
 	 * the lease form.  The row lock form skips the row if another worker has locked it meanwhile:

@@ -165,8 +165,8 @@ BEGIN
 		outcome := coalesce(s.on_error, try_again);
 		report.cause := 'error';
 		report.state := '55000';
-		report.message := format('the handler returned dead_letter, but subscription "%s" has none', s.name);
-		report.detail := 'Its reason: ' || answer.reason;
+		report.message := format('subscription "%s" has no dead-letter destination', s.name);
+		report.detail := 'The handler''s reason: ' || answer.reason;
 		report.hint := format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name);
 	END IF;
 	IF outcome IN ('retry', 'retry_after') AND report.attempt >= s.max_attempts AND report.cause NOT IN ('stays', 'transient') THEN

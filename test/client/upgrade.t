@@ -54,9 +54,9 @@ my %mysql = (
 	catalog => sub {
 		my @names = split /\n/, $mysql->sql('SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()'
 			  . " AND table_name LIKE 'ruststream%' ORDER BY 1");
-		return join "\n", map({ $mysql->sql("SHOW FULL COLUMNS FROM $_") } @names),
-		  # The order of constraints does not matter.
-		  map({ join("\n", sort map { s/,$//r } split /\\n/, $mysql->sql("SHOW CREATE TABLE $_") =~ s/ AUTO_INCREMENT=\d+//r) } @names),
+		return join "\n", map({ $mysql->sql("SHOW COLUMNS FROM $_") } @names),
+		  # Ignore the order of constraints, and comments, which an upgrade does not rewrite.
+		  map({ join("\n", sort map { s/,$//r } split /\\n/, $mysql->sql("SHOW CREATE TABLE $_") =~ s/ AUTO_INCREMENT=\d+| COMMENT '[^']*'//gr) } @names),
 		  $mysql->sql('SELECT trigger_name FROM information_schema.triggers WHERE trigger_schema = DATABASE();'
 			  . 'SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()');
 	},

@@ -216,7 +216,7 @@ $node->safe_psql('postgres', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
 $node->safe_psql('postgres',
 	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'clerk'");
 wait_for($node,
-	"SELECT state = 'broken: its owner \"clerk\" may not CONNECT to this database'"
+	"SELECT state = 'broken: role \"clerk\" lacks the CONNECT privilege on this database'"
 	  . " FROM ruststream.status WHERE subscription = 'letters'",
 	'status shows that the owner may not connect');
 $node->safe_psql('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');

@@ -370,7 +370,7 @@ SKIP:
 	$node->safe_psql('postgres', 'ALTER ROLE deputy NOLOGIN;'
 		  . " SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'deputy'");
 	wait_for($node,
-		"SELECT state LIKE '%its owner \"deputy\" has no LOGIN%' FROM ruststream.status WHERE subscription = 'letters'",
+		"SELECT state LIKE '%role \"deputy\" lacks the LOGIN attribute%' FROM ruststream.status WHERE subscription = 'letters'",
 		'status shows that no process can connect as the owner');
 }
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('letters')");

@@ -166,7 +166,7 @@ rs_owner_refusal(Oid owner, char *reason, Size size)
 
 	if (!HeapTupleIsValid(tuple))
 	{
-		strlcpy(reason, "its owner no longer exists", size);
+		strlcpy(reason, "the owning role no longer exists", size);
 		return true;
 	}
 	name = pstrdup(NameStr(((Form_pg_authid) GETSTRUCT(tuple))->rolname));
@@ -177,10 +177,9 @@ rs_owner_refusal(Oid owner, char *reason, Size size)
 	ReleaseSysCache(tuple);
 
 	if (!can_login)
-		snprintf(reason, size, "its owner \"%s\" has no LOGIN, so no worker can connect as it",
-				 name);
+		snprintf(reason, size, "role \"%s\" lacks the LOGIN attribute", name);
 	else if (rs_database_aclcheck(MyDatabaseId, owner, ACL_CONNECT) != ACLCHECK_OK)
-		snprintf(reason, size, "its owner \"%s\" may not CONNECT to this database", name);
+		snprintf(reason, size, "role \"%s\" lacks the CONNECT privilege on this database", name);
 	else
 		return false;
 	return true;

@@ -33,9 +33,9 @@ rs_decide(RsWork *row)
 	if (row->settlement.lacks_dead_letter)
 		row->error = rs_make_error(
 			row->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-			psprintf("the handler returned dead_letter, but subscription \"%s\" has none",
-					 subscription->name),
-			row->answer.reason != NULL ? psprintf("Its reason: %s", row->answer.reason) : NULL,
+			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
+			row->answer.reason != NULL ? psprintf("The handler's reason: %s", row->answer.reason)
+									   : NULL,
 			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
 					 quote_literal_cstr(subscription->name)));
 	if (row->is_given_up)

@@ -194,7 +194,8 @@ start_helper(void)
 				errhint("Write the innermost statement without ruststream.autonomous."));
 	if (rs_owner_refusal(GetUserId(), reason, sizeof(reason)))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("cannot start an autonomous session"), errdetail_internal("%s.", reason));
+				errmsg("cannot start an autonomous session"),
+				errdetail("The session connects as the current role, but %s.", reason));
 	if (!registered)
 		before_shmem_exit(leave_helper, (Datum) 0);
 	registered = true;

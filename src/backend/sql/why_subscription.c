@@ -67,7 +67,7 @@ owner_remedy(const RsWhy *why, const char *reason)
 {
 	static const char query[] =
 		"SELECT format(CASE"
-		" WHEN $2 ~ 'has no LOGIN' AND NOT rolcanlogin THEN 'ALTER ROLE %I LOGIN'"
+		" WHEN $2 ~ 'lacks the LOGIN' AND NOT rolcanlogin THEN 'ALTER ROLE %I LOGIN'"
 		" WHEN NOT has_database_privilege(oid, current_database(), 'CONNECT')"
 		" THEN 'GRANT CONNECT ON DATABASE %2$I TO %1$I'"
 		" ELSE 'ALTER ROLE %I IN DATABASE %I SET ' || CASE"
