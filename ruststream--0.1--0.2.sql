@@ -9,6 +9,9 @@
  * in both.
  */
 
+-- Lock the tables in the order in which the supervisor reads them, to avoid a deadlock.
+LOCK TABLE ruststream.subscription, ruststream.queue;
+
 ALTER TABLE ruststream.queue ADD COLUMN published_at_column name;
 
 DROP FUNCTION ruststream.attach_queue(regclass, name, name, boolean, name, name, name, name, name, name, name, name, text, text, boolean);

@@ -99,7 +99,14 @@ for my $version (grep { $_ ne $current } @old)
 	# Follow docs/installing.md.  The subscription stays enabled, and writers continue.
 	$node->restart;
 	$node->safe_psql($database, 'INSERT INTO leased VALUES (4)');
-	$node->safe_psql($database, 'ALTER EXTENSION ruststream UPDATE');
+	# Meanwhile, a session reads our tables in the same order as the supervisor.
+	my ($reader, $updater) = map { $node->background_psql($database) } 1 .. 2;
+	$reader->query_safe('BEGIN; TABLE ruststream.subscription');
+	$updater->query_until(qr/started/, "\\echo started\nALTER EXTENSION ruststream UPDATE;\n");
+	wait_for($node, "SELECT wait_event = 'relation' FROM pg_stat_activity WHERE query LIKE 'ALTER EXTENSION%'",
+		'the update waits for a reader');
+	$reader->query_safe('TABLE ruststream.queue; COMMIT');
+	$_->quit foreach $reader, $updater;
 	is($node->safe_psql($database, 'SELECT deliveries_per_commit FROM ruststream.subscription'), '1',
 		"subscriptions to lease queues claim one row at a time after an update from $version");
 	wait_for($node, 'SELECT count(*) = 4 FROM handled', "workers deliver the tasks that were there before an update from $version", 't', $database);
