@@ -272,6 +272,31 @@ SQL
 }
 
 my $roles = new_node('roles', conf => 'ruststream.max_workers = 4');
+
+# One worker's claim fails in a policy.  The other worker has already loaded the subscription.
+new_role($roles, 'shaky', 'SELECT pg_advisory_xact_lock_shared(1)');
+wait_for_empty($roles, 'shaky.jobs');
+$gate = $roles->background_psql('postgres');
+$gate->query_safe('SELECT pg_advisory_lock(1)');
+$roles->safe_psql('postgres', <<'SQL');
+SET SESSION AUTHORIZATION shaky;
+CREATE SEQUENCE shaky.divisor MINVALUE 0 START 1;
+CREATE POLICY divide ON shaky.jobs USING (1 / nextval('shaky.divisor') >= 0);
+ALTER TABLE shaky.jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+SELECT ruststream.alter_subscription('shaky', workers => 2);
+INSERT INTO shaky.jobs (payload) VALUES ('{}'), ('{}');
+SQL
+wait_for($roles, "SELECT count(*) $workers AND wait_event = 'advisory'", 'two workers serve a subscription', '2');
+$gate->quit;
+wait_for_empty($roles, 'shaky.jobs');
+$roles->safe_psql('postgres', "SELECT setval('shaky.divisor', 0, false); INSERT INTO shaky.jobs (payload) VALUES ('{}')");
+$roles->wait_for_log(qr/ERROR:  division by zero/);
+wait_for_empty($roles, 'shaky.jobs', 'a task is delivered after a failed claim');
+$roles->safe_psql('postgres', "INSERT INTO shaky.jobs (payload) VALUES ('{}')");
+wait_for_empty($roles, 'shaky.jobs');
+is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running', 'the subscription is no longer shown as broken');
+$roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
+
 new_role($roles, "r$_", 'SELECT') for 1 .. 100;
 wait_for($roles, 'SELECT sum(delivered) FROM ruststream.status', 'a hundred roles share four workers', '100');
 wait_for($roles, q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),

@@ -296,6 +296,9 @@ turn_to(const RsDuty *duty)
 		rs_stats_attach(next->engine.subscription);
 		show_subscription(next->engine.subscription);
 	}
+	/* If another worker has failed, load the subscription again.  That clears its broken state. */
+	if (next->engine.subscription != NULL && rs_stats_is_broken())
+		rs_engine_forget_subscription(&next->engine);
 	current = next;
 }
 

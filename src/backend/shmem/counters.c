@@ -228,16 +228,10 @@ rs_stats_problem(int32 subscription_id, const char *reason)
 }
 
 bool
-rs_stats_is_broken(int32 subscription_id)
+rs_stats_is_broken(void)
 {
-	RsCounters *counters;
-	bool broken;
-
-	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	counters = find_counters(MyDatabaseId, subscription_id);
-	broken = (counters != NULL && counters->broken[0] != '\0');
-	LWLockRelease(rs_shared->lock);
-	return broken;
+	/* This needs no lock.  If it misses a new reason, the next call sees it. */
+	return has_counters() && my_counters->broken[0] != '\0';
 }
 
 /* ------------------------------------------------------------------- slots */

@@ -534,7 +534,9 @@ extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 
 /* Store the reason why the supervisor cannot start a subscription's workers.  NULL clears it. */
 extern void rs_stats_problem(int32 subscription_id, const char *reason);
-extern bool rs_stats_is_broken(int32 subscription_id);
+
+/* Return true if the subscription that this process serves is reported as broken. */
+extern bool rs_stats_is_broken(void);
 
 /* Reset the counters of a subscription in this database. */
 extern void rs_stats_reset(int32 subscription_id);
