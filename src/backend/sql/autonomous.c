@@ -303,13 +303,20 @@ transaction_of_process(pid_t pid, VirtualTransactionId *transaction)
 	return VirtualTransactionIdIsValid(*transaction);
 }
 
-/* Wait until the transaction ends.  The caller's lock_timeout does not apply. */
+/*
+ * Wait until the transaction ends.  The caller's lock_timeout does not apply.
+ *
+ * The helper checks for a deadlock only once, so it misses one if this process begins to wait late.
+ * Then this process finds the deadlock, after at most a second.
+ */
 static void
 wait_for_end(VirtualTransactionId transaction)
 {
 	int save_timeout = LockTimeout;
+	int save_deadlock_timeout = DeadlockTimeout;
 
 	LockTimeout = 0;
+	DeadlockTimeout = Min(DeadlockTimeout, 1000);
 	PG_TRY();
 	{
 		(void) VirtualXactLock(transaction, true);
@@ -317,6 +324,7 @@ wait_for_end(VirtualTransactionId transaction)
 	PG_FINALLY();
 	{
 		LockTimeout = save_timeout;
+		DeadlockTimeout = save_deadlock_timeout;
 	}
 	PG_END_TRY();
 }
