@@ -1,6 +1,6 @@
 /*
-  * C functions for the tests in test/t: handlers, and functions that change or end the process
-  * in which a handler runs.
+ * C functions for the tests in test/t: handlers, and functions that change or end the process
+ * in which a handler runs.
  */
 #include "postgres.h"
 
@@ -11,6 +11,7 @@
 #include "executor/executor.h"
 #include "executor/spi.h"
 #include "fmgr.h"
+#include "storage/ipc.h"
 #include "utils/builtins.h"
 
 PG_MODULE_MAGIC;
@@ -19,6 +20,7 @@ PG_FUNCTION_INFO_V1(note_payload);
 PG_FUNCTION_INFO_V1(fail_on_row);
 PG_FUNCTION_INFO_V1(ignore_signal);
 PG_FUNCTION_INFO_V1(end_process);
+PG_FUNCTION_INFO_V1(stop_at_exit);
 
 /* note_payload(text) returns void: stores the payload. */
 Datum
@@ -73,5 +75,19 @@ end_process(PG_FUNCTION_ARGS)
 	else if (strcmp(how, "_exit") == 0)
 		_exit(1);
 	ereport(FATAL, errmsg("the process ends by \"%s\"", how));
+	PG_RETURN_VOID();
+}
+
+static void
+stop_process(int code, Datum arg)
+{
+	raise(SIGSTOP);
+}
+
+/* stop_at_exit(jsonb) returns void: adds an exit callback in which the process waits for SIGCONT. */
+Datum
+stop_at_exit(PG_FUNCTION_ARGS)
+{
+	before_shmem_exit(stop_process, (Datum) 0);
 	PG_RETURN_VOID();
 }
