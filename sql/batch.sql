@@ -113,7 +113,7 @@ BEGIN
 	RETURN answers;
 END $$;
 CREATE TABLE deferred (i int UNIQUE, other int DEFAULT 7 REFERENCES deferred (i) DEFERRABLE INITIALLY DEFERRED);
-SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, max_attempts => 5, dead_letter => 'dead');
+SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, max_attempts => 5, dead_letter => 'dead', retry_delay => '1 hour');
 
 CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS delayed, payload FROM jobs
 	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, payload FROM dead ORDER BY 1 DESC, 2;

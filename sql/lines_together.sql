@@ -117,7 +117,7 @@ BEGIN
 	END IF;
 	RETURN ruststream.ack();
 END $$;
-SELECT ruststream.subscribe('keys', 'keys', 'single', workers => 0, deliveries_per_commit => 10, max_commit_wait => '60 s');
+SELECT ruststream.subscribe('keys', 'keys', 'single', workers => 0, deliveries_per_commit => 10, max_commit_wait => '60 s', retry_delay => '1 hour');
 SELECT fill('keys');
 SET client_min_messages = error;
 CALL ruststream.drain('keys');

@@ -181,8 +181,9 @@ END
 	$? = $status;
 }
 
-# Return a socket whose connections are forwarded to the server, and the forwarding process.  After SIGUSR1 it forwards
-# nothing on existing connections.
+# Return a socket whose connections are forwarded to the server, and the forwarding process.  At the first
+# START TRANSACTION after SIGUSR1, the process stops forwarding on existing connections and creates the file SOCKET-silent.
+# It waits for that statement because the client has no timeout inside a transaction.
 sub forward
 {
 	my ($self) = @_;
@@ -193,8 +194,8 @@ sub forward
 	if ($pid == 0)
 	{
 		my $open = IO::Select->new($listening);
-		my %other;
-		local $SIG{USR1} = sub { $open = IO::Select->new($listening); };
+		my (%other, $is_signalled);
+		local $SIG{USR1} = sub { $is_signalled = 1; };
 		while (1)
 		{
 			for my $from ($open->can_read)
@@ -207,6 +208,13 @@ sub forward
 				}
 				elsif ($other{$from} && sysread $from, my $bytes, 65536)
 				{
+					if ($is_signalled && $bytes =~ /START TRANSACTION/)
+					{
+						$is_signalled = 0;
+						$open = IO::Select->new($listening);
+						open(my $silent, '>', "$place-silent") or die "$place-silent: $!\n";
+						last;
+					}
 					syswrite $other{$from}, $bytes;
 				}
 				elsif (my $to = delete $other{$from})

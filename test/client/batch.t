@@ -55,19 +55,22 @@ sub call
 	return { pid => $pid, out => $out, in => $in, said => [] };
 }
 
-sub until_waiting
+# Read the worker's output up to the given line.  Return false if the worker ends first.
+sub until_line
 {
-	my ($child) = @_;
+	my ($child, $wanted) = @_;
 	while (defined(my $line = readline($child->{out})))
 	{
 		chomp $line;
-		return 1 if $line eq 'waiting';
+		return 1 if $line eq $wanted;
 		push @{ $child->{said} }, $line;
 	}
 	return 0;
 }
 
-# Wait for its end.  Return the exit code or -signal, and the remaining output.
+sub until_waiting { return until_line($_[0], 'waiting'); }
+
+# Let a waiting handler continue, and wait for the worker's end.  Return the exit code or -signal, and the remaining output.
 sub ended
 {
 	my ($child) = @_;
@@ -167,12 +170,10 @@ sub killed
 		sleep 0.05;
 	}
 	is(join('/', map { s/ .*//r } split /, /, rows()), 'a/b/wait', '.. and loses no row');
-	my ($again, @said, $calls);
+	my (@said, $calls);
 	for (my $until = time() + $PATIENCE; time() < $until && rows() ne ''; sleep 0.1)
 	{
-		$again = call();
-		print { $again->{in} } "go on\n";
-		(undef, @said) = ended($again);
+		(undef, @said) = ended(call());
 		$calls = calls(@said) || $calls;
 	}
 	is($calls, $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2', '.. the rows are delivered again');
@@ -201,7 +202,7 @@ sub session_lost
 	insert(qw(a wait b));
 	my $child = call();
 	until_waiting($child);
-	# Repeat until the queue is empty, because a session's locks are released shortly after its end.
+	# Repeat until the sessions are gone, because KILL returns before a session has released its locks.
 	sleep 0.05 while $kill->();
 	print { $child->{in} } "go on\ngo on\n";
 	my ($code, @said) = ended($child);
@@ -303,12 +304,15 @@ sub busy
 	my $pid = open2(my $out, my $in, $caller, $engine->url =~ s{busy_timeout=\d+}{busy_timeout=300}r, 'jobs');
 	my $child = { pid => $pid, out => $out, in => $in, said => [] };
 	until_waiting($child);
-	my $locker = open(my $locked, '-|', 'sqlite3', '-batch', '-cmd', '.timeout 10000', $engine->{file},
-		'BEGIN IMMEDIATE', '.shell echo locked; sleep 1', 'COMMIT') // die "sqlite3: $!";
+	my $locker = open2(my $locked, my $gate, 'sqlite3', '-batch', '-cmd', '.timeout 10000', $engine->{file},
+		'BEGIN IMMEDIATE', '.shell echo locked; cat', 'COMMIT');
 	readline $locked;
 	print { $child->{in} } "go on\n";
+	# Hold the lock until the settlement and its first retry have timed out.
+	until_line($child, '- ROLLBACK') for 1 .. 2;
+	close $gate;
 	my ($code, @said) = ended($child);
-	close $locked;
+	waitpid($locker, 0);
 	is($code, 0, "$form: a settlement that times out on a lock");
 	is(calls(@said), 'call; a 1; wait 1; b 1', '.. is retried without the handler');
 	is(rows(), '', '.. until it is done');
@@ -321,7 +325,7 @@ my %SQL = (
 	  . ' FROM json_each(:payload) WHERE :id IS NULL AND :attempt IS NULL; %s',
 	mariadb => "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
 	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job WHERE :id IS NULL AND :attempt IS NULL; %s");
-# Several outcomes and a failure.
+# For each engine, a statement that answers retry_after and a statement that fails.
 my %SAY = (
 	sqlite => ['SELECT ruststream_retry_after(3600)', 'SELECT abs(-9223372036854775808)'],
 	mariadb => [q{SET @ruststream_outcome = 'retry_after', @ruststream_delay = 3600}, q{SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so'}]);

@@ -465,18 +465,21 @@ test_deferred(void)
 
 /* --------------------------------------------------------------------- busy */
 
-static void *
-hold_write_lock(void *arg)
+/* A connection that holds the write lock, and the number of transactions that the worker began. */
+typedef struct blocker
 {
 	sqlite3 *db;
+	int begins;
+} blocker;
 
-	(void) sqlite3_open(path, &db);
-	(void) sqlite3_exec(db, "BEGIN IMMEDIATE", NULL, NULL, NULL);
-	atomic_store((atomic_int *) arg, 1);
-	wait_ms(700);
-	(void) sqlite3_exec(db, "COMMIT", NULL, NULL, NULL);
-	(void) sqlite3_close(db);
-	return NULL;
+/* Release the write lock when the worker's trace shows its third attempt to claim a row. */
+static void
+unlock_at_third_claim(void *arg, const char *step)
+{
+	blocker *other = arg;
+
+	if (strcmp(step, "BEGIN") == 0 && ++other->begins == 3)
+		(void) sqlite3_exec(other->db, "COMMIT", NULL, NULL, NULL);
 }
 
 static void
@@ -484,27 +487,26 @@ test_busy(void)
 {
 	ruststream *db = begin();
 	ruststream_worker *worker;
-	pthread_t thread;
-	atomic_int held = 0;
+	blocker other = {0};
 
 	subscribe(db, "leased", 0, 0);
 	(void) sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	ruststream_close(db);
 	/* Each wait for a lock ends after 0.1 s as a transient failure, and is tried again. */
 	(void) snprintf(url, sizeof(url), "sqlite:%s?busy_timeout=100", path);
-	(void) pthread_create(&thread, NULL, hold_write_lock, &held);
-	while (atomic_load(&held) == 0)
-		wait_ms(1);
+	(void) sqlite3_open(path, &other.db);
+	(void) sqlite3_exec(other.db, "BEGIN IMMEDIATE", NULL, NULL, NULL);
 	db = open_db();
+	ruststream_on_trace(db, unlock_at_third_claim, &other);
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &worker));
 	must(db, ruststream_worker_run(worker, RUSTSTREAM_DRAIN));
 	ruststream_worker_close(worker);
-	(void) pthread_join(thread, NULL);
+	(void) sqlite3_close(other.db);
 	ruststream_close(db);
 	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM leased) || '/' ||"
 		   " (SELECT count(*) FROM ruststream_failure) FROM effect"),
 	   "2/0/0", "the worker waits for a busy database, and no task is lost or fails");
-	ok(atoi(sql("SELECT transient FROM ruststream_counter")) > 0, "which the counters show");
+	ok(atoi(sql("SELECT transient FROM ruststream_counter")) > 0, ".. and it counts the waits");
 	(void) snprintf(url, sizeof(url), "sqlite:%s", path);
 }
 

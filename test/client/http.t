@@ -48,7 +48,8 @@ my $mysql = has_extension() ? undef : MysqlServer->new;
 my %ENGINE = (
 	sqlite => { url => url(), sql => \&sql, time => 'TEXT', json => 'TEXT', failures => 'ruststream_failure' },
 	mysql => { url => $mysql && $mysql->url, sql => sub { $mysql->sql(@_) }, time => 'DATETIME', json => 'TEXT', failures => 'ruststream_failure',
-		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx' },
+		# InnoDB's own transactions, such as updates of statistics, have the thread id 0.
+		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0' },
 	postgres => { url => server()->url =~ s/postgres@/app@/r, sql => \&app, time => 'timestamptz', json => 'jsonb', failures => 'ruststream.failure',
 		transactions => "SELECT count(xact_start) FROM pg_stat_activity WHERE application_name = 'ruststream'" });
 my ($name, $engine);

@@ -249,7 +249,7 @@ like(sql('SELECT message FROM ruststream_failure'), qr/Subquery returns more tha
 for my $procedure (qw(commits begins))
 {
 	deliver_one($procedure);
-	is(sql('SELECT COUNT(*) FROM jobs'), 1, "one that $procedure a transaction has failed");
+	is(sql('SELECT COUNT(*) FROM jobs'), 1, "a procedure fails if it $procedure a transaction");
 	like(sql('SELECT message FROM ruststream_failure'), qr/has ended its delivery's transaction/, '.. and the reason is recorded');
 }
 deliver_one("INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> `x`.`a;b` ;");
@@ -518,7 +518,8 @@ for my $form (sort keys %FORM)
 		$worker = start_program($form, @$options);
 		# Wait only for these connections, because the worker opens a new one to report a long task.
 		my $killed = sql("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
-		sql("KILL CONNECTION $_") for split /,/, $killed;
+		# KILL may fail, because the list can include a connection that was already closing.
+		eval { sql("KILL CONNECTION $_") } for split /,/, $killed;
 		ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID IN ($killed)", 0), '.. its worker has lost its connection');
 		touch('go');
 		ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. its row is settled through another one');
@@ -537,6 +538,7 @@ for my $form (sort keys %FORM)
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	ok(wait_for($LEFT, '01'), 'a worker is running');
 	kill 'USR1', $forwarder;
+	appears("$socket-silent") or die "the connection has not gone silent\n";
 	sql("INSERT INTO jobs (payload) VALUES ('y')");
 	ok(wait_for($LEFT, '02'), '.. and makes a new connection when the old one has gone silent');
 	stop_worker($worker);
@@ -561,7 +563,8 @@ sub connections
 }
 
 $worker = start_program('lease', '--lease', '1s');
-ok(wait_for("SELECT COUNT(*) > 2 FROM information_schema.PROCESSLIST WHERE DB = 'app'", 1), '.. its lease is extended');
+my $lease = sql('SELECT locked_until FROM jobs');
+ok(wait_for("SELECT locked_until > '$lease' FROM jobs", 1), '.. its lease is extended');
 is(connections($worker->{pid}), '2 0', '.. and it has inherited neither connection');
 touch('go');
 stop_worker($worker);
@@ -603,7 +606,8 @@ sql("DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('x')");
 @workers = (start_worker());
 ok(wait_for("SELECT COUNT(*) > 2 FROM information_schema.PROCESSLIST WHERE DB = 'app'", 1), 'a lease is extended by another connection');
 ok(wait_for($LEFT, '01'), '.. until the handler ends');
-my $other = sql("SELECT MAX(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
+# The worker has the two oldest connections.  The connection of the test's last query may still be listed, too.
+my $other = sql("SELECT ID FROM information_schema.PROCESSLIST WHERE DB = 'app' ORDER BY ID LIMIT 1 OFFSET 1");
 sql("KILL CONNECTION $other; INSERT INTO jobs (payload) VALUES ('x')");
 ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'that connection is killed between two handlers');
 push @workers, start_worker();
@@ -613,10 +617,13 @@ stop_worker($_) for @workers;
 
 sql('DELETE FROM effect');
 sql("INSERT INTO jobs (payload) VALUES ('x')");
-subscribe("$EFFECT; DO SLEEP(1)", '--retry-delay', '100ms');
+subscribe("$EFFECT; DO GET_LOCK('gate', 600); DO RELEASE_LOCK('gate')", '--retry-delay', '100ms');
+my $gate = $server->session;
+$gate->do("DO GET_LOCK('gate', 0)");
 $worker = start({}, 'work', $url, '--drain', '--trace');
-ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1), 'while a handler runs');
+ok(wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'", 1), 'while a handler runs');
 sql("UPDATE jobs SET locked_until = locked_until + INTERVAL 1 HOUR");
+$gate->close;
 ($code, $out, $err) = finish($worker);
 like($out, qr/SETTLE ack\nROLLBACK\nLEASE LOST\n/, '.. another worker takes its row, so the lease is lost');
 is(left(), '10', '.. and so are its writes');
@@ -637,7 +644,8 @@ for (1 .. 600)
 ($code, $out, $err) = finish($worker);
 kill 'CONT', $server->{pid};
 is($code, 1, '.. the server hangs, but the worker still exits');
-sql("KILL QUERY $_") for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
+# KILL fails if the server has noticed in the meantime that the worker is gone.
+eval { sql("KILL QUERY $_") } for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
 # The query for a handler's outcome gets an error instead of a row.  The sanitizer fails the worker if statements leak.
@@ -671,9 +679,11 @@ sub work_together
 	my ($processes) = @_;
 	my @all = map { start_worker() } 1 .. $processes;
 	my $emptied = wait_for('SELECT COUNT(*) FROM jobs', 0);
+	# SIGTERM would kill a process that is still starting.  A worker's id is host:pid:number.
+	my $started = wait_for("SELECT COUNT(DISTINCT SUBSTRING_INDEX(id, ':', 2)) FROM ruststream_worker", $processes);
 	my @wrong = grep { $_->[0] != 0 } map { [stop_worker($_)] } @all;
 	diag("@$_") for @wrong;
-	return $emptied && !@wrong;
+	return $emptied && $started && !@wrong;
 }
 
 for my $form (qw(row_lock lease))
@@ -828,7 +838,7 @@ $session->do("SELECT RELEASE_ALL_LOCKS()");
 work();
 is(left(), '03', '.. until they are free');
 
-# Characters of four bytes, in one of many keys and in a name that only they make too long.
+# Keys with four-byte characters: a short one, and one that is too long for the name of a lock.
 my $smile = "\xf0\x9f\x98\x80";
 sql("DELETE FROM effect; ALTER TABLE jobs MODIFY payload LONGTEXT CHARACTER SET utf8mb4; INSERT INTO jobs (payload) VALUES ('caf\xc3\xa9'), ('$smile'), ('" . $smile x 64 . "')");
 my $name = $server->is_mariadb ? "CONCAT(CONVERT('app.' USING utf8mb4), '$smile')" : "SHA2('app.$smile', 256)";

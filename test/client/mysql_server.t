@@ -134,6 +134,18 @@ $session->do('SELECT id FROM other FOR UPDATE');
 is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"), "10\n10 1\n2", 'a NOWAIT error is transient, until the tenth consecutive one') or diag($err);
 $session->do('ROLLBACK');
 
+# Poll until a query returns a true value, for about a minute at most.
+sub wait_until
+{
+	my ($text) = @_;
+	for (1 .. 1200)
+	{
+		return if sql($text);
+		sleep 0.05;
+	}
+	die "timed out: $text\n";
+}
+
 # At repeatable read InnoDB updates the newest version of a row.  With innodb_snapshot_isolation it raises an error if that
 # version is newer than the transaction's snapshot.
 sub change_meanwhile
@@ -142,15 +154,15 @@ sub change_meanwhile
 	new_queue($form);
 	sql("UPDATE ruststream_queue SET isolation = 'repeatable read'");
 	sql('CREATE TABLE other (id INT NOT NULL PRIMARY KEY, n INT NOT NULL); INSERT INTO other VALUES (1, 0)');
-	must('subscribe', $url, 's', 'jobs', '--handler', "$EFFECT; SELECT SLEEP(IF(n = 0, 2.2, 0)) FROM other; UPDATE other SET n = n + 1", @options);
+	must('subscribe', $url, 's', 'jobs', '--handler',
+		"$EFFECT; SELECT n FROM other; DO GET_LOCK('gate', 600); DO RELEASE_LOCK('gate'); UPDATE other SET n = n + 1", @options);
+	$session->do("DO GET_LOCK('gate', 0)");
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'one')");
 	my $worker = start({}, 'work', $url, '--drain');
-	for (1 .. 600)
-	{
-		last if sql("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
-		sleep 0.05;
-	}
+	wait_until("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'");
+	wait_until("SELECT locked_until > '" . sql('SELECT locked_until FROM jobs') . "' FROM jobs") if $form eq 'lease';
 	sql('UPDATE other SET n = 10');
+	$session->do("DO RELEASE_LOCK('gate')");
 	($code, $out, $err) = finish($worker);
 	return;
 }

@@ -71,10 +71,12 @@ for my $form (qw(row_lock advisory_lock))
 	publish(11 .. 40);
 	$worker = start({}, 'work', $url, 's', '--workers', 2);
 	shows("SELECT count(*), count(*) FILTER (WHERE wait_event = 'advisory') $OURS", '2|1', 'one of two sessions is inside the handler');
-	app("SELECT pg_terminate_backend(pid) $OURS");
+	my $killed = app("SELECT array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)) $OURS");
 	ok(said($worker, qr/connection/), 'the loss of the sessions is reported');
 	$gate->do('SELECT pg_advisory_unlock(20)');
 	shows('SELECT count(*), count(DISTINCT n) FROM effect', '40|40', '.. and each task has one effect');
+	# The process exits with an error if it is stopped while one of its workers is still disconnected.
+	shows("SELECT count(*) $OURS AND pid <> ALL ('$killed')", 2, '.. and both workers connect again');
 	publish(41);
 	shows('SELECT max(n) FROM effect', 41, 'an idle worker finds a new task');
 	is(stop($worker), 0, 'SIGTERM stops it');
@@ -215,7 +217,7 @@ publish(1);
 $worker = start({}, 'work', $url, qw(s --grace 0 --exec), "trap ': >$place/ended; exit 1' TERM; $WAITS");
 appears("$place/1");
 $gate->do('BEGIN; SELECT FROM app.jobs FOR UPDATE');
-shows("SELECT wait_event_type $OURS", 'Lock', 'an extension waits for a lock');
+shows("SELECT wait_event_type $OURS", 'Lock', 'extending a lease waits for a lock');
 kill 'TERM', $worker->{pid};
 ok(appears("$place/ended"), '.. but the worker still watches its program');
 $gate->close;

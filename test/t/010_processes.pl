@@ -9,7 +9,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $ours = "backend_type LIKE 'ruststream %'";
+# Ignore template1, because each new launcher starts a short-lived supervisor there.
+my $ours = "(backend_type = 'ruststream launcher' OR backend_type LIKE 'ruststream %' AND datname = 'postgres')";
 
 # Return a query that checks whether this number of workers is idle.
 sub workers
@@ -51,13 +52,13 @@ is( $node->safe_psql('postgres',
 
 # ------------------------------------------------------------- idle processes
 
-is( $node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_stat_activity WHERE $ours"
-		  . " AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL OR xact_start IS NOT NULL)"),
-	'0', 'idle processes are in no transaction');
-is( $node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $ours"),
-	'0', 'idle processes hold no locks');
+# Wait, because the worker runs a short transaction at each poll.
+wait_for($node,
+	"SELECT count(*) FROM pg_stat_activity WHERE $ours"
+	  . " AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL OR xact_start IS NOT NULL)",
+	'idle processes are in no transaction', '0');
+wait_for($node, "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $ours",
+	'idle processes hold no locks', '0');
 
 # ------------------------------------------------------------------- signals
 
@@ -173,7 +174,7 @@ wait_for_empty($node, 'jobs', 'the row is delivered after the restart');
 is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '1', 'the row has one effect');
 eval { $gate->quit };
 
-# Kill the postmaster, too.
+# Stop the whole server without a checkpoint.
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 $node->stop('immediate');
 $node->start;

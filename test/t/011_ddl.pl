@@ -35,7 +35,7 @@ sub workers_in
 }
 
 # All processes of ours, sorted by name.
-my $present = "SELECT coalesce(string_agg(backend_type || ' ' || pid, ', ' ORDER BY 1), '')"
+my $present = "SELECT coalesce(string_agg(backend_type || ' ' || pid, ', ' ORDER BY backend_type, pid), '')"
   . " FROM pg_stat_activity WHERE backend_type LIKE 'ruststream %'";
 
 # ------------------------------------------------------------------- extension
@@ -56,7 +56,7 @@ SQL
 is($seen, '0', 'DROP EXTENSION stops the processes');
 wait_for($node, workers_in('postgres', 1), 'after DROP EXTENSION was rolled back, the workers start again');
 
-# During a delivery: the delivery is interrupted, and its row remains.
+# DROP EXTENSION interrupts a running delivery, and the row remains.
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));

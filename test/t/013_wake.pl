@@ -28,8 +28,12 @@ END $$;
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', workers => 3, poll_interval => '1 h');
 SQL
 
-# All workers have been idle for a while, so no wake-up is on its way.
-my $idle = "SELECT bool_and(state = 'idle' AND since < clock_timestamp() - interval '100 ms') FROM ruststream.stat_worker";
+# All workers have been idle for a while, so no wake-up is on its way.  Also check
+# pg_stat_activity, because stat_worker omits a new worker until it has loaded a subscription.
+my $idle = "SELECT bool_and(state = 'idle' AND since < clock_timestamp() - interval '100 ms')"
+  . " AND NOT EXISTS (SELECT FROM pg_stat_activity AS a"
+  . " WHERE a.backend_type = 'ruststream worker' AND a.state IS DISTINCT FROM 'idle')"
+  . " FROM ruststream.stat_worker";
 
 wait_for($node, $idle, 'the workers are idle');
 

@@ -56,7 +56,7 @@ foreach my $point (@points)
 {
 	$total += $crash->kill_at($point, $worker_kills, $postmaster_kills, 3);
 }
-cmp_ok($total, '>=', 200, 'kills in all');
+cmp_ok($total, '>=', 200, 'at least 200 processes were killed');
 note "$total kills in all";
 
 # ------------------------------------------------------------------- results

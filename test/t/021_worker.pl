@@ -107,11 +107,12 @@ is(app("SELECT DISTINCT who FROM ran WHERE what = 'handler after RESET'"), 'app 
 # ------------------------------------------------------------- idle workers
 
 $pid = idle_pid();
-is( $node->safe_psql('postgres',
-		'SELECT xact_start IS NULL AND backend_xid IS NULL AND backend_xmin IS NULL,'
-		  . " (SELECT count(*) FROM pg_locks AS l WHERE l.pid = a.pid)"
-		  . " FROM pg_stat_activity AS a WHERE pid = $pid"),
-	't|0', 'an idle worker is in no transaction and holds no lock');
+# Wait, because the worker runs a short transaction at each poll.
+wait_for($node,
+	'SELECT xact_start IS NULL AND backend_xid IS NULL AND backend_xmin IS NULL,'
+	  . " (SELECT count(*) FROM pg_locks AS l WHERE l.pid = a.pid)"
+	  . " FROM pg_stat_activity AS a WHERE pid = $pid",
+	'an idle worker is in no transaction and holds no lock', 't|0');
 
 # ------------------------------------------------------------------- signals
 
@@ -146,6 +147,10 @@ is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE i
 	'0', 'the interrupted delivery is not recorded as a failure');
 
 # ----------------------------------------------------- state of the session
+
+# One worker must make all deliveries, but a role with two active subscriptions can get two workers.
+app(q{SELECT ruststream.pause('jobs')});
+wait_for($node, "SELECT count(*) = 0 $workers", 'the worker of the paused subscription exits');
 
 # Each delivery records which state it finds in the session.  Then it leaves everything that a
 # session can keep, and ends with a different outcome.
@@ -191,18 +196,20 @@ is(app(q{SELECT string_agg(what, '; ') FROM found}), '; ; ', 'no delivery finds 
 is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE subscription = 'dirty' AND message <> 'as asked'"),
 	'0', 'no delivery fails because of such state');
 $pid = idle_pid();
-is($node->safe_psql('postgres', "SELECT count(*) FROM pg_locks WHERE pid = $pid"), '0',
-	'no advisory lock remains');
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid = $pid", 'no advisory lock remains', '0');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_class WHERE relname LIKE 'left%'"), '0',
 	'no temporary table remains');
+app(q{SELECT ruststream.resume('jobs')});
 
 # --------------------------------------------------------- transient failures
 
 # Three workers update the same row above READ COMMITTED.  Most of their deliveries conflict, are
-# rolled back and repeated.
+# rolled back and repeated.  A gate keeps the first worker from finishing before another one starts.
+my $gate = $node->background_psql('postgres');
 for my $level ('repeatable read', 'serializable')
 {
 	(my $name = $level) =~ tr/ /_/;
+	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	app(<<"SQL");
 SELECT ruststream.create_queue('$name', isolation => '$level');
 CREATE TABLE sum_$name (n bigint);
@@ -210,12 +217,15 @@ INSERT INTO sum_$name VALUES (0);
 CREATE TABLE added_$name (id bigint UNIQUE);
 CREATE FUNCTION add_$name(job $name) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
+	PERFORM pg_advisory_xact_lock_shared(1);
 	UPDATE app.sum_$name SET n = n + job.id;
 	INSERT INTO app.added_$name VALUES (job.id);
 END \$\$;
 INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 1000);
 SELECT ruststream.subscribe('$name', '$name', 'add_$name', workers => 3, retry_delay => '10 ms');
 SQL
+	wait_for($node, "SELECT count(*) >= 2 $workers AND wait_event = 'advisory'", "deliveries at $level run in parallel");
+	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($node, "app.$name", "conflicting deliveries at $level end");
 	is(app("SELECT n, (SELECT count(*) FROM added_$name) FROM sum_$name"), '500500|1000',
 		'each delivery has exactly one effect');
@@ -224,6 +234,7 @@ SQL
 	note(app("SELECT transient, failed FROM ruststream.stat_subscription WHERE subscription = '$name'"));
 	app("SELECT ruststream.unsubscribe('$name')");
 }
+$gate->quit;
 
 # ----------------------------------------------------- autovacuum and memory
 
@@ -267,9 +278,8 @@ wait_for($node, $deliveries, 'the counters show 100,000 deliveries', '100000');
 my $after = memory();
 
 is($node->safe_psql('postgres', "SELECT pid $workers"), $pid, 'one worker has made all deliveries');
-is( $node->safe_psql('postgres',
-		"SELECT acked, discarded, failed FROM ruststream.stat_subscription WHERE subscription = 'many'"),
-	'90000|10000|10000', 'one delivery in ten has failed');
+wait_for($node, "SELECT acked, discarded, failed FROM ruststream.stat_subscription WHERE subscription = 'many'",
+	'one delivery in ten has failed', '90000|10000|10000');
 cmp_ok($after - $before, '<', 1024, "the worker grew by less than 1 MB ($before kB to $after kB)");
 is(app('SELECT n FROM tally'), '90000', 'every ack has one effect');
 wait_for($node, 'SELECT count(*) <= 1000 FROM ruststream.failure_history'

@@ -51,10 +51,12 @@ SELECT ruststream.subscribe('$role', '$role.jobs', '$role.handle', retry_delay =
 SQL
 }
 
+# Insert a task.  The lock waits for a running claim, which may not have seen the test's last change.
 sub put
 {
 	my ($role, $payload) = @_;
-	$node->safe_psql('postgres', "INSERT INTO $role.jobs (payload) VALUES ('$payload')");
+	$node->safe_psql('postgres',
+		"BEGIN; LOCK TABLE $role.jobs IN SHARE MODE; INSERT INTO $role.jobs (payload) VALUES ('$payload'); COMMIT");
 }
 
 sub state_of
@@ -264,9 +266,9 @@ recovers('app', 'no EXECUTE');
 
 $node->safe_psql('postgres', 'ALTER TABLE app.jobs OWNER TO neighbour; GRANT USAGE ON SCHEMA app TO neighbour;
 	GRANT SELECT, UPDATE, INSERT ON app.jobs TO app');
-stops('app', '%DELETE%', 'a table given away');
+stops('app', '%DELETE%', 'a table with a new owner');
 $node->safe_psql('postgres', 'GRANT DELETE ON app.jobs TO app');
-recovers('app', 'a table given away');
+recovers('app', 'a table with a new owner');
 $node->safe_psql('postgres', 'ALTER TABLE app.jobs OWNER TO app');
 
 # A superuser does not deliver from a table of another role.

@@ -31,6 +31,13 @@ sub asked
 	return $status == 0 ? $out : $err;
 }
 
+# Insert a task.  The lock waits for a running claim, which may not have seen the test's last change.
+sub put
+{
+	my ($table, $values, $role) = @_;
+	return sql("BEGIN; LOCK TABLE $table IN SHARE MODE; INSERT INTO $table $values; COMMIT", $role);
+}
+
 sub worker_of
 {
 	my ($name) = @_;
@@ -105,10 +112,10 @@ is(sql('SELECT DISTINCT who FROM root_done'), 'root root', 'the handler runs as 
 # worker to exit.
 wait_for($node, worker_of('jobs'), 'a worker is idle', '1');
 my ($supervisor) = backends_of($node, 'ruststream supervisor');
-kill('STOP', $supervisor);
+ok(stop_while_idle($node, $supervisor), 'the supervisor is stopped');
 sql('REVOKE bob FROM dora; GRANT dora TO bob');
 sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle')}, 'bob');
-sql(q{INSERT INTO work.jobs (payload) VALUES ('{}')}, 'bob');
+put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
 wait_for($node, worker_of('jobs'), 'after the owner has changed, the worker exits', '0');
 is(sql('SELECT count(*) FROM work.done'), '0', 'the worker of the old owner has not delivered any more');
 kill('CONT', $supervisor);
@@ -119,12 +126,12 @@ is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription = 'jobs'}), 
 # The new owner becomes a member of a superuser.  Then its worker must not run dora's triggers any
 # more.
 sql('GRANT root TO bob');
-sql(q{INSERT INTO work.jobs (payload) VALUES ('{}')}, 'bob');
+put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
 wait_for($node, "SELECT state LIKE 'broken: %superuser%' FROM ruststream.status WHERE subscription = 'jobs'",
 	'a member of a superuser does not deliver from a table of another role');
 is(sql('SELECT count(*) FROM work.jobs'), '1', 'the task waits');
 sql('REVOKE root FROM bob');
-wait_for_empty($node, 'work.jobs', 'the task is delivered when the owner is no such member any more');
+wait_for_empty($node, 'work.jobs', 'the task is delivered when the owner is no longer a member of a superuser');
 
 # A running drain also ends when the owner changes.
 sql(q{SELECT ruststream.alter_subscription('jobs', workers => 0)});
@@ -163,7 +170,7 @@ wait_for_empty($node, 'parts', 'a superuser delivers from a partitioned table');
 for my $table ('parts_all', 'dead_all')
 {
 	sql("ALTER TABLE $table OWNER TO bob");
-	sql('INSERT INTO parts VALUES (2)');
+	put('parts', 'VALUES (2)');
 	wait_for($node, "SELECT state LIKE 'broken: %superuser%' FROM ruststream.status WHERE subscription = 'parts'",
 		"a superuser does not deliver if another role owns $table");
 	wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
@@ -180,7 +187,7 @@ for my $table ('parts_all', 'dead_all')
 }
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
-sql('INSERT INTO parts VALUES (3)');
+put('parts', 'VALUES (3)');
 wait_for($node, "SELECT state LIKE 'broken: %handlers owned by superusers' FROM ruststream.status"
 	  . " WHERE subscription = 'parts'", 'a superuser does not deliver if another role owns the handler');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
@@ -191,7 +198,7 @@ wait_for($node, state_of('parts'), 'status shows that the subscription runs agai
 # A running worker also notices a GRANT.
 sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
 sql('GRANT UPDATE (handler) ON ruststream.subscription TO bob');
-sql('INSERT INTO parts VALUES (4)');
+put('parts', 'VALUES (4)');
 wait_for($node, "SELECT state LIKE 'broken: %unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
 	'a superuser does not deliver if another role may write the tables of ruststream');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
@@ -215,7 +222,7 @@ CREATE FUNCTION work.broken_handler(job work.broken) RETURNS void LANGUAGE sql A
 SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
 sql('DROP FUNCTION work.broken_handler', 'dora');
-sql(q{INSERT INTO work.broken (payload) VALUES ('{}')}, 'dora');
+put('work.broken', q{(payload) VALUES ('{}')}, 'dora');
 wait_for($node, q{SELECT count(*) > 0 FROM ruststream.internal_counters() AS c WHERE c.broken LIKE '%broken_handler%'},
 	'a subscription is broken');
 

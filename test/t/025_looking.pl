@@ -92,7 +92,7 @@ SQL
 		'the views run no code that is attached to a table');
 }
 
-# The views do not run policies, either.  This one could not be cancelled.
+# The views do not run policies, either.  This policy would hang, and ignore every cancel.
 make_queue('calm');
 as('keeper', "INSERT INTO keeper.calm (payload) VALUES ('{}')");
 make_queue('moody');
@@ -121,7 +121,7 @@ is(status('moody', 'state, capped, ready'), 'no workers: drained by CALL only|t|
 	'for a table with policies, status shows no numbers');
 is(status('calm', 'capped, ready'), 'f|1', 'status shows the numbers of other queues');
 
-# The worker stops at such a policy, and does not try again immediately.
+# If a policy raises query_canceled, the subscription breaks, so the worker does not retry immediately.
 as('keeper', <<'SQL');
 ALTER POLICY p ON keeper.moody USING (keeper.refuse('ruststream: %'));
 SELECT ruststream.alter_subscription('moody', workers => 1);
@@ -249,7 +249,8 @@ $node->restart;
 wait_for($node, "SELECT count(*) > 0 FROM ruststream.stat_worker WHERE subscription = 'later'",
 	'the subscriptions of other databases are served');
 is($node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_stat_activity WHERE datname = 'other'"), 0, 'no process runs in the database that accepts no connections');
+		"SELECT count(*) FROM pg_stat_activity WHERE datname = 'other' AND backend_type LIKE 'ruststream %'"),
+	0, 'no process of ours runs in the database that accepts no connections');
 $node->safe_psql('postgres', 'ALTER DATABASE other ALLOW_CONNECTIONS true');
 wait_for($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = 'other' AND backend_type = 'ruststream worker'",
 	'workers start when ALTER DATABASE allows connections again');

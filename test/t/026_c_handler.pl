@@ -32,6 +32,8 @@ is( $node->safe_psql('postgres', q{SELECT sqlstate, message FROM ruststream.fail
 # The same with drain.
 $node->safe_psql('postgres', q{SELECT ruststream.pause('jobs'), ruststream.pause('letters');
 	INSERT INTO jobs (payload) VALUES ('{}')});
+wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+	'the workers of the paused subscriptions exit');
 $node->safe_psql('postgres', q{SELECT ruststream.alter_subscription('jobs', workers => 0), ruststream.resume('jobs')});
 $node->safe_psql('postgres', q{CALL ruststream.drain('jobs')});
 is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '0', 'drain has delivered the task');

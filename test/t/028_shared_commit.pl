@@ -13,6 +13,7 @@ use Test::More;
 
 my $node = new_node('shared_commit', conf => <<'CONF');
 log_statement = none
+deadlock_timeout = 100ms
 CONF
 
 sub sql
@@ -121,9 +122,10 @@ wait_for($node, 'SELECT count(*) = 1 FROM tasks', 'one task remains after a deli
 is(sql($sharing), '1 2 4 5', 'the other deliveries share a commit');
 is(sql('SELECT id, attempt, retry_after > now() FROM tasks'), '3|2|t', 'the cancelled task is retried later');
 is(sql(q{SELECT id, sqlstate FROM ruststream.failure}), '3|57014', 'the cancelled delivery is recorded once');
+# The worker counts deliveries after their commit, so let it exit first.
+end();
 is(counters(), join('|', map { (split /\|/, $counted)[ $_->[0] ] + $_->[1] }
 		[ 0, 5 ], [ 1, 4 ], [ 2, 1 ], [ 3, 0 ], [ 4, 1 ], [ 5, 0 ]), 'each delivery is counted once');
-end();
 open_gate();
 
 close_gate(2);
@@ -138,7 +140,6 @@ is(sql('SELECT count(*), max(attempt) FROM tasks'), '3|1', 'the other tasks are 
 sql("SELECT ruststream.resume('work')");
 wait_for_empty($node, 'tasks', 'another worker delivers the other tasks');
 end();
-$gate->quit;
 
 # ----------------------------------------------------------- subtransactions
 
@@ -166,11 +167,11 @@ SQL
 begin_with(join ', ', map { sprintf q{(%d, '{"blocks": %d}')}, $_, $_ <= 200 ? 0 : 10 } 1 .. 230);
 wait_for_empty($node, 'tasks', 'deliveries with and without EXCEPTION blocks end');
 is( sql('SELECT max(n), count(*) FROM (SELECT count(*) AS n FROM effect WHERE id <= 180 GROUP BY xact) AS c'),
-	'60|3', 'as many deliveries share a commit as there is room for subtransactions');
+	'60|3', 'the subtransaction cache limits the number of deliveries per commit');
 is( sql('SELECT max(n) FROM (SELECT count(*) AS n FROM effect WHERE id > 200 GROUP BY xact) AS c'),
 	'55', 'subtransactions of EXCEPTION blocks are counted');
 is(sql(q{SELECT count(*) FROM effect WHERE note ~ 'overflowed' OR note > '' AND note::int > 64}),
-	'0', 'no backend has exceeded its room for subtransactions');
+	'0', 'no backend has overflowed its subtransaction cache');
 end();
 
 # ------------------------------------------------------------------ conflicts
@@ -190,13 +191,18 @@ BEGIN
 	UPDATE sum SET total = total + 1 WHERE part = (task.id + 1) % 2;
 END $$;
 INSERT INTO sums (payload) SELECT '{}' FROM generate_series(1, 300);
-SELECT ruststream.subscribe('add', 'sums', 'add', workers => 3, deliveries_per_commit => 10, retry_delay => '1 ms');
 SQL
+# Block the handlers, because the first worker could deliver all tasks before the others have started.
+$gate->query_safe('BEGIN; SELECT FROM sum FOR UPDATE');
+sql("SELECT ruststream.subscribe('add', 'sums', 'add', workers => 3, deliveries_per_commit => 10, retry_delay => '1 ms')");
+wait_for($node, 'SELECT count(*) = 3 FROM ruststream.running_delivery', 'three deliveries are running');
+open_gate();
+$gate->quit;
 wait_for_empty($node, 'sums', 'all tasks of three conflicting workers end');
 is(sql('SELECT part, total FROM sum ORDER BY part'), "0|300\n1|300", 'each task has one effect');
 is(sql('SELECT count(*), count(*) FILTER (WHERE id % 10 = 0 AND attempt = 1) FROM once'), '300|0',
 	'no attempt was counted for conflicts');
-cmp_ok(sql("SELECT transient FROM ruststream.stat_subscription WHERE subscription = 'add'"), '>', 0,
+wait_for($node, "SELECT transient > 0 FROM ruststream.stat_subscription WHERE subscription = 'add'",
 	'there were conflicts');
 
 $node->stop;

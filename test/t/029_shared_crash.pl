@@ -16,7 +16,7 @@ my @points = qw(after_begin after_claim after_savepoint after_handler
   after_rollback_to after_settle before_commit after_commit);
 my $worker_kills = 7;         # kills per failure point
 my $postmaster_kills = 2;     # kills per failure point
-my $last = 7;                 # kill a process the first to n-th time it reaches the point
+my $last = 7;                 # a process reaches the point at most this often before its kill
 
 my $crash = RuststreamCrash->new('shared_crash');
 my $node = $crash->node;

@@ -37,7 +37,7 @@ sub outlives
 		  . " WHERE queue = '$queue'::regclass AND id = '$id'", $what);
 }
 
-# Wait until the lease in the row was extended for this number of seconds.
+# Wait until the row's lease ends more than this many seconds after its claim.
 sub is_extended
 {
 	my ($queue, $id, $leases, $what) = @_;
@@ -130,8 +130,7 @@ outlives('jobs', 2, 4, 'the lease is also extended if the handler has updated it
 in_work('jobs', '1 2 3', 'the rows are still running');
 is(join(' ', map { begun($_) } 1 .. 3), '1 1 1', 'no row was delivered a second time');
 is(heartbeat_of('clerk'), $pid, 'a cancel did not end the idle heartbeat');
-ok( $node->safe_psql('postgres',
-		"SELECT lease_until > since + interval '4 s' FROM ruststream.running_delivery WHERE id = '1'") eq 't',
+wait_for($node, "SELECT lease_until > since + interval '4 s' FROM ruststream.running_delivery WHERE id = '1'",
 	'running_delivery shows the end of the lease');
 
 $node->safe_psql('postgres', "SELECT pg_cancel_backend($pid)");
@@ -190,7 +189,7 @@ while ($enough ne 't' && time < $deadline)
 {
 	my $live;
 	($live, $enough) = split /\|/, $node->safe_psql('postgres',
-		"SELECT q.locked_until > clock_timestamp(), clock_timestamp() > w.since + interval '6 s'"
+		"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '6 s'"
 		  . " FROM jobs q JOIN ruststream.running_delivery w ON w.id = q.id::text WHERE q.id = 14");
 	$looks++;
 	$expired++ if $live ne 't';
@@ -209,9 +208,11 @@ $locker->quit;
 
 # ----------------------------------------------------------------------- restart
 
+# The lease must last until the new heartbeat has started.
+$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', lease => '3 s')");
 $gate->query_safe('SELECT pg_advisory_lock(20)');
 publish('jobs', 20, '{}');
-is_extended('jobs', 20, 2, 'a lease is extended');
+is_extended('jobs', 20, 4, 'a lease is extended');
 $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($pid, 10000)");
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND pid <> $pid",
@@ -227,7 +228,7 @@ wait_for($node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND state = 'idle'",
 	'a terminated supervisor is started again');
 is(heartbeat_of('clerk'), $pid, 'the heartbeat was not replaced');
-is_extended('jobs', 20, 8, 'the heartbeat still extends the lease');
+is_extended('jobs', 20, 7, 'the heartbeat still extends the lease');
 
 # After kill -9, the server restarts.  The row is delivered again when its lease ends.
 ok(kill('KILL', $pid), 'kill -9 of the heartbeat');
@@ -252,7 +253,7 @@ sub worker_of
 
 # Stop the only worker and the heartbeat, take the row when its lease has ended, and let both
 # continue.
-$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 1)");
+$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 1, lease => '1 s')");
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'one worker is left');
 for my $payload ('{}', '{"retry": true}')
@@ -307,6 +308,8 @@ is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32'), '1',
 # ------------------------------------------------------------------- privileges
 
 $node->safe_psql('postgres', <<'SQL');
+-- The trigger makes extensions slow.  If one is late, no second worker may claim the row.
+SELECT ruststream.alter_subscription('jobs', workers => 1);
 CREATE TABLE extended_by (queue text, role text, kind text);
 GRANT ALL ON extended_by TO PUBLIC;
 CREATE FUNCTION note_extension() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -344,7 +347,7 @@ is( $node->safe_psql('postgres',
 		"SELECT string_agg(DISTINCT queue || ' ' || role || ' ' || kind, ', ') FROM extended_by"),
 	'jobs clerk ruststream heartbeat, letters deputy ruststream heartbeat',
 	"triggers of the table run as the heartbeat's owner");
-cmp_ok($node->safe_psql('postgres', 'SELECT count(*) FROM extended_by'), '>=', 6,
+wait_for($node, 'SELECT count(*) >= 6 FROM extended_by',
 	'the heartbeat removes what triggers leave in its session');
 $node->safe_psql('postgres', "REVOKE UPDATE ON letters FROM deputy");
 $node->wait_for_log(qr/cannot extend the lease of row 41 .*: permission denied for table letters/);
@@ -394,6 +397,7 @@ SKIP:
 		publish('jobs', $id, '{}');
 		$node->wait_for_log(qr/failure point "$point:2" reached/, $offset);
 		append_to_file($node->data_dir . '/failpoint.conf', "ruststream.failpoint = ''\n");
+		$node->wait_for_log(qr/ready to accept connections/, $offset);
 		poll_until($node, 'SELECT pg_reload_conf()');
 		eval { $gate->quit };
 		wait_for_empty($node, 'jobs', "after a crash at $point, the row is delivered");

@@ -68,8 +68,8 @@ for my $queue ('leased', 'keyed')
 	is(ask("SELECT count(*), min(message) FROM ruststream.failure WHERE subscription = '$queue'"), '4|not yet',
 		"$queue: the failures are recorded");
 }
-is(ask("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"), '0', 'no advisory lock remains');
-is(ask("SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'"
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no advisory lock remains', '0');
+is(ask("SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND state = 'idle'"
 	  . " AND application_name NOT IN ('ruststream: keyed', 'ruststream: leased', 'ruststream worker')"), '0',
 	'pg_stat_activity still shows the subscriptions of the workers');
 
@@ -98,7 +98,7 @@ ask("UPDATE leased SET retry_after = NULL; SELECT ruststream.alter_subscription(
 wait_for($node, "SELECT workers = 0 FROM ruststream.status WHERE subscription = 'leased'", 'no worker serves the subscription');
 ask("UPDATE leased SET retry_after = NULL");
 $node->safe_psql('postgres', "CALL ruststream.drain('leased')");
-is(ask("SELECT retry_after > now() + '50 min' FROM leased"), 't', 'leased: a session has drained the row');
+wait_for($node, "SELECT retry_after > now() + '50 min' FROM leased", 'leased: a session has drained the row');
 ask("SELECT ruststream.alter_subscription('leased', workers => 1)");
 
 # -------------------------------------------------- stopped and killed workers
@@ -157,7 +157,7 @@ $holder->query_safe('SELECT pg_advisory_lock(7)');
 ask("DELETE FROM ran; INSERT INTO leased (payload) VALUES ('1')");
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'",
 	'leased: a settlement is running');
-ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased'");
+ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'");
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
 wait_for_empty($node, 'leased', 'leased: a worker that is terminated during its settlement releases its row');
@@ -165,8 +165,8 @@ is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"),
 	'leased: the writes of its handler are undone, and the attempt was counted');
 ask("DROP TRIGGER settles_slowly ON leased; SELECT ruststream.alter_subscription('leased', handler => 'slow')");
 
-# A process that exits cannot be interrupted any more.  So it must not run users' code, here that of
-# a partition.
+# A process that exits cannot be interrupted any more.  So it must not run user code, such as a
+# trigger of a partition.
 ask(<<'SQL');
 CREATE TABLE parted (id int PRIMARY KEY, payload jsonb, locked_until timestamptz) PARTITION BY RANGE (id);
 CREATE TABLE parted_1 PARTITION OF parted FOR VALUES FROM (1) TO (9);
@@ -191,14 +191,14 @@ my $pid = start_slow('keyed');
 # flushed.  So flush it.
 ask('CHECKPOINT');
 kill 'KILL', $pid;
-wait_for($node, "SELECT pg_postmaster_start_time() IS NOT NULL", 'the server runs again');
+wait_for($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)", 'the server runs again');
 wait_for_empty($node, 'keyed', 'keyed: the row of a killed worker is available immediately');
 $pid = start_slow('leased');
 # A claim does not wait until it is flushed to disk, and a crash can undo a claim that was not
 # flushed.  So flush it.
 ask('CHECKPOINT');
 kill 'KILL', $pid;
-wait_for($node, "SELECT pg_postmaster_start_time() IS NOT NULL", 'the server runs again');
+wait_for($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)", 'the server runs again');
 is(ask('SELECT attempt, locked_until > now() FROM leased'), '2|t', 'leased: the row of a killed worker is still leased');
 ask('UPDATE leased SET locked_until = now()');
 wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease ends');
@@ -206,10 +206,12 @@ wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease end
 # -------------------------------------------------- default isolation level
 
 ask("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT pg_reload_conf()");
+# When a new session has the setting, the postmaster has also signalled the workers.
+wait_for($node, 'SHOW default_transaction_isolation', 'the default level has changed', 'repeatable read');
 ask("INSERT INTO leased (payload) VALUES ('1')");
 wait_for($node, "SELECT state LIKE 'broken: a lease queue cannot be delivered transactionally at repeatable read%'"
 	  . " FROM ruststream.status WHERE subscription = 'leased'", 'leased: the subscription stops at a default level that does not see extended leases');
-# Change the level before the row can be claimed, because the handler waits at its first attempt.
+# The handler sleeps at the first attempt, so raise the attempt before the row can be claimed.
 ask('UPDATE leased SET attempt = 2');
 ask('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
 wait_for_empty($node, 'leased', 'leased: the subscription resumes when the default level is changed back');

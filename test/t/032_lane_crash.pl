@@ -96,8 +96,8 @@ SQL
 	return;
 }
 
-# Add long tasks whenever few tasks are left.  Each has a time, so that rows which return to the
-# queue are delivered before new ones.
+# Add $number tasks that run for $seconds, if fewer than $few are left.  Set their retry_after, so
+# that rows which return to the queue are delivered before new ones.
 sub publish
 {
 	my ($queue, $seconds, $few, $number) = @_;
@@ -242,7 +242,7 @@ foreach my $lane (@lanes)
 	check_failures($lane->{queue});
 	check_redelivery($lane);
 }
-is(ask("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"), '0', 'no key remains locked');
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 
 $node->stop;
 done_testing();

@@ -107,8 +107,10 @@ END $$;
 SELECT count(*) FROM hit;
 SQL
 wait_for_empty($node, 'app.row_lock');
-is(sql(q{SELECT count(*) FROM ruststream.failure WHERE message = 'the delivery was cancelled by ruststream.cancel'}),
-	$cancelled > 1000 ? 1000 : $cancelled, "as many deliveries have failed as were cancelled ($cancelled)");
+# The supervisor prunes the history to 1,000 rows, but only every ten seconds.
+wait_for($node, "SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
+	  . " WHERE message = 'the delivery was cancelled by ruststream.cancel'",
+	"as many deliveries have failed as were cancelled ($cancelled)");
 is(sql(q{SELECT count(*) FROM ruststream.failure WHERE message <> 'the delivery was cancelled by ruststream.cancel'}),
 	0, 'no delivery has failed for another reason');
 is(sql('SELECT count(*), count(DISTINCT id) FROM app.done'), '4000|4000', 'each row has one effect');
@@ -123,7 +125,8 @@ like($err, qr/permission denied for subscription "row_lock"/, 'a stranger cannot
 $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'stranger' ]);
 cmp_ok(sql('SELECT min(deliveries) FROM ruststream.stat_subscription'), '>', 0, 'resetting all counters does not affect those of other owners');
 
-# Reset the counters.
+# Reset the counters.  A worker counts a delivery after the commit, but before the delivery ends.
+wait_for_empty($node, 'ruststream.running_delivery', 'no delivery is running');
 sql(q{SELECT ruststream.reset_stats('row_lock')});
 is(sql(q{SELECT deliveries + acked + failed, stats_reset > now() - interval '1 h' FROM ruststream.stat_subscription
 	WHERE subscription = 'row_lock'}), '0|t', 'reset_stats resets the counters of one subscription');
@@ -133,8 +136,8 @@ $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => 
 is(sql('SELECT sum(deliveries) FROM ruststream.stat_subscription'), '0', 'reset_stats without an argument resets all counters');
 sql(q{SELECT ruststream.publish('app.row_lock', '{}')});
 wait_for_empty($node, 'app.row_lock');
-is(sql(q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'}), '1|1',
-	'the counters continue after the reset');
+wait_for($node, q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'},
+	'the counters continue after the reset', '1|1');
 
 # redrive wakes a worker that would otherwise sleep for an hour.
 sql(<<'SQL');
@@ -148,7 +151,7 @@ wait_for($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker}, 
 sql(q{UPDATE app.grouped SET payload = '{}'; SELECT ruststream.redrive('dead')});
 wait_for_empty($node, 'app.grouped', 'a redriven row is delivered immediately');
 
-# The lease of a row with a long id is not extended.  The worker warns only once.
+# The lease of a row with a long id is not extended.  Each worker warns only once.
 sql(<<'SQL');
 SET SESSION AUTHORIZATION app;
 CREATE TABLE app.long (id text PRIMARY KEY, payload jsonb DEFAULT '{}', locked_until timestamptz);
@@ -158,7 +161,8 @@ INSERT INTO app.long VALUES (repeat('x', 1023)), (repeat('y', 1024)), (repeat('z
 SQL
 wait_for_empty($node, 'app.long');
 my @warned = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /does not extend the leases of rows whose id takes 1024 bytes/g;
-is(scalar(@warned), 1, 'the warning appears once per process');
+is(scalar(@warned), sql(q{SELECT count(DISTINCT pid) FROM app.done WHERE queue = 'long' AND id ~ '^[yz]'}),
+	'the warning appears once per process');
 
 $node->stop;
 done_testing();

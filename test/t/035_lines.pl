@@ -51,17 +51,23 @@ CREATE FUNCTION publish(line text) RETURNS void LANGUAGE sql AS $$
 		partition_key => CASE WHEN q ~ 'keys' THEN line END)::bigint
 	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict}'::text[]) AS q $$;
 
--- A session lock detects a concurrent handler of the same group or key.  Every fifth task is retried once.
+-- A lock detects a concurrent handler of the same group or key.  The rollback of its block releases it.
+-- A session lock would not work, because a terminated worker releases its row before such locks.
+-- Every fifth task is retried once.
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE
 	line integer := hashtext(d.queue::text || (p->>'line'));
 BEGIN
-	IF NOT pg_try_advisory_lock(1, line) THEN
-		RAISE EXCEPTION 'overlap';
-	END IF;
 	INSERT INTO done VALUES (d.queue::text, p->>'line', d.id::bigint, nextval('calls'), d.attempt);
-	PERFORM pg_sleep(0.0005);
-	PERFORM pg_advisory_unlock(1, line);
+	BEGIN
+		IF NOT pg_try_advisory_xact_lock(1, line) THEN
+			RAISE EXCEPTION 'overlap';
+		END IF;
+		PERFORM pg_sleep(0.0005);
+		RAISE no_data_found;
+	EXCEPTION WHEN no_data_found THEN
+		NULL;
+	END;
 	RETURN CASE WHEN d.id::bigint % 5 = 0 AND d.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END;
 END $$;
 SQL

@@ -58,7 +58,9 @@ SQL
 	ask("INSERT INTO $queue (payload) VALUES ('1')");
 	wait_for_empty($node, $queue);
 
-	ask("INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 150000) AS i");
+	# Flush the statistics, because the session could otherwise report its pages during the measurement.
+	ask("INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 150000) AS i;"
+		  . ' SELECT pg_stat_force_next_flush()');
 	wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker",
 		"$queue: the worker has looked for rows again");
 	my $before = pages($queue);

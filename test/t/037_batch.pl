@@ -29,7 +29,7 @@ my %queues = (
 
 # -------------------------------------------------------- many batches and workers
 
-# The payload of a row is its outcome.  Some rows are retried once.
+# The id of a row decides its outcome.  Some rows are retried once.
 ask('CREATE TABLE handled (queue text, id bigint, attempt integer, size integer)');
 foreach my $queue (sort keys %queues)
 {
@@ -65,14 +65,14 @@ foreach my $queue (sort keys %queues)
 	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"), '420|420|420',
 		"$queue: rows that asked for it became dead letters");
 	cmp_ok(ask("SELECT max(size) FROM handled WHERE queue = '$queue'"), '==', 17, "$queue: the largest batch has 17 rows");
-	is(ask("SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
-			  . " WHERE subscription = '$queue'"), '2940|1680|420|420|420|0', "$queue: the counters count rows, not batches");
+	wait_for($node, "SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
+		  . " WHERE subscription = '$queue'", "$queue: the counters count rows, not batches", '2940|1680|420|420|420|0');
 }
-is(ask("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"), '0', 'no key remains locked');
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 
 # ---------------------------------------------------- stopped and killed workers
 
-# At the first attempt, the handler does not end.
+# The handler runs until the table "wait" is empty.
 ask('TRUNCATE handled');
 foreach my $queue (sort keys %queues)
 {
@@ -94,7 +94,9 @@ sub start_slow
 	my ($queue) = @_;
 	ask("TRUNCATE handled, $queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
-	wait_for($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = '$queue'",
+	# The view can still show the previous batch after its commit, so look for a sleeping handler.
+	wait_for($node, 'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
+		  . " WHERE subscription = '$queue' AND wait_event = 'PgSleep'",
 		"$queue: a batch is running");
 	is(ask("SELECT id FROM ruststream.running_delivery WHERE subscription = '$queue'"), '1',
 		"$queue: running_delivery shows its first row");
@@ -126,7 +128,7 @@ foreach my $queue (sort keys %queues)
 	# flushed.  So flush it.
 	ask('CHECKPOINT');
 	kill 'KILL', $pid;
-	wait_for($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+	wait_for($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 		'the server runs again');
 	if ($queue eq 'leased')
 	{
@@ -171,7 +173,9 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	ask("SELECT ruststream.alter_subscription('leased', workers => 1)");
 	ask('TRUNCATE handled; INSERT INTO wait DEFAULT VALUES');
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
-	wait_for($node, "SELECT count(*) = 41 FROM leased WHERE locked_until > now()", 'all leases are available again');
+	# Until the supervisor has applied workers => 1, a second worker can add its own lease.
+	wait_for($node, 'SELECT count(*) = 40 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
+		  . ' FROM leased WHERE locked_until > now()', 'all leases are available again');
 	ask('DELETE FROM wait');
 	wait_for_empty($node, 'leased', 'all rows end');
 }

@@ -107,7 +107,7 @@ WHERE attempts <> ARRAY(SELECT generate_series(1, cardinality(attempts))::bigint
 	OR cardinality(attempts) > CASE WHEN id % 3 = 1 THEN 2 ELSE 1 END
 		+ (SELECT count(*) FROM ruststream.failure WHERE subscription = 'locked' AND id = a.id::text)
 SQL
-is(ask("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"), '0', 'no key remains locked');
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 
 $node->stop;
 done_testing();

@@ -128,22 +128,11 @@ is( $node->safe_psql('postgres',
 job(10, q{'{"sql": "SELECT 1 / length($1)", "value": ""}'});
 job(11, q{'{"sql": "UPDATE locked SET a = length($1)", "value": "x", "lock": true}'});
 job(12, q{jsonb_build_object('sql', 'INSERT INTO note VALUES (''12 '' || $1)', 'value', $$'); DROP TABLE note; --$$)});
-wait_for_empty($node, 'app.jobs', 'tasks whose autonomous statements fail end');
+wait_for_empty($node, 'app.jobs', 'tasks end although their autonomous statements fail');
 is(notes(10), '10 22012 quickly, 10 own', 'the caller gets the SQLSTATE of the error');
 is(notes(11), '11 40P01 quickly, 11 own', 'a statement that waits for its own delivery fails quickly with a deadlock');
 is(app('SELECT a FROM locked'), '11', "the write of that delivery is committed");
 is(notes(12), "12 '); DROP TABLE note; --, 12 own", 'a parameter is not executed as SQL');
-
-# ------------------------------------------------------------------- publishing
-
-app(<<'SQL');
-SELECT ruststream.create_queue('more');
-CREATE FUNCTION handle_more(job more) RETURNS void LANGUAGE sql AS $$ INSERT INTO note VALUES ('more ' || job.id) $$;
-SELECT ruststream.subscribe('more', 'more', 'handle_more', poll_interval => '1 h');
-SQL
-wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'all workers are idle');
-job(20, q{'{"sql": "SELECT ruststream.publish(''more'', to_jsonb($1))", "value": "x", "end": "raise"}'});
-wait_for($node, "SELECT count(*) = 1 FROM app.note WHERE what = 'more 1'", 'an autonomous publish wakes a worker');
 
 # ------------------------------------------ cancelled and terminated processes
 
@@ -203,6 +192,18 @@ wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 
 wait_for_empty($node, 'app.jobs', 'another worker delivers the task');
 is(notes(36), '36 alone, 36 own', 'the task has each effect once');
 
+# ------------------------------------------------------------------- publishing
+
+# With a second subscription, the role can get a second worker.  The tests above need a single one.
+app(<<'SQL');
+SELECT ruststream.create_queue('more');
+CREATE FUNCTION handle_more(job more) RETURNS void LANGUAGE sql AS $$ INSERT INTO note VALUES ('more ' || job.id) $$;
+SELECT ruststream.subscribe('more', 'more', 'handle_more', poll_interval => '1 h');
+SQL
+wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'all workers are idle');
+job(20, q{'{"sql": "SELECT ruststream.publish(''more'', to_jsonb($1))", "value": "x", "end": "raise"}'});
+wait_for($node, "SELECT count(*) = 1 FROM app.note WHERE what = 'more 1'", 'an autonomous publish wakes a worker');
+
 # ------------------------------------------------------------------ DROP DATABASE
 
 $node->safe_psql('postgres', 'CREATE DATABASE doomed');
@@ -253,6 +254,10 @@ SELECT ruststream.autonomous($$SELECT ruststream.autonomous('SELECT')$$);
 SQL
 is($plain->safe_psql('postgres', 'TABLE note'), 'plain', 'autonomous works without preloading');
 like($err, qr/53400.*no process is available.*max_worker_processes/s, 'if no process is free, the error says so');
+
+# A process keeps its slot until the postmaster has noticed its exit, so allow more processes.
+$plain->append_conf('postgresql.conf', 'max_worker_processes = 8');
+$plain->restart;
 
 # The session continues after the process has exited.
 $plain->safe_psql('postgres', <<'SQL');

@@ -26,8 +26,6 @@ sql(<<"SQL");
 CREATE ROLE somebody LOGIN;
 ALTER ROLE somebody SET client_min_messages = error;
 ALTER ROLE somebody SET search_path = odd;
--- ruststream.wait would otherwise wait for its whole timeout.
-ALTER ROLE somebody SET statement_timeout = '1 s';
 CREATE SCHEMA odd AUTHORIZATION somebody;
 CREATE EXTENSION postgres_fdw;
 CREATE SERVER itself FOREIGN DATA WRAPPER postgres_fdw
@@ -48,6 +46,9 @@ CREATE TABLE odd.remote (id bigint);
 CREATE VIEW odd.view AS SELECT * FROM odd.plain;
 CREATE FOREIGN TABLE odd.elsewhere (id bigint) SERVER itself OPTIONS (table_name 'remote');
 SQL
+
+# ruststream.wait would otherwise wait for its whole timeout.
+sql(q{ALTER ROLE somebody SET statement_timeout = '1 s'});
 
 # Execute lines of statements in one session of this role.  Return how many lines have raised an
 # error.
@@ -160,6 +161,7 @@ SQL
 cmp_ok(run_all('triggers', @attachments), '<', @attachments, 'some triggers are fired');
 
 my (undef, undef, $error) = $node->psql('postgres', <<'SQL', extra_params => [ '-U', 'somebody' ]);
+SET statement_timeout = 0;
 CREATE TRIGGER odd BEFORE INSERT ON odd.plain FOR EACH ROW EXECUTE FUNCTION ruststream.wake();
 INSERT INTO odd.plain VALUES (1);
 SQL

@@ -21,12 +21,17 @@ sub worker { return sql(q{SELECT pid FROM ruststream.stat_worker WHERE subscript
 my $handler_runs = q{SELECT count(*) = 1 FROM ruststream.running_delivery AS w
 	JOIN pg_stat_activity AS a USING (pid) WHERE a.wait_event = 'PgSleep'};
 
-# Each delivery ignores signals, and then sleeps for the given time.
+# Each delivery ignores signals, waits until the table hold is empty, and then sleeps for the given
+# time.
 sql(<<"SQL");
 CREATE FUNCTION ignore_signal(integer) RETURNS void LANGUAGE c AS '$library';
+CREATE TABLE hold AS SELECT 1 AS one;
 CREATE FUNCTION go_deaf(payload jsonb) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
 	PERFORM ignore_signal(n::integer) FROM jsonb_array_elements_text(payload -> 'ignore') AS n;
+	WHILE EXISTS (SELECT FROM hold) LOOP
+		PERFORM pg_sleep(0.05);
+	END LOOP;
 	PERFORM pg_sleep((payload -> 'sleep')::float);
 END \$\$;
 SELECT ruststream.create_queue('deaf');
@@ -41,9 +46,10 @@ sub publish
 }
 
 # The handler ignores the cancel, but its delivery must fail.
-my $id = publish(2, @signals);
+my $id = publish(0, @signals);
 wait_for($node, $handler_runs, 'a handler ignores signals');
 is(sql("SELECT ruststream.cancel('deaf', '$id')"), 't', 'the delivery is cancelled');
+sql('DELETE FROM hold');
 wait_for_empty($node, 'deaf', 'the cancelled delivery ends');
 is(sql('SELECT sqlstate, message FROM ruststream.failure'),
 	'57014|the delivery was cancelled by ruststream.cancel', 'the cancelled delivery has failed');

@@ -187,7 +187,7 @@ is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}), 'run
 
 # redrive has the same effect.
 sql(q{ALTER TABLE row_lock_dead ADD PRIMARY KEY (id)});
-sql(q{SELECT ruststream.redrive('row_lock_dead')});
+publish('redriven', q{SELECT ruststream.redrive('row_lock_dead') FROM first});
 wait_for($node, 'SELECT count(*) = 1 FROM row_lock_dead', 'a redriven row is a dead letter again');
 is(ends('row_lock'), 4, 'the redriven row had as many deliveries as before');
 
@@ -221,9 +221,12 @@ INSERT INTO drained (payload) VALUES ('{"end": "kill"}'), ('{}');
 SQL
 foreach my $how (qw(kill exit terminate))
 {
+	my $offset = -s $node->logfile;
+
 	sql("UPDATE drained SET payload = '{\"end\": \"$how\"}' WHERE payload ? 'end'");
 	$node->psql('postgres', q{CALL ruststream.drain('drained')});
 	# PostgreSQL 15 may not stop if it is asked to while it recovers from a crash.
+	$node->wait_for_log(qr/was terminated by signal 9/, $offset) if $how eq 'kill';
 	sql('SELECT');
 	$node->restart;
 }

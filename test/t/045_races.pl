@@ -53,7 +53,11 @@ SQL
 	my $watcher = $node->background_psql('postgres');
 	my ($publisher, $publisher_pid, $postmaster, $before, $answer);
 
+	# The reload wakes the worker, and a publisher reaches the point only if the worker is idle again.
+	$before = $watcher->query_safe('SELECT clock_timestamp()');
 	stop_at('before_wake:1:stop');
+	poll_until($node, "SELECT state = 'idle' AND state_change > '$before' FROM pg_stat_activity WHERE pid = $worker")
+	  or die 'the worker is not idle after the reload';
 	$publisher = $node->background_psql('postgres');
 	$publisher_pid = $publisher->query_safe('SELECT pg_backend_pid()');
 	$publisher->query_until(qr/publishes/, "\\echo publishes\nINSERT INTO jobs (payload) VALUES ('{}');\n");
@@ -84,6 +88,7 @@ $node->safe_psql('postgres', <<'SQL');
 SELECT ruststream.create_queue('failing');
 CREATE FUNCTION fail(job failing) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;
 SQL
+my $zeros = '';
 foreach my $case ([ 'alone', 'one failure', 1, 1 ], [ 'sharing', 'failures that share a commit', 3, 1 ],
 	[ 'drained', 'a failure of a drain', 1, 0 ])
 {
@@ -91,7 +96,10 @@ foreach my $case ([ 'alone', 'one failure', 1, 1 ], [ 'sharing', 'failures that 
 	my ($pid, $drain);
 
 	$node->safe_psql('postgres', "INSERT INTO failing (payload) SELECT '{}' FROM generate_series(1, $tasks)");
-	stop_at('after_commit:1:stop');
+	# A worker stops again only if the setting has changed, and it may miss the reset between two
+	# cases.  So each case writes the number 1 differently.
+	stop_at("after_commit:${zeros}1:stop");
+	$zeros .= '0';
 	$node->safe_psql('postgres', "SELECT ruststream.subscribe('$name', 'failing', 'fail', workers => $workers,"
 		  . " retry_delay => '1 h', poll_interval => '1 h', deliveries_per_commit => 3, max_commit_wait => '60 s')");
 	if ($workers == 0)
@@ -142,6 +150,7 @@ SQL
 	});
 	kill 'CONT', @pids;
 	wait_for($node, 'SELECT count(*) FROM ruststream.running_delivery', '32 of 33 sessions drain', '32');
+	$node->wait_for_log(qr/32 sessions are draining already/);
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	$drains->finish;
 	is(() = $output =~ /32 sessions are draining already/g, 1, 'the last session is refused');

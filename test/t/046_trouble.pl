@@ -130,8 +130,8 @@ foreach my $case ([ 'handler', 'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s)
 	as_app("SELECT ruststream.pause('$name'); INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 1000)");
 	as_app(sprintf $break, $name);
 	as_app("SELECT ruststream.resume('$name')");
-	wait_for($node, "SELECT state = 'skipping' FROM ruststream.stat_worker WHERE subscription = '$name'",
-		"no space for a $what: the worker rests");
+	wait_for($node, "SELECT bool_or(state = 'skipping') FROM ruststream.stat_worker WHERE subscription = '$name'",
+		"no space for a $what: the worker backs off");
 	as_app(sprintf $mend, $name);
 	wait_for_empty($node, $name, "no space for a $what: the subscription resumes when there is space");
 	cmp_ok($node->safe_psql('postgres', "SELECT failed FROM ruststream.stat_subscription WHERE subscription = '$name'"),

@@ -68,7 +68,7 @@ sub start_writers
 		'>', \$out, '2>', \$err);
 }
 
-# Return the categories whose number is wrong.
+# Count the categories whose stored number of items is wrong.
 my $wrong = <<'SQL';
 SELECT count(*) FROM counted AS c
 WHERE items <> (SELECT count(*) FROM item WHERE category = c.category)
@@ -132,7 +132,7 @@ SQL
 $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(i) FROM generate_series(4, 5) AS i');
 ask("INSERT INTO long (partition_key) VALUES ('a')");
-wait_for($node, $running, 'a run has begun');
+wait_for($node, "$running AND id = '4'", 'a run has begun');
 ask("INSERT INTO long (partition_key) VALUES ('a')");
 my $heartbeat = ask("SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'");
 ok(stop_while_idle($node, $heartbeat), 'the heartbeat is stopped');

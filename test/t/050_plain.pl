@@ -37,7 +37,7 @@ sub run_as
 
 run_as('installer', 'ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC');
 $node->command_ok([ 'psql', '-X', '-q', '-v', 'ON_ERROR_STOP=1', '-U', 'installer', '-d', $node->connstr('plain'), '-f', $script ],
-	'an ordinary role installs it');
+	'an ordinary role installs the plain edition');
 
 my (undef, $error) = run_as('app', <<'SQL');
 CREATE SCHEMA app;
@@ -118,7 +118,7 @@ my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE 
 my $insert = q{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, 5000)};
 run_as('app', q{CALL ruststream.drain('jobs')}, $insert, q{CALL ruststream.drain('jobs', 100)}, 'SELECT pg_stat_force_next_flush()');
 my $before = run_as('postgres', $read);
-run_as('app', q{CALL ruststream.drain('jobs', 100)});
+run_as('app', q{CALL ruststream.drain('jobs', 100)}, 'SELECT pg_stat_force_next_flush()');
 cmp_ok(run_as('postgres', $read) - $before, '<', 2000, 'a claim reads the rows it takes, and no others');
 run_as('app', 'TRUNCATE app.jobs, app.done');
 
@@ -225,7 +225,7 @@ END $$;
 SELECT count(*) FROM ruststream.schedules;
 SQL
 
-# -------------------------------------------------------- what runs, and why not
+# -------------------------------------------------------- why and rehearse
 
 run_as('app', <<'SQL');
 SET search_path = app;
@@ -249,6 +249,7 @@ $locker->query_safe('BEGIN; SELECT FROM app.asked WHERE id = 1 FOR UPDATE');
 my $pid = run_as('app', q{SELECT pid FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '1'});
 like(run_as('app', sprintf($why, 1), q{SELECT running, ready FROM ruststream.status WHERE subscription = 'asked'}),
 	qr/^locked\|Process $pid has locked task 1 .*\n1\|2$/s, 'a locked task, which is shown as running');
+$locker->query_safe('ROLLBACK');
 $locker->quit;
 is(run_as('app', q{SELECT outcome, error, changes FROM ruststream.rehearse('asked', '2')}, q{SELECT outcome, error FROM ruststream.rehearse('asked', '3')},
 	'SELECT count(*) FROM app.seen'), qq{ack||{"app.seen": {"deleted": 0, "updated": 0, "inserted": 1}}\nretry_after|division by zero\n0},
@@ -281,6 +282,8 @@ BEGIN
 END $$;
 SQL
 my @sessions = map { IPC::Run::start([ 'psql', '-XqAt', '-U', 'app', '-d', $node->connstr('plain'), '-c', q{CALL ruststream.work('1 h')} ], '<', \undef, '&>', '/dev/null') } 1 .. 3;
+poll_until($node, q{SELECT count(*) = 3 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.work%' AND state = 'active'})
+  or die 'the sessions do not start';
 wait_for($node, 'SELECT count(*) > 20 FROM app.effect', 'several sessions deliver', 't', 'plain');
 run_as('app', q{SELECT pg_terminate_backend(min(pid)) FROM pg_stat_activity WHERE query LIKE 'CALL%' AND usename = 'app'});
 wait_for($node, 'SELECT count(*) = 0 FROM (SELECT FROM app.locked UNION ALL SELECT FROM app.lent UNION ALL SELECT FROM app.shared'

@@ -9,6 +9,7 @@ use lib $FindBin::RealBin;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
+use Time::HiRes qw(usleep);
 
 my $workers = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker'";
 
@@ -55,10 +56,11 @@ publish_everywhere(100);
 wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 100);
 cmp_ok($node->safe_psql('postgres', 'SHOW ruststream.max_workers'), '<', 8, 'fewer than 8 workers have delivered the tasks');
 wait_for($node, "SELECT count(*) $workers", 'one worker remains', '1');
-is($node->safe_psql('postgres', "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status"), 'running',
-	'no subscription waits for a slot');
-is($node->safe_psql('postgres', "SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)"),
-	'0', 'the remaining worker is in no transaction');
+# While autovacuum truncates a queue, status shows it as locked.
+wait_for($node, "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
+	'no subscription waits for a slot', 'running');
+wait_for($node, "SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)",
+	'the remaining worker is in no transaction', '0');
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid IN (SELECT pid $workers)", 'it holds no locks', '0');
 
 # --------------------------------------------------------------------- busy workers
@@ -182,9 +184,14 @@ publish_everywhere(50);
 for my $kill (1 .. 5)
 {
 	my $victim = '';
-	poll_until($node, "SELECT count(*) > 0 $workers AND state = 'active'") or last;
+	poll_until($node, "SELECT count(*) > 0 OR (SELECT count(*) FROM done) = $count * 50 $workers AND state = 'active'") or last;
 	$victim = eval { $node->safe_psql('postgres', "SELECT pid $workers ORDER BY random() LIMIT 1") } // '';
-	kill 'KILL', $victim if $victim =~ /^\d+$/;
+	if ($victim =~ /^\d+$/)
+	{
+		kill 'KILL', $victim;
+		# The old server answers queries until the postmaster has reaped the process.
+		usleep(10_000) while kill 0, $victim;
+	}
 	poll_until($node, 'SELECT true');
 	# The subscription's limit also holds after the supervisor has restarted or the subscription has changed.
 	eval {
@@ -225,8 +232,8 @@ cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FRO
 # The worker learns of a pause before the supervisor does.
 $single->safe_psql('postgres', "SELECT ruststream.unsubscribe('g' || i) FROM generate_series(3, 300) AS i");
 my ($supervisor) = backends_of($single, 'ruststream supervisor');
-wait_for($single, "SELECT state = 'idle' FROM pg_stat_activity WHERE pid = $supervisor", 'the supervisor is idle');
-kill 'STOP', $supervisor;
+poll_until($single, "SELECT state = 'idle' $workers") or die 'the worker is not idle';
+ok(stop_while_idle($single, $supervisor), 'the supervisor is stopped while it is idle');
 $single->safe_psql('postgres', "SELECT ruststream.pause('g1'), ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 2) AS i");
 wait_for($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $workers", 'the worker has seen the pause');
 kill 'CONT', $supervisor;

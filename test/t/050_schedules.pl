@@ -43,6 +43,8 @@ my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 sql("SELECT ruststream.run_now('first'), ruststream.run_now('second')");
 wait_for($node, "SELECT count(*) FROM ruststream.schedules WHERE result = 'running'", 'two runs have begun', '2');
+poll_until($node, "SELECT count(*) = 2 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+  or die 'the runs do not reach the gate';
 
 # These functions do not wait for the run, and do not end it.
 sql("SELECT ruststream.run_now('first')");

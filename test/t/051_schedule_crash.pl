@@ -29,8 +29,11 @@ CREATE INDEX ON run (schedule, at);
 CREATE FUNCTION note(at timestamptz) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO run VALUES ((ruststream.delivery()).subscription, at);
 	SELECT pg_sleep(0.02) $$;
+-- Record the first times before a worker can advance them.
+BEGIN;
 SELECT ruststream.schedule('schedule ' || i, '1 s', 'note', catch_up => true) FROM generate_series(1, 10) AS i;
 CREATE TABLE planned AS SELECT name, next_time FROM ruststream.schedules;
+COMMIT;
 SQL
 
 # Wait until each schedule has had this number of runs whose times are later than now.
@@ -54,7 +57,7 @@ for my $number (1 .. $kills)
 		$node->start;
 		next;
 	}
-	# The query waits for a run that can be killed.  The restart closes the session of the query.
+	# Kill a worker during a run.  Its pid stays in pg_stat_activity until the server has restarted.
 	my $pid = '';
 	$pid = $node->safe_psql('postgres', 'SELECT pid FROM ruststream.running_delivery LIMIT 1') while $pid eq '';
 	kill 'KILL', $pid;
@@ -78,8 +81,9 @@ SELECT ruststream.unschedule(name) FROM ruststream.schedules;
 CREATE FUNCTION end_process(text) RETURNS void LANGUAGE c AS '$library';
 CREATE FUNCTION crash() RETURNS void LANGUAGE sql AS 'SELECT end_process(''kill'')';
 SELECT ruststream.schedule('crash', '\@yearly', 'crash');
-UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now();
 SQL
+# Ignore the exit status, because the crash may end this session before it reports its commit.
+$node->psql('postgres', "UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now()");
 wait_for($node, "SELECT result = 'failed' AND next_time > now() FROM ruststream.schedules", 'a run that keeps crashing fails');
 is($node->safe_psql('postgres', "SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules"),
 	't', 'the next run is planned');

@@ -66,6 +66,9 @@ sub publish
 	return sql('SELECT ruststream.publish(' . join(', ', "'$name'", "'" . ($payload // '{}') . "'", $arguments || ()) . ')');
 }
 
+# Wait for the open transactions of a queue's workers, which may not have seen the last change.
+sub wait_for_claims { return sql("BEGIN; LOCK TABLE $_[0]; COMMIT") }
+
 sub why
 {
 	my ($name, $id, $role, $database) = @_;
@@ -204,6 +207,7 @@ is(why('altered', '77', 'postgres')->{cause}, 'gone', 'an id of another type is 
 # ----------------------------------------------------------------- the subscription
 
 sql("SELECT ruststream.pause('plain')");
+wait_for_claims('plain');
 is_cured('plain', publish('plain'), 'paused');
 
 make('indexed');
@@ -255,6 +259,7 @@ as('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');
 
 sql("CREATE FUNCTION dropped(jsonb) RETURNS void LANGUAGE sql AS '';
 	SELECT ruststream.subscribe('indexed', 'indexed', 'dropped', workers => 0); DROP FUNCTION dropped");
+wait_for_claims('indexed');
 is(is_cause('indexed', publish('indexed'), 'broken', qr/does not exist\. Create it again/)->{remedy}, undef, 'a dropped handler has no remedy');
 
 # The error of a policy must not become a remedy, because an administrator may execute the remedy.
@@ -315,7 +320,7 @@ sub set_workers
 	my ($value) = @_;
 	as('postgres', "ALTER SYSTEM SET ruststream.workers = $value; SELECT pg_reload_conf()");
 	wait_for($node, "SELECT current_setting('ruststream.workers') = '$value'", "the workers are $value");
-	wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", 'they have exited') if $value eq 'off';
+	wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", 'the workers have exited') if $value eq 'off';
 	return;
 }
 
@@ -338,6 +343,7 @@ wait_for($node, 'SELECT count(*) = 1 FROM started', 'a copied task starts', 't',
 # ------------------------------------------------------------------------- locks
 
 sql("SELECT ruststream.pause('plain')");
+wait_for_claims('plain');
 $id = publish('plain');
 $session = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
 my $sharer = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
@@ -349,7 +355,7 @@ like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*KEY SHARE/, 
 $node->safe_psql('postgres', $why->{remedy});
 has_started('plain', $id);
 
-# resume would wait for the lock.
+# Switch the workers off instead of pausing, because resume would wait for the table lock.
 set_workers('off');
 $id = publish('plain');
 $session = session('BEGIN; LOCK TABLE plain');
@@ -454,6 +460,7 @@ SQL
 # Ask before the handler is fixed, because another worker may take the task at any time.
 my $failed = is_cause('hasty', 1, 'failed', qr/the handler is broken/);
 sql('DELETE FROM broken');
+wait_for_claims('hasty');
 as('app', $failed->{remedy});
 has_started('hasty', 1);
 

@@ -56,7 +56,8 @@ local $ENV{PGTZ} = 'PST8PDT';
 local $ENV{PGDATESTYLE} = 'Postgres, MDY';
 local $ENV{PGOPTIONS} = '-c intervalstyle=postgres_verbose';
 
-my $node = new_node('regress', preload => 0, extension => 0);
+# Some of the differences are unsorted rows, whose order autovacuum could change.
+my $node = new_node('regress', preload => 0, extension => 0, conf => 'autovacuum = off');
 my $source = source_dir();
 my $directory = PostgreSQL::Test::Utils::tempdir();
 system_or_bail('make', '-s', '-C', $source, "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');

@@ -1,8 +1,8 @@
 # The workers of examples/workers, on both editions: each task has one effect, also if the worker or its
-# session is killed in the middle of one.
+# session is killed during a task.
 #
 # A gate keeps a handler in the middle of its task: a prepared transaction has inserted the same month, so the
-# handler waits.  It also survives a crash of the server.  A task that was handled twice would fail, because its
+# handler waits.  The gate also survives a crash of the server.  A task that was handled twice would fail, because its
 # month is in the table already.
 use strict;
 use warnings;
@@ -14,7 +14,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-# A cache of Go's that its user may delete.
+# Keep Go's module cache writable, so that it can be deleted.
 $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
 
 my %languages = (
@@ -42,7 +42,7 @@ system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain'
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
-# Run a command in the worker's directory.  Returns false, and says why, if it fails.
+# Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
 {
 	my ($language, @command) = @_;
@@ -60,7 +60,8 @@ sub test_worker
 	my $publish = sub { $sql->("SELECT ruststream.publish('reports', jsonb_build_object('month', i)) FROM generate_series($_[0], $_[1]) AS i") };
 	my $shut = sub { $sql->("BEGIN; INSERT INTO report VALUES ($_[0]); PREPARE TRANSACTION 'gate'") };
 	my $open = sub { $sql->(q{ROLLBACK PREPARED 'gate'}) };
-	my $waits = q{FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()};
+	# Ignore brief waits for other locks.  A prepared transaction has the pid 0.
+	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
 	my $wait_at_gate = sub {
 		poll_until($node, "SELECT count(*) > 0 $waits", 't', $database) or die 'no handler waits';
 	};
@@ -86,15 +87,15 @@ sub test_worker
 	eval { $worker->finish };
 	$open->();
 	$worker = $start->();
-	$has->(100, 'the worker is killed');
+	$has->(100, 'all tasks are handled after the worker was killed');
 
 	$shut->(150);
 	$publish->(101, 200);
 	$wait_at_gate->();
 	kill 9, my $killed = $node->safe_psql($database, "SELECT min(pid) $waits");
-	wait_for($node, "SELECT count(*) > 0 $waits AND pid <> $killed", "$language, $edition: it connects again after its session was killed", 't', $database);
+	wait_for($node, "SELECT count(*) > 0 $waits AND pid <> $killed", "$language, $edition: the worker connects again after its session was killed", 't', $database);
 	$open->();
-	$has->(200, 'and the task that it had');
+	$has->(200, 'all tasks are handled after the session was killed');
 
 	$sql->(q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)});
 	wait_for($node, 'SELECT count(*) FROM reports WHERE id < 0 AND attempt = 2', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
@@ -104,10 +105,10 @@ sub test_worker
 	$wait_at_gate->();
 	$worker->signal('TERM');
 	$open->();
-	ok($worker->finish, "$language, $edition: it ends when it is told to") or diag($output);
-	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: it has finished the running task");
-	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure WHERE id::int > 0 GROUP BY 1'), '23505|1', "$language, $edition: only the month that is there twice has failed");
-	is($sql->('SELECT count(*) FROM reports WHERE id > 0 AND attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: and is tried again later");
+	ok($worker->finish, "$language, $edition: the worker exits after SIGTERM") or diag($output);
+	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
+	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure WHERE id::int > 0 GROUP BY 1'), '23505|1', "$language, $edition: only the duplicate month has failed");
+	is($sql->('SELECT count(*) FROM reports WHERE id > 0 AND attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: the failed task waits for its retry");
 	return;
 }
 

@@ -75,18 +75,18 @@ sub deliver
 	return hours('locked', 'waiting');
 }
 
-is(deliver("'{}', now() - interval '9 h', now() - interval '2 h'"), '2|2|2', 'a delay is no wait');
+is(deliver("'{}', now() - interval '9 h', now() - interval '2 h'"), '2|2|2', 'a delay does not count as waiting time');
 is(deliver("'{}', NULL, NULL"), '||', 'a task without a time is not counted');
-is(deliver("'{}', '-infinity', '-infinity'"), '||', '.. nor one with an infinite time');
+is(deliver("'{}', '-infinity', '-infinity'"), '||', 'a task with an infinite time is not counted');
 is(deliver("'{}', '4000-01-01 BC', NULL"), '18|18|18', 'the last bucket takes the longest waits');
 is(deliver("'{}', '290000-01-01', NULL"), '0|0|0', 'the first bucket takes times in the future');
 
 deliver(q{'{"minutes": 120}', now(), NULL});
 is(hours('locked', 'running'), '2|2|2', 'a long run');
 sql('SELECT advance(1)');
-is(hours('locked', 'running'), '2|2|2', '.. still counts after a minute');
+is(hours('locked', 'running'), '2|2|2', 'the run still counts after a minute');
 sql('SELECT advance(5)');
-is(hours('locked', 'running'), '||', '.. but not after six');
+is(hours('locked', 'running'), '||', 'the run no longer counts after six minutes');
 
 $node->stop;
 done_testing();

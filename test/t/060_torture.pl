@@ -1,5 +1,5 @@
 # script/torture, with a few kills of each kind: no task is lost, repeated or out of order, whatever is killed.
-# The report would show it: a build that commits the handler's writes before the settlement repeats tasks.
+# To check the report itself, also run a broken build, which commits the handler's writes before the settlement.
 use strict;
 use warnings;
 
@@ -49,6 +49,6 @@ append_to_file("$place/broken.conf", $settings);
 
 ($status, $report) = torture(25, "$place/broken.conf", 'extension');
 is($status, 1, 'the report of a broken build fails');
-like($report, qr/^\| (?:lease|advisory)[^|]*\| [\d,]+ \| 0 \| [1-9]/m, 'and shows repeated tasks') or diag($report);
+like($report, qr/^\| (?:lease|advisory)[^|]*\| [\d,]+ \| 0 \| [1-9]/m, 'the report of a broken build shows repeated tasks') or diag($report);
 
 done_testing();

@@ -51,7 +51,7 @@ SQL
 	like($error, qr/duplicate key value violates unique constraint "month_pkey"/, 'a settlement checks the deferred constraints of the handler');
 	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
-	# Claim one row of each group.  Another session then finds no row, and its claim keeps no guards.
+	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no guards.
 	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('lines', 10)}, q{SELECT count(*) FROM ruststream.claim('lines', 10)},
 		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'}, 'ROLLBACK', q{UPDATE app.lines SET retry_after = 'infinity'}, 'BEGIN',
 		q{SELECT count(*) FROM ruststream.claim('lines')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'}), "1,1\n0\n4\n0\n0",

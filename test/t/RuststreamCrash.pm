@@ -42,8 +42,8 @@ sub node
 	return $self->{node};
 }
 
-# This function is called repeatedly while the test waits for a kill, so that there are always
-# deliveries.
+# Set the function that publishes tasks.  The test calls it repeatedly while it waits for a kill, so
+# that there are always deliveries.
 sub publish_by
 {
 	my ($self, $publish) = @_;
@@ -63,7 +63,7 @@ sub poll
 	die "timed out waiting for $what";
 }
 
-# Ignore errors while the server is not running.
+# Run SQL, and return true on success.  Ignore errors, because the server may be down.
 sub try_sql
 {
 	my ($self, $sql) = @_;
@@ -160,7 +160,7 @@ sub kill_postmaster
 	return $reached > 0 ? 1 : 0;
 }
 
-# Repeated kills may have set rows aside, or may be about to do so.
+# Resume the rows that repeated kills have set aside, and reset the counts of their process deaths.
 sub resume
 {
 	my ($self) = @_;
@@ -230,10 +230,12 @@ sub check_effects
 sub check_failures
 {
 	my ($self, $fails) = @_;
+	my $expected = "(SELECT count(*) FROM published WHERE $fails)";
 
+	# The supervisor prunes the history only every ten seconds, so it can have more than 1,000 rows.
 	is($self->{node}->safe_psql('postgres',
 			'SELECT count(*) - count(DISTINCT id), count(*) FILTER (WHERE message <> \'the first attempt fails\'),'
-			  . " count(*) = least((SELECT count(*) FROM published WHERE $fails), 1000)"
+			  . " count(*) BETWEEN least($expected, 1000) AND $expected"
 			  . ' FROM ruststream.failure'),
 		'0|0|t', 'every expected failure is recorded once, and no others');
 	return;

@@ -93,13 +93,15 @@ sub poll_until
 sub stop_while_idle
 {
 	my ($node, $pid) = @_;
+	# Check the wait event too, because the state stays 'idle' while a process works in shared memory.
+	my $is_idle = "SELECT state = 'idle' AND wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = $pid";
 
 	for (1 .. 100)
 	{
 		kill 'STOP', $pid;
-		return 1 if $node->safe_psql('postgres', "SELECT state FROM pg_stat_activity WHERE pid = $pid") eq 'idle';
+		return 1 if $node->safe_psql('postgres', $is_idle) eq 't';
 		kill 'CONT', $pid;
-		poll_until($node, "SELECT state = 'idle' FROM pg_stat_activity WHERE pid = $pid") or last;
+		poll_until($node, $is_idle) or last;
 	}
 	return 0;
 }

@@ -232,6 +232,7 @@ sub start
 	my ($self, $scenario, $point) = @_;
 
 	$self->{offset} = delete $self->{killed_at} // ($self->{server}->log_from(0))[1];
+	$self->{form} = $scenario->{form};
 	$self->{server}->set('ruststream.failpoint', "$point:1:stop") if $point;
 	$self->shut_gate if defined $point && $point eq '';
 	$self->begin;
@@ -243,6 +244,24 @@ sub is_stopped
 	my ($pid) = @_;
 	open(my $in, '<', "/proc/$pid/stat") or return 0;
 	return readline($in) =~ /\) T /;
+}
+
+# Stop the heartbeats, so that they do not extend the lease, and return their process ids.  A heartbeat may still be
+# starting.  It must be idle when it stops, because it locks the row while it extends the lease.
+sub stop_heartbeats
+{
+	my ($self) = @_;
+	my $idle = q{SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat' AND wait_event_type = 'Extension' ORDER BY pid};
+
+	for (1 .. 1200)
+	{
+		my @pids = $self->sql($idle);
+		CORE::kill 'STOP', @pids;
+		return @pids if @pids && "@pids" eq join(' ', $self->sql($idle));
+		CORE::kill 'CONT', @pids;
+		sleep 0.05;
+	}
+	die "no heartbeat is idle\n";
 }
 
 # The server's log contains the id of the stopped process.
@@ -262,9 +281,7 @@ sub wait_until_stopped
 	}
 	die "the delivery did not stop\n" unless $stopped;
 	$self->{pid} = $pid;
-	# Also stop the heartbeats, so that they do not extend the lease.
-	$self->{heartbeats} = [$self->sql(q{SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'})];
-	CORE::kill 'STOP', @{ $self->{heartbeats} };
+	$self->{heartbeats} = [$self->{form} eq 'lease' ? $self->stop_heartbeats : ()];
 	$self->{server}->set('ruststream.failpoint');
 	return;
 }
@@ -277,7 +294,7 @@ sub resume
 	return;
 }
 
-# Kill the delivery.  The server then restarts all its processes.  Remember the position of this message in the log,
+# Kill the delivery.  The server then restarts all its processes.  Remember where the log reports the kill,
 # because the next trace starts there.
 sub kill
 {
@@ -285,6 +302,8 @@ sub kill
 	my $pid = delete $self->{pid};
 
 	$self->leave;
+	# A claim commits asynchronously.  Flush the WAL with another commit, so that the crash cannot undo the claim.
+	$self->{server}->sql('postgres', q{SELECT pg_logical_emit_message(true, 'flush', '')});
 	CORE::kill 'KILL', $pid;
 	CORE::kill 'CONT', @{ delete $self->{heartbeats} };
 	for (1 .. 1200)

@@ -5,6 +5,7 @@ use strict;
 use warnings;
 
 use File::Basename qw(dirname);
+use Time::HiRes qw(sleep);
 use lib dirname(__FILE__) . '/../../client';
 
 use MysqlServer;
@@ -178,6 +179,22 @@ sub effects
 {
 	my ($self) = @_;
 	return $self->sql("SELECT CONCAT(payload, ' ', attempt) FROM effect ORDER BY number");
+}
+
+# Kill the delivery, and wait until the server has ended its sessions.  Until then they hold their locks, so the next
+# worker would skip the row.
+sub kill
+{
+	my ($self) = @_;
+
+	$self->leave;
+	$self->SUPER::kill;
+	for (1 .. 1200)
+	{
+		return if ($self->sql(q{SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE db = 'app' AND id <> CONNECTION_ID()}))[0] == 0;
+		sleep 0.05;
+	}
+	die "the sessions of the killed worker do not end\n";
 }
 
 sub stop

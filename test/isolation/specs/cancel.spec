@@ -51,6 +51,21 @@ setup
 	END $$;
 	CREATE TRIGGER wait BEFORE DELETE ON q FOR EACH ROW EXECUTE FUNCTION wait();
 
+	-- Return the transaction that waits for an advisory lock.
+	CREATE FUNCTION waiter() RETURNS text LANGUAGE sql AS $$
+		SELECT virtualtransaction FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
+	$$;
+
+	-- If a cancel was sent, wait until its target has stopped waiting for the lock.  Otherwise
+	-- the tester could still find the target blocked, and start the next step too early.
+	CREATE FUNCTION await_cancel(target text, sent boolean) RETURNS boolean LANGUAGE plpgsql AS $$
+	BEGIN
+		WHILE sent AND waiter() = target LOOP
+			PERFORM pg_sleep(0.001);
+		END LOOP;
+		RETURN sent;
+	END $$;
+
 	SELECT ruststream.attach_queue('q', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true);
 	SELECT ruststream.attach_queue('other_q', 'id', payload_column => 'payload', delete_finished => true);
 	SELECT ruststream.attach_queue('keyed', 'id', payload_column => 'payload', attempt_column => 'attempt',
@@ -71,7 +86,7 @@ setup
 teardown
 {
 	DROP TABLE q, other_q, keyed, leased, done;
-	DROP FUNCTION work, stubborn, wait;
+	DROP FUNCTION work, stubborn, wait, waiter, await_cancel;
 	DROP PROCEDURE steps;
 	DROP EXTENSION ruststream;
 	DROP ROLE regress_ruststream_stranger;
@@ -92,20 +107,20 @@ step hold2		{ SELECT pg_advisory_lock(2); }
 step free2		{ SELECT pg_advisory_unlock(2); }
 
 session cancels
-step cancel1	{ SELECT ruststream.cancel('q', '1'); }
-step cancel2	{ SELECT ruststream.cancel('q', '2'); }
-step cancelled	{ SELECT ruststream.cancel('keyed', '1'); }
-step cancell	{ SELECT ruststream.cancel('leased', '1'); }
+step cancel1	{ SELECT await_cancel(waiter(), ruststream.cancel('q', '1')) AS cancel; }
+step cancel2	{ SELECT await_cancel(waiter(), ruststream.cancel('q', '2')) AS cancel; }
+step cancelled	{ SELECT await_cancel(waiter(), ruststream.cancel('keyed', '1')) AS cancel; }
+step cancell	{ SELECT await_cancel(waiter(), ruststream.cancel('leased', '1')) AS cancel; }
 step others		{ SELECT ruststream.cancel('other_q', '1'), ruststream.cancel('q', ''), ruststream.cancel('q', '11'); }
 step long		{ UPDATE q SET id = repeat('x', 300) WHERE id = '1'; DELETE FROM q WHERE id = '2'; }
 step notlong	{ SELECT ruststream.cancel('q', repeat('x', 127)), ruststream.cancel('q', repeat('x', 299)); }
-step cancellong	{ SELECT ruststream.cancel('q', repeat('x', 300)); }
+step cancellong	{ SELECT await_cancel(waiter(), ruststream.cancel('q', repeat('x', 300))) AS cancel; }
 step stranger	{ SET ROLE regress_ruststream_stranger; SELECT ruststream.cancel('public.q', '1'); RESET ROLE; }
 step reset		{ RESET ROLE; }
 step notqueue	{ SELECT ruststream.cancel('done', '1'); }
 step backend
 {
-	SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = 'drains';
+	SELECT await_cancel(waiter(), pg_cancel_backend(pid)) AS pg_cancel_backend FROM pg_stat_activity WHERE application_name = 'drains';
 }
 step show
 {

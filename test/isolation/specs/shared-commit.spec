@@ -17,6 +17,18 @@ setup
 		PERFORM FROM gate WHERE id = d.id::integer FOR SHARE;
 	END $$;
 
+	-- Cancel a session, and wait until it has stopped waiting for its lock.  Otherwise the
+	-- tester could still find the session blocked, and start the next step too early.
+	CREATE FUNCTION cancel_and_wait(pid integer) RETURNS boolean LANGUAGE plpgsql AS $$
+	DECLARE
+		sent boolean := pg_cancel_backend(pid);
+	BEGIN
+		WHILE sent AND cardinality(pg_blocking_pids(pid)) > 0 LOOP
+			PERFORM pg_sleep(0.001);
+		END LOOP;
+		RETURN sent;
+	END $$;
+
 	SELECT ruststream.attach_queue('q', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 	SELECT ruststream.subscribe('work', 'q', 'work', workers => 0, deliveries_per_commit => 3, max_commit_wait => '60 s',
 		retry_delay => '10 ms');
@@ -27,7 +39,7 @@ setup
 teardown
 {
 	DROP TABLE q, done, gate;
-	DROP FUNCTION work;
+	DROP FUNCTION work, cancel_and_wait;
 	DROP EXTENSION ruststream;
 }
 
@@ -45,7 +57,7 @@ step close		{ BEGIN; SELECT id FROM gate WHERE id = 2 FOR UPDATE; }
 step open		{ ROLLBACK; }
 step cancel
 {
-	SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE application_name = 'first' AND query ~ 'drain';
+	SELECT cancel_and_wait(pid) AS pg_cancel_backend FROM pg_stat_activity WHERE application_name = 'first' AND query ~ 'drain';
 }
 
 session look
