@@ -207,7 +207,6 @@ is(why('altered', '77', 'postgres')->{cause}, 'gone', 'an id of another type is 
 # ----------------------------------------------------------------- the subscription
 
 sql("SELECT ruststream.pause('plain')");
-wait_for_claims('plain');
 is_cured('plain', publish('plain'), 'paused');
 
 make('indexed');
@@ -343,7 +342,6 @@ wait_for($node, 'SELECT count(*) = 1 FROM started', 'a copied task starts', 't',
 # ------------------------------------------------------------------------- locks
 
 sql("SELECT ruststream.pause('plain')");
-wait_for_claims('plain');
 $id = publish('plain');
 $session = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
 my $sharer = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");

@@ -65,6 +65,7 @@ claim_rows(RsClaim *claim)
 	claim->count = lane->claim(engine, claim->rows, limit);
 	if (claim->count == 0)
 		return false;
+	rs_engine_check_enabled(engine);
 
 	claim->outer_owner = CurrentResourceOwner;
 	claim->is_batch = engine->subscription->batch_size > 0;

@@ -90,6 +90,12 @@ extern void rs_engine_forget_subscription(RsEngine *engine);
  */
 extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 
+/*
+ * Raise a transient error if the subscription was paused or deleted since the claim began.  Without
+ * this check, a slow claim could deliver a task that was published after pause had returned.
+ */
+extern void rs_engine_check_enabled(const RsEngine *engine);
+
 /* ----------------------------------------------------------- transaction.c */
 
 /* Report a step by its name in ruststream.transaction_plan, if ruststream.trace is on. */

@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
 
 #include "catalog/pg_inherits.h"
@@ -177,4 +178,18 @@ rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
 	rs_skip_dead_pages(engine->subscription->queue.relid);
 	rs_trace_step(engine, RS_STEP_BEGIN, "");
 	return true;
+}
+
+void
+rs_engine_check_enabled(const RsEngine *engine)
+{
+	const RsRow *row;
+
+	if (!rs_engine_is_outdated(engine))
+		return;
+	row = rs_subscription_row_by_id(engine->subscription_id);
+	if (row == NULL || DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("subscription \"%s\" was paused or deleted during a claim",
+					   engine->subscription->name));
 }

@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/lease.h"
 
 /* Clean the session, and raise the cancel again. */
 static void
@@ -273,6 +274,7 @@ rs_recover(RsClaim *claim)
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
 		release_all(claim);
+		rs_lease_unreserve();
 		return after_failed_claim(engine, claim->error, is_transient);
 	}
 

@@ -14,6 +14,7 @@
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/guc.h"
+#include "utils/inval.h"
 #include "utils/snapmgr.h"
 
 bool rs_trace = false;
@@ -133,6 +134,7 @@ rs_engine_rollback(RsEngine *engine)
 bool
 rs_engine_is_outdated(const RsEngine *engine)
 {
+	AcceptInvalidationMessages();
 	return engine->generation != rs_catalog_generation();
 }
 
