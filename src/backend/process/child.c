@@ -117,15 +117,6 @@ rs_child_tell(RsChild *child, bool stop)
 }
 
 void
-rs_child_terminate(RsChild *child)
-{
-	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	if (child->entry->cookie == child->cookie)
-		kill(child->entry->pid, SIGTERM);
-	LWLockRelease(rs_shared->lock);
-}
-
-void
 rs_child_forget(RsChild *child)
 {
 	if (child->handle != NULL)
