@@ -93,10 +93,13 @@ DECLARE
 	handle text := pg_catalog.format('SELECT * FROM ruststream.internal_handle_%s($1, $2)', s.id);
 	rows ruststream.internal_row[];
 	report ruststream.internal_report;
+	has_claimed boolean := false;
 BEGIN
 	CALL ruststream.internal_end_transaction(false, 'read committed');
 	LOOP
-		EXIT WHEN state.is_over OR state.canceled IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+		-- Claim at least once, even if preparing the subscription has used up its turn.
+		EXIT WHEN state.is_over OR state.canceled IS NOT NULL OR has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+		has_claimed := true;
 		trace := trace AND ruststream.internal_trace('BEGIN');
 		-- Lock and update the rows in the same subtransaction.  Otherwise, each row would get a multixact.
 		BEGIN
