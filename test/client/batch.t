@@ -227,8 +227,8 @@ sub leases
 		$extended = one("SELECT COUNT(*) FROM jobs WHERE locked_until > '$begun'");
 	}
 	is($extended, 3, 'lease: each row of a batch is extended while its handler runs');
-	my (undef, $out) = run('work', $engine->url, '--drain');
-	is($out, '', '.. so no other worker claims the rows');
+	my ($other_code, @other_said) = ended(call());
+	is_deeply([$other_code, calls(@other_said)], [0, ''], '.. so no other worker claims the rows');
 	is(rows(), 'a 2 leased, wait 2 leased, b 2 leased', '.. and each has one counted attempt');
 	$engine->sql('UPDATE jobs SET locked_until = ' . $engine->value('locked_until', 7200) . " WHERE payload = 'a'");
 	print { $child->{in} } "go on\n";

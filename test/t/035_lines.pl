@@ -87,7 +87,7 @@ sub start_publishers
 
 	append_to_file($script, "\\set line random(1, 5)\nSELECT publish('$name' || :client_id || '-' || :line);\n");
 	my ($out, $err) = ('', '');
-	my $run = IPC::Run::start(['pgbench', '-n', '-c', '3', '-t', $times, '-f', $script, '-d', $node->connstr('postgres')],
+	my $run = IPC::Run::start(['pgbench', '-n', '-c', '3', '-t', $times, '-f', $script, $node->connstr('postgres')],
 		'>', \$out, '2>', \$err);
 	return $run;
 }
@@ -139,7 +139,10 @@ foreach my $kill (1 .. 2)
 	$run = start_publishers("killing$kill", 40);
 	my $offset = -s $node->logfile;
 
-	$node->poll_query_until('postgres', "SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'");
+	# Publish with each poll, because the other publishers may have finished already.
+	poll_until($node, "DO 'BEGIN PERFORM publish(''polling''); END';"
+		  . " SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'", "DO\nt")
+	  or die 'no worker delivers';
 	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);

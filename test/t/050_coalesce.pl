@@ -64,7 +64,7 @@ PGBENCH
 sub start_writers
 {
 	my ($out, $err) = ('', '');
-	return IPC::Run::start([ 'pgbench', '-n', '-c', '4', '-t', '25', '-f', $script, '-d', $node->connstr('postgres') ],
+	return IPC::Run::start([ 'pgbench', '-n', '-c', '4', '-t', '25', '-f', $script, $node->connstr('postgres') ],
 		'>', \$out, '2>', \$err);
 }
 

@@ -98,7 +98,7 @@ sub start_writers
 {
 	my ($times) = @_;
 	my ($out, $err) = ('', '');
-	return IPC::Run::start([ 'pgbench', '-n', '-c', '10', '-t', $times, '-f', $script, '-d', $node->connstr('postgres') ],
+	return IPC::Run::start([ 'pgbench', '-n', '-c', '10', '-t', $times, '-f', $script, $node->connstr('postgres') ],
 		'>', \$out, '2>', \$err);
 }
 
