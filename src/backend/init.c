@@ -70,8 +70,8 @@ define_settings(void)
 
 	DefineCustomBoolVariable(
 		"ruststream.trace", "Reports each step of each delivery.",
-		"drain sends them as NOTICE, a worker writes them to the server's log.", &rs_trace, false,
-		PGC_USERSET, 0, NULL, NULL, NULL);
+		"ruststream.drain sends the steps as notices. A worker writes them to the server's log.",
+		&rs_trace, false, PGC_USERSET, 0, NULL, NULL, NULL);
 }
 
 void

@@ -3,17 +3,17 @@
  * driver_mysql_claim.c
  *	  The driver for MySQL and MariaDB: claims, which are several statements.
  *
- *	any table		One locking read for each range of the claim's index, until enough rows are
- *					found.
+ *	no series		Read and lock due rows until enough are found.  With retry_after, each priority
+ *					has two ranges in the index: undelayed rows, and rows whose delay is over.
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
- *					skips locked ones.  If the counts agree, no row is running, so take the first
- *					one (the head).
+ *					skips locked ones.  If the counts agree and no row is leased, none is running,
+ *					so take the first one (the head).
  *	partition keys	Read candidates without locks.  Lock the first candidate's key (GET_LOCK).
  *					Find the head of that key, lock it, and take it if it can still be claimed.
  *
- * To see the commit of a key's previous holder, we find the head with a snapshot taken after we
- * locked the key.  At READ COMMITTED each non-locking read has its own snapshot.  At other levels
- * these reads run before the transaction begins, so the handler's snapshot is also new enough.
+ * The handler and the search for the head must both see the commit of the key's previous holder.
+ * So their snapshots are taken after we lock the key.  At READ COMMITTED each non-locking read has
+ * its own snapshot.  At other levels, we begin the transaction only after we have found the head.
  *
  * Nothing here waits for a lock.
  *
@@ -89,7 +89,7 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 					  command->statement.parameter_count);
 }
 
-/* Statements for [0] a table without retry_after, [1] undelayed rows, and [2] delayed rows. */
+/* Statements for [0] tables without retry_after, [1] undelayed rows, [2] delayed rows now due. */
 typedef rs_operation ranges[3];
 
 static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_UNDELAYED, RS_OP_CLAIM_COME_DUE};
@@ -97,7 +97,7 @@ static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_UNDELAYED, RS_OP_HEAD_COME
 static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_UNDELAYED,
 									 RS_OP_CANDIDATES_COME_DUE};
 
-/* Read the ranges of each priority in claim order, so that waiting rows are never read. */
+/* Read the ranges of each priority in claim order, so that rows due later are never read. */
 static bool
 read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 {
@@ -133,7 +133,7 @@ rs_mysql_find_head(rs_binding *with, rs_rows *head)
 	return read_ranges(with, of_head, 1, head);
 }
 
-/* Return true if plain reads must come before the transaction. */
+/* Return true if the non-locking reads of a claim must run before its transaction begins. */
 static bool
 reads_before_begin(const rs_plan *plan)
 {
@@ -188,7 +188,7 @@ try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 	return true;
 }
 
-/* Try one candidate per key.  If none is free, search again without these keys. */
+/* Try one candidate per key.  If no row can be claimed, search again without these keys. */
 static bool
 claim_by_partition_key(rs_binding *with, rs_rows *rows)
 {

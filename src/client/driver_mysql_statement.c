@@ -132,7 +132,7 @@ rs_mysql_drop(void *prepared)
 		(void) mysql_stmt_close(prepared);
 }
 
-/* Close a failed statement, or libmariadb may refuse to close other statements.  Return false. */
+/* Close a failed statement, so that libmariadb does not refuse to close others.  Return false. */
 static bool
 drop_failed(void **prepared)
 {

@@ -206,7 +206,7 @@ static const option_text publish_options[] = {
 
 static const option_text work_options[] = {
 	{"drain", NULL, "exit when no row is due"},
-	{"grace", "TIME", "time for running handlers after SIGTERM; default 30s"},
+	{"grace", "TIME", "how long handlers may continue after SIGTERM; default 30s"},
 	{"trace", NULL, "print each step of each delivery"},
 	{"progress", NULL, "with --drain: report the progress each second; default on a terminal"},
 	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},

@@ -115,9 +115,9 @@ check_indexes(rs_session *session, rs_plan *plan)
 		const char *missing = rs_missing_index(session, plan, index);
 
 		if (missing != NULL)
-			return rs_refuse(
-				session, rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
-				"table \"%s\" has no index for its claims, which would scan it", plan->table.name);
+			return rs_refuse(session,
+							 rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
+							 "table \"%s\" has no index for its claims", plan->table.name);
 	}
 	return rs_check_memory(session, &plan->arena);
 }
@@ -140,7 +140,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 						 RS_HTTP_NEEDS_NO_TRANSACTION);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
 		return rs_refuse(session, "Describe the queue with a column for retry_after.",
-						 "a URL needs a queue that can obey Retry-After");
+						 "an HTTP handler needs a queue that can delay a row to obey Retry-After");
 	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
 		return false;
 	if (from->batch_size > 0 && plan->policy.transactional)

@@ -312,11 +312,10 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 	const char *why = last_line(errors);
 
 	if (status == STATUS_UNKNOWN)
-		return rs_error_set(
-			error, RUSTSTREAM_SYSTEM, "",
-			"Wait for children by their pids, because waitpid(-1, ..) also collects those "
-			"of the library.",
-			"other code in this process has collected the program's exit status");
+		return rs_error_set(error, RUSTSTREAM_SYSTEM, "",
+							"Wait for children by their pids, because waitpid(-1, ..) also "
+							"collects the library's child processes.",
+							"other code in this process has collected the program's exit status");
 	if (code != 0 && (code < 10 || code > 13))
 	{
 		answer->undecodable = code == 14;

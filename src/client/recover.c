@@ -180,10 +180,10 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 
 	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
 	if (claim->worker->plan.form == RS_FORM_LEASE)
-		rs_fail_row(
-			row, "55000",
-			"Another claim took the row after its lease had ended, or the handler has changed it.",
-			"the lease was lost before the delivery was settled%s%s", because, before);
+		rs_fail_row(row, "55000",
+					"Another claim took the row after its lease had ended, or the handler changed "
+					"the lease.",
+					"the lease was lost before the delivery was settled%s%s", because, before);
 	else if (claim->one_transaction)
 		rs_fail_row(row, "55000",
 					"The row was free after the connection was lost, and another claim took it.",

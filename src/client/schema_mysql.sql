@@ -60,7 +60,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT `a subscription has a handler or a program, not both`
 		CHECK (handler IS NULL OR program IS NULL),
-	CONSTRAINT `batches are not transactional: leave out one of the two`
+	CONSTRAINT `batch_size cannot be combined with transactional = on`
 		CHECK (batch_size IS NULL OR transactional IS NULL OR transactional <> 'on'),
 	FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
@@ -127,6 +127,6 @@ FROM ruststream_subscription AS s
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;
 
--- Write version 1, so that all upgrades run.  Even those that only add columns may be needed, because an
--- interrupted installation of an earlier version may have left tables without these columns.
+-- Write version 1, so that all upgrades run.  An interrupted installation of an earlier version may have
+-- left tables that lack the newer columns, and CREATE TABLE IF NOT EXISTS does not add them.
 INSERT IGNORE INTO ruststream_version VALUES (1);

@@ -41,7 +41,7 @@ CREATE TABLE ruststream_subscription (
 	name TEXT NOT NULL PRIMARY KEY,
 	queue TEXT NOT NULL REFERENCES ruststream_queue (name),
 	handler TEXT,          -- SQL
-	program TEXT,          -- or a command for /bin/sh; neither: a callback of a program of yours
+	program TEXT,          -- a command for /bin/sh; if both handler and program are NULL, a C callback handles the rows
 	group_name TEXT,       -- if NULL, the group has the name of the subscription
 	transactional TEXT CHECK (transactional IN ('on', 'off')),
 	workers INTEGER NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),

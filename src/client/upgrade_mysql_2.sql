@@ -9,7 +9,7 @@ SET @ruststream_step = IF(
 	'DO 0',
 	'ALTER TABLE ruststream_subscription
 		ADD COLUMN batch_size INT COMMENT ''the maximum number of rows per handler call'' CHECK (batch_size BETWEEN 1 AND 10000),
-		ADD CONSTRAINT `batches are not transactional: leave out one of the two`
+		ADD CONSTRAINT `batch_size cannot be combined with transactional = on`
 			CHECK (batch_size IS NULL OR transactional IS NULL OR transactional <> ''on'')');
 PREPARE ruststream_step FROM @ruststream_step;
 EXECUTE ruststream_step;

@@ -171,7 +171,7 @@ extern bool rs_mode_find(const char *word, rs_mode *result);
 	X(RS_PROBLEM_TWO_FORMS, "a queue cannot have both a lease column and a lock key",              \
 	  "Omit locked_until_column for the advisory lock form, or lock_key for the lease form.")      \
 	X(RS_PROBLEM_FIFO_WITHOUT_GROUP, "fifo needs a group column",                                  \
-	  "Name the column whose rows are delivered one at a time, or omit fifo.")                     \
+	  "Name the column that holds each row's group, or omit fifo.")                                \
 	X(RS_PROBLEM_FIFO_ADVISORY, "fifo cannot be combined with the advisory lock form",             \
 	  "Put the group's column into the lock key instead.")                                         \
 	X(RS_PROBLEM_FIFO_PARTITION_KEY, "fifo cannot be combined with a partition key",               \

@@ -255,7 +255,7 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', class.relname);
 	ELSIF class.relkind NOT IN ('r', 'p') THEN
 		RAISE wrong_object_type USING
-			MESSAGE = format('%s is not a table', label), HINT = 'Follow the underlying tables instead.';
+			MESSAGE = format('%s is not a table', label), HINT = 'Call ruststream.on_change for the underlying tables instead.';
 	ELSIF class.relpersistence = 't' THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s is temporary', label),

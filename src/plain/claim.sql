@@ -102,12 +102,12 @@ BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
-			DETAIL = 'Its keys belong to a session, and a connection pooler can change the session between two transactions.',
+			DETAIL = 'The queue uses advisory locks, which belong to a session. A connection pooler can change the session between two transactions.',
 			HINT = 'Use the row lock or the lease form.';
 	ELSIF form = 'lease' AND ruststream.internal_coalesces(s) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
-			DETAIL = 'With "coalesce", several rows share a run, and a lease does not show which ones.',
+			DETAIL = 'With "coalesce", one handler call covers several rows, and a lease does not show which ones.',
 			HINT = 'Use the row lock form, or subscribe without "coalesce".';
 	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation = 'repeatable read' THEN
 		RAISE feature_not_supported USING

@@ -314,7 +314,7 @@ BEGIN
 	IF s.handler_oid <> 0 AND found_handler = 0 THEN
 		RAISE undefined_function USING
 			MESSAGE = format('the handler of subscription "%s" does not exist: %s', s.name, s.handler),
-			HINT = 'Create it again as its former owner, or name another with ruststream.alter_subscription(.., handler => ..).';
+			HINT = 'Let the role that owned the function create it again, or name another handler with ruststream.alter_subscription(.., handler => ..).';
 	ELSIF found_handler <> s.handler_oid THEN
 		UPDATE ruststream.subscription AS o SET handler_oid = found_handler WHERE o.id = s.id;
 		s.handler_oid := found_handler;

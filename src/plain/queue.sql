@@ -154,7 +154,7 @@ BEGIN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a queue cannot be served at %s', queue.isolation),
 			DETAIL = CASE WHEN queue.isolation = 'serializable'
-				THEN 'A serialization failure at COMMIT would end the CALL that delivers.'
+				THEN 'A serialization failure at COMMIT would abort the whole CALL of ruststream.work or ruststream.drain.'
 				ELSE 'PostgreSQL has no such level, or treats it as read committed.' END,
 			HINT = 'Use ''read committed'' or ''repeatable read''.';
 	END IF;

@@ -144,7 +144,7 @@ BEGIN
 	ELSIF NOT ruststream.internal_may_count(source) OR ruststream.internal_unfit_column(queue) IS NOT NULL THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('the dead letters in table %s are not shown', ruststream.internal_label(source)),
-			DETAIL = 'Reading the table needs a privilege, or could run code of another role.';
+			DETAIL = 'You lack a privilege to read the table, or reading it could run code of another role.';
 	END IF;
 	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
 		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT %7$L) AS q',

@@ -484,7 +484,7 @@ BEGIN
 		IF word IS NULL OR NOT defaults ? word OR settings ? word THEN
 			RAISE invalid_parameter_value USING
 				MESSAGE = format('setting "%s" cannot be reset', word),
-				HINT = 'Name settings that this call does not set.';
+				HINT = 'In "reset", list only existing settings that this call does not also set.';
 		END IF;
 		settings := settings || jsonb_build_object(word, defaults -> word);
 	END LOOP;

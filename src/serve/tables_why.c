@@ -612,8 +612,8 @@ tables_why(tables *me, const char *queue, const char *id)
 	why.table_holder = tables_table_holder(me, why.plan);
 	/* Answer immediately, because reading a locked table may fail. */
 	if (why.table_holder.who != NULL && me->db->driver->dialect == RS_DIALECT_MYSQL)
-		return answer_json("Another session has locked the table, or is altering it. The remedy is "
-						   "for that session.",
+		return answer_json("Another session has locked the table, or is altering it. Run the "
+						   "remedy in that session.",
 						   "table_locked", "UNLOCK TABLES");
 	why.subscriptions = tables_query(me, "name,group,dead_letter,paused",
 									 "SELECT name, COALESCE(group_name, name), dead_letter, paused "

@@ -201,7 +201,7 @@ sub refusals
 	like((run(@command, '--url', $target, $name eq 'sqlite' ? qw(--transactional on) : ()))[2], qr/in an open transaction/, 'so is an open transaction');
 	return if $name eq 'postgres';
 	run('describe', $engine->{url}, qw(jobs --id id --locked-until locked_until --delete-finished --create-index));
-	like((run(@command, '--url', $target))[2], qr/can obey Retry-After/, 'so is a queue without delays');
+	like((run(@command, '--url', $target))[2], qr/to obey Retry-After/, 'so is a queue without delays');
 	return;
 }
 

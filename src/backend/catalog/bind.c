@@ -444,12 +444,11 @@ check_id(Relation relation, Form_pg_attribute attribute)
 				errmsg("id column %s of table %s may be null", name, label),
 				errhint("Run ALTER TABLE %s ALTER COLUMN %s SET NOT NULL.", label, name));
 	if (!id_is_unique(relation, attribute->attnum))
-		ereport(
-			ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("id column %s of table %s is not unique on its own", name, label),
-			errdetail("It must be the only column of a valid unique index, in its own collation, "
-					  "that is neither partial nor deferrable."),
-			errhint("Run CREATE UNIQUE INDEX ON %s (%s).", label, name));
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("id column %s of table %s is not unique on its own", name, label),
+				errdetail("It must be the only column of a valid unique index. The index must use "
+						  "the column's collation, and be neither partial nor deferrable."),
+				errhint("Run CREATE UNIQUE INDEX ON %s (%s).", label, name));
 }
 
 /*

@@ -167,17 +167,19 @@ rs_subscription_check_level(const RsSubscription *subscription)
 	if (subscription->copied || !subscription->policy.transactional ||
 		rs_table_form(&subscription->queue.table) != RS_FORM_LEASE || level < XACT_REPEATABLE_READ)
 		return;
-	ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-			errmsg("a lease queue cannot be delivered transactionally at %s",
-				   level == XACT_SERIALIZABLE ? "serializable" : "repeatable read"),
-			errdetail("Such a transaction reads from one snapshot, so it would not see that the "
-					  "row's lease was extended."),
-			is_default
-				? errhint("Attach the queue with isolation => 'read committed', or subscribe with "
-						  "transactional => false. The level is this session's "
-						  "default_transaction_isolation.")
-				: errhint("Attach the queue with isolation => 'read committed', or subscribe with "
-						  "transactional => false."));
+	ereport(
+		ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+		errmsg("a lease queue cannot be delivered transactionally at %s",
+			   level == XACT_SERIALIZABLE ? "serializable" : "repeatable read"),
+		errdetail("Such a transaction reads from one snapshot, so it would not see that the "
+				  "row's lease was extended."),
+		is_default
+			? errhint(
+				  "Attach the queue with isolation => 'read committed', or subscribe with "
+				  "transactional => false. The queue declares no level, so it uses this session's "
+				  "default_transaction_isolation.")
+			: errhint("Attach the queue with isolation => 'read committed', or subscribe with "
+					  "transactional => false."));
 }
 
 static void
@@ -249,13 +251,12 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 				errhint("Use a queue of the row lock or lease form."));
 	if (table->column[RS_ROLE_PARTITION_KEY] == NULL ||
 		table->column[RS_ROLE_RETRY_AFTER] == NULL || table->column[RS_ROLE_ATTEMPT] == NULL)
-		ereport(
-			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-			errmsg("queue %s cannot coalesce", rs_relation_label(subscription->queue.relid)),
-			errdetail("With \"coalesce\", the rows of a partition key share a run, its attempts "
-					  "and its retries."),
-			errhint("Attach the queue with partition_key_column, retry_after_column and "
-					"attempt_column."));
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("queue %s cannot coalesce", rs_relation_label(subscription->queue.relid)),
+				errdetail("With \"coalesce\", one handler call covers all due rows of a partition "
+						  "key, and these rows are retried together."),
+				errhint("Attach the queue with partition_key_column, retry_after_column and "
+						"attempt_column."));
 }
 
 static void

@@ -30,7 +30,7 @@ rs_not_of_superuser(Oid relid)
 	Oid owner;
 	ListCell *cell;
 
-	/* Watch the table before reading its owner, so that no change is missed. */
+	/* Track the table's invalidations before reading its owner, so that no change is missed. */
 	rs_watch_relation(relid);
 	owner = rs_relation_owner(relid);
 	if (!OidIsValid(owner))
@@ -74,20 +74,21 @@ rs_check_superuser(Oid owner, Oid relid)
 	if (!OidIsValid(table))
 		return;
 	of_table = GetUserNameFromId(rs_relation_owner(table), false);
-	ereport(
-		ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-		errmsg("a superuser can only subscribe to tables owned by superusers"),
-		errdetail("Table %s is owned by %s, whose triggers and policies would run as %s%s.",
-				  rs_relation_label(table), of_table, GetUserNameFromId(owner, false),
-				  superuser_arg(owner) ? "" : ", who may SET ROLE to a superuser"),
-		table == relid
-			? errhint("Subscribe as the table's owner: SET ROLE %s.", quote_identifier(of_table))
-			: errhint(
-				  "Subscribe as a role that cannot become a superuser, or give the partition to "
-				  "the owner of the table."));
+	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+			errmsg("a superuser can only subscribe to tables owned by superusers"),
+			errdetail("Table %s is owned by %s, whose triggers and policies would run as %s%s.",
+					  rs_relation_label(table), of_table, GetUserNameFromId(owner, false),
+					  superuser_arg(owner) ? "" : ", who may SET ROLE to a superuser"),
+			table == relid ? errhint("Subscribe as the table's owner: SET ROLE %s.",
+									 quote_identifier(of_table))
+						   : errhint("Subscribe as a role that cannot become a superuser, or "
+									 "change the partition's owner to the table's owner."));
 }
 
-/* The owner of a handler can replace it, and would then also run code as a superuser. */
+/*
+ * Raise an error if the subscription's owner is or can become a superuser, but the handler's owner
+ * cannot.  The handler's owner could otherwise replace the handler to run code as a superuser.
+ */
 void
 rs_check_superuser_handler(const RsSubscription *subscription)
 {
@@ -148,7 +149,7 @@ rs_check_owner(const RsSubscription *subscription)
 			errmsg("the owner of subscription \"%s\" does not exist any more", subscription->name),
 			errhint("Subscribe again as another role, or unsubscribe."));
 	rs_check_superuser(owner, relid);
-	/* Schedules need no check, because every role has the privileges to settle its own. */
+	/* The queue of schedules needs no check, because every role may settle its own schedules. */
 	if (relid == rs_objects(false)->schedule)
 		return;
 	rs_check_schema_usage(owner, relid);
@@ -172,7 +173,7 @@ rs_owner_refusal(Oid owner, char *reason, Size size)
 	name = pstrdup(NameStr(((Form_pg_authid) GETSTRUCT(tuple))->rolname));
 	can_login = ((Form_pg_authid) GETSTRUCT(tuple))->rolcanlogin;
 #if PG_VERSION_NUM >= 170000
-	can_login = true; /* the check can be bypassed */
+	can_login = true; /* our processes connect with BGWORKER_BYPASS_ROLELOGINCHECK */
 #endif
 	ReleaseSysCache(tuple);
 
@@ -228,8 +229,8 @@ rs_role_for_table(Oid relid, Oid other)
 #define WRITING (ACL_INSERT | ACL_UPDATE | ACL_DELETE | ACL_TRUNCATE)
 
 /*
- * The privileges to attach code.  With a foreign key, a write to our table can also run triggers of
- * the table that refers to it.
+ * The privileges that let a role make its own code run when we write to our table.  REFERENCES is
+ * included because, through a foreign key, our write can fire triggers of the referring table.
  */
 #define ATTACHING (ACL_TRIGGER | ACL_REFERENCES)
 

@@ -112,14 +112,14 @@ check_queue(const RsSubscription *subscription)
 	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("rows of queue %s cannot be claimed", label),
-				errdetail("Its keys belong to a session, and a connection pooler can change the "
-						  "session between two transactions."),
+				errdetail("The queue uses advisory locks, which belong to a session. A connection "
+						  "pooler can change the session between two transactions."),
 				errhint("Use the row lock or the lease form."));
 	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalesce)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
-				errdetail("With \"coalesce\", several rows share a run, and a lease does not show "
-						  "which ones."),
+				errdetail("With \"coalesce\", one handler call covers several rows, and a lease "
+						  "does not show which ones."),
 				errhint("Use the row lock form, or subscribe without \"coalesce\"."));
 	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
 		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||

@@ -54,7 +54,7 @@ check_source(Relation relation)
 					   RelationGetRelationName(relation));
 	if (kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("%s is not a table", label),
-				errhint("Follow the underlying tables instead."));
+				errhint("Call ruststream.on_change for the underlying tables instead."));
 	if (relation->rd_rel->relpersistence == RELPERSISTENCE_TEMP)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("table %s is temporary", label),
 				errhint("Use a permanent or unlogged table, which other sessions can see."));

@@ -514,7 +514,7 @@ reset_settings(ArrayType *names, RsRow *row)
 		if (setting == NULL)
 			ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 					errmsg("a subscription has no setting \"%s\"", name),
-					errhint("Name arguments of ruststream.subscribe that have a default."));
+					errhint("In \"reset\", list only optional arguments of ruststream.subscribe."));
 		reset_setting(setting, RelationGetDescr(relation), row);
 	}
 	table_close(relation, NoLock);
