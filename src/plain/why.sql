@@ -53,7 +53,7 @@ $$;
 -- Return true if a session is running handlers.
 CREATE FUNCTION ruststream.internal_is_delivering(holder integer)
 RETURNS boolean
-LANGUAGE sql
+LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)');
@@ -141,9 +141,10 @@ BEGIN
 	task.key_holder := ruststream.internal_holder(NULL, lock_key);
 	IF task.line IS NOT NULL THEN
 		task.line_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.line)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
-		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.
+		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
+		-- no such task, the first sort key is constant, so the query stops at the first matching row.
 		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
-				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY (q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
+				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY ($1 IS NOT NULL AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
 			queue.id_column, label, line_column, task.line, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
 			INTO task.first_id USING task.line_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.internal_subscriptions_to(queue.relation) AS s);
