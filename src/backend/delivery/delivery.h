@@ -118,7 +118,7 @@ extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);
 extern void rs_engine_commit(RsEngine *engine, bool is_claim);
 extern void rs_engine_rollback(RsEngine *engine);
 
-/* Return true if something that the subscription was loaded from has changed. */
+/* Process pending invalidations, and return true if the subscription must be loaded again. */
 extern bool rs_engine_is_outdated(const RsEngine *engine);
 
 /* Fire deferred triggers and constraints now, while the handler's savepoint is still open. */
