@@ -264,6 +264,7 @@ rs_recover(RsClaim *claim)
 	bool is_transient = engine->subscription != NULL && rs_is_transient(claim->error);
 	bool in_handler = is_transient && claim->stage != RS_STAGE_SETTLE;
 
+	rs_lease_unreserve();
 	if (rs_is_callers_cancel(engine, claim->error))
 	{
 		release_all(claim);
@@ -274,7 +275,6 @@ rs_recover(RsClaim *claim)
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
 		release_all(claim);
-		rs_lease_unreserve();
 		return after_failed_claim(engine, claim->error, is_transient);
 	}
 

@@ -307,7 +307,7 @@ transaction_of_process(pid_t pid, VirtualTransactionId *transaction)
  * Wait until the transaction ends.  The caller's lock_timeout does not apply.
  *
  * The helper checks for a deadlock only once, so it misses one if this process begins to wait late.
- * Then this process finds the deadlock, after at most a second.
+ * Then this process raises the deadlock error instead, after at most a second.
  */
 static void
 wait_for_end(VirtualTransactionId transaction)

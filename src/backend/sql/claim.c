@@ -72,11 +72,12 @@ static void
 load(RsEngine *engine)
 {
 	const RsSubscription *known = engine->subscription;
-	uint64 generation = rs_catalog_generation();
+	uint64 generation;
 	RsSubscription *loaded;
 
 	if (known != NULL && !rs_engine_is_outdated(engine))
 		return;
+	generation = rs_catalog_generation();
 	/* After an error, keep the known subscription, because it describes the claimed rows. */
 	loaded = rs_subscription_load(engine->subscription_id, false, engine->context);
 	if (known != NULL && rs_claimed_count(engine) > 0 &&
