@@ -77,6 +77,7 @@ sub create_lane
 	ask(<<"SQL");
 SELECT ruststream.create_queue('$queue', $lane->{form});
 CREATE TRIGGER note AFTER UPDATE OR DELETE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
+CREATE TABLE ${queue}_dead (LIKE $queue);
 CREATE TABLE ${queue}_published (id bigint);
 CREATE TABLE ${queue}_effect (id bigint UNIQUE, attempt integer);
 CREATE FUNCTION $queue(task $queue) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
@@ -123,6 +124,12 @@ sub run_lane
 	foreach my $point (@{ $lane->{points} })
 	{
 		my $extension = $point =~ /^extension/;
+
+		# Without max_attempts, a claim is not flushed, so the crash usually undoes it.  Set it for
+		# some points, so that some claims certainly survive.
+		my $limit = $point =~ /^after_(handler|settle)$/ ? "max_attempts => 10000, dead_letter => '${queue}_dead'"
+		  : "reset => '{max_attempts, dead_letter}'";
+		ask("SELECT ruststream.alter_subscription('$queue', $limit)");
 
 		# A lease is extended after half of its length.  There is at most one such task per worker,
 		# so each returning row finds a worker.
