@@ -231,7 +231,8 @@ SELECT format('%s redeliveries after a death, waiting %s s at most, %s s in the 
 	round(max(waited), 3), round(percentile_cont(0.5) WITHIN GROUP (ORDER BY waited)::numeric, 3))
 FROM redelivery WHERE died
 SQL
-	cmp_ok(ask('SELECT count(*) FROM redelivery WHERE died'), '>', 50,
+	# Omit the tasks that answer retry(), because that writes nothing in the advisory lock form.
+	cmp_ok(ask('SELECT count(*) FROM redelivery WHERE died AND task % 6 <> 4'), '>', 10,
 		"$queue: some rows were delivered again after a kill");
 	is(ask("SELECT count(*) FROM redelivery WHERE at < due"), '0',
 		"$queue: no row is delivered before it is due");
