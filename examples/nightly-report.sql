@@ -19,6 +19,7 @@ SELECT ruststream.schedule('daily-total', '30 0 * * *', 'report_yesterday', catc
 INSERT INTO sale VALUES (current_date - interval '2 hours', 10), (current_date - interval '1 hour', 5);
 SELECT ruststream.run_now('daily-total');
 
+-- A moment later:
 SELECT amount FROM daily_total;
 --  amount
 -- --------

@@ -18,6 +18,7 @@ SELECT ruststream.schedule('expire-sessions', '30 seconds', 'expire_sessions');
 -- Try it now.
 SELECT ruststream.run_now('expire-sessions');
 
+-- A moment later:
 SELECT session_id FROM session;
 --  session_id
 -- ------------

@@ -26,7 +26,7 @@ DROP TRIGGER refresh_shelf ON product;
 SELECT ruststream.on_change('product', 'refresh_shelf', key => '{shelf}', columns => '{stock}');
 COMMIT;
 
--- The old trigger forgot the shelf that a product leaves.  The new function runs for both.
+-- If a product moved, the old trigger did not update its former shelf.  The new function runs for both shelves.
 UPDATE product SET shelf = 'B' WHERE product_id = 2;
 
 CALL ruststream.wait_for('refresh_shelf');
