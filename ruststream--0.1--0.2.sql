@@ -547,7 +547,7 @@ GRANT EXECUTE ON FUNCTION ruststream.on_change, ruststream.record_change TO PUBL
 CREATE PROCEDURE ruststream.wait_for(subscription text, timeout interval DEFAULT '10 s')
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait_for';
-COMMENT ON PROCEDURE ruststream.wait_for(text, interval) IS 'wait until a subscription of on_change has handled all changes that were committed before';
+COMMENT ON PROCEDURE ruststream.wait_for(text, interval) IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
 GRANT EXECUTE ON PROCEDURE ruststream.wait_for TO PUBLIC;
 
 CREATE FUNCTION ruststream.internal_follow_columns()
@@ -633,7 +633,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_extend';
 CREATE PROCEDURE ruststream.work(duration interval)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
-COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
+COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the duration has passed';
 
 CREATE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c

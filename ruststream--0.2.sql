@@ -843,7 +843,7 @@ COMMENT ON PROCEDURE ruststream.drain(text, bigint) IS 'deliver in this session 
 CREATE PROCEDURE ruststream.work(duration interval)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
-COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the time is over';
+COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions of this role until the duration has passed';
 
 /*
  * wait_for: return when a subscription of on_change has handled all changes that were committed
@@ -853,7 +853,7 @@ COMMENT ON PROCEDURE ruststream.work(interval) IS 'deliver for all subscriptions
 CREATE PROCEDURE ruststream.wait_for(subscription text, timeout interval DEFAULT '10 s')
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait_for';
-COMMENT ON PROCEDURE ruststream.wait_for(text, interval) IS 'wait until a subscription of on_change has handled all changes that were committed before';
+COMMENT ON PROCEDURE ruststream.wait_for(text, interval) IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
 
 /*
  * Handlers in any language: a worker claims rows, handles them and settles them through its own

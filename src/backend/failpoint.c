@@ -42,7 +42,7 @@ rs_failpoint_init(void)
 {
 	DefineCustomStringVariable("ruststream.failpoint",
 							   "Kills a process at a named point (test builds only).",
-							   "\"name:n\" sends SIGKILL to itself the n-th time it is there; "
+							   "\"name:n\" sends SIGKILL to the process at its n-th visit; "
 							   "\"name:n:postmaster\" to the postmaster first; "
 							   "\"name:n:stop\" sends SIGSTOP.",
 							   &failpoint, "", PGC_SIGHUP, 0, NULL, assign_failpoint, NULL);

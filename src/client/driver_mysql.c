@@ -149,7 +149,7 @@ bool
 rs_mysql_refuse_end(rs_session *base, const char *what)
 {
 	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000",
-					"The delivery ends the transaction. Use no COMMIT or ROLLBACK in the handler, "
+					"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, "
 					"and no statement that commits, such as CREATE TABLE. A deadlock also ends "
 					"the transaction, so let the handler fail after one.",
 					"the handler %s its delivery's transaction", what);

@@ -279,7 +279,7 @@ BEGIN
 	ELSIF fifo AND NOT groups THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'fifo needs groups',
-			HINT = 'Add groups => true: the rows of one group are delivered in order.';
+			HINT = 'Add groups => true, because fifo orders the rows within each group.';
 	ELSIF (form = 'advisory_lock') <> (lock_key IS NOT NULL) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'the advisory_lock form needs a lock_key, and only that form has one',

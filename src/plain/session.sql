@@ -193,7 +193,7 @@ BEGIN
 		report.state := '55000';
 		report.message := format('the claim on row %s was lost before the delivery was settled', report.id);
 		report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
-		report.hint := 'Give the subscription a longer lease: this edition does not extend it while a handler runs.';
+		report.hint := 'Give the subscription a longer lease, because this edition does not extend it while a handler runs.';
 		report.context := NULL;
 		PERFORM ruststream.internal_record(state.subscription, report);
 	ELSIF report.outcome = 'stuck' OR report.id = ANY (report.held) THEN

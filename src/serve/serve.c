@@ -128,7 +128,7 @@ reason_to_refuse(const server *me, struct MHD_Connection *connection, const char
 	/* Another site cannot read an answer, but it could measure its time, and load the database. */
 	if ((is_equal(site, "cross-site") || is_equal(site, "same-site")) &&
 		strncmp(url, "/api/", 5) == 0)
-		return "requests of other sites are not allowed";
+		return "requests from other sites are not allowed";
 	if (is_action && header(connection, "X-Ruststream") == NULL)
 		return "an action needs the header X-Ruststream";
 	if (is_action && !me->allows_actions)

@@ -507,9 +507,9 @@ has_failed(inquiry *why)
 static bool
 is_ready(inquiry *why)
 {
-	return answer(
-		why, PRINT("Task %s is due. A worker takes it after the tasks that go before it.", why->id),
-		NULL);
+	return answer(why,
+				  PRINT("Task %s is due. A worker takes it after the tasks ahead of it.", why->id),
+				  NULL);
 }
 
 /* ---------------------------------------------------------------- the list */

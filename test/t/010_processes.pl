@@ -168,7 +168,7 @@ my $victim = $node->safe_psql('postgres',
 	"SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'");
 my $offset = -s $node->logfile;
 ok(kill('KILL', $victim), 'kill -9 of the worker');
-$node->wait_for_log(qr/the server crashed when ruststream delivered row $id of public\.jobs for subscription "jobs"/, $offset);
+$node->wait_for_log(qr/the server crashed while ruststream was delivering row $id of public\.jobs for subscription "jobs"/, $offset);
 $node->wait_for_log(qr/ruststream starts again in \d+ ms, after 1 crash of the server/, $offset);
 wait_for_empty($node, 'jobs', 'the row is delivered after the restart');
 is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '1', 'the row has one effect');

@@ -75,7 +75,7 @@ $crash->check_failures('id % 3 = 2');
 is($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running',
 	'the subscription is running');
 like(slurp_file($node->logfile),
-	qr/the server crashed when ruststream delivered row \d+ of public\.tasks for subscription "work"/,
+	qr/the server crashed while ruststream was delivering row \d+ of public\.tasks for subscription "work"/,
 	'the log names the delivery whose process has crashed');
 
 $node->stop;

@@ -23,8 +23,8 @@ handler_error_context(void *arg)
 	const RsWork *call = arg;
 
 	if (call->delivery.rows > 0)
-		errcontext("delivery of %d rows, from row %s on, by subscription \"%s\"",
-				   call->delivery.rows, call->delivery.id_text, call->engine->subscription->name);
+		errcontext("delivery of %d rows (first row %s) by subscription \"%s\"", call->delivery.rows,
+				   call->delivery.id_text, call->engine->subscription->name);
 	else
 		errcontext("delivery of row %s (attempt " INT64_FORMAT ") by subscription \"%s\"",
 				   call->delivery.id_text, call->delivery.attempt,

@@ -136,7 +136,7 @@ loss(const RsWork *row)
 			: psprintf("the lock on key \"%s\" was lost before the delivery was settled", key),
 		row->engine->subscription->policy.transactional
 			? "Everything the handler wrote in its delivery's transaction is undone."
-			: "What the handler has written is kept.",
+			: "The handler's writes are kept.",
 		key == NULL
 			? "Check that the heartbeat runs, and that the handler does not change its row's lease."
 			: "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "

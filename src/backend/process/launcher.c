@@ -389,11 +389,12 @@ recover_from_crash(void)
 	if (crash->in_a_row > 0 && !logged)
 	{
 		if (crashed->pid != 0)
-			ereport(LOG, (errmsg("the server crashed when ruststream delivered row %s of %s for "
-								 "subscription \"%s\"",
-								 crashed->id, crashed->queue_name, crashed->subscription_name),
-						  errdetail("Attempt " INT64_FORMAT ", process %d, database %u.",
-									crashed->attempt, (int) crashed->pid, crashed->database)));
+			ereport(LOG,
+					(errmsg("the server crashed while ruststream was delivering row %s of %s for "
+							"subscription \"%s\"",
+							crashed->id, crashed->queue_name, crashed->subscription_name),
+					 errdetail("Attempt " INT64_FORMAT ", process %d, database %u.",
+							   crashed->attempt, (int) crashed->pid, crashed->database)));
 		ereport(LOG,
 				(errmsg_plural(
 					"ruststream starts again in %ld ms, after %d crash of the server",

@@ -278,7 +278,7 @@ check_switches(const NewQueue *new_queue)
 {
 	if (new_queue->fifo && !new_queue->groups)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE), errmsg("fifo needs groups"),
-				errhint("Add groups => true: the rows of one group are delivered in order."));
+				errhint("Add groups => true, because fifo orders the rows within each group."));
 	if (new_queue->form == RS_FORM_ADVISORY_LOCK && new_queue->lock_key == NULL)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("the advisory_lock form needs a lock_key"),
