@@ -18,7 +18,7 @@ groups:
           summary: "A task of {{ $labels.subscription }} has been due for {{ $value | humanizeDuration }}"
           description: "Raise its workers, or ask ruststream.why what the task waits for."
 
-      # Queues without times have no oldest task, so this rule notices their missing workers.
+      # The rule above needs the age of a task.  This rule also notices missing workers if a queue has no time columns.
       - alert: NoProgress
         expr: >
           ruststream_tasks{state="ready"} > 0

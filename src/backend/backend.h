@@ -379,7 +379,7 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
-/* The most failed rows that an engine can skip at a time.  At this limit, it pauses its claims. */
+/* An engine skips at most this many failed rows.  At this limit, it pauses its claims. */
 #define RS_MAX_SKIPPED 1000
 
 /* A row that a worker skips for a while. */

@@ -228,7 +228,7 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 /* The number of repetitions of the two counts, in case rows are inserted in between. */
 #define MAX_COUNTS 5
 
-/* How often a worker tries a claim that collides with another.  Must be below TRANSIENT_LIMIT. */
+/* How many times a worker tries a claim that collides.  Must be below TRANSIENT_LIMIT. */
 #define MAX_MISSES 8
 
 /*

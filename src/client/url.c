@@ -45,7 +45,7 @@ decode(char *part, const char **problem)
 	return part;
 }
 
-/* Decode a part that counts as not given if it is empty. */
+/* Decode an optional part.  Return NULL if it is missing or empty. */
 static char *
 decode_optional(char *part, const char **problem)
 {

@@ -20,7 +20,7 @@ exponential(int64_t unit, int64_t cap, int64_t attempt)
 {
 	int64_t doublings = attempt - 1;
 
-	/* Shifting the cap down instead of the unit up cannot overflow. */
+	/* Compare with the cap shifted right, because shifting the unit left could overflow. */
 	if (doublings >= 63 || unit > cap >> doublings)
 		return cap;
 	return unit << doublings;

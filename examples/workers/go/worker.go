@@ -92,7 +92,7 @@ func work(stopping context.Context, idle *sync.Mutex, subscription string, handl
 			}
 			continue
 		}
-		// Quick tasks share a commit: claim as many as take about 50 ms.
+		// Quick tasks share a commit, so claim enough for about 50 ms.
 		limit = int(50 * time.Millisecond * time.Duration(count) / time.Since(started))
 		if limit < 1 {
 			limit = 1

@@ -32,7 +32,7 @@ class Outcome(Exception):
 Handler = Callable[[psycopg.Connection, Task], None]
 
 WAIT = "CALL ruststream.wait(%s, '1 s')"
-# Each of these needs one round trip, and leaves a savepoint for the next task.
+# Each query below needs one round trip, and sets a savepoint for the next task.
 CLAIM = """SELECT id, attempt, payload::text, lease FROM ruststream.claim(%s, %s);
     SAVEPOINT t"""
 SETTLE = "SELECT ruststream.settle(%s, %s, {}, %s); SAVEPOINT t"
@@ -85,7 +85,7 @@ def work(subscription: str, handle: Handler, per_commit: int, stopping, idle) ->
                             waiting.enter_context(idle)
                         continue
                     waiting.close()
-                    # Quick tasks share a commit: claim as many as take about 50 ms.
+                    # Quick tasks share a commit, so claim enough for about 50 ms.
                     seconds = (time.perf_counter() - started) / count
                     limit = max(1, min(per_commit, int(0.05 / seconds)))
         except psycopg.Error as error:
@@ -102,7 +102,7 @@ def deliver(connection, subscription: str, handle: Handler, limit: int, tries=1)
                 key = (subscription, task.id)
                 try:
                     try:
-                        # Python cannot decode all JSON, and only this task may fail.
+                        # Decode here, so that a decoding error fails only this task.
                         payload = json.loads(task.payload or "null")
                         handle(connection, task._replace(payload=payload))
                         cursor.execute(ACK, [*key, task.lease])

@@ -53,7 +53,7 @@ async function work(
           await client.query("CALL ruststream.wait($1, '1 s')", [subscription]);
           continue;
         }
-        // Quick tasks share a commit: claim as many as take about 50 ms.
+        // Quick tasks share a commit, so claim enough for about 50 ms.
         const milliseconds = (performance.now() - started) / count;
         limit = Math.max(1, Math.min(perCommit, Math.floor(50 / milliseconds)));
       }

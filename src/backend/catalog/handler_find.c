@@ -56,7 +56,7 @@ is_outcome_type(Oid type, bool batch)
 	return type == outcome_type || (batch && type == get_array_type(outcome_type));
 }
 
-/* Return true for a delivery.  A batch handler can also take an array of deliveries. */
+/* Return true if the type is ruststream.delivery or, for a batch handler, an array of that type. */
 static bool
 is_delivery_type(Oid type, bool batch)
 {

@@ -58,7 +58,7 @@ typedef struct RsClaim
 	/* The resource owner outside the handler's savepoint, and whether that savepoint is open. */
 	ResourceOwner outer_owner;
 	bool below_savepoint;
-	bool has_inserted; /* a handler has perhaps inserted into this queue */
+	bool has_inserted; /* a handler may have inserted into this queue */
 } RsClaim;
 
 /*

@@ -16,7 +16,7 @@
 #include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
-/* No operation has more statements than a move: copy the row, delete it. */
+/* The longest operation is a move, which copies the row and then deletes it. */
 #define RS_MAX_STATEMENTS 2
 
 typedef struct RsPlan

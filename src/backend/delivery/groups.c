@@ -45,7 +45,7 @@
 /* How many series a portion of the walk has. */
 #define PORTION 32
 
-/* The number of turns for which the walk pauses after a portion without a due row. */
+/* If a portion has no due row, the walk pauses for this many turns. */
 #define REST 8
 
 #define MAX_KNOWN (2 * PORTION)

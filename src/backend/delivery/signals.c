@@ -29,7 +29,7 @@
 #include "utils/pidfile.h"
 #include "utils/timestamp.h"
 
-/* Restoring takes one system call per signal, so a busy session does it only once in this time. */
+/* A busy session restores once per this interval, because each signal costs a system call. */
 #define RESTORE_MSEC 100
 
 static void terminated(int signal_number, siginfo_t *info, void *context);

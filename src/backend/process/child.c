@@ -25,7 +25,7 @@ rs_child_adopt(RsChild *child, RsEntry *entry)
 
 	if (entry->cookie == 0 || entry->database != MyDatabaseId)
 		return false;
-	/* Without the handle, it would be unknown whether the process ever starts. */
+	/* The process has not started.  Without its handle, we cannot know whether it ever will. */
 	if (entry->pid == 0)
 	{
 		rs_entry_free(entry);

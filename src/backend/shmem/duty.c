@@ -34,7 +34,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-/* The duty that this worker has taken, and the time at which it did. */
+/* The duty that this worker has taken, and when the worker took it. */
 static RsDuty *my_duty = NULL;
 static TimestampTz taken_at;
 
@@ -168,7 +168,7 @@ wake_worker(Oid owner)
  * Tell the supervisor that all workers of the duty's owner are busy.
  *
  * The supervisor then starts another worker if they stay busy, and watches the times at which rows
- * are due.  It needs to be told only once until it has looked (rs_duty_watch).
+ * are due.  One call is enough until the supervisor has checked the duties (rs_duty_watch).
  */
 static void
 call_supervisor(RsDuty *duty)
@@ -209,7 +209,7 @@ rs_duty_announce(Oid queue, int32 subscription)
 	}
 }
 
-/* Return true if an idle worker of this role will look at its duties by then. */
+/* Return true if an idle worker of this role will look at its duties by the time "at". */
 static bool
 is_watched(Oid owner, TimestampTz at)
 {

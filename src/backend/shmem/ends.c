@@ -276,7 +276,7 @@ count_of(const RsEnds *ends)
 	return count;
 }
 
-/* Return a value that matches the entry of a subscription's batches. */
+/* Return the search key for the entry that all batches of a subscription share. */
 static RsEnds
 batch_of(int32 subscription)
 {
