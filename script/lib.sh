@@ -269,12 +269,15 @@ build_client() {
 }
 
 # stage_conf STAGE: print the settings by which a server finds the files in STAGE.
+#
+# Before PostgreSQL 18, only Debian's servers can read an extension's SQL scripts from there.
+# For other servers, script/matrix installs the scripts, and sets RUSTSTREAM_SCRIPTS_INSTALLED.
 stage_conf() {
 	local stage=$1
 	echo "dynamic_library_path = '$stage$("$PG_CONFIG" --pkglibdir):\$libdir'"
 	if [ "$PG_MAJOR" -ge 18 ]; then
 		echo "extension_control_path = '$stage$("$PG_CONFIG" --sharedir):\$system'"
-	else
+	elif [ -z "${RUSTSTREAM_SCRIPTS_INSTALLED:-}" ]; then
 		echo "extension_destdir = '$stage'"
 	fi
 }

@@ -69,6 +69,9 @@ sub comparable
 	$text =~ s/^CREATE EXTENSION.*\n//mg;
 	$text =~ s/^(ERROR|WARNING|NOTICE): .*/$1/mg;
 	$text =~ s/^(?:DETAIL|HINT|CONTEXT): .*\n//mg;
+	# MERGE is new in PostgreSQL 15, so make its two changes with other statements on older servers.
+	$text =~ s/^MERGE INTO item [^;]*;/DELETE FROM item WHERE id = 5; INSERT INTO item (id) VALUES (7);/m
+	  if $node->pg_version < 15;
 	return $text;
 }
 

@@ -43,7 +43,8 @@ like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| $out_of_order
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle.c");
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS', "DESTDIR=$place/stage", 'install');
 my $settings = slurp_file($ENV{TEMP_CONFIG});
-my ($stage) = $settings =~ m{'(/[^':]*?)/usr/} or BAIL_OUT('where is the extension installed?');
+chomp(my $libraries = `$pg_config --pkglibdir`);
+my ($stage) = $settings =~ m{'(/[^':]*?)\Q$libraries\E:} or BAIL_OUT('where is the extension installed?');
 $settings =~ s/\Q$stage\E/$place\/stage/g;
 append_to_file("$place/broken.conf", $settings);
 
