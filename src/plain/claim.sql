@@ -174,6 +174,8 @@ BEGIN
 		RETURN NEXT;
 	END LOOP;
 	IF FOUND AND NOT only_looks THEN
+		-- This lock shows ruststream.why that the session is a worker.
+		PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0));
 		-- Claims from the front of the index step over all finished rows.  So keep the mark for ten times as
 		-- long as such a claim took, but at most 250 ms.
 		PERFORM ruststream.internal_remember('claimed', s.id, claimed), ruststream.internal_remember('mark', s.id, jsonb_build_object(

@@ -50,13 +50,15 @@ SELECT ARRAY[cause,
 	format('SELECT pg_terminate_backend(%s)', holder)];
 $$;
 
--- Return true if a session is running handlers.
+-- Return true if a session is running handlers, or has claimed rows in its transaction.
 CREATE FUNCTION ruststream.internal_is_delivering(holder integer)
 RETURNS boolean
 LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)');
+SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)')
+	OR EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = holder AND l.locktype = 'advisory' AND l.objsubid = 1
+		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended('ruststream.claim', 0));
 $$;
 
 /*
@@ -239,8 +241,9 @@ BEGIN
 			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), failure),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END]
+		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this task.
 		WHEN ruststream.internal_is_delivering(task.line_holder)
-			THEN ARRAY[line_word, format('Process %s runs another task with the same %s.', task.line_holder, line_words), NULL]
+			THEN ARRAY[line_word, format('Process %s runs task %s, or another task with the same %s.', task.line_holder, task.id, line_words), NULL]
 		WHEN task.line_holder IS NOT NULL THEN ruststream.internal_locked(line_word, task.line_holder, format('the %s of task %s', line_words, task.id))
 		WHEN task.key_holder IS NOT NULL THEN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id)
 		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',

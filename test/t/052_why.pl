@@ -380,6 +380,19 @@ make('outside', "form => 'lease'", "lease => '1 h'");
 sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT");
 is_cured('outside', 1, 'leased', like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
 
+# A worker outside the server is not a session that blocks the queue.
+sql("SELECT ruststream.create_queue('claimed', partition_key => true); SELECT ruststream.subscribe('claimed', 'claimed', NULL)");
+publish('claimed', "partition_key => 'a', priority => 1") for 1 .. 2;
+$session = session("BEGIN; SELECT id FROM ruststream.claim('claimed')");
+is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{remedy}, undef, 'no remedy ends a worker outside the server');
+is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy}, undef, 'nor does the remedy for the next task');
+publish('claimed', "partition_key => 'a', priority => 0");
+is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'nor that for a more urgent task');
+is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"), 'served by ruststream.claim', 'its subscription is not locked');
+$session->query_safe('ROLLBACK; BEGIN; SELECT id FROM claimed WHERE id = 1 FOR UPDATE');
+is_cause('claimed', 1, 'locked');
+$session->query_safe('ROLLBACK');
+
 close_gate();
 sql(<<'SQL');
 SELECT ruststream.create_queue('batched', form => 'lease');

@@ -126,6 +126,15 @@ is_cured('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/);
 session("SELECT pg_advisory_lock(hashtextextended('public.parted:key:b', 0)), ruststream.publish('parted', '{}', partition_key => 'b')");
 is_cured('parted', 3, qr/^partition_key: Process \d+ has locked the partition key/);
 
+make('claimed', 'partition_key => true', undef, "partition_key => 'a'");
+sql("SELECT ruststream.publish('claimed', '{}', partition_key => 'a')");
+make('single');
+my $worker = session("BEGIN; SELECT id FROM ruststream.claim('claimed'); SELECT id FROM ruststream.claim('single')");
+is(remedy('single', 1, qr/^running: /), undef, 'no remedy ends a worker outside the server');
+is(remedy('claimed', 1, qr/Process \d+ runs task 1, or another/), undef, 'nor does the remedy for a task with a key');
+is(remedy('claimed', 2, qr/^partition_key: Task 2 waits for task 1,/), undef, 'nor does the remedy for the next task');
+$worker->query_safe('ROLLBACK');
+
 make('failing', undef, "max_attempts => 1, dead_letter => 'failing_dead'");
 sql(<<'SQL');
 CREATE TABLE hasty (id bigint PRIMARY KEY, payload jsonb);

@@ -53,8 +53,8 @@ SQL
 
 	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no guards.
 	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('lines', 10)}, q{SELECT count(*) FROM ruststream.claim('lines', 10)},
-		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'}, 'ROLLBACK', q{UPDATE app.lines SET retry_after = 'infinity'}, 'BEGIN',
-		q{SELECT count(*) FROM ruststream.claim('lines')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'}), "1,1\n0\n4\n0\n0",
+		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.lines SET retry_after = 'infinity'}, 'BEGIN',
+		q{SELECT count(*) FROM ruststream.claim('lines')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
 		'a claim takes the head of each group, and keeps only the guards of the rows that it returns');
 
 	my ($id, $lease) = split /\|/, $run->('app', q{SELECT id, lease FROM ruststream.claim('leased')});

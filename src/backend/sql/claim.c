@@ -20,6 +20,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 #include "backend/sql/claim.h"
+#include "backend/sql/holder.h"
 #include "backend/sql/task.h"
 
 #include "access/xact.h"
@@ -265,6 +266,7 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 
 	*rows = MemoryContextAllocZero(engine->claim_context, sizeof(RsWork) * limit);
 	rs_skip_dead_pages(subscription->queue.relid);
+	rs_mark_claiming(subscription->queue.relid);
 	count = find_unclaimed(engine, *rows, limit);
 	for (int i = 0; i < count; i++)
 	{

@@ -54,6 +54,40 @@ rs_held_locks(void)
 	return result;
 }
 
+/* Return the tag of a queue's mark.  SQL can take only advisory locks of the kinds 1 and 2. */
+static LOCKTAG
+claiming_tag(Oid queue)
+{
+	LOCKTAG tag;
+
+	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, queue, 0, 3);
+	return tag;
+}
+
+void
+rs_mark_claiming(Oid queue)
+{
+	LOCKTAG tag = claiming_tag(queue);
+
+	(void) LockAcquire(&tag, ShareLock, false, true);
+}
+
+bool
+rs_is_claiming(const List *locks, int pid, Oid queue)
+{
+	LOCKTAG tag = claiming_tag(queue);
+	ListCell *cell;
+
+	foreach (cell, locks)
+	{
+		const LockInstanceData *lock = lfirst(cell);
+
+		if (pid != 0 && lock->pid == pid && memcmp(&lock->locktag, &tag, sizeof(LOCKTAG)) == 0)
+			return true;
+	}
+	return false;
+}
+
 /* Append a column's value as text to the name of a lock.  Return false if it is NULL. */
 static bool
 append_column(StringInfo name, TupleTableSlot *slot, const char *column)
@@ -93,7 +127,7 @@ rs_row_key(const char *template, TupleTableSlot *slot)
 
 /* Return a description of the session that holds one of the guard's locks, or NULL. */
 static char *
-name_holder(const List *locks, const RsGuard *guard, const char *what)
+name_holder(const List *locks, Oid queue, const RsGuard *guard, const char *what)
 {
 	ListCell *cell;
 
@@ -103,7 +137,8 @@ name_holder(const List *locks, const RsGuard *guard, const char *what)
 
 		for (int i = 0; i < guard->count; i++)
 		{
-			if (memcmp(&lock->locktag, &guard->tags[i], sizeof(LOCKTAG)) == 0)
+			if (memcmp(&lock->locktag, &guard->tags[i], sizeof(LOCKTAG)) == 0 &&
+				!rs_is_claiming(locks, lock->pid, queue))
 				return lock->pid == 0
 						   ? psprintf("a prepared transaction holds the advisory lock of %s", what)
 						   : psprintf("process %d holds the advisory lock of %s", lock->pid, what);
@@ -126,13 +161,13 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 		append_column(&name, slot, table->column[rs_series_role(table)]))
 	{
 		rs_guard_add_series(&guard, queue, name.data);
-		holder = name_holder(locks, &guard, is_group ? "a group" : "a partition key");
+		holder = name_holder(locks, queue->relid, &guard, is_group ? "a group" : "a partition key");
 	}
 	if (holder == NULL && table->lock_key != NULL)
 	{
 		guard.count = 0;
 		rs_guard_add(&guard, rs_row_key(table->lock_key, slot));
-		holder = name_holder(locks, &guard, "a row");
+		holder = name_holder(locks, queue->relid, &guard, "a row");
 	}
 	return holder;
 }

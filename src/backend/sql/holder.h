@@ -18,9 +18,15 @@
  */
 extern List *rs_held_locks(void);
 
+/* Mark this session as a worker outside the server, until its transaction ends. */
+extern void rs_mark_claiming(Oid queue);
+
+/* Return true if the result of rs_held_locks shows that a process has this mark for the queue. */
+extern bool rs_is_claiming(const List *locks, int pid, Oid queue);
+
 /*
  * Return a description of the session that holds the lock of a row's group,
- * partition key or lock key, or NULL if it is free.
+ * partition key or lock key, or NULL if the lock is free or a worker holds it.
  */
 extern char *rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot);
 

@@ -254,6 +254,13 @@ has_no_subscription(RsWhy *why)
 				  subscribe(why));
 }
 
+/* Return true if the holder has called ruststream.claim for this queue in its transaction. */
+static bool
+is_outside_worker(const RsWhy *why, const RsHolder *holder)
+{
+	return holder->pid != NULL && rs_is_claiming(rs_held_locks(), atoi(holder->pid), why->relid);
+}
+
 static bool
 is_running(RsWhy *why)
 {
@@ -270,8 +277,17 @@ is_running(RsWhy *why)
 					  NULL);
 	pid = rs_lessee_worker(why->relid, why->task.id_text);
 	if (TransactionIdIsValid(why->task.locker) &&
-		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder) && holder.is_worker != NULL)
-		pid = atoi(holder.pid);
+		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder))
+	{
+		if (is_outside_worker(why, &holder))
+			return answer(
+				why,
+				psprintf("Process %s has claimed task %s, and runs it now (it is a session%s).",
+						 holder.pid, why->task.id_text, holder.details),
+				NULL);
+		if (holder.is_worker != NULL)
+			pid = atoi(holder.pid);
+	}
 	return pid != 0 &&
 		   answer(
 			   why,
@@ -342,8 +358,17 @@ is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 
 	if (!rs_find_holder(RS_LOCK_NAME, (int64) hash, &holder))
 		return false;
-	if (holder.is_worker == NULL)
+	if (holder.is_worker == NULL && !is_outside_worker(why, &holder))
 		return answer_locked(why, &holder, psprintf("the %s of task %s", what, why->task.id_text));
+	/* A worker outside the server runs the first task, unless a more urgent one has arrived. */
+	if (holder.is_worker == NULL && why->has_first)
+	{
+		RsTask first;
+
+		rs_task_find(why->queue, why->first, &first, &why->locked);
+		if (TransactionIdIsValid(first.locker))
+			return answer_behind(why, why->first, what);
+	}
 	if (holder.task != NULL && atooid(holder.queue) == why->relid)
 		return answer_behind(why, rs_task_id(why->queue, holder.task), what);
 	if (holder.task != NULL)
