@@ -407,6 +407,19 @@ make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
 $session = session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
 is_cured('keyed', publish('keyed'), 'lock_key', role => 'postgres', like => qr/^Process \d+ has locked the lock key of task 1/);
 
+# A worker holds the key before the delivery begins.  A trigger stops the worker there.
+make('taking', "form => 'advisory_lock', lock_key => 'taking'");
+close_gate();
+sql(<<'SQL');
+CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+CREATE TRIGGER stall AFTER UPDATE ON taking FOR EACH ROW EXECUTE FUNCTION stall();
+INSERT INTO taking (payload) VALUES ('{}'), ('{}');
+SQL
+wait_for($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 'the worker stops in its claim');
+is(is_cause('taking', 2, 'lock_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'no remedy ends a worker that is claiming');
+open_gate();
+has_started('taking', 2);
+
 # Two queues may have the same keys, and the same ids.
 make('keyed_too', "form => 'advisory_lock', lock_key => 'key-{id}'");
 close_gate();

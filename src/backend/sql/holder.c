@@ -180,12 +180,11 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	"a.xact_start),"                                                                               \
 	" CASE WHEN a.state IS NOT NULL THEN ', last query: ' || left(a.query, 200) END),"             \
 	" CASE WHEN l.pid = pg_backend_pid() THEN true END,"                                           \
-	" CASE WHEN w.pid IS NOT NULL THEN true END, w.row_id,"                                        \
+	" w.row_id,"                                                                                   \
 	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
 	" WHERE d.pid = l.pid AND d.id = w.row_id)"                                                    \
 	" FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid"                         \
-	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid AND w.delivery_since IS NOT "  \
-	"NULL"                                                                                         \
+	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid"                               \
 	" WHERE (l.granted OR l.locktype = 'relation') AND " condition " ORDER BY l.granted DESC"
 
 static const char *const holders[] = {
@@ -209,8 +208,10 @@ rs_find_holder(RsLock lock, int64 what, RsHolder *holder)
 	/* Otherwise pg_stat_activity keeps its rows until the end of the transaction. */
 	pgstat_clear_backend_activity_snapshot();
 	(void) rs_ask(holders[lock], what, NULL, answers);
-	*holder = (RsHolder){answers[0], answers[1], answers[2], answers[3],
-						 answers[4], answers[5], answers[6]};
+	*holder =
+		(RsHolder){answers[0], answers[1], answers[2], answers[3], false, answers[4], answers[5]};
+	/* A worker also holds locks while it claims and commits, when the views show no delivery. */
+	holder->is_worker = holder->pid != NULL && is_delivering(atoi(holder->pid));
 	/* The views can disagree, because a delivery or a prepared transaction can end at any time. */
 	if (holder->queue == NULL)
 		holder->task = NULL;

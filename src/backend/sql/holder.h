@@ -44,13 +44,13 @@ typedef enum RsLock
 /* The session that holds a lock. */
 typedef struct RsHolder
 {
-	char *pid;       /* NULL: a prepared transaction holds the lock */
-	char *gid;       /* the name of the prepared transaction */
-	char *details;   /* its role, transaction and query, as far as the caller may see them */
-	char *is_own;    /* not NULL: it is the caller's own session */
-	char *is_worker; /* not NULL: it is delivering */
-	char *task;      /* the id of the row that it delivers */
-	char *queue;     /* the OID of that row's table */
+	char *pid;      /* NULL: a prepared transaction holds the lock */
+	char *gid;      /* the name of the prepared transaction */
+	char *details;  /* its role, transaction and query, as far as the caller may see them */
+	char *is_own;   /* not NULL: it is the caller's own session */
+	bool is_worker; /* it is a worker, or runs a drain */
+	char *task;     /* the id of the row that it delivers */
+	char *queue;    /* the OID of that row's table */
 } RsHolder;
 
 /* Find the session that holds a lock, as the caller may see it.  Returns false if none does. */

@@ -285,7 +285,7 @@ is_running(RsWhy *why)
 				psprintf("Process %s has claimed task %s, and runs it now (it is a session%s).",
 						 holder.pid, why->task.id_text, holder.details),
 				NULL);
-		if (holder.is_worker != NULL)
+		if (holder.is_worker)
 			pid = atoi(holder.pid);
 	}
 	return pid != 0 &&
@@ -358,10 +358,10 @@ is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 
 	if (!rs_find_holder(RS_LOCK_NAME, (int64) hash, &holder))
 		return false;
-	if (holder.is_worker == NULL && !is_outside_worker(why, &holder))
+	if (!holder.is_worker && !is_outside_worker(why, &holder))
 		return answer_locked(why, &holder, psprintf("the %s of task %s", what, why->task.id_text));
 	/* A worker outside the server runs the first task, unless a more urgent one has arrived. */
-	if (holder.is_worker == NULL && why->has_first)
+	if (!holder.is_worker && why->has_first)
 	{
 		RsTask first;
 
