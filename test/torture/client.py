@@ -32,8 +32,8 @@ MARIADB = {
 }
 
 # effect.sql explains the columns.
-HANDLER = """INSERT INTO effect (queue, id, times, attempt, group_key, turn)
-	SELECT '{queue}', :id, 1, :attempt, NULLIF(:payload, ''), 1 + COALESCE(MAX(e.turn), 0)
+HANDLER = """INSERT INTO effect (queue, id, times, was_delayed, group_key, turn)
+	SELECT '{queue}', :id, 1, (SELECT retry_after IS NOT NULL FROM {queue} WHERE id = :id), NULLIF(:payload, ''), 1 + COALESCE(MAX(e.turn), 0)
 	FROM effect AS e WHERE e.queue = '{queue}' AND e.group_key = :payload """
 
 SERVER = 'the server'
@@ -61,7 +61,7 @@ class Client(Subject):
 		self.open_kills = []
 		self.url = self.start_engine(self.disk or self.place)
 		self.sql('CREATE TABLE published (queue VARCHAR(40), id BIGINT, PRIMARY KEY (queue, id))',
-			'CREATE TABLE effect (queue VARCHAR(40), id BIGINT, times INT, attempt INT, group_key VARCHAR(40), turn BIGINT, UNIQUE (queue, id))',
+			'CREATE TABLE effect (queue VARCHAR(40), id BIGINT, times INT, was_delayed INT, group_key VARCHAR(40), turn BIGINT, UNIQUE (queue, id))',
 			'CREATE INDEX effect_turn ON effect (queue, group_key, turn)')
 		self.call('install')
 		for name, (roles, processes) in self.queues.items():
@@ -166,7 +166,7 @@ class Client(Subject):
 		with self.reported():
 			self.until_none_left(lambda: self.sql(f'SELECT COUNT(*) FROM {name}')[0][0], f'the last tasks of {name}')
 		published = {row for row, in self.sql(f"SELECT id FROM published WHERE queue = '{name}'")}
-		return examine(name, published, self.sql(f"SELECT id, times, attempt, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn"))
+		return examine(name, published, self.sql(f"SELECT id, times, was_delayed, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn"))
 
 
 class Sqlite(Client):

@@ -2,8 +2,11 @@
 
 -- A few tasks fail at their first attempt, after they have written.
 CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+DECLARE
+	was_delayed boolean;
 BEGIN
-	PERFORM leave_effect(d.subscription, d.id::bigint, d.attempt::int, task ->> 'key', d.id::bigint % 3 * 0.01);
+	EXECUTE format('SELECT retry_after IS NOT NULL FROM %I WHERE id = $1', d.subscription) INTO was_delayed USING d.id::bigint;
+	PERFORM leave_effect(d.subscription, d.id::bigint, was_delayed, task ->> 'key', d.id::bigint % 3 * 0.01);
 	IF d.attempt = 1 AND d.id::bigint % 50 = 1 THEN
 		RETURN ruststream.retry();
 	ELSIF d.attempt = 1 AND d.id::bigint % 50 = 2 THEN
@@ -31,7 +34,7 @@ END $$;
 
 -- The handler of a schedule.
 CREATE FUNCTION note_time(at timestamptz) RETURNS void LANGUAGE sql AS $$
-	SELECT leave_effect('schedule', extract(epoch FROM at)::bigint, 1, 'schedule');
+	SELECT leave_effect('schedule', extract(epoch FROM at)::bigint, false, 'schedule');
 $$;
 
 -- Derived data: the number of articles in each category.

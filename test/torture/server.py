@@ -112,7 +112,7 @@ class Postgres(Subject):
 		return self.ids(f"SELECT id FROM published WHERE queue = '{queue}'")
 
 	def effects(self, queue):
-		return self.sql(f"SELECT id, times, attempt, group_key, turn FROM effect WHERE queue = '{queue}' ORDER BY turn")
+		return self.sql(f"SELECT id, times, was_delayed, group_key, turn FROM effect WHERE queue = '{queue}' ORDER BY turn")
 
 	# ----------------------------------------------------------------------- kills
 

@@ -29,19 +29,19 @@ def read_file(name):
 
 
 def examine(queue, published, effects, set_aside=frozenset(), dead=()):
-	"""Compare the published ids with the effects (id, times, attempt, key, turn), which are sorted by turn."""
+	"""Compare the published ids with the effects (id, times, was_delayed, key, turn), which are sorted by turn."""
 	ended = {effect[0] for effect in effects}.union(dead)
 	# Each task must have either one effect or one dead letter.
 	repeated = sum(effect[1] for effect in effects) + len(dead) - len(ended & published)
 	out_of_order = 0
 	last = {}
-	for row, _, attempt, key, turn in effects:
+	for row, _, was_delayed, key, turn in effects:
 		if key is None:
 			continue
 		last_row, last_turn = last.get(key, (0, 0))
 		out_of_order += turn == last_turn
-		# A task may overtake one that was set aside.  Except in a FIFO group, it may also overtake one that has failed.
-		if row not in set_aside and (attempt == 1 or 'fifo' in queue.lower()):
+		# A task may overtake one that was set aside.  Except in a FIFO group, it may also overtake one that was delayed.
+		if row not in set_aside and (not was_delayed or 'fifo' in queue.lower()):
 			out_of_order += row < last_row
 		last[key] = (max(row, last_row), turn)
 	return Result(queue, len(published), len(published - ended), repeated, out_of_order if last else None, len(set_aside), len(dead))

@@ -10,28 +10,28 @@ from subject import examine
 
 def defects(*effects, queue='keys', **more):
 	"""Return the numbers of lost, repeated and misordered tasks among the tasks 1 and 2 of one key."""
-	return examine(queue, {1, 2}, [(row, times, attempt, 'key', turn) for row, times, attempt, turn in effects], **more)[2:5]
+	return examine(queue, {1, 2}, [(row, times, was_delayed, 'key', turn) for row, times, was_delayed, turn in effects], **more)[2:5]
 
 
 class Counting(unittest.TestCase):
 	def test_lost(self):
-		self.assertEqual(defects((1, 1, 1, 1)), (1, 0, 0))
-		self.assertEqual(defects((1, 1, 1, 1), dead={2}), (0, 0, 0))
+		self.assertEqual(defects((1, 1, False, 1)), (1, 0, 0))
+		self.assertEqual(defects((1, 1, False, 1), dead={2}), (0, 0, 0))
 
 	def test_repeated(self):
-		self.assertEqual(defects((1, 3, 1, 1), (2, 1, 1, 2)), (0, 2, 0))
-		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 2), dead={2}), (0, 1, 0))
-		self.assertEqual(defects((1, 1, 1, 1), dead=[2, 2]), (0, 1, 0))
+		self.assertEqual(defects((1, 3, False, 1), (2, 1, False, 2)), (0, 2, 0))
+		self.assertEqual(defects((1, 1, False, 1), (2, 1, False, 2), dead={2}), (0, 1, 0))
+		self.assertEqual(defects((1, 1, False, 1), dead=[2, 2]), (0, 1, 0))
 
 	def test_at_the_same_time(self):
-		self.assertEqual(defects((1, 1, 1, 1), (2, 1, 1, 1)), (0, 0, 1))
+		self.assertEqual(defects((1, 1, False, 1), (2, 1, False, 1)), (0, 0, 1))
 
 	def test_overtaken(self):
-		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 1, 2)), (0, 0, 1))
-		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 1, 2), set_aside={1}), (0, 0, 0))
-		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2)), (0, 0, 0))
-		self.assertEqual(defects((2, 1, 1, 1), (1, 1, 2, 2), queue='FIFO'), (0, 0, 1))
-		self.assertEqual(defects((2, 1, 2, 1), (1, 1, 1, 2)), (0, 0, 1))
+		self.assertEqual(defects((2, 1, False, 1), (1, 1, False, 2)), (0, 0, 1))
+		self.assertEqual(defects((2, 1, False, 1), (1, 1, False, 2), set_aside={1}), (0, 0, 0))
+		self.assertEqual(defects((2, 1, False, 1), (1, 1, True, 2)), (0, 0, 0))
+		self.assertEqual(defects((2, 1, False, 1), (1, 1, True, 2), queue='FIFO'), (0, 0, 1))
+		self.assertEqual(defects((2, 1, True, 1), (1, 1, False, 2)), (0, 0, 1))
 
 	def test_abort(self):
 		abort = '1|00000|LOG:  server process (PID 7) was terminated by signal 6: Aborted'
