@@ -132,6 +132,7 @@ $$;
 
 --- rs_sql_dead_letters
 LANGUAGE plpgsql
+SET lock_timeout = '100ms'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE

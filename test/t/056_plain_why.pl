@@ -95,7 +95,11 @@ $database = 'postgres';
 
 session('BEGIN; SELECT FROM kept FOR UPDATE');
 is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
-make('closed');
+make('closed', undef, "dead_letter => 'closed_dead'");
+my $locker = session('BEGIN; LOCK TABLE closed_dead');
+like(($node->psql('postgres', "SET statement_timeout = '1 min'; SELECT ruststream.dead_letters('closed')"))[2], qr/lock timeout/,
+	'dead_letters does not wait for a lock');
+$locker->query_safe('COMMIT');
 session('BEGIN; LOCK TABLE closed');
 like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked: /, 'status does not wait for the lock');
 is_cured('closed', 1, qr/^table_locked: Process \d+ /);
