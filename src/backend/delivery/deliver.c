@@ -5,11 +5,11 @@
  *
  * A claim takes one row, or several.  The handler is called for each row, or once for all rows if
  * it takes batches (RsClaim.call).  Settling a row applies its outcome: the row ends, is retried,
- * is delayed, or becomes a dead letter.
+ * is delayed, or becomes a dead letter.  deliver(), near the end of this file, is the loop.
+ * "One delivery" in src/README.md defines the terms, such as guard, mark and skipped row.
  *
- * The forms differ in their transactions (see lane_*.c).  In the row lock form the claim,
- * the handlers and the settlements share one transaction, and each handler runs below a
- * savepoint:
+ * Each form has a lane (lane_*.c).  In the row lock form (RsLane.one_transaction), the claim, the
+ * handlers and the settlements share one transaction, and each handler runs below a savepoint:
  *
  *		BEGIN, CLAIM n
  *		  for each call:	SAVEPOINT ruststream_claim, HANDLER,
@@ -18,7 +18,7 @@
  *
  * In the lease and advisory lock forms, the claim commits first.  The handler and its ack then
  * share a second transaction.  An ack deletes the row, or sets its processed_at.  Only a
- * non-transactional handler commits before its settlement.
+ * non-transactional handler (RsEngine.handler_apart) commits before its settlement.
  *
  * The place where an error is raised decides what it means.  An error of the handler, or of the
  * deferred constraints of its writes, undoes these writes, and the subscription's policy
@@ -42,18 +42,16 @@
 #include "storage/proc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
-#include "utils/rel.h"
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
-/* -------------------------------------------------------------------- claiming */
-
-/* Claim rows.  If there are none, end the transaction and return false. */
+/* Claim rows, and prepare the first call.  If there are none, commit and return false. */
 static bool
 claim_rows(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	const RsLane *lane = engine->lane;
+	RsDelivery *batch = &claim->batch.delivery;
 	int limit = rs_claim_limit(engine);
 
 	/* Set count now, so that rs_recover releases the advisory locks if the claim fails. */
@@ -74,20 +72,18 @@ claim_rows(RsClaim *claim)
 	claim->call_row_count = claim->is_batch ? claim->count : 1;
 	if (claim->is_batch)
 	{
-		engine->delivered = claim->count;
+		engine->delivered = claim->count; /* drain counts these rows even after an error */
 		rs_decode_batch(claim);
 	}
-	if (!engine->lane->one_transaction)
+	if (!lane->one_transaction)
 	{
 		rs_engine_commit(engine, /* is_claim */ true);
-		claim->stage = RS_STAGE_DECODE;
+		claim->stage = RS_STAGE_DECODE; /* errors now count against the rows, not the claim */
 		if (lane->keep != NULL)
 			lane->keep(claim->rows, claim->count);
-		/* Give the batch its first row's lease, which had not started during decoding. */
-		if (claim->batch.delivery.rows > 0)
+		/* The views show a batch with the lease of its first row, which "keep" has just started. */
+		if (batch->rows > 0)
 		{
-			RsDelivery *batch = &claim->batch.delivery;
-
 			batch->token = batch->row[0]->token;
 			batch->lease_number = batch->row[0]->lease_number;
 		}
@@ -100,9 +96,10 @@ claim_rows(RsClaim *claim)
 	return true;
 }
 
-/* -------------------------------------------------------------------- settling */
-
-/* Settle a row.  If the claim's transaction is still open, deliver() commits it later. */
+/*
+ * Settle a row.  rs_decide turns the handler's answer or error into steps, such as ROLLBACK TO,
+ * SETTLE and COMMIT.  In the row lock form, stop before the COMMIT, which deliver() does later.
+ */
 static void
 settle_row(RsClaim *claim, RsWork *row)
 {
@@ -140,7 +137,7 @@ settle_apart(RsClaim *claim, RsWork *row)
 
 	for (volatile int tries = 0; tries < RS_TRANSIENT_LIMIT; tries++)
 	{
-		row->error = error;
+		row->error = error; /* forget the error of the previous try */
 		PG_TRY();
 		{
 			settle_row(claim, row);
@@ -172,7 +169,7 @@ settle_call(RsClaim *claim, bool undecoded)
 	{
 		RsWork *row = &claim->call_rows[i];
 
-		if (undecoded != (claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR))
+		if (claim->is_batch && undecoded != (row->cause == RS_CAUSE_DECODE_ERROR))
 			continue;
 		if (claim->engine->handler_apart)
 			settle_apart(claim, row);
@@ -180,8 +177,6 @@ settle_call(RsClaim *claim, bool undecoded)
 			settle_row(claim, row);
 	}
 }
-
-/* --------------------------------------------------------- sharing a commit */
 
 /* Return true if the error is the violation of a constraint that can be deferred. */
 static bool
@@ -211,7 +206,7 @@ violates_deferrable(const ErrorData *error)
  * A handler that violated such a constraint may succeed while it is still deferred.
  */
 static bool
-must_be_first(RsClaim *claim)
+undo_to_run_first(RsClaim *claim)
 {
 	if (claim->delivered == 0 || claim->is_batch || claim->call->error == NULL)
 		return false;
@@ -219,7 +214,7 @@ must_be_first(RsClaim *claim)
 	(void) rs_take_step(claim, claim->call, RS_STEP_ROLLBACK_TO);
 	if (!violates_deferrable(claim->call->error))
 		return false;
-	claim->engine->single_rows = 1;
+	claim->engine->single_rows = 1; /* the next claim takes only one row */
 	return true;
 }
 
@@ -237,13 +232,7 @@ is_as_claimed(const RsDelivery *delivery)
 	return found;
 }
 
-/*
- * Clean the session, and return true if the next row may be delivered in this transaction.
- *
- * Commit first if the last row is retried immediately, because that row is next in claim order.
- * Also commit after max_commit_wait, because claimed rows stay locked, and before the
- * subtransactions overflow the cache in MyProc, because that would slow down all sessions.
- */
+/* Return true if this transaction may deliver the next row.  If so, the session was cleaned. */
 static bool
 may_go_on(const RsClaim *claim)
 {
@@ -253,21 +242,24 @@ may_go_on(const RsClaim *claim)
 	int skipped = engine->skipped_count;
 	int used_subxids = MyProc->subxidStatus.count;
 
+	/* A row that is retried immediately is next in claim order, so commit and claim it again. */
 	if (claim->delivered == claim->count ||
 		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
 		return false;
 	/* The list of skipped rows must have room for each failed row of this transaction. */
 	for (int i = 0; i < claim->delivered; i++)
 		skipped += claim->rows[i].settlement.outcome == RS_OUTCOME_RETRY;
-	return skipped < RS_MAX_SKIPPED &&
-		   GetCurrentTimestamp() - next->claimed_at < engine->subscription->max_commit_wait &&
-		   used_subxids < RS_MAX_SUBTRANSACTIONS &&
-		   used_subxids + claim->subtransactions <= PGPROC_MAX_CACHED_SUBXIDS &&
-		   !MyProc->subxidStatus.overflowed && !rs_slot_stop_requested() &&
-		   engine->session->clean_within() && !rs_engine_is_outdated(engine) && is_as_claimed(next);
+	if (skipped >= RS_MAX_SKIPPED)
+		return false;
+	/* If the subtransactions overflowed the cache in MyProc, all sessions would slow down. */
+	if (used_subxids >= RS_MAX_SUBTRANSACTIONS || MyProc->subxidStatus.overflowed ||
+		used_subxids + claim->subtransactions > PGPROC_MAX_CACHED_SUBXIDS)
+		return false;
+	/* max_commit_wait limits how long claimed rows stay locked. */
+	return GetCurrentTimestamp() - next->claimed_at < engine->subscription->max_commit_wait &&
+		   !rs_slot_stop_requested() && engine->session->clean_within() &&
+		   !rs_engine_is_outdated(engine) && is_as_claimed(next);
 }
-
-/* -------------------------------------------------------------------- the loop */
 
 /* Move to the next row, free the memory of the last call, and show the delivery in the views. */
 static void
@@ -280,7 +272,7 @@ begin_call(RsClaim *claim)
 		MemoryContextReset(engine->delivery_context);
 		claim->call = claim->call_rows = &claim->rows[claim->delivered];
 	}
-	rs_signals_watch_exit();
+	rs_signals_watch_exit(); /* count it against the row if the handler ends this process */
 	rs_stats_delivery_begin(&claim->call->delivery);
 }
 
@@ -315,8 +307,10 @@ deliver(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	RsProgress progress;
 
-	if (!rs_engine_begin_claim(engine, &progress) || !claim_rows(claim))
+	if (!rs_engine_begin_claim(engine, &progress))
 		return progress;
+	if (!claim_rows(claim))
+		return RS_PROGRESS_NOTHING;
 	/* This worker is busy now, so another one looks for more rows. */
 	rs_duty_claimed(engine->may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);
@@ -331,21 +325,21 @@ deliver(RsClaim *claim)
 		begin_call(claim);
 		/* Settle a batch's rows that failed to decode first, because the handler omits them. */
 		if (claim->is_batch)
-			settle_call(claim, true);
+			settle_call(claim, /* undecoded */ true);
 		if (!claim->is_batch || claim->batch.delivery.rows > 0)
 		{
-			rs_handle(claim);
+			rs_handle(claim); /* SAVEPOINT or BEGIN, then HANDLER; keeps the answer or the error */
 			/* If the row needs a new transaction, commit now.  The next claim takes it again. */
-			if (must_be_first(claim))
+			if (undo_to_run_first(claim))
 				break;
-			settle_call(claim, false);
+			settle_call(claim, /* undecoded */ false);
 		}
 		claim->delivered += claim->call_row_count;
 		claim->subtransactions =
 			Max(claim->subtransactions, MyProc->subxidStatus.count - used_subxids);
 	} while (may_go_on(claim));
 
-	engine->delivered = claim->delivered;
+	engine->delivered = claim->delivered; /* the result for drain */
 	if (engine->lane->one_transaction)
 	{
 		rs_adapt_limit(claim);

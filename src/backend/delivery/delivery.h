@@ -84,9 +84,8 @@ extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscr
 extern void rs_engine_forget_subscription(RsEngine *engine);
 
 /*
- * Begin the claim's transaction, after reloading the subscription if it has changed.  Return
- * false, with no transaction open, if nothing can be claimed.  *progress receives the value that
- * the caller should return if it claims no row.
+ * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing
+ * can be claimed, store the reason in *progress, and return false with no transaction open.
  */
 extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
 
