@@ -258,6 +258,9 @@ extern char *rs_handler_name(const char *text);
  */
 extern void rs_bind_dead_letter_table(RsSubscription *subscription);
 
+/* Lock a subscription's dead-letter table, if any, for a load.  Return false instead of waiting. */
+extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
+
 /* ---------------------------------------------------------------- rights.c */
 
 /*

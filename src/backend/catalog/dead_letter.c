@@ -12,6 +12,7 @@
 #include "access/relation.h"
 #include "catalog/pg_class.h"
 #include "commands/defrem.h"
+#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -129,6 +130,17 @@ hint_new_table(const RsSubscription *subscription)
 				   "SELECT ruststream.alter_subscription(%s, dead_letter => %s).",
 				   label, rs_relation_label(queue->relid), quote_literal_cstr(subscription->name),
 				   quote_literal_cstr(label));
+}
+
+bool
+rs_try_lock_dead_letter_table(int32 subscription_id)
+{
+	const RsRow *row = rs_subscription_row_by_id(subscription_id);
+
+	return row == NULL || rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE) ||
+		   ConditionalLockRelationOid(
+			   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE)),
+			   AccessShareLock);
 }
 
 void

@@ -113,7 +113,7 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->plans = rs_plans_create(queue, &subscription->destination, engine->context);
 }
 
-/* Load the subscription in a separate transaction.  Return false if its queue is locked. */
+/* Load the subscription in a separate transaction.  Return false if one of its tables is locked. */
 static bool
 load_subscription(RsEngine *engine)
 {
@@ -122,7 +122,9 @@ load_subscription(RsEngine *engine)
 	/* Loading may wait for locks of other tables, so let another worker serve the other duties. */
 	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_DEFAULT);
-	if (!lock_queue(engine))
+	if (lock_queue(engine) && OidIsValid(engine->queue))
+		engine->was_blocked = !rs_try_lock_dead_letter_table(engine->subscription_id);
+	if (engine->was_blocked)
 	{
 		engine->session->commit();
 		return false;
