@@ -249,6 +249,21 @@ SET SESSION AUTHORIZATION second;
 SELECT ruststream.create_queue('second');
 SELECT ruststream.subscribe('second', 'second', 'handle');
 SQL
+
+# A role gives up its worker while its table is locked.  Its task must not wait for the next poll,
+# which such a role makes only after 60 seconds.
+$locker = $small->background_psql('postgres');
+my $due = $small->safe_psql('postgres',
+	"INSERT INTO first (payload, retry_after) VALUES ('{}', clock_timestamp() + '1 s') RETURNING retry_after");
+$locker->query_safe('BEGIN; LOCK TABLE first');
+wait_for($small, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'", 'a row of a locked table is overdue');
+$small->safe_psql('postgres', "INSERT INTO second (payload) VALUES ('{}')");
+wait_for_empty($small, 'second', 'another role gets the only worker');
+$locker->quit;
+$start = time;
+wait_for_empty($small, 'first', 'the role gets a worker again after the table is unlocked');
+cmp_ok(time - $start, '<', 30, 'that role does not wait for its next poll');
+
 for my $limit ('max_workers', 'max_worker_processes')
 {
 	my $blocker = $small->background_psql('postgres');

@@ -323,12 +323,22 @@ next_look(RsEngine *engine)
 	return rs_steady_now() + rest;
 }
 
+/* Release the duty after a claim that found no row.  Workers look again by "due" at the latest. */
+static void
+release_after_nothing(RsEngine *engine, TimestampTz due)
+{
+	TimestampTz look = next_look(engine);
+
+	if (engine->next_due != 0)
+		due = Min(due, rs_steady_time(engine->next_due));
+	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
+	rs_duty_release(false, engine->was_blocked ? Min(due, look) : due, look);
+}
+
 /* Deliver rows of the taken duty's subscription, if any are due, and release the duty. */
 static void
 serve(RsEngine *engine)
 {
-	TimestampTz due;
-
 	switch (deliver(engine))
 	{
 		case RS_PROGRESS_DELIVERED:
@@ -338,12 +348,10 @@ serve(RsEngine *engine)
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
-			due = engine->next_due != 0 ? rs_steady_time(engine->next_due) : DT_NOEND;
-			rs_duty_release(false, due, next_look(engine));
+			release_after_nothing(engine, DT_NOEND);
 			break;
 		case RS_PROGRESS_SKIPPED:
-			due = engine->next_due != 0 ? rs_steady_time(engine->next_due) : DT_NOEND;
-			rs_duty_release(false, Min(due, rs_skipped_until(engine)), next_look(engine));
+			release_after_nothing(engine, rs_skipped_until(engine));
 			break;
 		case RS_PROGRESS_QUIET:
 			/*
