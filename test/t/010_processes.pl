@@ -248,6 +248,8 @@ SELECT ruststream.subscribe('first', 'first', 'handle');
 SET SESSION AUTHORIZATION second;
 SELECT ruststream.create_queue('second');
 SELECT ruststream.subscribe('second', 'second', 'handle');
+SELECT ruststream.create_queue('empty');
+SELECT ruststream.subscribe('empty', 'empty', 'handle');
 SQL
 
 # A role gives up its worker while its table is locked.  Its task must not wait for the next poll,
@@ -276,6 +278,8 @@ for my $limit ('max_workers', 'max_worker_processes')
 	wait_for($small,
 		"SELECT state LIKE '%waiting for a worker slot: raise%' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows that a subscription waits for a worker slot");
+	is($small->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'empty'"),
+		'running', "$limit: a subscription of the same role that has no tasks does not wait");
 	$blocker->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($small, 'second', "$limit: the waiting subscription is served after the running delivery");
 	wait_for($small, "SELECT state = 'running' FROM ruststream.status WHERE subscription = 'second'",
