@@ -10,7 +10,7 @@
  * with the number of rows or the error.
  *
  * Between calls, the helper waits on its latch, outside any transaction.  It exits when its
- * caller has exited, or after some time without a call, which frees its worker slot.
+ * caller has exited, after some time without a call, or if another caller finds no free process.
  *
  *-------------------------------------------------------------------------
  */
@@ -38,6 +38,7 @@
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
+#include "backend/shmem/shared.h"
 #include "backend/sql/autonomous.h"
 
 /* The process exits after this time without a call. */
@@ -259,6 +260,19 @@ retire(uint64 answered)
 	return leave;
 }
 
+/*
+ * Return true if this idle helper should exit, because another caller needs its process. Otherwise,
+ * the next such caller sets our latch.
+ */
+static bool
+gives_way(void)
+{
+	if (rs_shared == NULL)
+		return false;
+	ConditionVariablePrepareToSleep(&rs_shared->helper_wanted);
+	return pg_atomic_exchange_u32(&rs_shared->lacks_helper, 0) != 0;
+}
+
 /* Wait for a request.  Exit if no more requests can come. */
 static void
 receive(RsReader *reader, uint64 answered)
@@ -277,6 +291,7 @@ receive(RsReader *reader, uint64 answered)
 		switch (shm_mq_receive(requests, &reader->left, &data, true))
 		{
 			case SHM_MQ_SUCCESS:
+				(void) ConditionVariableCancelSleep();
 				reader->data = data;
 				return;
 			case SHM_MQ_DETACHED:
@@ -285,7 +300,8 @@ receive(RsReader *reader, uint64 answered)
 				break;
 		}
 		timeout = TimestampDifferenceMilliseconds(rs_steady_now(), deadline);
-		if (timeout <= 0 && retire(answered))
+		/* A new helper stays for its first call, even if that is not announced yet. */
+		if ((timeout <= 0 || (answered > 0 && gives_way())) && retire(answered))
 			proc_exit(0);
 		/* An announced request arrives soon. */
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, Max(timeout, 10),

@@ -340,6 +340,13 @@ typedef struct RsShared
 	ConditionVariable settled;   /* broadcast after each settlement */
 	ConditionVariable published; /* broadcast when a transaction has committed new tasks */
 
+	/*
+	 * A caller of ruststream.autonomous that finds no free process sets the flag and broadcasts.
+	 * The idle helper that clears the flag exits.
+	 */
+	pg_atomic_uint32 lacks_helper;
+	ConditionVariable helper_wanted;
+
 	/* Set at start, constant afterwards. */
 	int worker_slots;
 	int slots;

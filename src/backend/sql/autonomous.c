@@ -55,7 +55,11 @@
 #define CANCEL_MSEC 1000
 #define GIVE_UP_CANCELS 10
 
-/* This session's helper; segment NULL: there is none. */
+/* If no process is free, try again at this interval, and give up after this time. */
+#define RETRY_MSEC 2
+#define NO_PROCESS_MSEC 5000
+
+/* This session's helper.  If its start was cancelled, it has a segment but no queues. */
 typedef struct Helper
 {
 	MemoryContext context;
@@ -174,6 +178,29 @@ create_segment(void)
 	shm_mq_set_receiver(queue, MyProc);
 }
 
+/*
+ * Register the helper.  If no process is free, ask an idle helper of another session to exit, and
+ * wait for its process.  Return false if no process becomes free.
+ */
+static bool
+register_helper(BackgroundWorker *worker)
+{
+	TimestampTz deadline = TimestampTzPlusMilliseconds(rs_steady_now(), NO_PROCESS_MSEC);
+
+	while (!RegisterDynamicBackgroundWorker(worker, &helper.handle))
+	{
+		if (rs_shared == NULL || rs_steady_now() >= deadline)
+			return false;
+		pg_atomic_write_u32(&rs_shared->lacks_helper, 1);
+		ConditionVariableBroadcast(&rs_shared->helper_wanted);
+		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, RETRY_MSEC,
+						 rs_wait_event_autonomous());
+		ResetLatch(MyLatch);
+		CHECK_FOR_INTERRUPTS();
+	}
+	return true;
+}
+
 static void
 start_helper(void)
 {
@@ -208,7 +235,7 @@ start_helper(void)
 	worker.bgw_main_arg = UInt32GetDatum(dsm_segment_handle(helper.segment));
 
 	save = MemoryContextSwitchTo(helper.context);
-	if (!RegisterDynamicBackgroundWorker(&worker, &helper.handle))
+	if (!register_helper(&worker))
 	{
 		MemoryContextSwitchTo(save);
 		no_helper("All worker processes are taken.");
@@ -527,7 +554,7 @@ rs_sql_autonomous(PG_FUNCTION_ARGS)
 	make_request(fcinfo, &request);
 
 	/* The helper of an earlier call may be about to exit. */
-	if (helper.segment != NULL && helper.shared->user == GetUserId())
+	if (helper.requests != NULL && helper.shared->user == GetUserId())
 		progress = call_helper(&request, &answer);
 	if (progress == PROGRESS_NOT_BEGUN)
 	{
