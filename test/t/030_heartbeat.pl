@@ -462,9 +462,7 @@ wait_for($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type =
 $small->append_conf('postgresql.conf', 'ruststream.workers = on');
 $small->reload;
 $small->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
-wait_for($small,
-	"SELECT state LIKE '%waiting for a worker slot: raise%' FROM ruststream.status WHERE subscription = 'jobs'",
-	'status shows that there is no slot for the worker');
+wait_for_empty($small, 'jobs', 'the heartbeat leaves the last process to a worker');
 $small->stop;
 
 done_testing();

@@ -57,6 +57,41 @@ $gate->query_safe('COMMIT');
 wait_for_empty($node, 'audited');
 ask("SELECT ruststream.unsubscribe('audited')");
 
+# ---------------------------------------------------------------------- heartbeats
+
+# There are more roles with lease queues than processes.  A handler ends only after the heartbeat
+# has extended its lease.
+my @roles = map { "r$_" } 1 .. 7;
+ask(<<'SQL');
+CREATE FUNCTION await_extension(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	WHILE NOT EXISTS (SELECT FROM ruststream.running_delivery
+		WHERE pid = pg_backend_pid() AND lease_until > since + '1 s') LOOP
+		PERFORM pg_sleep(0.05);
+	END LOOP;
+END $$;
+SQL
+ask(<<"SQL") for @roles;
+CREATE ROLE $_ LOGIN;
+CREATE SCHEMA $_ AUTHORIZATION $_;
+SET SESSION AUTHORIZATION $_;
+SELECT ruststream.create_queue('$_.jobs', form => 'lease');
+SELECT ruststream.subscribe('$_', '$_.jobs', 'await_extension', lease => '1 s', poll_interval => '1 h');
+SQL
+for my $role (@roles)
+{
+	ask("INSERT INTO $role.jobs (payload) VALUES ('{}')");
+	wait_for_empty($node, "$role.jobs", "$role gets a worker and a heartbeat") or die 'the handler does not end';
+}
+wait_for($node, "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status", 'no idle role waits for a process', 'running');
+
+# A role that has neither process drains a task that has woken no worker.
+my $resting = ask("SELECT min(owner) FROM ruststream.status WHERE owner NOT IN"
+	  . " (SELECT usename FROM pg_stat_activity WHERE backend_type IN ('ruststream worker', 'ruststream heartbeat') AND usename IS NOT NULL)");
+ask("ALTER TABLE $resting.jobs DISABLE TRIGGER ALL; INSERT INTO $resting.jobs (payload) VALUES ('{}')");
+$node->safe_psql('postgres', "SET statement_timeout = '60 s'; CALL ruststream.drain('$resting')", extra_params => [ '-U', $resting ]);
+wait_for_empty($node, "$resting.jobs", 'a drain gets a heartbeat, although its role has no worker');
+
 $gate->quit;
 $node->stop;
 

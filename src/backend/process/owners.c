@@ -11,7 +11,8 @@
  * If there are not enough slots for all roles, workers exit so that a waiting role gets
  * a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
  * one when a row is due, or after REST_MSEC, because some rows may not have been
- * announced.
+ * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
+ * the heartbeats of idle roles could otherwise take all processes.
  *
  *-------------------------------------------------------------------------
  */
@@ -46,7 +47,8 @@ typedef struct Owner
 {
 	Oid role;
 
-	bool needs_heartbeat;
+	bool has_leases;      /* it owns an enabled subscription of a lease queue */
+	bool needs_heartbeat; /* it may hold leases now */
 	RsChild heartbeat;
 	Starts heartbeats;
 
@@ -224,7 +226,7 @@ rs_owners_want(List *subscriptions)
 	{
 		Owner *owner = lfirst(cell);
 
-		owner->needs_heartbeat = false;
+		owner->has_leases = false;
 		owner->needs_workers = false;
 	}
 	foreach (cell, subscriptions)
@@ -232,7 +234,7 @@ rs_owners_want(List *subscriptions)
 		RsSupervised *subscription = lfirst(cell);
 
 		if (subscription->leases)
-			get_owner(subscription->owner)->needs_heartbeat = true;
+			get_owner(subscription->owner)->has_leases = true;
 		if (subscription->places > 0)
 			get_owner(subscription->owner)->needs_workers = true;
 	}
@@ -243,10 +245,7 @@ rs_owners_want(List *subscriptions)
 
 		if (!owner->needs_workers)
 			stop_workers(owner);
-		/* A heartbeat exits when its owner's deliveries hold no more leases. */
-		if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
-			rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
-		if (!owner->needs_heartbeat && !owner->needs_workers && owner->heartbeat.entry == NULL &&
+		if (!owner->has_leases && !owner->needs_workers && owner->heartbeat.entry == NULL &&
 			owner->workers == NIL)
 		{
 			pfree(owner);
@@ -403,8 +402,28 @@ start_workers(bool further, TimestampTz now, TimestampTz *until, RsWaiting *wait
 	return found_slots;
 }
 
+/*
+ * Return true if a worker or a draining session serves this role.  If a session is only about to
+ * drain, lower *until to the time at which its request ends.
+ */
 static bool
-start_heartbeats(TimestampTz now, TimestampTz *until)
+is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
+{
+	TimestampTz wanted_until;
+
+	if (owner->workers != NIL || rs_slot_is_draining(owner->role))
+		return true;
+	wanted_until = rs_duty_heartbeat_wanted_until(owner->role);
+	if (wanted_until <= now)
+		return false;
+	*until = Min(*until, wanted_until);
+	return true;
+}
+
+/* Start missing heartbeats and stop unneeded ones.  Return false if there was no process for one.
+ */
+static bool
+start_heartbeats(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 {
 	bool found_slots = true;
 	ListCell *cell;
@@ -412,13 +431,26 @@ start_heartbeats(TimestampTz now, TimestampTz *until)
 	foreach (cell, owners)
 	{
 		Owner *owner = lfirst(cell);
+		bool may_lease = owner->has_leases && is_served(owner, now, until);
 
+		owner->needs_heartbeat = may_lease || (owner->has_leases && !owner->needs_workers);
+		/* A heartbeat exits when its owner's deliveries hold no more leases. */
+		if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
+			rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
 		if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
 			continue;
 		if (owner->heartbeats.next > now)
 			*until = Min(*until, owner->heartbeats.next);
 		else if (!start_heartbeat(owner))
+		{
 			found_slots = false;
+			/* Let a worker of another role give way, as it would for a worker. */
+			if (may_lease && waiting->since == 0)
+				*waiting = (RsWaiting){.database = MyDatabaseId,
+									   .owner = owner->role,
+									   .workers = list_length(owner->workers),
+									   .since = now};
+		}
 	}
 	return found_slots;
 }
@@ -435,7 +467,7 @@ rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 
 	/* Start first workers before heartbeats, because a heartbeat alone is useless. */
 	found_slots = start_workers(false, now, until, waiting);
-	found_slots &= start_heartbeats(now, until);
+	found_slots &= start_heartbeats(now, until, waiting);
 	found_slots &= start_workers(true, now, until, waiting);
 	return found_slots;
 }

@@ -76,12 +76,13 @@ extern void rs_owners_adopt(void);
  */
 extern bool rs_owners_reap(void);
 
-/* Find out which owners need workers or a heartbeat, and tell the other processes to exit. */
+/* Find out which owners need workers or have leases, and tell the other workers to exit. */
 extern void rs_owners_want(List *subscriptions);
 
 /*
- * Start missing processes.  Return false if there was no slot for one of them.  *waiting is the
- * first role that waits for a worker, if any.  Lower *until to the time at which to look again.
+ * Start missing processes, and stop unneeded heartbeats.  Return false if there was no slot for a
+ * process.  *waiting is the first role that waits for one, if any.  Lower *until to the time at
+ * which to look again.
  */
 extern bool rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *waiting);
 

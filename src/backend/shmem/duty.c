@@ -307,6 +307,32 @@ rs_duty_watch(void)
 	pg_memory_barrier();
 }
 
+/* ------------------------------------------------------ heartbeats for drains */
+
+void
+rs_duty_want_heartbeat(int32 subscription, TimestampTz until)
+{
+	RsDuty *duty = find_duty(subscription);
+
+	if (duty == NULL)
+		return;
+	pg_atomic_write_u64(&duty->drains_until, (uint64) until);
+	call_supervisor(duty);
+}
+
+TimestampTz
+rs_duty_heartbeat_wanted_until(Oid owner)
+{
+	TimestampTz until = 0;
+
+	for (int i = 0; i < rs_shared->duties; i++)
+	{
+		if (is_of(&rs_shared->duty[i], owner))
+			until = Max(until, (TimestampTz) pg_atomic_read_u64(&rs_shared->duty[i].drains_until));
+	}
+	return until;
+}
+
 /* -------------------------------------------------------- called by workers */
 
 static bool

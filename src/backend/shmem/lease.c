@@ -111,6 +111,9 @@ rs_heartbeat_attach(const RsChildArgs *args)
 		rs_entry_attach(&heartbeat->entry);
 		my_heartbeat = heartbeat;
 		my_cookie = args->cookie;
+		/* A worker may have given way for this process. */
+		if (rs_shared->room_for == args->database)
+			rs_shared->room_until = 0;
 	}
 	LWLockRelease(rs_shared->lock);
 	if (my_heartbeat != NULL)

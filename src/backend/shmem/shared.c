@@ -209,6 +209,7 @@ shmem_startup(void)
 			pg_atomic_init_u64(&duty->due_at, 0);
 			pg_atomic_init_u64(&duty->poll_at, 0);
 			pg_atomic_init_u64(&duty->turn_at, 0);
+			pg_atomic_init_u64(&duty->drains_until, 0);
 		}
 		for (int i = 0; i < RS_MAX_HEARTBEATS; i++)
 		{

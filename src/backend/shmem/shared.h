@@ -215,14 +215,15 @@ typedef struct RsDuty
 	int32 subscription;
 	int places; /* how many workers may serve it in parallel */
 
-	pg_atomic_uint32 taken;       /* how many workers serve it now */
-	pg_atomic_uint32 announced;   /* 1: rows may be due */
-	pg_atomic_uint32 called;      /* 1: the supervisor was woken because no worker is idle */
-	pg_atomic_uint32 failures;    /* consecutive failed attempts to serve it */
-	pg_atomic_uint64 rests_until; /* after a failure, do not serve it before this time */
-	pg_atomic_uint64 due_at;      /* the time at which the next known row is due */
-	pg_atomic_uint64 poll_at;     /* the time at which to poll for rows that woke no worker */
-	pg_atomic_uint64 turn_at;     /* workers serve the waiting duty with the lowest value next */
+	pg_atomic_uint32 taken;        /* how many workers serve it now */
+	pg_atomic_uint32 announced;    /* 1: rows may be due */
+	pg_atomic_uint32 called;       /* 1: the supervisor was woken because no worker is idle */
+	pg_atomic_uint32 failures;     /* consecutive failed attempts to serve it */
+	pg_atomic_uint64 rests_until;  /* after a failure, do not serve it before this time */
+	pg_atomic_uint64 due_at;       /* the time at which the next known row is due */
+	pg_atomic_uint64 poll_at;      /* the time at which to poll for rows that woke no worker */
+	pg_atomic_uint64 turn_at;      /* workers serve the waiting duty with the lowest value next */
+	pg_atomic_uint64 drains_until; /* until then, a session is about to drain its leases */
 } RsDuty;
 
 /*
@@ -504,6 +505,9 @@ extern void rs_slot_connected(void);
 extern void rs_slot_attach_session(void);
 extern void rs_slot_detach_session(void);
 
+/* Return true if a session drains a subscription of this role. */
+extern bool rs_slot_is_draining(Oid owner);
+
 /* Return true for the slot of a worker, and false for that of a session that drains. */
 extern bool rs_slot_is_worker(const RsSlot *slot);
 
@@ -590,6 +594,12 @@ extern void rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz pol
  * consecutive failure.
  */
 extern void rs_duty_fail(void);
+
+/* Ask the supervisor for a heartbeat, because this session is about to drain a lease queue. */
+extern void rs_duty_want_heartbeat(int32 subscription, TimestampTz until);
+
+/* Return the latest time until which a session has asked for this role's heartbeat. */
+extern TimestampTz rs_duty_heartbeat_wanted_until(Oid owner);
 
 /* Return the number of busy workers of this role. */
 extern int rs_duty_places_taken(Oid owner);

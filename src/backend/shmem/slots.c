@@ -348,6 +348,18 @@ rs_slot_detach_session(void)
 }
 
 bool
+rs_slot_is_draining(Oid owner)
+{
+	bool found = false;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	for (int i = rs_shared->worker_slots; i < rs_shared->slots && !found; i++)
+		found = is_workmate(&rs_shared->slot[i], owner);
+	LWLockRelease(rs_shared->lock);
+	return found;
+}
+
+bool
 rs_slot_is_worker(const RsSlot *slot)
 {
 	return slot < &rs_shared->slot[rs_shared->worker_slots];

@@ -34,6 +34,9 @@
 /* Wait at most this long for the supervisor to start a heartbeat. */
 #define START_TIMEOUT_MSEC 5000
 
+/* Ask again after this time, because the supervisor may not have known the subscription yet. */
+#define ASK_AGAIN_MSEC 100
+
 PG_FUNCTION_INFO_V1(rs_sql_drain);
 
 /* ------------------------------------------------------- extension of leases */
@@ -49,21 +52,31 @@ heartbeat_is_there(Oid owner)
 	return there;
 }
 
+/* Ask for a heartbeat, because a role that has given up its last worker has none. */
+static void
+want_heartbeat(const RsSubscription *subscription)
+{
+	rs_duty_want_heartbeat(subscription->id,
+						   TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC));
+}
+
 /* Wait until the supervisor has registered a heartbeat.  Return false if it does not. */
 static bool
-await_heartbeat(Oid owner)
+await_heartbeat(const RsSubscription *subscription)
 {
 	TimestampTz deadline = TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC);
 	bool there;
 
 	ConditionVariablePrepareToSleep(&rs_shared->started);
-	while (!(there = heartbeat_is_there(owner)))
+	while (!(there = heartbeat_is_there(subscription->owner)))
 	{
 		long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), deadline);
 
 		if (timeout <= 0)
 			break;
-		(void) ConditionVariableTimedSleep(&rs_shared->started, timeout, PG_WAIT_EXTENSION);
+		want_heartbeat(subscription);
+		(void) ConditionVariableTimedSleep(&rs_shared->started, Min(timeout, ASK_AGAIN_MSEC),
+										   PG_WAIT_EXTENSION);
 	}
 	ConditionVariableCancelSleep();
 	return there;
@@ -76,15 +89,16 @@ await_heartbeat(Oid owner)
  * lease subscription.
  */
 static const char *
-lease_unavailable(Oid owner)
+lease_unavailable(const RsSubscription *subscription)
 {
+	Oid owner = subscription->owner;
 	char refusal[RS_REASON_BYTES];
 
 	if (rs_shared == NULL)
 		return "ruststream is not in shared_preload_libraries";
 	if (rs_owner_refusal(owner, refusal, sizeof(refusal)))
 		return pstrdup(refusal);
-	if (!await_heartbeat(owner))
+	if (!await_heartbeat(subscription))
 		return psprintf("no heartbeat is running for role \"%s\": see ruststream.status, and raise "
 						"max_worker_processes if it says so",
 						GetUserNameFromId(owner, true));
@@ -222,8 +236,12 @@ static void
 drain_loaded(const RsSubscription *subscription)
 {
 	require_owner(subscription);
-	if (rs_table_form(&subscription->queue.table) == RS_FORM_LEASE && rs_my_slot == NULL)
+	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
+		return;
+	if (rs_my_slot == NULL)
 		refuse_leases(subscription, psprintf("%d sessions are draining already", RS_SESSION_SLOTS));
+	/* The heartbeat may have exited since the check.  From now on, our slot keeps it running. */
+	want_heartbeat(subscription);
 }
 
 const RsSession rs_drain_session = {
@@ -366,7 +384,7 @@ check_can_deliver(const RsSubscription *subscription)
 				errhint("CALL ruststream.drain directly."));
 	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
 		return;
-	reason = lease_unavailable(subscription->owner);
+	reason = lease_unavailable(subscription);
 	if (reason != NULL)
 		refuse_leases(subscription, reason);
 }
