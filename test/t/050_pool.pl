@@ -258,6 +258,18 @@ wait_for_empty($single, 'jobs', 'the only worker does not wait for a locked part
 $gate->quit;
 wait_for_empty($single, 'parted');
 
+# A session has locked an index of a queue, but not the table.
+$gate = $single->background_psql('postgres');
+$gate->query_safe('BEGIN; ALTER INDEX part1_pkey SET TABLESPACE pg_default');
+$single->safe_psql('postgres', "INSERT INTO parted VALUES (2, '{}')");
+for my $round (1 .. 2)
+{
+	$single->safe_psql('postgres', "SELECT ruststream.publish('jobs', '{}', group_name => 'g1')");
+	wait_for_empty($single, 'jobs', 'the only worker does not wait for a locked index');
+}
+$gate->quit;
+wait_for_empty($single, 'parted', 'deliveries resume when the index is unlocked');
+
 # A session has locked a dead-letter table, and a new worker must load its subscription.
 $single->safe_psql('postgres', <<'SQL');
 CREATE TABLE dead (LIKE parted);

@@ -19,6 +19,7 @@
 
 #include "access/genam.h"
 #include "access/htup_details.h"
+#include "access/relation.h"
 #include "access/table.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
@@ -27,6 +28,7 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
 #include "commands/extension.h"
+#include "storage/lmgr.h"
 #include "utils/acl.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -433,4 +435,29 @@ rs_relation_label(Oid relid)
 	if (name == NULL)
 		return psprintf("%u", relid);
 	return quote_qualified_identifier(get_namespace_name(get_rel_namespace(relid)), name);
+}
+
+Oid
+rs_try_lock_table(Oid relid, LOCKMODE mode)
+{
+	Relation relation;
+	List *indexes;
+	ListCell *cell;
+	Oid locked = InvalidOid;
+
+	if (!ConditionalLockRelationOid(relid, mode))
+		return relid;
+	relation = try_relation_open(relid, NoLock);
+	if (relation == NULL)
+		return InvalidOid; /* it was dropped, so the caller cannot wait for it */
+	/* Commands such as ALTER INDEX lock an index, but not its table. */
+	indexes = RelationGetIndexList(relation);
+	relation_close(relation, NoLock);
+	foreach (cell, indexes)
+	{
+		if (!ConditionalLockRelationOid(lfirst_oid(cell), mode))
+			locked = lfirst_oid(cell);
+	}
+	list_free(indexes);
+	return locked;
 }

@@ -125,6 +125,12 @@ rs_row_set_null(RsRow *row, AttrNumber column)
  */
 extern List *rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key);
 
+/*
+ * Lock a table and its indexes without waiting.  Return InvalidOid on success, or else the table or
+ * index that another session has locked.
+ */
+extern Oid rs_try_lock_table(Oid relid, LOCKMODE mode);
+
 /* Return the row of a queue or subscription, or NULL. */
 extern RsRow *rs_queue_row(Oid relid);
 extern RsRow *rs_subscription_row(const char *name);

@@ -12,7 +12,6 @@
 #include "access/relation.h"
 #include "catalog/pg_class.h"
 #include "commands/defrem.h"
-#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -138,9 +137,9 @@ rs_try_lock_dead_letter_table(int32 subscription_id)
 	const RsRow *row = rs_subscription_row_by_id(subscription_id);
 
 	return row == NULL || rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE) ||
-		   ConditionalLockRelationOid(
+		   !OidIsValid(rs_try_lock_table(
 			   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE)),
-			   AccessShareLock);
+			   AccessShareLock));
 }
 
 void

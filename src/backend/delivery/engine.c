@@ -63,7 +63,7 @@ static bool
 lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 {
 	if (OidIsValid(engine->queue))
-		return ConditionalLockRelationOid(relid, mode);
+		return !OidIsValid(rs_try_lock_table(relid, mode));
 	LockRelationOid(relid, mode);
 	return true;
 }

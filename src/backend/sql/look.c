@@ -14,7 +14,6 @@
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
 #include "miscadmin.h"
-#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
@@ -23,24 +22,11 @@
 Relation
 rs_open_without_waiting(Oid relid, Oid *locked)
 {
-	Relation relation = NULL;
-	ListCell *cell;
+	Oid blocker = rs_try_lock_table(relid, AccessShareLock);
 
-	if (ConditionalLockRelationOid(relid, AccessShareLock))
-		relation = try_table_open(relid, NoLock);
-	else
-		*locked = relid;
-	if (relation == NULL)
-		return NULL;
-	foreach (cell, RelationGetIndexList(relation))
-	{
-		if (!ConditionalLockRelationOid(lfirst_oid(cell), AccessShareLock))
-			*locked = lfirst_oid(cell);
-	}
-	if (!OidIsValid(*locked))
-		return relation;
-	table_close(relation, NoLock);
-	return NULL;
+	if (OidIsValid(blocker))
+		*locked = blocker;
+	return OidIsValid(*locked) ? NULL : try_table_open(relid, NoLock);
 }
 
 /* Lock a table without waiting, so that loading the subscription does not wait for it later. */
