@@ -140,7 +140,7 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	CASE
 		WHEN s.copied THEN 'copied: resume it to start it here'
 		WHEN s.paused THEN 'paused'
-		WHEN c.broken LIKE 'waiting for a worker slot%' AND d.problem IS NULL AND d.ready > 0 THEN c.broken
+		WHEN c.broken LIKE 'waiting for a worker slot%' AND d.problem IS NULL AND d.ready IS DISTINCT FROM 0 THEN c.broken
 		WHEN d.problem LIKE 'locked: %' THEN d.problem
 		WHEN d.problem IS NOT NULL OR c.broken NOT LIKE 'waiting for a worker slot%' THEN
 			CASE WHEN s.is_member THEN 'broken: ' || coalesce(d.problem, c.broken) ELSE 'broken' END
