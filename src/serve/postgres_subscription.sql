@@ -13,8 +13,8 @@ SELECT jsonb_build_object(
 		WHERE r.name = s.name),
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
-			-- The plain SQL edition cannot cancel.
-			'can_cancel', EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
+			-- The plain SQL edition cannot cancel, and no edition can cancel a worker outside the server.
+			'can_cancel', s.handler IS NOT NULL AND EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')
 		FROM ruststream.running_delivery AS d
 		WHERE d.subscription = s.name),

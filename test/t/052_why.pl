@@ -384,7 +384,7 @@ is_cured('outside', 1, 'leased', like => qr/^Process \d+ \(role app, application
 sql("SELECT ruststream.create_queue('claimed', partition_key => true); SELECT ruststream.subscribe('claimed', 'claimed', NULL)");
 publish('claimed', "partition_key => 'a', priority => 1") for 1 .. 2;
 $session = session("BEGIN; SELECT id FROM ruststream.claim('claimed')");
-is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{remedy}, undef, 'no remedy ends a worker outside the server');
+is(is_cause('claimed', 1, 'running', qr/^Task 1 has been running in process \d+/)->{remedy}, undef, 'no remedy ends a worker outside the server');
 is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy}, undef, 'nor does the remedy for the next task');
 publish('claimed', "partition_key => 'a', priority => 0");
 is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'nor that for a more urgent task');

@@ -82,6 +82,20 @@ is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};
 is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why), "ready\n4\nrunning", 'why explains that a row was claimed from outside the server');
 
+my $counts = q{SELECT ready, running FROM ruststream.status WHERE subscription = 'jobs'};
+my $running = q{SELECT id, attempt, pid = pg_backend_pid(), lease_until IS NOT NULL FROM ruststream.running_delivery WHERE subscription IN ('jobs', 'shown')};
+is(run_as('app', 'BEGIN', $claim, $counts, $running, 'ROLLBACK', $counts), "4\n2|1\n4|1|t|f\n3|0", 'a claimed row is running until its transaction ends');
+is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $counts), "4\n3|0", 'a row is not running after its claim was rolled back');
+run_as('app', 'BEGIN', $claim);
+wait_for($node, $counts, 'a row is not running after its worker has disconnected', '3|0');
+
+my $settle_leased = q{SELECT ruststream.settle('shown', '1', lease => :'lease')};
+is(run_as('app', q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease')}, q{SELECT FROM ruststream.subscribe('shown', 'app.shown', NULL, lease => '1 h')},
+	q{SELECT FROM ruststream.publish('app.shown', '1')}, q{SELECT lease FROM ruststream.claim('shown') \gset} . "\n$running",
+	q{SELECT ruststream.extend('shown', '01', :'lease') AS lease \gset} . "\n$running",
+	'BEGIN', $settle_leased, 'ROLLBACK', $running, $settle_leased, $running) =~ s/\s+/ /gr =~ s/^ | $//gr, '1|1|t|t 1|1|t|t 1|1|t|t',
+	'a leased row is running until its settlement commits');
+
 # --------------------------------------------------------------------- coalescing
 
 run_as('app', <<'SQL');

@@ -24,9 +24,9 @@
 #define RUSTSTREAM_SHARED_H
 
 #include "backend/backend.h"
+#include "backend/shmem/claimants.h"
 #include "backend/shmem/histogram.h"
 #include "backend/shmem/lease.h"
-#include "backend/shmem/lessees.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -37,7 +37,6 @@
 #define RS_MAX_DUTIES 8192
 #define RS_SESSION_SLOTS 32 /* slots for sessions that drain, in addition to the workers' slots */
 
-#define RS_ID_BYTES 128
 #define RS_REASON_BYTES 256
 #define RS_QUEUE_NAME_BYTES (2 * NAMEDATALEN + 8)
 
@@ -373,7 +372,7 @@ typedef struct RsShared
 	int duties; /* all elements of "duty" from this index on are free */
 	RsDuty duty[RS_MAX_DUTIES];
 
-	RsLesseeSet lessees[RS_LESSEE_SETS];
+	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;
 

@@ -221,7 +221,35 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 	PG_RETURN_NULL();
 }
 
-/* ruststream.internal_workers(): workers and draining sessions of this database */
+/* Add the rows that workers outside the server have claimed to the result of internal_workers. */
+static void
+put_claimants(ReturnSetInfo *result)
+{
+	ListCell *cell;
+
+	foreach (cell, rs_claimants())
+	{
+		const RsClaimant *claimant = lfirst(cell);
+		RsVisibility seen = rs_subscription_visibility(claimant->subscription);
+		Datum values[WORKERS_COLUMNS] = {Int32GetDatum(claimant->pid),
+										 Int32GetDatum(claimant->subscription),
+										 CStringGetTextDatum("claimed"),
+										 TimestampTzGetDatum(claimant->since),
+										 CStringGetTextDatum(claimant->id),
+										 Int64GetDatum(claimant->attempt),
+										 TimestampTzGetDatum(claimant->since),
+										 TimestampTzGetDatum(claimant->until),
+										 Int32GetDatum(1)};
+		bool nulls[WORKERS_COLUMNS] = {[4] = seen != RS_SEES_ALL,
+									   [5] = claimant->attempt == 0,
+									   [7] = claimant->until == DT_NOEND};
+
+		if (seen != RS_SEES_NOTHING)
+			tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+	}
+}
+
+/* ruststream.internal_workers(): the sessions of this database that deliver or have claimed rows */
 Datum
 rs_sql_workers(PG_FUNCTION_ARGS)
 {
@@ -232,6 +260,7 @@ rs_sql_workers(PG_FUNCTION_ARGS)
 		PG_RETURN_NULL();
 	if (result->setDesc->natts != WORKERS_COLUMNS)
 		elog(ERROR, "internal_workers does not fit this library");
+	put_claimants(result);
 
 	for (int i = 0; i < rs_shared->slots; i++)
 	{

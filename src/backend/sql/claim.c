@@ -320,9 +320,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	{
 		rs_stats_count_for(engine->subscription_id);
 		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
-		if (!engine->lane->one_transaction)
-			rs_lessee_set(engine->subscription->queue.relid, rows[i].delivery.id_text,
-						  rows[i].delivery.token);
+		rs_claimant_add(engine->subscription, &rows[i].delivery);
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
 	}
 	end(&caller);
@@ -459,9 +457,11 @@ Datum
 rs_sql_extend(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
-	char *id = text_argument(fcinfo, 1, "id");
+	char *id_text = text_argument(fcinfo, 1, "id");
 	RsIdentity caller;
 	RsEngine *engine = begin(name, &caller);
+	const RsQueue *queue = &engine->subscription->queue;
+	Datum id;
 	TimestampTz token;
 	TimestampTz until;
 
@@ -469,9 +469,11 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 		check_lease(engine, engine->lane->one_transaction);
 	token = lease_argument(fcinfo, 2);
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
-	if (!extend(engine, rs_task_id(&engine->subscription->queue, id), token, until))
-		raise_lost(id);
-	rs_lessee_set(engine->subscription->queue.relid, id, until);
+	id = rs_task_id(queue, id_text);
+	if (!extend(engine, id, token, until))
+		raise_lost(id_text);
+	rs_claimant_extend(engine->subscription, rs_datum_text(id, queue->type[RS_ROLE_ID]), token,
+					   until);
 	ForceSyncCommit();
 	end(&caller);
 	PG_RETURN_DATUM(rs_lease_text(until));

@@ -20,6 +20,7 @@ typedef struct RsClaimed
 {
 	RsWork row;               /* its pointers refer to the engine's claim_context */
 	const char *subscription; /* its name */
+	uint64 claimant_key;      /* identifies the row in claimants.c */
 	SubTransactionId claimed_by;
 	SubTransactionId settled_by; /* InvalidSubTransactionId: not settled yet */
 } RsClaimed;

@@ -12,7 +12,7 @@
  */
 #include "postgres.h"
 
-#include "backend/shmem/lessees.h"
+#include "backend/shmem/claimants.h"
 #include "backend/sql/claim.h"
 
 #include "access/xact.h"
@@ -32,6 +32,8 @@ rs_claimed_add(const RsWork *row, SubTransactionId settled_by)
 
 	entry->row = *row;
 	entry->subscription = pstrdup(row->engine->subscription->name);
+	entry->claimant_key =
+		rs_claimant_key(row->engine->subscription->queue.relid, row->delivery.id_text);
 	entry->claimed_by = GetCurrentSubTransactionId();
 	entry->settled_by = settled_by;
 	claimed = lappend(claimed, entry);
@@ -141,10 +143,26 @@ conclude(void)
 		/* A leased row was claimed by an earlier transaction, at an unknown time. */
 		if (row->engine->lane->one_transaction)
 			rs_stats_ran(row->delivery.claimed_at);
-		else
-			rs_lessee_set(row->engine->subscription->queue.relid, row->delivery.id_text, 0);
 		rs_conclude(row);
 	}
+}
+
+/* Stop showing a row as running.  A row stays leased if its settlement is rolled back. */
+static void
+hide(const RsClaimed *entry, bool is_rolled_back)
+{
+	if (!is_rolled_back || entry->row.delivery.token == 0)
+		rs_claimant_remove(entry->claimant_key, entry->row.delivery.claimed_at);
+}
+
+static void
+end_all(bool is_rolled_back)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+		hide(lfirst(cell), is_rolled_back);
+	claimed = NIL;
 }
 
 static void
@@ -159,12 +177,12 @@ end_transaction(XactEvent event, void *arg)
 			break;
 		case XACT_EVENT_COMMIT:
 			conclude();
-			claimed = NIL;
+			end_all(false);
 			break;
 		case XACT_EVENT_ABORT:
 		case XACT_EVENT_PREPARE:
 			rs_claimed_leave();
-			claimed = NIL;
+			end_all(event == XACT_EVENT_ABORT);
 			break;
 		default:
 			break;
@@ -192,7 +210,10 @@ end_subtransaction(SubXactEvent event, SubTransactionId ended, SubTransactionId 
 		if (commits)
 			entry->claimed_by = parent;
 		else
+		{
+			hide(entry, true);
 			claimed = foreach_delete_current(claimed, cell);
+		}
 	}
 }
 

@@ -184,7 +184,7 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
 	" WHERE d.pid = l.pid AND d.id = w.row_id)"                                                    \
 	" FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid"                         \
-	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid"                               \
+	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid AND w.state <> 'claimed'"      \
 	" WHERE (l.granted OR l.locktype = 'relation') AND " condition " ORDER BY l.granted DESC"
 
 static const char *const holders[] = {

@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/lessees.h"
+#include "backend/shmem/claimants.h"
 #include "backend/sql/holder.h"
 #include "backend/sql/why.h"
 
@@ -265,9 +265,15 @@ static bool
 is_running(RsWhy *why)
 {
 	char *answers[RS_MAX_ANSWERS];
+	RsClaimant claimant;
 	RsHolder holder;
 	int pid;
 
+	/* Leave the leases of workers outside the server to is_leased, because they may have crashed.
+	 */
+	if (why->task.locked_until != 0 &&
+		rs_claimant_find(why->relid, why->task.id_text, why->task.locked_until, &claimant))
+		return false;
 	if (rs_ask("SELECT d.pid, date_trunc('second', d.since) FROM ruststream.running_delivery AS d"
 			   " WHERE d.queue = $1::oid AND d.id = $2",
 			   why->relid, why->task.id_text, answers))
@@ -275,7 +281,7 @@ is_running(RsWhy *why)
 					  psprintf("Task %s has been running in process %s since %s.",
 							   why->task.id_text, answers[0], answers[1]),
 					  NULL);
-	pid = rs_lessee_worker(why->relid, why->task.id_text);
+	pid = rs_lease_worker(why->relid, why->task.id_text);
 	if (TransactionIdIsValid(why->task.locker) &&
 		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder))
 	{
@@ -310,17 +316,17 @@ is_locked(RsWhy *why)
 
 /* Name the session that has leased the task. */
 static const char *
-lessee_text(const RsWhy *why)
+claimant_text(const RsWhy *why)
 {
-	RsLessee lessee;
+	RsClaimant claimant;
 	const char *role;
 
-	if (!rs_lessee_find(why->relid, why->task.id_text, why->task.locked_until, &lessee))
+	if (!rs_claimant_find(why->relid, why->task.id_text, why->task.locked_until, &claimant))
 		return "A worker that this server does not know";
-	role = GetUserNameFromId(lessee.role, true);
-	return psprintf("Process %d (role %s, application \"%s\"%s)", lessee.pid,
-					role != NULL ? role : "unknown", NameStr(lessee.application),
-					BackendPidGetProc(lessee.pid) == NULL ? ", now disconnected" : "");
+	role = GetUserNameFromId(claimant.role, true);
+	return psprintf("Process %d (role %s, application \"%s\"%s)", claimant.pid,
+					role != NULL ? role : "unknown", NameStr(claimant.application),
+					BackendPidGetProc(claimant.pid) == NULL ? ", now disconnected" : "");
 }
 
 static bool
@@ -330,7 +336,8 @@ is_leased(RsWhy *why)
 		   answer(why,
 				  psprintf("%s has leased task %s until %s. If that worker is gone, the remedy "
 						   "ends the lease.",
-						   lessee_text(why), why->task.id_text, time_text(why->task.locked_until)),
+						   claimant_text(why), why->task.id_text,
+						   time_text(why->task.locked_until)),
 				  set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
 }
 
