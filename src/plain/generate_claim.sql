@@ -11,7 +11,7 @@ AS $$
 BEGIN
 	RETURN format('c (id pg_catalog.text, attempt pg_catalog.int8, lease pg_catalog.timestamptz, lock_key pg_catalog.text,
 		guard_key pg_catalog.text, others pg_catalog.text, next_id pg_catalog.text, next_priority pg_catalog.int8,
-		relation pg_catalog.oid, changes pg_catalog.int8, task %s)', ruststream.internal_label(queue));
+		relation pg_catalog.oid, version pg_catalog.tid, changes pg_catalog.int8, task %s)', ruststream.internal_label(queue));
 END $$;
 
 /*
@@ -45,7 +45,7 @@ DECLARE
 	END IF;
 $template$;
 	selected text := $template$ SELECT {id}::text, {attempt}::bigint, {lease_value}, {lock_key}, {guard_key}, {others}, {next_id}, {next_priority}::bigint,
-		q.tableoid, ruststream.internal_changes(q.tableoid), q.*::{table} FROM {table} AS q WHERE {own_rows}%s AND {id} <> ALL (skipped)
+		q.tableoid, q.ctid, ruststream.internal_changes(q.tableoid), q.*::{table} FROM {table} AS q WHERE {own_rows}%s AND {id} <> ALL (skipped)
 		ORDER BY {order} LIMIT max_rows - taken $template$;
 	taking text := E'\n\tRETURN QUERY' || selected || CASE WHEN form <> 'advisory_lock' THEN 'FOR UPDATE SKIP LOCKED' ELSE '' END
 		|| ';' || enough;

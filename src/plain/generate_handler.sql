@@ -53,8 +53,8 @@ $$;
 
 /*
  * Return the body of internal_deliver_N, of the row lock form: deliver up to max_rows rows of one claim,
- * each in a savepoint.  Rows that were acked are ended by one statement.  The status in the report tells
- * the caller how to continue:
+ * each in a savepoint.  Each row is settled before the next handler runs, because that handler may read the
+ * queue, or publish a task with the same id.  The status in the report tells the caller how to continue:
  *
  *	delivered	commit and continue
  *	transient	roll back, and claim again
@@ -75,8 +75,8 @@ DECLARE
 	input {input_type};
 	answer ruststream.outcome;
 	acked pg_catalog.text[];
-	acks pg_catalog.int4 := 0;
-	settled pg_catalog.int8 := 0;
+	relation pg_catalog.oid := 0;
+	settled pg_catalog.int8;
 	ended pg_catalog.int8;
 	is_first pg_catalog.bool := true;
 	postponed pg_catalog.int4 := 0;
@@ -91,6 +91,11 @@ BEGIN
 	END IF;
 	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, held, last_id, last_priority) AS {claimed} LOOP
 		-- If a handler has changed rows of the queue, stop, so that the next claim reads their new versions.
+		-- Each partition has its own number of changes.
+		IF claimed.relation OPERATOR(pg_catalog.<>) relation THEN
+			relation := claimed.relation;
+			settled := 0;
+		END IF;
 		EXIT WHEN ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes OPERATOR(pg_catalog.<>) settled;
 		task := claimed.task;
 		report.status := 'delivered';
@@ -101,8 +106,36 @@ BEGIN
 		trace := trace AND ruststream.internal_trace('CLAIM 1') AND ruststream.internal_trace('SAVEPOINT ruststream_claim');
 $template$ || ruststream.internal_handler_source() || $template$
 		IF report.cause OPERATOR(pg_catalog.=) 'answer' AND answer.action OPERATOR(pg_catalog.=) 'ack' THEN
-			acks := acks OPERATOR(pg_catalog.+) 1;
-			acked := acked OPERATOR(pg_catalog.||) claimed.id OPERATOR(pg_catalog.||) claimed.others::pg_catalog.text[];
+			report.acked := COALESCE(report.acked, 0) OPERATOR(pg_catalog.+) 1;
+			trace := trace AND ruststream.internal_trace('SETTLE ack');
+			-- Ending the row by its ctid is cheapest.  But for a table or partition of a few pages, PostgreSQL would
+			-- plan a sequential scan, and keep that plan while the table grows.
+			ended := 0;
+			IF claimed.version OPERATOR(pg_catalog.>) '(20,0)' AND relation OPERATOR(pg_catalog.=) '{queue}' AND claimed.others IS NULL THEN
+				{end_rows} WHERE q.ctid OPERATOR(pg_catalog.=) claimed.version AND {id} OPERATOR(pg_catalog.=) claimed.id::{id_type};
+				GET DIAGNOSTICS ended = ROW_COUNT;
+			END IF;
+			-- Otherwise use the ids, and plan the statement once, as if the table were large.
+			IF ended OPERATOR(pg_catalog.=) 0 THEN
+				acked := pg_catalog.array_append(claimed.others::pg_catalog.text[], claimed.id);
+				seqscan := pg_catalog.current_setting('enable_seqscan');
+				ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
+				planning := pg_catalog.current_setting('plan_cache_mode');
+				ignored := pg_catalog.set_config('plan_cache_mode', 'force_generic_plan', true);
+				{end_rows} WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
+				GET DIAGNOSTICS ended = ROW_COUNT;
+				-- A handler may have ended its own row.
+				IF ended OPERATOR(pg_catalog.<) pg_catalog.cardinality(acked) THEN
+					PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
+					IF FOUND THEN
+						RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
+							HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending the row.';
+					END IF;
+				END IF;
+				ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
+				ignored := pg_catalog.set_config('plan_cache_mode', planning, true);
+			END IF;
+			settled := settled OPERATOR(pg_catalog.+) ended;
 			CONTINUE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.<) max_wait;
 			EXIT;
 		END IF;
@@ -127,26 +160,7 @@ $template$ || ruststream.internal_handler_source() || $template$
 	IF report.deliveries OPERATOR(pg_catalog.=) 0 THEN
 		trace := trace AND ruststream.internal_trace('CLAIM 0');
 	END IF;
-	IF acked IS NOT NULL THEN
-		report.acked := acks;
-		trace := trace AND ruststream.internal_trace('SETTLE ack');
-		-- Plan the statement once, and as if the table were large.
-		seqscan := pg_catalog.current_setting('enable_seqscan');
-		ignored := pg_catalog.set_config('enable_seqscan', 'off', true);
-		planning := pg_catalog.current_setting('plan_cache_mode');
-		ignored := pg_catalog.set_config('plan_cache_mode', 'force_generic_plan', true);
-		{end_rows} WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
-		GET DIAGNOSTICS ended = ROW_COUNT;
-		ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
-		ignored := pg_catalog.set_config('plan_cache_mode', planning, true);
-		-- A handler may have ended its own row.
-		IF ended OPERATOR(pg_catalog.<) pg_catalog.cardinality(acked) THEN
-			PERFORM FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) ANY (acked::{id_type}[]){unprocessed};
-			IF FOUND THEN
-				RAISE object_not_in_prerequisite_state USING MESSAGE = 'the settlement of an acked row changed nothing',
-					HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending the row.';
-			END IF;
-		END IF;
+	IF report.acked IS NOT NULL THEN
 		SET CONSTRAINTS ALL IMMEDIATE;
 		-- If all rows of this claim have ended, the next claim may continue after them.
 		IF report.acked OPERATOR(pg_catalog.=) report.deliveries AND report.id OPERATOR(pg_catalog.=) claimed.id THEN

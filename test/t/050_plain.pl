@@ -62,6 +62,8 @@ BEGIN
 		WHEN 'cancel' THEN RAISE query_canceled;
 		WHEN 'sleep' THEN PERFORM pg_sleep(60);
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
+		WHEN 'publish again' THEN INSERT INTO jobs (id, payload) VALUES (job.id - 1, '"again"') ON CONFLICT DO NOTHING;
+		WHEN 'change own' THEN UPDATE jobs SET headers = '{}' WHERE id = job.id;
 		ELSE NULL;
 	END CASE;
 END $$;
@@ -100,6 +102,15 @@ run_as('app', 'DROP TRIGGER refuse ON app.jobs', 'DELETE FROM app.jobs', 'TRUNCA
 
 run_as('app', insert('delete next', 'deleted', 'g'), q{CALL ruststream.drain('jobs')});
 is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'delete next,g', 'a row that an earlier handler has deleted is not delivered');
+
+# Rows on the first pages of a table are ended by another statement than the rest.
+for my $ahead (0, 5000)
+{
+	is(run_as('app', 'TRUNCATE app.jobs, app.done', "INSERT INTO app.jobs (retry_after) SELECT 'infinity' FROM generate_series(1, $ahead)",
+		insert('first', 'publish again', 'change own'), q{CALL ruststream.drain('jobs')}, q{SELECT string_agg(word, ',' ORDER BY word) FROM app.done},
+		'SELECT count(*) FROM app.jobs WHERE retry_after IS NULL', 'TRUNCATE app.jobs'), "again,change own,first,publish again\n0",
+		"behind $ahead rows, a handler can publish the id of an earlier task of the same commit");
+}
 
 run_as('app', insert('odd'), q{ALTER TABLE app.jobs ALTER headers TYPE json USING '{"a": "\u0000"}'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold its headers');
