@@ -147,11 +147,13 @@ $template$ || ruststream.internal_handler_source() || $template$
 			postponed := 1;
 			EXIT;
 		END IF;
+		-- Count only the settlement's changes, because those of a handler that is not transactional have stayed.
+		settled := settled OPERATOR(pg_catalog.-) ruststream.internal_changes(relation);
 		report := ruststream.internal_try_conclude({name}, report, trace);
 		IF report.outcome IS NULL THEN
 			RETURN report;
 		END IF;
-		settled := ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes;
+		settled := settled OPERATOR(pg_catalog.+) ruststream.internal_changes(relation);
 		-- Stop after a cancel.  Also stop after a retry, because that row must be delivered next.
 		EXIT WHEN report.state OPERATOR(pg_catalog.=) '57014' OR report.outcome OPERATOR(pg_catalog.=) 'retry'
 			OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.>=) max_wait;

@@ -112,6 +112,17 @@ for my $ahead (0, 5000)
 		"behind $ahead rows, a handler can publish the id of an earlier task of the same commit");
 }
 
+is(run_as('app', <<'SQL'), '1', 'a row is not delivered if a handler has deleted it, kept its writes, and discarded its own row');
+SELECT ruststream.create_queue('kept') \gset
+CREATE TABLE calls (id bigint);
+CREATE FUNCTION cancel_rest(task kept) RETURNS ruststream.outcome LANGUAGE sql AS
+	'INSERT INTO calls VALUES (task.id); DELETE FROM kept WHERE id > task.id; SELECT ruststream.discard()';
+SELECT ruststream.subscribe('kept', 'kept', 'cancel_rest', transactional => false, deliveries_per_commit => 20, max_commit_wait => '1 min') \gset
+INSERT INTO kept (payload) VALUES ('1'), ('2');
+CALL ruststream.drain('kept');
+SELECT count(*) FROM calls
+SQL
+
 run_as('app', insert('odd'), q{ALTER TABLE app.jobs ALTER headers TYPE json USING '{"a": "\u0000"}'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold its headers');
 
