@@ -40,6 +40,7 @@ extern bool rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 
 /* http.c */
 #define RS_HTTP_NEEDS_NO_TRANSACTION "requests to a URL cannot be sent in an open transaction"
+#define RS_HTTP_NEEDS_DELAY "an HTTP handler needs a queue that can delay a row to obey Retry-After"
 
 extern bool rs_is_http(const char *program);
 extern bool rs_http_check(const char *url, bool sends, rs_error *error);

@@ -140,7 +140,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 						 RS_HTTP_NEEDS_NO_TRANSACTION);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
 		return rs_refuse(session, "Describe the queue with a column for retry_after.",
-						 "an HTTP handler needs a queue that can delay a row to obey Retry-After");
+						 RS_HTTP_NEEDS_DELAY);
 	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
 		return false;
 	if (from->batch_size > 0 && plan->policy.transactional)

@@ -192,7 +192,7 @@ load(worker *me, const char *name)
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), extract(epoch FROM timeout),"
-			 " extract(epoch FROM poll_interval)"
+			 " extract(epoch FROM poll_interval), retry_after_column"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
 			 PARAMETERS(name)))
 		return false;
@@ -206,6 +206,9 @@ load(worker *me, const char *name)
 			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
 			"subscription \"%s\" %s", name,
 			me->program == NULL ? "has no handler" : "already has a handler");
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 7))
+		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
+							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
 	PQclear(me->settings);
 	me->settings = keep_result(me);
 	me->loaded_at = rs_monotonic();

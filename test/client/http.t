@@ -191,7 +191,7 @@ sub refusals
 	my @command = $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
 	like((run(@command, '--url', 'file:///etc/passwd'))[2], qr/must begin with http/, 'other schemes are refused');
 	like((run(@command, '--url', 'http://[x'))[2], qr/URL is invalid/, 'so is an invalid URL');
-	ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)",
+	ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, retry_after_column => 'retry_after')",
 		"SELECT ruststream.subscribe('s', 'jobs', NULL)") if $name eq 'postgres';
 	if ($name eq 'mysql')
 	{
@@ -199,8 +199,15 @@ sub refusals
 		run('describe', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
 	}
 	like((run(@command, '--url', $target, $name eq 'sqlite' ? qw(--transactional on) : ()))[2], qr/in an open transaction/, 'so is an open transaction');
-	return if $name eq 'postgres';
-	run('describe', $engine->{url}, qw(jobs --id id --locked-until locked_until --delete-finished --create-index));
+	if ($name eq 'postgres')
+	{
+		ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, locked_until_column => 'locked_until')",
+			"SELECT ruststream.subscribe('s', 'jobs', NULL)");
+	}
+	else
+	{
+		run('describe', $engine->{url}, qw(jobs --id id --locked-until locked_until --delete-finished --create-index));
+	}
 	like((run(@command, '--url', $target))[2], qr/to obey Retry-After/, 'so is a queue without delays');
 	return;
 }
