@@ -4,12 +4,10 @@ use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
-use IPC::Run ();
 use RuststreamClaim;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
-use Time::HiRes qw(usleep);
 
 my $node = new_node('claim', conf => 'max_prepared_transactions = 5');
 
@@ -119,51 +117,6 @@ $waiting->query_until(qr/due/, '');
 pass('a publisher ends the wait');
 $waiting->quit;
 like(error_of('BEGIN', q{CALL ruststream.wait('jobs', '1 s')}), qr/cannot be called inside a transaction block/, 'wait cannot be called in a transaction block');
-
-# ----------------------------------------------- a pooler, and a worker that is killed
-
-# Two workers with four connections each share two connections to the server.  A task that was handled twice
-# would fail, because its month is in the table already.
-# Python's driver returns bytes instead of text from a database without an encoding.
-$node->safe_psql('postgres', q{CREATE DATABASE reports OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'});
-$node->safe_psql('reports', 'CREATE EXTENSION ruststream');
-sub reports { return $node->safe_psql('reports', $_[0], extra_params => [ '-U', 'app' ]) }
-reports(<<'SQL');
-SELECT ruststream.create_queue('reports');
-SELECT ruststream.subscribe('reports', 'reports', handler => NULL);
-CREATE TABLE report (month integer PRIMARY KEY);
-SELECT ruststream.publish('reports', jsonb_build_object('month', i)) FROM generate_series(1, 3000) AS i;
-SQL
-my $pooler = PostgreSQL::Test::Utils::tempdir_short();
-append_to_file("$pooler/ini", <<"INI");
-[databases]
-reports = host=@{[ $node->host ]} port=@{[ $node->port ]} user=app
-[pgbouncer]
-listen_addr =
-listen_port = 6432
-unix_socket_dir = $pooler
-auth_type = any
-pool_mode = transaction
-default_pool_size = 2
-INI
-my $pgbouncer = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$pooler/ini" ], '>&', \my $pooler_output);
-my $deadline = time() + $PostgreSQL::Test::Utils::timeout_default;
-usleep(10_000) until -S "$pooler/.s.PGSQL.6432" || time() > $deadline;
-ok(-S "$pooler/.s.PGSQL.6432", 'PgBouncer runs') or diag($pooler_output);
-
-my @workers = map {
-	local @ENV{qw(PGHOST PGPORT PGDATABASE PGUSER)} = ($pooler, 6432, 'reports', 'app');
-	IPC::Run::start([ '/usr/bin/python3', source_dir() . '/examples/workers/python/reports.py' ], '<', \undef, '>&', \my $output)
-} 1 .. 2;
-wait_for($node, q{SELECT count(*) > 0 FROM report}, 'workers handle tasks through a pooler in transaction mode', 't', 'reports');
-my $killed = shift @workers;
-$killed->signal('KILL');
-eval { $killed->finish };
-wait_for($node, q{SELECT count(*) = 3000 FROM report}, 'after one of them is killed, the other handles its tasks', 't', 'reports');
-is(reports('SELECT count(*) FROM ruststream.failure'), '0', 'no task is handled twice');
-$_->signal('TERM') foreach @workers;
-$_->finish foreach @workers;
-$pgbouncer->kill_kill;
 
 # ---------------------------------------------------------- workers of both kinds
 

@@ -13,6 +13,7 @@ use IPC::Run ();
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
+use Time::HiRes qw(usleep);
 
 # Keep Go's module cache writable, so that it can be deleted.
 $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
@@ -22,6 +23,7 @@ my %languages = (
 		checks => [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [qw(sh -c), 'test -z "$(gofmt -l .)"'] ],
 		test => [qw(/usr/bin/go test -count=1 .)],
 		worker => [qw(sh -c), 'exec ./worker'],
+		pooler_url => 'postgres://?default_query_exec_mode=exec',
 	},
 	Python => {
 		checks => [ [qw(/usr/bin/black --check --quiet .)], [qw(/usr/bin/pyflakes3 .)] ],
@@ -41,6 +43,24 @@ my $script = "$directory/ruststream.sql";
 system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
+
+# A pooler in transaction mode, with two connections to each database.
+my $pooler = PostgreSQL::Test::Utils::tempdir_short();
+append_to_file("$pooler/ini", <<"INI");
+[databases]
+* = host=@{[ $node->host ]} port=@{[ $node->port ]} user=app
+[pgbouncer]
+listen_addr =
+listen_port = 6432
+unix_socket_dir = $pooler
+auth_type = any
+pool_mode = transaction
+default_pool_size = 2
+INI
+my $pgbouncer = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$pooler/ini" ], '>&', \my $pooler_output);
+my $deadline = time() + $PostgreSQL::Test::Utils::timeout_default;
+usleep(10_000) until -S "$pooler/.s.PGSQL.6432" || time() > $deadline;
+ok(-S "$pooler/.s.PGSQL.6432", 'PgBouncer runs') or diag($pooler_output);
 
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
@@ -109,6 +129,26 @@ sub test_worker
 	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
 	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure WHERE id::int > 0 GROUP BY 1'), '23505|1', "$language, $edition: only the duplicate month has failed");
 	is($sql->('SELECT count(*) FROM reports WHERE id > 0 AND attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: the failed task waits for its retry");
+
+	# Two workers with four connections each share the pooler's connections.
+	$sql->('TRUNCATE reports, report');
+	$shut->(50);
+	$publish->(1, 500);
+	$publish->(7, 7);
+	$output = '';
+	my @pooled = map {
+		local @ENV{qw(PGHOST PGPORT DATABASE_URL)} = ($pooler, 6432, $languages{$language}{pooler_url} // '');
+		$start->()
+	} 1 .. 2;
+	$wait_at_gate->();
+	$pooled[0]->signal('KILL');
+	eval { $pooled[0]->finish };
+	$open->();
+	$has->(500, 'all tasks are handled through a pooler, although a worker was killed');
+	wait_for($node, 'SELECT count(*), sum(attempt) FROM reports', "$language, $edition: again, only the duplicate month has failed", '1|2', $database);
+	$pooled[1]->signal('TERM');
+	$pooled[1]->finish;
+	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
 	return;
 }
 
@@ -124,5 +164,6 @@ foreach my $language (sort keys %languages)
 	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
 	test_worker($language, $_) foreach sort keys %install;
 }
+$pgbouncer->kill_kill;
 
 done_testing();

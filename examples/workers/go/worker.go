@@ -87,7 +87,11 @@ func work(stopping context.Context, idle *sync.Mutex, subscription string, handl
 				idle.Lock()
 				waits = true
 			}
-			if _, err := connection.Exec(stopping, "CALL ruststream.wait($1, '10 s')", subscription); err != nil {
+			if stopping.Err() != nil {
+				break
+			}
+			// Stopping does not cancel the wait, because a cancel from an exiting process can crash PgBouncer 1.18.
+			if _, err := connection.Exec(ctx, "CALL ruststream.wait($1, '1 s')", subscription); err != nil {
 				return err
 			}
 			continue
