@@ -64,6 +64,8 @@ BEGIN
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
 		WHEN 'publish again' THEN INSERT INTO jobs (id, payload) VALUES (job.id - 1, '"again"') ON CONFLICT DO NOTHING;
 		WHEN 'change own' THEN UPDATE jobs SET headers = '{}' WHERE id = job.id;
+		WHEN 'overtake' THEN INSERT INTO jobs (id, payload) VALUES (-1, '"early"');
+		WHEN 'set' THEN SET work_mem = '123 kB'; PERFORM pg_advisory_lock(123);
 		ELSE NULL;
 	END CASE;
 END $$;
@@ -123,6 +125,9 @@ CALL ruststream.drain('kept');
 SELECT count(*) FROM calls
 SQL
 
+is(run_as('app', insert('set'), q{CALL ruststream.drain('jobs')}, 'SHOW work_mem', 'SELECT pg_advisory_unlock(123)'), "123kB\nt",
+	"a handler's settings and session locks stay in its session");
+
 run_as('app', insert('odd'), q{ALTER TABLE app.jobs ALTER headers TYPE json USING '{"a": "\u0000"}'}, q{CALL ruststream.drain('jobs')});
 is(run_as('app', $waiting), '', 'a row is delivered although jsonb cannot hold its headers');
 
@@ -134,14 +139,32 @@ is(run_as('app', 'SELECT count(*) FROM app.child'), '3', 'every handler of a sha
 
 # ------------------------------------------------------------------ the plans
 
-# The first claim finds an empty table, and the table is never analyzed afterwards.
-run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM ANALYZE app.jobs', q{CALL ruststream.drain('jobs')});
-my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'jobs'};
-my $insert = q{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, 5000)};
-run_as('app', q{CALL ruststream.drain('jobs')}, $insert, q{CALL ruststream.drain('jobs', 100)}, 'SELECT pg_stat_force_next_flush()');
-my $before = run_as('postgres', $read);
-run_as('app', q{CALL ruststream.drain('jobs', 100)}, 'SELECT pg_stat_force_next_flush()');
-cmp_ok(run_as('postgres', $read) - $before, '<', 2000, 'a claim reads the rows it takes, and no others');
+# Run statements in one session, because it keeps the plans.  Return the rows and index entries that the last one reads.
+sub reads_of
+{
+	my $last = pop;
+	my $read = <<'SQL';
+SELECT pg_stat_force_next_flush() \gset
+SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'jobs') FROM pg_stat_user_tables WHERE relname = 'jobs'
+SQL
+	my ($before, $after) = split /\n/, run_as('app', @_, $read, $last, $read);
+	return $after - $before;
+}
+sub backlog { return qq{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, $_[0])} }
+
+# The plans are made for a nearly empty table, and the table is never analyzed afterwards.
+run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM FULL ANALYZE app.jobs');
+cmp_ok(reads_of((insert('x'), q{CALL ruststream.drain('jobs')}) x 7, backlog(5000), q{CALL ruststream.drain('jobs', 100)}), '<', 2000,
+	'claims and acks read the rows they take, and no others');
+
+# An old snapshot keeps the index entries of finished rows.  100 claims from the front would read 100,000 of them.
+run_as('app', 'TRUNCATE app.jobs, app.done');
+my $snapshot = $node->background_psql('plain');
+$snapshot->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
+cmp_ok(reads_of(backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
+$snapshot->quit;
+is(run_as('app', insert('overtake'), backlog(1000), q{CALL ruststream.drain('jobs', 300)}, q{SELECT word FROM app.done WHERE id < 0}), 'early',
+	'a smaller id that arrives later does not wait for the whole backlog');
 run_as('app', 'TRUNCATE app.jobs, app.done');
 
 # -------------------------------------------------------------- DDL and levels
@@ -310,6 +333,10 @@ wait_for($node, 'SELECT count(*) > 20 FROM app.effect', 'several sessions delive
 run_as('app', q{SELECT pg_terminate_backend(min(pid)) FROM pg_stat_activity WHERE query LIKE 'CALL%' AND usename = 'app'});
 wait_for($node, 'SELECT count(*) = 0 FROM (SELECT FROM app.locked UNION ALL SELECT FROM app.lent UNION ALL SELECT FROM app.shared'
 	  . ' UNION ALL SELECT FROM app.grouped_rows UNION ALL SELECT FROM app.parted) AS q', 'all tasks end, although one session was terminated', 't', 'plain');
+push @sessions, IPC::Run::start([ 'psql', '-XqAt', '-U', 'app', '-d', $node->connstr('plain'), '-c', q{CALL ruststream.wait('locked', '1 h')} ], '<', \undef, '&>', '/dev/null');
+wait_for($node, q{SELECT count(*) = 3 FROM pg_stat_activity WHERE query LIKE 'CALL%' AND wait_event = 'PgSleep'}, 'idle sessions sleep');
+my $xid = run_as('app', 'SELECT pg_current_xact_id()::xid');
+wait_for($node, "SELECT count(*) = 3 FROM pg_stat_activity WHERE query LIKE 'CALL%' AND age(backend_xmin) < age('$xid'::xid)", 'work and wait keep no old snapshot');
 run_as('app', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'CALL%' AND usename = 'app'});
 IPC::Run::finish($_) for @sessions;
 is(run_as('app', 'SELECT count(*), count(DISTINCT (queue, id)) FROM app.effect'), '300|300', 'each task has one effect');

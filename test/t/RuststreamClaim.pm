@@ -188,6 +188,9 @@ SQL
 		is($out, "other\n0", 'work continues with the other subscriptions, and no key stays locked');
 	}
 
+	is($run->('lone', q{DO $$BEGIN CALL ruststream.drain('lone manual'); CALL ruststream.work('0 s'); INSERT INTO handled VALUES ('done'); END$$},
+		q{SELECT count(*) FROM handled WHERE word IN ('manual', 'done')}), '2', 'PL/pgSQL can call drain and work');
+
 	# The first handler always has a next task.  The second cancels the CALL as soon as it has a turn.
 	(undef, $error) = $run->('lone', <<'SQL');
 CREATE OR REPLACE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql AS $$
