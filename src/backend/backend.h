@@ -699,14 +699,14 @@ extern void rs_wake_pruner_at_commit(void);
 /* ------------------------------------------------------------------ duty.c */
 
 /*
- * Call this when this worker becomes busy with one subscription.  If other subscriptions of the
- * same database role need a worker meanwhile, this function wakes or requests one.
+ * Wake or request another worker if other subscriptions of the same database role will need one.
+ * Call this when this worker becomes busy with one subscription.
  */
 extern void rs_wake_neighbour(void);
 
 /*
- * Call this when a claim has found rows.  It asks another worker to look for more rows, and calls
- * rs_wake_neighbour.  For may_be_more, see "Waking workers" in src/README.md.
+ * Ask another worker to look for more rows, and call rs_wake_neighbour.  Call this when a claim has
+ * found rows.  For may_be_more, see "Waking workers" in src/README.md.
  */
 extern void rs_duty_claimed(bool may_be_more);
 
@@ -744,7 +744,7 @@ typedef struct RsChildArgs
 
 /*
  * Attach this worker to the slot that the supervisor has allocated.  Return false if the slot is no
- * longer for this process, which must then exit.
+ * longer reserved for this process.  The process must then exit.
  *
  * A worker calls this before it connects.  Exit callbacks run in reverse order, so an exiting
  * worker leaves its database before it frees its slot.

@@ -4,8 +4,8 @@
  *	  A monotonic clock, for the deadlines of our processes.
  *
  * If a deadline were a time of the server's clock and the clock was set back by an hour,
- * workers would sleep for an hour.  Only times of rows, such as retry_after and
- * locked_until, are times of the server's clock.
+ * workers would sleep for an hour.  We use the server's clock only for times that are stored in
+ * rows, such as retry_after and locked_until.
  *
  *-------------------------------------------------------------------------
  */

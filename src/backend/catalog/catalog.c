@@ -82,8 +82,8 @@ relation_changed(Datum arg, Oid relid)
 }
 
 /*
- * Count each change of functions, roles, memberships and schemas.  They change rarely, and a new
- * one may fix a broken subscription.
+ * Count each change of functions, roles, memberships and schemas.  These objects change rarely, and
+ * a newly created object may fix a broken subscription.
  */
 static void
 syscache_changed(Datum arg, int cacheid, uint32 hashvalue)

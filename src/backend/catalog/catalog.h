@@ -137,9 +137,9 @@ extern RsRow *rs_subscription_row(const char *name);
 extern RsRow *rs_subscription_row_by_id(int32 id);
 
 /*
- * The same for a trigger on a user's table.  After an upgrade of the package, the library is
- * newer than the extension in this database.  This function then still works, so that writers
- * do not fail.
+ * Return the row of a subscription, or NULL, for a trigger on a user's table.  After an upgrade of
+ * the package, the library is newer than the extension in this database.  This function then still
+ * works, so that writes to the table do not fail.
  */
 extern RsRow *rs_subscription_row_for_writer(const char *name);
 

@@ -87,7 +87,7 @@ examine_input(Oid type, const RsQueue *queue, RsHandler *handler)
 	return NULL;
 }
 
-/* The same for batches. */
+/* Return the problem with a batch handler's first argument, or NULL if it fits. */
 static char *
 examine_batch_input(Oid type, const RsQueue *queue)
 {
@@ -99,8 +99,8 @@ examine_batch_input(Oid type, const RsQueue *queue)
 }
 
 /*
- * The same for the columns of a key.  Their types must convert implicitly to those of the
- * arguments.
+ * Return the problem with the arguments that receive a key, or NULL if they fit.  The type of each
+ * key column must convert implicitly to the type of its argument.
  */
 static char *
 examine_key(const Oid *types, const RsHandlerUse *use, RsHandler *handler)
@@ -122,8 +122,8 @@ examine_key(const Oid *types, const RsHandlerUse *use, RsHandler *handler)
 }
 
 /*
- * Return the type of a procedure's result: that of its last argument, if this is its only output,
- * or void if it has no output.
+ * Return the type of a procedure's result.  If the last argument is the only output, return its
+ * type.  If the procedure has no output, return void.
  */
 static Oid
 procedure_result(HeapTuple tuple)

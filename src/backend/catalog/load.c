@@ -208,7 +208,10 @@ bind_group(const RsRow *row, RsSubscription *subscription)
 	subscription->every_group = true;
 }
 
-/* A batch is one claim, one call of its handler and, in the row lock form, one commit. */
+/*
+ * Read and check batch_size.  A batch is one claim, one call of its handler and, in the row lock
+ * form, one commit.
+ */
 static void
 bind_batch(const RsRow *row, RsSubscription *subscription)
 {

@@ -3,9 +3,9 @@
  * user_code.c
  *	  Find out whether an update of a table would run users' code.
  *
- * A process that is about to exit uses this.  It can no longer be interrupted, so a function that
- * waits or does not end would block its exit forever.  The server's own functions are trusted.  So
- * foreign keys and ordinary CHECK constraints do not count.
+ * A process that is about to exit needs this check.  Such a process can no longer be interrupted,
+ * so a function that waits or does not end would block its exit forever.  The server's own
+ * functions are trusted.  So foreign keys and ordinary CHECK constraints do not count.
  *
  *-------------------------------------------------------------------------
  */

@@ -200,7 +200,7 @@ violates_deferrable(const ErrorData *error)
 }
 
 /*
- * Undo a failed handler, and return true if it must be repeated as the first of a transaction.
+ * Undo a failed handler.  Return true if it must run again as a transaction's first delivery.
  *
  * An earlier delivery has made all deferred constraints immediate for the rest of this transaction.
  * A handler that violated such a constraint may succeed while it is still deferred.
@@ -323,7 +323,7 @@ deliver(RsClaim *claim)
 		int used_subxids = MyProc->subxidStatus.count;
 
 		begin_call(claim);
-		/* Settle a batch's rows that failed to decode first, because the handler omits them. */
+		/* First settle a batch's undecodable rows, because the handler does not receive them. */
 		if (claim->is_batch)
 			settle_call(claim, /* undecoded */ true);
 		if (!claim->is_batch || claim->batch.delivery.rows > 0)

@@ -47,7 +47,7 @@ typedef struct RsClaim
 	int delivered;     /* the number of rows that are handled and settled */
 	bool is_batch;     /* the handler takes all rows in one call */
 	RsWork batch;      /* represents all rows in that call */
-	RsWork *call;      /* what the handler is called with: a row, or the batch */
+	RsWork *call;      /* the handler's input: a row, or the batch */
 	RsWork *call_rows; /* the rows of this call: one, or all */
 	int call_row_count;
 	RsWork *settling; /* the row whose settlement is under way */

@@ -31,7 +31,7 @@ struct RsPlans
 	MemoryContext context;
 	const RsQueue *queue;
 	const rs_destination *destination;
-	int count[RS_OPERATION_COUNT]; /* statements of each operation; -1: not asked yet */
+	int count[RS_OPERATION_COUNT]; /* statements of each operation; -1: not counted yet */
 	RsPlan plan[RS_OPERATION_COUNT][RS_MAX_STATEMENTS];
 };
 

@@ -185,9 +185,9 @@ typedef struct Search
 } Search;
 
 /*
- * Take the first row of a series, or the first rows that belong to no series.  Return false if
- * there certainly is none.  The guard of a claimed row stays locked.  The guard of a candidate is
- * released, because the session locks it again before it takes the row.
+ * Take the first row of a series, or the first rows that belong to no series.  Return false if no
+ * such row can be taken, but true if the guard is busy.  The guard of a claimed row stays locked.
+ * The guard of a candidate is released, because the session locks it again before it takes the row.
  */
 static bool
 try_series(Search *search, NullableDatum series)
@@ -314,7 +314,7 @@ walk_on(RsEngine *engine)
 	list->turns = due > 0 ? due : REST;
 }
 
-/* Try the list.  If it has no row to take, walk on until there is one, or no series is left. */
+/* Try the list.  If it yields no row, continue the walk until it finds a row or ends. */
 static void
 search_series(Search *search)
 {

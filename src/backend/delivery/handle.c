@@ -79,7 +79,7 @@ raise_unless_failure(const RsWork *work)
 
 /* ------------------------------------------------------------------ decoding */
 
-/* Decode one row of a batch.  An error concerns no other row. */
+/* Decode one row of a batch.  An error does not affect the other rows. */
 static void
 decode_row(RsClaim *claim, RsWork *row)
 {

@@ -52,7 +52,7 @@ document_text(Datum value, Oid type)
 			int length = VARSIZE_ANY_EXHDR(bytes);
 			char *text = pnstrdup(VARDATA_ANY(bytes), length);
 
-			/* also verifies it, and refuses zero bytes */
+			/* The conversion also verifies the encoding, and refuses zero bytes. */
 			return pg_any_to_server(text, length, PG_UTF8);
 		}
 		default:

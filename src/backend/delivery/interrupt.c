@@ -84,7 +84,7 @@ run_signalled(int signal_number)
 	}
 	else
 	{
-		/* lock_timeout comes as a SIGINT, too, but cancels nothing but a statement. */
+		/* lock_timeout also sends SIGINT, but that does not count as a cancel of the session. */
 		if (!get_timeout_indicator(LOCK_TIMEOUT, false))
 			session_cancelled = true;
 		session_action.sa_handler(signal_number);
@@ -131,7 +131,7 @@ enter_run(const RsSubscription *subscription)
 /*
  * Receive the signal of a cancel that has marked this call.  The sender holds RsShared.lock, so
  * the signal is pending once we get that lock, and arrives before sigprocmask returns.  If the
- * handler's language has swallowed it, the call counts as cancelled too.
+ * handler's language has intercepted the signal, the call still counts as cancelled.
  */
 static void
 receive_cancel(void)
@@ -179,7 +179,7 @@ rs_is_session_cancel(const ErrorData *error)
 		   (session_cancelled || is_interrupt(error));
 }
 
-/* Turn the error with which a cancelled call ended into one that names the cancel. */
+/* Rewrite the error of a cancelled call, so that it names the cause of the cancel. */
 static void
 word_error(const RsSubscription *subscription, ErrorData *error)
 {

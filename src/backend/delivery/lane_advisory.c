@@ -88,8 +88,8 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
 }
 
 /*
- * End the search for candidates, lock the keys of up to limit of them, and take their rows.
- * Continue until one is taken.
+ * Commit the search for candidates.  Then lock the keys of up to "limit" candidates, and take their
+ * rows.  If no row is taken, repeat with the remaining candidates.
  */
 static int
 take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candidates, int count)

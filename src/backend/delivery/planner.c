@@ -95,8 +95,8 @@ plan(Query *parse, const char *query_string, int cursor_options, ParamListInfo b
 }
 
 /*
- * Plan a statement with or without our settings.  A statement of ours may plan others inside it,
- * which get the user's settings.
+ * Plan a statement with or without our settings.  While one of our statements is being planned, the
+ * server may plan other statements.  Those get the user's settings.
  */
 static PlannedStmt *
 plan_as(bool own, Query *parse, const char *query_string, int cursor_options,

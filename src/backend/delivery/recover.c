@@ -61,7 +61,7 @@ try_to_settle(RsWork *row, bool settles, bool records)
 	}
 	PG_END_TRY();
 
-	/* On a cancel, do not release the lease, because a second cancel could interrupt that. */
+	/* On a cancel, keep the lease, because a second cancel could interrupt its release. */
 	if (error != NULL && rs_is_callers_cancel(engine, error))
 	{
 		rs_unlock_key(engine, &row->delivery);
@@ -70,7 +70,7 @@ try_to_settle(RsWork *row, bool settles, bool records)
 	return error == NULL;
 }
 
-/* Decide to make the row available again, whatever its attempt. */
+/* Choose a settlement that makes the row available again, ignoring max_attempts. */
 static void
 decide_without_cap(RsWork *row, rs_outcome outcome)
 {
@@ -293,7 +293,7 @@ rs_recover(RsClaim *claim)
 	}
 	if (!is_transient && engine->lane->one_transaction && claim->is_batch && claim->count > 1)
 	{
-		/* Settle the responsible row if it is known.  Claim the others again in halves. */
+		/* Settle the responsible row if it is known.  Claim the others in half-size batches. */
 		engine->limit = claim->count / 2;
 		claim->call_rows = claim->settling;
 		engine->delivered = claim->call_row_count = claim->settling != NULL;

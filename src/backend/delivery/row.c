@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * row.c
- *	  The values that the statements of a claim take, and the rows they return.
+ *	  Set the parameters of a claim's statements, and read their result rows.
  *
  *-------------------------------------------------------------------------
  */

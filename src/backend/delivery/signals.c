@@ -29,7 +29,10 @@
 #include "utils/pidfile.h"
 #include "utils/timestamp.h"
 
-/* A busy session restores once per this interval, because each signal costs a system call. */
+/*
+ * A busy session restores its signal handlers at most once in this interval, because each signal
+ * costs a system call.
+ */
 #define RESTORE_MSEC 100
 
 static void terminated(int signal_number, siginfo_t *info, void *context);

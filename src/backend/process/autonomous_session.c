@@ -64,7 +64,7 @@ cancel_call(SIGNAL_ARGS)
 		StatementCancelHandler(postgres_signal_arg);
 }
 
-/* From here on, no other process may signal this one: see RsAutonomous. */
+/* Clear our pid at exit, so that no other process signals it any more.  See RsAutonomous. */
 static void
 say_goodbye(int code, Datum arg)
 {
@@ -303,7 +303,7 @@ receive(RsReader *reader, uint64 answered)
 		/* A new helper stays for its first call, even if that is not announced yet. */
 		if ((timeout <= 0 || (answered > 0 && gives_way())) && retire(answered))
 			proc_exit(0);
-		/* An announced request arrives soon. */
+		/* If the timeout is over, the caller has announced a request, which arrives soon. */
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, Max(timeout, 10),
 						 rs_wait_event_idle());
 		ResetLatch(MyLatch);

@@ -204,7 +204,10 @@ own_database(const char *name)
 	return dboid;
 }
 
-/* PostgreSQL has such a function, too, but not every minor version exports it. */
+/*
+ * Return true if the current user may create databases.  PostgreSQL has such a function, too, but
+ * not every minor version exports it.
+ */
 static bool
 may_create_databases(void)
 {

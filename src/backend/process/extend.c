@@ -297,7 +297,7 @@ attempt(const Extension *extension)
 	SPI_finish();
 	RS_FAILPOINT("extension_written");
 
-	/* No interrupt may come between the commit and its record. */
+	/* Hold interrupts until the result of the commit is stored in the lease. */
 	HOLD_INTERRUPTS();
 	CommitTransactionCommand();
 	RS_FAILPOINT("extension_committed");

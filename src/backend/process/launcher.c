@@ -349,8 +349,8 @@ launcher_attach(void)
 	rs_shared->launcher = MyLatch;
 
 	/*
-	 * Forget supervisors that an earlier launcher has registered and that have not attached yet.
-	 * They may no longer attach, and are started again.
+	 * Clear the cookies of supervisors that an earlier launcher has registered and that have not
+	 * attached yet.  They can then no longer attach, and this launcher starts new ones.
 	 */
 	for (int i = 0; i < RS_MAX_DATABASES; i++)
 	{

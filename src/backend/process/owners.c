@@ -5,8 +5,8 @@
  *	  those with leases.
  *
  * Normally each role has at least one worker.  If all workers of a role have been busy
- * for GRACE_USEC and there may be more to do, the supervisor starts another one.  Idle
- * workers exit by themselves.
+ * for GRACE_USEC and there may be more to do, the supervisor starts another one.  Idle workers exit
+ * automatically.
  *
  * If there are not enough slots for all roles, workers exit so that a waiting role gets
  * a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
@@ -465,7 +465,7 @@ rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 		look_at_owner(lfirst(cell), now, until);
 	list_sort(owners, compare_owners);
 
-	/* Start first workers before heartbeats, because a heartbeat alone is useless. */
+	/* Start each role's first worker before heartbeats, because a heartbeat alone is useless. */
 	found_slots = start_workers(false, now, until, waiting);
 	found_slots &= start_heartbeats(now, until, waiting);
 	found_slots &= start_workers(true, now, until, waiting);

@@ -296,7 +296,7 @@ reconcile(void)
 	bool starving;
 	ListCell *cell;
 
-	/* Busy workers set our latch.  Handle that at most once in WATCH_USEC. */
+	/* Let busy workers set our latch again, but at most once per WATCH_USEC. */
 	if (now - watched_at < WATCH_USEC)
 		until = watched_at + WATCH_USEC;
 	else

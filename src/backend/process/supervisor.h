@@ -71,8 +71,8 @@ extern void rs_child_forget(RsChild *child);
 extern void rs_owners_adopt(void);
 
 /*
- * Forget processes that have exited.  Return true if one has failed to start, for example because a
- * privilege was revoked.
+ * Remove the records of processes that have exited.  Return true if one has failed to start, for
+ * example because a privilege was revoked.
  */
 extern bool rs_owners_reap(void);
 

@@ -376,7 +376,7 @@ rs_wait_event_autonomous(void)
 #endif
 }
 
-/* ------------------------------------------------------------- SQL functions */
+/* ------------------------------------------------------------ ids and resets */
 
 uint64
 rs_id_hash(const char *id)

@@ -45,12 +45,13 @@ static TimestampTz taken_at;
 static int others_waiting = 0;
 static TimestampTz next_at;
 
-/* A delivery that takes longer than this counts like one of this length. */
+/* When the next turn is computed, a delivery's duration is capped at this value. */
 #define LONGEST_TURN USECS_PER_SEC
 
 /*
  * A claim that finds a row sees only the first due rows, and not the rows that come due later.  So
- * if its delivery takes longer than this, another worker looks for more rows in any case.
+ * if the delivery takes longer than this, another worker looks for more rows, even if the claim saw
+ * none.
  */
 #define LONG_DELIVERY INT64CONST(10000) /* microseconds */
 
@@ -122,7 +123,7 @@ rs_wake_idle(bool idle)
 {
 	pg_atomic_write_u64(&rs_my_slot->looks_at, (uint64) DT_NOEND);
 	pg_atomic_write_u32(&rs_my_slot->idle, idle ? 1 : 0);
-	/* Everything that is read after this call must be read after the flag was written. */
+	/* Make the flag visible to other processes before the caller reads the duties. */
 	pg_memory_barrier();
 }
 
@@ -349,8 +350,8 @@ take_place(RsDuty *duty)
 }
 
 /*
- * When a worker exits, wake another one, which continues with its duties and knows when the next is
- * due.
+ * Release the duty of an exiting worker, and wake another worker.  That worker takes over the
+ * duties, and finds out when the next duty is due.
  */
 static void
 give_up_duties(int code, Datum arg)
@@ -427,7 +428,7 @@ rs_duty_take(TimestampTz now, TimestampTz *until)
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			continue;
 		}
-		/* Reset the known times.  The claim after the barrier finds them again. */
+		/* Clear the due and poll times.  The claim that follows determines them again. */
 		pg_atomic_write_u64(&duty->due_at, (uint64) DT_NOEND);
 		pg_atomic_write_u64(&duty->poll_at, (uint64) DT_NOEND);
 		pg_atomic_write_u32(&duty->announced, 0);

@@ -102,7 +102,8 @@ add(RsEnds *list, const RsSlot *slot)
  * crash (code 1) or at shutdown.
  *
  * After a crash, it first counts the deliveries whose processes were not told to quit.  The crash
- * may have damaged shared memory, so this uses no count or pointer in it.
+ * may have damaged shared memory, so this function trusts no array length or pointer that is stored
+ * there.
  */
 static void
 save(int code, Datum arg)
@@ -199,8 +200,8 @@ is_of_delivery(RsSlot *slot, int pid)
 }
 
 /*
- * Register this process in the slot of the delivery that it helps.  pid is the process that waits
- * for this one, so its slot cannot get another process in the meantime.
+ * Register this process in the slot of the delivery that it helps.  Process "pid" waits for this
+ * process, so the slot cannot be reassigned in the meantime.
  */
 void
 rs_ends_help(int pid)
@@ -283,7 +284,10 @@ batch_of(int32 subscription)
 	return (RsEnds){.database = MyDatabaseId, .subscription = subscription, .rows = 2};
 }
 
-/* Remove the entry of a row, or count down the entry of batches. */
+/*
+ * Remove a row's entry.  For the entry that batches share, decrement its count instead, and remove
+ * the entry when the count reaches 0.
+ */
 static void
 forget(const RsEnds *ends)
 {

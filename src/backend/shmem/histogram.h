@@ -14,7 +14,10 @@
 #define RS_HISTOGRAM_PERIODS 2
 #define RS_HISTOGRAM_BUCKETS 128
 
-/* No lock guards it.  Each cell is a period's number << 32 | the count in that period. */
+/*
+ * No lock guards a histogram.  Each cell has a period's number in its upper 32 bits, and the count
+ * for that period in its lower 32 bits.
+ */
 typedef struct RsHistogram
 {
 	pg_atomic_uint64 cell[RS_HISTOGRAM_PERIODS][RS_HISTOGRAM_BUCKETS];

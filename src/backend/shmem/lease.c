@@ -62,10 +62,10 @@ rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie)
 }
 
 /*
- * Forget the extension that a heartbeat was running when it was terminated.
+ * Clear the record of the extension that a heartbeat was running when it was terminated.
  *
- * It was rolled back, because a heartbeat stores the result of a committed extension before it
- * handles any interrupt.
+ * The extension was rolled back, because a heartbeat stores the result of a committed extension
+ * before it handles any interrupt.
  */
 static void
 forget_extensions(uint64 cookie)
@@ -137,8 +137,8 @@ rs_heartbeat_find(Oid owner)
 /*
  * Cancel the extension that a heartbeat is running.
  *
- * If that has just ended, the signal may cancel the extension of another lease, which is then
- * repeated. An idle heartbeat ignores the signal.
+ * If the extension has just ended, the signal may cancel the extension of another lease.  The
+ * heartbeat then repeats that extension.  An idle heartbeat ignores the signal.
  */
 static void
 interrupt_heartbeat(uint64 cookie)
@@ -154,7 +154,7 @@ interrupt_heartbeat(uint64 cookie)
 	}
 }
 
-/* ------------------------------------------------------ taking and ending one */
+/* -------------------------------------------------- taking and ending a lease */
 
 /* Wake the heartbeat if it would look at a new lease too late. */
 static void
@@ -177,7 +177,8 @@ call_heartbeat(Oid owner, TimestampTz due, TimestampTz serve_by)
 		SetLatch(latch);
 
 	/*
-	 * Cancel a slow extension that could delay this one too long.  The heartbeat repeats it later.
+	 * Cancel the running extension if it could delay the new lease's extension too long.  The
+	 * heartbeat repeats the cancelled extension later.
 	 */
 	if (serve_by < looks_at && pg_atomic_read_u32(&heartbeat->busy) != 0)
 	{

@@ -7,8 +7,8 @@
  * token.  It announces that token in shared memory first, so the row always has either the
  * current token or the announced one.
  *
- * A settlement first stops further extensions, and cancels a running one, because that may be
- * waiting for the delivery's own transaction.  Then it accepts both tokens.
+ * A settlement first stops further extensions.  It also cancels a running extension, which may be
+ * waiting for the delivery's own transaction.  Then the settlement accepts both tokens.
  *
  *-------------------------------------------------------------------------
  */
@@ -29,17 +29,17 @@ extern int rs_batch_leases;
 /*
  * Reserve leases before a claim.  Return how many of the wanted rows can have one, at least 1.
  *
- * The first row uses the lease of this process.  The others use those that ruststream.batch_leases
- * provides for all batches.  A reserved lease is used by rs_lease_start, or released by
- * rs_lease_unreserve.
+ * The first row uses the lease of this process.  The other rows use leases from a pool that all
+ * batches share, whose size is ruststream.batch_leases.  A reserved lease is used by
+ * rs_lease_start, or released by rs_lease_unreserve.
  */
 extern int rs_lease_reserve(int rows);
 extern void rs_lease_unreserve(void);
 
 /*
- * Let the heartbeat extend the lease of this delivery from now on, each time after half of the
- * lease.  The claim has written and committed the first token.  The supervisor has started the
- * heartbeat, because the owner has lease subscriptions.
+ * Let the heartbeat extend the lease of this delivery from now on, whenever half of the lease's
+ * length has passed.  The claim has written and committed the first token.  The supervisor has
+ * started the heartbeat, because the owner has lease subscriptions.
  */
 extern void rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery);
 

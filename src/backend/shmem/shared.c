@@ -105,8 +105,8 @@ rs_slot_has_crashed(const RsSlot *slot)
  *
  * The postmaster calls this before it frees shared memory, after a crash (code 1) or at shutdown.
  * All other processes are gone.  Those that were only told to quit have noted that in their slots
- * (signals.c).  The crash may have damaged shared memory, so this takes no lock and uses no count
- * in it.
+ * (signals.c).  The crash may have damaged shared memory, so this function takes no lock, and
+ * trusts no array length that is stored there.
  */
 static void
 remember_crash(int code, Datum arg)

@@ -421,7 +421,7 @@ extern void rs_database_choose_waiting(void);
 
 /*
  * Attach this process to the entry that the launcher has allocated for it.  Return false if the
- * entry is no longer for this process, which must then exit.
+ * entry is no longer reserved for this process.  The process must then exit.
  *
  * When a supervisor exits, the launcher starts another one, unless the supervisor has called
  * rs_supervisor_absent because the extension does not exist.
@@ -527,8 +527,8 @@ extern void rs_ends_init(void);
 extern RsHeartbeat *rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie);
 
 /*
- * Attach this process to its entry.  Return NULL if the entry is no longer for this process, which
- * must exit.
+ * Attach this process to its entry.  Return NULL if the entry is no longer reserved for this
+ * process.  The process must then exit.
  */
 extern RsHeartbeat *rs_heartbeat_attach(const RsChildArgs *args);
 

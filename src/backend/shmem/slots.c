@@ -78,7 +78,10 @@ rs_entry_leave(RsEntry *entry, uint64 cookie)
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Terminate the process of an entry.  Return true if it has one that is not this process. */
+/*
+ * Terminate the process of an entry.  Return true if a process other than the caller is attached to
+ * the entry.
+ */
 static bool
 evict(RsEntry *entry, Oid database, bool signal)
 {

@@ -519,7 +519,10 @@ call_helper(StringInfo request, RsReader *answer)
 	return begun ? PROGRESS_UNKNOWN : PROGRESS_NOT_BEGUN;
 }
 
-/* The helper has crashed or was terminated.  The next call starts another one. */
+/*
+ * Raise the error for a helper that has crashed or was terminated.  The next call starts a new
+ * helper.
+ */
 static void
 lost_helper(Progress progress)
 {

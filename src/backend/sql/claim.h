@@ -78,8 +78,9 @@ extern TimestampTz rs_next_look(RsEngine *engine);
 /* ------------------------------------------------------------------ wait.c */
 
 /*
- * Sleep until a transaction has published, or until this time.  Begin before looking for rows, so
- * that no publisher in between is missed.
+ * Sleep until a transaction has published, or until the given time.  Call
+ * rs_wait_for_publisher_begin before looking for rows, so that the sleep misses no publisher that
+ * commits in between.
  */
 extern void rs_wait_for_publisher_begin(void);
 extern void rs_wait_for_publisher(TimestampTz until);

@@ -83,9 +83,9 @@ try_settlement(RsWork *row)
 /*
  * Write any outcome except ack.
  *
- * An error must not reach the worker, because it could only roll back and claim the same row
- * again.  So if the policy cannot be applied, for example because the dead-letter table has the id
- * already, try the row again later.  If that fails too, this session skips the unchanged row.
+ * An error must not reach the worker, because the worker could only roll back and claim the same
+ * row again.  So if the policy cannot be applied, for example because the dead-letter table has the
+ * id already, try the row again later.  If that fails too, this session skips the unchanged row.
  */
 static bool
 write_failure(RsWork *row)

@@ -29,7 +29,10 @@ typedef struct DeadLetters
 	int64 limit;
 } DeadLetters;
 
-/* Return the column that plays a role, or NULL if the table of the dead letters has none. */
+/*
+ * Return an SQL expression for the column that plays a role.  The expression is an SQL NULL if the
+ * table of the dead letters has no such column.
+ */
 static const char *
 column(const RsQueue *queue, Oid relid, rs_role role, const char *type)
 {

@@ -94,7 +94,7 @@ typedef struct Rows
 
 /* ----------------------------------------------------------------------- the rows */
 
-/* Return true if there is room and time for one more row. */
+/* Return true if the row limit and the time limit allow counting one more row. */
 static bool
 may_go_on(Rows *rows, const Depth *depth)
 {

@@ -285,8 +285,8 @@ rs_drain_prune_failures(RsEngine *engine)
 }
 
 /*
- * Delete old failures after an error, too.  Ignore errors from here, because the
- * first one is more important.
+ * Delete old failures after an error, too.  Ignore errors of this cleanup, because the original
+ * error is more important.
  */
 static void
 tidy_after_error(RsEngine *engine)

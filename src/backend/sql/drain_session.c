@@ -394,7 +394,7 @@ rs_drain_remember_claimed(MemoryContext context)
 	MemoryContextSwitchTo(save);
 }
 
-/* Remove what a handler has left in the caller's session, but nothing that the caller had. */
+/* Remove the handler's state from the caller's session, but keep the caller's own state. */
 void
 rs_drain_clean(void)
 {

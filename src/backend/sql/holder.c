@@ -205,7 +205,7 @@ rs_find_holder(RsLock lock, int64 what, RsHolder *holder)
 {
 	char *answers[RS_MAX_ANSWERS] = {NULL};
 
-	/* Otherwise pg_stat_activity keeps its rows until the end of the transaction. */
+	/* Clear pg_stat_activity's snapshot, which otherwise lasts until the transaction ends. */
 	pgstat_clear_backend_activity_snapshot();
 	(void) rs_ask(holders[lock], what, NULL, answers);
 	*holder =

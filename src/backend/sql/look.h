@@ -17,8 +17,8 @@
 extern Relation rs_open_without_waiting(Oid relid, Oid *locked);
 
 /*
- * Become a subscription's owner, load the subscription, and pass it to a function.  So missing
- * privileges of the owner raise an error.  The subscription is in the current context.
+ * Become a subscription's owner, load the subscription, and pass it to a function.  If the owner
+ * lacks a privilege, this fails.  The subscription is in the current context.
  *
  * This runs in a subtransaction that is rolled back, so it leaves no locks behind.  Returns the
  * error, or NULL.  If another session has locked one of the tables, *locked is that table or index,
@@ -35,7 +35,10 @@ extern ErrorData *rs_look(const RsRow *row, void (*look)(RsSubscription *subscri
  */
 extern bool rs_ask(const char *sql, int64 number, const char *text, char **answers);
 
-/* Call a function in a subtransaction, and roll back.  Return its error, but raise a cancel. */
+/*
+ * Call a function in a subtransaction, and roll back.  Return the function's error, or NULL.  A
+ * query cancel is raised again instead.
+ */
 extern ErrorData *rs_try(void (*function)(void *arg), void *arg);
 
 #endif /* RUSTSTREAM_LOOK_H */

@@ -89,7 +89,10 @@ primary_key(Relation relation)
 
 /* --------------------------------------------------------------- subscription */
 
-/* Refuse to change the source or the key, because the queue may have keys of the old ones. */
+/*
+ * Refuse to change the source or the key, because the queue may still contain changes that were
+ * recorded for the old source or key.
+ */
 static void
 check_existing(const RsRow *existing, const RsRow *row)
 {

@@ -140,8 +140,8 @@ add_target(Redrive *redrive, const RsRow *row)
 }
 
 /*
- * Find the targets.  subscription is the target of rows whose headers do not describe
- * their origin.  Its dead_letter setting may have changed since the rows were moved.
+ * Find the targets.  The argument "subscription" receives the rows whose headers do not name their
+ * origin.  That subscription's dead_letter setting may have changed since the rows were moved.
  */
 static void
 find_targets(Redrive *redrive, const char *subscription)

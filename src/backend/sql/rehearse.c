@@ -156,7 +156,7 @@ run(void *arg)
 	rs_fire_deferred_constraints();
 }
 
-/* Run the handler.  If it succeeds, store its changes. */
+/* Run the handler.  If it succeeds, store how many rows it has changed in each table. */
 static void
 rehearse(Rehearsal *rehearsal)
 {

@@ -99,7 +99,7 @@ typedef struct Timetable
  *
  * The server also accepts invented names such as "Mars5", and takes "UTC+2" for a zone that is
  * behind UTC.  Such names contain digits.  So a name with digits is looked up in the list of all
- * zones. Other names are not, because this takes a while.
+ * zones.  Other names skip this lookup, because it is slow.
  */
 static pg_tz *
 find_zone(const char *name, bool is_new)
@@ -249,7 +249,7 @@ begin_run(RsRow *row, TimestampTz now)
 	return false;
 }
 
-/* The run has ended with any outcome.  Set the next time. */
+/* Set the time of the next run, after a run has ended with any outcome. */
 static void
 end_run(RsRow *row, TimestampTz now)
 {
@@ -272,7 +272,10 @@ end_run(RsRow *row, TimestampTz now)
 	rs_row_set(row, MISSED, Int64GetDatum(DatumGetInt64(rs_row_get(row, MISSED)) + missed));
 }
 
-/* The run has failed and is retried.  Do not delay it beyond the next time, which replaces it. */
+/*
+ * Limit the retry of a failed run to the next scheduled time, because the next run replaces the
+ * failed one.
+ */
 static void
 delay_run(RsRow *row)
 {
@@ -287,7 +290,10 @@ delay_run(RsRow *row)
 		rs_row_set(row, DUE, TimestampTzGetDatum(next));
 }
 
-/* The schedule was resumed after a pause.  A run that was due before the pause still runs. */
+/*
+ * Set the time of the next run after the schedule was resumed.  A run that was due before the pause
+ * still runs.
+ */
 static void
 resume_runs(RsRow *row)
 {
@@ -300,7 +306,10 @@ resume_runs(RsRow *row)
 		plan_run(row, next_time(&timetable, timetable.resumed_at));
 }
 
-/* schedule() has changed the times.  A run that is already due still runs. */
+/*
+ * Set the time of the next run after schedule() has changed the times.  A run that is already due
+ * still runs.
+ */
 static void
 change_times(RsRow *row, TimestampTz now)
 {

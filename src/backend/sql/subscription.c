@@ -405,8 +405,8 @@ bring_back(RsRow *row)
 }
 
 /*
- * Store the time at which a schedule is paused or resumed.  Times in between never run.  In a copy
- * of the database, all times before the resume are skipped.
+ * Store the time at which a schedule is paused or resumed.  The schedule skips the runs between
+ * these two times.  In a copy of the database, all times before the resume are skipped.
  */
 static void
 note_pause(const RsRow *row, bool pauses)

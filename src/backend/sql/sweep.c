@@ -60,8 +60,8 @@ rs_sweep(RsSweep *sweep)
 	int64 done = 0;
 
 	/*
-	 * Fire deferred triggers now.  At the commit they would run as the caller, and the server does
-	 * not allow that.
+	 * Make all constraints immediate, so that the sweep defers no trigger.  The server refuses to
+	 * defer triggers while we act as another role, because the commit would run them as the caller.
 	 */
 	if (role != GetUserId())
 		rs_fire_deferred_constraints();

@@ -89,7 +89,7 @@ find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot
 	ScanKeyData key;
 	bool found = false;
 
-	/* Other access methods may ignore the key. */
+	/* Search only heap tables, because other access methods may ignore the scan key. */
 	if (relation->rd_rel->relam != HEAP_TABLE_AM_OID)
 		return false;
 	if (RelationGetNumberOfBlocks(relation) > MAX_HEAP_SIZE / BLCKSZ)
@@ -212,8 +212,8 @@ read_time(const Search *search, TupleTableSlot *slot, rs_role role)
 }
 
 /*
- * Return the top-level transaction of a running (sub)transaction, or InvalidTransactionId.  Only
- * that one is in pg_locks after a savepoint was released.
+ * Return the top-level transaction of a running (sub)transaction, or InvalidTransactionId.  After a
+ * savepoint was released, pg_locks shows only the top-level transaction.
  */
 static TransactionId
 running_transaction(TransactionId xid)

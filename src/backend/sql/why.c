@@ -8,9 +8,9 @@
  * subscription whose cause is latest in the list provides the answer.
  *
  * The task is read directly through an index, because a query would run the code that users have
- * attached to the table.  Only the policies and the order of a group need a query.  It runs as
- * the subscription's owner, like a claim.  Queries about other sessions run as the caller, so
- * the server's views apply their usual visibility rules.
+ * attached to the table.  Only the checks of policies and of the order in a group need queries.
+ * These queries run as the subscription's owner, like a claim.  Queries about other sessions run as
+ * the caller, so the server's views apply their usual visibility rules.
  *
  *-------------------------------------------------------------------------
  */

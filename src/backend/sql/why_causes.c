@@ -98,7 +98,7 @@ is_uncommitted(RsWhy *why)
 {
 	RsHolder holder;
 
-	/* Policies cannot be checked for an uncommitted row. */
+	/* The caller must see all rows, because policies cannot be checked for an uncommitted row. */
 	if (!why->sees_all || !TransactionIdIsValid(why->task.writer) ||
 		!rs_find_holder(RS_LOCK_TRANSACTION, why->task.writer, &holder))
 		return false;
@@ -136,7 +136,10 @@ answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *
 					  " AND s.name = h ->> 'ruststream-origin-subscription')"
 					  " FROM CAST($2 AS json) AS h",
 					  why->relid, why->task.headers, answers);
-	/* Name the subscription, or redrive would move this id in every queue that has this group. */
+	/*
+	 * Name the subscription in the remedy.  Otherwise redrive would move the row with this id in
+	 * every queue that has this group.
+	 */
 	return answer(
 		why,
 		answers[0] != NULL
@@ -153,7 +156,10 @@ is_dead_letter(RsWhy *why)
 {
 	ListCell *cell;
 
-	/* A subscription may read the dead letters of another one. */
+	/*
+	 * If a subscription reads the task, explain it as an ordinary task, even if it is another
+	 * subscription's dead letter.
+	 */
 	if (why->row != NULL)
 		return false;
 	foreach (cell, why->rows)
