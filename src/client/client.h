@@ -132,7 +132,7 @@ typedef struct rs_plan
 /* settings.c: read or write the rows of ruststream_queue and ruststream_subscription. */
 extern bool rs_load_queue(rs_session *session, rs_plan *plan, const char *name);
 extern bool rs_load_subscription(rs_session *session, rs_plan *plan, const char *name);
-extern bool rs_store_queue(rs_session *session, void *plan); /* fits rs_transact */
+extern bool rs_store_queue(rs_session *session, void *plan); /* an rs_transact callback */
 extern bool rs_store_subscription(rs_session *session, rs_plan *plan);
 /* Check the values that a caller has given, and add the defaults. */
 extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
@@ -239,7 +239,7 @@ extern bool rs_check_schedule(rs_session *session, const ruststream_subscription
 /* Create, move or delete the row of the plan's schedule, in the open transaction. */
 extern bool rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena,
 							 rs_schedule_event event);
-/* Wrappers of rs_move_schedule for a change and for a claim.  The second rereads the row. */
+/* Call rs_move_schedule after a change or after a claim.  rs_begin_run also rereads the row. */
 extern bool rs_update_schedule(rs_session *session, void *arg);
 extern bool rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed);
 

@@ -244,7 +244,7 @@ typedef struct rs_driver
 	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*
 	 * Append the id of the first due row with the partition key of row :id, if any.  The caller
-	 * has locked the key.  A driver leaves this NULL if its RS_OP_TAKE_ROW takes only a first row.
+	 * has locked the key.  NULL if the driver's RS_OP_TAKE_ROW takes only the first row of a key.
 	 */
 	bool (*find_head)(struct rs_binding *with, rs_rows *head);
 

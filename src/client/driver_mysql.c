@@ -106,7 +106,7 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 										 ? "SET SESSION autocommit = 0, tx_read_only = 0"
 										 : "SET SESSION autocommit = 0, transaction_read_only = 0"))
 		return false;
-	/* In the row lock form, the savepoint follows the claim. */
+	/* In the row lock form, the savepoint is set later, after the claim. */
 	return rs_table_form(table) == RS_FORM_ROW_LOCK || savepoint(base);
 }
 

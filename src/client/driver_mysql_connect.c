@@ -104,7 +104,7 @@ rs_mysql_set_up(rs_session *base)
 		   rs_mysql_run(base, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE");
 }
 
-/* MariaDB has MySQL's names of some variables only from 11.1 on. */
+/* Some variable names are arguments, because MariaDB before 11.1 lacks MySQL's names. */
 #define LIMITS(timeout)                                                                            \
 	"CONCAT('SET SESSION sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"       \
 	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \

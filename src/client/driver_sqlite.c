@@ -285,7 +285,7 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 {
 	const char *text = "BEGIN";
 
-	/* Check only a few times per second, because it takes a twentieth of a delivery's time. */
+	/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
 	if (purpose == RS_FOR_US && rs_monotonic() >= rs_sqlite_of(base)->next_file_check &&
 		!check_file(base))
 		return false;

@@ -98,12 +98,12 @@ typedef struct rs_watch
 	bool quits;
 	int64_t sleeps_until; /* monotonic; INT64_MAX: until it is woken */
 
-	const rs_claim *claim; /* with leases, or NULL */
+	const rs_claim *claim; /* the claim whose leases are extended, or NULL */
 	const rs_command *extend;
 	uint64_t generation; /* changes with the claim */
 
 	rs_session *session; /* in which a handler runs, or NULL */
-	int64_t deadline;    /* of that handler, like sleeps_until */
+	int64_t deadline;    /* of that handler; monotonic, INT64_MAX: none */
 	bool timed_out;
 	bool cancels; /* the worker was interrupted */
 
@@ -167,7 +167,7 @@ struct ruststream_worker
 typedef enum rs_progress
 {
 	RS_PROGRESS_NOTHING,
-	RS_PROGRESS_HELD, /* nothing, except rows that this worker skips */
+	RS_PROGRESS_HELD, /* no row is due, except rows that this worker skips */
 	RS_PROGRESS_DELIVERED,
 	RS_PROGRESS_TRANSIENT, /* claim again */
 	RS_PROGRESS_AGAIN,     /* only from rs_recover: continue with the claim's remaining rows */

@@ -19,7 +19,7 @@
 #define ENCODED_PREFIX "whsec_"
 #define MAX_SECRET 512
 #define DEFAULT_TIMEOUT_MS 30000
-/* A hundred years, as for programs. */
+/* A hundred years, the same limit as for a delay that a program requests. */
 #define MAX_DELAY_SECONDS INT64_C(3200000000)
 
 typedef struct transfer

@@ -20,7 +20,7 @@ typedef struct scanner
 	const char *end;
 } scanner;
 
-/* Skip a character and return true if it comes next. */
+/* If this character comes next, skip it and return true. */
 static bool
 take(scanner *in, char character)
 {
@@ -30,7 +30,7 @@ take(scanner *in, char character)
 	return true;
 }
 
-/* Skip one of these characters and return true if it comes next. */
+/* If one of these characters comes next, skip it and return true. */
 static bool
 take_one_of(scanner *in, const char *characters)
 {

@@ -119,8 +119,8 @@ typedef struct work_thread
 	bool is_started;
 	int code;                  /* its exit code */
 	char problem[1024];        /* the last error message that it printed */
-	ruststream_worker *worker; /* SQLite and MySQL: while it runs */
-	_Atomic int64_t delivered; /* in addition to the counts of that worker */
+	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */
+	_Atomic int64_t delivered; /* excludes the running worker's own count */
 	_Atomic int64_t failed;
 	char name[]; /* of the subscription; on PostgreSQL, "" means all */
 } work_thread;

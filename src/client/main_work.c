@@ -230,7 +230,7 @@ print_counts(const request *asked, bool is_final)
 	int64_t all_delivered = 0;
 	int64_t all_failed = 0;
 
-	/* Only the server knows the deliveries of its own functions. */
+	/* If the handlers are SQL functions on PostgreSQL, only the server can count deliveries. */
 	if (is_postgres(asked) && !option_flag(asked, "exec") && !option_flag(asked, "url"))
 		return;
 	pthread_mutex_lock(&mutex);

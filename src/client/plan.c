@@ -165,7 +165,7 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
-	/* A run that would become a dead letter ends, and its schedule continues. */
+	/* A schedule needs no dead_letter: the failed run ends, and the schedule continues. */
 	plan->policy.has_dead_letter = from->dead_letter != NULL || from->schedule != NULL;
 	plan->policy.max_attempts = from->max_attempts;
 	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)

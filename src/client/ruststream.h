@@ -373,7 +373,7 @@ typedef struct ruststream_delivery
 	const char *headers; /* NULL: none */
 	const void *payload; /* NULL: none; a zero byte follows, which is not counted */
 	size_t payload_length;
-	/* The native connection.  If it is in the delivery's transaction, do not end that. */
+	/* The native connection.  The handler must not end the delivery's transaction on it. */
 	void *connection;
 } ruststream_delivery;
 

@@ -150,7 +150,7 @@ rs_same_settings(const rs_plan *a, const rs_plan *b)
 
 /* ------------------------------------------------------------------- rows */
 
-/* A statement, or a part of it.  Its only names are the columns listed above, so it fits. */
+/* A statement, or a part of it.  It names only the columns above, so the buffer is large enough. */
 typedef struct sql
 {
 	char text[1024];

@@ -32,7 +32,7 @@
 #define READ_KEY WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"
 
-/* Lease form: the row has no live lease (UNLEASED), or still has this delivery's (GUARD). */
+/* Lease form: the row has no live lease. */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
@@ -43,6 +43,7 @@
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.>) :now"                                   \
 	" ORDER BY ruststream_row.{locked_until} LIMIT 1)"
 #define SERIES_LEASE OF_SERIES_LEASE("{locked_until}")
+/* Lease form: the row still has this delivery's lease. */
 #define GUARD                                                                                      \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token OR"      \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]"

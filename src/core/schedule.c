@@ -106,7 +106,7 @@ is_word(word given, const char *expected)
 	return true;
 }
 
-/* Take the next word, which ends at one of the characters, from the beginning of a text. */
+/* Return the next word of *text, and advance *text past it.  The word ends at any separator. */
 static word
 take_word(const char **text, const char *separators)
 {
@@ -118,7 +118,7 @@ take_word(const char **text, const char *separators)
 	return result;
 }
 
-/* Read digits that make up a whole word.  Returns false for anything else, or too many of them. */
+/* Parse a word as a number.  Return false if it has other characters or too many digits. */
 static bool
 read_number(word given, int64_t *result)
 {
@@ -384,7 +384,7 @@ matches_minute(const rs_schedule *schedule, int64_t second_of_day)
 		   has_bit(schedule->minutes, second_of_day % HOUR / MINUTE);
 }
 
-/* Find the first local time after a given one.  Returns false if there is none. */
+/* Find the first matching local time after a given one.  Return false if there is none. */
 static bool
 find_match(const rs_schedule *schedule, int64_t after, int64_t *result)
 {

@@ -204,7 +204,7 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_out
 		result.lacks_dead_letter = is_answer;
 	}
 
-	/* This comes before the check of the table's roles, because a row that moves needs no delay. */
+	/* Check max_attempts before the retry_after column, because a dead letter needs no delay. */
 	if (tries_again(result.outcome) && is_at_cap(policy, attempt))
 	{
 		result.outcome = RS_OUTCOME_DEAD_LETTER;

@@ -160,7 +160,7 @@ rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_r
 	unsigned wanted = has[index];
 	int count = 0;
 
-	/* Except in PostgreSQL, this index only lists the rows of a run. */
+	/* In SQLite and MySQL, the series index is used only to list the rows of a coalesced run. */
 	if (index == RS_INDEX_SERIES && dialect != RS_DIALECT_POSTGRESQL)
 		wanted = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY;
 	if (index == RS_INDEX_LEASE && dialect != RS_DIALECT_POSTGRESQL)

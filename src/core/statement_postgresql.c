@@ -64,7 +64,7 @@
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
 #define NO_SERIES RS_WITH_SERIES(RS_SERIES_NONE)
 
-/* Headers for {moved}. */
+/* The subquery that computes the new headers of a moved row.  {moved} reads its column. */
 #define MADE(headers)                                                                              \
 	"[headers: CROSS JOIN LATERAL (SELECT " headers ") AS ruststream_headers (ruststream_made)]"
 
@@ -588,7 +588,7 @@ static const char postgresql_after_lease[] =
  * INSERT INTO "schema"."table" AS ruststream_row DEFAULT VALUES
  * RETURNING ruststream_row."id"::pg_catalog.text
  *
- * An empty list of columns is not SQL.
+ * PostgreSQL does not accept an empty list of columns.
  */
 static const char *const postgresql_publish_defaults[] = {
 	"INSERT INTO {into} AS ruststream_row DEFAULT VALUES",

@@ -82,8 +82,8 @@ put_qualified_name(rendering *out, const char *schema, const char *name)
 }
 
 /*
- * Write the columns that a move copies, or their values.  The row arrives without its lease, and
- * with other headers.
+ * Write the columns that a move copies, or their values.  Among the values, NULL replaces the
+ * lease, and the newly computed headers replace the old ones.
  */
 static void
 put_destination_columns(rendering *out, bool as_values)
@@ -390,7 +390,7 @@ put_named_parameter(rendering *out, const char *name)
 }
 
 /*
- * Return true if the name is that of a role the table has, of its form, or of a flag that is set.
+ * Return true if "name" names one of the table's roles, the table's form, or a flag that is set.
  */
 static bool
 holds(const rs_table *table, const char *name, size_t length)

@@ -346,7 +346,7 @@ BEGIN
 	END IF;
 
 	IF columns IS NULL AND EXISTS (SELECT FROM pg_trigger AS t
-		WHERE t.tgrelid = source AND NOT t.tgisinternal AND t.tgtype & 19 = 19) -- before each updated row
+		WHERE t.tgrelid = source AND NOT t.tgisinternal AND t.tgtype & 19 = 19) -- BEFORE UPDATE FOR EACH ROW
 	THEN
 		RAISE NOTICE USING
 			MESSAGE = format('updates of every column of table %s are recorded', ruststream.internal_label(source)),

@@ -147,12 +147,12 @@ DECLARE
 BEGIN
 	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks);
 	IF max_rows = 0 OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
-		-- Otherwise, the run of a later row would include the rows of its key that are already claimed.
+		-- With coalesce, claim no more rows, because a later run would include rows of its key that are already claimed.
 		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
 	THEN
 		RETURN;
 	END IF;
-	-- This takes ten times as long as a claim, so do it once per second and session.
+	-- internal_refresh takes ten times as long as a claim, so each session calls it at most once per second.
 	IF (ruststream.internal_recall('checked', s.id) ->> 'until')::timestamptz BETWEEN now AND now + interval '1 s' IS NOT TRUE THEN
 		PERFORM ruststream.internal_refresh(subscription), ruststream.internal_remember('checked', s.id, jsonb_build_object('until', now + interval '1 s'));
 	END IF;
@@ -221,7 +221,7 @@ BEGIN
 		report.state := coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001');
 		report.message := outcome.reason;
 	END IF;
-	-- The claim of a lease has counted the attempt.
+	-- In the lease form, the claim has already incremented the attempt, so subtract 1.
 	IF report.attempt IS NULL AND queue.attempt_column IS NOT NULL THEN
 		EXECUTE format('SELECT q.%I - 1 FROM %s AS q WHERE q.%I = %L', queue.attempt_column,
 			ruststream.internal_label(queue.relation), queue.id_column, id) INTO report.attempt;
@@ -230,7 +230,8 @@ BEGIN
 	RETURN report;
 END $$;
 
--- After a row has stayed in the queue, begin the next claim at the front.  Skip the row if it could fail in a busy loop.
+-- After a settlement has left a row in the queue, make the next claim begin at the front of the index.
+-- If the row could fail again immediately, make this session skip it for retry_delay.
 CREATE FUNCTION ruststream.internal_note_returned(s ruststream.subscription, report ruststream.internal_report)
 RETURNS void
 LANGUAGE plpgsql

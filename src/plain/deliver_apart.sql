@@ -136,7 +136,7 @@ BEGIN
 					state := ruststream.internal_broken(state, SQLERRM);
 					EXIT;
 			END;
-			-- Other sessions may have been faster.  Then the next claim finds other candidates.
+			-- If other sessions have taken all candidates first, claim again to find new candidates.
 			CONTINUE WHEN rows IS NULL;
 		END IF;
 		CALL ruststream.internal_end_transaction(false, level);

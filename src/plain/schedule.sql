@@ -152,7 +152,7 @@ BEGIN
 		USING name, schedule, time_zone, catch_up, next_time;
 END $$;
 
--- Require a schedule that the caller may manage.
+-- Raise an error unless the schedule exists and the caller may manage it.
 CREATE FUNCTION ruststream.internal_schedule_found(name text, caller ruststream.internal_role DEFAULT current_user)
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -281,7 +281,7 @@ BEGIN
 		fits_week := extract(dow FROM day) = ANY (weekdays);
 		IF extract(month FROM day) = ANY (months) AND (fits_month AND fits_week OR either_day AND (fits_month OR fits_week)) THEN
 			IF hours @> ARRAY(SELECT generate_series(0, 23)) THEN
-				-- An interval: test the local time of each real minute.
+				-- An expression that includes every hour means an interval, so test the local time of each real minute.
 				result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamp AT TIME ZONE time_zone - interval '3 h');
 				WHILE result < (day + 1)::timestamp AT TIME ZONE time_zone + interval '3 h' LOOP
 					IF (result AT TIME ZONE time_zone)::date = day AND extract(minute FROM result AT TIME ZONE time_zone) = ANY (minutes) THEN
@@ -290,7 +290,7 @@ BEGIN
 					result := result + interval '1 min';
 				END LOOP;
 			ELSE
-				-- Times of the day: each local time is one real time.
+				-- Other expressions mean times of the day, so convert each local time to exactly one real time.
 				SELECT min(t.at) INTO result
 					FROM unnest(hours) AS h, unnest(minutes) AS m, LATERAL (
 						SELECT (day + make_interval(hours => h, mins => m)) AT TIME ZONE time_zone AS at) AS t
@@ -321,7 +321,7 @@ DECLARE
 	is_single boolean := old.schedule IS NULL;
 BEGIN
 	IF new.processed_at IS NOT NULL OR new.name <> old.name THEN
-		-- The run has ended, by whatever outcome.
+		-- The run has ended, successfully or not.
 		new.name := old.name;
 		new.ended_at := now;
 		new.processed_at := CASE WHEN is_single THEN now END;

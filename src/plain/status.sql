@@ -21,8 +21,8 @@ END;
 $$;
 
 /*
- * Counting stops at 10,000 rows.  Tables that the reader may not read, or that could run any code
- * when they are read, are skipped.
+ * Count a subscription's rows, up to 10,000.  Skip a table if the caller may not read it, or if
+ * reading it could run arbitrary code.
  */
 CREATE FUNCTION ruststream.internal_count_rows(id integer, OUT ready bigint, OUT waiting bigint, OUT dead bigint,
 	OUT capped boolean, OUT oldest interval, OUT problem text)

@@ -305,7 +305,8 @@ BEGIN
 			MESSAGE = format('role "%s" may not execute function %s', s.owner_name, s.handler),
 			HINT = format('GRANT EXECUTE ON FUNCTION %s TO %I.', s.handler, s.owner_name);
 	END IF;
-	-- Otherwise the owner of the table or function could run code as the superuser.
+	-- A superuser's subscription needs a table and a handler that superusers own.  Any other owner could run code
+	-- as the superuser.
 	IF (SELECT r.rolsuper FROM pg_roles AS r WHERE r.oid = s.owner) AND EXISTS (
 		SELECT FROM pg_roles AS r WHERE NOT r.rolsuper AND r.oid IN (
 			(SELECT c.relowner FROM pg_class AS c WHERE c.oid = queue.relation),

@@ -1,4 +1,5 @@
--- The newest dead letters of subscription $1, for "ruststream serve".  Without headers, the last failure says why.
+-- The newest dead letters of subscription $1, for "ruststream serve".
+-- If a dead letter has no headers, the reason comes from the task's last failure.
 SELECT jsonb_build_object('dead_letters', coalesce(
 	jsonb_agg(jsonb_build_object(
 		'id', d.id,

@@ -99,7 +99,10 @@ static const char failures_query[] =
 	"SELECT 0, at, id, `sqlstate`, message, hint FROM ruststream_failure "
 	"WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
 
-/* The id is text, because JavaScript rounds large numbers.  The inner limit bounds the time. */
+/*
+ * The id is cast to text, because JavaScript rounds large numbers.  The inner LIMIT keeps the query
+ * fast on a large table.
+ */
 #define TASK "id,attempt,payload,headers"
 #define TASKS(from)                                                                                \
 	"SELECT CAST({id} AS CHAR), [attempt:{attempt}][!attempt:NULL],"                               \

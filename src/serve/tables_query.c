@@ -262,7 +262,7 @@ tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unr
 	*is_unread =
 		!has_dead_index(me, plan) && first_row(tables_find(me, &dead, "", is_large, NULL)) != NULL;
 	rows = *is_unread ? NULL : tables_find(me, &dead, "headers", letter, id);
-	/* Queues can share the table. */
+	/* Several queues can share a dead-letter table, so check each row's origin. */
 	json_array_foreach(rows, i, row)
 	{
 		const char *origin = text_of(read_headers(me, row), "ruststream-origin-queue");

@@ -67,7 +67,7 @@ count_of(const json_t *row, const char *name)
 	return json_integer_value(json_object_get(row, name));
 }
 
-/* Return the width of the first column.  On 80 columns, it leaves ten for the state. */
+/* Return the width of the first column.  In an 80-column terminal, the state still gets ten. */
 static int
 name_width(int width)
 {

@@ -17,7 +17,7 @@ my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/build/library/ruststream';
 my $database = "$directory/queue.db";
 
-# A test that dies must not leave workers behind.  The values are the processes that started them.
+# A test that dies must not leave workers behind.  %running maps each worker's pid to its parent's pid.
 my %running;
 END { local $?; kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) == 0 } keys %running; }
 

@@ -33,7 +33,7 @@ $(build)/mysql_call $(build)/mysql_statement_test: FLAGS += $(shell $(PKG_CONFIG
 $(build)/%: %.c tap.h library
 	$(COMPILE) -o $@ $< $(build)/library/libruststream.a $(LIBRARIES)
 
-# The library's allocations go through the test.
+# Redirect the library's allocations to the wrappers in memory_test.c.
 $(build)/memory_test: LIBRARIES += -Wl,--wrap=malloc,--wrap=calloc,--wrap=realloc,--wrap=strdup
 
 check: all

@@ -494,7 +494,7 @@ sql("INSERT INTO leased (payload) VALUES ('a')");
 run('work', "$url?busy_timeout=6000000", '--drain');
 like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, 'a handler that has the write lock is cancelled, too');
 
-# -------------------------------------------------- what handlers may leave
+# -------------------------------------- session state that handlers change
 
 new_database();
 for my $setting ('busy_timeout = 0', 'query_only = on', 'locking_mode = exclusive', 'foreign_keys(off)')
@@ -516,7 +516,7 @@ ok(wait_for('SELECT count(*) FROM effect', 2), '.. then the worker continues on 
 kill 'TERM', $worker->{pid};
 is((finish($worker))[0], 0, '.. and exits cleanly');
 
-# ----------------------------------------------------- changes while it works
+# ------------------------------------------------ changes while a worker runs
 
 new_database();
 run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 1)", '--poll-interval', '50ms');

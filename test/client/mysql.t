@@ -48,7 +48,7 @@ sub wait_for
 	while (time() < $until)
 	{
 		return 1 if sql($text) eq $wanted;
-		sleep 0.11; # InnoDB does not refresh its list of transactions more often
+		sleep 0.11; # InnoDB refreshes its list of transactions only after 0.1 s without a reader
 	}
 	diag("waited for \"$wanted\", found \"" . sql($text) . '"');
 	return 0;
@@ -121,7 +121,7 @@ print $secret $server->url('clerk:s3%3Acr%40t'), "\n";
 close $secret;
 like((run('status', "\@$file"))[2], qr/no ruststream tables yet/, '.. or from a file');
 
-# ----------------------------------------------------- what cannot be a queue
+# ---------------------------------------------------------- unsuitable tables
 
 new_queue('row_lock');
 must('install', $url);
@@ -849,7 +849,7 @@ is(sql("SELECT payload = '$smile' FROM jobs"), 1, '.. and their locks get names 
 $session->do("SELECT RELEASE_ALL_LOCKS()");
 work();
 is(left(), '03', '.. each once');
-# The key's name contains the database's name in lower case.  Another case would change its hash.
+# The key's name contains the database's name in lower case.  Upper case would change the key's hash.
 my $shop = $url =~ s{/app\?}{/Shop?}r;
 my $long_key = 'k' x 70;
 sql('CREATE DATABASE Shop; CREATE TABLE Shop.jobs (id INT NOT NULL PRIMARY KEY); INSERT INTO Shop.jobs VALUES (1)', '');

@@ -24,7 +24,7 @@ sub becomes
 	return 0;
 }
 
-# Create a yearly schedule that has been due since this many years before the current one.
+# Create a yearly schedule whose first run came due $years years before the current year.
 sub fresh
 {
 	my ($years, @how) = @_;

@@ -150,9 +150,9 @@ wait_for($node,
 	"SELECT state = 'idle' AND xact_start IS NULL FROM pg_stat_activity WHERE pid = $pid",
 	'the heartbeat is idle again');
 
-# ------------------------------------------------------------ blocked extensions
+# ------------------------------------------------------ blocked lease extensions
 
-# There are three ways to block an extension.  The handler's transaction has updated the row,
+# The heartbeat's update of a lease can block in three ways: the handler's transaction has updated the row,
 # another session has locked it, or a trigger of the table sleeps.
 $node->safe_psql('postgres', <<'SQL');
 SET SESSION AUTHORIZATION clerk;

@@ -199,7 +199,7 @@ my $skipping = "SELECT count(*) > 0 FROM ruststream.stat_worker AS w JOIN pg_sta
 wait_for($node, $skipping, 'the worker rests after its rows have failed');
 my $published = ask('INSERT INTO bare VALUES (0); SELECT clock_timestamp()');
 wait_for($node, "$skipping AND a.state_change > '$published'", 'the worker rests again after a wake-up');
-# Each worker of the pool rests separately, so each may try the rows once.
+# The wait applies only to the worker whose rows failed, so each worker may try the rows once.
 my %batches;
 $batches{$_}++ foreach slurp_file($node->logfile) =~ /LOG:  bare batch in worker (\d+)/g;
 is(max(values %batches), 1, 'no worker has delivered a second batch');

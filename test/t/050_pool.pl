@@ -155,7 +155,7 @@ SQL
 wait_for($node, 'SELECT count(*) FROM loose', 'a delayed row starts while the key of another row is locked', '1');
 $gate->quit;
 
-# Polls that find nothing are not work, however frequent they are.
+# Polls that find no row do not keep a worker from exiting after idle_timeout, even if they are frequent.
 $node->safe_psql('postgres',
 	"SELECT ruststream.alter_subscription('s' || i, poll_interval => '20 ms') FROM generate_series(1, 20) AS i");
 $node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1s');

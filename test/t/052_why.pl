@@ -444,7 +444,7 @@ foreach my $form (qw(row_lock lease))
 {
 	my ($fifo, $parted) = ("fifo_$form", "parted_$form");
 
-	# A task behind one that fails, and one behind one that is running.
+	# One task waits behind a failing task, and another waits behind a running task.
 	make($fifo, "form => '$form', groups => true, fifo => true", "group_name => '*', retry_delay => '1 h'");
 	sql("INSERT INTO broken VALUES ('$fifo')");
 	publish($fifo, "group_name => 'a', priority => 1");
@@ -502,7 +502,7 @@ SQL
 sql(is_cause('ruststream.schedule', 'nightly', 'not_due')->{remedy});
 has_started('schedule', 'nightly');
 
-# ---------------------------------------------------------------------- a stranger
+# --------------------------------------------------- a role without privileges
 
 my (undef, undef, $error) = $node->psql('postgres', "SELECT ruststream.why('plain', '1')", extra_params => [ '-U', 'other' ]);
 like($error, qr/permission denied for table public.plain/, 'a stranger learns nothing');

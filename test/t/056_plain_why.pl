@@ -200,7 +200,7 @@ foreach my $privilege ('UPDATE ON denied', 'EXECUTE ON FUNCTION private.run', 'U
 	is(starts('denied', $id), 1, "the remedy restores $privilege");
 }
 
-# The owner of a table must not get code to run as the role that looks at the table.
+# The code of a table's owner must not run with the privileges of a role that inspects the table.
 make('trap', undef, "dead_letter => 'trap_dead'");
 sql(<<'SQL');
 CREATE TYPE bait AS ENUM ('1');

@@ -126,7 +126,7 @@ sub test_sessions
 	my ($run) = @_;
 
 	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE lines SET retry_after = NULL});
-	# The server's own flushes could hide a missing one, so try several times.
+	# A background WAL flush could hide that the claim did not flush, so try several times.
 	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
 		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
 		"t\nt\nt", 'the claim of a lease is flushed without synchronous_commit, too');

@@ -206,7 +206,7 @@ class Mariadb(Client):
 		return f'mysql://root@/app?socket={self.place}/socket'
 
 	def connect(self):
-		"""Return a connection, or None if the server is not there."""
+		"""Return a connection, or None if the server is unavailable."""
 		with contextlib.suppress(pymysql.OperationalError):
 			return pymysql.connect(unix_socket=f'{self.place}/socket', user='root', database=self.database)
 		return None

@@ -1,4 +1,4 @@
-"""Find out what a process is doing, and kill it exactly there."""
+"""Find out which step of a delivery a process is in, and kill the process during that step."""
 
 import contextlib
 import os

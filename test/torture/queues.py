@@ -138,14 +138,14 @@ class Queues(Postgres):
 	def finish(self):
 		# No lease and no delay ends later than this.
 		self.set_clock(6)
-		# The queues must become empty without help.  Only then are the tasks delivered that were set aside.
+		# The queues must become empty without help.  Only then does the test resume the tasks that were set aside.
 		set_aside = {name: self.wait_for_end(name) for name in [*QUEUES, 'count_articles_changes']}
 		self.sql('SELECT ruststream.resume(subscription) FROM ruststream.status')
 		for name in filter(set_aside.get, set_aside):
 			self.wait_for_end(name)
 		results = [examine(name, self.published(name), self.effects(name), set_aside[name], self.dead_letters(name)) for name in QUEUES]
 		results += [self.result_of_schedule(), self.result_of_changes(set_aside['count_articles_changes'])]
-		# This fails if the transaction has not lasted.
+		# This fails if the prepared transaction has not survived the whole run.
 		self.sql("ROLLBACK PREPARED 'held'")
 		return results
 

@@ -78,7 +78,7 @@ class Postgres(Subject):
 		return server
 
 	def set_clock(self, seconds):
-		"""Set the clock of all server processes so many seconds ahead of the machine's."""
+		"""Set the clock of all server processes this many seconds ahead of the machine's."""
 		file = os.open(f'{self.place}/clock', os.O_WRONLY | os.O_CREAT)
 		os.pwrite(file, int(seconds * 1_000_000).to_bytes(8, 'little', signed=True), 0)
 		os.close(file)
@@ -101,7 +101,7 @@ class Postgres(Subject):
 		return None
 
 	def sql(self, *statements, role='app'):
-		"""Execute statements as soon as the server is there.  Return the last one's rows."""
+		"""Execute statements as soon as the server is available.  Return the last one's rows."""
 		cursor = self.until(lambda: self.attempt(*statements, role=role), f'the server to execute {statements[-1][:100]}', 0.05)
 		return cursor.fetchall() if cursor.description else []
 

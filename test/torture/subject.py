@@ -1,4 +1,4 @@
-"""The course of a run, and the counting of tasks.  Both are the same for all subjects."""
+"""Control a run and count its tasks, in the same way for all subjects (the systems under test)."""
 
 import collections
 import contextlib
@@ -16,7 +16,7 @@ from process import STEPS
 WORKER = 'a worker'
 FULL_DISK = 'the disk was full, and a write failed'
 
-# A subject that makes no progress for so many seconds has failed.
+# A subject that makes no progress for this many seconds has failed.
 PATIENCE = 120
 
 # A count is None if it does not apply to the queue.

@@ -88,7 +88,7 @@ function repeats(error: unknown, tries: number): boolean {
   return tries < 10 && error instanceof DatabaseError && /^40(001|P01)$/.test(error.code ?? "");
 }
 
-/** Handle a task below a savepoint, and end it. */
+/** Handle a task inside a savepoint, and settle the task. */
 async function settle(client: Client, name: string, handle: Handler, task: Task, tries: number) {
   const key = [name, task.id, task.lease];
   const end = (outcome: string, ...values: unknown[]) =>

@@ -203,7 +203,8 @@ SQL
 	return $well ? '' : $text;
 }
 
-# Make the schedule due since a year.  Disable the table's trigger, which would treat this as a settlement.
+# Make the schedule due on January 1 of the given year.
+# Disable the table's trigger, which would treat this as a settlement.
 sub since
 {
 	my ($self, $year) = @_;

@@ -135,7 +135,7 @@ sub start
 
 sub finish { return $_[0]->await('first'); }
 
-# A worker's session skips a row that has just failed, so continue while another session would get one.
+# A worker's session skips a row that has just failed, so repeat while another session could claim a row.
 sub drain
 {
 	my ($self) = @_;
