@@ -9,8 +9,8 @@
  * crash or at shutdown, before it frees that memory.
  *
  * Only a delivery that ended its process itself counts.  When one process crashes, the server tells
- * all others to quit.  A process that is told to quit, or is terminated by a signal, notes that in
- * its slot before it exits (signals.c).
+ * all others to quit.  The exit of a process does not count if it was told to quit, or if another
+ * process has terminated it (signals.c).
  *
  * Parallel workers and the autonomous session of a handler also belong to its delivery.  If one of
  * them crashes, the process that delivers is only told to quit.  So these helpers store their pids

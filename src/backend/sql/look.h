@@ -31,7 +31,7 @@ extern ErrorData *rs_look(const RsRow *row, void (*look)(RsSubscription *subscri
 
 /*
  * Execute a query as the current user, and return its first row as texts.  Returns false if there
- * is no row.  In the query, $1 is the number and $2 is the text, which may be NULL.
+ * is no row.  In the query, $1 is the number and $2 is the text, or empty if that is NULL.
  */
 extern bool rs_ask(const char *sql, int64 number, const char *text, char **answers);
 
