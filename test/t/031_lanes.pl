@@ -216,5 +216,38 @@ ask('UPDATE leased SET attempt = 2');
 ask('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
 wait_for_empty($node, 'leased', 'leased: the subscription resumes when the default level is changed back');
 
+# ------------------------------------------------- values in the TOAST table
+
+# Reading such a value needs a snapshot.  A worker that has just read the catalogs has one by
+# chance, so deliver many tasks.
+ask(<<'SQL');
+CREATE TABLE toasted (queue text);
+SELECT ruststream.create_queue('long_key', partition_key => true),
+	ruststream.create_queue('long_lock_key', 'advisory_lock', partition_key => true, lock_key => '{partition_key}'),
+	ruststream.create_queue('long_group', groups => true, fifo => true),
+	ruststream.create_queue('long_headers');
+ALTER TABLE long_key ALTER partition_key SET STORAGE EXTERNAL;
+ALTER TABLE long_lock_key ALTER partition_key SET STORAGE EXTERNAL;
+ALTER TABLE long_group ALTER group_name SET STORAGE EXTERNAL;
+ALTER TABLE long_headers DROP headers, ADD headers json;
+ALTER TABLE long_headers ALTER headers SET STORAGE EXTERNAL;
+INSERT INTO long_key (payload, partition_key) SELECT '{}', i % 2 || repeat('k', 2400) FROM generate_series(1, 40) AS i;
+INSERT INTO long_lock_key (payload, partition_key) SELECT payload, partition_key FROM long_key;
+INSERT INTO long_group (payload, group_name) SELECT payload, partition_key FROM long_key;
+INSERT INTO long_headers (payload, headers) SELECT payload, json_build_object('long', partition_key) FROM long_key;
+CREATE FUNCTION toasted(task jsonb, d ruststream.delivery) RETURNS void LANGUAGE sql AS 'INSERT INTO toasted VALUES (d.subscription)';
+CREATE FUNCTION toasted_batch(tasks long_headers[], d ruststream.delivery[]) RETURNS void LANGUAGE sql AS
+	'INSERT INTO toasted SELECT subscription FROM unnest(d)';
+SQL
+my $log_start = -s $node->logfile;
+ask(<<'SQL');
+SELECT ruststream.subscribe('long_key', 'long_key', 'toasted'),
+	ruststream.subscribe('long_lock_key', 'long_lock_key', 'toasted'),
+	ruststream.subscribe('long_group', 'long_group', 'toasted', group_name => '*'),
+	ruststream.subscribe('long_headers', 'long_headers', 'toasted_batch', batch_size => 2);
+SQL
+wait_for($node, 'SELECT count(*) FROM toasted', 'tasks with long keys, groups and headers are delivered', '160');
+unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or delivery fails to read a long value');
+
 $node->stop;
 done_testing();

@@ -139,7 +139,7 @@ extern void rs_delivery_values(const RsEngine *engine, const RsDelivery *deliver
 							   RsValues *values);
 extern void rs_claim_values(RsEngine *engine, int limit, RsValues *values);
 
-/* Copy a column of a result into the current context, after checking its type. */
+/* Check the type of a result's column, and copy its value, even from a TOAST table. */
 extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 
 /* Return a value as its type prints it, in the current context. */

@@ -84,8 +84,9 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 
 /* ------------------------------------------------------------------ results */
 
-Datum
-rs_fetch(int row, int column, Oid type, bool *isnull)
+/* Like rs_fetch, but leave a large value in its TOAST table.  Reading it then needs a snapshot. */
+static Datum
+fetch_toasted(int row, int column, Oid type, bool *isnull)
 {
 	TupleDesc descriptor = SPI_tuptable->tupdesc;
 	Form_pg_attribute attribute = TupleDescAttr(descriptor, column - 1);
@@ -100,11 +101,10 @@ rs_fetch(int row, int column, Oid type, bool *isnull)
 	return *isnull ? (Datum) 0 : datumCopy(value, attribute->attbyval, attribute->attlen);
 }
 
-/* Fetch a value and detoast it, so that it can outlive its transaction. */
-static Datum
-fetch_whole(int row, int column, Oid type, bool *isnull)
+Datum
+rs_fetch(int row, int column, Oid type, bool *isnull)
 {
-	Datum value = rs_fetch(row, column, type, isnull);
+	Datum value = fetch_toasted(row, column, type, isnull);
 
 	if (*isnull || TupleDescAttr(SPI_tuptable->tupdesc, column - 1)->attlen != -1 ||
 		!VARATT_IS_EXTERNAL(DatumGetPointer(value)))
@@ -133,8 +133,9 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
 	Oid headers_type =
 		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
-	/* The handler may run in another transaction than the claim. */
-	Datum (*fetch)(int, int, Oid, bool *) = engine->lane->one_transaction ? rs_fetch : fetch_whole;
+	/* A handler can read its input from the TOAST table only in the claim's transaction. */
+	Datum (*fetch)(int, int, Oid, bool *) =
+		engine->lane->one_transaction ? fetch_toasted : rs_fetch;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
 	bool nulls[lengthof(columns)];
@@ -142,10 +143,10 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	bool isnull;
 
 	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	delivery->id = fetch_whole(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	delivery->id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	delivery->id_text = rs_datum_text(delivery->id, queue->type[RS_ROLE_ID]);
 	delivery->attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
-	delivery->headers = fetch(row, 3, headers_type, &delivery->headers_isnull);
+	delivery->headers = rs_fetch(row, 3, headers_type, &delivery->headers_isnull);
 	delivery->input = fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : queue->row_type,
 							&delivery->input_isnull);
 	delivery->priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->priority_isnull));
@@ -179,7 +180,7 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	bool isnull;
 	Datum key;
 
-	candidate->id = fetch_whole(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	candidate->id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	candidate->guard.count = 0;
 	key = rs_fetch(row, 2, TEXTOID, &isnull);
 	if (!isnull)
