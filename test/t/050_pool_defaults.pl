@@ -95,4 +95,17 @@ wait_for_empty($node, "$resting.jobs", 'a drain gets a heartbeat, although its r
 $gate->quit;
 $node->stop;
 
+# The launchers of ruststream and of logical replication take both processes.
+my $full = new_node('full', conf => 'max_worker_processes = 2');
+$full->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'), ruststream.publish('jobs', '{}');
+SQL
+wait_for($full, "SELECT state LIKE 'waiting for a process for the supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
+wait_for($full, "SELECT cause FROM ruststream.why('jobs', '1')", 'why says that no process is free', 'no_slot');
+$full->append_conf('postgresql.conf', 'max_worker_processes = 8');
+$full->restart;
+wait_for_empty($full, 'jobs', 'the task is delivered after max_worker_processes was raised');
+$full->stop;
+
 done_testing();

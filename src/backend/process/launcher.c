@@ -296,6 +296,7 @@ start_supervisor(Oid dboid)
 	database->cookie = args.cookie;
 	database->pid = 0;
 	database->settled = false;
+	database->lacks_process = false;
 	database->started_at = rs_steady_now();
 	LWLockRelease(rs_shared->lock);
 
@@ -327,7 +328,10 @@ start_supervisor(Oid dboid)
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	if (database->dboid == dboid && database->cookie == args.cookie)
+	{
 		start_failed(database);
+		database->lacks_process = true;
+	}
 	LWLockRelease(rs_shared->lock);
 	complain();
 }

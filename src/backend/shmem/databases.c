@@ -69,6 +69,7 @@ rs_database_get(Oid dboid)
 	database->dboid = dboid;
 	database->wanted = false;
 	database->closing = 0;
+	database->lacks_process = false;
 	database->cookie = 0;
 	database->pid = 0;
 	database->latch = NULL;
@@ -234,4 +235,19 @@ rs_supervisor_settled(void)
 			SetLatch(rs_shared->launcher);
 	}
 	LWLockRelease(rs_shared->lock);
+}
+
+bool
+rs_database_lacks_supervisor(void)
+{
+	const RsDatabase *database;
+	bool result;
+
+	if (rs_shared == NULL)
+		return false;
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	database = rs_database_find(MyDatabaseId);
+	result = database != NULL && database->lacks_process && database->pid == 0;
+	LWLockRelease(rs_shared->lock);
+	return result;
 }

@@ -88,6 +88,7 @@ typedef struct RsDatabase
 	 */
 	int restarts;
 	TimestampTz next_start;
+	bool lacks_process; /* the last start of a supervisor found no free process */
 
 	/* The number of delivery failures recorded since the failure history was last pruned. */
 	pg_atomic_uint32 failures;
@@ -416,6 +417,9 @@ extern void rs_database_release(RsDatabase *database);
  * the one that has waited longest.
  */
 extern void rs_database_choose_waiting(void);
+
+/* Return true if no process is free for this database's supervisor.  This takes the lock itself. */
+extern bool rs_database_lacks_supervisor(void);
 
 /* The functions below take the lock themselves. */
 

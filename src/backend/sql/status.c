@@ -10,6 +10,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/shmem/shared.h"
 
 #include "access/xlog.h"
 #include "catalog/pg_authid.h"
@@ -42,6 +43,9 @@ rs_sql_no_workers(PG_FUNCTION_ARGS)
 		PG_RETURN_TEXT_P(cstring_to_text("quiet: this server is a standby"));
 	if (!rs_workers_enabled)
 		PG_RETURN_TEXT_P(cstring_to_text("workers are off (ruststream.workers)"));
+	if (rs_database_lacks_supervisor())
+		PG_RETURN_TEXT_P(cstring_to_text(
+			"waiting for a process for the supervisor: raise max_worker_processes"));
 	PG_RETURN_NULL();
 }
 

@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/compat.h"
+#include "backend/shmem/shared.h"
 #include "backend/sql/why.h"
 
 #include "access/xlog.h"
@@ -240,9 +241,11 @@ rs_why_waits_for_slot(RsWhy *why)
 {
 	char *answers[RS_MAX_ANSWERS];
 
-	return rs_ask("SELECT c.broken FROM ruststream.internal_counters() AS c"
-				  " WHERE c.subscription_id = $1 AND c.broken LIKE 'waiting for a worker slot%'",
-				  why->subscription->id, NULL, answers) &&
+	return !is_claimed(why) &&
+		   (rs_database_lacks_supervisor() ||
+			rs_ask("SELECT c.broken FROM ruststream.internal_counters() AS c"
+				   " WHERE c.subscription_id = $1 AND c.broken LIKE 'waiting for a worker slot%'",
+				   why->subscription->id, NULL, answers)) &&
 		   answer(
 			   why,
 			   psprintf("All worker processes of the server are busy. Raise max_worker_processes "
