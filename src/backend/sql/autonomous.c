@@ -196,6 +196,8 @@ register_helper(BackgroundWorker *worker)
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, RETRY_MSEC,
 						 rs_wait_event_autonomous());
 		ResetLatch(MyLatch);
+		/* Withdraw the request, or our own new helper would obey it after its first call. */
+		pg_atomic_write_u32(&rs_shared->lacks_helper, 0);
 		CHECK_FOR_INTERRUPTS();
 	}
 	return true;
