@@ -1092,7 +1092,7 @@ RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_percentiles';
 
--- Return this database's workers and drains, from shared memory.
+-- Return this database's workers, drains and claimed rows, from shared memory.
 CREATE FUNCTION ruststream.internal_workers(
 	OUT pid integer,
 	OUT subscription_id integer,
@@ -1275,7 +1275,7 @@ HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
 	OR count(s.id) > 0;
 
--- The processes that deliver: workers and drains.
+-- The workers and drains, and the rows that workers outside the server have claimed.
 CREATE VIEW ruststream.stat_worker WITH (security_barrier) AS
 SELECT w.pid, s.name AS subscription, w.state,
 	CASE WHEN s.is_member THEN w.row_id END AS delivery,

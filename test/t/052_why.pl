@@ -380,11 +380,15 @@ make('outside', "form => 'lease'", "lease => '1 h'");
 sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT");
 is_cured('outside', 1, 'leased', like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
 
+sql("SELECT ruststream.subscribe('ended', ruststream.create_queue('ended', 'lease'), NULL, lease => '1 h'), ruststream.publish('ended', '{}')");
+sql("SELECT ruststream.claim('ended'); UPDATE ended SET locked_until = NULL");
+is_cause('ended', 1, 'ready');
+
 # A worker outside the server is not a session that blocks the queue.
 sql("SELECT ruststream.create_queue('claimed', partition_key => true); SELECT ruststream.subscribe('claimed', 'claimed', NULL)");
 publish('claimed', "partition_key => 'a', priority => 1") for 1 .. 2;
 $session = session("BEGIN; SELECT id FROM ruststream.claim('claimed')");
-is(is_cause('claimed', 1, 'running', qr/^Task 1 has been running in process \d+/)->{remedy}, undef, 'no remedy ends a worker outside the server');
+is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{remedy}, undef, 'no remedy ends a worker outside the server');
 is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy}, undef, 'nor does the remedy for the next task');
 publish('claimed', "partition_key => 'a', priority => 0");
 is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'nor that for a more urgent task');
@@ -400,7 +404,7 @@ CREATE FUNCTION batch(tasks batched[]) RETURNS void LANGUAGE sql AS 'SELECT pg_a
 INSERT INTO batched (payload) VALUES ('{}'), ('{}');
 SELECT ruststream.subscribe('batched', 'batched', 'batch', batch_size => 2);
 SQL
-is_cause('batched', 2, 'running', qr/^Process \d+ has claimed task 2 together with others/);
+is_cause('batched', 2, 'running', qr/^Process \d+ has claimed task 2, maybe together with others/);
 open_gate();
 
 make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");

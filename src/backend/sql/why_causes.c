@@ -271,17 +271,13 @@ static bool
 is_running(RsWhy *why)
 {
 	char *answers[RS_MAX_ANSWERS];
-	RsClaimant claimant;
 	RsHolder holder;
 	int pid;
 
-	/* Leave the leases of workers outside the server to is_leased, because they may have crashed.
-	 */
-	if (why->task.locked_until != 0 &&
-		rs_claimant_find(why->relid, why->task.id_text, why->task.locked_until, &claimant))
-		return false;
+	/* Ignore the state "claimed", because it can outlast the worker and its lease. */
 	if (rs_ask("SELECT d.pid, date_trunc('second', d.since) FROM ruststream.running_delivery AS d"
-			   " WHERE d.queue = $1::oid AND d.id = $2",
+			   " JOIN ruststream.stat_worker AS w ON w.pid = d.pid AND w.delivery = d.id"
+			   " WHERE d.queue = $1::oid AND d.id = $2 AND w.state <> 'claimed'",
 			   why->relid, why->task.id_text, answers))
 		return answer(why,
 					  psprintf("Task %s has been running in process %s since %s.",
@@ -303,8 +299,9 @@ is_running(RsWhy *why)
 	return pid != 0 &&
 		   answer(
 			   why,
-			   psprintf("Process %d has claimed task %s together with others, and runs them now.",
-						pid, why->task.id_text),
+			   psprintf(
+				   "Process %d has claimed task %s, maybe together with others, and runs it now.",
+				   pid, why->task.id_text),
 			   NULL);
 }
 
