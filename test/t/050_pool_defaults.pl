@@ -103,9 +103,21 @@ SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'),
 SQL
 wait_for($full, "SELECT state LIKE 'waiting for a process for the supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
 wait_for($full, "SELECT cause FROM ruststream.why('jobs', '1')", 'why says that no process is free', 'no_slot');
-$full->append_conf('postgresql.conf', 'max_worker_processes = 8');
+$full->append_conf('postgresql.conf', "max_worker_processes = 4\nruststream.max_workers = 1");
 $full->restart;
 wait_for_empty($full, 'jobs', 'the task is delivered after max_worker_processes was raised');
+
+# The only worker always has another task, and the drain of another role needs a heartbeat.
+$full->safe_psql('postgres', <<'SQL');
+CREATE OR REPLACE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS $$ SELECT ruststream.publish('jobs', '{}'); SELECT pg_sleep(0.01) $$;
+SELECT ruststream.publish('jobs', '{}');
+CREATE ROLE drainer LOGIN;
+CREATE SCHEMA drainer AUTHORIZATION drainer;
+SET SESSION AUTHORIZATION drainer;
+CREATE FUNCTION drainer.nothing(jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'drainer.nothing', workers => 0), ruststream.publish('leased', '{}');
+SQL
+is(($full->psql('postgres', "CALL ruststream.drain('leased')", extra_params => [ '-U', 'drainer' ]))[2], '', 'a busy worker leaves its process to the heartbeat of a drain');
 $full->stop;
 
 done_testing();

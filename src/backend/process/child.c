@@ -37,6 +37,7 @@ rs_child_adopt(RsChild *child, RsEntry *entry)
 					   .started_at = entry->attached_at,
 					   .attached = true,
 					   .stopping = (pg_atomic_read_u32(&entry->stop) != 0)};
+	child->was_stopped = child->stopping;
 	return true;
 }
 
@@ -103,6 +104,7 @@ rs_child_tell(RsChild *child, bool stop)
 	RsEntry *entry = child->entry;
 
 	child->stopping = stop;
+	child->was_stopped |= stop;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	if (entry->cookie == child->cookie)

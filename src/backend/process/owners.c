@@ -140,7 +140,7 @@ rs_owners_adopt(void)
 static bool
 note_end(Starts *starts, const RsChild *child, bool started, TimestampTz now)
 {
-	if (started || child->stopping)
+	if (started || child->was_stopped)
 	{
 		*starts = (Starts){0};
 		return false;
@@ -420,10 +420,25 @@ is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
 	return true;
 }
 
-/* Start missing heartbeats and stop unneeded ones.  Return false if there was no process for one.
- */
+/* Start the missing heartbeats of roles whose workers or drains may take leases right now. */
+static void
+start_urgent_heartbeats(TimestampTz now, TimestampTz *until)
+{
+	ListCell *cell;
+
+	foreach (cell, owners)
+	{
+		Owner *owner = lfirst(cell);
+
+		if (owner->has_leases && owner->heartbeat.entry == NULL && owner->heartbeats.next <= now &&
+			is_served(owner, now, until))
+			(void) start_heartbeat(owner);
+	}
+}
+
+/* Start missing heartbeats and stop unneeded ones.  Return false if one of them got no process. */
 static bool
-start_heartbeats(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
+adjust_heartbeats(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 {
 	bool found_slots = true;
 	ListCell *cell;
@@ -434,7 +449,7 @@ start_heartbeats(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 		bool may_lease = owner->has_leases && is_served(owner, now, until);
 
 		owner->needs_heartbeat = may_lease || (owner->has_leases && !owner->needs_workers);
-		/* A heartbeat exits when its owner's deliveries hold no more leases. */
+		/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
 		if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
 			rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
 		if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
@@ -465,9 +480,13 @@ rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
 		look_at_owner(lfirst(cell), now, until);
 	list_sort(owners, compare_owners);
 
-	/* Start each role's first worker before heartbeats, because a heartbeat alone is useless. */
+	/*
+	 * A worker may have exited to free a process for an urgent heartbeat, so its role must not take
+	 * that process back.  Other heartbeats come after the first workers, because they have no work.
+	 */
+	start_urgent_heartbeats(now, until);
 	found_slots = start_workers(false, now, until, waiting);
-	found_slots &= start_heartbeats(now, until, waiting);
+	found_slots &= adjust_heartbeats(now, until, waiting);
 	found_slots &= start_workers(true, now, until, waiting);
 	return found_slots;
 }

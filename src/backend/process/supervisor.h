@@ -27,7 +27,8 @@ typedef struct RsChild
 	BackgroundWorkerHandle *handle; /* NULL: it was found in shared memory */
 	TimestampTz started_at;
 	bool attached;
-	bool stopping; /* it was told to exit */
+	bool stopping;    /* it was told to exit */
+	bool was_stopped; /* it may exit without a failure, even if that request was withdrawn */
 } RsChild;
 
 typedef struct RsSupervised
