@@ -90,12 +90,12 @@ BEGIN
 		ignored := pg_catalog.set_config('search_path', {search_path}, true);
 	END IF;
 	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, held, last_id, last_priority) AS {claimed} LOOP
-		-- If a handler has changed rows of the queue, stop, so that the next claim reads their new versions.
 		-- Each partition has its own number of changes.
 		IF claimed.relation OPERATOR(pg_catalog.<>) relation THEN
 			relation := claimed.relation;
 			settled := 0;
 		END IF;
+		-- If a handler has changed rows of the queue, stop, so that the next claim reads their new versions.
 		EXIT WHEN ruststream.internal_changes(claimed.relation) OPERATOR(pg_catalog.-) claimed.changes OPERATOR(pg_catalog.<>) settled;
 		task := claimed.task;
 		report.status := 'delivered';
@@ -134,6 +134,10 @@ $template$ || ruststream.internal_handler_source() || $template$
 				END IF;
 				ignored := pg_catalog.set_config('enable_seqscan', seqscan, true);
 				ignored := pg_catalog.set_config('plan_cache_mode', planning, true);
+				-- The other rows of a run may be in other partitions, so do not count them for this one.
+				IF relation OPERATOR(pg_catalog.<>) '{queue}' THEN
+					ended := LEAST(ended, 1);
+				END IF;
 			END IF;
 			settled := settled OPERATOR(pg_catalog.+) ended;
 			CONTINUE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) started OPERATOR(pg_catalog.<) max_wait;
