@@ -140,21 +140,3 @@ rs_claimant_find(Oid queue, const char *id, TimestampTz until, RsClaimant *claim
 	/* The token differs if the claim was rolled back. */
 	return claimant->row == row && claimant->until == until;
 }
-
-pid_t
-rs_lease_worker(Oid queue, const char *id)
-{
-	pid_t pid = 0;
-
-	for (int i = 0; rs_shared != NULL && i < rs_shared->leases && pid == 0; i++)
-	{
-		RsLease *lease = &rs_shared->lease[i];
-
-		SpinLockAcquire(&lease->mutex);
-		if (lease->held && !lease->lost && lease->database == MyDatabaseId &&
-			lease->queue == queue && strcmp(lease->id, id) == 0)
-			pid = rs_shared->slot[lease->slot].entry.pid;
-		SpinLockRelease(&lease->mutex);
-	}
-	return pid;
-}

@@ -18,8 +18,7 @@
 /* The size of a row's id in shared memory.  Longer ids are truncated. */
 #define RS_ID_BYTES 128
 
-/* A session that has claimed a row.  pg_stat_activity shows its role and application to everyone.
- */
+/* A session that has claimed a row.  Its role and application are public in pg_stat_activity. */
 typedef struct RsClaimant
 {
 	uint64 row;        /* the result of rs_claimant_key */
@@ -59,8 +58,5 @@ extern List *rs_claimants(void);
 
 /* Find the session that wrote this token.  Return false if it is unknown. */
 extern bool rs_claimant_find(Oid queue, const char *id, TimestampTz until, RsClaimant *claimant);
-
-/* Return the pid of the worker or drain that holds a row's lease, or 0. */
-extern pid_t rs_lease_worker(Oid queue, const char *id);
 
 #endif /* RUSTSTREAM_CLAIMANTS_H */

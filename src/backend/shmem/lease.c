@@ -406,3 +406,21 @@ rs_lease_token(const RsSlot *slot, int lease_number)
 	SpinLockRelease(&lease->mutex);
 	return token;
 }
+
+pid_t
+rs_lease_worker(Oid queue, const char *id)
+{
+	pid_t pid = 0;
+
+	for (int i = 0; rs_shared != NULL && i < rs_shared->leases && pid == 0; i++)
+	{
+		RsLease *lease = &rs_shared->lease[i];
+
+		SpinLockAcquire(&lease->mutex);
+		if (lease->held && !lease->lost && lease->database == MyDatabaseId &&
+			lease->queue == queue && strcmp(lease->id, id) == 0)
+			pid = rs_shared->slot[lease->slot].entry.pid;
+		SpinLockRelease(&lease->mutex);
+	}
+	return pid;
+}

@@ -55,6 +55,9 @@ extern void rs_lease_stop(RsDelivery *delivery);
 /* End all leases of this process, after its last delivery or at its exit. */
 extern void rs_lease_forget(void);
 
+/* Return the pid of the worker or drain that holds a row's lease, or 0. */
+extern pid_t rs_lease_worker(Oid queue, const char *id);
+
 extern PGDLLEXPORT void rs_heartbeat_main(Datum arg);
 
 #endif /* RUSTSTREAM_LEASE_H */

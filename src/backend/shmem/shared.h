@@ -418,10 +418,10 @@ extern void rs_database_release(RsDatabase *database);
  */
 extern void rs_database_choose_waiting(void);
 
-/* Return true if no process is free for this database's supervisor.  This takes the lock itself. */
-extern bool rs_database_lacks_supervisor(void);
-
 /* The functions below take the lock themselves. */
+
+/* Return true if no process is free for this database's supervisor. */
+extern bool rs_database_lacks_supervisor(void);
 
 /*
  * Attach this process to the entry that the launcher has allocated for it.  Return false if the

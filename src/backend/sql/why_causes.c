@@ -12,6 +12,7 @@
 
 #include "backend/compat.h"
 #include "backend/shmem/claimants.h"
+#include "backend/shmem/lease.h"
 #include "backend/sql/holder.h"
 #include "backend/sql/why.h"
 
