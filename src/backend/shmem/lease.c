@@ -56,8 +56,6 @@ rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie)
 		break;
 	}
 	LWLockRelease(rs_shared->lock);
-	if (found != NULL)
-		ConditionVariableBroadcast(&rs_shared->started);
 	return found;
 }
 
@@ -116,8 +114,10 @@ rs_heartbeat_attach(const RsChildArgs *args)
 			rs_shared->room_until = 0;
 	}
 	LWLockRelease(rs_shared->lock);
-	if (my_heartbeat != NULL)
-		on_shmem_exit(heartbeat_exit, (Datum) 0);
+	if (my_heartbeat == NULL)
+		return NULL;
+	on_shmem_exit(heartbeat_exit, (Datum) 0);
+	ConditionVariableBroadcast(&rs_shared->started);
 	return my_heartbeat;
 }
 

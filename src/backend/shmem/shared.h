@@ -337,7 +337,7 @@ typedef struct RsShared
 {
 	LWLock *lock;
 	ConditionVariable left;      /* broadcast when a process of ours has exited */
-	ConditionVariable started;   /* broadcast when a heartbeat is being started */
+	ConditionVariable started;   /* broadcast when a heartbeat has started */
 	ConditionVariable settled;   /* broadcast after each delivery by a worker or a drain */
 	ConditionVariable published; /* broadcast when a transaction has committed new tasks */
 

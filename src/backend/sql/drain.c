@@ -44,10 +44,13 @@ PG_FUNCTION_INFO_V1(rs_sql_drain);
 static bool
 heartbeat_is_there(Oid owner)
 {
+	const RsHeartbeat *heartbeat;
 	bool there;
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	there = (rs_heartbeat_find(owner) != NULL);
+	heartbeat = rs_heartbeat_find(owner);
+	/* The supervisor allocates the entry before it knows whether a process is free. */
+	there = heartbeat != NULL && heartbeat->entry.pid != 0;
 	LWLockRelease(rs_shared->lock);
 	return there;
 }
@@ -60,7 +63,7 @@ want_heartbeat(const RsSubscription *subscription)
 						   TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC));
 }
 
-/* Wait until the supervisor has registered a heartbeat.  Return false if it does not. */
+/* Wait until the owner has a running heartbeat.  Return false if none starts. */
 static bool
 await_heartbeat(const RsSubscription *subscription)
 {
