@@ -41,7 +41,7 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 	if (worker->needs_transaction && !plan->policy.transactional)
 		return rs_refuse(session,
 						 subscription->batch_size > 0
-							 ? "Omit batch_size, because batches are not transactional."
+							 ? "Subscribe without batch_size: batches are not transactional."
 							 : "Subscribe again with transactional \"on\", or do not use the "
 							   "delivery's transaction.",
 						 "the handler of subscription \"%s\" needs the delivery's transaction, but "
