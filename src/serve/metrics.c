@@ -37,7 +37,7 @@ static const metric metrics[] = {
 	 {{"healthy", NULL}}},
 	{"ruststream_tasks",
 	 "gauge",
-	 "Tasks in the queue. Counting stops at 10000.",
+	 "Tasks in the queue. Counting stops at 10000, or earlier on a busy server.",
 	 "state",
 	 {{"ready", "ready"}, {"waiting", "waiting"}, {"running", "running"}, {"dead", "dead"}}},
 	{"ruststream_oldest_task_seconds",

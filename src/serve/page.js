@@ -86,8 +86,8 @@ function ago(text) {
 		seconds < 5 ? 'just now' : `${duration(seconds).replace(/[.,]\d/, '')} ago`);
 }
 
-/* Format a count, with "+" if counting stopped at its limit. */
-const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 && (key === 'dead' ? row.dead : row.ready + row.waiting + row.running) >= 10000 ? '+' : '');
+/* Format a count, with "+" if there may be more.  Counting also has a time limit, so it can stop at any number. */
+const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+' : '');
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const plain = name => name.replace(/^public\./, '');

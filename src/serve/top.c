@@ -21,7 +21,6 @@
 
 #define REFRESH_MS 2000
 #define FIGURE_WIDTH 8
-#define COUNT_LIMIT 10000 /* the database stops counting tasks here */
 
 static volatile sig_atomic_t is_stopped;
 
@@ -61,12 +60,6 @@ print_figure(const json_t *value, bool may_be_more)
 	printf(" %*s", FIGURE_WIDTH - 1, text);
 }
 
-static json_int_t
-count_of(const json_t *row, const char *name)
-{
-	return json_integer_value(json_object_get(row, name));
-}
-
 /* Return the width of the first column.  In an 80-column terminal, the state still gets ten. */
 static int
 name_width(int width)
@@ -77,15 +70,15 @@ name_width(int width)
 static void
 print_row(const json_t *row, int width)
 {
-	bool is_capped =
-		count_of(row, "ready") + count_of(row, "waiting") + count_of(row, "running") >= COUNT_LIMIT;
+	/* Counting also has a time limit, so it can stop at any number. */
+	bool is_capped = json_is_true(json_object_get(row, "capped"));
 
 	printf("%*s", print_cell(text_of(row, "subscription"), name_width(width)), "");
 	print_figure(json_object_get(row, "rate"), false);
 	print_figure(json_object_get(row, "running"), false);
 	print_figure(json_object_get(row, "ready"), is_capped);
 	print_figure(json_object_get(row, "waiting"), is_capped);
-	print_figure(json_object_get(row, "dead"), count_of(row, "dead") >= COUNT_LIMIT);
+	print_figure(json_object_get(row, "dead"), is_capped);
 	print_figure(json_object_get(row, "failed"), false);
 	printf("  ");
 	(void) print_cell(text_of(row, "state"), width - name_width(width) - 6 * FIGURE_WIDTH - 2);

@@ -39,6 +39,7 @@ my $browser = Browser->new;
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
 like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
+is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}), '836+', '.. also if a busy server has stopped counting early');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);

@@ -88,6 +88,13 @@ like((run('why', server->url =~ s/postgres\@/app\@/r, 'lines', 1))[1], qr/^remed
 app(q{SELECT ruststream.unsubscribe(E'two\nlines')});
 is((run('why', server->url, 'none', 9))[0], 3, '.. and ends with status 3 if there is no such queue');
 like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1 +1 +2 +2  no workers/m, '"ruststream top" shows the overview');
+if (has_extension())
+{
+	# The extension does not count rows under row-level security, so it reports "capped" although the numbers are small.
+	app('ALTER TABLE dead_jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
+	like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1\+ +1\+ +- /m, '.. and marks an incomplete count of any size');
+	app('ALTER TABLE dead_jobs DISABLE ROW LEVEL SECURITY');
+}
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 
 server->sql('postgres', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'});
