@@ -38,10 +38,11 @@ SELECT $template$
 			END IF;
 			is_first := false;
 		EXCEPTION
-			WHEN SQLSTATE 'RS000' THEN
-				NULL;
 			WHEN OTHERS OR assert_failure OR query_canceled THEN
-				{take_error}
+				-- Ignore the error above, which only undoes the writes.  A handler may raise the same SQLSTATE.
+				IF report.cause OPERATOR(pg_catalog.<>) 'answer' OR SQLSTATE OPERATOR(pg_catalog.<>) 'RS000' THEN
+					{take_error}
+				END IF;
 		END;
 		-- A serialization failure or deadlock may have left the transaction without its locks.
 		IF report.cause OPERATOR(pg_catalog.<>) 'answer' AND ruststream.internal_is_transient(report.state) THEN

@@ -59,6 +59,7 @@ BEGIN
 		WHEN 'rollback' THEN EXECUTE 'ROLLBACK';
 		WHEN 'deferred' THEN INSERT INTO child VALUES (1);
 		WHEN 'child first' THEN INSERT INTO child VALUES (job.id); INSERT INTO parent VALUES (job.id);
+		WHEN 'our state' THEN RAISE SQLSTATE 'RS000';
 		WHEN 'cancel' THEN RAISE query_canceled;
 		WHEN 'sleep' THEN PERFORM pg_sleep(60);
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
@@ -83,6 +84,9 @@ is($error, '', 'handlers that fail do not end a drain');
 is(run_as('app', $waiting), 'assert,commit,rollback,deferred', 'their rows wait, the others are delivered');
 is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'a,b', 'nothing that they wrote is left');
 is(run_as('app', q{SELECT string_agg(sqlstate, ',' ORDER BY at) FROM ruststream.failure}), 'P0004,2D000,0A000,23503', 'their errors are recorded');
+
+is(run_as('app', insert('our state'), q{CALL ruststream.drain('jobs')}, q{SELECT count(*) FROM ruststream.failure WHERE sqlstate = 'RS000'}), '1',
+	'an error is recorded even if it has the SQLSTATE that the edition uses internally');
 
 (undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(cancel c)), q{CALL ruststream.drain('jobs')});
 like($error, qr/ERROR:  query_canceled/, 'a cancel ends the drain');
