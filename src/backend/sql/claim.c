@@ -276,7 +276,8 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 		if (engine->lane->one_transaction)
 			rs_claimed_add(row, InvalidSubTransactionId);
 		else
-			row->delivery.token = row->delivery.claimed_at + subscription->lease;
+			row->delivery.token = row->delivery.announced =
+				row->delivery.claimed_at + subscription->lease;
 	}
 	/* An external worker survives a crash of the server, so its lease must survive, too. */
 	if (count > 0 && !engine->lane->one_transaction)
@@ -306,6 +307,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	RsEngine *engine;
 	RsWork *rows;
 	int count;
+	bool has_returned = false;
 
 	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -315,13 +317,19 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		return (Datum) 0;
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
-	count = claim(engine, PG_GETARG_INT32(1), &rows);
-	for (int i = 0; i < count; i++)
+	/* Claim again if all rows were given up, because an empty result means that no row is due. */
+	while (!has_returned && (count = claim(engine, PG_GETARG_INT32(1), &rows)) > 0)
 	{
-		rs_stats_count_for(engine->subscription_id);
-		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
-		rs_claimant_add(engine->subscription, &rows[i].delivery);
-		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
+		for (int i = 0; i < count; i++)
+		{
+			if (!engine->lane->one_transaction && rs_claimed_give_up(&rows[i]))
+				continue;
+			rs_stats_count_for(engine->subscription_id);
+			rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
+			rs_claimant_add(engine->subscription, &rows[i].delivery);
+			rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
+			has_returned = true;
+		}
 	}
 	end(&caller);
 	return (Datum) 0;
