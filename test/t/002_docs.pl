@@ -2,8 +2,8 @@
 #
 # Each file has a database of its own and runs as an ordinary role, which owns the
 # database.  In Markdown, the blocks marked "sql" run, and so do comments that begin
-# with "<!-- sql", which prepare what a page assumes.  The lines that begin with "--"
-# directly below a statement are its expected output.  Workers may need a moment, so
+# with "<!-- sql", which prepare what a page assumes.  A table in psql's format, in
+# comments directly below a statement, is its expected output.  Workers may need a moment, so
 # the statement is repeated until its output is the expected one.  The extension exists
 # already, so a block that only creates it does not run.  Other blocks that begin with
 # CREATE EXTENSION run as a superuser.

@@ -8,7 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// A handler needs a transaction, and no worker. The test rolls it back.
+// The test calls the handler in a transaction, and rolls that back.
 func TestReportHasTheMonthOfItsTask(t *testing.T) {
 	ctx := context.Background()
 	connection, err := pgx.Connect(ctx, os.Getenv("DATABASE_URL"))

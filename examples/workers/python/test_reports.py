@@ -1,4 +1,4 @@
-"""A handler needs a transaction, and no worker.  The test rolls it back."""
+"""The test calls the handler in a transaction, and rolls that back."""
 
 import os
 

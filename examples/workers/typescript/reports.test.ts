@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { Client } from "pg";
 import { writeReport } from "./reports.ts";
 
-// A handler needs a transaction, and no worker. The test rolls it back.
+// The test calls the handler in a transaction, and rolls that back.
 test("a report has the month of its task", async () => {
   const client = new Client({ connectionString: process.env.DATABASE_URL });
   await client.connect();

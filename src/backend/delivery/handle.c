@@ -22,7 +22,7 @@ handler_error_context(void *arg)
 {
 	const RsWork *call = arg;
 
-	if (call->delivery.rows > 0)
+	if (call->delivery.rows > 1)
 		errcontext("delivery of %d rows (first row %s) by subscription \"%s\"", call->delivery.rows,
 				   call->delivery.id_text, call->engine->subscription->name);
 	else

@@ -249,7 +249,7 @@ rs_report_failure(const RsWork *work)
 	 */
 	HOLD_CANCEL_INTERRUPTS();
 	ereport(engine->session->trace_level == NOTICE ? WARNING : LOG, errcode(error->sqlerrcode),
-			work->delivery.rows > 0
+			work->delivery.rows > 1
 				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
 						 engine->subscription->name, work->delivery.rows, work->delivery.id_text,
 						 error->message)
