@@ -139,8 +139,8 @@ BEGIN
 	END IF;
 	EXECUTE format('SELECT q.xmax, %s FROM %s AS q WHERE q.%I = %L',
 		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END, label, queue.id_column, id) INTO locker, lock_key;
-	task.holder := ruststream.internal_holder(locker, NULL);
-	task.key_holder := ruststream.internal_holder(NULL, lock_key);
+	task.holder := CASE WHEN locker <> '0' THEN ruststream.internal_holder(locker, NULL) END;
+	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream.internal_holder(NULL, lock_key) END;
 	IF task.line IS NOT NULL THEN
 		task.line_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.line)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
@@ -154,10 +154,50 @@ BEGIN
 	RETURN task;
 END $$;
 
+-- Return a sentence about a task's latest failure, with a space before it, or NULL.
+CREATE FUNCTION ruststream.internal_last_failure(queue regclass, id text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)
+FROM ruststream.failure AS f WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
+$$;
+
+-- Return the reason why a subscription does not claim a task, in the form of internal_cause, or NULL.
+CREATE FUNCTION ruststream.internal_subscription_cause(s ruststream.subscription, id text)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	resume text := format('SELECT ruststream.resume(%L)', s.name);
+	broken record := ruststream.internal_diagnose(s);
+BEGIN
+	IF NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
+		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
+	ELSIF s.paused THEN
+		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
+	ELSIF broken.problem IS NOT NULL THEN
+		RETURN CASE WHEN ruststream.internal_may_manage(s)
+			THEN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), broken.remedy]
+			ELSE ARRAY['broken', format('Subscription %s cannot deliver. Its owner can see the reason.', s.name), NULL] END;
+	ELSIF ruststream.internal_is_hidden(s) THEN
+		RETURN ARRAY['hidden',
+			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.',
+				ruststream.internal_label(s.queue), id, s.owner_name, s.name),
+			ruststream.internal_policy_remedy(s.queue, s.owner_name)];
+	ELSIF id = ANY (s.set_aside) THEN
+		RETURN ARRAY['set_aside',
+			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', id), resume];
+	END IF;
+	RETURN NULL;
+END $$;
+
 /*
  * Return the cause to fix first, as an array: its name, an explanation, and SQL that lets the task start.  "s" is a
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
- * task of a FIFO group or partition key.  That call does not look for an earlier task.
+ * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier task.
  */
 CREATE FUNCTION ruststream.internal_cause(
 	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
@@ -171,16 +211,12 @@ DECLARE
 	line_words text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change text := format('UPDATE %s SET ', label);
 	this_row text := format(' WHERE %I = %L', queue.id_column, task.id);
-	resume text := format('SELECT ruststream.resume(%L)', s.name);
 	drain text := format('CALL ruststream.drain(%L)', s.name);
-	broken record;
-	is_hidden boolean := ruststream.internal_is_hidden(s);
 	dead record;
 	failure text;
-	first text[];
+	first ruststream.internal_task;
+	cause text[];
 BEGIN
-	SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) INTO failure
-		FROM ruststream.failure AS f WHERE f.queue = queue.relation::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1;
 	IF task.processed_at IS NOT NULL THEN
 		RETURN ARRAY['finished',
 			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
@@ -191,7 +227,7 @@ BEGIN
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
 				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || (dead.headers ->> 'ruststream-dead-lettered-at')
 						|| concat(': ' || (dead.headers ->> 'ruststream-reason'), '.'),
-					format('Task %s is a dead letter in %s.%s', task.id, dead.place, failure)),
+					format('Task %s is a dead letter in %s.%s', task.id, dead.place, ruststream.internal_last_failure(queue.relation, task.id))),
 				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)', dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
 				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without an index. Ask again after the remedy.', task.id, dead.unread),
@@ -209,51 +245,54 @@ BEGIN
 					', group_name => ' || quote_literal(task.group_name))] END;
 	END IF;
 
-	broken := ruststream.internal_diagnose(s);
-	IF task.first_id <> task.id AND NOT is_first AND NOT ruststream.internal_coalesces(s) THEN
-		first := ruststream.internal_explain(queue, task.first_id, true);
-	END IF;
-	RETURN CASE
-		WHEN ruststream.internal_is_delivering(task.holder)
-			THEN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL]
+	-- Use IF and not one CASE, because PL/pgSQL then plans only the expressions that it reaches.
+	IF ruststream.internal_is_delivering(task.holder) THEN
+		RETURN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL];
+	ELSIF ruststream.internal_is_delivering(task.key_holder) THEN
 		-- An advisory lock does not show which task or queue its holder is processing.
-		WHEN ruststream.internal_is_delivering(task.key_holder)
-			THEN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
-				format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL]
-		WHEN NOT ruststream.internal_is_here(s.database, s.system_identifier)
-			THEN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume]
-		WHEN s.paused THEN ARRAY['paused', format('Subscription %s is paused.', s.name), resume]
-		WHEN broken.problem IS NOT NULL THEN CASE WHEN ruststream.internal_may_manage(s)
-			THEN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), broken.remedy]
-			ELSE ARRAY['broken', format('Subscription %s cannot deliver. Its owner can see the reason.', s.name), NULL] END
-		WHEN is_hidden THEN ARRAY['hidden',
-			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.', label, task.id, s.owner_name, s.name),
-			ruststream.internal_policy_remedy(s.queue, s.owner_name)]
-		WHEN task.id = ANY (s.set_aside) THEN ARRAY['set_aside',
-			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', task.id), resume]
-		WHEN task.holder IS NOT NULL THEN ruststream.internal_locked('locked', task.holder, 'task ' || task.id)
-		WHEN task.locked_until > clock_timestamp() THEN ARRAY['leased',
+		RETURN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
+			format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL];
+	END IF;
+
+	cause := CASE WHEN NOT is_first THEN ruststream.internal_subscription_cause(s, task.id) END;
+	IF cause IS NOT NULL THEN
+		RETURN cause;
+	ELSIF task.holder IS NOT NULL THEN
+		RETURN ruststream.internal_locked('locked', task.holder, 'task ' || task.id);
+	ELSIF task.locked_until > clock_timestamp() THEN
+		RETURN ARRAY['leased',
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
-			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row]
-		WHEN first IS NOT NULL AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
-			THEN ARRAY[line_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, line_words, first[2]), first[3]]
-		WHEN task.retry_after > clock_timestamp() THEN ARRAY['not_due',
-			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), failure),
+			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
+	ELSIF task.first_id <> task.id AND NOT is_first AND NOT ruststream.internal_coalesces(s)
+		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
+	THEN
+		first := ruststream.internal_read_task(queue, task.first_id);
+		cause := ruststream.internal_cause(queue, first, CASE WHEN first.is_found THEN s END, true);
+		RETURN ARRAY[line_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, line_words, cause[2]), cause[3]];
+	ELSIF task.retry_after > clock_timestamp() THEN
+		RETURN ARRAY['not_due',
+			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), ruststream.internal_last_failure(queue.relation, task.id)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
-				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END]
+				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
+	ELSIF ruststream.internal_is_delivering(task.line_holder) THEN
 		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this task.
-		WHEN ruststream.internal_is_delivering(task.line_holder)
-			THEN ARRAY[line_word, format('Process %s runs task %s, or another task with the same %s.', task.line_holder, task.id, line_words), NULL]
-		WHEN task.line_holder IS NOT NULL THEN ruststream.internal_locked(line_word, task.line_holder, format('the %s of task %s', line_words, task.id))
-		WHEN task.key_holder IS NOT NULL THEN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id)
-		WHEN failure IS NOT NULL AND queue.retry_after_column IS NULL THEN ARRAY['failed',
-			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain]
-		WHEN is_hidden IS NULL THEN ARRAY['ready',
-			format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL]
-		WHEN s.handler_oid = 0 THEN ARRAY['ready',
-			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL]
-		ELSE ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain]
-	END;
+		RETURN ARRAY[line_word, format('Process %s runs task %s, or another task with the same %s.', task.line_holder, task.id, line_words), NULL];
+	ELSIF task.line_holder IS NOT NULL THEN
+		RETURN ruststream.internal_locked(line_word, task.line_holder, format('the %s of task %s', line_words, task.id));
+	ELSIF task.key_holder IS NOT NULL THEN
+		RETURN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
+	END IF;
+
+	failure := CASE WHEN queue.retry_after_column IS NULL THEN ruststream.internal_last_failure(queue.relation, task.id) END;
+	IF failure IS NOT NULL THEN
+		RETURN ARRAY['failed',
+			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain];
+	ELSIF ruststream.internal_is_hidden(s) IS NULL THEN
+		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL];
+	ELSIF s.handler_oid = 0 THEN
+		RETURN ARRAY['ready', format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL];
+	END IF;
+	RETURN ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain];
 END $$;
 
 -- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
@@ -324,7 +363,7 @@ WHERE s.queue = $1 AND (ruststream.internal_may_manage(s, caller) OR has_table_p
 $$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
-CREATE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text, is_first boolean)
+CREATE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -334,7 +373,7 @@ FROM ruststream.internal_read_task($1, $2) AS task
 	LEFT JOIN ruststream.internal_subscriptions_to(queue.relation) AS s ON task.is_found AND (queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
-	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, $3) AS c (cause)
+	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, false) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
@@ -392,7 +431,7 @@ BEGIN
 		answer := ARRAY['broken', format('Column "%s" of table %s was dropped or altered.',
 			ruststream.internal_unfit_column(found_queue), ruststream.internal_label(queue))];
 	ELSE
-		answer := ruststream.internal_explain(found_queue, id, false);
+		answer := ruststream.internal_explain(found_queue, id);
 	END IF;
 	cause := answer[1];
 	explanation := answer[2];
