@@ -233,7 +233,7 @@ BEGIN
 END $$;
 
 --- rs_sql_next_time
-LANGUAGE plpgsql STABLE STRICT
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -306,7 +306,7 @@ BEGIN
 END $$;
 
 --- rs_sql_owns_schedule
-LANGUAGE sql STABLE STRICT
+LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ruststream.internal_may_manage_schedule(name);

@@ -215,6 +215,7 @@ sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bai
 remedy('trap', 1, qr/^broken: Column "id"/);
 
 make('slow');
+is(sql("SELECT cause IS NULL FROM ruststream.why('slow', NULL)"), 't', 'why returns NULL for a NULL id, like the extension');
 my $gate = session('SELECT pg_advisory_lock(1)');
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
 wait_for($node, "SELECT cause = 'running' FROM ruststream.why('slow', '1')", 'slow: the remedy starts the task');
