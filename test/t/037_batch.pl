@@ -92,7 +92,8 @@ ask('CREATE TABLE wait (); INSERT INTO wait DEFAULT VALUES');
 sub start_slow
 {
 	my ($queue) = @_;
-	ask("TRUNCATE handled, $queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
+	# Remove the dead letters too, because the views may run out of time if they have many rows to count.
+	ask("TRUNCATE handled, $queue, dead_$queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
 	# The view can still show the previous batch after its commit, so look for a sleeping handler.
 	wait_for($node, 'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'

@@ -46,13 +46,9 @@ wait_for($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advis
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous' AND wait_event = 'relation'",
 	'an autonomous statement waits for a lock');
-my (undef, undef, $error) = $node->psql('postgres', <<'SQL', on_error_stop => 0);
-SET statement_timeout = '100 ms';
-SELECT ruststream.autonomous('SELECT');
-RESET statement_timeout;
-SELECT ruststream.autonomous('SELECT');
-SQL
-like($error, qr/statement timeout.*no process is available/s, 'the wait for a process can be cancelled, and it ends');
+my $autonomous = q{SELECT ruststream.autonomous('SELECT')};
+like(($node->psql('postgres', "SET statement_timeout = '100 ms'; $autonomous"))[2], qr/statement timeout/, 'the wait for a process can be cancelled');
+like(($node->psql('postgres', $autonomous))[2], qr/no process is available/, 'the wait for a process ends');
 $gate->query_safe('COMMIT');
 wait_for_empty($node, 'audited');
 ask("SELECT ruststream.unsubscribe('audited')");

@@ -78,7 +78,7 @@ is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_
 	'served by ruststream.claim|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
 
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};
-is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why), "ready\n4\nrunning", 'why explains that a row was claimed from outside the server');
+is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why, 'ROLLBACK'), "ready\n4\nrunning", 'why explains that a row was claimed from outside the server');
 
 my $counts = q{SELECT ready, running FROM ruststream.status WHERE subscription = 'jobs'};
 my $running = q{SELECT id, attempt, pid = pg_backend_pid(), lease_until IS NOT NULL FROM ruststream.running_delivery WHERE subscription IN ('jobs', 'shown')};
