@@ -39,7 +39,7 @@ SELECT $template$
 			is_first := false;
 		EXCEPTION
 			WHEN OTHERS OR assert_failure OR query_canceled THEN
-				-- Ignore the error above, which only undoes the writes.  A handler may raise the same SQLSTATE.
+				-- Ignore the error above, which only undoes the writes.  A handler may raise the same SQLSTATE, so check the cause too.
 				IF report.cause OPERATOR(pg_catalog.<>) 'answer' OR SQLSTATE OPERATOR(pg_catalog.<>) 'RS000' THEN
 					{take_error}
 				END IF;
