@@ -281,36 +281,17 @@ DECLARE
 	path text := pg_catalog.current_setting('search_path');
 	claimed ruststream.internal_row;
 	rows ruststream.internal_row[];
-	s ruststream.subscription; -- read only in the lease form
-	given_up text[];
 BEGIN
-	-- Limit the number of claims, so that a statement timeout cannot undo this work again and again.
-	FOR i IN 1 .. 100 LOOP
-		FOR id, attempt, payload, headers, "row", claimed.lease IN SELECT * FROM ruststream.internal_claim(subscription, max_rows, false) LOOP
-			claimed.id := id;
-			lease := ruststream.internal_lease_text(claimed.lease);
-			rows := rows OPERATOR(pg_catalog.||) claimed;
-			IF lease IS NOT NULL AND s.id IS NULL THEN
-				s := ruststream.internal_subscription_found(subscription);
-			END IF;
-			-- Give up a task that keeps crashing its worker.  rs_claimed_give_up in src/backend/sql explains the rule.
-			IF (attempt OPERATOR(pg_catalog.-) 1) OPERATOR(pg_catalog.>) s.max_attempts THEN
-				given_up := given_up OPERATOR(pg_catalog.||) id;
-			ELSE
-				RETURN NEXT;
-			END IF;
-		END LOOP;
-		EXIT WHEN rows[1].lease IS NULL;
-		PERFORM ruststream.internal_stamp(s, rows), ruststream.internal_flush_commit();
-		PERFORM pg_catalog.set_config('search_path', path, true);
-		EXIT WHEN given_up IS NULL;
-		PERFORM ruststream.settle(subscription, g.id, ruststream.dead_letter('the task was claimed too often without being settled'), lease)
-			FROM pg_catalog.unnest(given_up) AS g (id);
-		-- Claim again if all rows were given up, because an empty result means that no row is due.
-		EXIT WHEN pg_catalog.cardinality(given_up) OPERATOR(pg_catalog.<) pg_catalog.cardinality(rows);
-		rows := NULL;
-		given_up := NULL;
+	FOR id, attempt, payload, headers, "row", claimed.lease IN SELECT * FROM ruststream.internal_claim(subscription, max_rows, false) LOOP
+		claimed.id := id;
+		lease := ruststream.internal_lease_text(claimed.lease);
+		rows := rows OPERATOR(pg_catalog.||) claimed;
+		RETURN NEXT;
 	END LOOP;
+	IF lease IS NOT NULL THEN
+		PERFORM ruststream.internal_stamp(ruststream.internal_subscription_found(subscription), rows), ruststream.internal_flush_commit();
+		PERFORM pg_catalog.set_config('search_path', path, true);
+	END IF;
 END $$;
 
 --- rs_sql_settle

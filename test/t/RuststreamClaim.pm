@@ -68,7 +68,6 @@ SQL
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
 	test_refusals($run);
 	test_bad_rows($run);
-	test_crashing_worker($run);
 	test_sessions($run);
 	return;
 }
@@ -119,27 +118,6 @@ sub test_bad_rows
 		(q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}) x 3,
 		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|\n2|\n23514|2",
 		'a row that cannot be settled is recorded and skipped');
-	return;
-}
-
-# A worker that crashes never settles its task.  Instead of waiting for each lease to end, the test ends it.
-sub test_crashing_worker
-{
-	my ($run) = @_;
-	my $claim = q{SELECT id, attempt FROM ruststream.claim('deadly')};
-	my $expire = q{UPDATE app.deadly SET locked_until = now() WHERE locked_until IS NOT NULL};
-
-	$run->('app', queue('deadly', q{, 'lease'}), 'CREATE TABLE buried (LIKE deadly, PRIMARY KEY (id))',
-		q{SELECT ruststream.alter_subscription('deadly', max_attempts => 2, dead_letter => 'buried', retry_delay => '1 h')});
-	is(join(' ', map { scalar $run->('app', $claim, $expire) } 1 .. 4), '1|1 1|2 1|3 2|1', 'a task that keeps crashing its worker is claimed once more than max_attempts');
-	is($run->('app', q{SELECT id, locked_until, headers ->> 'ruststream-reason' FROM app.buried}, q{SELECT id FROM ruststream.failure WHERE subscription = 'deadly'},
-		q{SELECT dead_lettered FROM ruststream.stat_subscription WHERE subscription = 'deadly'}),
-		"1||the task was claimed too often without being settled\n1\n1", 'the next claim makes it a dead letter, and records and counts that');
-
-	# Task 3 cannot move, because the dead-letter table has its id already.
-	$run->('app', q{INSERT INTO app.deadly (payload, attempt) VALUES ('3', 4), ('4', 4), ('5', 1)}, q{INSERT INTO app.buried SELECT * FROM app.deadly WHERE id = 3});
-	is($run->('app', q{SELECT id FROM ruststream.claim('deadly', 10)}, q{SELECT id FROM app.deadly WHERE retry_after > now()}, 'SELECT max(id) FROM app.buried'),
-		"2\n5\n3\n4", 'a claim returns its other rows, and delays a task that cannot become a dead letter');
 	return;
 }
 

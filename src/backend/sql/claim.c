@@ -12,6 +12,12 @@
  * Each session keeps an engine for every subscription that it has claimed from, so that
  * statements stay prepared.
  *
+ * Unlike the delivery loop (see give_up.c), claim never gives up a row whose worker keeps
+ * crashing.  It cannot tell which of a worker's parallel tasks caused a crash.  A high attempt does
+ * not prove a crash either, because a dead letter keeps its attempt in its new group.  And a move
+ * that waits or fails would delay the other rows of the claim.  The worker sees each row's attempt,
+ * so it can settle such a row as a dead letter itself.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -276,8 +282,7 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 		if (engine->lane->one_transaction)
 			rs_claimed_add(row, InvalidSubTransactionId);
 		else
-			row->delivery.token = row->delivery.announced =
-				row->delivery.claimed_at + subscription->lease;
+			row->delivery.token = row->delivery.claimed_at + subscription->lease;
 	}
 	/* An external worker survives a crash of the server, so its lease must survive, too. */
 	if (count > 0 && !engine->lane->one_transaction)
@@ -307,7 +312,6 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	RsEngine *engine;
 	RsWork *rows;
 	int count;
-	bool has_returned = false;
 
 	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -317,19 +321,13 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		return (Datum) 0;
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
-	/* Claim again if all rows were given up, because an empty result means that no row is due. */
-	while (!has_returned && (count = claim(engine, PG_GETARG_INT32(1), &rows)) > 0)
+	count = claim(engine, PG_GETARG_INT32(1), &rows);
+	for (int i = 0; i < count; i++)
 	{
-		for (int i = 0; i < count; i++)
-		{
-			if (!engine->lane->one_transaction && rs_claimed_give_up(&rows[i]))
-				continue;
-			rs_stats_count_for(engine->subscription_id);
-			rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
-			rs_claimant_add(engine->subscription, &rows[i].delivery);
-			rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
-			has_returned = true;
-		}
+		rs_stats_count_for(engine->subscription_id);
+		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
+		rs_claimant_add(engine->subscription, &rows[i].delivery);
+		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
 	}
 	end(&caller);
 	return (Datum) 0;

@@ -61,9 +61,6 @@ extern TimestampTz rs_lease_of(const char *text);
 /* Settle a row in the caller's transaction.  Returns false if its lease is lost. */
 extern bool rs_claimed_settle(RsWork *row, Datum outcome);
 
-/* Make a newly leased row a dead letter if it has used up its attempts.  Returns true if so. */
-extern bool rs_claimed_give_up(RsWork *row);
-
 /* ----------------------------------------------------------------- claim.c */
 
 /*

@@ -102,12 +102,14 @@ write_failure(RsWork *row)
 	return try_settlement(row);
 }
 
-/* Settle a row according to its answer.  Returns false if the lease is lost. */
-static bool
-settle(RsWork *row)
+bool
+rs_claimed_settle(RsWork *row, Datum outcome)
 {
 	RsEngine *engine = row->engine;
+	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 
+	read_answer(row, outcome);
+	MemoryContextSwitchTo(save);
 	/* The worker itself has sent the error, so do not report it again. */
 	row->is_reported = true;
 	row->is_unsettled = false;
@@ -119,38 +121,5 @@ settle(RsWork *row)
 	/* Wake a worker, because this row or the next row of its group or key may be due now. */
 	if (row->delivery.has_series || row->settlement.outcome != RS_OUTCOME_ACK)
 		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
-	return true;
-}
-
-bool
-rs_claimed_settle(RsWork *row, Datum outcome)
-{
-	MemoryContext save = MemoryContextSwitchTo(row->engine->claim_context);
-
-	read_answer(row, outcome);
-	MemoryContextSwitchTo(save);
-	return settle(row);
-}
-
-/*
- * A task that crashes its worker never reaches ruststream.settle, which applies max_attempts.  But
- * each claim of a lease counts an attempt, so the next claim can apply the limit.  It allows one
- * more attempt, because a worker that is shut down also leaves its task unsettled.
- *
- * With row locks, a crash rolls back the claim, so nothing counts.  We could count the sessions
- * that end with claimed rows, but a worker runs several tasks at once, and all would be blamed.
- */
-bool
-rs_claimed_give_up(RsWork *row)
-{
-	int max_attempts = row->engine->subscription->policy.max_attempts;
-
-	if (max_attempts == 0 || row->delivery.attempt - 1 <= max_attempts)
-		return false;
-	row->cause = RS_CAUSE_ANSWER;
-	row->answer = (RsAnswer){.outcome = RS_OUTCOME_DEAD_LETTER,
-							 .reason = "the task was claimed too often without being settled"};
-	if (settle(row))
-		rs_claimed_add(row, GetCurrentSubTransactionId());
 	return true;
 }
