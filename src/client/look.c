@@ -201,8 +201,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 		   rs_refuse(session,
 					 "The id must be the only column of a primary key, or of a unique index "
 					 "without a condition.",
-					 "column \"%s\" of table \"%s\" has no unique key of its own", id,
-					 plan->table.name);
+					 "column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
 }
 
 const char *
