@@ -1,6 +1,6 @@
 -- Functions that run after a change: which changes are recorded, the arguments of the function, and
 -- the effects of dropping or renaming the table, its columns or the function.
--- test/t/051_on_change.pl tests workers, dumps and replication.
+-- test/t/on_change.pl tests workers, dumps and replication.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
