@@ -18,6 +18,6 @@ COPY --from=build /image /
 
 FROM postgres:$PG_MAJOR-$DEBIAN AS server
 COPY --from=build /stage /
-COPY script/demo.sql /demo.sql
-COPY script/demo-docker.sql /docker-entrypoint-initdb.d/demo.sql
+COPY examples/demo/shop.sql /demo.sql
+COPY examples/demo/docker.sql /docker-entrypoint-initdb.d/demo.sql
 CMD ["postgres", "-c", "shared_preload_libraries=ruststream"]

@@ -89,7 +89,7 @@ DIST = dist
 
 # Debian packages of the extension and of the client.
 deb:
-	script/deb $(DIST)
+	debian/build-packages $(DIST)
 
 # The archive of the last commit for PGXN.
 pgxn: pgxn_name = ruststream-$(shell sed -n 's/^    "version": "\(.*\)",/\1/p' META.json)

@@ -1,4 +1,4 @@
-# The website, which script/website builds with Zensical.
+# The website, which docs/build-website builds with Zensical.
 site_name: ruststream
 site_description: Any PostgreSQL table as a transactional task queue
 site_url: https://ruststream.github.io/ruststream/

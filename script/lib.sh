@@ -35,7 +35,7 @@ die() {
 
 # refuse [WORD..]: fail if there is an argument that the script does not know.
 refuse() {
-	[ $# -eq 0 ] || die "unknown argument: $1 (see script/${0##*/} --help)"
+	[ $# -eq 0 ] || die "unknown argument: $1 (see $0 --help)"
 }
 
 # ---------------------------------------------------------------- packages
@@ -271,7 +271,7 @@ build_client() {
 # stage_conf STAGE: print the settings by which a server finds the files in STAGE.
 #
 # Before PostgreSQL 18, only Debian's servers can read an extension's SQL scripts from there.
-# For other servers, script/matrix installs the scripts, and sets RUSTSTREAM_SCRIPTS_INSTALLED.
+# For other servers, test/matrix installs the scripts, and sets RUSTSTREAM_SCRIPTS_INSTALLED.
 stage_conf() {
 	local stage=$1
 	echo "dynamic_library_path = '$stage$("$PG_CONFIG" --pkglibdir):\$libdir'"

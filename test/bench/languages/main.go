@@ -1,4 +1,4 @@
-// The Go side of script/bench-languages: the example worker, and River with the same handler.
+// The Go side of script/bench languages: the example worker, and River with the same handler.
 //
 //	bench go PARALLEL PER_COMMIT
 //	bench river|river_tx PARALLEL

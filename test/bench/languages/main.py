@@ -1,4 +1,4 @@
-"""The Python side of script/bench-languages: the example worker, and Procrastinate with the same handler.
+"""The Python side of script/bench languages: the example worker, and Procrastinate with the same handler.
 
 main.py python PARALLEL PER_COMMIT
 main.py procrastinate PARALLEL

@@ -1,4 +1,4 @@
--- The tables of script/bench-languages.  River and Procrastinate create their own.
+-- The tables of script/bench languages.  River and Procrastinate create their own.
 SELECT ruststream.create_queue('task');
 SELECT ruststream.subscribe('task', 'task', handler => NULL);
 

@@ -1,4 +1,4 @@
--- An hour in the shop of demo.sql, with some more subscriptions.
+-- An hour in the shop of examples/demo/shop.sql, with some more subscriptions.
 
 TRUNCATE orders RESTART IDENTITY;
 SELECT ruststream.resume('invoicing');
