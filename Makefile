@@ -16,9 +16,9 @@ DATA = $(sort $(filter-out $(DATA_built),$(wildcard ruststream--*.sql)))
 DATA_built = ruststream--plain--$(EXTVERSION).sql
 
 CORE_SOURCES = $(sort $(wildcard src/core/*.c))
-BACKEND_SOURCES = $(sort $(wildcard src/backend/*.c src/backend/*/*.c))
+BACKEND_SOURCES = $(sort $(wildcard src/backend/*.c src/backend/*/*.c src/backend/*/*/*.c))
 CLIENT_SOURCES = $(sort $(wildcard src/client/*.c src/serve/*.c))
-RS_HEADERS = $(sort $(wildcard src/core/*.h src/backend/*.h src/backend/*/*.h))
+RS_HEADERS = $(sort $(wildcard src/core/*.h src/backend/*.h src/backend/*/*.h src/backend/*/*/*.h))
 OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
 
 PG_CPPFLAGS = -I$(srcdir)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'

@@ -227,7 +227,7 @@ CREATE INDEX subscription_queue ON ruststream.subscription (queue);
  * The schedules.  This table is itself a queue.  When a run ends, a trigger sets the schedule's next
  * time.  Each role sees and settles only its own schedules.
  *
- * src/backend/sql/schedule.c numbers the columns, so keep their order.
+ * src/backend/api/manage/schedule.c numbers the columns, so keep their order.
  */
 CREATE TABLE ruststream.schedule (
 	id text PRIMARY KEY, -- the name; for a run that run_now has added, the name and the time

@@ -1,5 +1,5 @@
 /*
- * Schedules.  src/backend/sql/schedule.c says how they work, and src/core/schedule.c how their times
+ * Schedules.  src/backend/api/manage/schedule.c says how they work, and src/core/schedule.c how their times
  * are found.  Both editions must compute the times in test/core/expected/schedule.txt.
  */
 

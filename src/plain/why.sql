@@ -2,7 +2,7 @@
  * ruststream.why and ruststream.rehearse: why a task waits, and what its handler would do.
  *
  * Unlike the extension, plain SQL cannot see tasks whose transaction has not committed.  The causes have the same
- * names and explanations as in src/backend/sql/why_causes.c.
+ * names and explanations as in src/backend/api/observe/why_causes.c.
  */
 
 -- The state of a task.  "line" is its FIFO group or partition key, and first_id is the task that goes first in that

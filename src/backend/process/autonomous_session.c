@@ -39,7 +39,7 @@
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
-#include "backend/sql/autonomous.h"
+#include "backend/api/autonomous/autonomous.h"
 
 /* The process exits after this time without a call. */
 #define IDLE_MSEC 10000

@@ -1,0 +1,541 @@
+/*-------------------------------------------------------------------------
+ *
+ * claim.c
+ *	  ruststream.claim, settle and extend: deliveries by workers outside the server.
+ *
+ * A worker in any language claims rows, handles them and settles them through its own connection.
+ * These functions reuse parts of the delivery loop, but the worker controls the transactions:
+ *
+ *		row lock form	BEGIN, claim, SAVEPOINT, the handler's writes, settle, COMMIT
+ *		lease form		claim; BEGIN, the handler's writes, settle, COMMIT
+ *
+ * Each session keeps an engine for every subscription that it has claimed from, so that
+ * statements stay prepared.
+ *
+ * Unlike the delivery loop (see give_up.c), claim never gives up a row whose worker keeps
+ * crashing.  It cannot tell which of a worker's parallel tasks caused a crash.  A high attempt does
+ * not prove a crash either, because a dead letter keeps its attempt in its new group.  And a move
+ * that waits or fails would delay the other rows of the claim.  The worker sees each row's attempt,
+ * so it can settle such a row as a dead letter itself.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
+#include "backend/api/claim/claim.h"
+#include "backend/api/observe/holder.h"
+#include "backend/api/observe/task.h"
+
+#include "access/xact.h"
+#include "executor/executor.h"
+#include "funcapi.h"
+#include "miscadmin.h"
+#include "storage/lmgr.h"
+#include "utils/acl.h"
+#include "utils/builtins.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_claim);
+PG_FUNCTION_INFO_V1(rs_sql_settle);
+PG_FUNCTION_INFO_V1(rs_sql_extend);
+
+/* ------------------------------------------------------------------- the engines */
+
+/* The caller controls the transactions, so there is nothing to begin, commit or clean here. */
+static const RsSession own_session = {.trace_level = NOTICE};
+
+static List *engines = NIL; /* in TopMemoryContext */
+
+static RsEngine *
+get_engine(int32 id)
+{
+	MemoryContext save;
+	RsEngine *engine;
+	ListCell *cell;
+
+	foreach (cell, engines)
+	{
+		engine = lfirst(cell);
+		if (engine->subscription_id == id)
+			return engine;
+	}
+	save = MemoryContextSwitchTo(TopMemoryContext);
+	engine = palloc(sizeof(RsEngine));
+	rs_engine_init(engine, &own_session, id, TopMemoryContext);
+	engines = lappend(engines, engine);
+	MemoryContextSwitchTo(save);
+	return engine;
+}
+
+/*
+ * Load the engine's subscription if it has changed.  The queue is locked, so it cannot change
+ * again.
+ */
+static void
+load(RsEngine *engine)
+{
+	const RsSubscription *known = engine->subscription;
+	uint64 generation;
+	RsSubscription *loaded;
+
+	if (known != NULL && !rs_engine_is_outdated(engine))
+		return;
+	generation = rs_catalog_generation();
+	/* After an error, keep the known subscription, because it describes the claimed rows. */
+	loaded = rs_subscription_load(engine->subscription_id, false, engine->context);
+	if (known != NULL && rs_claimed_count(engine) > 0 &&
+		(!rs_queue_has_its_shape(&known->queue) ||
+		 memcmp(known->queue.attnum, loaded->queue.attnum, sizeof(known->queue.attnum)) != 0))
+	{
+		MemoryContextDelete(loaded->context);
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("the queue of subscription \"%s\" was altered after a claim in this "
+					   "transaction",
+					   known->name),
+				errhint("ROLLBACK, and claim again."));
+	}
+	rs_engine_forget_subscription(engine);
+	engine->generation = generation;
+	rs_engine_take_subscription(engine, loaded);
+	/* A claim returns whole rows, even if the subscription has a handler that takes the payload. */
+	engine->subscription->handler.input = RS_INPUT_ROW;
+}
+
+/*
+ * Refuse queues and isolation levels with which a claim would not be safe.
+ *
+ * A claim must take its snapshot after it has locked the guard of a group or key, and a settlement
+ * must see that a lease was extended.  So both need READ COMMITTED.
+ */
+static void
+check_queue(const RsSubscription *subscription)
+{
+	const rs_table *table = &subscription->queue.table;
+	char *label = rs_relation_label(subscription->queue.relid);
+
+	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s cannot be claimed", label),
+				errdetail("The queue uses advisory locks, which belong to a session. A connection "
+						  "pooler can change the session between two transactions."),
+				errhint("Use the row lock or the lease form."));
+	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalesce)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
+				errdetail("With \"coalesce\", one handler call covers several rows, and a lease "
+						  "does not show which ones."),
+				errhint("Use the row lock form, or subscribe without \"coalesce\"."));
+	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
+		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
+		 table->isolation == RS_ISOLATION_SERIALIZABLE))
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s cannot be claimed", label),
+				errdetail("Claims in FIFO groups and partition keys need read committed, but the "
+						  "queue demands a higher isolation level."),
+				errhint("Attach the queue again without isolation."));
+	if (IsolationUsesXactSnapshot() &&
+		(rs_table_form(table) == RS_FORM_LEASE || rs_table_series(table) != RS_SERIES_NONE))
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s can only be claimed at read committed", label),
+				errhint("Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED."));
+}
+
+/* Refuse a transaction below the queue's level, because its handlers may rely on that level. */
+static void
+check_declared_level(const RsQueue *queue)
+{
+	rs_isolation level = queue->table.isolation;
+
+	if (rs_table_form(&queue->table) == RS_FORM_ROW_LOCK &&
+		((level == RS_ISOLATION_REPEATABLE_READ && !IsolationUsesXactSnapshot()) ||
+		 (level == RS_ISOLATION_SERIALIZABLE && !IsolationIsSerializable())))
+		ereport(ERROR, errcode(ERRCODE_INVALID_TRANSACTION_STATE),
+				errmsg("rows of queue %s must be claimed at %s", rs_relation_label(queue->relid),
+					   rs_isolation_word(level)),
+				errdetail("The queue was attached with this isolation level."),
+				errhint("Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the "
+						"worker's connections."));
+}
+
+static RsRow *
+find_subscription(const char *name, int32 id)
+{
+	RsRow *row = rs_subscription_row_by_id(id);
+
+	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be a member of the owner of subscription \"%s\"", name),
+				errhint("Use a role that is a member of %s.",
+						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+	return row;
+}
+
+/*
+ * Begin one of the functions below: connect to SPI and become the subscription's owner.  The next
+ * call for this subscription resets the memory context.
+ */
+static RsEngine *
+begin(const char *name, RsIdentity *caller)
+{
+	int32 id = rs_subscription_id(name, false);
+	RsRow *row = find_subscription(name, id);
+	RsEngine *engine;
+
+	/* A handler inside the server runs in a transaction that its worker controls. */
+	if (rs_subscription_in_handler != NULL || rs_my_slot != NULL)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("rows cannot be claimed or settled by a handler inside the server"),
+				errhint("Publish a task to that subscription's queue instead."));
+	if (rs_subscription_is_copied(row))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("subscription \"%s\" was made in another database", name),
+				errhint("Run SELECT ruststream.resume(%s) to start it here.",
+						quote_literal_cstr(name)));
+	rs_claimed_enter();
+	engine = get_engine(id);
+	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
+	load(engine);
+	check_queue(engine->subscription);
+
+	SPI_connect();
+	rs_become(engine->subscription->owner, caller);
+	if (rs_claimed_count(engine) == 0)
+		MemoryContextReset(engine->claim_context);
+	MemoryContextReset(engine->delivery_context);
+	MemoryContextSwitchTo(engine->delivery_context);
+	return engine;
+}
+
+static void
+end(const RsIdentity *caller)
+{
+	rs_become_again(caller);
+	SPI_finish();
+	rs_claimed_leave();
+}
+
+/*
+ * Return true if the subscription is paused or was made in another database.  Then no row is due.
+ */
+static bool
+is_quiet(const char *name)
+{
+	const RsRow *row = find_subscription(name, rs_subscription_id(name, false));
+
+	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) || rs_subscription_is_copied(row);
+}
+
+/* ---------------------------------------------------------------------- claiming */
+
+static int
+find_unclaimed(RsEngine *engine, RsWork *rows, int limit)
+{
+	const int skipped = engine->skipped_count;
+	volatile int count = 0;
+
+	rs_claimed_skip(engine);
+	PG_TRY();
+	{
+		count = rs_find_rows(engine, rows, limit);
+	}
+	PG_FINALLY();
+	{
+		engine->skipped_count = skipped;
+	}
+	PG_END_TRY();
+	return count;
+}
+
+/* Claim rows.  Returns their number. */
+static int
+claim(RsEngine *engine, int limit, RsWork **rows)
+{
+	const RsSubscription *subscription = engine->subscription;
+	int before = rs_claimed_count(engine);
+	int count;
+
+	(void) rs_skipped_until(engine); /* removes rows that are no longer skipped */
+	limit = Min(limit, RS_MAX_SKIPPED - 1 - engine->skipped_count - before);
+	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
+		limit = Min(limit, RS_MAX_GUARDS);
+	engine->next_due = 0;
+	/*
+	 * With coalesce, claim nothing if this transaction has claimed rows already.  A new run could
+	 * include those rows again, because it takes the older rows of its key.
+	 */
+	if (limit <= 0 || (subscription->coalesce && before > 0))
+		return 0;
+
+	*rows = MemoryContextAllocZero(engine->claim_context, sizeof(RsWork) * limit);
+	rs_skip_dead_pages(subscription->queue.relid);
+	rs_mark_claiming(subscription->queue.relid);
+	count = find_unclaimed(engine, *rows, limit);
+	for (int i = 0; i < count; i++)
+	{
+		RsWork *row = &(*rows)[i];
+
+		row->engine = engine;
+		if (engine->lane->one_transaction)
+			rs_claimed_add(row, InvalidSubTransactionId);
+		else
+			row->delivery.token = row->delivery.claimed_at + subscription->lease;
+	}
+	/* An external worker survives a crash of the server, so its lease must survive, too. */
+	if (count > 0 && !engine->lane->one_transaction)
+		ForceSyncCommit();
+	return count;
+}
+
+static char *
+text_argument(FunctionCallInfo fcinfo, int number, const char *name)
+{
+	if (PG_ARGISNULL(number))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", name));
+	return text_to_cstring(PG_GETARG_TEXT_PP(number));
+}
+
+/*
+ * ruststream.claim(subscription text, max_rows int) returns setof (id, attempt, payload, headers,
+ * row, lease).  Errors: 42704 no such subscription, 42501 not a member of its owner, 0A000 the
+ * queue or the isolation level does not allow claims.
+ */
+Datum
+rs_sql_claim(PG_FUNCTION_ARGS)
+{
+	char *name = text_argument(fcinfo, 0, "subscription");
+	RsIdentity caller;
+	RsEngine *engine;
+	RsWork *rows;
+	int count;
+
+	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("max_rows must not be null or negative"));
+	InitMaterializedSRF(fcinfo, 0);
+	if (is_quiet(name))
+		return (Datum) 0;
+	engine = begin(name, &caller);
+	check_declared_level(&engine->subscription->queue);
+	count = claim(engine, PG_GETARG_INT32(1), &rows);
+	for (int i = 0; i < count; i++)
+	{
+		rs_stats_count_for(engine->subscription_id);
+		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
+		rs_claimant_add(engine->subscription, &rows[i].delivery);
+		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
+	}
+	end(&caller);
+	return (Datum) 0;
+}
+
+/* ---------------------------------------------------------------------- settling */
+
+static void
+raise_lost(const char *id)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("the lease of row %s is lost", id),
+			errdetail("Another worker has claimed the row, or its lease was changed."),
+			errhint("Roll back, and claim again."));
+}
+
+/*
+ * Extend a lease from token to until.  If both are the same, this only locks the row.  Returns
+ * false if the lease is lost.
+ */
+static bool
+extend(const RsEngine *engine, Datum id, TimestampTz token, TimestampTz until)
+{
+	RsValues values;
+
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_ID, id);
+	rs_value_set(&values, RS_PARAM_TOKEN, TimestampTzGetDatum(token));
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(until));
+	return rs_execute(engine->plans, RS_OP_EXTEND, &values) == 1;
+}
+
+/* Read a leased row as its claim returned it.  Returns false if the lease is lost. */
+static bool
+read_leased(RsWork *row, Datum id, TimestampTz token)
+{
+	RsEngine *engine = row->engine;
+	const rs_table *table = &engine->subscription->queue.table;
+	RsDelivery *delivery = &row->delivery;
+	RsValues values;
+
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_ID, id);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
+	/* The query skips locked rows.  If another session holds a lock briefly, wait for it. */
+	if (rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0 &&
+		(!extend(engine, id, token, token) ||
+		 rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0))
+		return false;
+	rs_read_delivery(engine, &values, 0, delivery);
+	SPI_freetuptable(SPI_tuptable);
+	delivery->token = delivery->announced = token;
+	if (table->column[RS_ROLE_ATTEMPT] != NULL)
+		delivery->attempt--; /* the claim has counted it */
+	if (rs_table_series(table) != RS_SERIES_NONE)
+		delivery->has_series = rs_claimed_column(row, rs_series_role(table), &delivery->series);
+	return true;
+}
+
+/* Read a lease.  Raises 22P02 or 22003 if the text is not a lease. */
+static TimestampTz
+lease_argument(FunctionCallInfo fcinfo, int number)
+{
+	return rs_lease_of(text_to_cstring(PG_GETARG_TEXT_PP(number)));
+}
+
+/* Check that a lease is given if the queue has leases, and only then. */
+static void
+check_lease(const RsEngine *engine, bool is_given)
+{
+	if (is_given == !engine->lane->one_transaction)
+		return;
+	ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+			is_given ? errmsg("the rows of this queue have no lease")
+					 : errmsg("the row's lease is missing"),
+			is_given
+				? errhint("Leave out the lease. The rows are locked until the transaction ends.")
+				: errhint("Pass the lease that ruststream.claim returned."));
+}
+
+/*
+ * ruststream.settle(subscription text, id text, outcome ruststream.outcome, lease text).  Errors:
+ * those of claim, 55000 the row is not claimed by this transaction or its lease is lost, 22023 the
+ * lease is missing, or the queue has no leases.
+ */
+Datum
+rs_sql_settle(PG_FUNCTION_ARGS)
+{
+	char *name = text_argument(fcinfo, 0, "subscription");
+	char *id_text = text_argument(fcinfo, 1, "id");
+	RsIdentity caller;
+	RsEngine *engine;
+	Datum id;
+
+	if (PG_ARGISNULL(2))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", "outcome"));
+	engine = begin(name, &caller);
+	check_lease(engine, !PG_ARGISNULL(3));
+	id = rs_task_id(&engine->subscription->queue, id_text);
+	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
+	if (engine->lane->one_transaction)
+	{
+		RsClaimed *entry = rs_claimed_find(engine, id_text);
+
+		(void) rs_claimed_settle(&entry->row, PG_GETARG_DATUM(2));
+		entry->settled_by = GetCurrentSubTransactionId();
+	}
+	else
+	{
+		RsWork row = {.engine = engine};
+
+		if (!read_leased(&row, id, lease_argument(fcinfo, 3)) ||
+			!rs_claimed_settle(&row, PG_GETARG_DATUM(2)))
+			raise_lost(id_text);
+		rs_claimed_add(&row, GetCurrentSubTransactionId());
+	}
+	end(&caller);
+	/*
+	 * Check deferred constraints now, while the worker can still undo the handler's writes and
+	 * report a violation.  At COMMIT, a violation would roll back the whole transaction, and the
+	 * row's next delivery would fail in the same way.
+	 */
+	rs_fire_deferred_constraints();
+	PG_RETURN_VOID();
+}
+
+/*
+ * ruststream.extend(subscription text, id text, lease text) returns the new lease.  Errors: those
+ * of settle.
+ */
+Datum
+rs_sql_extend(PG_FUNCTION_ARGS)
+{
+	char *name = text_argument(fcinfo, 0, "subscription");
+	char *id_text = text_argument(fcinfo, 1, "id");
+	RsIdentity caller;
+	RsEngine *engine = begin(name, &caller);
+	const RsQueue *queue = &engine->subscription->queue;
+	Datum id;
+	TimestampTz token;
+	TimestampTz until;
+
+	if (engine->lane->one_transaction || PG_ARGISNULL(2))
+		check_lease(engine, engine->lane->one_transaction);
+	token = lease_argument(fcinfo, 2);
+	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
+	id = rs_task_id(queue, id_text);
+	if (!extend(engine, id, token, until))
+		raise_lost(id_text);
+	rs_claimant_extend(engine->subscription, rs_datum_text(id, queue->type[RS_ROLE_ID]), token,
+					   until);
+	ForceSyncCommit();
+	end(&caller);
+	PG_RETURN_DATUM(rs_lease_text(until));
+}
+
+/* ----------------------------------------------------------------------- waiting */
+
+bool
+rs_claim_is_due(const char *name, TimestampTz *until)
+{
+	TimestampTz now = rs_steady_now();
+	TimestampTz next;
+	RsIdentity caller;
+	RsEngine *engine;
+	RsWork *rows;
+	bool found;
+
+	if (is_quiet(name))
+	{
+		*until = Min(*until, now + USECS_PER_SEC);
+		return false;
+	}
+	PushActiveSnapshot(GetTransactionSnapshot());
+	engine = begin(name, &caller);
+	found = claim(engine, 1, &rows) > 0;
+	next = rs_next_look(engine);
+	*until = Min(*until, next);
+	end(&caller);
+	PopActiveSnapshot();
+	return found;
+}
+
+void
+rs_claim_prune_failures(void)
+{
+	bool has_recorded = false;
+	ListCell *cell;
+
+	foreach (cell, engines)
+	{
+		RsEngine *engine = lfirst(cell);
+
+		has_recorded |= engine->has_recorded_failures;
+		engine->has_recorded_failures = false;
+	}
+	if (has_recorded)
+		rs_failure_prune();
+}
+
+TimestampTz
+rs_next_look(RsEngine *engine)
+{
+	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
+	TimestampTz skipped_until = rs_skipped_until(engine);
+
+	if (engine->next_due != 0)
+		next = Min(next, rs_steady_time(engine->next_due));
+	return skipped_until != 0 ? Min(next, skipped_until) : next;
+}

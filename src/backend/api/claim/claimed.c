@@ -1,0 +1,241 @@
+/*-------------------------------------------------------------------------
+ *
+ * claimed.c
+ *	  The rows that workers outside the server have claimed in this transaction.
+ *
+ * In the row lock form, each claimed row must be settled before the commit.  Otherwise the
+ * handler's writes would be committed, and the row would be delivered again.  The list follows
+ * savepoints: if a settlement is rolled back, its row has to be settled again.  If a claim is
+ * rolled back, its rows leave the list.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/shmem/claimants.h"
+#include "backend/api/claim/claim.h"
+
+#include "access/xact.h"
+#include "utils/memutils.h"
+
+/* Both the list and its members are in TopTransactionContext. */
+static List *claimed = NIL;
+
+/* The subtransaction that uses an engine right now, if any. */
+static SubTransactionId entered_by = InvalidSubTransactionId;
+
+void
+rs_claimed_add(const RsWork *row, SubTransactionId settled_by)
+{
+	MemoryContext save = MemoryContextSwitchTo(TopTransactionContext);
+	RsClaimed *entry = palloc0(sizeof(RsClaimed));
+
+	entry->row = *row;
+	entry->subscription = pstrdup(row->engine->subscription->name);
+	entry->claimant_key =
+		rs_claimant_key(row->engine->subscription->queue.relid, row->delivery.id_text);
+	entry->claimed_by = GetCurrentSubTransactionId();
+	entry->settled_by = settled_by;
+	claimed = lappend(claimed, entry);
+	MemoryContextSwitchTo(save);
+}
+
+int
+rs_claimed_count(const RsEngine *engine)
+{
+	int count = 0;
+	ListCell *cell;
+
+	foreach (cell, claimed)
+		count += ((RsClaimed *) lfirst(cell))->row.engine == engine;
+	return count;
+}
+
+void
+rs_claimed_skip(RsEngine *engine)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		const RsWork *row = &((RsClaimed *) lfirst(cell))->row;
+
+		if (row->engine == engine)
+			engine->skipped[engine->skipped_count++] =
+				(RsSkipped){.id = row->delivery.id, .until = DT_NOEND};
+	}
+}
+
+RsClaimed *
+rs_claimed_find(const RsEngine *engine, const char *id)
+{
+	bool was_settled = false;
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		RsClaimed *entry = lfirst(cell);
+
+		if (entry->row.engine != engine || strcmp(entry->row.delivery.id_text, id) != 0)
+			continue;
+		if (entry->settled_by == InvalidSubTransactionId)
+			return entry;
+		was_settled = true;
+	}
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			was_settled ? errmsg("row %s is settled already", id)
+						: errmsg("row %s is not claimed by this transaction", id),
+			was_settled ? 0 : errhint("Claim and settle in one transaction."));
+	return NULL;
+}
+
+/* ------------------------------------------------------------- the end of a transaction */
+
+static void
+refuse_unsettled(void)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		const RsClaimed *entry = lfirst(cell);
+
+		if (entry->settled_by == InvalidSubTransactionId)
+			ereport(ERROR, errcode(ERRCODE_INVALID_TRANSACTION_TERMINATION),
+					errmsg("row %s of subscription \"%s\" is claimed, but not settled",
+						   entry->row.delivery.id_text, entry->subscription),
+					errdetail("The handler's writes would be committed, and the row would be "
+							  "delivered again."),
+					errhint("Between BEGIN and COMMIT, call ruststream.settle for each claimed "
+							"row, or ROLLBACK."));
+	}
+}
+
+/*
+ * Let the next claim begin after the last row, unless a row may now be due in front of it.  That
+ * can happen after publishing, or after any outcome except ack.  Both request a wake-up for the
+ * queue, so check for that request.
+ */
+static void
+mark_last_row(void)
+{
+	const RsWork *row = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->row;
+	const RsSubscription *subscription = row == NULL ? NULL : row->engine->subscription;
+
+	if (subscription != NULL && row->engine->lane->one_transaction && subscription->queue.wake &&
+		!rs_wake_is_marked(subscription->queue.relid) && !row->delivery.was_delayed)
+		rs_claim_mark(row->engine, &row->delivery);
+}
+
+/* Count the settled rows after the commit.  This must not raise an error. */
+static void
+conclude(void)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		RsWork *row = &((RsClaimed *) lfirst(cell))->row;
+
+		if (row->engine->subscription == NULL)
+			continue;
+		rs_stats_count_for(row->engine->subscription_id);
+		/* A leased row was claimed by an earlier transaction, at an unknown time. */
+		if (row->engine->lane->one_transaction)
+			rs_stats_ran(row->delivery.claimed_at);
+		rs_conclude(row);
+	}
+}
+
+/* Stop showing a row as running.  A row stays leased if its settlement is rolled back. */
+static void
+hide(const RsClaimed *entry, bool is_rolled_back)
+{
+	if (!is_rolled_back || entry->row.delivery.token == 0)
+		rs_claimant_remove(entry->claimant_key, entry->row.delivery.claimed_at);
+}
+
+static void
+end_all(bool is_rolled_back)
+{
+	ListCell *cell;
+
+	foreach (cell, claimed)
+		hide(lfirst(cell), is_rolled_back);
+	claimed = NIL;
+}
+
+static void
+end_transaction(XactEvent event, void *arg)
+{
+	switch (event)
+	{
+		case XACT_EVENT_PRE_COMMIT:
+		case XACT_EVENT_PRE_PREPARE:
+			refuse_unsettled();
+			mark_last_row();
+			break;
+		case XACT_EVENT_COMMIT:
+			conclude();
+			end_all(false);
+			break;
+		case XACT_EVENT_ABORT:
+		case XACT_EVENT_PREPARE:
+			rs_claimed_leave();
+			end_all(event == XACT_EVENT_ABORT);
+			break;
+		default:
+			break;
+	}
+}
+
+static void
+end_subtransaction(SubXactEvent event, SubTransactionId ended, SubTransactionId parent, void *arg)
+{
+	ListCell *cell;
+
+	if (event != SUBXACT_EVENT_COMMIT_SUB && event != SUBXACT_EVENT_ABORT_SUB)
+		return;
+	if (entered_by == ended)
+		rs_claimed_leave();
+	foreach (cell, claimed)
+	{
+		RsClaimed *entry = lfirst(cell);
+		bool commits = event == SUBXACT_EVENT_COMMIT_SUB;
+
+		if (entry->settled_by == ended)
+			entry->settled_by = commits ? parent : InvalidSubTransactionId;
+		if (entry->claimed_by != ended)
+			continue;
+		if (commits)
+			entry->claimed_by = parent;
+		else
+		{
+			hide(entry, true);
+			claimed = foreach_delete_current(claimed, cell);
+		}
+	}
+}
+
+void
+rs_claimed_enter(void)
+{
+	static bool registered = false;
+
+	if (entered_by != InvalidSubTransactionId)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("rows cannot be claimed or settled during another claim or settlement"),
+				errhint("Remove the call from the queue's triggers and policies."));
+	entered_by = GetCurrentSubTransactionId();
+	if (registered)
+		return;
+	RegisterXactCallback(end_transaction, NULL);
+	RegisterSubXactCallback(end_subtransaction, NULL);
+	registered = true;
+}
+
+void
+rs_claimed_leave(void)
+{
+	entered_by = InvalidSubTransactionId;
+}

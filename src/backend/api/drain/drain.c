@@ -1,0 +1,509 @@
+/*-------------------------------------------------------------------------
+ *
+ * drain.c
+ *	  CALL ruststream.drain(..): deliver in the caller's session.
+ *
+ * Unlike in a worker, transactions are controlled through SPI, and the session
+ * belongs to the caller.  So anything that a handler leaves in the session must be
+ * removed, and the caller's own state must stay.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/backend.h"
+#include "backend/delivery/delivery.h"
+#include "backend/api/drain/drain.h"
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
+
+#include "access/xact.h"
+#include "miscadmin.h"
+#include "nodes/parsenodes.h"
+#include "storage/latch.h"
+#include "tcop/pquery.h"
+#include "utils/builtins.h"
+#include "utils/memutils.h"
+#include "utils/portal.h"
+#include "utils/snapmgr.h"
+
+/* Delete old failures at least once in this many deliveries. */
+#define PRUNE_DELIVERIES 1000
+
+/* Wait at most this long for the supervisor to start a heartbeat. */
+#define START_TIMEOUT_MSEC 5000
+
+/* Ask again after this time, because the supervisor may not have known the subscription yet. */
+#define ASK_AGAIN_MSEC 100
+
+PG_FUNCTION_INFO_V1(rs_sql_drain);
+
+/* ------------------------------------------------------- extension of leases */
+
+static bool
+heartbeat_is_there(Oid owner)
+{
+	const RsHeartbeat *heartbeat;
+	bool there;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	heartbeat = rs_heartbeat_find(owner);
+	/* The supervisor allocates the entry before it knows whether a process is free. */
+	there = heartbeat != NULL && heartbeat->entry.pid != 0;
+	LWLockRelease(rs_shared->lock);
+	return there;
+}
+
+/* Ask for a heartbeat, because a role that has given up its last worker has none. */
+static void
+want_heartbeat(const RsSubscription *subscription)
+{
+	rs_duty_want_heartbeat(subscription->id,
+						   TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC));
+}
+
+/* Wait until the owner has a running heartbeat.  Return false if none starts. */
+static bool
+await_heartbeat(const RsSubscription *subscription)
+{
+	TimestampTz deadline = TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC);
+	bool there;
+
+	ConditionVariablePrepareToSleep(&rs_shared->started);
+	while (!(there = heartbeat_is_there(subscription->owner)))
+	{
+		long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), deadline);
+
+		if (timeout <= 0)
+			break;
+		want_heartbeat(subscription);
+		(void) ConditionVariableTimedSleep(&rs_shared->started, Min(timeout, ASK_AGAIN_MSEC),
+										   PG_WAIT_EXTENSION);
+	}
+	ConditionVariableCancelSleep();
+	return there;
+}
+
+/*
+ * Return why leases cannot be extended for this owner here and now, or NULL if they can.
+ *
+ * It may wait a few seconds for a supervisor that has only just been told of the owner's first
+ * lease subscription.
+ */
+static const char *
+lease_unavailable(const RsSubscription *subscription)
+{
+	Oid owner = subscription->owner;
+	char refusal[RS_REASON_BYTES];
+
+	if (rs_shared == NULL)
+		return "ruststream is not in shared_preload_libraries";
+	if (rs_owner_refusal(owner, refusal, sizeof(refusal)))
+		return pstrdup(refusal);
+	if (!await_heartbeat(subscription))
+		return psprintf("no heartbeat is running for role \"%s\": see ruststream.status, and raise "
+						"max_worker_processes if it says so",
+						GetUserNameFromId(owner, true));
+	return NULL;
+}
+
+/* ---------------------------------------------------- drain's transactions */
+
+/* The memory of our connection to SPI.  After an abort, SPI would keep it until the CALL ends. */
+static MemoryContext spi_context;
+
+/* Connect to SPI.  ended is the memory of a connection that an abort has ended, or NULL. */
+static void
+connect_spi(MemoryContext ended)
+{
+	MemoryContext portal_context = PortalContext;
+
+	if (ended != NULL)
+		MemoryContextDelete(ended);
+	spi_context = AllocSetContextCreate(PortalContext, "ruststream drain", ALLOCSET_SMALL_SIZES);
+	PortalContext = spi_context;
+	SPI_connect_ext(SPI_OPT_NONATOMIC);
+	PortalContext = portal_context;
+}
+
+/*
+ * Begin a transaction, and a subtransaction inside it.
+ *
+ * After an error, SPI_rollback needs a clean stack of snapshots, portals and
+ * savepoints.  Only the rollback of a subtransaction restores that stack.  The
+ * subtransaction costs a transaction id if the delivery writes.  Workers do not
+ * need it, because they control their transactions themselves.
+ */
+static void
+drain_begin(rs_isolation isolation)
+{
+	MemoryContext save_context = CurrentMemoryContext;
+
+	rs_set_isolation(isolation);
+	BeginInternalSubTransaction(NULL);
+	MemoryContextSwitchTo(save_context);
+}
+
+static void
+drain_commit(void)
+{
+	ReleaseCurrentSubTransaction();
+	SPI_commit();
+}
+
+static void
+drain_rollback(void)
+{
+	/*
+	 * After a failed SPI_commit, the session is already in a new transaction without a savepoint.
+	 */
+	while (GetCurrentTransactionNestLevel() > 1)
+		RollbackAndReleaseCurrentSubTransaction();
+	SPI_rollback();
+}
+
+/* ------------------------------------------------- a procedure's transactions */
+
+static void
+drain_commit_procedure(void)
+{
+	SPI_commit();
+	rs_drain_restore_settings();
+}
+
+/*
+ * Roll back after a procedure has failed.
+ *
+ * SPI_rollback does not work here, because the procedure may have left connections
+ * to SPI and open cursors.  Aborting the transaction drops all of them, including
+ * our own connection.  check_can_deliver ensures that the caller has none.
+ */
+static void
+drain_rollback_procedure(void)
+{
+	AbortCurrentTransaction();
+	StartTransactionCommand();
+	if (ActivePortal != NULL)
+		ActivePortal->portalSnapshot = NULL;
+	connect_spi(spi_context);
+	rs_drain_restore_settings();
+}
+
+/* ---------------------------------------------------------------- privileges */
+
+static void
+refuse_caller(const char *name, const char *owner)
+{
+	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+			errmsg("subscription \"%s\" can be drained by its owner only", name),
+			owner != NULL
+				? errhint("Connect as role \"%s\", without SET ROLE or SET SESSION AUTHORIZATION.",
+						  owner)
+				: 0);
+}
+
+/*
+ * Require that the session has logged in as the subscription's owner, and that this role is still
+ * the session user and the current user.
+ *
+ * A handler can run RESET ROLE or RESET SESSION AUTHORIZATION.  In a session of a
+ * superuser that has become the owner, it would then be a superuser.  The engine
+ * repeats this check whenever it loads the subscription, because the owner can change.
+ */
+static void
+require_owner(const RsSubscription *subscription)
+{
+	if (GetAuthenticatedUserId() != subscription->owner ||
+		GetSessionUserId() != subscription->owner || GetUserId() != subscription->owner)
+		refuse_caller(subscription->name, GetUserNameFromId(subscription->owner, true));
+}
+
+static void
+refuse_leases(const RsSubscription *subscription, const char *reason)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("subscription \"%s\" cannot be drained: nothing extends its leases",
+				   subscription->name),
+			errdetail_internal("%s.", reason),
+			rs_preloaded()
+				? 0
+				: errhint("Add ruststream to shared_preload_libraries and restart the server. A "
+						  "background process then extends the leases."));
+}
+
+/*
+ * Check the subscription after the engine has loaded it.  Without a slot, leases are not extended.
+ */
+static void
+drain_loaded(const RsSubscription *subscription)
+{
+	require_owner(subscription);
+	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
+		return;
+	if (rs_my_slot == NULL)
+		refuse_leases(subscription, psprintf("%d sessions are draining already", RS_SESSION_SLOTS));
+	/* The heartbeat may have exited since the check.  From now on, our slot keeps it running. */
+	want_heartbeat(subscription);
+}
+
+const RsSession rs_drain_session = {
+	.begin = drain_begin,
+	.commit = drain_commit,
+	.rollback = drain_rollback,
+	.clean = rs_drain_clean,
+	.drop_cursors = rs_drain_drop_cursors,
+	.loaded = drain_loaded,
+	.rethrows_cancel = true,
+	.is_process = false,
+	.clean_within = rs_drain_is_clean,
+	.remember_claimed = rs_drain_remember_claimed,
+	.begin_procedure = rs_drain_remember_settings,
+	.commit_procedure = drain_commit_procedure,
+	.rollback_procedure = drain_rollback_procedure,
+	.trace_level = NOTICE,
+};
+
+/* ---------------------------------------------------------------------- drain */
+
+static void
+wait_until(TimestampTz until)
+{
+	long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), until);
+
+	if (timeout > 0)
+		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
+						 rs_wait_event_skip());
+	ResetLatch(MyLatch);
+}
+
+void
+rs_drain_prune_failures(RsEngine *engine)
+{
+	if (!engine->has_recorded_failures)
+		return;
+	rs_failure_prune();
+	SPI_commit();
+	engine->has_recorded_failures = false;
+}
+
+/*
+ * Delete old failures after an error, too.  Ignore errors of this cleanup, because the original
+ * error is more important.
+ */
+static void
+tidy_after_error(RsEngine *engine)
+{
+	PG_TRY();
+	{
+		SPI_rollback();
+		rs_drain_prune_failures(engine);
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(PortalContext);
+		FlushErrorState();
+	}
+	PG_END_TRY();
+}
+
+typedef struct Drain
+{
+	RsEngine engine;
+	int64 limit; /* negative: none */
+} Drain;
+
+/* Deliver until no row is due, or until the limit is reached. */
+static void
+deliver_all(void *arg)
+{
+	RsEngine *engine = &((Drain *) arg)->engine;
+	int64 limit = ((Drain *) arg)->limit;
+	int64 pruned = 0;
+
+	for (int64 delivered = 0; limit < 0 || delivered < limit;)
+	{
+		CHECK_FOR_INTERRUPTS();
+		engine->delivery_limit = limit < 0 ? 0 : limit - delivered;
+		switch (rs_deliver(engine))
+		{
+			case RS_PROGRESS_DELIVERED:
+				delivered += engine->delivered;
+				if (delivered - pruned < PRUNE_DELIVERIES)
+					break;
+				rs_drain_prune_failures(engine);
+				pruned = delivered;
+				break;
+			case RS_PROGRESS_TRANSIENT:
+				break;
+			case RS_PROGRESS_SKIPPED:
+				wait_until(rs_skipped_until(engine));
+				break;
+			case RS_PROGRESS_NOTHING:
+			case RS_PROGRESS_QUIET:
+				return;
+		}
+	}
+}
+
+void
+rs_require_handler(const RsSubscription *subscription)
+{
+	if (!subscription->copied && !OidIsValid(subscription->handler.function))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("subscription \"%s\" has no handler", subscription->name),
+				errhint("Claim its rows with ruststream.claim."));
+}
+
+static void
+check_caller(const RsSubscription *subscription)
+{
+	require_owner(subscription);
+	rs_require_handler(subscription);
+	if (subscription->paused || subscription->copied)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				subscription->paused ? errmsg("subscription \"%s\" is paused", subscription->name)
+									 : errmsg("subscription \"%s\" was made in another database",
+											  subscription->name),
+				errhint("Run SELECT ruststream.resume(%s) first.",
+						quote_literal_cstr(subscription->name)));
+}
+
+/* True if the running CALL comes from a function or procedure. */
+static bool is_nested;
+
+/* Refuse subscriptions that only a worker can deliver. */
+static void
+check_can_deliver(const RsSubscription *subscription)
+{
+	const char *reason;
+
+	/* When a procedure fails, all connections to SPI end, including the caller's. */
+	if (subscription->handler.is_procedure && is_nested)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("subscription \"%s\" cannot be drained from a function or procedure: its "
+					   "handler is a procedure",
+					   subscription->name),
+				errhint("CALL ruststream.drain directly."));
+	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
+		return;
+	reason = lease_unavailable(subscription);
+	if (reason != NULL)
+		refuse_leases(subscription, reason);
+}
+
+bool
+rs_call_is_atomic(FunctionCallInfo fcinfo)
+{
+	return fcinfo->context == NULL || !IsA(fcinfo->context, CallContext) ||
+		   castNode(CallContext, fcinfo->context)->atomic;
+}
+
+void
+rs_drain_check_call(FunctionCallInfo fcinfo, const char *name)
+{
+	if (rs_call_is_atomic(fcinfo))
+		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
+				errmsg("ruststream.%s cannot be called inside a transaction block", name),
+				errdetail("Each delivery has its own transaction."),
+				errhint("CALL it outside of BEGIN .. COMMIT and functions."));
+	/* A handler that is a procedure could call drain, but a session has one delivery at a time. */
+	if (rs_subscription_in_handler != NULL)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("ruststream.%s cannot be called by a handler", name),
+				errhint("Let the handler publish a task instead, which a worker then delivers."));
+	is_nested = SPI_unregister_relation("") != SPI_ERROR_UNCONNECTED;
+}
+
+void
+rs_drain_check_subscription(int32 id)
+{
+	RsSubscription *subscription;
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
+	PopActiveSnapshot();
+	check_caller(subscription);
+	check_can_deliver(subscription);
+	RS_FAILPOINT("drain_checked");
+	MemoryContextDelete(subscription->context);
+}
+
+void
+rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
+{
+	ErrorData *volatile error = NULL;
+	ListCell *cell;
+
+	connect_spi(NULL);
+	rs_drain_remember_session(PortalContext);
+	rs_signals_take();
+	/* The caller's transaction has a snapshot, but ours must begin without one. */
+	SPI_commit();
+
+	PG_TRY();
+	{
+		loop(arg);
+		foreach (cell, *engines)
+			rs_drain_prune_failures(lfirst(cell));
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(PortalContext);
+		error = CopyErrorData();
+		FlushErrorState();
+	}
+	PG_END_TRY();
+	foreach (cell, *engines)
+	{
+		if (error != NULL)
+			tidy_after_error(lfirst(cell));
+	}
+	rs_lease_forget();
+	rs_stats_detach();
+	rs_signals_give_back();
+	MemoryContextSwitchTo(PortalContext);
+	foreach (cell, *engines)
+		rs_engine_free(lfirst(cell));
+	if (error != NULL)
+		ReThrowError(error);
+	SPI_finish();
+}
+
+/*
+ * ruststream.drain(subscription text, max_deliveries bigint): deliver in this
+ * session until no row is due, or until max_deliveries rows have been delivered
+ * (NULL: no limit).  Errors: 42704 no such subscription, 42501 not its owner, 25001
+ * inside a transaction block, 55000 the subscription is paused or copied, or its
+ * leases cannot be extended, 0A000 the handler is a procedure, and drain was called
+ * by a function or procedure.
+ */
+Datum
+rs_sql_drain(PG_FUNCTION_ARGS)
+{
+	Drain drain = {.limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1)};
+	List *engines = list_make1(&drain.engine);
+	char *name;
+	int32 id;
+
+	rs_drain_check_call(fcinfo, "drain");
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("the subscription's name must not be null"));
+	if (!PG_ARGISNULL(1) && drain.limit < 0)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("max_deliveries must not be negative"));
+
+	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	id = rs_subscription_id(name, false);
+	/*
+	 * Check this before loading the subscription, because only its owner may see errors of the
+	 * load.
+	 */
+	if (rs_subscription_visibility(id) != RS_SEES_ALL)
+		refuse_caller(name, NULL);
+	rs_drain_check_subscription(id);
+	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
+	rs_drain_run(deliver_all, &drain, &engines);
+	PG_RETURN_VOID();
+}

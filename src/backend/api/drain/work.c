@@ -1,0 +1,199 @@
+/*-------------------------------------------------------------------------
+ *
+ * work.c
+ *	  CALL ruststream.work(..): drain all subscriptions of the caller, in turns.
+ *
+ * The plain SQL edition has no background workers, so cron jobs or clients call this procedure.
+ * The extension has it too, so that these calls still work after a switch to the extension.  It is
+ * also useful on servers without workers.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
+#include "backend/api/claim/claim.h"
+#include "backend/api/drain/drain.h"
+
+#include "miscadmin.h"
+#include "utils/fmgroids.h"
+#include "utils/memutils.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_work);
+
+/* A busy subscription keeps the session for this long, before the next one has its turn. */
+#define TURN (USECS_PER_SEC / 10)
+
+/* Skip a subscription for this long if it cannot deliver. */
+#define BROKEN_REST (10 * USECS_PER_SEC)
+
+typedef struct Work
+{
+	TimestampTz deadline;
+	TimestampTz next_look; /* when a row may be due, unless a transaction publishes earlier */
+	List *engines;         /* in PortalContext */
+} Work;
+
+/* Return the ids of the caller's subscriptions that workers would serve, in the current context. */
+static List *
+list_subscriptions(void)
+{
+	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
+								 ObjectIdGetDatum(GetUserId()));
+	List *ids = NIL;
+	ListCell *cell;
+
+	foreach (cell, rows)
+	{
+		const RsRow *row = lfirst(cell);
+
+		if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0 &&
+			OidIsValid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID))) &&
+			!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) &&
+			!rs_subscription_is_copied(row))
+			ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+	}
+	return ids;
+}
+
+/* Create engines for new subscriptions, and free those of subscriptions that have stopped. */
+static void
+update_engines(Work *work)
+{
+	List *ids;
+	ListCell *cell;
+
+	MemoryContextSwitchTo(TopTransactionContext);
+	ids = list_subscriptions();
+	MemoryContextSwitchTo(PortalContext);
+	foreach (cell, work->engines)
+	{
+		RsEngine *engine = lfirst(cell);
+
+		if (list_member_int(ids, engine->subscription_id))
+		{
+			ids = list_delete_int(ids, engine->subscription_id);
+			continue;
+		}
+		work->engines = foreach_delete_current(work->engines, cell);
+		rs_engine_free(engine);
+		pfree(engine);
+	}
+	foreach (cell, ids)
+	{
+		RsEngine *engine = palloc(sizeof(RsEngine));
+
+		rs_engine_init(engine, &rs_drain_session, lfirst_int(cell), PortalContext);
+		work->engines = lappend(work->engines, engine);
+	}
+	SPI_commit();
+}
+
+/* Deliver until no row is due, or until the turn ends.  Return the time of the next turn. */
+static TimestampTz
+take_turn(RsEngine *engine)
+{
+	TimestampTz end = rs_steady_now() + TURN;
+	RsProgress progress;
+	bool is_busy;
+
+	if (engine->subscription != NULL)
+		rs_stats_attach(engine->subscription);
+	else
+	{
+		rs_drain_session.begin(RS_ISOLATION_READ_COMMITTED);
+		MemoryContextSwitchTo(TopTransactionContext);
+		rs_drain_check_subscription(engine->subscription_id);
+		MemoryContextSwitchTo(PortalContext);
+		rs_drain_session.commit();
+	}
+	do
+	{
+		CHECK_FOR_INTERRUPTS();
+		progress = rs_deliver(engine);
+		is_busy = progress == RS_PROGRESS_DELIVERED || progress == RS_PROGRESS_TRANSIENT;
+	} while (is_busy && rs_steady_now() < end);
+	rs_drain_prune_failures(engine);
+	if (progress == RS_PROGRESS_QUIET)
+		rs_engine_forget_subscription(engine);
+	return is_busy || progress == RS_PROGRESS_QUIET ? end : rs_next_look(engine);
+}
+
+/* Take a turn.  If the subscription cannot deliver, report a warning, so that others continue. */
+static void
+try_turn(Work *work, RsEngine *engine)
+{
+	PG_TRY();
+	{
+		TimestampTz next = take_turn(engine);
+
+		work->next_look = Min(work->next_look, next);
+	}
+	PG_CATCH();
+	{
+		ErrorData *error;
+
+		if (geterrcode() == ERRCODE_QUERY_CANCELED)
+			PG_RE_THROW();
+		error = rs_keep_error(engine, NULL);
+		rs_drain_session.rollback();
+		error->elevel = WARNING;
+		ThrowErrorData(error);
+		FreeErrorData(error);
+		rs_engine_forget_subscription(engine);
+		engine->rest_until = rs_steady_now() + BROKEN_REST;
+	}
+	PG_END_TRY();
+}
+
+static void
+serve(void *arg)
+{
+	Work *work = arg;
+	ListCell *cell;
+
+	do
+	{
+		/* New and resumed subscriptions do not end the wait, so look for them once per second. */
+		work->next_look = Min(work->deadline, rs_steady_now() + USECS_PER_SEC);
+		rs_wait_for_publisher_begin();
+		update_engines(work);
+		foreach (cell, work->engines)
+		{
+			RsEngine *engine = lfirst(cell);
+
+			if (engine->rest_until <= rs_steady_now())
+				try_turn(work, engine);
+		}
+		rs_stats_state(RS_WORKER_IDLE);
+		if (work->next_look > rs_steady_now())
+			rs_wait_for_publisher(work->next_look);
+	} while (rs_steady_now() < work->deadline);
+	rs_wait_for_publisher_end();
+}
+
+/*
+ * ruststream.work(duration interval): deliver for all subscriptions of the caller until the time
+ * is over.  Each of them has at least one turn.  Errors: 25001 inside a transaction block, 42501
+ * after SET ROLE.
+ */
+Datum
+rs_sql_work(PG_FUNCTION_ARGS)
+{
+	Work work = {0};
+
+	rs_drain_check_call(fcinfo, "work");
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", "duration"));
+	if (GetUserId() != GetAuthenticatedUserId())
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("ruststream.work delivers only for the role that has connected"),
+				errhint("Connect as role \"%s\", without SET ROLE or SET SESSION AUTHORIZATION.",
+						GetUserNameFromId(GetUserId(), false)));
+	work.deadline = rs_steady_now() + rs_interval_microseconds(PG_GETARG_INTERVAL_P(0), "duration",
+															   0, RS_MAX_INTERVAL);
+	rs_drain_run(serve, &work, &work.engines);
+	PG_RETURN_VOID();
+}

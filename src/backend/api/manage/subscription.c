@@ -1,0 +1,607 @@
+/*-------------------------------------------------------------------------
+ *
+ * subscription.c
+ *	  subscribe, alter_subscription, unsubscribe, pause, resume.
+ *
+ * subscribe, alter_subscription and resume make the subscription's new row, load a
+ * subscription from it to check the settings, and store the row.  pause and unsubscribe
+ * do not check the settings.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/api/manage/on_change.h"
+
+#include "access/htup_details.h"
+#include "access/table.h"
+#include "access/xlog.h"
+#include "catalog/namespace.h"
+#include "catalog/pg_authid.h"
+#include "catalog/pg_database.h"
+#include "catalog/pg_proc.h"
+#include "catalog/pg_type_d.h"
+#include "commands/dbcommands.h"
+#include "commands/sequence.h"
+#include "storage/lmgr.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/guc_tables.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/syscache.h"
+#include "utils/varlena.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_subscribe);
+PG_FUNCTION_INFO_V1(rs_sql_alter_subscription);
+PG_FUNCTION_INFO_V1(rs_sql_unsubscribe);
+PG_FUNCTION_INFO_V1(rs_sql_pause);
+PG_FUNCTION_INFO_V1(rs_sql_resume);
+
+/* ------------------------------------------------------------------- settings */
+
+/*
+ * The settings, in the order of the arguments of subscribe and alter_subscription.
+ * Each has the column that stores it, and its default as text, or NULL.  dead_letter
+ * is stored in one of two columns.
+ */
+typedef struct Setting
+{
+	const char *name;
+	AttrNumber column;
+	const char *initial;
+} Setting;
+
+#define DEAD_LETTER InvalidAttrNumber
+
+static const Setting settings[] = {
+	{"group_name", RS_SUBSCRIPTION_GROUP_NAME, NULL},
+	{"transactional", RS_SUBSCRIPTION_TRANSACTIONAL, NULL},
+	{"workers", RS_SUBSCRIPTION_WORKERS, "1"},
+	{"batch_size", RS_SUBSCRIPTION_BATCH_SIZE, NULL},
+	{"max_attempts", RS_SUBSCRIPTION_MAX_ATTEMPTS, NULL},
+	{"dead_letter", DEAD_LETTER, NULL},
+	{"on_error", RS_SUBSCRIPTION_ON_ERROR, NULL},
+	{"on_decode_error", RS_SUBSCRIPTION_ON_DECODE_ERROR, NULL},
+	{"retry_delay", RS_SUBSCRIPTION_RETRY_DELAY, "1 s"},
+	{"backoff", RS_SUBSCRIPTION_BACKOFF, "exponential"},
+	{"max_retry_delay", RS_SUBSCRIPTION_MAX_RETRY_DELAY, "1 h"},
+	{"lease", RS_SUBSCRIPTION_LEASE, "30 s"},
+	{"timeout", RS_SUBSCRIPTION_TIMEOUT, NULL},
+	{"poll_interval", RS_SUBSCRIPTION_POLL_INTERVAL, "1 s"},
+	{"deliveries_per_commit", RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT, "1"},
+	{"max_commit_wait", RS_SUBSCRIPTION_MAX_COMMIT_WAIT, "10 ms"},
+	{"coalesce", RS_SUBSCRIPTION_COALESCE, NULL},
+};
+
+static const Setting *
+find_setting(const char *name)
+{
+	for (int i = 0; i < (int) lengthof(settings); i++)
+	{
+		if (strcmp(settings[i].name, name) == 0)
+			return &settings[i];
+	}
+	return NULL;
+}
+
+/* Give a setting its default. */
+static void
+reset_setting(const Setting *setting, TupleDesc descriptor, RsRow *row)
+{
+	Oid input;
+	Oid parameter;
+
+	if (setting->column == DEAD_LETTER)
+	{
+		rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
+		rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE);
+		return;
+	}
+	if (setting->initial == NULL)
+	{
+		rs_row_set_null(row, setting->column);
+		return;
+	}
+	getTypeInputInfo(TupleDescAttr(descriptor, setting->column - 1)->atttypid, &input, &parameter);
+	rs_row_set(row, setting->column,
+			   OidInputFunctionCall(input, unconstify(char *, setting->initial), parameter, -1));
+}
+
+/*
+ * Store the dead-letter destination: a group if the queue has groups, otherwise a
+ * table that is found by the caller's search path.
+ */
+static void
+set_dead_letter(text *dead_letter, RsRow *row)
+{
+	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
+	RsRow *queue_row = rs_queue_row(queue);
+
+	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
+	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE);
+	if (queue_row == NULL)
+		return; /* it is not a queue, and loading the subscription will raise that error */
+	if (!rs_row_isnull(queue_row, RS_QUEUE_GROUP_COLUMN))
+		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP, PointerGetDatum(dead_letter));
+	else
+	{
+		RangeVar *name = makeRangeVarFromNameList(textToQualifiedNameList(dead_letter));
+		Oid table = RangeVarGetRelid(name, NoLock, true);
+
+		if (!OidIsValid(table))
+			ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
+					errmsg("dead_letter is not a table: \"%s\" does not exist",
+						   text_to_cstring(dead_letter)),
+					errhint("Create it with CREATE TABLE .. (LIKE %s). The queue has no groups, so "
+							"dead_letter must be a table.",
+							rs_relation_label(queue)));
+		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, ObjectIdGetDatum(table));
+	}
+}
+
+/*
+ * Store the settings that the caller gives.  first is the number of the first setting's argument.
+ */
+static void
+take_settings(FunctionCallInfo fcinfo, int first, RsRow *row)
+{
+	for (int i = 0; i < (int) lengthof(settings); i++)
+	{
+		if (PG_ARGISNULL(first + i))
+			continue;
+		if (settings[i].column == DEAD_LETTER)
+			set_dead_letter(PG_GETARG_TEXT_PP(first + i), row);
+		else
+			rs_row_set(row, settings[i].column, PG_GETARG_DATUM(first + i));
+	}
+}
+
+/* -------------------------------------------------------------------- checks */
+
+/*
+ * Check that workers can connect as this owner.  They need the CONNECT privilege, and
+ * before PostgreSQL 17 also the role's LOGIN attribute.
+ */
+static void
+check_can_connect(Oid owner)
+{
+	char *name = GetUserNameFromId(owner, false);
+	bool can_login = true;
+
+#if PG_VERSION_NUM < 170000
+	HeapTuple tuple = SearchSysCache1(AUTHOID, ObjectIdGetDatum(owner));
+
+	if (!HeapTupleIsValid(tuple))
+		elog(ERROR, "cache lookup failed for role %u", owner);
+	can_login = ((Form_pg_authid) GETSTRUCT(tuple))->rolcanlogin;
+	ReleaseSysCache(tuple);
+#endif
+	if (!can_login)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("role \"%s\" is not permitted to log in", name),
+				errdetail("Workers connect as the subscription's owner."),
+				errhint("Run ALTER ROLE %s LOGIN, or subscribe with workers => 0.",
+						quote_identifier(name)));
+	if (rs_database_aclcheck(MyDatabaseId, owner, ACL_CONNECT) != ACLCHECK_OK)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("role \"%s\" may not connect to this database", name),
+				errdetail("Workers connect as the subscription's owner."),
+				errhint("Run GRANT CONNECT ON DATABASE %s TO %s, or subscribe with workers => 0.",
+						quote_identifier(get_database_name(MyDatabaseId)), quote_identifier(name)));
+}
+
+/* Warn the subscriber of consequences that are not errors. */
+static void
+warn(const RsSubscription *subscription)
+{
+	rs_isolation isolation = subscription->queue.table.isolation;
+
+	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE &&
+		(isolation == RS_ISOLATION_REPEATABLE_READ || isolation == RS_ISOLATION_SERIALIZABLE))
+		ereport(WARNING,
+				errmsg("deliveries of queue %s at %s can fail with serialization errors",
+					   rs_relation_label(subscription->queue.relid), rs_isolation_word(isolation)),
+				errdetail("Such deliveries are rolled back and tried again. No row is lost."));
+	if (subscription->workers > 0 && !rs_preloaded())
+		ereport(WARNING,
+				errmsg("no worker will deliver for subscription \"%s\" on this server",
+					   subscription->name),
+				errdetail("ruststream is not in shared_preload_libraries."),
+				errhint("Add it there and restart the server, or deliver with "
+						"CALL ruststream.drain(%s).",
+						quote_literal_cstr(subscription->name)));
+}
+
+/* -------------------------------------------------------- rows and privileges */
+
+static bool
+role_exists(Oid role)
+{
+	return SearchSysCacheExists1(AUTHOID, ObjectIdGetDatum(role));
+}
+
+/*
+ * Return true if the caller may change this subscription.  Members of its owner may.  If that role
+ * does not exist in this server, members of the queue's owner may.
+ */
+static bool
+may_change(const RsRow *row)
+{
+	Oid owner = rs_subscription_owner(row);
+
+	if (role_exists(owner))
+		return has_privs_of_role(GetUserId(), owner);
+	return rs_owns_table(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
+}
+
+RsRow *
+rs_own_subscription(const char *name)
+{
+	Oid type = TEXTOID;
+	Datum value = CStringGetTextDatum(name);
+	RsRow *row;
+
+	(void) rs_catalog_execute("SELECT FROM ruststream.subscription WHERE name = $1 FOR UPDATE", 1,
+							  &type, &value, NULL);
+	row = rs_subscription_row(name);
+	if (row != NULL && !may_change(row))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be a member of the owner of subscription \"%s\"", name),
+				errhint("Use a role that is a member of %s.",
+						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+	return row;
+}
+
+static RsRow *
+existing_subscription(FunctionCallInfo fcinfo)
+{
+	char *name;
+	RsRow *row;
+
+	if (PG_ARGISNULL(0))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null", "name"));
+	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	row = rs_own_subscription(name);
+	if (row == NULL)
+		(void) rs_subscription_id(name, false); /* raises the error */
+	return row;
+}
+
+static void
+check_name(const char *name)
+{
+	if (name[0] == '\0')
+		ereport(ERROR, errcode(ERRCODE_INVALID_NAME),
+				errmsg("the name of a subscription must not be empty"));
+	if (strlen(name) >= NAMEDATALEN)
+		ereport(ERROR, errcode(ERRCODE_NAME_TOO_LONG),
+				errmsg("the name of a subscription must not exceed %d bytes", NAMEDATALEN - 1),
+				errdetail("\"%s\" has %zu bytes.", name, strlen(name)));
+}
+
+/* Store the owner in a row, together with this database. */
+static void
+set_owner(RsRow *row, Oid owner)
+{
+	Name name = palloc0(sizeof(NameData));
+
+	namestrcpy(name, GetUserNameFromId(owner, false));
+	rs_row_set(row, RS_SUBSCRIPTION_OWNER, ObjectIdGetDatum(owner));
+	rs_row_set(row, RS_SUBSCRIPTION_OWNER_NAME, NameGetDatum(name));
+	rs_row_set(row, RS_SUBSCRIPTION_DATABASE, ObjectIdGetDatum(MyDatabaseId));
+	rs_row_set(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
+			   Int64GetDatum((int64) GetSystemIdentifier()));
+}
+
+/*
+ * Return true if this session has set its own search path, by SET or when it connected.
+ *
+ * Ignore a search path that comes from the SET clause of a calling function, because it is not
+ * meant for the handler.
+ */
+static bool
+session_has_search_path(void)
+{
+	int count;
+	struct config_generic **variables = rs_guc_variables(&count);
+
+	for (int i = 0; i < count; i++)
+	{
+		const GucStack *stack = variables[i]->stack;
+
+		if (strcmp(variables[i]->name, "search_path") != 0)
+			continue;
+		while (stack != NULL && stack->state != GUC_SAVE)
+			stack = stack->prev;
+		return stack == NULL && variables[i]->source >= PGC_S_CLIENT;
+	}
+	return false;
+}
+
+/*
+ * Store the search path of the session, so that the handler also runs with it.  If the
+ * session has set none, workers use the defaults of the role and the database.
+ */
+static void
+remember_search_path(RsRow *row)
+{
+	if (session_has_search_path())
+		rs_row_set(row, RS_SUBSCRIPTION_SEARCH_PATH,
+				   CStringGetTextDatum(GetConfigOption("search_path", false, false)));
+	else
+		rs_row_set_null(row, RS_SUBSCRIPTION_SEARCH_PATH);
+}
+
+/* Check a subscription's new row, and store the handler's full name and owner in it. */
+static void
+check(RsRow *row)
+{
+	RsSubscription *subscription = rs_subscription_build(row, CurrentMemoryContext);
+
+	if (subscription->copied)
+		return;
+	rs_subscription_check_level(subscription);
+	if (subscription->workers > 0)
+		check_can_connect(subscription->owner);
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER, CStringGetTextDatum(subscription->handler.name));
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(subscription->handler.function));
+	if (!OidIsValid(subscription->handler.function))
+		return;
+	/*
+	 * Lock the function until the commit.  If its owner changed before our commit,
+	 * ruststream.internal_follow_handlers would not see this row, and could not update it.
+	 */
+	LockDatabaseObject(ProcedureRelationId, subscription->handler.function, 0, AccessShareLock);
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OWNER,
+			   ObjectIdGetDatum(rs_function_owner(subscription->handler.function)));
+	warn(subscription);
+}
+
+/* Set the handler.  Without one, the row has an empty text, which names no function. */
+static void
+set_handler(RsRow *row, const char *handler)
+{
+	if (handler != NULL && handler[0] == '\0')
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_FUNCTION), errmsg("function \"\" does not exist"),
+				errhint("Pass NULL for a subscription without a handler. Its workers call "
+						"ruststream.claim."));
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER, CStringGetTextDatum(handler != NULL ? handler : ""));
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(InvalidOid));
+	rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
+	remember_search_path(row);
+}
+
+/*
+ * Refuse to replace an existing subscription if it reads a different queue.  That queue's tasks
+ * would lose their handler, and the caller would not learn of it.
+ */
+static void
+check_same_queue(const RsRow *existing, Oid queue)
+{
+	Oid other = DatumGetObjectId(rs_row_get(existing, RS_SUBSCRIPTION_QUEUE));
+
+	if (other != queue)
+		ereport(ERROR, errcode(ERRCODE_DUPLICATE_OBJECT),
+				errmsg("subscription \"%s\" already exists for queue %s",
+					   TextDatumGetCString(rs_row_get(existing, RS_SUBSCRIPTION_NAME)),
+					   rs_relation_label(other)),
+				errhint("Choose another name, or delete that subscription first with "
+						"ruststream.unsubscribe."));
+}
+
+/*
+ * Make the rows that were set aside available to workers again, and reset their counts of process
+ * deaths.
+ */
+static void
+bring_back(RsRow *row)
+{
+	rs_row_set_null(row, RS_SUBSCRIPTION_SET_ASIDE);
+	rs_ends_forget_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+}
+
+/*
+ * Store the time at which a schedule is paused or resumed.  The schedule skips the runs between
+ * these two times.  In a copy of the database, all times before the resume are skipped.
+ */
+static void
+note_pause(const RsRow *row, bool pauses)
+{
+	static Oid types[] = {TEXTOID, BOOLOID};
+	bool is_copied = rs_subscription_is_copied(row);
+	Datum values[] = {rs_row_get(row, RS_SUBSCRIPTION_NAME), BoolGetDatum(is_copied)};
+
+	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) == pauses && !is_copied)
+		return;
+	(void) rs_catalog_execute(
+		pauses ? "UPDATE ruststream.schedule SET paused_at = clock_timestamp() WHERE name = $1"
+			   : "UPDATE ruststream.schedule SET resumed_at = clock_timestamp(), "
+				 "paused_at = CASE WHEN $2 THEN '-infinity' ELSE paused_at END WHERE name = $1",
+		lengthof(types), types, values, NULL);
+}
+
+/* ---------------------------------------------------------------- the functions */
+
+void
+rs_subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
+{
+	Oid catalog = rs_objects(false)->subscription;
+	Relation relation;
+
+	check_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
+	set_handler(row, rs_row_isnull(row, RS_SUBSCRIPTION_HANDLER)
+						 ? NULL
+						 : TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_HANDLER)));
+	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
+	set_owner(row, GetUserId());
+
+	relation = table_open(catalog, AccessShareLock);
+	for (int i = 0; i < (int) lengthof(settings); i++)
+		reset_setting(&settings[i], RelationGetDescr(relation), row);
+	table_close(relation, NoLock);
+	take_settings(fcinfo, first, row);
+
+	/* Do not check the privileges of the caller, because the sequence belongs to the extension. */
+	rs_row_set(row, RS_SUBSCRIPTION_ID,
+			   existing != NULL
+				   ? rs_row_get(existing, RS_SUBSCRIPTION_ID)
+				   : Int32GetDatum((int32) nextval_internal(
+						 get_relname_relid("subscription_id", rs_objects(false)->schema), false)));
+	bring_back(row);
+	check(row);
+	if (existing != NULL)
+	{
+		note_pause(existing, false);
+		rs_catalog_update(catalog, row);
+	}
+	else
+		rs_catalog_insert(catalog, row);
+}
+
+Datum
+rs_sql_subscribe(PG_FUNCTION_ARGS)
+{
+	static const char *const required[] = {"name", "queue"};
+	const int first_setting = 3;
+	RsRow *existing;
+	RsRow row;
+
+	for (int i = 0; i < (int) lengthof(required); i++)
+	{
+		if (PG_ARGISNULL(i))
+			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+					errmsg("argument \"%s\" must not be null", required[i]));
+	}
+	existing = rs_own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	if (existing != NULL)
+		check_same_queue(existing, PG_GETARG_OID(1));
+	if (existing != NULL && !rs_row_isnull(existing, RS_SUBSCRIPTION_SOURCE))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("subscription \"%s\" was made by ruststream.on_change",
+					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
+				errhint("Change it with ruststream.on_change or ruststream.alter_subscription."));
+
+	rs_row_set(&row, RS_SUBSCRIPTION_NAME, PG_GETARG_DATUM(0));
+	rs_row_set(&row, RS_SUBSCRIPTION_QUEUE, PG_GETARG_DATUM(1));
+	rs_row_set_null(&row, RS_SUBSCRIPTION_HANDLER);
+	if (!PG_ARGISNULL(2))
+		rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(2));
+	for (AttrNumber i = RS_SUBSCRIPTION_SOURCE; i <= RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS; i++)
+		rs_row_set_null(&row, i);
+	rs_subscribe(fcinfo, first_setting, existing, &row);
+	PG_RETURN_VOID();
+}
+
+/* Reset the settings that the array names to their defaults. */
+static void
+reset_settings(ArrayType *names, RsRow *row)
+{
+	Relation relation = table_open(rs_objects(false)->subscription, AccessShareLock);
+	Datum *elements;
+	bool *nulls;
+	int count;
+
+	deconstruct_array(names, TEXTOID, -1, false, TYPALIGN_INT, &elements, &nulls, &count);
+	for (int i = 0; i < count; i++)
+	{
+		char *name = nulls[i] ? "NULL" : TextDatumGetCString(elements[i]);
+		const Setting *setting = nulls[i] ? NULL : find_setting(name);
+
+		if (setting == NULL)
+			ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+					errmsg("a subscription has no setting \"%s\"", name),
+					errhint("In \"reset\", list only optional arguments of ruststream.subscribe."));
+		reset_setting(setting, RelationGetDescr(relation), row);
+	}
+	table_close(relation, NoLock);
+}
+
+Datum
+rs_sql_alter_subscription(PG_FUNCTION_ARGS)
+{
+	const int handler = 1;
+	const int first_setting = 2;
+	const int reset = first_setting + (int) lengthof(settings);
+	RsRow *row = existing_subscription(fcinfo);
+
+	if (rs_subscription_is_copied(row))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("subscription \"%s\" was made in another database, of which this is a copy",
+					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
+				errhint("Start it here first, with ruststream.resume."));
+
+	if (!PG_ARGISNULL(reset))
+		reset_settings(PG_GETARG_ARRAYTYPE_P(reset), row);
+	if (!PG_ARGISNULL(handler))
+		set_handler(row, text_to_cstring(PG_GETARG_TEXT_PP(handler)));
+	take_settings(fcinfo, first_setting, row);
+
+	check(row);
+	/* The role may have been renamed meanwhile. */
+	set_owner(row, rs_subscription_owner(row));
+	rs_catalog_update(rs_objects(false)->subscription, row);
+	PG_RETURN_VOID();
+}
+
+Datum
+rs_sql_unsubscribe(PG_FUNCTION_ARGS)
+{
+	RsRow *row = existing_subscription(fcinfo);
+	Oid type = INT4OID;
+	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
+
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
+		rs_source_detach(row);
+	(void) rs_catalog_execute("DELETE FROM ruststream.failure_history WHERE subscription_id = $1",
+							  1, &type, &id, NULL);
+	(void) rs_catalog_execute("DELETE FROM ruststream.subscription WHERE id = $1", 1, &type, &id,
+							  NULL);
+	PG_RETURN_VOID();
+}
+
+Datum
+rs_sql_pause(PG_FUNCTION_ARGS)
+{
+	RsRow *row = existing_subscription(fcinfo);
+
+	note_pause(row, true);
+	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(true));
+	rs_catalog_update(rs_objects(false)->subscription, row);
+	PG_RETURN_VOID();
+}
+
+Datum
+rs_sql_resume(PG_FUNCTION_ARGS)
+{
+	RsRow *row = existing_subscription(fcinfo);
+	Oid owner = rs_subscription_owner(row);
+
+	if (!role_exists(owner))
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
+				errmsg("role \"%s\", the owner of subscription \"%s\", does not exist here",
+					   NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME))),
+					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
+				errhint("Subscribe again as the role that should own it."));
+
+	note_pause(row, false);
+	/* In a copy of the database, the handler's OID is not valid. */
+	if (rs_subscription_is_copied(row))
+	{
+		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(InvalidOid));
+		if (!rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
+		{
+			rs_source_find_columns(row);
+			rs_source_attach(row);
+		}
+	}
+	set_owner(row, owner);
+	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
+	bring_back(row);
+	check(row);
+	rs_catalog_update(rs_objects(false)->subscription, row);
+	PG_RETURN_VOID();
+}

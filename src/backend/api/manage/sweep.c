@@ -1,0 +1,121 @@
+/*-------------------------------------------------------------------------
+ *
+ * sweep.c
+ *	  Find many rows of a table, and move or delete them in the caller's
+ *	  transaction.  redrive.c and purge.c use this.
+ *
+ * A cursor finds the rows and locks them, but skips rows that other sessions have
+ * locked.  The rows are processed in portions, so memory does not grow with their
+ * number, and the table is read only once.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/delivery.h"
+#include "backend/api/manage/sweep.h"
+
+#include "catalog/pg_type_d.h"
+#include "miscadmin.h"
+#include "utils/memutils.h"
+
+/* The number of rows in one portion. */
+#define PORTION 1000
+
+/* Read the rows of the current portion. */
+static int
+read_portion(const RsSweep *sweep, RsFound *found)
+{
+	SPITupleTable *table = SPI_tuptable;
+	int count = (int) SPI_processed;
+	bool isnull = false;
+
+	for (int i = 0; i < count; i++)
+	{
+		if (OidIsValid(sweep->id_type))
+			found[i].id = rs_fetch(i, 1, sweep->id_type, &isnull);
+		if (isnull)
+			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+					errmsg("a row of table %s has no id", rs_relation_label(sweep->table)),
+					errhint("Set its id, and make the column NOT NULL."));
+		if (table->tupdesc->natts == 1)
+			continue;
+		found[i].origin = SPI_getvalue(table->vals[i], table->tupdesc, 2);
+		found[i].place = rs_fetch(i, 3, TIDOID, &isnull);
+		found[i].table = rs_fetch(i, 4, OIDOID, &isnull);
+	}
+	SPI_freetuptable(table);
+	return count;
+}
+
+int64
+rs_sweep(RsSweep *sweep)
+{
+	MemoryContext portion =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream portion", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save_context = CurrentMemoryContext;
+	Oid role = rs_role_for_table(sweep->table, sweep->other);
+	RsIdentity caller;
+	Portal portal;
+	int64 done = 0;
+
+	/*
+	 * Make all constraints immediate, so that the sweep defers no trigger.  The server refuses to
+	 * defer triggers while we act as another role, because the commit would run them as the caller.
+	 */
+	if (role != GetUserId())
+		rs_fire_deferred_constraints();
+	rs_become(role, &caller);
+	portal = rs_open_cursor(sweep->finder, sweep->find, &sweep->values);
+	for (;;)
+	{
+		int64 wanted = sweep->limit < 0 ? PORTION : Min(PORTION, sweep->limit - done);
+		RsFound *found;
+		int count;
+
+		CHECK_FOR_INTERRUPTS();
+		if (wanted == 0)
+			break;
+		SPI_cursor_fetch(portal, true, wanted);
+		/* SPI has switched to its own memory context. */
+		MemoryContextSwitchTo(portion);
+		found = palloc0(sizeof(RsFound) * wanted);
+		count = read_portion(sweep, found);
+		if (count > 0)
+			done += sweep->work(sweep->arg, found, count);
+		MemoryContextSwitchTo(save_context);
+		MemoryContextReset(portion);
+		if (count == 0)
+			break;
+	}
+
+	SPI_cursor_close(portal);
+	rs_become_again(&caller);
+	MemoryContextDelete(portion);
+	return done;
+}
+
+Datum
+rs_found_ids(Oid type, const RsFound *found, int count)
+{
+	Datum *ids = palloc(sizeof(Datum) * count);
+
+	for (int i = 0; i < count; i++)
+		ids[i] = found[i].id;
+	return rs_array(type, ids, count);
+}
+
+/*
+ * Raise an error if not all rows of a portion were processed.  They are locked, so only triggers or
+ * policies of the table can be the reason.
+ */
+void
+rs_check_swept(int64 done, int count, const char *what, Oid relid)
+{
+	if (done != count)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("only " INT64_FORMAT " of %d rows of table %s could be %s", done, count,
+					   rs_relation_label(relid), what),
+				errhint("Check whether a trigger or a row-level security policy keeps you from "
+						"changing them."));
+}

@@ -1,0 +1,392 @@
+/*-------------------------------------------------------------------------
+ *
+ * depth.c
+ *	  Count the waiting rows of a subscription, for the views.
+ *
+ * A query would run code that users have attached to the table: policies for each
+ * row, and functions of indexes, constraints and statistics when it is planned.
+ * Such code could hang the view.  So this file reads the index of the claims, and
+ * the dead-letter table, directly.  It never waits for a lock.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/api/observe/holder.h"
+#include "backend/api/observe/look.h"
+
+#include "access/genam.h"
+#include "access/table.h"
+#include "access/tableam.h"
+#include "catalog/partition.h"
+#include "catalog/pg_class.h"
+#include "catalog/pg_inherits.h"
+#include "executor/tuptable.h"
+#include "funcapi.h"
+#include "miscadmin.h"
+#include "storage/bufmgr.h"
+#include "utils/builtins.h"
+#include "utils/fmgrprotos.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/rls.h"
+#include "utils/snapmgr.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_depth);
+
+/* Count at most this many rows, or fewer if the time limit is reached. */
+#define DEPTH_LIMIT 10000
+
+/*
+ * Count at least this many rows despite the time limit, so that short queues are counted on a busy
+ * server.
+ */
+#define LEAST_STEPS 100
+
+/*
+ * The time is limited, because deleted rows stay in the index until a vacuum, and rows may have to
+ * be read from disk.  All subscriptions of a query share LOOK_USEC.  Each gets at least
+ * LOOK_USEC_LEAST, even if a slow queue before it has used up the rest.
+ */
+#define LOOK_USEC 25000
+#define LOOK_USEC_LEAST 2000
+
+/* Check the time each time this many blocks of a dead-letter table were read. */
+#define DEPTH_BLOCKS 16
+
+/* The prefix of problems that a lock causes.  The view ruststream.status looks for it. */
+#define LOCKED "locked: "
+
+typedef struct Depth
+{
+	int64 ready;
+	int64 waiting;
+	int64 dead;
+	bool live_known; /* ready and waiting have been counted */
+	bool dead_known;
+	bool capped; /* there may be more rows than were counted */
+	TimestampTz now;
+	TimestampTz until;  /* when counting must end */
+	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
+	char *problem;      /* the reason why the rows could not be counted, or NULL */
+	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
+	List *locks;        /* advisory locks that may keep rows from being claimed */
+	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
+} Depth;
+
+/*
+ * The rows to count: either a range of an index, whose first column is the group,
+ * or a whole table.
+ */
+typedef struct Rows
+{
+	const RsQueue *queue; /* NULL: the rows are dead letters, which are only counted */
+	Oid table;
+	Oid index;               /* an index of the table; InvalidOid: read the table itself */
+	const char *group;       /* NULL: every group, but not rows whose group is NULL */
+	StrategyNumber strategy; /* the comparison with the group */
+	int steps;               /* see LEAST_STEPS */
+	int64 count;
+	bool partial; /* there may be more rows */
+} Rows;
+
+/* ----------------------------------------------------------------------- the rows */
+
+/* Return true if the row limit and the time limit allow counting one more row. */
+static bool
+may_go_on(Rows *rows, const Depth *depth)
+{
+	CHECK_FOR_INTERRUPTS();
+	if (rows->count >= DEPTH_LIMIT ||
+		(rows->steps++ >= LEAST_STEPS && GetCurrentTimestamp() >= depth->until))
+		rows->partial = true;
+	return !rows->partial;
+}
+
+/* Read the time in the column that has a role.  Return false if there is none. */
+static bool
+read_time(const Rows *rows, TupleTableSlot *slot, rs_role role, TimestampTz *time)
+{
+	const char *name = rows->queue->table.column[role];
+	bool isnull;
+
+	if (name == NULL)
+		return false;
+	/* Partitions may number their columns differently. */
+	*time = DatumGetTimestampTz(slot_getattr(slot, get_attnum(slot->tts_tableOid, name), &isnull));
+	return !isnull;
+}
+
+static void
+count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
+{
+	TimestampTz since;
+	bool has_time;
+
+	rows->count++;
+	if (rows->queue == NULL)
+		return;
+	has_time = read_time(rows, slot, RS_ROLE_RETRY_AFTER, &since);
+	if (has_time && since > depth->now)
+	{
+		depth->waiting++;
+		return;
+	}
+	depth->ready++;
+	if (depth->locks != NIL && depth->holder == NULL)
+		depth->holder = rs_row_holder(depth->locks, rows->queue, slot);
+	if (!has_time)
+		has_time = read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &since);
+	if (has_time && since <= depth->now && (depth->oldest == 0 || since < depth->oldest))
+		depth->oldest = since;
+}
+
+/* Make the condition on the first column of an index.  Return the number of conditions, 0 or 1. */
+static int
+make_key(const Rows *rows, Relation index, ScanKey key)
+{
+	Oid type = index->rd_opcintype[0];
+
+	if (rows->group == NULL && rows->queue->table.column[RS_ROLE_GROUP] == NULL)
+		return 0;
+	if (rows->group == NULL)
+		ScanKeyEntryInitialize(key, SK_ISNULL | SK_SEARCHNOTNULL, 1, InvalidStrategy, InvalidOid,
+							   InvalidOid, InvalidOid, (Datum) 0);
+	else
+		ScanKeyEntryInitialize(
+			key, 0, 1, rows->strategy, InvalidOid, index->rd_indcollation[0],
+			get_opcode(get_opfamily_member(index->rd_opfamily[0], type, type, rows->strategy)),
+			CStringGetTextDatum(rows->group));
+	return 1;
+}
+
+static void
+read_index(Rows *rows, Relation relation, Oid index_id, Depth *depth)
+{
+	Relation index = index_open(index_id, NoLock);
+	TupleTableSlot *slot = table_slot_create(relation, NULL);
+	ScanKeyData key;
+	int keys = make_key(rows, index, &key);
+	IndexScanDesc scan = rs_index_beginscan(relation, index, GetActiveSnapshot(), keys);
+
+	index_rescan(scan, &key, keys, NULL, 0);
+	while (index_getnext_tid(scan, ForwardScanDirection) != NULL && may_go_on(rows, depth))
+	{
+		if (index_fetch_heap(scan, slot))
+			count_row(rows, slot, depth);
+	}
+	index_endscan(scan);
+	ExecDropSingleTupleTableSlot(slot);
+	index_close(index, NoLock);
+}
+
+/*
+ * Read some blocks at a time, so that the time is also checked in a table with many empty blocks.
+ */
+static void
+read_table(Rows *rows, Relation relation, Depth *depth)
+{
+	TupleTableSlot *slot = table_slot_create(relation, NULL);
+	BlockNumber blocks = RelationGetNumberOfBlocks(relation);
+	BlockNumber next;
+
+	for (BlockNumber block = 0; block < blocks && may_go_on(rows, depth); block = next)
+	{
+		ItemPointerData first;
+		ItemPointerData last;
+		TableScanDesc scan;
+
+		next = block + Min(DEPTH_BLOCKS, blocks - block);
+		ItemPointerSet(&first, block, FirstOffsetNumber);
+		ItemPointerSet(&last, next - 1, PG_UINT16_MAX);
+		scan = table_beginscan_tidrange(relation, GetActiveSnapshot(), &first, &last);
+		while (table_scan_getnextslot_tidrange(scan, ForwardScanDirection, slot) &&
+			   may_go_on(rows, depth))
+			count_row(rows, slot, depth);
+		table_endscan(scan);
+	}
+	ExecDropSingleTupleTableSlot(slot);
+}
+
+/* Count the rows of a table or its partitions.  For a partition, index is the parent's index. */
+static void
+read_relation(Rows *rows, Oid relid, Oid index, Depth *depth)
+{
+	Relation relation = rs_open_without_waiting(relid, &depth->locked);
+	ListCell *cell;
+
+	if (relation == NULL)
+		return;
+	if (OidIsValid(rows->index) && relid != rows->table)
+		index = index_get_partition(relation, index);
+	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
+	{
+		foreach (cell, find_inheritance_children(relid, NoLock))
+			read_relation(rows, lfirst_oid(cell), index, depth);
+	}
+	else if (OidIsValid(rows->index))
+		read_index(rows, relation, index, depth);
+	else if (relation->rd_tableam != NULL && relation->rd_tableam->scan_set_tidrange != NULL)
+		read_table(rows, relation, depth);
+	else
+		rows->partial = true; /* a foreign table, or a table access method without such scans */
+	table_close(relation, NoLock);
+}
+
+/* ------------------------------------------------------------------ a subscription */
+
+/*
+ * Count the rows.  Return false if their number is unknown.
+ *
+ * Rows are not counted if row-level security applies to the subscription's owner.  The
+ * schedules are an exception, because their policy is our own and shows these rows.
+ */
+static bool
+count(Rows *rows, const RsSubscription *subscription, Depth *depth)
+{
+	if (rows->table != rs_objects(false)->schedule &&
+		check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
+		rows->partial = true;
+	else
+		read_relation(rows, rows->table, rows->index, depth);
+	depth->capped |= rows->partial;
+	return rows->count > 0 || !rows->partial;
+}
+
+static void
+count_queue(RsSubscription *subscription, void *arg)
+{
+	Depth *depth = arg;
+	const RsQueue *queue = &subscription->queue;
+	Oid index = rs_queue_claim_index(queue);
+	Rows live = {.queue = queue,
+				 .table = queue->relid,
+				 .index = index,
+				 .group = subscription->group_name,
+				 .strategy = BTEqualStrategyNumber};
+	Rows dead = {.table = queue->relid,
+				 .index = index,
+				 .group = subscription->dead_letter_group,
+				 .strategy = BTEqualStrategyNumber};
+
+	if (rs_table_series(&queue->table) != RS_SERIES_NONE || queue->table.lock_key != NULL)
+		depth->locks = rs_held_locks();
+
+	/* Count all groups except the dead-letter group: first those before it, then those after it. */
+	if (subscription->every_group && subscription->dead_letter_group != NULL)
+	{
+		live.group = subscription->dead_letter_group;
+		live.strategy = BTLessStrategyNumber;
+		(void) count(&live, subscription, depth);
+		live.strategy = BTGreaterStrategyNumber;
+	}
+	depth->live_known = count(&live, subscription, depth);
+
+	if (!subscription->policy.has_dead_letter)
+		return;
+	if (subscription->policy.dead_letter_is_table)
+	{
+		/* The owner may have INSERT on the dead-letter table, but not SELECT. */
+		if (pg_class_aclcheck(subscription->dead_letter_table, subscription->owner, ACL_SELECT) !=
+			ACLCHECK_OK)
+			return;
+		dead = (Rows){.table = subscription->dead_letter_table};
+	}
+	depth->dead_known = count(&dead, subscription, depth);
+	depth->dead = dead.count;
+}
+
+/* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */
+static void
+look(const RsRow *row, Depth *depth)
+{
+	ErrorData *error = rs_look(row, count_queue, depth, &depth->locked);
+
+	if (error != NULL)
+		depth->problem = error->message;
+	if (depth->problem != NULL || OidIsValid(depth->locked))
+		depth->live_known = depth->capped = false;
+}
+
+/* Return the rest of the time that this query may spend on counting, in microseconds. */
+static int64 *
+time_left(FmgrInfo *function)
+{
+	if (function->fn_extra == NULL)
+	{
+		function->fn_extra = MemoryContextAlloc(function->fn_mcxt, sizeof(int64));
+		*(int64 *) function->fn_extra = LOOK_USEC;
+	}
+	return function->fn_extra;
+}
+
+/*
+ * internal_depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
+ * problem).  An unknown number is NULL.  capped is true if there may be more rows.
+ */
+Datum
+rs_sql_depth(PG_FUNCTION_ARGS)
+{
+	enum
+	{
+		READY,
+		WAITING,
+		DEAD,
+		CAPPED,
+		OLDEST,
+		PROBLEM,
+		COLUMNS
+	};
+	int64 *left = time_left(fcinfo->flinfo);
+	Depth depth = {.now = GetCurrentTimestamp()};
+	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
+	RsVisibility seen =
+		row == NULL ? RS_SEES_NOTHING : rs_subscription_visibility(PG_GETARG_INT32(0));
+	const char *problem = NULL;
+	TupleDesc descriptor;
+	Datum values[COLUMNS] = {0};
+	bool nulls[COLUMNS];
+
+	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
+		elog(ERROR, "return type must be a row type");
+	memset(nulls, true, sizeof(nulls));
+
+	if (seen != RS_SEES_NOTHING)
+	{
+		depth.until = depth.now + Max(*left, LOOK_USEC_LEAST);
+		if (!rs_subscription_is_copied(row))
+			look(row, &depth);
+		*left -= Min(*left, GetCurrentTimestamp() - depth.now);
+	}
+
+	if (OidIsValid(depth.locked))
+		problem = LOCKED "another session holds a lock on the table or one of its indexes";
+	else if (depth.problem != NULL)
+		problem = seen == RS_SEES_ALL ? depth.problem : "not shown";
+	else if (depth.holder != NULL)
+		problem = psprintf(LOCKED "%s", depth.holder);
+	if (problem != NULL)
+	{
+		values[PROBLEM] = CStringGetTextDatum(problem);
+		nulls[PROBLEM] = false;
+	}
+	if (depth.live_known || depth.capped)
+	{
+		values[READY] = Int64GetDatum(depth.ready);
+		values[WAITING] = Int64GetDatum(depth.waiting);
+		values[DEAD] = Int64GetDatum(depth.dead);
+		values[CAPPED] = BoolGetDatum(depth.capped);
+		nulls[READY] = nulls[WAITING] = !depth.live_known;
+		nulls[DEAD] = !depth.dead_known;
+		nulls[CAPPED] = false;
+		if (depth.oldest != 0)
+		{
+			values[OLDEST] = DirectFunctionCall2(timestamp_mi, TimestampTzGetDatum(depth.now),
+												 TimestampTzGetDatum(depth.oldest));
+			nulls[OLDEST] = false;
+		}
+	}
+	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
+}

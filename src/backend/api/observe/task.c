@@ -1,0 +1,324 @@
+/*-------------------------------------------------------------------------
+ *
+ * task.c
+ *	  Read one task by its id.
+ *
+ * This reads the table without a query, because a query would run the code that users have attached
+ * to the table.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/delivery/delivery.h"
+#include "backend/api/observe/holder.h"
+#include "backend/api/observe/look.h"
+#include "backend/api/observe/task.h"
+
+#include "access/genam.h"
+#include "access/htup_details.h"
+#include "access/multixact.h"
+#include "access/subtrans.h"
+#include "access/table.h"
+#include "access/tableam.h"
+#include "catalog/pg_am_d.h"
+#include "catalog/pg_inherits.h"
+#include "storage/bufmgr.h"
+#include "storage/procarray.h"
+#include "utils/datum.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/snapmgr.h"
+#include "utils/typcache.h"
+
+/* Return an index that finds a row by its id, or InvalidOid. */
+static Oid
+find_index(Relation relation, AttrNumber id)
+{
+	ListCell *cell;
+	Oid result = InvalidOid;
+
+	foreach (cell, RelationGetIndexList(relation))
+	{
+		Relation index = index_open(lfirst_oid(cell), NoLock);
+
+		if (index->rd_index->indisvalid && index->rd_rel->relam == BTREE_AM_OID &&
+			index->rd_index->indkey.values[0] == id &&
+			heap_attisnull(index->rd_indextuple, Anum_pg_index_indpred, NULL))
+			result = lfirst_oid(cell);
+		index_close(index, NoLock);
+	}
+	return result;
+}
+
+/* A search for a task's row. */
+typedef struct Search
+{
+	const RsQueue *queue;
+	RsTask *task;
+	Oid *locked;
+} Search;
+
+/* Read a row that has the task's id.  Return false if it is a dead letter of another queue. */
+typedef bool (*ReadRow)(Search *search, TupleTableSlot *slot);
+
+/* Return the task's id as a value of the table's id column. */
+static Datum
+id_value(const Search *search, Relation relation, AttrNumber id)
+{
+	Oid input;
+	Oid parameter;
+
+	getTypeInputInfo(getBaseType(TupleDescAttr(RelationGetDescr(relation), id - 1)->atttypid),
+					 &input, &parameter);
+	return OidInputFunctionCall(input, search->task->id_text, parameter, -1);
+}
+
+/* The size of the largest table that is read without an index, in bytes. */
+#define MAX_HEAP_SIZE (8 * 1024 * 1024)
+
+/* Read the whole table, because a dead-letter table that was created with LIKE has no index. */
+static bool
+find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, ReadRow read)
+{
+	Form_pg_attribute attribute = TupleDescAttr(RelationGetDescr(relation), id - 1);
+	Oid equal = lookup_type_cache(getBaseType(attribute->atttypid), TYPECACHE_EQ_OPR)->eq_opr;
+	TupleTableSlot *slot;
+	TableScanDesc scan;
+	ScanKeyData key;
+	bool found = false;
+
+	/* Search only heap tables, because other access methods may ignore the scan key. */
+	if (relation->rd_rel->relam != HEAP_TABLE_AM_OID)
+		return false;
+	if (RelationGetNumberOfBlocks(relation) > MAX_HEAP_SIZE / BLCKSZ)
+	{
+		search->task->unread = RelationGetRelid(relation);
+		return false;
+	}
+	ScanKeyEntryInitialize(&key, 0, id, BTEqualStrategyNumber, InvalidOid, attribute->attcollation,
+						   get_opcode(equal), id_value(search, relation, id));
+	slot = table_slot_create(relation, NULL);
+	scan = table_beginscan(relation, snapshot, 1, &key);
+	while (!found && table_scan_getnextslot(scan, ForwardScanDirection, slot))
+		found = read(search, slot);
+	table_endscan(scan);
+	ExecDropSingleTupleTableSlot(slot);
+	return found;
+}
+
+static bool
+find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, ReadRow read)
+{
+	Oid index_id = find_index(relation, id);
+	TupleTableSlot *slot;
+	Relation index;
+	Oid type;
+	ScanKeyData key;
+	IndexScanDesc scan;
+	bool found = false;
+
+	if (!OidIsValid(index_id))
+		return find_in_heap(search, relation, id, snapshot, read);
+	index = index_open(index_id, NoLock);
+	slot = table_slot_create(relation, NULL);
+	type = index->rd_opcintype[0];
+	ScanKeyEntryInitialize(
+		&key, 0, 1, BTEqualStrategyNumber, InvalidOid, index->rd_indcollation[0],
+		get_opcode(get_opfamily_member(index->rd_opfamily[0], type, type, BTEqualStrategyNumber)),
+		id_value(search, relation, id));
+	scan = rs_index_beginscan(relation, index, snapshot, 1);
+	index_rescan(scan, &key, 1, NULL, 0);
+	while (!found && index_getnext_slot(scan, ForwardScanDirection, slot))
+		found = read(search, slot);
+	index_endscan(scan);
+	ExecDropSingleTupleTableSlot(slot);
+	index_close(index, NoLock);
+	return found;
+}
+
+/*
+ * Return the number of the column that has a role in the queue, or InvalidAttrNumber.
+ *
+ * Partitions may number their columns differently.  In a dead-letter table, the column may have
+ * another type.  Then ignore it, because its values cannot be read as those of the queue.
+ */
+static AttrNumber
+find_column(const Search *search, Oid relid, rs_role role)
+{
+	const char *name = search->queue->table.column[role];
+	AttrNumber attnum = name != NULL ? get_attnum(relid, name) : InvalidAttrNumber;
+
+	return attnum != InvalidAttrNumber && get_atttype(relid, attnum) == search->queue->type[role]
+			   ? attnum
+			   : InvalidAttrNumber;
+}
+
+/* Find the task's id in a table or its partitions, and read its row. */
+static bool
+find_row(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
+{
+	Relation relation = rs_open_without_waiting(relid, search->locked);
+	AttrNumber id = find_column(search, relid, RS_ROLE_ID);
+	ListCell *cell;
+	bool found = false;
+
+	if (relation == NULL)
+		return false;
+	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
+	{
+		foreach (cell, find_inheritance_children(relid, NoLock))
+			found = found || find_row(search, lfirst_oid(cell), snapshot, read);
+	}
+	else if (id != InvalidAttrNumber)
+		found = find_by_id(search, relation, id, snapshot, read);
+	table_close(relation, NoLock);
+	return found;
+}
+
+/* Read the column that has a role.  Return false if it is NULL or does not exist. */
+static bool
+read_column(const Search *search, TupleTableSlot *slot, rs_role role, Datum *value)
+{
+	AttrNumber attnum = find_column(search, slot->tts_tableOid, role);
+	Form_pg_attribute attribute;
+	bool isnull;
+
+	if (attnum == InvalidAttrNumber)
+		return false;
+	attribute = TupleDescAttr(slot->tts_tupleDescriptor, attnum - 1);
+	*value = slot_getattr(slot, attnum, &isnull);
+	if (!isnull)
+		*value = datumCopy(*value, attribute->attbyval, attribute->attlen);
+	return !isnull;
+}
+
+static char *
+read_text(const Search *search, TupleTableSlot *slot, rs_role role)
+{
+	Datum value;
+
+	return read_column(search, slot, role, &value) ? rs_datum_text(value, search->queue->type[role])
+												   : NULL;
+}
+
+static TimestampTz
+read_time(const Search *search, TupleTableSlot *slot, rs_role role)
+{
+	Datum value;
+
+	return read_column(search, slot, role, &value) ? DatumGetTimestampTz(value) : 0;
+}
+
+/*
+ * Return the top-level transaction of a running (sub)transaction, or InvalidTransactionId.  After a
+ * savepoint was released, pg_locks shows only the top-level transaction.
+ */
+static TransactionId
+running_transaction(TransactionId xid)
+{
+	return TransactionIdIsInProgress(xid) ? SubTransGetTopmostTransaction(xid)
+										  : InvalidTransactionId;
+}
+
+/* Return a transaction that has locked or changed the row and is in progress. */
+static TransactionId
+find_locker(HeapTupleHeader row)
+{
+	TransactionId xmax = HeapTupleHeaderGetRawXmax(row);
+	MultiXactMember *members;
+	int count;
+
+	if ((row->t_infomask & HEAP_XMAX_INVALID) != 0)
+		return InvalidTransactionId;
+	if ((row->t_infomask & HEAP_XMAX_IS_MULTI) == 0)
+		return running_transaction(xmax);
+	count = GetMultiXactIdMembers(xmax, &members, false, HEAP_XMAX_IS_LOCKED_ONLY(row->t_infomask));
+	for (int i = 0; i < count; i++)
+	{
+		if (TransactionIdIsInProgress(members[i].xid))
+			return running_transaction(members[i].xid);
+	}
+	return InvalidTransactionId;
+}
+
+static bool
+read_task(Search *search, TupleTableSlot *slot)
+{
+	const rs_table *table = &search->queue->table;
+	rs_role role = rs_series_role(table);
+	RsTask *task = search->task;
+
+	if (TTS_IS_BUFFERTUPLE(slot))
+	{
+		HeapTupleHeader row = ExecFetchSlotHeapTuple(slot, false, NULL)->t_data;
+
+		task->writer = running_transaction(HeapTupleHeaderGetXmin(row));
+		task->locker = find_locker(row);
+	}
+	task->found = true;
+	task->group = read_text(search, slot, RS_ROLE_GROUP);
+	task->headers = read_text(search, slot, RS_ROLE_HEADERS);
+	task->retry_after = read_time(search, slot, RS_ROLE_RETRY_AFTER);
+	task->processed_at = read_time(search, slot, RS_ROLE_PROCESSED_AT);
+	task->locked_until = read_time(search, slot, RS_ROLE_LOCKED_UNTIL);
+	if (rs_table_series(table) != RS_SERIES_NONE && read_column(search, slot, role, &task->series))
+		task->series_text = read_text(search, slot, role);
+	if (table->lock_key != NULL)
+		task->lock_key = rs_row_key(table->lock_key, slot);
+	return true;
+}
+
+/* Read only the headers of a dead letter, because its table may lack other columns. */
+static bool
+read_headers(Search *search, TupleTableSlot *slot)
+{
+	/*
+	 * Several queues can share a dead-letter table, so skip a row whose origin is another table.
+	 * Accept an origin that names no existing table, because it may be this queue's old name.
+	 */
+	static const char is_foreign[] =
+		"SELECT FROM json_extract_path_text($2::json, 'ruststream-origin-queue') AS origin"
+		" WHERE origin <> $1::regclass::text AND origin IN"
+		" (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))";
+	char *headers = read_text(search, slot, RS_ROLE_HEADERS);
+
+	search->task->headers = headers;
+	return headers == NULL || !rs_ask(is_foreign, search->queue->relid, headers, NULL);
+}
+
+Datum
+rs_task_id(const RsQueue *queue, char *text)
+{
+	Oid input;
+	Oid parameter;
+
+	/* A domain's constraints would run the table owner's code. */
+	getTypeInputInfo(getBaseType(queue->type[RS_ROLE_ID]), &input, &parameter);
+	return OidInputFunctionCall(input, text, parameter, -1);
+}
+
+void
+rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked)
+{
+	Search search = {.queue = queue, .task = task, .locked = locked};
+	Snapshot snapshot = RegisterSnapshot(GetLatestSnapshot());
+	SnapshotData dirty;
+
+	*task = (RsTask){.id = id, .id_text = rs_datum_text(id, queue->type[RS_ROLE_ID])};
+	if (!find_row(&search, queue->relid, snapshot, read_task) && !OidIsValid(*locked))
+	{
+		InitDirtySnapshot(dirty);
+		(void) find_row(&search, queue->relid, &dirty, read_task);
+	}
+	UnregisterSnapshot(snapshot);
+}
+
+bool
+rs_task_find_dead(const RsQueue *queue, Oid table, RsTask *task, Oid *locked)
+{
+	Search search = {.queue = queue, .task = task, .locked = locked};
+
+	return find_row(&search, table, GetActiveSnapshot(), read_headers);
+}

@@ -1,0 +1,200 @@
+/*-------------------------------------------------------------------------
+ *
+ * why.c
+ *	  ruststream.why: say why a task waits, and what to do about it.
+ *
+ * why_causes.c lists the causes, in the order in which a user must fix them.  The first
+ * cause that applies is the answer.  If several subscriptions could take the task, the
+ * subscription whose cause is latest in the list provides the answer.
+ *
+ * The task is read directly through an index, because a query would run the code that users have
+ * attached to the table.  Only the checks of policies and of the order in a group need queries.
+ * These queries run as the subscription's owner, like a claim.  Queries about other sessions run as
+ * the caller, so the server's views apply their usual visibility rules.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/api/observe/why.h"
+
+#include "access/table.h"
+#include "funcapi.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_why);
+
+/* Called as the owner of the subscription. */
+static void
+look(RsSubscription *subscription, void *arg)
+{
+	RsWhy *why = arg;
+	RsTask *task = &why->task;
+	MemoryContext context = CurrentMemoryContext;
+	RsValues values;
+
+	why->subscription = subscription;
+	why->plans = rs_plans_create(&subscription->queue, NULL, context);
+	SPI_connect();
+	MemoryContextSwitchTo(context);
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_ID, task->id);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
+	if (task->group != NULL)
+		rs_value_set(&values, RS_PARAM_GROUP, CStringGetTextDatum(task->group));
+	if (subscription->set_aside_count > 0)
+		rs_value_set(&values, RS_PARAM_ASIDE, subscription->set_aside_array);
+	why->is_visible = rs_execute(why->plans, RS_OP_VISIBLE, &values) > 0;
+	if (task->series_text != NULL)
+	{
+		bool isnull;
+
+		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), task->series);
+		if (rs_query(why->plans, RS_OP_SERIES_FIRST, &values) > 0)
+		{
+			why->first = rs_fetch(0, 1, subscription->queue.type[RS_ROLE_ID], &isnull);
+			why->has_first = !isnull;
+		}
+	}
+	SPI_finish();
+}
+
+/* Fill in the members that depend on the subscription. */
+static void
+choose_subscription(RsWhy *why, const RsRow *row)
+{
+	why->row = row;
+	why->name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
+	why->is_member = has_privs_of_role(GetUserId(), rs_subscription_owner(row));
+	if (!rs_subscription_is_copied(row))
+		why->problem = rs_look(row, look, why, &why->locked);
+	if (why->plans != NULL)
+		rs_plans_free(why->plans);
+}
+
+/*
+ * Return the queue's subscriptions that the caller may see.  A caller that may read the whole
+ * table sees all of them.  Other callers must be members of the subscription's owner.
+ */
+static List *
+known_subscriptions(const RsWhy *why)
+{
+	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+								 ObjectIdGetDatum(why->relid));
+	List *result = NIL;
+	ListCell *cell;
+
+	foreach (cell, rows)
+	{
+		if (why->sees_all || has_privs_of_role(GetUserId(), rs_subscription_owner(lfirst(cell))))
+			result = lappend(result, lfirst(cell));
+	}
+	if (!why->sees_all && result == NIL)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("permission denied for table %s", why->label),
+				errhint("Use a role that is a member of the owner of the table or of one of its "
+						"subscriptions."));
+	return result;
+}
+
+static bool
+reads_task(const RsRow *row, const RsWhy *why)
+{
+	const char *group = rs_subscription_group(row);
+
+	if (!why->task.found)
+		return false;
+	if (why->queue->table.column[RS_ROLE_GROUP] == NULL)
+		return true;
+	if (why->task.group == NULL)
+		return false;
+	if (strcmp(group, "*") != 0)
+		return strcmp(group, why->task.group) == 0;
+	return rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP) ||
+		   strcmp(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP)),
+				  why->task.group) != 0;
+}
+
+/* Explain the task for each subscription that reads it, and keep the one closest to running it. */
+static void
+find_cause(RsWhy *why)
+{
+	RsWhy task = *why;
+	ListCell *cell;
+
+	why->cause = -1;
+	foreach (cell, task.rows)
+	{
+		RsWhy each = task;
+
+		if (!reads_task(lfirst(cell), &task))
+			continue;
+		choose_subscription(&each, lfirst(cell));
+		rs_why_explain(&each);
+		if (each.cause > why->cause)
+			*why = each;
+	}
+	if (why->cause < 0)
+		rs_why_explain(why);
+}
+
+static void
+load_queue(void *arg)
+{
+	RsWhy *why = arg;
+	RsQueue *queue = palloc(sizeof(RsQueue));
+
+	rs_queue_load(why->relid, queue);
+	why->queue = queue;
+}
+
+/*
+ * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
+ * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
+ * subscription's owner; 22P02 the id is not valid for its type.
+ */
+Datum
+rs_sql_why(PG_FUNCTION_ARGS)
+{
+	RsWhy why = {.relid = PG_GETARG_OID(0)};
+	const ErrorData *unfit = NULL;
+	Relation relation;
+	TupleDesc descriptor;
+	Datum values[3];
+	bool nulls[3] = {false};
+
+	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
+		elog(ERROR, "return type must be a row type");
+	(void) rs_queue_row_of(why.relid);
+	why.label = rs_relation_label(why.relid);
+	why.sees_all = rs_why_reads_all(why.relid);
+	why.rows = known_subscriptions(&why);
+
+	relation = rs_open_without_waiting(why.relid, &why.locked);
+	if (relation != NULL)
+	{
+		table_close(relation, NoLock);
+		unfit = rs_try(load_queue, &why);
+	}
+	if (unfit != NULL)
+	{
+		why.word = "broken";
+		(void) rs_why_answer_error(&why, psprintf("Queue %s", why.label), unfit);
+	}
+	else if (why.queue != NULL)
+	{
+		rs_task_find(why.queue, rs_task_id(why.queue, text_to_cstring(PG_GETARG_TEXT_PP(1))),
+					 &why.task, &why.locked);
+		find_cause(&why);
+	}
+	else
+		rs_why_explain(&why);
+
+	values[0] = CStringGetTextDatum(why.sentence);
+	values[1] = CStringGetTextDatum(why.word);
+	nulls[2] = why.remedy == NULL;
+	values[2] = nulls[2] ? (Datum) 0 : CStringGetTextDatum(why.remedy);
+	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
+}

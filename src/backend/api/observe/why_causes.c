@@ -1,0 +1,509 @@
+/*-------------------------------------------------------------------------
+ *
+ * why_causes.c
+ *	  The causes for which a task waits, each with its check, its sentence and its remedy.
+ *
+ * The list at the end of this file has all causes, in the order in which they must be removed.
+ * Those that concern the whole subscription are checked in why_subscription.c.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/shmem/claimants.h"
+#include "backend/shmem/lease.h"
+#include "backend/api/observe/holder.h"
+#include "backend/api/observe/why.h"
+
+#include "storage/procarray.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+#include "utils/rls.h"
+
+bool
+rs_why_reads_all(Oid relid)
+{
+	return rs_owns_table(relid) ||
+		   (pg_class_aclcheck(relid, GetUserId(), ACL_SELECT) == ACLCHECK_OK &&
+			check_enable_rls(relid, GetUserId(), true) != RLS_ENABLED);
+}
+
+/* Return a time in the caller's time zone, to the second. */
+static char *
+time_text(TimestampTz time)
+{
+	if (!TIMESTAMP_NOT_FINITE(time))
+		time -= time % USECS_PER_SEC;
+	return OidOutputFunctionCall(F_TIMESTAMPTZ_OUT, TimestampTzGetDatum(time));
+}
+
+/* Say when and why the last delivery failed, if that is known. */
+static const char *
+last_failure(const RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+
+	return rs_ask(
+			   "SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) FROM "
+			   "ruststream.failure AS f"
+			   " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+			   why->relid, why->task.id_text, answers)
+			   ? answers[0]
+			   : "";
+}
+
+/* Return a statement that sets a column of the task. */
+static char *
+set_column(const RsWhy *why, rs_role role, const char *value)
+{
+	return psprintf("UPDATE %s SET %s = %s WHERE %s = %s", why->label,
+					quote_identifier(why->queue->table.column[role]), value,
+					quote_identifier(why->queue->table.column[RS_ROLE_ID]),
+					quote_literal_cstr(why->task.id_text));
+}
+
+/* Report that a session holds a lock.  The remedy is to end that session. */
+static bool
+answer_locked(RsWhy *why, const RsHolder *holder, const char *what)
+{
+	if (holder->is_own != NULL)
+		return answer(why, psprintf("Your own transaction has locked %s.", what), "COMMIT");
+	if (holder->pid == NULL)
+		return answer(why,
+					  psprintf("The prepared transaction \"%s\" has locked %s.", holder->gid, what),
+					  psprintf("ROLLBACK PREPARED %s", quote_literal_cstr(holder->gid)));
+	return answer(why,
+				  psprintf("Process %s has locked %s (it is a session%s).", holder->pid, what,
+						   holder->details),
+				  psprintf("SELECT pg_terminate_backend(%s)", holder->pid));
+}
+
+/* ---------------------------------------------------------- the task itself */
+
+static bool
+is_table_locked(RsWhy *why)
+{
+	Oid relid = OidIsValid(why->locked) ? why->locked : why->relid;
+	RsHolder holder;
+
+	if (rs_find_holder(RS_LOCK_RELATION, relid, &holder))
+		return answer_locked(why, &holder, rs_relation_label(relid));
+	return (why->queue == NULL || OidIsValid(why->locked)) &&
+		   answer(why, "Another session had locked the table. Ask again.", NULL);
+}
+
+static bool
+is_uncommitted(RsWhy *why)
+{
+	RsHolder holder;
+
+	/* The caller must see all rows, because policies cannot be checked for an uncommitted row. */
+	if (!why->sees_all || !TransactionIdIsValid(why->task.writer) ||
+		!rs_find_holder(RS_LOCK_TRANSACTION, why->task.writer, &holder))
+		return false;
+	if (holder.is_own != NULL)
+		return answer(why, psprintf("Your own transaction has written task %s.", why->task.id_text),
+					  "COMMIT");
+	if (holder.pid == NULL)
+		return answer(why,
+					  psprintf("The prepared transaction \"%s\" has inserted task %s.", holder.gid,
+							   why->task.id_text),
+					  psprintf("COMMIT PREPARED %s", quote_literal_cstr(holder.gid)));
+	return answer(why,
+				  psprintf("Process %s has inserted task %s and has not committed. It is a "
+						   "session%s. Run the remedy in that session.",
+						   holder.pid, why->task.id_text, holder.details),
+				  "COMMIT");
+}
+
+/* Report when and why the task became a dead letter, according to its headers. */
+static bool
+answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *source)
+{
+	char *answers[RS_MAX_ANSWERS] = {NULL};
+	const char *id = why->task.id_text;
+	char *name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
+
+	/* If the headers do not name the subscription, the last failure does. */
+	(void) rs_ask("SELECT f.subscription FROM ruststream.failure AS f"
+				  " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+				  why->relid, id, &name);
+	if (why->task.headers != NULL)
+		(void) rs_ask("SELECT (h ->> 'ruststream-dead-lettered-at')"
+					  " || concat(': ' || (h ->> 'ruststream-reason')),"
+					  " (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
+					  " AND s.name = h ->> 'ruststream-origin-subscription')"
+					  " FROM CAST($2 AS json) AS h",
+					  why->relid, why->task.headers, answers);
+	/*
+	 * Name the subscription in the remedy.  Otherwise redrive would move the row with this id in
+	 * every queue that has this group.
+	 */
+	return answer(
+		why,
+		answers[0] != NULL
+			? psprintf("Task %s has been a dead letter in %s since %s.", id, place, answers[0])
+			: psprintf("Task %s is a dead letter in %s.%s", id, place, last_failure(why)),
+		psprintf("SELECT ruststream.redrive(%s, subscription => %s, id => %s)",
+				 quote_literal_cstr(source),
+				 quote_literal_cstr(answers[1] != NULL ? answers[1] : name),
+				 quote_literal_cstr(id)));
+}
+
+static bool
+is_dead_letter(RsWhy *why)
+{
+	ListCell *cell;
+
+	/*
+	 * If a subscription reads the task, explain it as an ordinary task, even if it is another
+	 * subscription's dead letter.
+	 */
+	if (why->row != NULL)
+		return false;
+	foreach (cell, why->rows)
+	{
+		const RsRow *row = lfirst(cell);
+
+		if (!rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP) && why->sees_all &&
+			why->task.group != NULL)
+		{
+			char *group = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP));
+
+			if (strcmp(group, why->task.group) == 0)
+				return answer_dead_letter(why, row, psprintf("group \"%s\"", group), group);
+		}
+		if (!rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE) && !why->task.found)
+		{
+			Oid table = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE));
+
+			if (rs_why_reads_all(table) &&
+				rs_task_find_dead(why->queue, table, &why->task, &why->locked))
+				return answer_dead_letter(why, row, psprintf("table %s", rs_relation_label(table)),
+										  rs_relation_label(table));
+		}
+	}
+	return false;
+}
+
+static bool
+is_dead_table_locked(RsWhy *why)
+{
+	return OidIsValid(why->locked) && is_table_locked(why);
+}
+
+static bool
+is_gone(RsWhy *why)
+{
+	if (why->task.found && (why->sees_all || why->is_visible))
+		return false;
+	if (OidIsValid(why->task.unread))
+	{
+		char *table = rs_relation_label(why->task.unread);
+
+		return answer(why,
+					  psprintf("Task %s is not in the queue. It may be a dead letter, but %s is "
+							   "too large to search without an index. Ask again after the remedy.",
+							   why->task.id_text, table),
+					  psprintf("CREATE INDEX ON %s (%s)", table,
+							   quote_identifier(why->queue->table.column[RS_ROLE_ID])));
+	}
+	return answer(why,
+				  psprintf("There is no task %s. It has finished and was deleted, or it was "
+						   "never committed%s.",
+						   why->task.id_text, why->sees_all ? "" : ", or you may not see it"),
+				  NULL);
+}
+
+static bool
+is_finished(RsWhy *why)
+{
+	return why->task.processed_at != 0 &&
+		   answer(why,
+				  psprintf("Task %s finished at %s. The remedy runs it again.", why->task.id_text,
+						   time_text(why->task.processed_at)),
+				  set_column(why, RS_ROLE_PROCESSED_AT, "NULL"));
+}
+
+/* Return a call of subscribe with an unused name, because a used one replaces its subscription. */
+static char *
+subscribe(const RsWhy *why)
+{
+	const char *group = why->task.group;
+	const char *stem = group != NULL ? group : why->queue->table.name;
+	const char *name = stem;
+
+	for (int i = 2; rs_subscription_row(name) != NULL; i++)
+		name = psprintf("%s_%d", stem, i);
+	return psprintf("SELECT ruststream.subscribe(%s, %s, 'handler'%s)", quote_literal_cstr(name),
+					quote_literal_cstr(why->label),
+					group != NULL ? psprintf(", group_name => %s", quote_literal_cstr(group)) : "");
+}
+
+static bool
+has_no_subscription(RsWhy *why)
+{
+	const char *group = why->task.group;
+
+	if (why->row != NULL)
+		return false;
+	if (group == NULL && why->queue->table.column[RS_ROLE_GROUP] != NULL && why->rows != NIL)
+		return answer(
+			why, psprintf("Task %s has no group, so no subscription reads it.", why->task.id_text),
+			set_column(why, RS_ROLE_GROUP,
+					   quote_literal_cstr(rs_subscription_group(linitial(why->rows)))));
+	return answer(why,
+				  psprintf("No subscription reads %s%s. Write your function in place of "
+						   "\"handler\".",
+						   group != NULL ? "group " : "", group != NULL ? group : why->label),
+				  subscribe(why));
+}
+
+/* Return true if the holder has called ruststream.claim for this queue in its transaction. */
+static bool
+is_outside_worker(const RsWhy *why, const RsHolder *holder)
+{
+	return holder->pid != NULL && rs_is_claiming(rs_held_locks(), atoi(holder->pid), why->relid);
+}
+
+static bool
+is_running(RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+	RsHolder holder;
+	int pid;
+
+	/* Ignore the state "claimed", because it can outlast the worker and its lease. */
+	if (rs_ask("SELECT d.pid, date_trunc('second', d.since) FROM ruststream.running_delivery AS d"
+			   " JOIN ruststream.stat_worker AS w ON w.pid = d.pid AND w.delivery = d.id"
+			   " WHERE d.queue = $1::oid AND d.id = $2 AND w.state <> 'claimed'",
+			   why->relid, why->task.id_text, answers))
+		return answer(why,
+					  psprintf("Task %s has been running in process %s since %s.",
+							   why->task.id_text, answers[0], answers[1]),
+					  NULL);
+	pid = rs_lease_worker(why->relid, why->task.id_text);
+	if (TransactionIdIsValid(why->task.locker) &&
+		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder))
+	{
+		if (is_outside_worker(why, &holder))
+			return answer(
+				why,
+				psprintf("Process %s has claimed task %s, and runs it now (it is a session%s).",
+						 holder.pid, why->task.id_text, holder.details),
+				NULL);
+		if (holder.is_worker)
+			pid = atoi(holder.pid);
+	}
+	return pid != 0 &&
+		   answer(
+			   why,
+			   psprintf(
+				   "Process %d has claimed task %s, maybe together with others, and runs it now.",
+				   pid, why->task.id_text),
+			   NULL);
+}
+
+/* ------------------------------------------------------------- other tasks */
+
+static bool
+is_locked(RsWhy *why)
+{
+	RsHolder holder;
+
+	return TransactionIdIsValid(why->task.locker) &&
+		   rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder) &&
+		   answer_locked(why, &holder, psprintf("task %s", why->task.id_text));
+}
+
+/* Name the session that has leased the task. */
+static const char *
+claimant_text(const RsWhy *why)
+{
+	RsClaimant claimant;
+	const char *role;
+
+	if (!rs_claimant_find(why->relid, why->task.id_text, why->task.locked_until, &claimant))
+		return "A worker that this server does not know";
+	role = GetUserNameFromId(claimant.role, true);
+	return psprintf("Process %d (role %s, application \"%s\"%s)", claimant.pid,
+					role != NULL ? role : "unknown", NameStr(claimant.application),
+					BackendPidGetProc(claimant.pid) == NULL ? ", now disconnected" : "");
+}
+
+static bool
+is_leased(RsWhy *why)
+{
+	return why->task.locked_until > GetCurrentTimestamp() &&
+		   answer(why,
+				  psprintf("%s has leased task %s until %s. If that worker is gone, the remedy "
+						   "ends the lease.",
+						   claimant_text(why), why->task.id_text,
+						   time_text(why->task.locked_until)),
+				  set_column(why, RS_ROLE_LOCKED_UNTIL, "NULL"));
+}
+
+/* Explain the task that goes first, because this task cannot start until that one has ended. */
+static bool
+answer_behind(RsWhy *why, Datum id, const char *what)
+{
+	RsWhy first = *why;
+
+	first.is_first = true;
+	rs_task_find(first.queue, id, &first.task, &first.locked);
+	rs_why_explain(&first);
+	return answer(why,
+				  psprintf("Task %s waits for task %s, which has the same %s. %s",
+						   why->task.id_text, first.task.id_text, what, first.sentence),
+				  first.remedy);
+}
+
+/* Report the holder of this advisory lock, if any.  For a worker, explain its task instead. */
+static bool
+is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
+{
+	uint64 hash = (uint64) guard->tags[0].locktag_field2 << 32 | guard->tags[0].locktag_field3;
+	RsHolder holder;
+
+	if (!rs_find_holder(RS_LOCK_NAME, (int64) hash, &holder))
+		return false;
+	if (!holder.is_worker && !is_outside_worker(why, &holder))
+		return answer_locked(why, &holder, psprintf("the %s of task %s", what, why->task.id_text));
+	/* A worker outside the server runs the first task, unless a more urgent one has arrived. */
+	if (!holder.is_worker && why->has_first)
+	{
+		RsTask first;
+
+		rs_task_find(why->queue, why->first, &first, &why->locked);
+		if (TransactionIdIsValid(first.locker))
+			return answer_behind(why, why->first, what);
+	}
+	if (holder.task != NULL && atooid(holder.queue) == why->relid)
+		return answer_behind(why, rs_task_id(why->queue, holder.task), what);
+	if (holder.task != NULL)
+		return answer(why,
+					  psprintf("Task %s waits for task %s of %s, which has the same %s and runs in "
+							   "process %s.",
+							   why->task.id_text, holder.task,
+							   rs_relation_label(atooid(holder.queue)), what, holder.pid),
+					  NULL);
+	return answer(why, psprintf("Process %s runs another task with the same %s.", holder.pid, what),
+				  NULL);
+}
+
+static bool
+is_behind(RsWhy *why, rs_series series, const char *what)
+{
+	RsGuard guard = {0};
+
+	if (why->is_first || why->task.series_text == NULL ||
+		rs_table_series(&why->queue->table) != series)
+		return false;
+	rs_guard_add_series(&guard, why->queue, why->task.series_text);
+	if (is_name_locked(why, &guard, what))
+		return true;
+	return why->has_first && !why->subscription->coalesce &&
+		   strcmp(rs_datum_text(why->first, why->queue->type[RS_ROLE_ID]), why->task.id_text) !=
+			   0 &&
+		   answer_behind(why, why->first, what);
+}
+
+static bool
+is_behind_in_group(RsWhy *why)
+{
+	return is_behind(why, RS_SERIES_GROUP, "FIFO group");
+}
+
+static bool
+is_behind_in_key(RsWhy *why)
+{
+	return is_behind(why, RS_SERIES_PARTITION_KEY, "partition key");
+}
+
+static bool
+is_key_locked(RsWhy *why)
+{
+	RsGuard guard = {0};
+
+	if (why->is_first || why->task.lock_key == NULL)
+		return false;
+	rs_guard_add(&guard, why->task.lock_key);
+	return is_name_locked(why, &guard, "lock key");
+}
+
+/* ------------------------------------------------------------------ time */
+
+static bool
+is_not_due(RsWhy *why)
+{
+	bool is_schedule = why->relid == rs_objects(false)->schedule;
+
+	return why->task.retry_after > GetCurrentTimestamp() &&
+		   answer(why,
+				  psprintf("Task %s is not due until %s.%s", why->task.id_text,
+						   time_text(why->task.retry_after), last_failure(why)),
+				  is_schedule
+					  ? psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name))
+					  : set_column(why, RS_ROLE_RETRY_AFTER, "now()"));
+}
+
+/* The worker skips the failed row for a while, but another session can claim it. */
+static bool
+has_failed(RsWhy *why)
+{
+	const char *failure =
+		why->queue->table.column[RS_ROLE_RETRY_AFTER] == NULL ? last_failure(why) : "";
+
+	return failure[0] != '\0' &&
+		   answer(why,
+				  psprintf("Its worker tries task %s again after the retry delay of "
+						   "subscription %s.%s",
+						   why->task.id_text, why->name, failure),
+				  rs_why_drain_remedy(why));
+}
+
+/* ---------------------------------------------------------------------- the list */
+
+/* The causes, in the order in which to fix them.  From is_running on, they need a subscription. */
+static const struct
+{
+	const char *word;
+	bool (*applies)(RsWhy *why);
+} causes[] = {
+	{"table_locked", is_table_locked},
+	{"uncommitted", is_uncommitted},
+	{"dead_letter", is_dead_letter},
+	{"table_locked", is_dead_table_locked},
+	{"gone", is_gone},
+	{"finished", is_finished},
+	{"no_subscription", has_no_subscription},
+	{"running", is_running},
+	{"copied", rs_why_is_copied},
+	{"paused", rs_why_is_paused},
+	{"broken", rs_why_is_broken},
+	{"hidden", rs_why_is_hidden},
+	{"set_aside", rs_why_is_set_aside},
+	{"no_workers", rs_why_has_no_workers},
+	{"locked", is_locked},
+	{"leased", is_leased},
+	{"group", is_behind_in_group},
+	{"not_due", is_not_due},
+	{"partition_key", is_behind_in_key},
+	{"lock_key", is_key_locked},
+	{"no_workers", rs_why_needs_drain},
+	{"failed", has_failed},
+	{"no_slot", rs_why_waits_for_slot},
+	{"busy", rs_why_has_busy_workers},
+	{"ready", rs_why_is_ready},
+};
+
+void
+rs_why_explain(RsWhy *why)
+{
+	why->cause = 0;
+	while (!causes[why->cause].applies(why))
+		why->cause++;
+	why->word = causes[why->cause].word;
+}

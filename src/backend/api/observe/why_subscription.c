@@ -1,0 +1,287 @@
+/*-------------------------------------------------------------------------
+ *
+ * why_subscription.c
+ *	  The causes of ruststream.why that lie in the task's subscription or in its workers.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
+#include "backend/api/observe/why.h"
+
+#include "access/xlog.h"
+#include "catalog/pg_authid_d.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/rls.h"
+#include "utils/varlena.h"
+
+static char *
+resume(const RsWhy *why)
+{
+	return psprintf("SELECT ruststream.resume(%s)", quote_literal_cstr(why->name));
+}
+
+bool
+rs_why_is_copied(RsWhy *why)
+{
+	return rs_subscription_is_copied(why->row) &&
+		   answer(why,
+				  psprintf("Subscription %s was made in another database, of which this is a "
+						   "copy.",
+						   why->name),
+				  resume(why));
+}
+
+bool
+rs_why_is_paused(RsWhy *why)
+{
+	return DatumGetBool(rs_row_get(why->row, RS_SUBSCRIPTION_PAUSED)) &&
+		   answer(why, psprintf("Subscription %s is paused.", why->name), resume(why));
+}
+
+bool
+rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error)
+{
+	char *sentence = psprintf("%s cannot deliver: %s.", subject, error->message);
+	const char *hint = error->hint;
+
+	if (hint == NULL)
+		return answer(why, sentence, NULL);
+	if (strncmp(hint, "Run ", 4) == 0)
+		hint += 4;
+	if (isupper((unsigned char) hint[0]) && isupper((unsigned char) hint[1]))
+		return answer(why, sentence, pnstrdup(hint, strlen(hint) - 1));
+	return answer(why, psprintf("%s %s", sentence, error->hint), NULL);
+}
+
+/*
+ * Return the statement that lets workers run as the owner, or NULL.  reason is the message that
+ * says why the subscription is broken.  Users' code can forge that message, so check the catalog
+ * before offering LOGIN or CONNECT.  The other remedies change only settings that the owner could
+ * change anyway.
+ */
+static char *
+owner_remedy(const RsWhy *why, const char *reason)
+{
+	static const char query[] =
+		"SELECT format(CASE"
+		" WHEN $2 ~ 'lacks the LOGIN' AND NOT rolcanlogin THEN 'ALTER ROLE %I LOGIN'"
+		" WHEN NOT has_database_privilege(oid, current_database(), 'CONNECT')"
+		" THEN 'GRANT CONNECT ON DATABASE %2$I TO %1$I'"
+		" ELSE 'ALTER ROLE %I IN DATABASE %I SET ' || CASE"
+		" WHEN $2 ~ 'read-only transaction' THEN 'default_transaction_read_only = off'"
+		" WHEN $2 ~ 'affected by row-level security' THEN 'row_security = on'"
+		" WHEN $2 ~ 'transactionally at' THEN 'default_transaction_isolation = \"read committed\"'"
+		" END END, rolname, current_database()) FROM pg_roles WHERE oid = $1::oid";
+	char *remedy = NULL;
+
+	(void) rs_ask(query, rs_subscription_owner(why->row), reason, &remedy);
+	return remedy;
+}
+
+bool
+rs_why_is_broken(RsWhy *why)
+{
+	const ErrorData *problem = why->problem;
+	char *answers[RS_MAX_ANSWERS];
+
+	if (problem == NULL &&
+		!rs_ask(
+			"SELECT c.broken FROM ruststream.internal_counters() AS c WHERE c.subscription_id = $1"
+			" AND c.broken NOT LIKE 'waiting for a worker slot%'",
+			DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), NULL, answers))
+		return false;
+	if (!why->is_member)
+		return answer(
+			why,
+			psprintf("Subscription %s cannot deliver. Its owner can see the reason.", why->name),
+			NULL);
+	/*
+	 * Offer a hint as the remedy only if loading the subscription failed.  Later errors can come
+	 * from users' code, whose hints are untrusted.
+	 */
+	if (problem != NULL && why->subscription == NULL)
+		return rs_why_answer_error(why, psprintf("Subscription %s", why->name), problem);
+	return answer(why,
+				  psprintf("Subscription %s cannot deliver: %s.", why->name,
+						   problem != NULL ? problem->message : answers[0]),
+				  problem != NULL ? NULL : owner_remedy(why, answers[0]));
+}
+
+/* Clear is_visible if the policies for UPDATE reject the task.  Unlike a claim, lock no row. */
+static void
+check_update_policies(RsSubscription *subscription, void *arg)
+{
+	static const char policies[] =
+		"SELECT concat('(', coalesce(string_agg(e, ' OR ') FILTER (WHERE polpermissive), 'false'),"
+		" ')', string_agg(' AND ' || e, '') FILTER (WHERE NOT polpermissive))"
+		" FROM pg_policy, pg_get_expr(polqual, polrelid) AS e"
+		" WHERE polrelid = $1::oid AND polcmd IN ('*', 'w')"
+		" AND EXISTS (SELECT FROM unnest(polroles) AS r WHERE r = 0 OR pg_has_role(r, 'USAGE'))";
+	RsWhy *why = arg;
+	char *condition;
+
+	(void) rs_ask(policies, why->relid, NULL, &condition);
+	if (rs_ask(psprintf("SELECT FROM %s WHERE %s = %s AND (%s) IS NOT TRUE", why->label,
+						quote_identifier(subscription->queue.table.column[RS_ROLE_ID]),
+						quote_literal_cstr(why->task.id_text), condition),
+			   0, NULL, NULL))
+		why->is_visible = false;
+}
+
+bool
+rs_why_is_hidden(RsWhy *why)
+{
+	char *owner;
+	char *remedy;
+
+	/*
+	 * If row-level security does not apply to the owner, the task is not hidden.  is_visible can
+	 * still be false, because the task may be newer than the snapshot, or may have just finished.
+	 */
+	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
+		return false;
+	/* Ignore errors, because a policy's text may name a schema that the owner cannot use. */
+	(void) rs_look(why->row, check_update_policies, why, &why->locked);
+	if (why->is_visible)
+		return false;
+	owner = GetUserNameFromId(why->subscription->owner, false);
+	(void) rs_ask("SELECT ruststream.internal_policy_remedy($1::oid, $2::name)", why->relid, owner,
+				  &remedy);
+	return answer(why,
+				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
+						   "of subscription %s. The remedy opens all rows to that role.",
+						   why->label, why->task.id_text, owner, why->name),
+				  remedy);
+}
+
+bool
+rs_why_is_set_aside(RsWhy *why)
+{
+	const RsSubscription *subscription = why->subscription;
+
+	for (int i = 0; i < subscription->set_aside_count; i++)
+	{
+		if (strcmp(rs_datum_text(subscription->set_aside[i], subscription->queue.type[RS_ROLE_ID]),
+				   why->task.id_text) == 0)
+			return answer(why,
+						  psprintf("Task %s was set aside, because its deliveries kept ending "
+								   "their process, or it could not become a dead letter. First fix "
+								   "the cause that ruststream.failure shows.",
+								   why->task.id_text),
+						  resume(why));
+	}
+	return false;
+}
+
+/* Return true if workers outside the server claim the tasks. */
+static bool
+is_claimed(const RsWhy *why)
+{
+	return !OidIsValid(why->subscription->handler.function);
+}
+
+char *
+rs_why_drain_remedy(const RsWhy *why)
+{
+	return psprintf("CALL ruststream.drain(%s)", quote_literal_cstr(why->name));
+}
+
+/* Return the statement that adds this library to the preloaded ones. */
+static char *
+preload(void)
+{
+	char *setting = pstrdup(GetConfigOption("shared_preload_libraries", false, false));
+	const char *others = "";
+	List *libraries;
+	ListCell *cell;
+
+	(void) SplitDirectoriesString(setting, ',', &libraries);
+	foreach (cell, libraries)
+		others = psprintf("%s%s, ", others, quote_literal_cstr(lfirst(cell)));
+	return psprintf("ALTER SYSTEM SET shared_preload_libraries = %s'ruststream'", others);
+}
+
+bool
+rs_why_has_no_workers(RsWhy *why)
+{
+	if (RecoveryInProgress())
+		return answer(why, "This server is a standby. The primary runs the tasks.", NULL);
+	if (is_claimed(why) || why->subscription->workers == 0)
+		return false;
+	/* The remedy shows a setting that the server hides from other roles. */
+	if (!rs_preloaded() && has_privs_of_role(GetUserId(), ROLE_PG_READ_ALL_SETTINGS))
+		return answer(why,
+					  "The server has no workers, because it has not loaded the library. "
+					  "Restart it after the remedy.",
+					  preload());
+	if (!rs_preloaded())
+		return answer(why,
+					  "The server has no workers. Ask an administrator to add ruststream to "
+					  "shared_preload_libraries, or run the due tasks in a session.",
+					  rs_why_drain_remedy(why));
+	return !rs_workers_enabled &&
+		   answer(why, "The setting ruststream.workers is off.",
+				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
+}
+
+bool
+rs_why_needs_drain(RsWhy *why)
+{
+	return !is_claimed(why) && why->subscription->workers == 0 &&
+		   answer(why, psprintf("Subscription %s has no workers.", why->name),
+				  rs_why_drain_remedy(why));
+}
+
+bool
+rs_why_waits_for_slot(RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+
+	return !is_claimed(why) &&
+		   (rs_database_lacks_supervisor() ||
+			rs_ask("SELECT c.broken FROM ruststream.internal_counters() AS c"
+				   " WHERE c.subscription_id = $1 AND c.broken LIKE 'waiting for a worker slot%'",
+				   why->subscription->id, NULL, answers)) &&
+		   answer(
+			   why,
+			   psprintf("All worker processes of the server are busy. Raise max_worker_processes "
+						"or ruststream.max_workers, or run the tasks of subscription %s in a "
+						"session.",
+						why->name),
+			   rs_why_drain_remedy(why));
+}
+
+bool
+rs_why_has_busy_workers(RsWhy *why)
+{
+	int workers = why->subscription->workers;
+	char *answers[RS_MAX_ANSWERS];
+
+	if (is_claimed(why) ||
+		!rs_ask("SELECT count(*), min(date_trunc('second', w.delivery_since))"
+				" FROM ruststream.internal_workers() AS w"
+				" WHERE w.subscription_id = $1 AND w.delivery_since IS NOT NULL",
+				why->subscription->id, NULL, answers) ||
+		atoi(answers[0]) < workers)
+		return false;
+	return answer(why,
+				  psprintf("Subscription %s is busy with as many tasks as it may run in parallel "
+						   "(workers = %d). The oldest has been running since %s.",
+						   why->name, workers, answers[1]),
+				  psprintf("SELECT ruststream.alter_subscription(%s, workers => %d)",
+						   quote_literal_cstr(why->name), workers + 1));
+}
+
+bool
+rs_why_is_ready(RsWhy *why)
+{
+	return answer(why,
+				  psprintf("Task %s is due. A worker%s takes it after the tasks ahead of it.",
+						   why->task.id_text,
+						   is_claimed(why) ? " that calls ruststream.claim" : ""),
+				  NULL);
+}
