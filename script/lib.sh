@@ -169,7 +169,15 @@ want_browser() {
 WORK=
 SERVER_USER=
 
-# Create the temporary directory.  It belongs to the user that runs the servers.
+# Print a directory in memory that has 4 GB free and allows programs.  If there is none, print /tmp.
+memory_directory() {
+	local free options
+	read -r free options < <(findmnt -nb -o AVAIL,OPTIONS /dev/shm | tail -n 1) || true
+	if [ "${free:-0}" -ge $((4 << 30)) ] && [[ $options != *noexec* ]]; then echo /dev/shm; else echo /tmp; fi
+}
+
+# make_work [PARENT]: create the temporary directory, by default in /tmp.  It belongs to the user
+# that runs the servers.
 make_work() {
 	local user
 	# If neither user exists, scripts that need no server still work.
@@ -178,7 +186,7 @@ make_work() {
 			! id "$user" >/dev/null 2>&1 || SERVER_USER=$user
 		done
 	fi
-	WORK=$(mktemp -d /tmp/ruststream.XXXXXX)
+	WORK=$(mktemp -d "${1:-/tmp}/ruststream.XXXXXX")
 	trap cleanup EXIT
 	trap 'exit 130' INT
 	trap 'exit 143' TERM
