@@ -11,7 +11,7 @@ PGFILEDESC = "ruststream - makes any table a transactional task queue"
 EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream.control)
 
 # The install script of this version, and the upgrades from earlier versions.
-DATA = $(sort $(filter-out $(DATA_built),$(wildcard ruststream--*.sql)))
+DATA = ruststream--$(EXTVERSION).sql src/sql/extension/ruststream--plain.sql
 # The upgrade from the plain SQL edition.
 DATA_built = ruststream--plain--$(EXTVERSION).sql
 
@@ -66,7 +66,7 @@ client:
 	$(MAKE) -C src/client all
 
 # The edition in plain SQL: one file for servers that cannot load an extension.
-PLAIN_SOURCES = $(addprefix src/plain/,catalog.sql queue.sql subscription.sql change.sql generate.sql generate_claim.sql \
+PLAIN_SOURCES = $(addprefix src/sql/plain/,catalog.sql queue.sql subscription.sql change.sql generate.sql generate_claim.sql \
 	generate_handler.sql settle.sql session.sql deliver.sql deliver_apart.sql \
 	claim.sql publish.sql operate.sql redrive.sql schedule.sql status.sql why.sql)
 PLAIN_SCRIPT = ruststream.sql
