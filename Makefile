@@ -10,10 +10,24 @@ PGFILEDESC = "ruststream - makes any table a transactional task queue"
 # Only the control file contains the version.
 EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream.control)
 
-# The install script of this version, and the upgrades from earlier versions.
-DATA = ruststream--$(EXTVERSION).sql src/sql/extension/ruststream--plain.sql
-# The upgrade from the plain SQL edition.
-DATA_built = ruststream--plain--$(EXTVERSION).sql
+# The SQL scripts are concatenations of files in src/sql.  A file can use the objects of earlier files.
+sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
+SQL_TABLES = $(call sql_files,shared,schema tables)
+SQL_BEFORE = $(call sql_files,shared,outcomes remedy)
+SQL_AFTER = $(call sql_files,shared,publish schedule views comments dump privileges)
+SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
+	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/extension/end.sql
+SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,catalog queue subscription change generate generate_claim \
+	generate_handler settle session deliver deliver_apart claim publish operate redrive schedule status why \
+	unsupported) $(SQL_AFTER) src/sql/plain/end.sql
+
+EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
+FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
+PLAIN_SCRIPT = ruststream.sql
+DATA_built = $(EXTENSION_SCRIPT) $(FROM_PLAIN_SCRIPT)
+EXTRA_CLEAN = $(PLAIN_SCRIPT)
+# The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
+DATA = $(sort $(wildcard src/sql/extension/ruststream--*.sql))
 
 CORE_SOURCES = $(sort $(wildcard src/core/*.c))
 BACKEND_SOURCES = $(sort $(wildcard src/backend/*.c src/backend/*/*.c src/backend/*/*/*.c))
@@ -66,19 +80,13 @@ client:
 	$(MAKE) -C src/client all
 
 # The edition in plain SQL: one file for servers that cannot load an extension.
-PLAIN_SOURCES = $(addprefix src/sql/plain/,catalog.sql queue.sql subscription.sql change.sql generate.sql generate_claim.sql \
-	generate_handler.sql settle.sql session.sql deliver.sql deliver_apart.sql \
-	claim.sql publish.sql operate.sql redrive.sql schedule.sql status.sql why.sql)
-PLAIN_SCRIPT = ruststream.sql
-EXTRA_CLEAN += $(PLAIN_SCRIPT)
-
 plain: $(PLAIN_SCRIPT)
-$(PLAIN_SCRIPT): src/plain/build ruststream--$(EXTVERSION).sql $(PLAIN_SOURCES)
-	src/plain/build ruststream--$(EXTVERSION).sql $(PLAIN_SOURCES) >$@.new
-	mv $@.new $@
 
-$(DATA_built): src/plain/replace ruststream--$(EXTVERSION).sql $(PLAIN_SOURCES)
-	src/plain/replace ruststream--$(EXTVERSION).sql $(PLAIN_SOURCES) >$@.new
+$(PLAIN_SCRIPT): src/sql/plain/begin.sql $(SQL_TABLES) $(SQL_PLAIN)
+$(EXTENSION_SCRIPT): src/sql/extension/begin.sql $(SQL_TABLES) $(SQL_EXTENSION)
+$(FROM_PLAIN_SCRIPT): src/sql/extension/from_plain_begin.sql $(SQL_EXTENSION) src/sql/extension/from_plain_end.sql
+$(PLAIN_SCRIPT) $(DATA_built):
+	cat $^ >$@.new
 	mv $@.new $@
 
 install-client uninstall-client clean-client:

@@ -26,8 +26,7 @@ $three .= '.0' while ($three =~ tr/.//) < 2;
 my $meta = decode_json(content('META.json'));
 is($meta->{version}, $three, 'META.json has the version of the distribution');
 is($meta->{provides}{ruststream}{version}, $three, 'META.json has the version of the extension');
-is($meta->{provides}{ruststream}{file}, "ruststream--$version.sql", 'META.json names the install script');
-ok(-f "$top/ruststream--$version.sql", 'the install script of this version exists');
+ok(-f "$top/$meta->{provides}{ruststream}{file}", 'META.json names a file that exists');
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');
 is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0], $version, 'debian/changelog begins with this version');
 

@@ -460,14 +460,44 @@ BEGIN
 			ORDER BY id LIMIT 1) AS c', label) INTO first_id USING first_id, last_id, snapshot;
 END $$;
 
---- rs_sql_on_change
+CREATE FUNCTION ruststream.on_change(
+	source regclass,
+	handler text,
+	key name[] DEFAULT NULL,
+	columns name[] DEFAULT NULL,
+	name text DEFAULT NULL,
+	backfill boolean DEFAULT true,
+	group_name text DEFAULT NULL,
+	transactional boolean DEFAULT NULL,
+	workers integer DEFAULT 1,
+	batch_size integer DEFAULT NULL,
+	max_attempts integer DEFAULT NULL,
+	dead_letter text DEFAULT NULL,
+	on_error text DEFAULT NULL,
+	on_decode_error text DEFAULT NULL,
+	retry_delay interval DEFAULT '1 s',
+	backoff text DEFAULT 'exponential',
+	max_retry_delay interval DEFAULT '1 h',
+	lease interval DEFAULT '30 s',
+	timeout interval DEFAULT NULL,
+	poll_interval interval DEFAULT '1 s',
+	deliveries_per_commit integer DEFAULT 1,
+	max_commit_wait interval DEFAULT '10 ms',
+	"coalesce" boolean DEFAULT true)
+RETURNS text
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
-	source, handler, key, columns, name, backfill, SETTINGS);
+	source, handler, key, columns, name, backfill, pg_catalog.jsonb_build_object(
+		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
+		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
+		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
+		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce"));
 $$;
 
---- rs_sql_record_change
+CREATE FUNCTION ruststream.record_change()
+RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -482,7 +512,7 @@ BEGIN
 	RETURN NULL;
 END $$;
 
---- rs_sql_wait_for
+CREATE PROCEDURE ruststream.wait_for(subscription text, timeout interval DEFAULT '10 s')
 LANGUAGE plpgsql
 AS $$
 DECLARE

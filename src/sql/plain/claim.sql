@@ -274,7 +274,8 @@ BEGIN
 	RETURN ruststream.internal_lease_text(extended);
 END $$;
 
---- rs_sql_claim
+CREATE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
+RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -294,7 +295,12 @@ BEGIN
 	END IF;
 END $$;
 
---- rs_sql_settle
+CREATE FUNCTION ruststream.settle(
+	subscription text,
+	id text,
+	outcome ruststream.outcome DEFAULT ruststream.ack(),
+	lease text DEFAULT NULL)
+RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -323,13 +329,14 @@ BEGIN
 	SET CONSTRAINTS ALL IMMEDIATE;
 END $$;
 
---- rs_sql_extend
+CREATE FUNCTION ruststream.extend(subscription text, id text, lease text)
+RETURNS text
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
 $$;
 
---- rs_sql_wait
+CREATE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE plpgsql
 AS $$
 DECLARE

@@ -239,7 +239,7 @@ BEGIN
 	RETURN result;
 END $$;
 
---- rs_sql_drain
+CREATE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -257,7 +257,7 @@ BEGIN
 	END LOOP;
 END $$;
 
---- rs_sql_work
+CREATE PROCEDURE ruststream.work(duration interval)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -292,13 +292,15 @@ BEGIN
 	END LOOP;
 END $$;
 
---- rs_sql_delivery
+CREATE FUNCTION ruststream.delivery()
+RETURNS ruststream.delivery
 LANGUAGE sql
 AS $$
 SELECT NULLIF(pg_catalog.current_setting('ruststream_session.delivery', true), '')::ruststream.delivery;
 $$;
 
---- rs_sql_attempt
+CREATE FUNCTION ruststream.attempt()
+RETURNS integer
 LANGUAGE sql
 AS $$
 SELECT (NULLIF(pg_catalog.current_setting('ruststream_session.delivery', true), '')::ruststream.delivery).attempt;

@@ -23,8 +23,9 @@ BEGIN
 		ruststream.internal_label(queue), q.id_column, q.processed_at_column, to_json(clock_timestamp() - older_than) #>> '{}');
 END $$;
 
---- rs_sql_purge
-LANGUAGE sql
+CREATE FUNCTION ruststream.purge(queue regclass, older_than interval)
+RETURNS bigint
+LANGUAGE sql STRICT
 AS $$
 SELECT ruststream.internal_execute(pg_catalog.current_setting('search_path'), ruststream.internal_purging(queue, older_than));
 $$;

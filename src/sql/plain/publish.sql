@@ -55,7 +55,15 @@ BEGIN
 		WHERE v.column_name IS NOT NULL);
 END $$;
 
---- rs_sql_publish
+CREATE FUNCTION ruststream.publish(
+	queue regclass,
+	payload jsonb,
+	group_name text DEFAULT NULL,
+	priority integer DEFAULT NULL,
+	delay interval DEFAULT NULL,
+	headers jsonb DEFAULT NULL,
+	partition_key anycompatible DEFAULT NULL::text)
+RETURNS text
 LANGUAGE plpgsql
 AS $$
 DECLARE

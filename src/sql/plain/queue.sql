@@ -359,14 +359,42 @@ BEGIN
 	END LOOP;
 END $$;
 
---- rs_sql_create_queue
+CREATE FUNCTION ruststream.create_queue(
+	name text,
+	form ruststream.form DEFAULT 'row_lock',
+	groups boolean DEFAULT false,
+	fifo boolean DEFAULT false,
+	partition_key boolean DEFAULT false,
+	keep_processed boolean DEFAULT false,
+	payload_type regtype DEFAULT 'jsonb',
+	lock_key text DEFAULT NULL,
+	isolation text DEFAULT NULL)
+RETURNS regclass
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_create_queue(pg_catalog.current_setting('search_path'),
 	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation);
 $$;
 
---- rs_sql_attach_queue
+CREATE FUNCTION ruststream.attach_queue(
+	queue regclass,
+	id_column name,
+	group_column name DEFAULT NULL,
+	fifo boolean DEFAULT false,
+	priority_column name DEFAULT NULL,
+	partition_key_column name DEFAULT NULL,
+	retry_after_column name DEFAULT NULL,
+	attempt_column name DEFAULT NULL,
+	processed_at_column name DEFAULT NULL,
+	locked_until_column name DEFAULT NULL,
+	headers_column name DEFAULT NULL,
+	payload_column name DEFAULT NULL,
+	lock_key text DEFAULT NULL,
+	isolation text DEFAULT NULL,
+	wake boolean DEFAULT true,
+	published_at_column name DEFAULT NULL,
+	delete_finished boolean DEFAULT false)
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -386,7 +414,8 @@ BEGIN
 		headers_column, payload_column, lock_key, lower(isolation), coalesce(wake, true), published_at_column));
 END $$;
 
---- rs_sql_detach_queue
+CREATE FUNCTION ruststream.detach_queue(queue regclass)
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -399,7 +428,8 @@ BEGIN
 	END LOOP;
 END $$;
 
---- rs_sql_wake_trigger
+CREATE FUNCTION ruststream.wake()
+RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$

@@ -124,14 +124,26 @@ BEGIN
 	END IF;
 END $$;
 
---- rs_sql_redrive
+CREATE FUNCTION ruststream.redrive(
+	source text,
+	max_rows bigint DEFAULT NULL,
+	subscription text DEFAULT NULL,
+	id text DEFAULT NULL)
+RETURNS bigint
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_redrive(pg_catalog.current_setting('search_path'), source, max_rows, subscription, id);
 $$;
 
---- rs_sql_dead_letters
-LANGUAGE plpgsql
+CREATE FUNCTION ruststream.dead_letters(
+	subscription text,
+	max_rows integer DEFAULT 100,
+	OUT id text,
+	OUT attempt bigint,
+	OUT payload text,
+	OUT headers json)
+RETURNS SETOF record
+LANGUAGE plpgsql STRICT
 SET lock_timeout = '100ms'
 SET search_path = pg_catalog, pg_temp
 AS $$

@@ -232,8 +232,9 @@ BEGIN
 		VALUES (concat($1, ' at ', now AT TIME ZONE 'UTC'), $1, false, now, now);
 END $$;
 
---- rs_sql_next_time
-LANGUAGE plpgsql STABLE
+CREATE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
+RETURNS timestamptz
+LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -305,14 +306,16 @@ BEGIN
 	RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = 'No month has such a day.';
 END $$;
 
---- rs_sql_owns_schedule
-LANGUAGE sql STABLE
+CREATE FUNCTION ruststream.internal_owns_schedule(name text)
+RETURNS boolean
+LANGUAGE sql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ruststream.internal_may_manage_schedule(name);
 $$;
 
---- rs_sql_settle_schedule
+CREATE FUNCTION ruststream.internal_settle_schedule()
+RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -354,7 +357,20 @@ BEGIN
 	RETURN new;
 END $$;
 
---- rs_sql_schedule
+CREATE FUNCTION ruststream.schedule(
+	name text,
+	schedule text,
+	handler text,
+	time_zone text DEFAULT 'UTC',
+	catch_up boolean DEFAULT false,
+	transactional boolean DEFAULT NULL,
+	max_attempts integer DEFAULT NULL,
+	on_error text DEFAULT NULL,
+	retry_delay interval DEFAULT '1 s',
+	backoff text DEFAULT 'exponential',
+	max_retry_delay interval DEFAULT '1 h',
+	timeout interval DEFAULT NULL)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
@@ -364,13 +380,15 @@ SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), r
 		'poll_interval', '1 min', 'deliveries_per_commit', 1, 'max_commit_wait', '10 ms', 'coalesce', false));
 $$;
 
---- rs_sql_run_now
+CREATE FUNCTION ruststream.run_now(name text)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_add_run(name);
 $$;
 
---- rs_sql_unschedule
+CREATE FUNCTION ruststream.unschedule(name text)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_schedule_found(name);

@@ -187,8 +187,9 @@ BEGIN
 	INSERT INTO ruststream.internal_counter SELECT DISTINCT g.subscription_id, '{}'::jsonb, clock_timestamp() FROM gone AS g;
 END $$;
 
---- rs_sql_is_here
-LANGUAGE plpgsql
+CREATE FUNCTION ruststream.internal_is_here(database oid, system_identifier bigint)
+RETURNS boolean
+LANGUAGE plpgsql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
@@ -196,13 +197,31 @@ BEGIN
 		AND system_identifier = ruststream.internal_system_identifier();
 END $$;
 
---- rs_sql_no_workers
+CREATE FUNCTION ruststream.internal_no_workers()
+RETURNS text
 LANGUAGE sql
 AS $$
 SELECT 'delivered by ruststream.work or ruststream.claim'::pg_catalog.text;
 $$;
 
---- rs_sql_counters
+CREATE FUNCTION ruststream.internal_counters(
+	OUT subscription_id integer,
+	OUT workers integer,
+	OUT deliveries bigint,
+	OUT acked bigint,
+	OUT retried bigint,
+	OUT delayed bigint,
+	OUT discarded bigint,
+	OUT dead_lettered bigint,
+	OUT failed bigint,
+	OUT decode_failed bigint,
+	OUT settle_failed bigint,
+	OUT transient bigint,
+	OUT lease_lost bigint,
+	OUT rate double precision,
+	OUT broken text,
+	OUT stats_reset timestamptz)
+RETURNS SETOF record
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -219,7 +238,15 @@ FROM ruststream.internal_counts() AS c
 			error bigint, decode_error bigint, settle_error bigint, stays bigint, transient bigint, lease_lost bigint)) AS n;
 $$;
 
---- rs_sql_percentiles
+CREATE FUNCTION ruststream.internal_percentiles(
+	OUT subscription_id integer,
+	OUT waiting_p50 interval,
+	OUT waiting_p95 interval,
+	OUT waiting_p99 interval,
+	OUT running_p50 interval,
+	OUT running_p95 interval,
+	OUT running_p99 interval)
+RETURNS SETOF record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -228,13 +255,24 @@ BEGIN
 	RETURN;
 END $$;
 
---- rs_sql_reset_stats
+CREATE FUNCTION ruststream.reset_stats(subscription text DEFAULT NULL)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_reset_stats(subscription);
 $$;
 
---- rs_sql_workers
+CREATE FUNCTION ruststream.internal_workers(
+	OUT pid integer,
+	OUT subscription_id integer,
+	OUT state text,
+	OUT since timestamptz,
+	OUT row_id text,
+	OUT attempt bigint,
+	OUT delivery_since timestamptz,
+	OUT lease_until timestamptz,
+	OUT rows integer)
+RETURNS SETOF record
 LANGUAGE plpgsql
 SET lock_timeout = '100ms'
 SET search_path = pg_catalog, pg_temp
@@ -261,13 +299,27 @@ BEGIN
 	END LOOP;
 END $$;
 
---- rs_sql_depth
-LANGUAGE sql
+CREATE FUNCTION ruststream.internal_depth(
+	subscription_id integer,
+	OUT ready bigint,
+	OUT waiting bigint,
+	OUT dead bigint,
+	OUT capped boolean,
+	OUT oldest interval,
+	OUT problem text)
+RETURNS record
+LANGUAGE sql STRICT
 AS $$
 SELECT * FROM ruststream.internal_count_rows(subscription_id);
 $$;
 
---- rs_sql_transaction_plan
+CREATE FUNCTION ruststream.internal_transaction_plan(
+	OUT form text,
+	OUT transactional boolean,
+	OUT outcome text,
+	OUT step integer,
+	OUT action text)
+RETURNS SETOF record
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$

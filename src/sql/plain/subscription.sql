@@ -1,7 +1,7 @@
 /*
  * Subscriptions: finding the handler, checking the settings, storing the row.
  *
- * Functions pass their settings on as one JSON object.  The script "build" replaces SETTINGS with that object.
+ * Functions pass their settings on as one JSON object.
  */
 
 -- Return the type of a column.  For a domain, return its base type.
@@ -527,21 +527,74 @@ BEGIN
 	END IF;
 END $$;
 
---- rs_sql_subscribe
+CREATE FUNCTION ruststream.subscribe(
+	name text,
+	queue regclass,
+	handler text,
+	group_name text DEFAULT NULL,
+	transactional boolean DEFAULT NULL,
+	workers integer DEFAULT 1,
+	batch_size integer DEFAULT NULL,
+	max_attempts integer DEFAULT NULL,
+	dead_letter text DEFAULT NULL,
+	on_error text DEFAULT NULL,
+	on_decode_error text DEFAULT NULL,
+	retry_delay interval DEFAULT '1 s',
+	backoff text DEFAULT 'exponential',
+	max_retry_delay interval DEFAULT '1 h',
+	lease interval DEFAULT '30 s',
+	timeout interval DEFAULT NULL,
+	poll_interval interval DEFAULT '1 s',
+	deliveries_per_commit integer DEFAULT 20, -- 1 in the extension, but a transaction costs more here
+	max_commit_wait interval DEFAULT '10 ms',
+	"coalesce" boolean DEFAULT false)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_subscribe(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
-	name, queue, handler, SETTINGS);
+	name, queue, handler, pg_catalog.jsonb_build_object(
+		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
+		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
+		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
+		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce"));
 $$;
 
---- rs_sql_alter_subscription
+CREATE FUNCTION ruststream.alter_subscription(
+	name text,
+	handler text DEFAULT NULL,
+	group_name text DEFAULT NULL,
+	transactional boolean DEFAULT NULL,
+	workers integer DEFAULT NULL,
+	batch_size integer DEFAULT NULL,
+	max_attempts integer DEFAULT NULL,
+	dead_letter text DEFAULT NULL,
+	on_error text DEFAULT NULL,
+	on_decode_error text DEFAULT NULL,
+	retry_delay interval DEFAULT NULL,
+	backoff text DEFAULT NULL,
+	max_retry_delay interval DEFAULT NULL,
+	lease interval DEFAULT NULL,
+	timeout interval DEFAULT NULL,
+	poll_interval interval DEFAULT NULL,
+	deliveries_per_commit integer DEFAULT NULL,
+	max_commit_wait interval DEFAULT NULL,
+	"coalesce" boolean DEFAULT NULL,
+	reset text[] DEFAULT NULL)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
-	name, handler, pg_catalog.jsonb_strip_nulls(SETTINGS), reset);
+	name, handler, pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object(
+		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
+		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
+		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
+		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce")), reset);
 $$;
 
---- rs_sql_unsubscribe
+CREATE FUNCTION ruststream.unsubscribe(name text)
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -555,13 +608,15 @@ BEGIN
 	PERFORM ruststream.internal_delete_dropped();
 END $$;
 
---- rs_sql_pause
+CREATE FUNCTION ruststream.pause(name text)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_pause(name, true);
 $$;
 
---- rs_sql_resume
+CREATE FUNCTION ruststream.resume(name text)
+RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_pause(name, false);

@@ -403,8 +403,14 @@ SELECT ruststream.internal_fill('SELECT {id}::pg_catalog.text, {attempt} FROM {t
 	ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
 $$;
 
---- rs_sql_why
-LANGUAGE plpgsql
+CREATE FUNCTION ruststream.why(
+	queue regclass,
+	id text,
+	OUT explanation text,
+	OUT cause text,
+	OUT remedy text)
+RETURNS record
+LANGUAGE plpgsql STRICT
 SET lock_timeout = '1s'
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -438,8 +444,17 @@ BEGIN
 	remedy := answer[3];
 END $$;
 
---- rs_sql_rehearse
-LANGUAGE plpgsql
+CREATE FUNCTION ruststream.rehearse(
+	subscription text,
+	id text,
+	OUT outcome text,
+	OUT error text,
+	OUT context text,
+	OUT duration interval,
+	OUT notices text[],
+	OUT changes jsonb)
+RETURNS record
+LANGUAGE plpgsql STRICT
 AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);

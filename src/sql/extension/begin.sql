@@ -1,0 +1,6 @@
+/*
+ * The install script of the extension.  "make" concatenates it from the files of src/sql.
+ */
+
+-- complain if the script is sourced in psql rather than run by CREATE EXTENSION
+\echo Use "CREATE EXTENSION ruststream" to load this file. \quit

@@ -1,0 +1,48 @@
+/*
+ * Handlers in any language: a worker claims rows, handles them and settles them through its own
+ * connection.  The handler's writes and the end of the task are then one commit.
+ *
+ *	BEGIN; claim; SAVEPOINT; the handler's writes; settle; COMMIT
+ *	if the handler fails: ROLLBACK TO SAVEPOINT; settle with failed(..); COMMIT
+ */
+
+/*
+ * claim: return up to max_rows due rows in claim order.  No other worker can claim them
+ *
+ *	row lock form	until this transaction ends; it must settle them
+ *	lease form		until the lease ends; commit before the handler starts
+ *
+ * Errors: 42704 no such subscription, 42501 not a member of its owner, 0A000 a queue of the advisory
+ * lock form, or an isolation level that cannot keep the order of groups and keys, 55000 called by a
+ * handler inside the server.
+ */
+CREATE OR REPLACE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
+RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_claim';
+
+/*
+ * settle: end the delivery of a claimed row, in this transaction.  In the lease form, pass the lease that
+ * claim or extend returned.  If another worker has claimed the row since, the call fails, so that the
+ * handler's writes are undone.  Errors: those of claim, 55000 this worker does not hold the row, 22023 the
+ * lease is missing, or the queue has no leases.
+ */
+CREATE OR REPLACE FUNCTION ruststream.settle(
+	subscription text,
+	id text,
+	outcome ruststream.outcome DEFAULT ruststream.ack(),
+	lease text DEFAULT NULL)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_settle';
+
+-- extend: give a leased row a new lease that starts now, and return that lease.  Errors: those of settle.
+CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)
+RETURNS text
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_extend';
+
+-- wait: return when a row may be due, or when the timeout has passed.  Errors: 25001 inside a transaction block.
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_wait';

@@ -1,0 +1,25 @@
+/*
+ * Deliver in the caller's session.
+ */
+
+/*
+ * drain: deliver in the caller's session until no row is due, or until
+ * max_deliveries rows have been delivered.  It commits after each delivery, so it
+ * cannot be called in a transaction block.  The role that has connected, the
+ * session user and the current user must all be the subscription's owner.
+ *
+ * Errors: 42704 no such subscription, 42501 not its owner, 25001 inside a
+ * transaction block, 55000 the subscription is paused, or its leases cannot be
+ * extended because the background process for that is not running.
+ */
+CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_drain';
+
+/*
+ * work: deliver in this session for all subscriptions of its role, in turns, until the time is over.
+ * Errors: 25001 inside a transaction block, 42501 after SET ROLE.
+ */
+CREATE OR REPLACE PROCEDURE ruststream.work(duration interval)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_work';

@@ -1,0 +1,31 @@
+/*
+ * Add tasks.  ../shared/publish.sql has the variants for other types of arguments.
+ */
+
+/*
+ * publish: add a task, in the caller's transaction and with the caller's
+ * privileges: INSERT on the table, and SELECT on its id column.  A superuser's
+ * call runs as the table's owner.
+ *
+ *	payload		stored in the payload column, whose type is jsonb, json, text,
+ *				varchar, or bytea (the JSON text in UTF-8)
+ *	group_name	the task's group; required if the queue has groups
+ *	priority	tasks with a smaller priority are delivered first
+ *	delay		deliver the task only after this time has passed
+ *	headers		a JSON object whose values are strings
+ *	partition_key	of any type; its text is converted to the column's type
+ *
+ * Returns the new row's id.  Errors: 42704 not a queue, 22023 or 22004 an
+ * argument does not fit the queue, 42804 the payload column has another type.
+ */
+CREATE OR REPLACE FUNCTION ruststream.publish(
+	queue regclass,
+	payload jsonb,
+	group_name text DEFAULT NULL,
+	priority integer DEFAULT NULL,
+	delay interval DEFAULT NULL,
+	headers jsonb DEFAULT NULL,
+	partition_key anycompatible DEFAULT NULL::text)
+RETURNS text
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_publish';

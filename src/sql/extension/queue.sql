@@ -1,0 +1,96 @@
+/*
+ * Create, attach and detach queues.
+ */
+
+/*
+ * create_queue: create a table and attach it as a queue.  Returns the table.
+ *
+ *	name			the new table, written as in SQL: "schema.table" or "table"
+ *	form			the way in which workers claim its rows
+ *	groups			add the column group_name: each subscription reads one group
+ *	fifo			deliver the rows of a group one at a time, in order; needs groups
+ *	partition_key	add the column partition_key: deliver the rows with one key one at
+ *					a time, in order; not with fifo
+ *	keep_processed	add the column processed_at, and keep finished rows
+ *	payload_type	the type of the column payload
+ *	lock_key		for the advisory_lock form: the template of the key, such as
+ *					'account-{id}'
+ *	isolation		the isolation level of its deliveries; NULL: the server's default
+ *
+ * The table always has the columns id, priority, retry_after, attempt,
+ * published_at, headers and payload, and the indexes that claims need.  Runs
+ * with the caller's privileges, so the caller owns the table.
+ */
+CREATE OR REPLACE FUNCTION ruststream.create_queue(
+	name text,
+	form ruststream.form DEFAULT 'row_lock',
+	groups boolean DEFAULT false,
+	fifo boolean DEFAULT false,
+	partition_key boolean DEFAULT false,
+	keep_processed boolean DEFAULT false,
+	payload_type regtype DEFAULT 'jsonb',
+	lock_key text DEFAULT NULL,
+	isolation text DEFAULT NULL)
+RETURNS regclass
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
+
+/*
+ * attach_queue: attach one of the caller's tables as a queue.  Each argument ..._column names the
+ * column that has this role.
+ *
+ * Checks everything that deliveries rely on, such as the columns' types and the
+ * uniqueness of the id.  If claims need an index that does not exist, a notice
+ * shows the command that creates it.  subscribe fails until the index exists.
+ *
+ *	lock_key	the template of the advisory lock form's key
+ *	isolation	'read committed', 'repeatable read' or 'serializable'; NULL: the
+ *				server's default
+ *	wake		create a trigger that wakes idle workers after an INSERT; without it,
+ *				they look for rows every poll_interval
+ *	published_at_column	the time at which a row was inserted, set by the column's
+ *				default; status shows the age of the oldest task
+ *	delete_finished	delete finished rows; required without processed_at_column,
+ *				which keeps them
+ *
+ * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
+ * unsuitable type, 22023 an invalid combination of arguments, 55000 the id is not
+ * unique, 55006 the queue has subscriptions, and its id_column, locked_until_column or
+ * lock_key would change.
+ */
+CREATE OR REPLACE FUNCTION ruststream.attach_queue(
+	queue regclass,
+	id_column name,
+	group_column name DEFAULT NULL,
+	fifo boolean DEFAULT false,
+	priority_column name DEFAULT NULL,
+	partition_key_column name DEFAULT NULL,
+	retry_after_column name DEFAULT NULL,
+	attempt_column name DEFAULT NULL,
+	processed_at_column name DEFAULT NULL,
+	locked_until_column name DEFAULT NULL,
+	headers_column name DEFAULT NULL,
+	payload_column name DEFAULT NULL,
+	lock_key text DEFAULT NULL,
+	isolation text DEFAULT NULL,
+	wake boolean DEFAULT true,
+	published_at_column name DEFAULT NULL,
+	delete_finished boolean DEFAULT false)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_attach_queue';
+
+/*
+ * detach_queue: delete a queue's description, its subscriptions and its trigger.
+ * The table and its rows remain.  Errors: 42704 not a queue, 42501 not the owner.
+ */
+CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_detach_queue';
+
+-- The function of the trigger that attach_queue creates: wakes idle workers after the INSERT has committed.
+CREATE OR REPLACE FUNCTION ruststream.wake()
+RETURNS trigger
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_wake_trigger';

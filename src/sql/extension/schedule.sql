@@ -1,0 +1,66 @@
+/*
+ * Run functions at given times.
+ */
+
+/*
+ * schedule: run a function at given times.  If the schedule exists already, the call changes its
+ * settings.  A run in progress still finishes.  The next run keeps its time, unless the call
+ * changes the argument schedule or time_zone.  Even then, a run that is already due is kept.
+ *
+ *	name			the name of the schedule and of its subscription
+ *	schedule		a cron expression ('0 3 * * *', '@daily') or an interval ('30 s')
+ *	handler			as in subscribe; takes no argument, or the scheduled time as timestamptz
+ *	time_zone		the time zone of the cron expression
+ *	catch_up		true: run all missed times, in order; false: run only the latest one
+ *	max_attempts	after this many failed attempts, wait for the next time; NULL: no limit
+ *	..				the other settings are those of subscribe
+ *
+ * Errors: those of subscribe, and 22023 if schedule or time_zone is wrong.
+ */
+CREATE OR REPLACE FUNCTION ruststream.schedule(
+	name text,
+	schedule text,
+	handler text,
+	time_zone text DEFAULT 'UTC',
+	catch_up boolean DEFAULT false,
+	transactional boolean DEFAULT NULL,
+	max_attempts integer DEFAULT NULL,
+	on_error text DEFAULT NULL,
+	retry_delay interval DEFAULT '1 s',
+	backoff text DEFAULT 'exponential',
+	max_retry_delay interval DEFAULT '1 h',
+	timeout interval DEFAULT NULL)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_schedule';
+
+/*
+ * run_now: run a schedule's function once more, immediately or after its current run.
+ * unschedule: delete a schedule.  A running function finishes.
+ * Only members of the owner may call them.  Errors: 42704 no such schedule, 42501.
+ */
+CREATE OR REPLACE FUNCTION ruststream.run_now(name text)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_run_now';
+
+CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_unschedule';
+
+CREATE OR REPLACE FUNCTION ruststream.internal_owns_schedule(name text)
+RETURNS boolean
+LANGUAGE c STABLE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_owns_schedule';
+
+CREATE OR REPLACE FUNCTION ruststream.internal_settle_schedule()
+RETURNS trigger
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_settle_schedule';
+
+-- Return the first time of a schedule that is later than the given one.
+CREATE OR REPLACE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
+RETURNS timestamptz
+LANGUAGE c STABLE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_next_time';

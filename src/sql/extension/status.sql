@@ -1,0 +1,89 @@
+/*
+ * The functions that the views call.
+ */
+
+-- Return the counters of this database's subscriptions, from shared memory.
+CREATE OR REPLACE FUNCTION ruststream.internal_counters(
+	OUT subscription_id integer,
+	OUT workers integer,
+	OUT deliveries bigint,
+	OUT acked bigint,
+	OUT retried bigint,
+	OUT delayed bigint,
+	OUT discarded bigint,
+	OUT dead_lettered bigint,
+	OUT failed bigint,
+	OUT decode_failed bigint,
+	OUT settle_failed bigint,
+	OUT transient bigint,
+	OUT lease_lost bigint,
+	OUT rate double precision,
+	OUT broken text,
+	OUT stats_reset timestamptz)
+RETURNS SETOF record
+LANGUAGE c VOLATILE ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_counters';
+
+-- Return how long tasks have waited and handlers have run in the last minutes, from shared memory.
+CREATE OR REPLACE FUNCTION ruststream.internal_percentiles(
+	OUT subscription_id integer,
+	OUT waiting_p50 interval,
+	OUT waiting_p95 interval,
+	OUT waiting_p99 interval,
+	OUT running_p50 interval,
+	OUT running_p95 interval,
+	OUT running_p99 interval)
+RETURNS SETOF record
+LANGUAGE c VOLATILE ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_percentiles';
+
+-- Return this database's workers, drains and claimed rows, from shared memory.
+CREATE OR REPLACE FUNCTION ruststream.internal_workers(
+	OUT pid integer,
+	OUT subscription_id integer,
+	OUT state text,
+	OUT since timestamptz,
+	OUT row_id text,
+	OUT attempt bigint,
+	OUT delivery_since timestamptz,
+	OUT lease_until timestamptz,
+	OUT rows integer)
+RETURNS SETOF record
+LANGUAGE c VOLATILE ROWS 10
+AS 'MODULE_PATHNAME', 'rs_sql_workers';
+
+-- Count the waiting rows of a subscription, up to 10,000, or return the problem that
+-- stops the subscription.
+CREATE OR REPLACE FUNCTION ruststream.internal_depth(
+	subscription_id integer,
+	OUT ready bigint,
+	OUT waiting bigint,
+	OUT dead bigint,
+	OUT capped boolean,
+	OUT oldest interval,
+	OUT problem text)
+RETURNS record
+LANGUAGE c VOLATILE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_depth';
+
+-- Return true if a subscription was made in this database, and false if this is a copy of that database.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, system_identifier bigint)
+RETURNS boolean
+LANGUAGE c STABLE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_is_here';
+
+-- Return the reason why no workers can run on this server, or NULL if they can.
+CREATE OR REPLACE FUNCTION ruststream.internal_no_workers()
+RETURNS text
+LANGUAGE c STABLE
+AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
+
+CREATE OR REPLACE FUNCTION ruststream.internal_transaction_plan(
+	OUT form text,
+	OUT transactional boolean,
+	OUT outcome text,
+	OUT step integer,
+	OUT action text)
+RETURNS SETOF record
+LANGUAGE c STABLE ROWS 250
+AS 'MODULE_PATHNAME', 'rs_sql_transaction_plan';

@@ -1,0 +1,2 @@
+-- End the transaction that begin.sql has started.
+COMMIT;

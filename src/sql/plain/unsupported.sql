@@ -1,0 +1,25 @@
+/*
+ * The functions that need C.  They raise an error even if an argument is NULL.
+ */
+
+CREATE FUNCTION ruststream.autonomous(sql text)
+RETURNS bigint
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	RAISE feature_not_supported USING
+		MESSAGE = 'ruststream.autonomous needs the extension',
+		DETAIL = 'This is the plain SQL edition of ruststream.',
+		HINT = 'Install the extension on a server that can load it.';
+END $$;
+
+CREATE FUNCTION ruststream.cancel(queue regclass, id text)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	RAISE feature_not_supported USING
+		MESSAGE = 'ruststream.cancel needs the extension',
+		DETAIL = 'This is the plain SQL edition of ruststream.',
+		HINT = 'Install the extension on a server that can load it.';
+END $$;

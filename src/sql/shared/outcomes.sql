@@ -1,0 +1,41 @@
+/*
+ * The outcomes that a handler returns.  The view ruststream.failure shows their reasons.
+ *
+ *	ack			commit the handler's writes together with the end of the task
+ *	retry		undo the handler's writes, and deliver the task again immediately
+ *	retry_after	undo them, and deliver again after the delay; NULL: after the
+ *				subscription's backoff; zero or negative: immediately
+ *	discard		undo them, and end the task without another delivery
+ *	dead_letter	undo them, and move the task to the dead-letter destination
+ */
+
+CREATE OR REPLACE FUNCTION ruststream.ack()
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('ack', NULL, NULL)::ruststream.outcome $$;
+
+CREATE OR REPLACE FUNCTION ruststream.retry(reason text DEFAULT NULL)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('retry', NULL, reason)::ruststream.outcome $$;
+
+CREATE OR REPLACE FUNCTION ruststream.retry_after(delay interval, reason text DEFAULT NULL)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('retry_after', delay, reason)::ruststream.outcome $$;
+
+CREATE OR REPLACE FUNCTION ruststream.discard(reason text DEFAULT NULL)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('discard', NULL, reason)::ruststream.outcome $$;
+
+CREATE OR REPLACE FUNCTION ruststream.dead_letter(reason text DEFAULT NULL)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('dead_letter', NULL, reason)::ruststream.outcome $$;
+
+-- For workers outside the server: the handler raised an error.  The field "action" also carries the SQLSTATE.
+CREATE OR REPLACE FUNCTION ruststream.failed(message text, sqlstate text DEFAULT NULL)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW(pg_catalog.concat_ws(' ', 'failed', sqlstate), NULL, coalesce(message, ''))::ruststream.outcome $$;

@@ -1,0 +1,42 @@
+/*
+ * The schema and its types.
+ *
+ * CREATE SCHEMA fails if the schema exists.  So the later files never take over another role's object, although
+ * they use CREATE OR REPLACE, which the move from the plain edition needs.  The search path is pg_catalog while
+ * the scripts run.
+ *
+ * Functions whose names begin with internal_ are not part of the interface.  Any role can execute those that the
+ * views call, because a function in a view runs with the privileges of the role that reads the view.  These
+ * functions return only what their caller may see.
+ */
+
+CREATE SCHEMA ruststream;
+COMMENT ON SCHEMA ruststream IS 'ruststream: makes any table a transactional task queue';
+
+-- The way in which workers claim the rows of a queue.
+CREATE TYPE ruststream.form AS ENUM ('row_lock', 'lease', 'advisory_lock');
+
+-- The result of a handler.  The functions below create it.
+CREATE TYPE ruststream.outcome AS (
+	action text,
+	delay interval,
+	reason text
+);
+
+-- A delivery, as its handler sees it.
+CREATE TYPE ruststream.delivery AS (
+	subscription text,
+	queue regclass,
+	id text,
+	attempt integer,
+	headers jsonb,
+	claimed_at timestamptz,
+	lease_until timestamptz
+);
+
+COMMENT ON TYPE ruststream.form IS 'the way in which workers claim the rows of a queue';
+COMMENT ON TYPE ruststream.outcome IS 'the result of a handler; created by ruststream.ack(), retry(), retry_after(), discard() and dead_letter()';
+COMMENT ON TYPE ruststream.delivery IS 'a delivery: the second argument of a handler, and the result of ruststream.delivery()';
+
+-- Keeps the calls of publish unambiguous: see publish.sql.
+CREATE DOMAIN ruststream.internal_queue AS regclass;

@@ -1,0 +1,119 @@
+/*
+ * The tables.  Only our functions write them, and users read them through the views.
+ *
+ * The tables must survive pg_upgrade, which assigns new OIDs to functions and
+ * roles.  So handlers are stored as text.  handler_oid, which follows renames, is
+ * used only in the database in which it was looked up.  A subscription stores its
+ * owner and its database, so that a copy of the database can be recognized.
+ *
+ * src/backend/catalog/catalog.h numbers the columns of the first two tables, so
+ * keep their order.
+ */
+
+CREATE TABLE ruststream.queue (
+	relation regclass PRIMARY KEY,
+	id_column name NOT NULL,
+	group_column name,
+	fifo boolean NOT NULL,
+	priority_column name,
+	partition_key_column name,
+	retry_after_column name,
+	attempt_column name,
+	processed_at_column name,
+	locked_until_column name,
+	headers_column name,
+	payload_column name,
+	lock_key text,
+	isolation text,
+	wake boolean NOT NULL,
+	published_at_column name
+);
+
+CREATE SEQUENCE ruststream.subscription_id AS integer;
+
+-- If the default of a setting depends on the queue, NULL stands for that default.
+CREATE TABLE ruststream.subscription (
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream.subscription_id'),
+	name text NOT NULL UNIQUE,
+	queue regclass NOT NULL REFERENCES ruststream.queue ON DELETE CASCADE,
+	handler text NOT NULL,
+	handler_oid oid NOT NULL,
+	owner oid NOT NULL,
+	owner_name name NOT NULL,
+	database oid NOT NULL,
+	system_identifier bigint NOT NULL,
+	paused boolean NOT NULL,
+	group_name text,
+	transactional boolean,
+	workers integer NOT NULL,
+	batch_size integer,
+	max_attempts integer,
+	dead_letter_group text,
+	dead_letter_table regclass,
+	on_error text,
+	on_decode_error text,
+	retry_delay interval NOT NULL,
+	backoff text NOT NULL,
+	max_retry_delay interval NOT NULL,
+	lease interval NOT NULL,
+	timeout interval,
+	poll_interval interval NOT NULL,
+	deliveries_per_commit integer NOT NULL,
+	max_commit_wait interval NOT NULL,
+	handler_owner oid, -- the role that may create the handler again after it was dropped
+	search_path text, -- of the session that subscribed, if it had set one
+	set_aside text[], -- ids of rows that no worker claims until ruststream.resume
+	"coalesce" boolean, -- deliver the due rows of a partition key in one run; NULL: true if source is set
+	source regclass, -- on_change: the followed table
+	source_key name[],
+	source_key_numbers smallint[], -- the same columns by number, because columns can be renamed
+	source_columns name[], -- NULL: every column
+	source_column_numbers smallint[]
+);
+CREATE INDEX subscription_queue ON ruststream.subscription (queue);
+
+/*
+ * The schedules.  This table is itself a queue.  When a run ends, a trigger sets the schedule's next
+ * time.  Each role sees and settles only its own schedules.
+ *
+ * src/backend/api/manage/schedule.c numbers the columns, so keep their order.
+ */
+CREATE TABLE ruststream.schedule (
+	id text PRIMARY KEY, -- the name; for a run that run_now has added, the name and the time
+	name text NOT NULL REFERENCES ruststream.subscription (name) ON DELETE CASCADE,
+	schedule text, -- NULL: a single run
+	time_zone text,
+	catch_up boolean NOT NULL,
+	run_at timestamptz NOT NULL,
+	due timestamptz NOT NULL,
+	attempt integer NOT NULL DEFAULT 1,
+	processed_at timestamptz,
+	started_at timestamptz,
+	ended_at timestamptz,
+	paused_at timestamptz,
+	resumed_at timestamptz,
+	missed bigint NOT NULL DEFAULT 0
+);
+CREATE INDEX schedule_due ON ruststream.schedule (name, due NULLS FIRST, id) WHERE processed_at IS NULL;
+
+-- The newest failures of each subscription.  pg_dump does not include them.
+CREATE TABLE ruststream.failure_history (
+	id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+	at timestamptz NOT NULL,
+	subscription_id integer NOT NULL,
+	subscription text NOT NULL,
+	queue oid NOT NULL,
+	row_id text,
+	attempt bigint,
+	sqlstate text NOT NULL,
+	message text,
+	detail text,
+	hint text,
+	context text
+);
+CREATE INDEX failure_history_subscription ON ruststream.failure_history (subscription_id, id);
+
+COMMENT ON TABLE ruststream.queue IS 'the attached queues and the roles of their columns';
+COMMENT ON TABLE ruststream.subscription IS 'the subscriptions and their settings';
+COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
+COMMENT ON TABLE ruststream.failure_history IS 'recent failures of each subscription; read them in ruststream.failure';

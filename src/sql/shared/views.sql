@@ -1,0 +1,218 @@
+/*
+ * The views.  Each edition defines the functions that they call in its status.sql.
+ */
+
+/*
+ * Members of a subscription's owner and of pg_monitor see the subscription.  Only
+ * members of its owner see the texts of errors and the ids of rows.
+ */
+CREATE OR REPLACE VIEW ruststream.internal_subscription WITH (security_barrier) AS
+SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused, NOT h.is_here AS copied,
+	coalesce(r.rolname, s.owner_name) AS owner,
+	coalesce(s.group_name, s.name) AS group_name,
+	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
+	m.is_member,
+	coalesce(cardinality(s.set_aside), 0) AS set_aside,
+	s.handler = '' AS is_claimed
+FROM ruststream.subscription AS s
+	CROSS JOIN LATERAL (
+		SELECT ruststream.internal_is_here(s.database, s.system_identifier) AS is_here) AS h
+	LEFT JOIN pg_catalog.pg_roles AS r
+		ON CASE WHEN h.is_here THEN r.oid = s.owner ELSE r.rolname = s.owner_name END
+	CROSS JOIN LATERAL (
+		SELECT pg_catalog.pg_has_role(coalesce(r.oid, 0), 'USAGE') AS is_member) AS m
+WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE');
+
+-- One row per subscription: its state, and numbers of rows.
+CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
+SELECT s.name AS subscription, s.queue, s.owner,
+	CASE
+		WHEN s.copied THEN 'copied: resume it to start it here'
+		WHEN s.paused THEN 'paused'
+		WHEN c.broken LIKE 'waiting for a worker slot%' AND d.problem IS NULL AND d.ready IS DISTINCT FROM 0 THEN c.broken
+		WHEN d.problem LIKE 'locked: %' THEN d.problem
+		WHEN d.problem IS NOT NULL OR c.broken NOT LIKE 'waiting for a worker slot%' THEN
+			CASE WHEN s.is_member THEN 'broken: ' || coalesce(d.problem, c.broken) ELSE 'broken' END
+		WHEN s.set_aside > 0 THEN 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)'
+		WHEN s.is_claimed THEN 'served by ruststream.claim'
+		WHEN s.workers = 0 THEN 'no workers: drained by CALL only'
+		WHEN n.no_workers IS NOT NULL THEN n.no_workers
+		ELSE 'running'
+	END AS state,
+	coalesce(c.workers, 0) AS workers,
+	s.workers AS workers_wanted,
+	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END AS ready,
+	d.waiting,
+	w.running,
+	d.dead,
+	d.capped,
+	d.oldest,
+	c.rate,
+	coalesce(c.acked, 0) AS delivered,
+	coalesce(c.failed, 0) AS failed,
+	f.message AS last_error,
+	f.at AS last_error_at,
+	w.running AS in_work
+FROM ruststream.internal_subscription AS s
+	CROSS JOIN (SELECT ruststream.internal_no_workers() AS no_workers) AS n
+	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
+	CROSS JOIN LATERAL ruststream.internal_depth(s.id) AS d
+	CROSS JOIN LATERAL (
+		SELECT coalesce(sum(i.rows), 0)::bigint AS running
+		FROM ruststream.internal_workers() AS i
+		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
+	LEFT JOIN LATERAL (
+		SELECT h.message, h.at
+		FROM ruststream.failure_history AS h
+		WHERE h.subscription_id = s.id AND s.is_member
+		ORDER BY h.id DESC
+		LIMIT 1) AS f ON true;
+
+-- The counters of each subscription since stats_reset.
+CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
+SELECT s.name AS subscription, s.queue, s.owner,
+	coalesce(c.workers, 0) AS workers,
+	coalesce(c.deliveries, 0) AS deliveries,
+	coalesce(c.acked, 0) AS acked,
+	coalesce(c.retried, 0) AS retried,
+	coalesce(c.delayed, 0) AS delayed,
+	coalesce(c.discarded, 0) AS discarded,
+	coalesce(c.dead_lettered, 0) AS dead_lettered,
+	coalesce(c.failed, 0) AS failed,
+	coalesce(c.decode_failed, 0) AS decode_failed,
+	coalesce(c.settle_failed, 0) AS settle_failed,
+	coalesce(c.transient, 0) AS transient,
+	coalesce(c.lease_lost, 0) AS lease_lost,
+	c.rate,
+	c.stats_reset,
+	p.waiting_p50, p.waiting_p95, p.waiting_p99, p.running_p50, p.running_p95, p.running_p99
+FROM ruststream.internal_subscription AS s
+	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
+	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id;
+
+/*
+ * One row per queue, for members of the table's owner, and for roles that see one
+ * of its subscriptions.  Only rows that a subscription reads are counted: each
+ * group once, and each dead-letter destination once.
+ */
+CREATE OR REPLACE VIEW ruststream.stat_queue WITH (security_barrier) AS
+SELECT q.relation AS queue,
+	count(s.id)::integer AS subscriptions,
+	(sum(s.ready - CASE WHEN s.capped THEN 0 ELSE least(s.group_running, s.ready) END)
+		FILTER (WHERE s.nth_of_group = 1))::bigint AS ready,
+	(sum(s.waiting) FILTER (WHERE s.nth_of_group = 1))::bigint AS waiting,
+	coalesce(sum(s.running), 0)::bigint AS running,
+	(sum(s.dead) FILTER (WHERE s.nth_of_dead_letter = 1))::bigint AS dead,
+	bool_or(s.capped) AS capped,
+	max(s.oldest) AS oldest,
+	coalesce(sum(s.running), 0)::bigint AS in_work
+FROM ruststream.queue AS q
+	JOIN pg_catalog.pg_class AS r ON r.oid = q.relation
+	LEFT JOIN LATERAL (
+		SELECT v.id, d.ready, d.waiting, d.dead, d.capped, d.oldest, w.running,
+			sum(w.running) OVER (PARTITION BY g.group_name)::bigint AS group_running,
+			row_number() OVER (PARTITION BY g.group_name
+							   ORDER BY d.problem IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
+			row_number() OVER (PARTITION BY v.dead_letter
+							   ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
+		FROM ruststream.internal_subscription AS v
+			CROSS JOIN LATERAL ruststream.internal_depth(v.id) AS d
+			CROSS JOIN LATERAL (
+				SELECT CASE WHEN q.group_column IS NOT NULL AND NOT (q.fifo AND EXISTS (
+							SELECT 1 FROM ruststream.internal_subscription AS o
+							WHERE o.queue = q.relation AND o.group_name = '*'))
+					THEN v.group_name END AS group_name) AS g
+			CROSS JOIN LATERAL (
+				SELECT coalesce(sum(i.rows), 0)::bigint AS running
+				FROM ruststream.internal_workers() AS i
+				WHERE i.subscription_id = v.id AND i.delivery_since IS NOT NULL) AS w
+		WHERE v.queue = q.relation) AS s ON true
+GROUP BY q.relation, r.relowner
+HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
+	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
+	OR count(s.id) > 0;
+
+-- The workers and drains, and the rows that workers outside the server have claimed.
+CREATE OR REPLACE VIEW ruststream.stat_worker WITH (security_barrier) AS
+SELECT w.pid, s.name AS subscription, w.state,
+	CASE WHEN s.is_member THEN w.row_id END AS delivery,
+	w.since
+FROM ruststream.internal_workers() AS w
+	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id;
+
+-- The rows whose handlers are running.  A batch shows only its first row.
+CREATE OR REPLACE VIEW ruststream.running_delivery WITH (security_barrier) AS
+SELECT s.name AS subscription, s.queue, w.row_id AS id, w.attempt, w.pid,
+	w.delivery_since AS since, w.lease_until
+FROM ruststream.internal_workers() AS w
+	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
+WHERE s.is_member AND w.delivery_since IS NOT NULL;
+
+-- The name of running_delivery in 0.1.  The next version drops it, and the columns in_work above.
+CREATE OR REPLACE VIEW ruststream.delivery_in_work WITH (security_barrier) AS
+SELECT subscription, queue, id, attempt, pid, since, lease_until
+FROM ruststream.running_delivery;
+
+-- The newest failures of each subscription.
+CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
+SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
+	f.sqlstate, f.message, f.detail, f.hint, f.context
+FROM ruststream.failure_history AS f
+	JOIN ruststream.internal_subscription AS s ON s.id = f.subscription_id
+WHERE s.is_member
+ORDER BY f.id;
+
+-- One row per subscription: its settings.
+CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS
+SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name, u.transactional, u.workers, u.batch_size,
+	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter, u.on_error, u.on_decode_error,
+	u.retry_delay, u.backoff, u.max_retry_delay, u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
+	u."coalesce", u.source, u.source_key, u.source_columns,
+	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column
+FROM ruststream.internal_subscription AS s
+	JOIN ruststream.subscription AS u ON u.id = s.id;
+
+-- One row per schedule.  The last run may be one that run_now has added.
+CREATE OR REPLACE VIEW ruststream.schedules WITH (security_barrier) AS
+SELECT s.name, r.schedule, r.time_zone, u.handler, s.owner,
+	CASE WHEN NOT (s.paused OR s.copied) THEN r.due END AS next_time,
+	l.started_at AS last_time,
+	coalesce(f.at, l.ended_at, clock_timestamp()) - l.started_at AS duration,
+	CASE
+		WHEN f.at IS NOT NULL THEN 'failed'
+		WHEN l.ended_at IS NOT NULL THEN 'succeeded'
+		WHEN l.started_at IS NOT NULL THEN 'running'
+	END AS result,
+	CASE WHEN s.is_member THEN f.message END AS error,
+	r.missed
+FROM ruststream.internal_subscription AS s
+	JOIN ruststream.subscription AS u ON u.id = s.id
+	JOIN ruststream.schedule AS r ON r.id = s.name
+	LEFT JOIN LATERAL (
+		SELECT x.started_at, CASE WHEN x.ended_at >= x.started_at THEN x.ended_at END AS ended_at
+		FROM ruststream.schedule AS x
+		WHERE x.name = s.name AND x.started_at IS NOT NULL
+		ORDER BY x.started_at DESC
+		LIMIT 1) AS l ON true
+	LEFT JOIN LATERAL (
+		SELECT h.at, h.message
+		FROM ruststream.failure_history AS h
+		WHERE h.subscription_id = s.id
+		ORDER BY h.id DESC
+		LIMIT 1) AS f ON f.at >= l.started_at;
+
+-- The steps of a delivery for each form, mode and outcome.  The workers execute these same steps.
+CREATE OR REPLACE VIEW ruststream.transaction_plan AS
+SELECT p.form::ruststream.form AS form, p.transactional, p.outcome, p.step, p.action
+FROM ruststream.internal_transaction_plan() AS p;
+
+COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, workers, numbers of rows, rate, last error';
+COMMENT ON VIEW ruststream.stat_subscription IS 'counters of each subscription since stats_reset';
+COMMENT ON VIEW ruststream.stat_queue IS 'numbers of rows in each queue, counted up to 10,000 per subscription';
+COMMENT ON VIEW ruststream.stat_worker IS 'processes that deliver, and their current state';
+COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running';
+COMMENT ON VIEW ruststream.delivery_in_work IS 'the former name of ruststream.running_delivery';
+COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
+COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
+COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
+COMMENT ON VIEW ruststream.transaction_plan IS 'the steps of a delivery for each form, mode and outcome';
