@@ -101,9 +101,9 @@ sub start_slow
 		"$queue: a batch is running");
 	is(ask("SELECT id FROM ruststream.running_delivery WHERE subscription = '$queue'"), '1',
 		"$queue: running_delivery shows its first row");
-	is(ask("SELECT ready, running, in_work FROM ruststream.status WHERE subscription = '$queue'"), '0|8|8',
+	is(ask("SELECT ready, running FROM ruststream.status WHERE subscription = '$queue'"), '0|8',
 		"$queue: status counts all of its rows");
-	is(ask("SELECT ready, running, in_work FROM ruststream.stat_queue WHERE queue = '$queue'::regclass"), '0|8|8',
+	is(ask("SELECT ready, running FROM ruststream.stat_queue WHERE queue = '$queue'::regclass"), '0|8',
 		"$queue: stat_queue counts all of its rows");
 	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }

@@ -250,7 +250,7 @@ for my $role (sort keys %answer)
 	}
 }
 is(asked('stranger', 'SELECT count(*) FROM ruststream.' . $_), '0', "a stranger sees nothing in $_")
-  for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'delivery_in_work', 'failure';
+  for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'failure';
 is(asked('monitor', q{SELECT count(*) FILTER (WHERE state LIKE '%broken_handler%' OR last_error IS NOT NULL)
 	FROM ruststream.status}), '0', 'pg_monitor sees no texts of errors');
 is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');

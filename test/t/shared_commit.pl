@@ -113,7 +113,6 @@ close_gate(3);
 begin_with(join ', ', map { "($_, '{}')" } 1 .. 5);
 wait_for($node, $at_gate, 'the handler of the third of five tasks is running');
 is(sql('SELECT id FROM ruststream.running_delivery'), '3', 'running_delivery shows the third row only');
-is(sql('SELECT id FROM ruststream.delivery_in_work'), '3', 'delivery_in_work, its former name, shows the same');
 is(sql('SELECT count(*) FROM effect'), '0', 'the first two deliveries are not committed yet');
 is(counters(), $counted, 'the first two deliveries are not counted yet');
 is(sql('SELECT count(*) FROM (SELECT FROM tasks FOR UPDATE SKIP LOCKED) AS t'), '0', 'all five tasks are locked');

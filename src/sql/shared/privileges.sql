@@ -35,7 +35,7 @@ GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery,
 	ruststream.internal_queue TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
-	ruststream.stat_worker, ruststream.running_delivery, ruststream.delivery_in_work,
+	ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
 	ruststream.transaction_plan TO PUBLIC;
 -- Settlements write these columns.  The trigger sets the others.

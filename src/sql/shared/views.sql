@@ -51,8 +51,7 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	coalesce(c.acked, 0) AS delivered,
 	coalesce(c.failed, 0) AS failed,
 	f.message AS last_error,
-	f.at AS last_error_at,
-	w.running AS in_work
+	f.at AS last_error_at
 FROM ruststream.internal_subscription AS s
 	CROSS JOIN (SELECT ruststream.internal_no_workers() AS no_workers) AS n
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
@@ -104,8 +103,7 @@ SELECT q.relation AS queue,
 	coalesce(sum(s.running), 0)::bigint AS running,
 	(sum(s.dead) FILTER (WHERE s.nth_of_dead_letter = 1))::bigint AS dead,
 	bool_or(s.capped) AS capped,
-	max(s.oldest) AS oldest,
-	coalesce(sum(s.running), 0)::bigint AS in_work
+	max(s.oldest) AS oldest
 FROM ruststream.queue AS q
 	JOIN pg_catalog.pg_class AS r ON r.oid = q.relation
 	LEFT JOIN LATERAL (
@@ -147,11 +145,6 @@ SELECT s.name AS subscription, s.queue, w.row_id AS id, w.attempt, w.pid,
 FROM ruststream.internal_workers() AS w
 	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
 WHERE s.is_member AND w.delivery_since IS NOT NULL;
-
--- The name of running_delivery in 0.1.  The next version drops it, and the columns in_work above.
-CREATE OR REPLACE VIEW ruststream.delivery_in_work WITH (security_barrier) AS
-SELECT subscription, queue, id, attempt, pid, since, lease_until
-FROM ruststream.running_delivery;
 
 -- The newest failures of each subscription.
 CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
@@ -211,7 +204,6 @@ COMMENT ON VIEW ruststream.stat_subscription IS 'counters of each subscription s
 COMMENT ON VIEW ruststream.stat_queue IS 'numbers of rows in each queue, counted up to 10,000 per subscription';
 COMMENT ON VIEW ruststream.stat_worker IS 'processes that deliver, and their current state';
 COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running';
-COMMENT ON VIEW ruststream.delivery_in_work IS 'the former name of ruststream.running_delivery';
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
