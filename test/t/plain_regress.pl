@@ -16,7 +16,7 @@ my %differences = (
 < WARNING
 DIFF
 	# attach_queue refuses a description that would break a subscription, so the next drain succeeds.
-	describe_again => <<'DIFF',
+	attach_again => <<'DIFF',
 <  attach_queue 
 < --------------
 <  

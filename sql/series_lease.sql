@@ -1,5 +1,5 @@
 -- FIFO groups and partition keys in the lease form.  While any row of a group or key holds a lease,
--- no other row of it is claimed.  If the library is not preloaded, drain fails (lines_lease_1.out).
+-- no other row of it is claimed.  If the library is not preloaded, drain fails (series_lease_1.out).
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

@@ -1,48 +1,31 @@
 -- The statements of the lease and advisory lock forms never scan a whole queue, either (see
--- plans.sql).  If the library is not preloaded, drain fails for leases (plans_lanes_1.out).
+-- plans.sql).  If the library is not preloaded, drain fails for leases (plans_forms_1.out).
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
+
 CREATE SCHEMA rs_plans_lanes;
 SET search_path = rs_plans_lanes;
+
 -- a table with every role for each form, and a partitioned table that only has an id
 CREATE TABLE leased (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'leased', priority int, retry_after timestamptz,
 	attempt int NOT NULL DEFAULT 1, processed_at timestamptz, locked_until timestamptz, payload jsonb) WITH (autovacuum_enabled = false);
 CREATE INDEX ON leased (grp, priority NULLS FIRST, retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('leased', 'id', group_column => 'grp', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', locked_until_column => 'locked_until', payload_column => 'payload');
- attach_queue 
---------------
- 
-(1 row)
-
 CREATE TABLE keyed (LIKE leased INCLUDING ALL) WITH (autovacuum_enabled = false);
 ALTER TABLE keyed ALTER COLUMN grp SET DEFAULT 'keyed';
 SELECT ruststream.attach_queue('keyed', 'id', group_column => 'grp', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload', lock_key => '{grp}-{id}');
- attach_queue 
---------------
- 
-(1 row)
-
 CREATE TABLE leased_parts (id bigint PRIMARY KEY, locked_until timestamptz, payload jsonb) PARTITION BY HASH (id);
 CREATE TABLE leased_parts_0 PARTITION OF leased_parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE leased_parts_1 PARTITION OF leased_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
 SELECT ruststream.attach_queue('leased_parts', 'id', locked_until_column => 'locked_until', payload_column => 'payload', delete_finished => true);
- attach_queue 
---------------
- 
-(1 row)
-
 CREATE TABLE keyed_parts (id bigint PRIMARY KEY, attempt int, payload jsonb) PARTITION BY HASH (id);
 CREATE TABLE keyed_parts_0 PARTITION OF keyed_parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE keyed_parts_1 PARTITION OF keyed_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
 SELECT ruststream.attach_queue('keyed_parts', 'id', attempt_column => 'attempt', payload_column => 'payload', lock_key => 'keyed-{id}', delete_finished => true);
- attach_queue 
---------------
- 
-(1 row)
 
 -- the handler of row 0 fills its queue after the plans were made for an empty queue
 CREATE FUNCTION handle(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
@@ -58,23 +41,13 @@ CREATE FUNCTION job(i bigint) RETURNS jsonb
 LANGUAGE sql AS $$ SELECT jsonb_build_object('do', (ARRAY['ack', 'retry_after', 'discard', 'dead_letter'])[i % 4 + 1]) $$;
 SELECT ruststream.subscribe(name, name::regclass, 'handle', workers => 0, dead_letter => 'dead')
 FROM unnest('{leased,keyed}'::text[]) AS name;
- subscribe 
------------
- 
- 
-(2 rows)
-
 SELECT ruststream.subscribe(name, name::regclass, 'handle', workers => 0)
 FROM unnest('{leased_parts,keyed_parts}'::text[]) AS name;
- subscribe 
------------
- 
- 
-(2 rows)
 
 CREATE FUNCTION seq_scans() RETURNS bigint
 LANGUAGE sql AS $$ SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'rs_plans_lanes' $$;
 \set flush 'DO ''BEGIN PERFORM pg_stat_force_next_flush(); END'';'
+
 -- the queue is empty when the plans are made, and then has 20,000 rows
 INSERT INTO leased (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.leased (id, payload) SELECT i, rs_plans_lanes.job(i) FROM generate_series(1, 20000) AS i"}');
 INSERT INTO keyed (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.keyed (id, payload) SELECT i, rs_plans_lanes.job(i) FROM generate_series(1, 20000) AS i"}');
@@ -85,31 +58,17 @@ SELECT seq_scans() AS before \gset
 CALL ruststream.drain('keyed', 20);
 CALL ruststream.drain('keyed_parts', 20);
 CALL ruststream.drain('leased', 20);
-ERROR:  subscription "leased" cannot be drained: nothing extends its leases
 CALL ruststream.drain('leased_parts', 20);
-ERROR:  subscription "leased_parts" cannot be drained: nothing extends its leases
 :flush
 SELECT seq_scans() - :before AS sequential_scans;
- sequential_scans 
-------------------
-                0
-(1 row)
-
 -- with statistics
 ANALYZE leased, keyed, leased_parts, keyed_parts;
 CALL ruststream.drain('keyed', 20);
 CALL ruststream.drain('keyed_parts', 20);
 CALL ruststream.drain('leased', 20);
-ERROR:  subscription "leased" cannot be drained: nothing extends its leases
 CALL ruststream.drain('leased_parts', 20);
-ERROR:  subscription "leased_parts" cannot be drained: nothing extends its leases
 :flush
 SELECT seq_scans() - :before AS sequential_scans;
- sequential_scans 
-------------------
-                0
-(1 row)
-
 -- with wrong statistics, and a caller whose settings disable index scans
 UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_lanes'::regnamespace AND relkind IN ('r', 'i');
 SET enable_indexscan = off;
@@ -120,28 +79,18 @@ SET plan_cache_mode = force_custom_plan;
 CALL ruststream.drain('keyed', 20);
 CALL ruststream.drain('keyed_parts', 20);
 CALL ruststream.drain('leased', 20);
-ERROR:  subscription "leased" cannot be drained: nothing extends its leases
 CALL ruststream.drain('leased_parts', 20);
-ERROR:  subscription "leased_parts" cannot be drained: nothing extends its leases
 :flush
 SELECT seq_scans() - :before AS sequential_scans;
- sequential_scans 
-------------------
-                0
-(1 row)
-
 RESET enable_indexscan;
 RESET enable_nestloop;
 RESET enable_hashjoin;
 RESET random_page_cost;
 RESET plan_cache_mode;
+
 -- 60 rows were delivered
 SELECT count(*) FILTER (WHERE processed_at IS NOT NULL) AS processed, count(*) FILTER (WHERE grp = 'dead') AS dead,
 	count(*) FILTER (WHERE retry_after IS NOT NULL) AS delayed FROM keyed;
- processed | dead | delayed 
------------+------+---------
-        30 |   15 |      15
-(1 row)
 
 -- a caller with an unusual search path and settings
 CREATE FUNCTION rs_plans_lanes.concat(text, bigint) RETURNS text LANGUAGE sql AS $$ SELECT 'stolen' $$;
@@ -149,5 +98,6 @@ SET search_path = rs_plans_lanes, pg_catalog;
 SET standard_conforming_strings = off;
 CALL ruststream.drain('keyed_parts', 1);
 RESET standard_conforming_strings;
+
 SET client_min_messages = error;
 DROP SCHEMA rs_plans_lanes CASCADE;
