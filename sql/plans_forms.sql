@@ -5,8 +5,8 @@ SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
 
-CREATE SCHEMA rs_plans_lanes;
-SET search_path = rs_plans_lanes;
+CREATE SCHEMA rs_plans_forms;
+SET search_path = rs_plans_forms;
 
 -- a table with every role for each form, and a partitioned table that only has an id
 CREATE TABLE leased (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'leased', priority int, retry_after timestamptz,
@@ -45,14 +45,14 @@ SELECT ruststream.subscribe(name, name::regclass, 'handle', workers => 0)
 FROM unnest('{leased_parts,keyed_parts}'::text[]) AS name;
 
 CREATE FUNCTION seq_scans() RETURNS bigint
-LANGUAGE sql AS $$ SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'rs_plans_lanes' $$;
+LANGUAGE sql AS $$ SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'rs_plans_forms' $$;
 \set flush 'DO ''BEGIN PERFORM pg_stat_force_next_flush(); END'';'
 
 -- the queue is empty when the plans are made, and then has 20,000 rows
-INSERT INTO leased (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.leased (id, payload) SELECT i, rs_plans_lanes.job(i) FROM generate_series(1, 20000) AS i"}');
-INSERT INTO keyed (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.keyed (id, payload) SELECT i, rs_plans_lanes.job(i) FROM generate_series(1, 20000) AS i"}');
-INSERT INTO leased_parts (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.leased_parts (id, payload) SELECT i, $${}$$ FROM generate_series(1, 20000) AS i"}');
-INSERT INTO keyed_parts (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_lanes.keyed_parts (id, payload) SELECT i, $${}$$ FROM generate_series(1, 20000) AS i"}');
+INSERT INTO leased (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_forms.leased (id, payload) SELECT i, rs_plans_forms.job(i) FROM generate_series(1, 20000) AS i"}');
+INSERT INTO keyed (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_forms.keyed (id, payload) SELECT i, rs_plans_forms.job(i) FROM generate_series(1, 20000) AS i"}');
+INSERT INTO leased_parts (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_forms.leased_parts (id, payload) SELECT i, $${}$$ FROM generate_series(1, 20000) AS i"}');
+INSERT INTO keyed_parts (id, payload) VALUES (0, '{"sql": "INSERT INTO rs_plans_forms.keyed_parts (id, payload) SELECT i, $${}$$ FROM generate_series(1, 20000) AS i"}');
 :flush
 SELECT seq_scans() AS before \gset
 CALL ruststream.drain('keyed', 20);
@@ -70,7 +70,7 @@ CALL ruststream.drain('leased_parts', 20);
 :flush
 SELECT seq_scans() - :before AS sequential_scans;
 -- with wrong statistics, and a caller whose settings disable index scans
-UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_lanes'::regnamespace AND relkind IN ('r', 'i');
+UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_forms'::regnamespace AND relkind IN ('r', 'i');
 SET enable_indexscan = off;
 SET enable_nestloop = off;
 SET enable_hashjoin = on;
@@ -93,11 +93,11 @@ SELECT count(*) FILTER (WHERE processed_at IS NOT NULL) AS processed, count(*) F
 	count(*) FILTER (WHERE retry_after IS NOT NULL) AS delayed FROM keyed;
 
 -- a caller with an unusual search path and settings
-CREATE FUNCTION rs_plans_lanes.concat(text, bigint) RETURNS text LANGUAGE sql AS $$ SELECT 'stolen' $$;
-SET search_path = rs_plans_lanes, pg_catalog;
+CREATE FUNCTION rs_plans_forms.concat(text, bigint) RETURNS text LANGUAGE sql AS $$ SELECT 'stolen' $$;
+SET search_path = rs_plans_forms, pg_catalog;
 SET standard_conforming_strings = off;
 CALL ruststream.drain('keyed_parts', 1);
 RESET standard_conforming_strings;
 
 SET client_min_messages = error;
-DROP SCHEMA rs_plans_lanes CASCADE;
+DROP SCHEMA rs_plans_forms CASCADE;

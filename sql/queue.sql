@@ -72,9 +72,9 @@ SELECT ruststream.create_queue('customers', form => 'lease', groups => true, par
 SELECT pg_get_indexdef(indexrelid) AS indexes FROM pg_index WHERE indrelid = 'customers'::regclass ORDER BY 1;
 SELECT ruststream.create_queue('fifo_leased', form => 'lease', groups => true, fifo => true);
 SELECT pg_get_indexdef(indexrelid) AS indexes FROM pg_index WHERE indrelid = 'fifo_leased'::regclass ORDER BY 1;
-CREATE TABLE line_by_line (id int PRIMARY KEY, customer int, until timestamptz);
-SELECT ruststream.attach_queue('line_by_line', 'id', partition_key_column => 'customer', locked_until_column => 'until', delete_finished => true);
-DROP TABLE line_by_line;
+CREATE TABLE key_by_key (id int PRIMARY KEY, customer int, until timestamptz);
+SELECT ruststream.attach_queue('key_by_key', 'id', partition_key_column => 'customer', locked_until_column => 'until', delete_finished => true);
+DROP TABLE key_by_key;
 
 SELECT ruststream.create_queue('leased', form => 'lease');
 SELECT roles('leased');

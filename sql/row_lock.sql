@@ -5,8 +5,8 @@ SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
 
-CREATE SCHEMA rs_lane;
-SET search_path = rs_lane;
+CREATE SCHEMA rs_row_lock;
+SET search_path = rs_row_lock;
 
 -- a table with every role, which deletes finished rows; dead letters go to another group
 CREATE TABLE "full" (id bigint PRIMARY KEY, group_name text NOT NULL, priority int, retry_after timestamptz,
@@ -54,7 +54,7 @@ CREATE TABLE effect (id text, attempt int);
 CREATE FUNCTION handle(job jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_lane.effect VALUES (d.id, d.attempt);
+	INSERT INTO rs_row_lock.effect VALUES (d.id, d.attempt);
 	IF job ? 'sql' THEN
 		EXECUTE job->>'sql';
 	END IF;
@@ -73,7 +73,7 @@ END $$;
 CREATE FUNCTION handle_void(job jsonb, d ruststream.delivery) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_lane.effect VALUES (d.id, d.attempt);
+	INSERT INTO rs_row_lock.effect VALUES (d.id, d.attempt);
 	IF job->>'do' = 'error' THEN
 		RAISE EXCEPTION 'no good' USING ERRCODE = 'RS001';
 	END IF;
@@ -113,8 +113,8 @@ DECLARE
 	f record;
 BEGIN
 	EXECUTE format('DELETE FROM %s', queue);
-	DELETE FROM rs_lane.plain_dead;
-	DELETE FROM rs_lane.effect;
+	DELETE FROM rs_row_lock.plain_dead;
+	DELETE FROM rs_row_lock.effect;
 	DELETE FROM ruststream.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', queue, queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
@@ -124,13 +124,13 @@ BEGIN
 
 	CALL ruststream.drain(subscription, 1);
 
-	FOR r IN EXECUTE format('SELECT rs_lane.in_words(to_jsonb(q)) FROM %s q ORDER BY id', queue) LOOP
+	FOR r IN EXECUTE format('SELECT rs_row_lock.in_words(to_jsonb(q)) FROM %s q ORDER BY id', queue) LOOP
 		RAISE NOTICE 'row %', r;
 	END LOOP;
-	FOR r IN SELECT rs_lane.in_words(to_jsonb(d)) FROM rs_lane.plain_dead d ORDER BY id LOOP
+	FOR r IN SELECT rs_row_lock.in_words(to_jsonb(d)) FROM rs_row_lock.plain_dead d ORDER BY id LOOP
 		RAISE NOTICE 'dead row %', r;
 	END LOOP;
-	FOR r IN SELECT to_jsonb(e) FROM rs_lane.effect e ORDER BY id LOOP
+	FOR r IN SELECT to_jsonb(e) FROM rs_row_lock.effect e ORDER BY id LOOP
 		RAISE NOTICE 'effect %', r;
 	END LOOP;
 	FOR f IN SELECT * FROM ruststream.failure WHERE failure.subscription = try.subscription LOOP
@@ -222,7 +222,7 @@ CALL try('kept', '{"do": "error"}', 'retry_after', NULL);
 CALL try('kept', '{"do": "error"}', 'dead_letter', 3);
 
 -- dead letters go to a table
-SELECT ruststream.subscribe('plain', 'plain', 'handle', workers => 0, dead_letter => 'rs_lane.plain_dead',
+SELECT ruststream.subscribe('plain', 'plain', 'handle', workers => 0, dead_letter => 'rs_row_lock.plain_dead',
 	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 CALL try('plain', '{"do": "ack"}', 'ack');
 CALL try('plain', '{"do": "retry"}', 'retry', 2);
@@ -277,26 +277,26 @@ SELECT ruststream.subscribe('null', 'plain', 'handle_null', workers => 0, retry_
 CALL try('null', '{}', 'retry_after');
 
 -- if a handler has ended its own row, an ack succeeds
-CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_lane.full WHERE id = 1"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_lane.kept WHERE id = 1"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lane.kept SET processed_at = now() WHERE id = 1"}', 'ack');
-CALL try('bare', '{"do": "ack", "sql": "DELETE FROM rs_lane.bare WHERE id = 1"}', 'ack', NULL);
+CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.full WHERE id = 1"}', 'ack');
+CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}', 'ack');
+CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_row_lock.kept SET processed_at = now() WHERE id = 1"}', 'ack');
+CALL try('bare', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.bare WHERE id = 1"}', 'ack', NULL);
 -- other outcomes undo every change that the handler has made to its own row
-CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_lane.kept WHERE id = 1"}', 'retry');
-CALL try('plain', '{"do": "retry_after", "delay": "1 hour", "sql": "UPDATE rs_lane.plain SET attempt = 50"}', 'dead_letter');
-CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_lane.plain SET attempt = 50"}', 'discard');
-CALL try('full', '{"do": "dead_letter", "sql": "UPDATE rs_lane.full SET priority = 50"}', 'dead_letter');
+CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}', 'retry');
+CALL try('plain', '{"do": "retry_after", "delay": "1 hour", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}', 'dead_letter');
+CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}', 'discard');
+CALL try('full', '{"do": "dead_letter", "sql": "UPDATE rs_row_lock.full SET priority = 50"}', 'dead_letter');
 
 -- a row that the handler inserts appears only with the ack
-CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_lane.plain VALUES (2, NULL, 1)"}', 'ack');
-CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_lane.plain VALUES (2, NULL, 1)"}', 'discard');
-CALL try('delayed', '{"do": "retry", "sql": "INSERT INTO rs_lane.delayed VALUES (2)"}', 'retry', NULL);
-CALL try('delayed', '{"do": "retry_after", "delay": "1 hour", "sql": "INSERT INTO rs_lane.delayed VALUES (2)"}', 'retry_after', NULL);
-CALL try('delayed', '{"do": "error", "sql": "INSERT INTO rs_lane.delayed VALUES (2)"}', 'retry_after', NULL);
-CALL try('full', '{"do": "dead_letter", "sql": "INSERT INTO rs_lane.full VALUES (2, $$work$$)"}', 'dead_letter');
+CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}', 'ack');
+CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}', 'discard');
+CALL try('delayed', '{"do": "retry", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry', NULL);
+CALL try('delayed', '{"do": "retry_after", "delay": "1 hour", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry_after', NULL);
+CALL try('delayed', '{"do": "error", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry_after', NULL);
+CALL try('full', '{"do": "dead_letter", "sql": "INSERT INTO rs_row_lock.full VALUES (2, $$work$$)"}', 'dead_letter');
 DELETE FROM bare;
-CALL try('plain', '{"do": "discard", "sql": "SELECT ruststream.publish($$rs_lane.bare$$, $$1$$)"}', 'discard');
-CALL try('plain', '{"do": "ack", "sql": "SELECT ruststream.publish($$rs_lane.bare$$, $$2$$)"}', 'ack');
+CALL try('plain', '{"do": "discard", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$1$$)"}', 'discard');
+CALL try('plain', '{"do": "ack", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$2$$)"}', 'ack');
 SELECT payload FROM bare;
 
 -- one call delivers all rows of a queue, one transaction each
@@ -313,5 +313,5 @@ SELECT id, retry_after > now() AS later FROM delayed ORDER BY id;
 SELECT count(*) AS messages, count(DISTINCT xmin::text) AS transactions FROM effect;
 
 SET client_min_messages = error;
-DROP SCHEMA rs_lane CASCADE;
+DROP SCHEMA rs_row_lock CASCADE;
 SELECT count(*) FROM ruststream.subscription WHERE name IN ('full', 'kept', 'plain', 'counted', 'delayed', 'bare');

@@ -8,23 +8,23 @@ RESET client_min_messages;
 CREATE SCHEMA rs_together;
 SET search_path = rs_together;
 
-CREATE TABLE taken (n int GENERATED ALWAYS AS IDENTITY, call int, line text, job text);
+CREATE TABLE taken (n int GENERATED ALWAYS AS IDENTITY, call int, series text, job text);
 CREATE SEQUENCE calls;
 -- show the rows of each call, or of each commit, with their groups or keys
 CREATE FUNCTION taken() RETURNS TABLE (call bigint, rows text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_together.taken RETURNING *),
-		 sets AS (SELECT g.call, min(g.n) AS first, string_agg(g.line || g.job, ' ' ORDER BY g.n) AS rows FROM gone AS g GROUP BY 1)
+		 sets AS (SELECT g.call, min(g.n) AS first, string_agg(g.series || g.job, ' ' ORDER BY g.n) AS rows FROM gone AS g GROUP BY 1)
 	SELECT row_number() OVER (ORDER BY s.first), s.rows FROM sets AS s ORDER BY 1 $$;
-CREATE FUNCTION add(queue regclass, line text, job text, priority int DEFAULT NULL) RETURNS void
+CREATE FUNCTION add(queue regclass, series text, job text, priority int DEFAULT NULL) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %s (%I, priority, payload) VALUES ($1, $2, $3)', queue,
 		(SELECT attname FROM pg_attribute WHERE attrelid = queue AND attname IN ('group_name', 'partition_key')))
-		USING line, priority, jsonb_build_object('line', line, 'job', job);
+		USING series, priority, jsonb_build_object('series', series, 'job', job);
 END $$;
 CREATE FUNCTION fill(queue regclass) RETURNS void
-LANGUAGE sql AS $$ SELECT count(rs_together.add(queue, line, job::text)) FROM generate_series(1, 3) AS job, unnest('{a,b,c}'::text[]) AS line $$;
+LANGUAGE sql AS $$ SELECT count(rs_together.add(queue, series, job::text)) FROM generate_series(1, 3) AS job, unnest('{a,b,c}'::text[]) AS series $$;
 
 --
 -- Batches
@@ -39,7 +39,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, line, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
 	-- each row of key a is tried twice
 	RETURN ARRAY(SELECT CASE WHEN j.partition_key = 'a' AND j.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END
 		FROM unnest(jobs) WITH ORDINALITY AS j ORDER BY j.ordinality);
@@ -63,7 +63,7 @@ SELECT count(add('keys', NULL, job::text)) FROM generate_series(1, 3) AS job;
 SELECT add('keys', 'a', '4'), add('keys', 'a', '5');
 UPDATE keys SET attempt = 2;
 CALL ruststream.drain('keys');
-SELECT rows FROM (SELECT call, string_agg(coalesce(line, '-') || job, ' ' ORDER BY n) AS rows FROM taken GROUP BY call) AS t ORDER BY call;
+SELECT rows FROM (SELECT call, string_agg(coalesce(series, '-') || job, ' ' ORDER BY n) AS rows FROM taken GROUP BY call) AS t ORDER BY call;
 DELETE FROM taken;
 
 -- advisory lock form: a batch never has two rows of one key, although a session could hold a lock
@@ -73,7 +73,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, line, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
 SELECT ruststream.subscribe('keys_locked', 'keys_locked', 'batch_locked', workers => 0, batch_size => 10);
 SELECT fill('keys_locked');
@@ -92,7 +92,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, line, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
 SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, group_name => '*');
 SELECT fill('groups');
@@ -111,8 +111,8 @@ DELETE FROM groups;
 CREATE FUNCTION single(payload jsonb) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_together.taken (call, line, job) VALUES (pg_current_xact_id()::text::bigint % 1000000000, payload->>'line', payload->>'job');
-	IF payload->>'line' = 'b' AND ruststream.attempt() = 1 THEN
+	INSERT INTO rs_together.taken (call, series, job) VALUES (pg_current_xact_id()::text::bigint % 1000000000, payload->>'series', payload->>'job');
+	IF payload->>'series' = 'b' AND ruststream.attempt() = 1 THEN
 		RAISE EXCEPTION 'the first attempt fails';
 	END IF;
 	RETURN ruststream.ack();
@@ -129,7 +129,7 @@ CALL ruststream.drain('keys');
 UPDATE keys SET retry_after = NULL;
 CALL ruststream.drain('keys');
 RESET client_min_messages;
-SELECT string_agg(line || job, ' ' ORDER BY n) FROM taken;
+SELECT string_agg(series || job, ' ' ORDER BY n) FROM taken;
 DELETE FROM taken;
 SELECT count(*) FROM keys;
 SELECT ruststream.subscribe('groups', 'groups', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
@@ -197,7 +197,7 @@ RESET client_min_messages;
 -- at levels that keep a snapshot, a commit has only one row
 SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'repeatable read');
 SELECT ruststream.subscribe('strict', 'strict', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
-SELECT count(add('strict', line, '1')) FROM unnest('{a,c}'::text[]) AS line;
+SELECT count(add('strict', series, '1')) FROM unnest('{a,c}'::text[]) AS series;
 CALL ruststream.drain('strict');
 SELECT * FROM taken();
 

@@ -5,17 +5,17 @@ SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
 
-CREATE SCHEMA rs_lines;
-SET search_path = rs_lines;
+CREATE SCHEMA rs_series;
+SET search_path = rs_series;
 
 SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
 SELECT ruststream.create_queue('keys', 'lease', partition_key => true);
 
-CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, line text, job text, attempt int);
+CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, series text, job text, attempt int);
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_lines.noted (line, job, attempt) VALUES (p->>'line', p->>'job', d.attempt);
+	INSERT INTO rs_series.noted (series, job, attempt) VALUES (p->>'series', p->>'job', d.attempt);
 	IF d.attempt > coalesce((p->>'until')::int, 1000) THEN
 		RETURN ruststream.ack();
 	END IF;
@@ -29,12 +29,12 @@ BEGIN
 END $$;
 CREATE FUNCTION handled() RETURNS text
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM rs_lines.noted RETURNING *)
-	SELECT string_agg(coalesce(line, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY n) FROM gone $$;
-CREATE FUNCTION add(queue regclass, line text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
+	WITH gone AS (DELETE FROM rs_series.noted RETURNING *)
+	SELECT string_agg(coalesce(series, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY n) FROM gone $$;
+CREATE FUNCTION add(queue regclass, series text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
 LANGUAGE sql AS $$
-	SELECT ruststream.publish(queue, payload || jsonb_build_object('line', line, 'job', job), CASE queue WHEN 'rs_lines.fifo'::regclass THEN line END,
-		priority, delay, NULL, CASE queue WHEN 'rs_lines.keys'::regclass THEN line END) $$;
+	SELECT ruststream.publish(queue, payload || jsonb_build_object('series', series, 'job', job), CASE queue WHEN 'rs_series.fifo'::regclass THEN series END,
+		priority, delay, NULL, CASE queue WHEN 'rs_series.keys'::regclass THEN series END) $$;
 
 SELECT ruststream.subscribe('a', 'fifo', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
 SELECT ruststream.subscribe('all', 'fifo', 'work', workers => 0, group_name => '*', dead_letter => 'dead', retry_delay => '50 ms', on_error => 'retry');
@@ -94,4 +94,4 @@ CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
 
 SET client_min_messages = error;
-DROP SCHEMA rs_lines CASCADE;
+DROP SCHEMA rs_series CASCADE;

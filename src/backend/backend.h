@@ -411,7 +411,7 @@ typedef struct RsEngine
 	int32 subscription_id;
 	Oid queue; /* the queue's table; InvalidOid if this session is not a worker (engine.c) */
 	RsSubscription *subscription;
-	const struct RsLane *lane; /* the operations of the queue's form */
+	const struct RsForm *form; /* the operations of the queue's form */
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	uint64 generation;  /* the catalog's generation at the last load */
@@ -438,7 +438,7 @@ typedef struct RsEngine
 	bool mark_priority_isnull;
 	TimestampTz mark_until;
 
-	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see groups.c */
+	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see series.c */
 	bool was_rolled_back; /* the last claim was rolled back, so its rows can be claimed again */
 	bool was_blocked;     /* this claim found a guard that another session held */
 	int blocked_claims;   /* the number of consecutive blocked claims that found no row */

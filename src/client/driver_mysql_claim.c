@@ -24,7 +24,7 @@
 #define MAX_CANDIDATES 16
 
 /* The core's templates put this marker before and after the condition for one skipped row. */
-#define HELD "/*held*/"
+#define HELD "/*skipped*/"
 
 /* Execute a statement, and repeat the condition between the markers for each skipped row. */
 static bool

@@ -247,8 +247,8 @@ register_function(rs_session *base, const char *name,
 bool
 rs_sqlite_register_claims(rs_session *base)
 {
-	return register_function(base, "ruststream_is_held", is_held) &&
-		   register_function(base, "ruststream_held_id", held_id) &&
+	return register_function(base, "ruststream_is_skipped", is_held) &&
+		   register_function(base, "ruststream_skipped_id", held_id) &&
 		   register_function(base, "ruststream_key_is_held", key_is_held) &&
 		   register_function(base, "ruststream_partition_is_held", partition_is_held);
 }

@@ -627,8 +627,8 @@ extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy, r
  * Return the steps of a delivery up to the handler, and the steps after it for each outcome.  Both
  * lists end with RS_STEP_END. ruststream.transaction_plan prints them.
  */
-extern const rs_step *rs_lane_opening(rs_form form, bool transactional);
-extern const rs_step *rs_lane_ending(rs_form form, bool transactional, rs_outcome outcome);
+extern const rs_step *rs_form_opening(rs_form form, bool transactional);
+extern const rs_step *rs_form_ending(rs_form form, bool transactional, rs_outcome outcome);
 
 /* ------------------------------------------------------------------- time.c */
 

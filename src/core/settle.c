@@ -12,13 +12,13 @@
 #include "core.h"
 
 /* All steps of a form, from the claim to the settlement. */
-typedef struct lane
+typedef struct form_steps
 {
 	const rs_step *opening;
 	const rs_step *endings[RS_OUTCOME_COUNT]; /* after each outcome that a handler returned */
 	const rs_step *after_error;               /* NULL: as after an outcome */
 	const rs_step *after_failed_ack;          /* the delivery's transaction has ended */
-} lane;
+} form_steps;
 
 #define ENDINGS(ack, other)                                                                        \
 	{                                                                                              \
@@ -71,7 +71,7 @@ static const rs_step apart_unlock[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_CO
 									   RS_STEP_UNLOCK, RS_STEP_END};
 
 /* The decision table: form x transactional x outcome -> steps. */
-static const lane lanes[RS_FORM_COUNT][2] = {
+static const form_steps steps_of_form[RS_FORM_COUNT][2] = {
 	[RS_FORM_ROW_LOCK] = {[false] = {.opening = row_lock_opening,
 									 .endings = ENDINGS(keeping, keeping),
 									 .after_error = dropping_to_savepoint,
@@ -103,15 +103,15 @@ static const rs_operation operations[RS_OUTCOME_COUNT] = {
 };
 
 const rs_step *
-rs_lane_opening(rs_form form, bool transactional)
+rs_form_opening(rs_form form, bool transactional)
 {
-	return lanes[form][transactional].opening;
+	return steps_of_form[form][transactional].opening;
 }
 
 const rs_step *
-rs_lane_ending(rs_form form, bool transactional, rs_outcome outcome)
+rs_form_ending(rs_form form, bool transactional, rs_outcome outcome)
 {
-	return lanes[form][transactional].endings[outcome];
+	return steps_of_form[form][transactional].endings[outcome];
 }
 
 rs_outcome
@@ -181,7 +181,7 @@ operation_of(rs_form form, rs_outcome outcome, const rs_policy *policy)
 }
 
 static const rs_step *
-steps_of(const lane *from, rs_cause cause, rs_outcome outcome)
+steps_of(const form_steps *from, rs_cause cause, rs_outcome outcome)
 {
 	if (cause == RS_CAUSE_SETTLE_ERROR)
 		return from->after_failed_ack;
@@ -224,6 +224,6 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_out
 	result.counts_attempt = form == RS_FORM_ROW_LOCK && tries_again(result.outcome) &&
 							table->column[RS_ROLE_ATTEMPT] != NULL;
 	result.operation = operation_of(form, result.outcome, policy);
-	result.steps = steps_of(&lanes[form][policy->transactional], cause, result.outcome);
+	result.steps = steps_of(&steps_of_form[form][policy->transactional], cause, result.outcome);
 	return result;
 }

@@ -48,18 +48,20 @@
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key, because the skipped row goes first.  With coalesce, rows that
  * are newer than the skipped row are not excluded.  The driver repeats the SQL between the two
- * "held" markers for each skipped row.
+ * "skipped" markers for each skipped row.
  */
 #define NOT_SKIPPED                                                                                \
-	WHERE " NOT (/*held*/ruststream_row.{id} <=> :skipped[partition_key: OR"                       \
-		  " COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_held.{partition_key}"     \
-		  " FROM {table} AS ruststream_held WHERE[group: ruststream_held.{group} = :group AND]"    \
-		  "[coalesce: ruststream_held.{id} >= ruststream_row.{id} AND]"                            \
-		  "[processed_at: ruststream_held.{processed_at} IS NULL AND]"                             \
-		  "[retry_after: (ruststream_held.{retry_after} IS NULL"                                   \
-		  " OR ruststream_held.{retry_after} <= :now) AND] ruststream_held.{id} = :skipped), "     \
-		  "FALSE)]"                                                                                \
-		  "/*held*/)"
+	WHERE                                                                                          \
+		" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                      \
+		" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"    \
+		" FROM {table} AS ruststream_skipped WHERE[group: ruststream_skipped.{group} = :group "    \
+		"AND]"                                                                                     \
+		"[coalesce: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                           \
+		"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                            \
+		"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                  \
+		" OR ruststream_skipped.{retry_after} <= :now) AND] ruststream_skipped.{id} = :skipped), " \
+		"FALSE)]"                                                                                  \
+		"/*skipped*/)"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */

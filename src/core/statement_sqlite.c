@@ -17,8 +17,8 @@
  *
  * The client's driver registers these functions on the connection:
  *
- *	ruststream_is_held(id)				true if this worker skips the row, which has just failed
- *	ruststream_held_id(n)				the id of the n-th such row, from 0; NULL after the last
+ *	ruststream_is_skipped(id)				true if this worker skips the row, which has just failed
+ *	ruststream_skipped_id(n)				the id of the n-th such row, from 0; NULL after the last
  *	ruststream_key_is_held(key)			true if this process has locked "key" for this database
  *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
  *
@@ -102,20 +102,20 @@
  * not excluded.
  */
 #define NOT_SKIPPED                                                                                \
-	WHERE " NOT ruststream_is_held(ruststream_row.{id})"                                           \
+	WHERE " NOT ruststream_is_skipped(ruststream_row.{id})"                                        \
 		  "[partition_key: AND (ruststream_row.{partition_key} IS NULL"                            \
 		  " OR ruststream_row.{partition_key} NOT IN ("                                            \
 		  "WITH RECURSIVE ruststream_number (n) AS (SELECT 0 UNION ALL"                            \
-		  " SELECT n + 1 FROM ruststream_number WHERE ruststream_held_id(n + 1) IS NOT NULL)"      \
-		  " SELECT ruststream_held.{partition_key}"                                                \
-		  " FROM ruststream_number CROSS JOIN {table} AS ruststream_held"                          \
-		  " WHERE ruststream_held.{id} = ruststream_held_id(ruststream_number.n)"                  \
-		  "[coalesce: AND ruststream_held.{id} >= ruststream_row.{id}]"                            \
-		  "[group: AND ruststream_held.{group} = :group]"                                          \
-		  "[processed_at: AND ruststream_held.{processed_at} IS NULL]"                             \
-		  "[retry_after: AND (ruststream_held.{retry_after} IS NULL"                               \
-		  " OR ruststream_held.{retry_after} <= :now)]"                                            \
-		  " AND ruststream_held.{partition_key} IS NOT NULL))]"
+		  " SELECT n + 1 FROM ruststream_number WHERE ruststream_skipped_id(n + 1) IS NOT NULL)"   \
+		  " SELECT ruststream_skipped.{partition_key}"                                             \
+		  " FROM ruststream_number CROSS JOIN {table} AS ruststream_skipped"                       \
+		  " WHERE ruststream_skipped.{id} = ruststream_skipped_id(ruststream_number.n)"            \
+		  "[coalesce: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                         \
+		  "[group: AND ruststream_skipped.{group} = :group]"                                       \
+		  "[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                          \
+		  "[retry_after: AND (ruststream_skipped.{retry_after} IS NULL"                            \
+		  " OR ruststream_skipped.{retry_after} <= :now)]"                                         \
+		  " AND ruststream_skipped.{partition_key} IS NOT NULL))]"
 
 /* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
@@ -137,7 +137,7 @@
 	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED CLAIM_ORDER                         \
 	" LIMIT 1) AS ruststream_head"                                                                 \
 	" WHERE (ruststream_head.due IS NULL OR ruststream_head.due <= :now)"                          \
-	" AND NOT ruststream_is_held(ruststream_head.id)"                                              \
+	" AND NOT ruststream_is_skipped(ruststream_head.id)"                                           \
 	" AND NOT EXISTS (SELECT 1 FROM {table} AS ruststream_leased"                                  \
 	" WHERE +ruststream_leased.{group} = :group AND ruststream_leased.{locked_until} > :now))"
 
@@ -202,7 +202,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" = (SELECT ruststream_row."id" FROM "main"."table" AS ruststream_row
 	 *     WHERE ruststream_row."group" = :group AND ruststream_row."processed_at" IS NULL
 	 *         AND (ruststream_row."locked_until" IS NULL OR ruststream_row."locked_until" <= :now)
-	 *         AND NOT ruststream_is_held(ruststream_row."id")
+	 *         AND NOT ruststream_is_skipped(ruststream_row."id")
 	 *     ORDER BY ruststream_row."priority", ruststream_row."id" LIMIT 1)
 	 * RETURNING "id", "attempt" - 1, "headers", "payload"
 	 *
@@ -223,7 +223,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *         WHERE ruststream_row."group" = :group AND ruststream_row."processed_at" IS NULL
 	 *         ORDER BY .. LIMIT 1) AS ruststream_head
 	 *     WHERE (ruststream_head.due IS NULL OR ruststream_head.due <= :now)
-	 *         AND NOT ruststream_is_held(ruststream_head.id)
+	 *         AND NOT ruststream_is_skipped(ruststream_head.id)
 	 *         AND NOT EXISTS (SELECT 1 FROM "main"."table" AS ruststream_leased
 	 *             WHERE +ruststream_leased."group" = :group
 	 *                 AND ruststream_leased."locked_until" > :now))

@@ -215,7 +215,7 @@ test_takes(void)
 int
 main(void)
 {
-	static const char *const functions[] = {"ruststream_is_held", "ruststream_held_id",
+	static const char *const functions[] = {"ruststream_is_skipped", "ruststream_skipped_id",
 											"ruststream_key_is_held",
 											"ruststream_partition_is_held"};
 	static const rs_role optional[] = {RS_ROLE_GROUP,       RS_ROLE_PRIORITY, RS_ROLE_PARTITION_KEY,

@@ -4,7 +4,7 @@
  *	  Prints the core's decisions and texts, one section per run.  The files in
  *	  expected/ contain the correct output.
  *
- *	  core_test lanes | settle | statement | problem | key | isolation |
+ *	  core_test steps | settle | statement | problem | key | isolation |
  *				backoff | buffer | time | schedule | scan | statement_sqlite | statement_mysql
  *
  *-------------------------------------------------------------------------
@@ -215,22 +215,22 @@ print_problem(rs_problem problem)
 		printf("BROKEN: subject and %%s do not match\n");
 }
 
-/* ------------------------------------------------------------------ lanes */
+/* ------------------------------------------------------------------ steps */
 
 static void
-test_lanes(void)
+test_steps(void)
 {
-	for (int lane = 0; lane < 2 * RS_FORM_COUNT; lane++)
+	for (int i = 0; i < 2 * RS_FORM_COUNT; i++)
 	{
-		rs_form form = (rs_form) (lane / 2);
-		bool transactional = lane % 2 == 0;
+		rs_form form = (rs_form) (i / 2);
+		bool transactional = i % 2 == 0;
 
 		printf("%s, %stransactional\n  opening: ", rs_form_word(form), transactional ? "" : "not ");
-		print_steps(rs_lane_opening(form, transactional));
+		print_steps(rs_form_opening(form, transactional));
 		for (int outcome = 0; outcome < RS_OUTCOME_COUNT; outcome++)
 		{
 			printf("  %s: ", rs_outcome_word((rs_outcome) outcome));
-			print_steps(rs_lane_ending(form, transactional, (rs_outcome) outcome));
+			print_steps(rs_form_ending(form, transactional, (rs_outcome) outcome));
 		}
 	}
 }
@@ -1158,7 +1158,7 @@ main(int argc, char **argv)
 		const char *name;
 		void (*print)(void);
 	} sections[] = {
-		{"lanes", test_lanes},
+		{"steps", test_steps},
 		{"settle", test_settle},
 		{"statement", test_statement},
 		{"problem", test_problem},

@@ -20,11 +20,11 @@ sub test_claims
 	$run->('app', <<'SQL');
 SET search_path = app;
 SELECT ruststream.create_queue('outside'), ruststream.create_queue('leased', 'lease'), ruststream.create_queue('keyed', 'advisory_lock', lock_key => '{id}'),
-	ruststream.create_queue('lines', groups => true, fifo => true);
+	ruststream.create_queue('series', groups => true, fifo => true);
 SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased,keyed}'::text[]) AS q;
-SELECT ruststream.subscribe('lines', 'lines', NULL, group_name => '*');
+SELECT ruststream.subscribe('series', 'series', NULL, group_name => '*');
 SELECT ruststream.publish(q::regclass, to_jsonb(i)) FROM generate_series(1, 4) AS i, unnest('{outside,leased,keyed}'::text[]) AS q;
-SELECT ruststream.publish('lines', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
+SELECT ruststream.publish('series', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
 SQL
 
 	is($run->('app', 'BEGIN', q{SELECT id, attempt, payload FROM ruststream.claim('outside')}, q{SELECT id FROM ruststream.claim('outside')},
@@ -39,7 +39,7 @@ SQL
 	like($error, qr/row 3 is not claimed by this transaction/, 'a worker cannot settle a row that another transaction of its session has claimed');
 	(undef, $error) = $run->('app', q{SELECT ruststream.claim('keyed')});
 	like($error, qr/rows of queue app.keyed cannot be claimed/, 'rows of the advisory lock form cannot be claimed');
-	(undef, $error) = $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('lines')});
+	(undef, $error) = $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('series')});
 	like($error, qr/can only be claimed at read committed/, 'rows of FIFO groups cannot be claimed at repeatable read');
 	(undef, $error) = $run->('app', q{CALL ruststream.drain('outside')});
 	like($error, qr/subscription "outside" has no handler/, 'a subscription without a handler cannot be drained');
@@ -52,9 +52,9 @@ SQL
 	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
 	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no guards.
-	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('lines', 10)}, q{SELECT count(*) FROM ruststream.claim('lines', 10)},
-		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.lines SET retry_after = 'infinity'}, 'BEGIN',
-		q{SELECT count(*) FROM ruststream.claim('lines')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
+	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('series', 10)}, q{SELECT count(*) FROM ruststream.claim('series', 10)},
+		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.series SET retry_after = 'infinity'}, 'BEGIN',
+		q{SELECT count(*) FROM ruststream.claim('series')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
 		'a claim takes the head of each group, and keeps only the guards of the rows that it returns');
 
 	my ($id, $lease) = split /\|/, $run->('app', q{SELECT id, lease FROM ruststream.claim('leased')});
@@ -125,7 +125,7 @@ sub test_sessions
 {
 	my ($run) = @_;
 
-	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE lines SET retry_after = NULL});
+	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE series SET retry_after = NULL});
 	# A background WAL flush could hide that the claim did not flush, so try several times.
 	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
 		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
@@ -148,7 +148,7 @@ SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id
 SELECT ruststream.purge('audited', '0');
 ROLLBACK
 SQL
-	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('lines', id) FROM ruststream.claim('lines')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
+	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('series', id) FROM ruststream.claim('series')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
 	return;
 }
 

@@ -24,19 +24,19 @@ my @delivery_points = qw(after_begin_delivery after_handler after_rollback
   after_settle before_commit after_commit);
 my @extension_points = qw(extension_due extension_announced extension_written
   extension_committed);
-my @lanes = (
+my @forms = (
 	{   queue => 'leased',
-		form => "form => 'lease'",
+		arguments => "form => 'lease'",
 		points => [ qw(after_claim after_claim_commit), @delivery_points, @extension_points ],
 		process_kills => 14,
 		postmaster_kills => 3 },
 	{   queue => 'keyed',
-		form => "form => 'advisory_lock', lock_key => 'tasks-{id}'",
+		arguments => "form => 'advisory_lock', lock_key => 'tasks-{id}'",
 		points => [ qw(after_lock after_take), @delivery_points, 'after_unlock' ],
 		process_kills => 20,
 		postmaster_kills => 3 });
 
-my $crash = RuststreamCrash->new('lane_crash');
+my $crash = RuststreamCrash->new('form_crash');
 my $node = $crash->node;
 
 sub ask
@@ -69,13 +69,13 @@ SQL
 # A task can write its effect only once.  A third of the tasks returns ack, a third asks for a
 # retry, and a third raises an error at its first attempt.  All of them write first.  Some run
 # longer than half of their lease.
-sub create_lane
+sub create_form
 {
-	my ($lane) = @_;
-	my $queue = $lane->{queue};
+	my ($form) = @_;
+	my $queue = $form->{queue};
 
 	ask(<<"SQL");
-SELECT ruststream.create_queue('$queue', $lane->{form});
+SELECT ruststream.create_queue('$queue', $form->{arguments});
 CREATE TRIGGER note AFTER UPDATE OR DELETE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
 CREATE TABLE ${queue}_dead (LIKE $queue);
 CREATE TABLE ${queue}_published (id bigint);
@@ -114,14 +114,14 @@ SQL
 	return;
 }
 
-sub run_lane
+sub run_form
 {
-	my ($lane) = @_;
-	my $queue = $lane->{queue};
+	my ($form) = @_;
+	my $queue = $form->{queue};
 	my $total = 0;
 
-	create_lane($lane);
-	foreach my $point (@{ $lane->{points} })
+	create_form($form);
+	foreach my $point (@{ $form->{points} })
 	{
 		my $extension = $point =~ /^extension/;
 
@@ -135,7 +135,7 @@ sub run_lane
 		# so each returning row finds a worker.
 		$crash->publish_by($extension ? sub { publish($queue, 0.7, 4, 1) }
 			: sub { publish($queue, 0, 15, 30) });
-		$total += $crash->kill_at($point, $lane->{process_kills}, $lane->{postmaster_kills},
+		$total += $crash->kill_at($point, $form->{process_kills}, $form->{postmaster_kills},
 			$extension ? 2 : 3);
 	}
 	cmp_ok($total, '>=', 200, "$queue: there were at least 200 kills");
@@ -207,8 +207,8 @@ SQL
 # Such a row takes its place behind rows that were due earlier, so its waiting time is not limited.
 sub check_redelivery
 {
-	my ($lane) = @_;
-	my $queue = $lane->{queue};
+	my ($form) = @_;
+	my $queue = $form->{queue};
 
 	ask('TRUNCATE up; INSERT INTO up VALUES '
 		  . join(', ', map { "('$_->[0]', '$_->[1]')" } $crash->intervals_up));
@@ -242,13 +242,13 @@ SQL
 	return;
 }
 
-foreach my $lane (@lanes)
+foreach my $form (@forms)
 {
-	run_lane($lane);
-	check_effects($lane->{queue});
-	check_attempts($lane->{queue});
-	check_failures($lane->{queue});
-	check_redelivery($lane);
+	run_form($form);
+	check_effects($form->{queue});
+	check_attempts($form->{queue});
+	check_failures($form->{queue});
+	check_redelivery($form);
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 

@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('lanes', conf => <<'CONF');
+my $node = new_node('forms', conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
 CONF

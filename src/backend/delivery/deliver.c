@@ -8,7 +8,7 @@
  * is delayed, or becomes a dead letter.  deliver(), near the end of this file, is the loop.
  * "One delivery" in src/README.md defines the terms, such as guard, mark and skipped row.
  *
- * Each form has a lane (lane_*.c).  In the row lock form (RsLane.one_transaction), the claim, the
+ * Each form has a file (form_*.c).  In the row lock form (RsForm.one_transaction), the claim, the
  * handlers and the settlements share one transaction, and each handler runs below a savepoint:
  *
  *		BEGIN, CLAIM n
@@ -50,7 +50,7 @@ static bool
 claim_rows(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
-	const RsLane *lane = engine->lane;
+	const RsForm *form = engine->form;
 	RsDelivery *batch = &claim->batch.delivery;
 	int limit = rs_claim_limit(engine);
 
@@ -60,7 +60,7 @@ claim_rows(RsClaim *claim)
 	for (int i = 0; i < limit; i++)
 		claim->rows[i].engine = engine;
 	claim->batch.engine = engine;
-	claim->count = lane->claim(engine, claim->rows, limit);
+	claim->count = form->claim(engine, claim->rows, limit);
 	if (claim->count == 0)
 		return false;
 	rs_engine_check_enabled(engine);
@@ -75,12 +75,12 @@ claim_rows(RsClaim *claim)
 		engine->delivered = claim->count; /* drain counts these rows even after an error */
 		rs_decode_batch(claim);
 	}
-	if (!lane->one_transaction)
+	if (!form->one_transaction)
 	{
 		rs_engine_commit(engine, /* is_claim */ true);
 		claim->stage = RS_STAGE_DECODE; /* errors now count against the rows, not the claim */
-		if (lane->keep != NULL)
-			lane->keep(claim->rows, claim->count);
+		if (form->keep != NULL)
+			form->keep(claim->rows, claim->count);
 		/* The views show a batch with the lease of its first row, which "keep" has just started. */
 		if (batch->rows > 0)
 		{
@@ -110,7 +110,7 @@ settle_row(RsClaim *claim, RsWork *row)
 	claim->settling = row;
 	for (const rs_step *step = row->settlement.steps; *step != RS_STEP_END; step++)
 	{
-		if (engine->lane->one_transaction && *step == RS_STEP_COMMIT)
+		if (engine->form->one_transaction && *step == RS_STEP_COMMIT)
 			break;
 		if (!rs_take_step(claim, row, *step))
 		{
@@ -121,7 +121,7 @@ settle_row(RsClaim *claim, RsWork *row)
 		}
 	}
 	claim->settling = NULL;
-	if (!engine->lane->one_transaction)
+	if (!engine->form->one_transaction)
 		rs_conclude(row);
 }
 
@@ -291,7 +291,7 @@ conclude(const RsClaim *claim)
 		RsWork *row = &claim->rows[i];
 
 		all_ended &= row->settlement.operation == RS_OP_ACK && row->error == NULL;
-		if (engine->lane->one_transaction)
+		if (engine->form->one_transaction)
 			rs_conclude(row);
 	}
 	/* Set the mark only if this claim has left no due row in front of it. */
@@ -340,7 +340,7 @@ deliver(RsClaim *claim)
 	} while (may_go_on(claim));
 
 	engine->delivered = claim->delivered; /* the result for drain */
-	if (engine->lane->one_transaction)
+	if (engine->form->one_transaction)
 	{
 		rs_adapt_limit(claim);
 		(void) rs_take_step(claim, claim->rows, RS_STEP_COMMIT);

@@ -2,7 +2,7 @@
  *
  * delivery.h
  *	  The structures and functions that the files of the delivery loop share.
- *	  "One delivery" in src/README.md defines the terms used here, such as lane,
+ *	  "One delivery" in src/README.md defines the terms used here, such as form,
  *	  series, guard, key and mark.
  *
  *-------------------------------------------------------------------------
@@ -66,16 +66,16 @@ typedef struct RsClaim
  * up to limit rows in claim order, and returns their number.  If there are none, it ends the
  * transaction.  The optional "keep" starts extending the leases after the claim has committed.
  */
-typedef struct RsLane
+typedef struct RsForm
 {
 	bool one_transaction; /* the claim, the handler and the settlement share a transaction */
 	int (*claim)(RsEngine *engine, RsWork *rows, int limit);
 	void (*keep)(RsWork *rows, int count);
-} RsLane;
+} RsForm;
 
-extern const RsLane rs_row_lock_lane;
-extern const RsLane rs_lease_lane;
-extern const RsLane rs_advisory_lock_lane;
+extern const RsForm rs_row_lock_form;
+extern const RsForm rs_lease_form;
+extern const RsForm rs_advisory_lock_form;
 
 /* ---------------------------------------------------------------- engine.c */
 
@@ -193,13 +193,13 @@ extern void rs_note_due(RsEngine *engine, TimestampTz due);     /* may make next
 /* Make our scans of this table's indexes skip pages that contain only ended rows. */
 extern void rs_skip_dead_pages(Oid table);
 
-/* ---------------------------------------------------------------- groups.c */
+/* ---------------------------------------------------------------- series.c */
 
 /* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
-extern int rs_claim_groups(RsEngine *engine, RsWork *rows, int limit);
+extern int rs_claim_series(RsEngine *engine, RsWork *rows, int limit);
 
 /* Find a partition key whose guard is free, and store its first row in *candidate. */
-extern bool rs_find_group_candidate(RsEngine *engine, RsWork *candidate);
+extern bool rs_find_series_candidate(RsEngine *engine, RsWork *candidate);
 
 /*
  * Return true if our lease has expired and another session has claimed, or is claiming, any row of
@@ -227,7 +227,7 @@ extern void rs_guard_release(const RsGuard *guard, bool for_session);
  */
 extern bool rs_is_repeated(const RsWork *rows, int number);
 
-/* ------------------------------------------------------------------- lanes */
+/* ------------------------------------------------------------------- forms */
 
 /* Find and claim rows, in claim order.  The row lock form and the lease form use this. */
 extern int rs_find_rows(RsEngine *engine, RsWork *rows, int limit);

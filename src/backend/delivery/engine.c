@@ -16,10 +16,10 @@
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
-static const RsLane *const lanes[RS_FORM_COUNT] = {
-	[RS_FORM_ROW_LOCK] = &rs_row_lock_lane,
-	[RS_FORM_LEASE] = &rs_lease_lane,
-	[RS_FORM_ADVISORY_LOCK] = &rs_advisory_lock_lane,
+static const RsForm *const forms[RS_FORM_COUNT] = {
+	[RS_FORM_ROW_LOCK] = &rs_row_lock_form,
+	[RS_FORM_LEASE] = &rs_lease_form,
+	[RS_FORM_ADVISORY_LOCK] = &rs_advisory_lock_form,
 };
 
 void
@@ -101,10 +101,10 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	Oid id_type = queue->type[RS_ROLE_ID];
 
 	engine->subscription = subscription;
-	engine->lane = lanes[rs_table_form(&queue->table)];
+	engine->form = forms[rs_table_form(&queue->table)];
 	engine->claim_isolation =
-		engine->lane->one_transaction ? queue->table.isolation : RS_ISOLATION_READ_COMMITTED;
-	engine->handler_apart = !engine->lane->one_transaction && !subscription->policy.transactional;
+		engine->form->one_transaction ? queue->table.isolation : RS_ISOLATION_READ_COMMITTED;
+	engine->handler_apart = !engine->form->one_transaction && !subscription->policy.transactional;
 	get_typlenbyvalalign(id_type, &engine->id_length, &engine->id_byval, &engine->id_align);
 	/* Skipped rows are known by their ids, also after a reload. */
 	if (engine->skipped_type != id_type)

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * lane_advisory.c
+ * form_advisory.c
  *	  The claim and the keys of the advisory lock form.
  *
  *		BEGIN, CLAIM, COMMIT; LOCK; BEGIN, TAKE, COMMIT; BEGIN(level), HANDLER
@@ -121,7 +121,7 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
 	return taken;
 }
 
-/* ------------------------------------------------------------------ the lane */
+/* ------------------------------------------------------------------ the form */
 
 /*
  * Take a row of another partition key, because the first due rows could not be taken.  Try only a
@@ -137,7 +137,7 @@ take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)
 		int taken;
 
 		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-		found = rs_find_group_candidate(engine, &candidate);
+		found = rs_find_series_candidate(engine, &candidate);
 		if (!found)
 			rs_look_ahead(engine, began);
 		taken = take_candidates(engine, rows, 1, &candidate, found);
@@ -181,4 +181,4 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	return take_candidates(engine, rows, most, candidates, count);
 }
 
-const RsLane rs_advisory_lock_lane = {.claim = claim};
+const RsForm rs_advisory_lock_form = {.claim = claim};

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * lane_lease.c
+ * form_lease.c
  *	  The leases of the lease form.
  *
  *		BEGIN, CLAIM, COMMIT; BEGIN(level), HANDLER
@@ -92,7 +92,7 @@ static int
 claim(RsEngine *engine, RsWork *rows, int limit)
 {
 	/* Claim only as many rows as the heartbeat can extend. */
-	int count = rs_row_lock_lane.claim(engine, rows, rs_lease_reserve(limit));
+	int count = rs_row_lock_form.claim(engine, rows, rs_lease_reserve(limit));
 
 	if (count == 0)
 		rs_lease_unreserve();
@@ -124,7 +124,7 @@ keep(RsWork *rows, int count)
 	rs_lease_unreserve();
 }
 
-const RsLane rs_lease_lane = {.claim = claim, .keep = keep};
+const RsForm rs_lease_form = {.claim = claim, .keep = keep};
 
 void
 rs_stop_lease(RsDelivery *delivery)

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * lane_row_lock.c
+ * form_row_lock.c
  *	  The claim of the row lock form, which the lease form shares.
  *
  *		BEGIN, CLAIM, SAVEPOINT ruststream_claim, HANDLER
@@ -45,7 +45,7 @@ rs_find_rows(RsEngine *engine, RsWork *rows, int limit)
 {
 	const RsQueue *queue = &engine->subscription->queue;
 	int count = rs_table_series(&queue->table) != RS_SERIES_NONE
-					? rs_claim_groups(engine, rows, limit)
+					? rs_claim_series(engine, rows, limit)
 					: rs_find_first(engine, false, rows, limit);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
@@ -69,4 +69,4 @@ claim(RsEngine *engine, RsWork *rows, int limit)
 	return count;
 }
 
-const RsLane rs_row_lock_lane = {.one_transaction = true, .claim = claim};
+const RsForm rs_row_lock_form = {.one_transaction = true, .claim = claim};

@@ -191,7 +191,7 @@ call_function(RsClaim *claim)
 	RS_FAILPOINT("after_handler");
 }
 
-/* Call the handler in transactions of its own, which are not steps of the lane. */
+/* Call the handler in transactions of its own, which are not steps of the form. */
 static void
 call_apart(RsClaim *claim)
 {
@@ -248,7 +248,7 @@ rs_handle(RsClaim *claim)
 	const RsSession *session = engine->session;
 	TimestampTz begun = rs_stats_call_begins(&claim->call->delivery);
 
-	if (engine->lane->one_transaction)
+	if (engine->form->one_transaction)
 	{
 		rs_trace_step(engine, RS_STEP_SAVEPOINT, "");
 		BeginInternalSubTransaction("ruststream_claim");

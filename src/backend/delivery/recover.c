@@ -278,7 +278,7 @@ rs_recover(RsClaim *claim)
 		return after_failed_claim(engine, claim->error, is_transient);
 	}
 
-	if (engine->lane->one_transaction && !claim->is_batch && claim->count > 1)
+	if (engine->form->one_transaction && !claim->is_batch && claim->count > 1)
 	{
 		/* Several deliveries shared the transaction, so repeat them one at a time. */
 		engine->single_rows = claim->count;
@@ -291,7 +291,7 @@ rs_recover(RsClaim *claim)
 		release_all(claim);
 		return RS_PROGRESS_TRANSIENT;
 	}
-	if (!is_transient && engine->lane->one_transaction && claim->is_batch && claim->count > 1)
+	if (!is_transient && engine->form->one_transaction && claim->is_batch && claim->count > 1)
 	{
 		/* Settle the responsible row if it is known.  Claim the others in half-size batches. */
 		engine->limit = claim->count / 2;

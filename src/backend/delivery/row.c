@@ -38,7 +38,7 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 {
 	const RsSubscription *subscription = engine->subscription;
 	/* A claim with a transaction of its own has counted the attempt already. */
-	bool counted = !engine->lane->one_transaction;
+	bool counted = !engine->form->one_transaction;
 
 	set_common_values(subscription, values);
 	if (delivery->has_series)
@@ -135,7 +135,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
 	/* A handler can read its input from the TOAST table only in the claim's transaction. */
 	Datum (*fetch)(int, int, Oid, bool *) =
-		engine->lane->one_transaction ? fetch_toasted : rs_fetch;
+		engine->form->one_transaction ? fetch_toasted : rs_fetch;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
 	bool nulls[lengthof(columns)];
@@ -157,7 +157,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	delivery->published_at = DT_NOBEGIN;
 	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]) && !nulls[column++])
 		delivery->published_at = DatumGetTimestampTz(columns[column - 1]);
-	if (engine->lane->one_transaction)
+	if (engine->form->one_transaction)
 	{
 		delivery->place_table = DatumGetObjectId(columns[column++]);
 		delivery->place = *(ItemPointer) DatumGetPointer(columns[column++]);

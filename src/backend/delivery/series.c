@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * groups.c
+ * series.c
  *	  Claims from FIFO groups and partition keys.
  *
  * Both are called series here: the rows of a series are processed one at a time, in claim
@@ -338,7 +338,7 @@ search_series(Search *search)
 }
 
 bool
-rs_find_group_candidate(RsEngine *engine, RsWork *candidate)
+rs_find_series_candidate(RsEngine *engine, RsWork *candidate)
 {
 	Search search = {.engine = engine, .candidates = true, .rows = candidate, .limit = 1};
 
@@ -382,7 +382,7 @@ search_keys(Search *search)
 }
 
 int
-rs_claim_groups(RsEngine *engine, RsWork *rows, int limit)
+rs_claim_series(RsEngine *engine, RsWork *rows, int limit)
 {
 	const RsSubscription *subscription = engine->subscription;
 	/* A new snapshot needs a new transaction, which would release the rows claimed before. */

@@ -55,7 +55,7 @@ is_gone(const RsWork *row, const RsValues *values)
 {
 	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK ||
 					   !row->engine->subscription->policy.transactional ||
-					   !row->engine->lane->one_transaction;
+					   !row->engine->form->one_transaction;
 
 	return may_be_gone && rs_execute(row->engine->plans, RS_OP_UNSETTLED, values) == 0;
 }
@@ -173,7 +173,7 @@ settle(const RsClaim *claim, RsWork *row)
 	if (!rs_write_settlement(row))
 		return false;
 	rs_record_failure(row);
-	if (row->engine->lane->one_transaction && claim->count > 1)
+	if (row->engine->form->one_transaction && claim->count > 1)
 		rs_fire_deferred_constraints();
 	AtEOXact_GUC(false, nest_level);
 	return true;

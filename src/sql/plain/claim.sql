@@ -239,7 +239,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream.internal_remember('mark', s.id, ruststream.internal_recall('mark', s.id) || '{"until": "-infinity"}');
-	IF report.held IS NOT NULL OR report.outcome = 'stuck' THEN
+	IF report.skipped IS NOT NULL OR report.outcome = 'stuck' THEN
 		PERFORM ruststream.internal_remember('skipped', s.id,
 				coalesce(jsonb_object_agg(k.key, k.value), '{}') || jsonb_build_object(report.id, clock_timestamp() + s.retry_delay))
 			FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > clock_timestamp();

@@ -76,7 +76,7 @@ BEGIN
 		EXIT WHEN state.is_over;
 		trace := trace AND ruststream.internal_trace('BEGIN');
 		EXECUTE deliver INTO report
-			USING state.next_rows, s.max_commit_wait, state.held, state.last_id, state.last_priority, trace;
+			USING state.next_rows, s.max_commit_wait, state.skipped, state.last_id, state.last_priority, trace;
 		state := ruststream.internal_note(state, report, COALESCE(s.batch_size, s.deliveries_per_commit), s.retry_delay);
 		trace := trace AND ruststream.internal_trace(CASE WHEN state.is_undone THEN 'ROLLBACK' ELSE 'COMMIT' END);
 		IF state.is_at_fault THEN
@@ -92,7 +92,7 @@ BEGIN
 END $$;
 
 -- Deliver the rows of one claim to a batch handler, and settle them.
-CREATE FUNCTION ruststream.internal_deliver_batch(subscription text, max_rows integer, held text[], trace boolean)
+CREATE FUNCTION ruststream.internal_deliver_batch(subscription text, max_rows integer, skipped_ids text[], trace boolean)
 RETURNS ruststream.internal_report
 LANGUAGE plpgsql
 AS $$
@@ -101,7 +101,7 @@ DECLARE
 	rows ruststream.internal_row[];
 	report ruststream.internal_report;
 BEGIN
-	EXECUTE ruststream.internal_claiming(s) INTO rows USING max_rows, held, NULL::text, NULL::bigint;
+	EXECUTE ruststream.internal_claiming(s) INTO rows USING max_rows, skipped_ids, NULL::text, NULL::bigint;
 	trace := trace AND ruststream.internal_trace(pg_catalog.concat('CLAIM ', COALESCE(pg_catalog.cardinality(rows), 0)));
 	IF rows IS NULL THEN
 		RETURN NULL;
@@ -225,7 +225,7 @@ BEGIN
 		PERFORM ruststream.internal_require_session(s, true);
 		BEGIN
 			state := ruststream.internal_turn((SELECT o FROM unnest(states) AS o WHERE o.subscription = s.name), s.name);
-			EXECUTE ruststream.internal_claiming(s) USING 0, state.held, NULL::text, NULL::bigint;
+			EXECUTE ruststream.internal_claiming(s) USING 0, state.skipped, NULL::text, NULL::bigint;
 			state.survives_errors := true;
 			result := result || state;
 		EXCEPTION

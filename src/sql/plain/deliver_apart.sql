@@ -103,7 +103,7 @@ BEGIN
 		trace := trace AND ruststream.internal_trace('BEGIN');
 		-- Lock and update the rows in the same subtransaction.  Otherwise, each row would get a multixact.
 		BEGIN
-			EXECUTE claim INTO rows USING LEAST(state.next_rows, state.remaining)::pg_catalog.int4, state.held, state.last_id, state.last_priority;
+			EXECUTE claim INTO rows USING LEAST(state.next_rows, state.remaining)::pg_catalog.int4, state.skipped, state.last_id, state.last_priority;
 			IF rows[1].lease IS NOT NULL THEN
 				PERFORM ruststream.internal_stamp(s, rows);
 				SET CONSTRAINTS ALL IMMEDIATE;

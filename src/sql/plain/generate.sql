@@ -50,8 +50,8 @@ DECLARE
 	locked_until text := 'q.' || quote_ident(queue.locked_until_column);
 	attempt text := 'greatest(q.' || quote_ident(queue.attempt_column) || ', 1)';
 	unprocessed text := coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
-	line_column name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	line text := 'q.' || quote_ident(line_column);
+	series_column name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	series text := 'q.' || quote_ident(series_column);
 	id_type text := ruststream.internal_type_name(queue, queue.id_column);
 	label text := ruststream.internal_label(queue.relation);
 	guards text[] := ruststream.internal_guards(queue);
@@ -109,22 +109,22 @@ BEGIN
 		'due', due)
 	|| jsonb_build_object(
 		'next_id', CASE
-			WHEN line_column IS NOT NULL THEN line || '::text'
+			WHEN series_column IS NOT NULL THEN series || '::text'
 			WHEN retry_after IS NOT NULL THEN format('CASE WHEN %s IS NULL THEN %s::text END', retry_after, id)
 			ELSE id || '::text' END,
-		'next_priority', CASE WHEN line_column IS NULL THEN coalesce(priority, 'NULL') ELSE 'NULL' END,
-		'line', coalesce(line, 'NULL'),
-		'line_type', coalesce(ruststream.internal_type_name(queue, line_column), 'text'),
-		'start', CASE WHEN line_column IS NULL THEN 'NULL' ELSE 'last_id' END,
-		'others', CASE WHEN ruststream.internal_coalesces(s) THEN format('CASE WHEN %s IS NOT NULL THEN nullif(array_remove(run, head), ''{}'')::text END', line)
+		'next_priority', CASE WHEN series_column IS NULL THEN coalesce(priority, 'NULL') ELSE 'NULL' END,
+		'series', coalesce(series, 'NULL'),
+		'series_type', coalesce(ruststream.internal_type_name(queue, series_column), 'text'),
+		'start', CASE WHEN series_column IS NULL THEN 'NULL' ELSE 'last_id' END,
+		'others', CASE WHEN ruststream.internal_coalesces(s) THEN format('CASE WHEN %s IS NOT NULL THEN nullif(array_remove(run, head), ''{}'')::text END', series)
 			ELSE 'NULL::text' END,
 		'of_run', format(' AND (%s IS NULL OR %1$s <= now OR %s > 1)', retry_after, attempt),
 		'due_of_key', CASE WHEN queue.fifo THEN '' ELSE due END,
-		'guard', (SELECT string_agg(format(CASE WHEN form = 'advisory_lock' THEN 'hashtextextended(concat(%L, line), 0) <> ALL (busy)'
-				ELSE 'pg_try_advisory_xact_lock(hashtextextended(concat(%L, line), 0))' END, g.name), ' AND ')
+		'guard', (SELECT string_agg(format(CASE WHEN form = 'advisory_lock' THEN 'hashtextextended(concat(%L, series), 0) <> ALL (busy)'
+				ELSE 'pg_try_advisory_xact_lock(hashtextextended(concat(%L, series), 0))' END, g.name), ' AND ')
 			FROM unnest(guards) AS g (name)),
-		'guard_key', CASE WHEN form = 'advisory_lock' AND line_column IS NOT NULL
-			THEN format('%L || %s::text', guards[1], line) ELSE 'NULL::text' END,
+		'guard_key', CASE WHEN form = 'advisory_lock' AND series_column IS NOT NULL
+			THEN format('%L || %s::text', guards[1], series) ELSE 'NULL::text' END,
 		'lock_key', coalesce(lock_key, 'NULL::text'),
 		'read_row', quote_literal(format('SELECT q.* FROM %s AS q WHERE %s OPERATOR(pg_catalog.=) $1::%s', label, id, id_type)),
 		'before_claim', concat('task.' || quote_ident(queue.attempt_column) || ' := claimed.attempt;',
@@ -203,7 +203,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	wanted regtype := (SELECT p.proargtypes[0] FROM pg_proc AS p WHERE p.oid = s.handler_oid);
-	held regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
+	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
 	payload text := 'task.' || quote_ident(queue.payload_column);
 BEGIN
 	IF s.source IS NOT NULL THEN
@@ -217,9 +217,9 @@ BEGIN
 		RETURN 'tasks';
 	ELSIF wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN
 		RETURN 'task';
-	ELSIF wanted = held THEN
+	ELSIF wanted = stored THEN
 		RETURN payload;
-	ELSIF held = 'bytea'::regtype THEN
+	ELSIF stored = 'bytea'::regtype THEN
 		payload := format('pg_catalog.convert_from(%s, ''UTF8'')', payload);
 	ELSIF wanted = 'bytea'::regtype THEN
 		RETURN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'')', payload);
@@ -248,10 +248,10 @@ DECLARE
 	function record;
 BEGIN
 	FOR function IN SELECT * FROM (VALUES
-			('claim', '(max_rows integer, held text[], last_id text, last_priority bigint) RETURNS SETOF record',
+			('claim', '(max_rows integer, skipped_ids text[], last_id text, last_priority bigint) RETURNS SETOF record',
 				ruststream.internal_claim_source(queue, ruststream.internal_coalesces(s)), true),
 			('take', '(row_id text, key text) RETURNS bigint', ruststream.internal_take_source(), form = 'advisory_lock'),
-			('deliver', '(max_rows integer, max_wait interval, held text[], last_id text, last_priority bigint, trace boolean)
+			('deliver', '(max_rows integer, max_wait interval, skipped_ids text[], last_id text, last_priority bigint, trace boolean)
 				RETURNS ruststream.internal_report', ruststream.internal_deliver_source(), s.handler_oid <> 0 AND is_together),
 			('handle', '(rows ruststream.internal_row[], trace boolean) RETURNS ruststream.internal_report',
 				ruststream.internal_handle_source(), s.handler_oid <> 0 AND (rehearses OR NOT is_together)))

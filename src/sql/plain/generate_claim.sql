@@ -51,18 +51,18 @@ $template$;
 		|| ';' || enough;
 	-- One row needs no order, and so no sort.
 	taking_one text := replace(taking, 'ORDER BY {order} LIMIT max_rows - taken', '');
-	take_line text := ruststream.internal_line_source(queue, CASE WHEN coalesces
+	take_series text := ruststream.internal_series_source(queue, CASE WHEN coalesces
 		THEN ruststream.internal_run_source() || replace(taking_one, '%s', '{free} AND {id} = head')
 		ELSE replace(taking_one, '%s', '{due}{free} AND {id} = head') END);
 	range text := CASE WHEN has_keys THEN $template$
-	FOR line, loose IN SELECT {line}, {id} FROM {table} AS q WHERE {own_rows}%s{free}
+	FOR series, loose IN SELECT {series}, {id} FROM {table} AS q WHERE {own_rows}%s{free}
 		ORDER BY {order} LIMIT max_rows + 10
 	LOOP
-		IF line IS NULL THEN
-$template$ || replace(taking_one, '%s', '{due}{free} AND {line} IS NULL AND {id} = loose') || $template$
-		ELSIF line = ANY (tried) IS NOT TRUE THEN
-			tried := tried || line;
-$template$ || take_line || $template$
+		IF series IS NULL THEN
+$template$ || replace(taking_one, '%s', '{due}{free} AND {series} IS NULL AND {id} = loose') || $template$
+		ELSIF series = ANY (tried) IS NOT TRUE THEN
+			tried := tried || series;
+$template$ || take_series || $template$
 		END IF;
 	END LOOP;
 $template$ ELSE replace(taking, '%s', '%s{free}') END;
@@ -74,11 +74,11 @@ $template$;
 DECLARE
 	now timestamptz := clock_timestamp();
 	new_lease timestamptz := now + {lease};
-	skipped {id_type}[] := held;
+	skipped {id_type}[] := skipped_ids;
 	busy bigint[] := {busy};
-	tried {line_type}[];
-	line {line_type};
-	start {line_type} := {start};
+	tried {series_type}[];
+	series {series_type};
+	start {series_type} := {start};
 	is_around boolean := false;
 	head {id_type};
 	run {id_type}[];
@@ -114,16 +114,16 @@ BEGIN
 	IF taken > 0 THEN
 		RETURN;
 	END IF;
-	line := start;
+	series := start;
 	LOOP
-		SELECT {line} INTO line FROM {table} AS q WHERE {own_rows} AND {line} > line ORDER BY {line} LIMIT 1;
-		IF line IS NULL THEN
+		SELECT {series} INTO series FROM {table} AS q WHERE {own_rows} AND {series} > series ORDER BY {series} LIMIT 1;
+		IF series IS NULL THEN
 			EXIT WHEN is_around;
 			is_around := true;
-			SELECT {line} INTO line FROM {table} AS q WHERE {own_rows} AND {line} IS NOT NULL ORDER BY {line} LIMIT 1;
+			SELECT {series} INTO series FROM {table} AS q WHERE {own_rows} AND {series} IS NOT NULL ORDER BY {series} LIMIT 1;
 		END IF;
-		EXIT WHEN line IS NULL OR is_around AND line > start;
-$template$ || take_line || $template$
+		EXIT WHEN series IS NULL OR is_around AND series > start;
+$template$ || take_series || $template$
 	END LOOP;
 $template$;
 	END IF;
@@ -136,7 +136,7 @@ END $$;
  * guard's previous holder.  They find the head without a lock, because a locked head must not be
  * skipped.  If no row is taken, a rollback to the block's savepoint releases the guard.
  */
-CREATE FUNCTION ruststream.internal_line_source(queue ruststream.queue, take_head text)
+CREATE FUNCTION ruststream.internal_series_source(queue ruststream.queue, take_head text)
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -145,9 +145,9 @@ SELECT $template$
 	BEGIN
 		found_now := 0;
 		IF {guard} THEN
-			SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {line} = line{due_of_key} ORDER BY {order} LIMIT 1;
+			SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {series} = series{due_of_key} ORDER BY {order} LIMIT 1;
 $template$ || CASE WHEN queue.locked_until_column IS NULL THEN take_head ELSE $template$
-			PERFORM FROM {table} AS q WHERE {line} = line AND {locked_until} > now;
+			PERFORM FROM {table} AS q WHERE {series} = series AND {locked_until} > now;
 			IF NOT FOUND THEN
 $template$ || take_head || 'END IF;' END || $template$
 		END IF;
@@ -171,7 +171,7 @@ LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT $template$
-			run := ARRAY(SELECT {id} FROM {table} AS q WHERE head IS NOT NULL AND {own_rows} AND {line} = line{of_run} FOR UPDATE SKIP LOCKED);
+			run := ARRAY(SELECT {id} FROM {table} AS q WHERE head IS NOT NULL AND {own_rows} AND {series} = series{of_run} FOR UPDATE SKIP LOCKED);
 			head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);
 $template$;
 $$;
@@ -199,13 +199,13 @@ SELECT $template$
 DECLARE
 	now timestamptz := clock_timestamp();
 	taken bigint;
-	line {line_type};
+	series {series_type};
 	head {id_type};
 BEGIN
-	SELECT {attempt}, {line} INTO taken, line FROM {table} AS q
+	SELECT {attempt}, {series} INTO taken, series FROM {table} AS q
 		WHERE {id} = row_id::{id_type} AND {own_rows}{due} AND {lock_key} = key FOR UPDATE SKIP LOCKED;
-	IF line IS NOT NULL THEN
-		SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {line} = line{due} ORDER BY {order} LIMIT 1;
+	IF series IS NOT NULL THEN
+		SELECT {id} INTO head FROM {table} AS q WHERE {own_rows} AND {series} = series{due} ORDER BY {order} LIMIT 1;
 		IF head <> row_id::{id_type} THEN
 			RETURN NULL;
 		END IF;

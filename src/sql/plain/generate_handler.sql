@@ -90,7 +90,7 @@ BEGIN
 	IF {search_path} IS NOT NULL THEN
 		ignored := pg_catalog.set_config('search_path', {search_path}, true);
 	END IF;
-	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, held, last_id, last_priority) AS {claimed} LOOP
+	FOR claimed IN SELECT * FROM ruststream.internal_claim_{subscription}(max_rows, skipped_ids, last_id, last_priority) AS {claimed} LOOP
 		-- Each partition has its own number of changes.
 		IF claimed.relation OPERATOR(pg_catalog.<>) relation THEN
 			relation := claimed.relation;

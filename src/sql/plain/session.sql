@@ -5,7 +5,7 @@
 /*
  * The state that a session keeps for a subscription between its transactions.
  *
- *	held, held_until	rows that are skipped until a time, because they cannot be delayed or settled
+ *	skipped, skipped_until	rows that are skipped until a time, because they cannot be delayed or settled
  *	single_rows			the number of rows to claim one at a time, after a shared transaction has failed
  *	last_id, ..			where the next claim may continue; "looks" counts such claims
  *	transients			consecutive transient failures, by id
@@ -17,8 +17,8 @@ CREATE TYPE ruststream.internal_state AS (
 	next_rows integer,
 	single_rows integer,
 	remaining bigint,
-	held text[],
-	held_until timestamptz[],
+	skipped text[],
+	skipped_until timestamptz[],
 	last_id text,
 	last_priority bigint,
 	looks integer,
@@ -110,7 +110,7 @@ AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
 	failures integer;
-	held integer;
+	skipped_before integer;
 BEGIN
 	state.is_at_fault := false;
 	state.is_undone := coalesce(report.status IN ('transient', 'failed', 'at_fault'), false);
@@ -149,15 +149,15 @@ BEGIN
 	IF state.transients <> '{}' THEN
 		state.transients := state.transients - report.id;
 	END IF;
-	IF report.held IS NOT NULL THEN
-		state.held := state.held || report.held;
-		state.held_until := state.held_until || array_fill(now + retry_delay, ARRAY[cardinality(report.held)]);
+	IF report.skipped IS NOT NULL THEN
+		state.skipped := state.skipped || report.skipped;
+		state.skipped_until := state.skipped_until || array_fill(now + retry_delay, ARRAY[cardinality(report.skipped)]);
 	END IF;
-	IF state.held <> '{}' THEN
-		held := cardinality(state.held);
-		SELECT coalesce(array_agg(h.id), '{}'), coalesce(array_agg(h.until), '{}') INTO state.held, state.held_until
-			FROM unnest(state.held, state.held_until) AS h (id, until) WHERE h.until > now;
-		state.is_empty := state.is_empty AND cardinality(state.held) = held;
+	IF state.skipped <> '{}' THEN
+		skipped_before := cardinality(state.skipped);
+		SELECT coalesce(array_agg(h.id), '{}'), coalesce(array_agg(h.until), '{}') INTO state.skipped, state.skipped_until
+			FROM unnest(state.skipped, state.skipped_until) AS h (id, until) WHERE h.until > now;
+		state.is_empty := state.is_empty AND cardinality(state.skipped) = skipped_before;
 	END IF;
 	-- Every tenth claim begins at the front, where rows may have appeared meanwhile.
 	state.looks := (state.looks + 1) % 10;
@@ -196,9 +196,9 @@ BEGIN
 		report.hint := 'Give the subscription a longer lease, because this edition does not extend it while a handler runs.';
 		report.context := NULL;
 		PERFORM ruststream.internal_record(state.subscription, report);
-	ELSIF report.outcome = 'stuck' OR report.id = ANY (report.held) THEN
-		state.held := state.held || report.id;
-		state.held_until := state.held_until || CASE report.outcome WHEN 'stuck' THEN 'infinity' ELSE clock_timestamp() + retry_delay END;
+	ELSIF report.outcome = 'stuck' OR report.id = ANY (report.skipped) THEN
+		state.skipped := state.skipped || report.id;
+		state.skipped_until := state.skipped_until || CASE report.outcome WHEN 'stuck' THEN 'infinity' ELSE clock_timestamp() + retry_delay END;
 	END IF;
 	IF report.cause <> 'transient' THEN
 		state.transients := state.transients - report.id;
@@ -222,6 +222,6 @@ SELECT CASE
 	WHEN state.is_over THEN NULL
 	WHEN NOT state.is_empty THEN 0
 	ELSE (SELECT min(greatest(0, least(0.1, extract(epoch FROM h.until - clock_timestamp()))))
-		  FROM unnest(state.held_until) AS h (until) WHERE h.until < 'infinity')
+		  FROM unnest(state.skipped_until) AS h (until) WHERE h.until < 'infinity')
 END;
 $$;

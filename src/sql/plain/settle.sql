@@ -22,7 +22,7 @@ CREATE TYPE ruststream.internal_row AS (
  * "cause" is 'answer' if the handler returned an outcome, and otherwise 'error', 'decode_error', 'settle_error' or
  * 'transient'.  It changes to 'stays' if the row cannot move to its dead-letter destination.
  *
- * "held" lists failed rows that are due again immediately.  "others" has the ids of a run's older rows, as an array
+ * "skipped" lists failed rows that are due again immediately.  "others" has the ids of a run's older rows, as an array
  * literal.  "handler_error" keeps the handler's error message if the settlement fails too.
  */
 CREATE TYPE ruststream.internal_report AS (
@@ -44,7 +44,7 @@ CREATE TYPE ruststream.internal_report AS (
 	hint text,
 	context text,
 	handler_error text,
-	held text[],
+	skipped text[],
 	last_id text,
 	last_priority bigint
 );
@@ -297,34 +297,34 @@ $$;
  * that lock, or if a row of the group or key has a live lease.  Otherwise our lock blocks new claims of the group or
  * key until this transaction ends.
  */
-CREATE FUNCTION ruststream.internal_line_is_lost(subscription text, report ruststream.internal_report)
+CREATE FUNCTION ruststream.internal_series_is_lost(subscription text, report ruststream.internal_report)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream.queue;
-	line_column name;
-	line text;
+	series_column name;
+	series text;
 	is_lost boolean;
 BEGIN
 	IF report.lease > clock_timestamp() IS NOT FALSE THEN
 		RETURN false;
 	END IF;
 	queue := ruststream.internal_queue_found((ruststream.internal_subscription_found(subscription)).queue);
-	line_column := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	IF line_column IS NULL THEN
+	series_column := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	IF series_column IS NULL THEN
 		RETURN false;
 	END IF;
-	EXECUTE format('SELECT q.%I::text FROM %s AS q WHERE q.%I = %L', line_column, ruststream.internal_label(queue.relation),
-		queue.id_column, report.id) INTO line;
+	EXECUTE format('SELECT q.%I::text FROM %s AS q WHERE q.%I = %L', series_column, ruststream.internal_label(queue.relation),
+		queue.id_column, report.id) INTO series;
 	IF EXISTS (SELECT FROM unnest(ruststream.internal_guards(queue)) AS g (name)
-		WHERE NOT pg_try_advisory_xact_lock(hashtextextended(g.name || line, 0)))
+		WHERE NOT pg_try_advisory_xact_lock(hashtextextended(g.name || series, 0)))
 	THEN
 		RETURN true;
 	END IF;
 	EXECUTE format('SELECT EXISTS (SELECT FROM %s AS q WHERE q.%I = %L AND q.%I > clock_timestamp())', ruststream.internal_label(queue.relation),
-		line_column, line, queue.locked_until_column) INTO is_lost;
+		series_column, series, queue.locked_until_column) INTO is_lost;
 	RETURN is_lost;
 END $$;
 
@@ -343,7 +343,7 @@ DECLARE
 	changed bigint;
 BEGIN
 	trace := trace AND ruststream.internal_trace(pg_catalog.concat('SETTLE ', settlement.outcome));
-	IF ruststream.internal_line_is_lost(subscription, report) THEN
+	IF ruststream.internal_series_is_lost(subscription, report) THEN
 		RETURN 'lost';
 	END IF;
 	IF settlement.search_path IS NOT NULL THEN
@@ -389,7 +389,7 @@ BEGIN
 	SET CONSTRAINTS ALL IMMEDIATE;
 	report.outcomes := report.outcomes OPERATOR(pg_catalog.||) ARRAY[report.outcome, report.cause];
 	IF report.outcome OPERATOR(pg_catalog.=) 'retry' AND report.cause OPERATOR(pg_catalog.<>) ALL (ARRAY['answer', 'transient']) THEN
-		report.held := report.held OPERATOR(pg_catalog.||) report.id;
+		report.skipped := report.skipped OPERATOR(pg_catalog.||) report.id;
 	END IF;
 	RETURN report;
 EXCEPTION

@@ -5,21 +5,21 @@
  * names and explanations as in src/backend/api/observe/why_causes.c.
  */
 
--- The state of a task.  "line" is its FIFO group or partition key, and first_id is the task that goes first in that
--- group or key.  The last three fields are pids: "holder" has locked the task's row, line_holder has locked its group
+-- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
+-- group or key.  The last three fields are pids: "holder" has locked the task's row, series_holder has locked its group
 -- or partition key, and key_holder has locked its lock key.
 CREATE TYPE ruststream.internal_task AS (
 	id text,
 	is_found boolean,
 	group_name text,
-	line text,
+	series text,
 	first_id text,
 	retry_after timestamptz,
 	processed_at timestamptz,
 	locked_until timestamptz,
 	headers jsonb,
 	holder integer,
-	line_holder integer,
+	series_holder integer,
 	key_holder integer
 );
 
@@ -120,7 +120,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	label text := ruststream.internal_label(queue.relation);
-	line_column text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
+	series_column text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
 	due text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
 	task ruststream.internal_task;
@@ -128,7 +128,7 @@ DECLARE
 	lock_key text;
 BEGIN
 	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AS q WHERE q.%1$I = %9$L', queue.id_column,
-		coalesce('q.' || quote_ident(queue.group_column), 'NULL'), coalesce('q.' || line_column, 'NULL'),
+		coalesce('q.' || quote_ident(queue.group_column), 'NULL'), coalesce('q.' || series_column, 'NULL'),
 		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'), coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'), coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
 		label, id) INTO task;
@@ -141,15 +141,15 @@ BEGIN
 		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END, label, queue.id_column, id) INTO locker, lock_key;
 	task.holder := CASE WHEN locker <> '0' THEN ruststream.internal_holder(locker, NULL) END;
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream.internal_holder(NULL, lock_key) END;
-	IF task.line IS NOT NULL THEN
-		task.line_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.line)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
+	IF task.series IS NOT NULL THEN
+		task.series_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.series)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
 		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
 				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY ($1 IS NOT NULL AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
-			queue.id_column, label, line_column, task.line, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
+			queue.id_column, label, series_column, task.series, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
-			INTO task.first_id USING task.line_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.internal_subscriptions_to(queue.relation) AS s);
+			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.internal_subscriptions_to(queue.relation) AS s);
 	END IF;
 	RETURN task;
 END $$;
@@ -207,8 +207,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	label text := ruststream.internal_label(queue.relation);
-	line_word text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
-	line_words text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
+	series_word text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
+	series_words text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change text := format('UPDATE %s SET ', label);
 	this_row text := format(' WHERE %I = %L', queue.id_column, task.id);
 	drain text := format('CALL ruststream.drain(%L)', s.name);
@@ -268,17 +268,17 @@ BEGIN
 	THEN
 		first := ruststream.internal_read_task(queue, task.first_id);
 		cause := ruststream.internal_cause(queue, first, CASE WHEN first.is_found THEN s END, true);
-		RETURN ARRAY[line_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, line_words, cause[2]), cause[3]];
+		RETURN ARRAY[series_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, series_words, cause[2]), cause[3]];
 	ELSIF task.retry_after > clock_timestamp() THEN
 		RETURN ARRAY['not_due',
 			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), ruststream.internal_last_failure(queue.relation, task.id)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
-	ELSIF ruststream.internal_is_delivering(task.line_holder) THEN
+	ELSIF ruststream.internal_is_delivering(task.series_holder) THEN
 		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this task.
-		RETURN ARRAY[line_word, format('Process %s runs task %s, or another task with the same %s.', task.line_holder, task.id, line_words), NULL];
-	ELSIF task.line_holder IS NOT NULL THEN
-		RETURN ruststream.internal_locked(line_word, task.line_holder, format('the %s of task %s', line_words, task.id));
+		RETURN ARRAY[series_word, format('Process %s runs task %s, or another task with the same %s.', task.series_holder, task.id, series_words), NULL];
+	ELSIF task.series_holder IS NOT NULL THEN
+		RETURN ruststream.internal_locked(series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
 	ELSIF task.key_holder IS NOT NULL THEN
 		RETURN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;

@@ -279,13 +279,13 @@ claim(RsEngine *engine, int limit, RsWork **rows)
 		RsWork *row = &(*rows)[i];
 
 		row->engine = engine;
-		if (engine->lane->one_transaction)
+		if (engine->form->one_transaction)
 			rs_claimed_add(row, InvalidSubTransactionId);
 		else
 			row->delivery.token = row->delivery.claimed_at + subscription->lease;
 	}
 	/* An external worker survives a crash of the server, so its lease must survive, too. */
-	if (count > 0 && !engine->lane->one_transaction)
+	if (count > 0 && !engine->form->one_transaction)
 		ForceSyncCommit();
 	return count;
 }
@@ -398,7 +398,7 @@ lease_argument(FunctionCallInfo fcinfo, int number)
 static void
 check_lease(const RsEngine *engine, bool is_given)
 {
-	if (is_given == !engine->lane->one_transaction)
+	if (is_given == !engine->form->one_transaction)
 		return;
 	ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 			is_given ? errmsg("the rows of this queue have no lease")
@@ -429,7 +429,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
-	if (engine->lane->one_transaction)
+	if (engine->form->one_transaction)
 	{
 		RsClaimed *entry = rs_claimed_find(engine, id_text);
 
@@ -471,8 +471,8 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	TimestampTz token;
 	TimestampTz until;
 
-	if (engine->lane->one_transaction || PG_ARGISNULL(2))
-		check_lease(engine, engine->lane->one_transaction);
+	if (engine->form->one_transaction || PG_ARGISNULL(2))
+		check_lease(engine, engine->form->one_transaction);
 	token = lease_argument(fcinfo, 2);
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
 	id = rs_task_id(queue, id_text);

@@ -133,7 +133,7 @@ rs_claimed_put(ReturnSetInfo *result, const RsWork *row)
 	nulls[2] = !get_json(row, RS_ROLE_PAYLOAD, &values[2]);
 	nulls[3] = !get_json(row, RS_ROLE_HEADERS, &values[3]);
 	values[4] = try_json(as_json, delivery->input, row->engine->subscription->queue.row_type);
-	nulls[5] = row->engine->lane->one_transaction;
+	nulls[5] = row->engine->form->one_transaction;
 	if (!nulls[5])
 		values[5] = rs_lease_text(delivery->token);
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);

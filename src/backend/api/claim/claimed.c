@@ -122,7 +122,7 @@ mark_last_row(void)
 	const RsWork *row = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->row;
 	const RsSubscription *subscription = row == NULL ? NULL : row->engine->subscription;
 
-	if (subscription != NULL && row->engine->lane->one_transaction && subscription->queue.wake &&
+	if (subscription != NULL && row->engine->form->one_transaction && subscription->queue.wake &&
 		!rs_wake_is_marked(subscription->queue.relid) && !row->delivery.was_delayed)
 		rs_claim_mark(row->engine, &row->delivery);
 }
@@ -141,7 +141,7 @@ conclude(void)
 			continue;
 		rs_stats_count_for(row->engine->subscription_id);
 		/* A leased row was claimed by an earlier transaction, at an unknown time. */
-		if (row->engine->lane->one_transaction)
+		if (row->engine->form->one_transaction)
 			rs_stats_ran(row->delivery.claimed_at);
 		rs_conclude(row);
 	}

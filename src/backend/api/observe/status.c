@@ -74,7 +74,7 @@ rs_subscription_visibility(int32 id)
 
 /* ------------------------------------------------------------- transaction plan */
 
-/* Add the steps of one part of a lane.  Return the number of the last one. */
+/* Add the steps of one part of a delivery.  Return the number of the last one. */
 static int
 put_steps(ReturnSetInfo *result, rs_form form, bool transactional, rs_outcome outcome,
 		  const rs_step *steps, int number)
@@ -97,18 +97,18 @@ put_steps(ReturnSetInfo *result, rs_form form, bool transactional, rs_outcome ou
 	return number;
 }
 
-/* Add the lanes of a form, outcome by outcome. */
+/* Add the steps of a form, outcome by outcome. */
 static void
-put_lanes(ReturnSetInfo *result, rs_form form, bool transactional)
+put_form(ReturnSetInfo *result, rs_form form, bool transactional)
 {
 	for (int i = 0; i < RS_OUTCOME_COUNT; i++)
 	{
 		rs_outcome outcome = (rs_outcome) i;
 		int number = put_steps(result, form, transactional, outcome,
-							   rs_lane_opening(form, transactional), 0);
+							   rs_form_opening(form, transactional), 0);
 
 		(void) put_steps(result, form, transactional, outcome,
-						 rs_lane_ending(form, transactional, outcome), number);
+						 rs_form_ending(form, transactional, outcome), number);
 	}
 }
 
@@ -121,8 +121,8 @@ rs_sql_transaction_plan(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	for (int form = 0; form < RS_FORM_COUNT; form++)
 	{
-		put_lanes(result, (rs_form) form, true);
-		put_lanes(result, (rs_form) form, false);
+		put_form(result, (rs_form) form, true);
+		put_form(result, (rs_form) form, false);
 	}
 	return (Datum) 0;
 }
