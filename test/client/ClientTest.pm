@@ -11,7 +11,9 @@ use POSIX qw(WNOHANG);
 use Test::More;
 use Time::HiRes qw(sleep time);
 
-our @EXPORT = qw(new_database run start finish said appears sql refuses wait_for url program documented);
+use Sqlite;
+
+our @EXPORT = qw(new_database run start finish said appears sql wait_for url program documented);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/build/library/ruststream';
@@ -112,22 +114,7 @@ sub contents
 }
 
 # Return the result rows from the sqlite3 shell, joined.
-sub sql
-{
-	my ($text) = @_;
-	open(my $out, '-|', 'sqlite3', '-batch', '-bail', '-cmd', '.timeout 10000', $database, $text) or die "sqlite3: $!";
-	my $answer = do { local $/; <$out> } // '';
-	close $out or die "sqlite3: $text failed\n";
-	chomp $answer;
-	return $answer;
-}
-
-# Return true if the database raises an error for a statement.
-sub refuses
-{
-	my ($text) = @_;
-	return system("sqlite3 -batch -bail '$database' \"$text\" >/dev/null 2>&1") != 0;
-}
+sub sql { return Sqlite::sql($database, $_[0]); }
 
 # Poll until a query returns the expected result, for at most a minute.
 sub wait_for

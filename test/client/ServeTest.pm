@@ -39,20 +39,7 @@ sub has_extension { return defined $ENV{TEMP_CONFIG}; }
 sub server { return $server; }
 
 # Execute statements as the role app, which owns its schema, and return their output.
-sub app
-{
-	my (@statements) = @_;
-	my $pid = open(my $out, '-|') // die "fork: $!\n";
-	if ($pid == 0)
-	{
-		open(STDERR, '>&', \*STDOUT);
-		exec $server->psql('postgres', '-U', 'app', '-v', 'ON_ERROR_STOP=1', map { ('-c', $_) } @statements) or die "psql: $!\n";
-	}
-	my $text = do { local $/; readline($out) } // '';
-	close $out or die "@statements: $text";
-	chomp $text;
-	return $text;
-}
+sub app { return join "\n", $server->sql('postgres', 'SET SESSION AUTHORIZATION app', 'SET search_path = app', 'SET client_min_messages = warning', @_); }
 
 # Start the program for a role, and return it with the URL that it has printed.
 sub serve

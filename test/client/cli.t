@@ -2,7 +2,7 @@
 use strict;
 use warnings;
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use File::Temp qw(tempdir tempfile);
 use IO::Socket::INET;
@@ -231,7 +231,7 @@ like((run('status', $url, '--json'))[1], qr/"running": ?(\w+),\s*"in_work": ?\1,
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');
-ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"), 'a constraint refuses the row lock form in SQL too');
+like(eval { sql("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')") } // $@, qr/constraint failed/, 'a constraint refuses the row lock form in SQL too');
 run('unsubscribe', $url, 'sql');
 
 # ------------------------------------------------------------------- publishing

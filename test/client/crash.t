@@ -2,7 +2,7 @@
 use strict;
 use warnings;
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use Test::More;
 use Time::HiRes qw(sleep);

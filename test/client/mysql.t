@@ -2,7 +2,7 @@
 use strict;
 use warnings;
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run start finish said appears program documented);
 use File::Temp qw(tempdir);
 use MysqlServer;

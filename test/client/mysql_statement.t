@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use File::Basename qw(dirname);
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(program);
 use MysqlServer;
 

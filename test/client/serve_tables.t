@@ -2,7 +2,7 @@
 use strict;
 use warnings;
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use Browser;
 use ClientTest qw(run start finish program new_database url sql);
 use HTTP::Tiny;

@@ -3,7 +3,7 @@
 use strict;
 use warnings;
 use FindBin;
-use lib $FindBin::Bin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run start finish program new_database url);
 use Cwd qw(abs_path);
 use File::Basename qw(dirname);

@@ -39,6 +39,7 @@ sub new
 listen_addresses = ''
 unix_socket_directories = '$self->{directory}'
 fsync = off
+shared_buffers = 16MB
 max_worker_processes = 32
 log_line_prefix = '%m [%p] %b '
 CONF
@@ -85,6 +86,7 @@ sub stop
 {
 	my ($self, $mode) = @_;
 	$self->{running} = 0;
+	$self->disconnect;
 	$self->as_owner("$self->{bin}/pg_ctl", '-D', "$self->{directory}/data", '-m', $mode // 'fast', '-w', 'stop');
 	return;
 }
@@ -114,27 +116,29 @@ sub set
 	my $is = defined $value ? "= '$value'" : "<> '' IS NOT TRUE";
 
 	$self->sql('postgres', 'ALTER SYSTEM ' . (defined $value ? "SET $name = '$value'" : "RESET $name"), 'SELECT pg_reload_conf()');
-	for (1 .. 600)
+	for (1 .. 6000)
 	{
 		return if ($self->sql('postgres', "SELECT current_setting('$name', true) $is"))[0] eq 't';
-		sleep 0.05;
+		sleep 0.01;
 	}
 	die "$name is not set\n";
 }
 
-# Wait until the server accepts connections after a crash.
+# Wait until the server accepts connections after a crash that its log reports at this offset.
 sub wait_until_up
 {
-	my ($self) = @_;
-	for (1 .. 600)
+	my ($self, $offset) = @_;
+
+	$self->disconnect;
+	for (1 .. 6000)
 	{
-		return if ($self->try('postgres', 'SELECT 1'))[1];
-		sleep 0.05;
+		return if ($self->log_from($offset))[0] =~ /ready to accept connections/;
+		sleep 0.01;
 	}
 	die "the server does not come back\n";
 }
 
-# Start psql with the statements.  Return its output, including errors and notices.
+# Start a new session with the statements.  Return its output, including errors and notices.
 sub begin
 {
 	my ($self, $database, @statements) = @_;
@@ -145,15 +149,21 @@ sub begin
 	exec $self->psql($database, '-v', 'ON_ERROR_STOP=1', map { ('-c', $_) } @statements) or die "psql: $!\n";
 }
 
-# Run the statements in psql.  Return its output and whether it succeeded.
+# Run the statements until one fails.  Return their output and whether they succeeded.  All calls for a database share
+# one session, whose settings are reset.
 sub try
 {
-	my ($self, @asked) = @_;
-	my $out = $self->begin(@asked);
-	my $text = do { local $/; <$out> } // '';
+	my ($self, $database, @statements) = @_;
+	my $session = $self->{sessions}{$database} //= Session->new($self->psql($database, '-v', 'ON_ERROR_STOP=1'));
+	return $session->try(join "\n;\n", 'RESET SESSION AUTHORIZATION', 'RESET ALL', @statements, '');
+}
 
-	close $out;
-	return ($text, $? == 0);
+# End those sessions.
+sub disconnect
+{
+	my ($self) = @_;
+	$_->close for values %{ delete $self->{sessions} // {} };
+	return;
 }
 
 # The same, but die after an error.  Return the lines of the output.
@@ -164,6 +174,8 @@ sub sql
 	die "@statements: $text" unless $well;
 	return split /\n/, $text;
 }
+
+sub log_size { return -s $_[0]{log}; }
 
 # Return the server's log from an offset on, and the new offset.
 sub log_from

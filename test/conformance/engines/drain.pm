@@ -113,13 +113,21 @@ sub available
 	return $well ? '' : "the extension cannot be created: $text";
 }
 
+sub prepare
+{
+	my ($self) = @_;
+	$self->SUPER::prepare;
+	$self->sql($HANDLER, $COMMITS, $APART, $JSON_HANDLER);
+	return;
+}
+
 sub setup
 {
 	my ($self, $scenario) = @_;
 	delete $self->{killed_at};
-	$self->sql("SELECT ruststream.unsubscribe('jobs') FROM ruststream.status WHERE subscription = 'jobs'");
-	$self->setup_tables($scenario);
-	$self->sql($HANDLER, $COMMITS, $APART, $JSON_HANDLER, $BATCH_HANDLER);
+	$self->sql("SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions WHERE name = 'jobs'");
+	$self->SUPER::setup($scenario);
+	$self->sql($BATCH_HANDLER) if $scenario->{settings}{batch_size};
 	return;
 }
 
@@ -167,7 +175,7 @@ sub subscribe
 {
 	my ($self, $scenario) = @_;
 	my %settings = %{ $scenario->{settings} };
-	my %argument = (name => "'jobs'", queue => "'jobs'", workers => 0, poll_interval => "'50 ms'");
+	my %argument = (name => "'jobs'", queue => "'jobs'", workers => 0, poll_interval => "'20 ms'");
 
 	$argument{handler} = $self->handler($scenario);
 	delete $settings{decode};
@@ -199,7 +207,7 @@ BEGIN
 END \$\$
 SQL
 	my ($text, $well) = $self->try('SELECT ruststream.schedule(' . arguments(map { $_ => literal($given{$_}) } keys %given) . ');'
-		  . q{SELECT ruststream.alter_subscription('jobs', workers => 0, poll_interval => '50 ms')});
+		  . q{SELECT ruststream.alter_subscription('jobs', workers => 0, poll_interval => '20 ms')});
 	return $well ? '' : $text;
 }
 
@@ -232,7 +240,7 @@ sub start
 {
 	my ($self, $scenario, $point) = @_;
 
-	$self->{offset} = delete $self->{killed_at} // ($self->{server}->log_from(0))[1];
+	$self->{offset} = delete $self->{killed_at} // $self->{server}->log_size;
 	$self->{form} = $scenario->{form};
 	$self->{server}->set('ruststream.failpoint', "$point:1:stop") if $point;
 	$self->shut_gate if defined $point && $point eq '';
@@ -254,13 +262,13 @@ sub stop_heartbeats
 	my ($self) = @_;
 	my $idle = q{SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat' AND wait_event_type = 'Extension' ORDER BY pid};
 
-	for (1 .. 1200)
+	for (1 .. 6000)
 	{
 		my @pids = $self->sql($idle);
 		CORE::kill 'STOP', @pids;
 		return @pids if @pids && "@pids" eq join(' ', $self->sql($idle));
 		CORE::kill 'CONT', @pids;
-		sleep 0.05;
+		sleep 0.01;
 	}
 	die "no heartbeat is idle\n";
 }
@@ -272,13 +280,13 @@ sub wait_until_stopped
 	my ($pid, $stopped);
 
 	return $self->wait_at_gate if $self->{gate};
-	for (1 .. 1200)
+	for (1 .. 6000)
 	{
 		my ($text) = $self->{server}->log_from($self->{offset});
 		($pid) = $text =~ /\[(\d+)\] .*LOG:  failure point "[^"]*" reached/;
 		$stopped = $pid && is_stopped($pid);
 		last if $stopped;
-		sleep 0.05;
+		sleep 0.01;
 	}
 	die "the delivery did not stop\n" unless $stopped;
 	$self->{pid} = $pid;
@@ -302,18 +310,18 @@ sub kill
 	my ($self) = @_;
 	my $pid = delete $self->{pid};
 
-	$self->leave;
+	$self->close_other;
 	# A claim commits asynchronously.  Flush the WAL with another commit, so that the crash cannot undo the claim.
 	$self->{server}->sql('postgres', q{SELECT pg_logical_emit_message(true, 'flush', '')});
 	CORE::kill 'KILL', $pid;
 	CORE::kill 'CONT', @{ delete $self->{heartbeats} };
-	for (1 .. 1200)
+	for (1 .. 6000)
 	{
 		my ($text) = $self->{server}->log_from($self->{offset});
 		last if $text =~ /\(PID $pid\) was terminated by signal 9/ && ($self->{killed_at} = $self->{offset} + $-[0]);
-		sleep 0.05;
+		sleep 0.01;
 	}
-	$self->{server}->wait_until_up;
+	$self->{server}->wait_until_up($self->{killed_at} // die "the server has not noticed the kill\n");
 	return;
 }
 
@@ -343,12 +351,13 @@ sub drain
 	return @trace;
 }
 
-# Deliver in another session.  Return its error, or ''.
+# Deliver in a new session.  Return its error, or ''.
 sub other_drain
 {
 	my ($self) = @_;
-	my ($text, $well) = $self->try(q{CALL ruststream.drain('jobs')});
-	return $well ? '' : $text;
+	my $out = $self->{server}->begin('postgres', q{CALL ruststream.drain('jobs')});
+	my $text = join '', readline $out;
+	return close($out) ? '' : $text;
 }
 
 1;

@@ -32,7 +32,9 @@ sub other
 
 sub year { return 1900 + (gmtime)[5]; }
 
-sub leave
+sub leave { return $_[0]->close_other; }
+
+sub close_other
 {
 	my ($self) = @_;
 	(delete $self->{other})->close if $self->{other};

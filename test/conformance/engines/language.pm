@@ -18,7 +18,6 @@ CREATE SEQUENCE stops;
 CREATE FUNCTION reach(text) RETURNS void LANGUAGE sql
 	AS 'SELECT pg_advisory_xact_lock_shared(20) FROM stop WHERE CASE WHEN point = $1 THEN nextval(''stops'') = 1 END';
 CREATE FUNCTION settled() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM reach('after_settle'); RETURN NULL; END$$;
-CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled();
 CREATE FUNCTION answer(word text, nth integer, id text, OUT action text, OUT delay text) LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM reach('after_claim');
@@ -36,7 +35,7 @@ SQL
 sub new
 {
 	my ($class, $home) = @_;
-	return bless { home => $home, keeps_session => 1, directory => tempdir(CLEANUP => 1), $class->program }, $class;
+	return bless { home => $home, directory => tempdir(CLEANUP => 1), $class->program }, $class;
 }
 
 sub available
@@ -87,12 +86,20 @@ sub spawn
 	return \%worker;
 }
 
+sub prepare
+{
+	my ($self) = @_;
+	$self->SUPER::prepare;
+	$self->sql($ANSWER);
+	return;
+}
+
 # The worker of a queue with an isolation level needs that level as its default.
 sub setup
 {
 	my ($self, $scenario) = @_;
 	$self->SUPER::setup({ server_isolation => $scenario->{isolation}, %$scenario });
-	$self->sql($ANSWER);
+	$self->sql('DELETE FROM stop', q{SELECT setval('stops', 1, false)}, 'CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled()');
 	return;
 }
 

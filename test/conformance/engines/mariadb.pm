@@ -4,10 +4,6 @@ package Conformance::mariadb;
 use strict;
 use warnings;
 
-use File::Basename qw(dirname);
-use Time::HiRes qw(sleep);
-use lib dirname(__FILE__) . '/../../client';
-
 use MysqlServer;
 use engines::commandline;
 our @ISA = ('Conformance::commandline');
@@ -68,13 +64,6 @@ BEGIN
 		ELSE SELECT 1, 2, 3;
 	END CASE;
 END//
-CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW
-	CASE
-		WHEN OLD.payload = 'kept' THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'kept';
-		WHEN OLD.payload = 'kept_once' AND is_first_try() THEN
-			SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'transient';
-		ELSE BEGIN END;
-	END CASE//
 CREATE PROCEDURE commits (IN id BIGINT, IN payload LONGTEXT, IN attempt BIGINT, OUT outcome VARCHAR(20), OUT delay INT)
 BEGIN
 	START TRANSACTION;
@@ -90,7 +79,17 @@ BEGIN
 	START TRANSACTION;
 	INSERT INTO effect (payload, attempt) VALUES ('open', attempt);
 END//
-DELIMITER ;
+SQL
+
+my $TRIGGER = <<'SQL';
+DELIMITER //
+CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW
+	CASE
+		WHEN OLD.payload = 'kept' THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'kept';
+		WHEN OLD.payload = 'kept_once' AND is_first_try() THEN
+			SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213, MESSAGE_TEXT = 'transient';
+		ELSE BEGIN END;
+	END CASE//
 SQL
 
 # Return the reason why this engine cannot run here, or ''.
@@ -125,20 +124,29 @@ sub columns
 	return join ', ', @columns, 'payload LONGTEXT', 'loud LONGTEXT AS (UPPER(payload))';
 }
 
+# Create the tables and procedures that all scenarios share.
+sub prepare
+{
+	my ($self) = @_;
+	$self->sql('CREATE TABLE seen (name VARCHAR(10) PRIMARY KEY, value INT);'
+		  . 'CREATE TABLE tries (number INT) ENGINE = MyISAM;'
+		  . 'CREATE TABLE anchor (id INT PRIMARY KEY);'
+		  . 'CREATE TABLE effect (number BIGINT AUTO_INCREMENT PRIMARY KEY, payload TEXT, attempt BIGINT,'
+		  . " anchor INT, FOREIGN KEY (anchor) REFERENCES anchor (id));\n$HANDLER");
+	$self->must('install', $self->url);
+	return;
+}
+
 sub setup
 {
 	my ($self, $scenario) = @_;
 	my $columns = $self->columns($scenario);
 
-	$self->{server}->sql('DROP DATABASE IF EXISTS app; CREATE DATABASE app', '');
-	$self->{server}->sql("CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin VARCHAR(10) DEFAULT 'moved');"
-		  . "CREATE TABLE seen (name VARCHAR(10) PRIMARY KEY, value INT); INSERT INTO seen VALUES ('x', 1);"
-		  . 'CREATE TABLE tries (number INT) ENGINE = MyISAM; INSERT INTO tries VALUES (0);'
-		  . 'CREATE TABLE anchor (id INT PRIMARY KEY);'
-		  . 'CREATE TABLE effect (number BIGINT AUTO_INCREMENT PRIMARY KEY, payload TEXT, attempt BIGINT,'
-		  . " anchor INT, FOREIGN KEY (anchor) REFERENCES anchor (id));\n$HANDLER");
+	$self->prepare unless $self->{prepared}++;
+	$self->{server}->reset(qw(seen tries anchor effect));
+	$self->sql("INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);"
+		  . "CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin VARCHAR(10) DEFAULT 'moved');\n$TRIGGER");
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
-	$self->must('install', $self->url);
 	return;
 }
 
@@ -181,20 +189,15 @@ sub effects
 	return $self->sql("SELECT CONCAT(payload, ' ', attempt) FROM effect ORDER BY number");
 }
 
-# Kill the delivery, and wait until the server has ended its sessions.  Until then they hold their locks, so the next
-# worker would skip the row.
+# Kill the delivery.  The next worker would skip the row until the server has ended the sessions.
 sub kill
 {
 	my ($self) = @_;
 
 	$self->leave;
 	$self->SUPER::kill;
-	for (1 .. 1200)
-	{
-		return if ($self->sql(q{SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE db = 'app' AND id <> CONNECTION_ID()}))[0] == 0;
-		sleep 0.05;
-	}
-	die "the sessions of the killed worker do not end\n";
+	$self->{server}->wait_until_alone;
+	return;
 }
 
 sub stop

@@ -42,12 +42,10 @@ sub subscribe
 	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
 }
 
-# Only new sessions get the server's default level.  The scenarios run as a superuser, who may only create a
-# schedule if a superuser owns the queue of schedules.
+# The scenarios run as a superuser, who may only create a schedule if a superuser owns the queue of schedules.
 sub setup
 {
 	my ($self, $scenario) = @_;
-	$self->{keeps_session} = !$scenario->{server_isolation};
 	$self->sql('ALTER ROLE installer ' . ($scenario->{schedule} ? 'SUPERUSER' : 'NOSUPERUSER'));
 	return $self->SUPER::setup($scenario);
 }
@@ -72,7 +70,7 @@ BEGIN
 	RETURN true;
 END \$\$
 SQL
-	$self->{offset} = delete $self->{killed_at} // ($self->{server}->log_from(0))[1];
+	$self->{offset} = delete $self->{killed_at} // $self->{server}->log_size;
 	$self->shut_gate if defined $point;
 	$self->begin;
 	return;
@@ -91,7 +89,6 @@ sub wait_until_stopped
 sub kill
 {
 	my ($self) = @_;
-	delete $self->{sessions};
 	$self->SUPER::kill;
 	$self->open_gate;
 	return;

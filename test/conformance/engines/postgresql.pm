@@ -34,15 +34,10 @@ sub sql
 	return split /\n/, $text;
 }
 
-# An engine may keep one session, which is several times as fast as a psql for each call.
 sub try
 {
 	my ($self, @statements) = @_;
-	return $self->{server}->try($self->database, @statements) unless $self->{keeps_session};
-
-	my $session = $self->{sessions}{ $self->database } //= $self->session;
-	my $text = $session->do(join ";\n", 'RESET ALL', @statements);
-	return ($text, $text !~ /^ERROR: /m);
+	return $self->{server}->try($self->database, @statements);
 }
 
 sub session { return $_[0]{server}->session($_[0]->database); }
@@ -55,20 +50,15 @@ sub columns
 	return join ', ', @columns, 'payload text', 'loud text GENERATED ALWAYS AS (upper(payload)) STORED';
 }
 
-# Create an empty schema with the tables.
-sub setup_tables
+# Create the tables and functions that all scenarios share.
+sub prepare
 {
-	my ($self, $scenario) = @_;
-	my $columns = $self->columns($scenario);
-	my $database = $self->database;
-
-	$self->sql('SET client_min_messages = warning', "ALTER DATABASE $database RESET ALL", 'DROP SCHEMA public CASCADE', 'CREATE SCHEMA public',
-		"CREATE TABLE jobs ($columns)", "CREATE TABLE dead ($columns, origin text DEFAULT 'moved')",
-		'CREATE TABLE anchor (id integer PRIMARY KEY)',
+	my ($self) = @_;
+	$self->sql('CREATE TABLE anchor (id integer PRIMARY KEY)',
 		'CREATE TABLE effect (number bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, payload text, attempt integer,'
 		  . ' anchor integer REFERENCES anchor DEFERRABLE INITIALLY DEFERRED)',
 		'CREATE SEQUENCE tries',
-		q{CREATE TABLE seen (name text PRIMARY KEY, value integer)}, q{INSERT INTO seen VALUES ('x', 1)},
+		q{CREATE TABLE seen (name text PRIMARY KEY, value integer)},
 		q{CREATE FUNCTION what_is_seen() RETURNS text LANGUAGE sql AS $$SELECT string_agg(name || '=' || value, ',' ORDER BY name) FROM seen$$},
 		q{CREATE FUNCTION transient() RETURNS text LANGUAGE plpgsql AS $$BEGIN RAISE 'transient' USING ERRCODE = '40001'; END$$},
 		q{CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -76,10 +66,43 @@ sub setup_tables
 				IF OLD.payload = 'kept' THEN RAISE 'kept'; END IF;
 				IF nextval('tries') = 1 THEN PERFORM transient(); END IF;
 				RETURN OLD;
-			END$$},
+			END$$});
+	return;
+}
+
+# Drop the objects of the previous scenario, reset the shared ones, and create the queue's tables.
+sub setup
+{
+	my ($self, $scenario) = @_;
+	my $columns = $self->columns($scenario);
+	my $database = $self->database;
+
+	$self->prepare unless $self->{prepared}{$database}++;
+	$self->sql('SET client_min_messages = warning', 'DROP TABLE IF EXISTS jobs, dead, bond CASCADE', 'DROP FUNCTION IF EXISTS note_level, tick',
+		'DELETE FROM effect', 'DELETE FROM seen', q{INSERT INTO seen VALUES ('x', 1)}, q{SELECT setval('tries', 1, false)},
+		"CREATE TABLE jobs ($columns)", "CREATE TABLE dead ($columns, origin text DEFAULT 'moved')",
 		q{CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW WHEN (OLD.payload IN ('kept', 'kept_once')) EXECUTE FUNCTION keep()});
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
-	$self->sql("ALTER DATABASE $database SET default_transaction_isolation = '$scenario->{server_isolation}'") if $scenario->{server_isolation};
+	$self->set_default_level($scenario->{server_isolation}) if $scenario->{server_isolation};
+	return;
+}
+
+# Set the database's default isolation level, or reset it.  Only new sessions get it.
+sub set_default_level
+{
+	my ($self, $level) = @_;
+
+	$self->sql('ALTER DATABASE ' . $self->database . ' SET default_transaction_isolation = ' . ($level ? "'$level'" : 'DEFAULT'));
+	$self->{server}->disconnect;
+	$self->{default_level} = $level;
+	return;
+}
+
+sub leave
+{
+	my ($self) = @_;
+	$self->SUPER::leave;
+	$self->set_default_level if $self->{default_level};
 	return;
 }
 
@@ -128,10 +151,10 @@ sub effects
 sub wait_at_gate
 {
 	my ($self) = @_;
-	for (1 .. 1200)
+	for (1 .. 6000)
 	{
 		return if ($self->sql(q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted}))[0] != 0;
-		sleep 0.05;
+		sleep 0.01;
 	}
 	die "no session waits at the gate\n";
 }

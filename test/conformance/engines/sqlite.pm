@@ -3,9 +3,11 @@ package Conformance::sqlite;
 use strict;
 use warnings;
 
+use File::Copy qw(copy);
 use File::Temp qw(tempdir);
 
 use Session;
+use Sqlite;
 use engines::commandline;
 our @ISA = ('Conformance::commandline');
 
@@ -66,13 +68,7 @@ sub available
 # busy_timeout keeps each wait for a lock short.
 sub url { return "sqlite:$_[0]{file}?busy_timeout=$_[0]{busy_timeout}"; }
 
-sub sql
-{
-	my ($self, $sql) = @_;
-	my ($text, $well) = $self->run('sqlite3', '-batch', '-bail', '-cmd', '.timeout 10000', $self->{file}, $sql);
-	die "$sql: $text" unless $well;
-	return split /\n/, $text;
-}
+sub sql { return split /\n/, Sqlite::sql($_[0]{file}, $_[1]); }
 
 sub session { return Session->new('sqlite3', '-batch', $_[0]{file}); }
 
@@ -84,22 +80,32 @@ sub columns
 	return join ', ', @columns, 'payload TEXT', 'loud TEXT GENERATED ALWAYS AS (upper(payload))';
 }
 
+# Create a file with the tables that all scenarios share.
+sub prepare
+{
+	my ($self, $file) = @_;
+	Sqlite::sql($file, "CREATE TABLE seen (name TEXT PRIMARY KEY, value INTEGER); INSERT INTO seen VALUES ('x', 1);"
+		  . 'CREATE TABLE tries (number INTEGER PRIMARY KEY);'
+		  . 'CREATE TABLE anchor (id INTEGER PRIMARY KEY AUTOINCREMENT);'
+		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, anchor INTEGER REFERENCES anchor DEFERRABLE INITIALLY DEFERRED)');
+	$self->must('install', "sqlite:$file");
+	return;
+}
+
 sub setup
 {
 	my ($self, $scenario) = @_;
 	my $columns = $self->columns($scenario);
+	my $template = "$self->{directory}/template.db";
 
 	$self->{file} = "$self->{directory}/queue.db";
 	$self->{busy_timeout} = 5000;
+	$self->prepare($template) unless -e $template;
 	unlink map { "$self->{file}$_" } '', '-wal', '-shm', '-journal', '-ruststream';
+	copy($template, $self->{file}) or die "$template: $!\n";
 	$self->sql("CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin TEXT DEFAULT 'moved');"
-		  . "CREATE TABLE seen (name TEXT PRIMARY KEY, value INTEGER); INSERT INTO seen VALUES ('x', 1);"
-		  . 'CREATE TABLE tries (number INTEGER PRIMARY KEY);'
-		  . 'CREATE TABLE anchor (id INTEGER PRIMARY KEY AUTOINCREMENT);'
-		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, anchor INTEGER REFERENCES anchor DEFERRABLE INITIALLY DEFERRED);'
 		  . "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'kept' BEGIN SELECT RAISE(ABORT, 'kept'); END");
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
-	$self->must('install', $self->url);
 	$self->lock_elsewhere if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
 	return;
 }

@@ -48,23 +48,23 @@ sub begin
 sub finish
 {
 	my ($self) = @_;
-	my (undef, $now) = $self->{server}->log_from($self->{offset});
+	my $now = $self->{server}->log_size;
 
 	return $self->steps($self->{offset}, $self->{killed_at}) if $self->{killed_at};
-	for (my $waited = 0; ; $waited += 0.05)
+	for (my $waited = 0; ; $waited += 0.01)
 	{
 		my @steps = $self->steps($now);
 		last if join(',', @steps) =~ /(?:BEGIN,CLAIM 0,COMMIT,?){2}$/
 		  && join('', $self->sql(q{SELECT state FROM ruststream.stat_worker})) eq 'idle';
 		die "the worker has not become idle:\n" . join("\n", $self->steps($self->{offset})) . "\n" if $waited > $PATIENCE;
-		sleep 0.05;
+		sleep 0.01;
 	}
 	$self->sql(q{SELECT ruststream.alter_subscription('jobs', workers => 0)});
 	# Wait until the worker has ended, so that its last messages do not appear in the next trace.
-	for (1 .. 1200)
+	for (1 .. 6000)
 	{
 		last if ($self->sql(q{SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'}))[0] == 0;
-		sleep 0.05;
+		sleep 0.01;
 	}
 	($self->{said}) = $self->{server}->log_from($self->{offset});
 	return $self->steps($self->{offset});

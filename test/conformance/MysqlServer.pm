@@ -3,20 +3,22 @@
 #	my $server = MysqlServer->new(log_bin => undef, binlog_format => 'STATEMENT');
 #	$server->sql('SELECT 1');           returns the result with spaces between columns, and NULL as "NULL"
 #	my $session = $server->session;     opens a connection that stays open
-#	$session->do('BEGIN');              the same as sql(), on this connection
+#	$session->do('BEGIN');              executes a statement on it
 #
-# RUSTSTREAM_TEST_SERVER selects mariadb or mysql.  By default it is the first of these that is installed.  Queries can
-# use MariaDB's sequence names, such as "FROM seq_1_to_40", on both.
+# RUSTSTREAM_TEST_SERVER selects mariadb or mysql.  By default it is the first of these that is installed.  sql() accepts
+# MariaDB's sequence names, such as "FROM seq_1_to_40", on both.
 package MysqlServer;
 use strict;
 use warnings;
 
+use Fcntl qw(LOCK_EX);
 use File::Temp qw(tempdir);
 use IO::Select;
 use IO::Socket::INET;
 use IO::Socket::UNIX;
-use IPC::Open2;
 use Time::HiRes qw(sleep time);
+
+use Session;
 
 my %own; # pids of servers, by the process that started them
 
@@ -55,17 +57,33 @@ sub missing
 	return missing_kind(kind());
 }
 
-# Create the data directory with the server's own program.
+# Small files and buffers are faster to create.
+my @SMALL = qw(--innodb-buffer-pool-size=32M --loose-innodb-log-file-size=8M --loose-innodb-log-buffer-size=2M);
+
+# Create a data directory with the server's own program.
 sub install
 {
-	my ($self, @options) = @_;
-	my $data = "--datadir=$self->{directory}/data";
+	my ($self, $data, @options) = @_;
 	my @command = $self->{kind} eq 'mysql'
-	  ? (tool('mysqld'), '--no-defaults', @options, '--initialize-insecure', '--secure-file-priv=NULL', $data)
-	  : (tool('mariadb-install-db'), '--no-defaults', @options, '--auth-root-authentication-method=normal', qw(--skip-test-db --force), $data);
-	my $log = `@command 2>&1`;
+	  ? (tool('mysqld'), '--no-defaults', @SMALL, @options, '--initialize-insecure', '--secure-file-priv=NULL')
+	  : (tool('mariadb-install-db'), '--no-defaults', @SMALL, @options, '--auth-root-authentication-method=normal', qw(--skip-test-db --force));
+	my $log = `@command --datadir=$data --tmpdir=$self->{directory} 2>&1`;
 
 	die "@command: $log\n" if $? != 0;
+	return;
+}
+
+# Create this server's data directory.  If RUSTSTREAM_TEMPLATES names a directory, all tests copy one that is kept there.
+sub make_data
+{
+	my ($self, @options) = @_;
+	return $self->install("$self->{directory}/data", @options) unless $ENV{RUSTSTREAM_TEMPLATES};
+
+	my $template = "$ENV{RUSTSTREAM_TEMPLATES}/" . join '', $self->{kind}, @options;
+	open(my $lock, '>', "$template.lock") or die "$template.lock: $!\n";
+	flock($lock, LOCK_EX) or die "$template.lock: $!\n";
+	$self->install($template, @options) unless -d $template;
+	system('cp', '-a', $template, "$self->{directory}/data") == 0 or die "cannot copy $template\n";
 	return;
 }
 
@@ -87,7 +105,7 @@ sub new
 	my $self = bless { directory => $directory, database => 'app', kind => $kind, port => $port }, $class;
 	# The server refuses to run as root.  If root runs the tests, use the user that its package has created.
 	my @user = $> == 0 ? ('--user=mysql') : ();
-	my @settings = qw(--innodb-flush-log-at-trx-commit=2 --innodb-buffer-pool-size=32M --sync-binlog=0);
+	my @settings = (@SMALL, qw(--innodb-flush-log-at-trx-commit=2 --sync-binlog=0));
 
 	push @settings, $port ? ('--bind-address=127.0.0.1,127.0.0.2', "--port=$port") : '--skip-networking';
 	# Turn off the log and the certificates, which are on by default.
@@ -101,7 +119,7 @@ sub new
 		chown $uid, $gid, $directory or die "chown: $!\n";
 	}
 	# MySQL's tables depend on this setting, so it must be the same when they are created.
-	$self->install(@user, map { exists $options{$_} ? '--' . tr/_/-/r . "=$options{$_}" : () } 'lower_case_table_names');
+	$self->make_data(@user, map { exists $options{$_} ? '--' . tr/_/-/r . "=$options{$_}" : () } 'lower_case_table_names');
 	# A separate tmpdir, because a starting server deletes the temporary tables of other servers in the same one.
 	$self->{command} = [tool($kind eq 'mysql' ? 'mysqld' : 'mariadbd'), '--no-defaults', @user, "--datadir=$directory/data",
 		"--tmpdir=$directory", "--socket=$directory/socket", "--pid-file=$directory/pid", "--log-error=$directory/log.err", @settings,
@@ -152,11 +170,11 @@ sub start
 	}
 	$self->{pid} = $pid;
 	$own{$pid} = $$;
-	for (1 .. 600)
+	for (1 .. 3000)
 	{
-		return if eval { $self->sql('SELECT 1', '') eq '1' };
+		return if IO::Socket::UNIX->new(Peer => $self->socket) && eval { $self->sql('SELECT 1', '') eq '1' };
 		die "the server did not start: see $self->{directory}/log.err\n" if waitpid($pid, 1) == $pid;
-		sleep 0.1;
+		sleep 0.02;
 	}
 	die "the server did not answer: $@";
 }
@@ -239,72 +257,58 @@ sub client
 	return (tool($self->{kind}), '--no-defaults', $self->is_mariadb ? '--skip-ssl' : (), '-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
 }
 
+# Execute statements in a new connection to a database, or to none of the tests' for ''.  Die after an error.
 sub sql
 {
 	my ($self, $text, $database) = @_;
-	my @command = ($self->client, $database // $self->{database});
-	my $pid = open2(my $out, my $in, 'sh', '-c', 'exec "$@" 2>&1', 'sh', grep { $_ ne '' } @command);
 
-	# A client that cannot connect may have ended before it gets the query.
-	local $SIG{PIPE} = 'IGNORE';
-	print $in $self->readable($text);
-	close $in;
-	my $answer = do { local $/; <$out> } // '';
-	waitpid($pid, 0);
-	die "$text: $answer\n" if $? != 0;
+	$self->{shell} //= Session->new($self->client('--unbuffered'));
+	my ($answer, $well) = $self->{shell}->try(join "\n", 'connect ' . (($database // $self->{database}) || 'mysql'),
+		$self->readable($text), '\g', 'DELIMITER ;', 'connect mysql');
+	die "$text: $answer\n" unless $well;
 	chomp $answer;
 	return $answer =~ tr/\t/ /r;
+}
+
+# Empty ruststream's tables and the named ones, and drop all others.  This is cheaper than a new database.
+sub reset
+{
+	my ($self, @kept) = @_;
+	my %is_kept = map { $_ => 1 } @kept;
+	my @tables = grep { $_ ne 'ruststream_version' } $self->sql('SHOW FULL TABLES') =~ /^(\S+) BASE TABLE$/mg;
+
+	$self->sql(join ';', 'SET foreign_key_checks = 0', map { $is_kept{$_} || /^ruststream_/ ? "DELETE FROM $_" : "DROP TABLE $_" } @tables);
+	return;
+}
+
+# Poll until a query returns the expected result.  Die after a minute.
+sub wait_for
+{
+	my ($self, $text, $wanted) = @_;
+	my $until = time() + 60;
+
+	while ((my $found = $self->sql($text)) ne $wanted)
+	{
+		die "waited for \"$wanted\" but found \"$found\": $text\n" if time() > $until;
+		# InnoDB refreshes its list of transactions only after 0.1 s without a reader.
+		sleep($text =~ /innodb_trx/i ? 0.11 : 0.02);
+	}
+	return 1;
+}
+
+# Wait until the server has ended the sessions of killed processes.  Until then they hold their locks.
+sub wait_until_alone
+{
+	my ($self) = @_;
+	return $self->wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()", 0);
 }
 
 sub session
 {
 	my ($self) = @_;
-	my $session = bless { number => 0, server => $self }, 'MysqlServer::Session';
-	$session->{pid} = open2($session->{out}, $session->{in}, $self->client('--unbuffered', '-f', $self->{database}));
-	$session->{in}->autoflush(1);
+	my $session = Session->new($self->client('--unbuffered', '-f', $self->{database}));
 	$session->{id} = $session->do('SELECT CONNECTION_ID()');
 	return $session;
-}
-
-package MysqlServer::Session;
-
-# Start executing a statement without waiting for the result.
-sub send
-{
-	my ($self, $text) = @_;
-	$self->{number}++;
-	print { $self->{in} } $self->{server}->readable($text), ";\nSELECT 'end of $self->{number}';\n";
-	return;
-}
-
-# Return the result of the last statement.
-sub receive
-{
-	my ($self) = @_;
-	my @lines;
-	while (defined(my $line = readline $self->{out}))
-	{
-		chomp $line;
-		last if $line eq "end of $self->{number}";
-		push @lines, $line =~ tr/\t/ /r;
-	}
-	return join "\n", @lines;
-}
-
-sub do
-{
-	my ($self, $text) = @_;
-	$self->send($text);
-	return $self->receive;
-}
-
-sub close
-{
-	my ($self) = @_;
-	close $self->{in};
-	close $self->{out};
-	waitpid($self->{pid}, 0);
-	return;
 }
 
 1;
