@@ -16,14 +16,15 @@ use Sqlite;
 our @EXPORT = qw(new_database run start finish said appears sql wait_for url program documented);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
-my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/build/library/ruststream';
+my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
 my $database = "$directory/queue.db";
 
 # A test that dies must not leave workers behind.  %running maps each worker's pid to its parent's pid.
 my %running;
 END { local $?; kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) == 0 } keys %running; }
 
-sub program { return $program; }
+# Return the path of the command line, or of one of the C programs beside it.
+sub program { return @_ ? dirname($program) . "/$_[0]" : $program; }
 sub url { return "sqlite:$database"; }
 
 # Create a queue in each form, and a table for the handlers' writes.

@@ -29,7 +29,6 @@ if (has_extension())
 }
 else
 {
-	system('make', '-s', '-C', $top, 'plain') == 0 or die "make plain failed\n";
 	system($server->psql('postgres', '-v', 'ON_ERROR_STOP=1', '-o', '/dev/null', '-f', "$top/ruststream.sql")) == 0 or die "psql failed\n";
 }
 $server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATION app', 'ALTER ROLE app SET search_path = app',

@@ -13,8 +13,7 @@ use Test::More;
 use Time::HiRes qw(sleep time);
 
 my $home = abs_path("$FindBin::Bin/../conformance");
-my $caller = program() =~ s{library/ruststream$}{batch_call}r;
-plan skip_all => 'batch_call is not built' unless $caller ne program() && -x $caller;
+my $caller = program('batch_call');
 $ENV{RUSTSTREAM} = program();
 my $PATIENCE = 60;
 our $ROLES = [qw(attempt retry_after)];

@@ -1,5 +1,5 @@
 # URLs as handlers, on each database.  The test itself is the web server, so it decides when and how each request is
-# answered.  With TEMP_CONFIG, it tests only PostgreSQL, with the extension.
+# answered.
 use strict;
 use warnings;
 use FindBin;
@@ -44,10 +44,10 @@ sub answer
 
 sub signature { return 'v1,' . encode_base64(hmac_sha256(join('.', @{ $_[0] }{qw(Webhook-Id Webhook-Timestamp body)}), $_[1]), ''); }
 
-my $mysql = has_extension() ? undef : MysqlServer->new;
+my $mysql = MysqlServer->new;
 my %ENGINE = (
 	sqlite => { url => url(), sql => \&sql, time => 'TEXT', json => 'TEXT', failures => 'ruststream_failure' },
-	mysql => { url => $mysql && $mysql->url, sql => sub { $mysql->sql(@_) }, time => 'DATETIME', json => 'TEXT', failures => 'ruststream_failure',
+	mysql => { url => $mysql->url, sql => sub { $mysql->sql(@_) }, time => 'DATETIME', json => 'TEXT', failures => 'ruststream_failure',
 		# InnoDB's own transactions, such as updates of statistics, have the thread id 0.
 		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0' },
 	postgres => { url => server()->url =~ s/postgres@/app@/r, sql => \&app, time => 'timestamptz', json => 'jsonb', failures => 'ruststream.failure',
@@ -212,7 +212,7 @@ sub refusals
 	return;
 }
 
-for (has_extension() ? 'postgres' : sort keys %ENGINE)
+for (sort keys %ENGINE)
 {
 	($name, $engine) = ($_, $ENGINE{$_});
 	ask("CREATE TABLE jobs (id VARCHAR(40) NOT NULL PRIMARY KEY, payload $engine->{json}, headers $engine->{json}, attempt INTEGER,"
@@ -239,6 +239,6 @@ for (has_extension() ? 'postgres' : sort keys %ENGINE)
 	}
 	refusals();
 }
-$mysql->stop if $mysql;
+$mysql->stop;
 
 done_testing();

@@ -663,7 +663,7 @@ for my $form (sort keys %FORM)
 	sql("INSERT INTO jobs (payload) VALUES ('deadlock'), ('error')");
 	must('subscribe', $url, qw(s jobs --on-error discard));
 	my ($deadlock, $error) = map { "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = $_" } 1213, 1644;
-	is(system(program() =~ s{library/ruststream$}{mysql_call}r, $url, 's', $deadlock, 'INSERT INTO effect (id) VALUES (1)', $error), 0, "$form: a callback fails twice");
+	is(system(program('mysql_call'), $url, 's', $deadlock, 'INSERT INTO effect (id) VALUES (1)', $error), 0, "$form: a callback fails twice");
 	is(sql('SELECT transient, acked, discarded FROM ruststream_counter'), '1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
 }
 

@@ -1,13 +1,12 @@
 # Every statement of the catalogue on a private MariaDB server: mysql_statement_test.c.
 use strict;
 use warnings;
-use File::Basename qw(dirname);
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(program);
 use MysqlServer;
 
-my $test = dirname(program()) . '/../mysql_statement_test';
+my $test = program('mysql_statement_test');
 my $missing = MysqlServer::missing() || (-x $test ? '' : 'this build does not support MySQL');
 if ($missing)
 {

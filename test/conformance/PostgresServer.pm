@@ -6,6 +6,8 @@ package PostgresServer;
 use strict;
 use warnings;
 
+use Cwd qw(abs_path);
+use File::Basename qw(dirname);
 use File::Temp qw(tempdir);
 use Time::HiRes qw(sleep);
 
@@ -33,7 +35,9 @@ sub new
 		chown((getpwnam $OWNER)[2, 3], $self->{directory}) == 1 or die "chown: $!\n";
 	}
 	chmod 0755, $self->{directory};
-	$self->as_owner("$bin/initdb", '-D', "$self->{directory}/data", '-A', 'trust', '-N', '-U', $OWNER, '-E', 'UTF8', '--locale=C');
+	# test/bin/initdb copies a template.
+	my $initdb = $ENV{RUSTSTREAM_TEMPLATES} ? dirname(abs_path(__FILE__)) . '/../bin/initdb' : "$bin/initdb";
+	$self->as_owner($initdb, '-D', "$self->{directory}/data", '-A', 'trust', '-N', '-U', $OWNER, '-E', 'UTF8', '--locale=C');
 	open(my $conf, '>>', "$self->{directory}/data/postgresql.conf") or die "postgresql.conf: $!\n";
 	print $conf <<"CONF";
 listen_addresses = ''

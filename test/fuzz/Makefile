@@ -1,10 +1,10 @@
 # Fuzz the parsers of external text: URLs, JSON payloads, key templates and SQLite's times.  Needs clang.
 #
-#   make check             each for FUZZ_SECONDS, in TAP
+#   make check             each with FUZZ_RUNS inputs, in TAP
 #   make clean
 
 CLANG ?= clang
-FUZZ_SECONDS ?= 20
+FUZZ_RUNS ?= 200000
 build = build
 source = ../../src
 names = url json key time
@@ -33,7 +33,7 @@ $(build)/fuzz_%: fuzz_%.c $(core)
 	$(COMPILE) -o $@ $^
 
 check: all
-	@./check $(build) $(FUZZ_SECONDS) '$(seeds_url)' '$(seeds_json)' '$(seeds_key)' '$(seeds_time)'
+	@./check $(build) $(FUZZ_RUNS) '$(seeds_url)' '$(seeds_json)' '$(seeds_key)' '$(seeds_time)'
 
 clean:
 	rm -rf $(build)
