@@ -3,17 +3,17 @@ package ClientTest;
 use strict;
 use warnings;
 
+use Carp qw(confess);
 use Exporter 'import';
 use File::Basename qw(dirname);
 use File::Temp qw(tempdir);
 use IO::Handle;
 use POSIX qw(WNOHANG);
-use Test::More;
 use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run start finish said appears sql wait_for url program documented);
+our @EXPORT = qw(new_database run must start finish eventually said appears sql wait_for url program documented long_run);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -25,6 +25,8 @@ END { local $?; kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) =
 
 # Return the path of the command line, or of one of the C programs beside it.
 sub program { return @_ ? dirname($program) . "/$_[0]" : $program; }
+# Return true in "script/test long".
+sub long_run { return $ENV{RUSTSTREAM_LONG}; }
 sub url { return "sqlite:$database"; }
 
 # Create a queue in each form, and a table for the handlers' writes.
@@ -35,15 +37,10 @@ sub new_database
 		  . 'CREATE TABLE leased (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT);'
 		  . 'CREATE TABLE keyed (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER);'
 		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, id INTEGER, attempt INTEGER)');
-	for my $command (
-		['install', url()],
-		['describe', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
-			  --locked-until locked_until --create-index)],
-		['describe', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished)])
-	{
-		my ($code, $out, $err) = run(@$command);
-		die "@$command: $err" if $code != 0;
-	}
+	must('install', url());
+	must('describe', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
+		  --locked-until locked_until --create-index));
+	must('describe', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
 	return;
 }
 
@@ -51,6 +48,14 @@ sub new_database
 sub run
 {
 	return finish(start({}, @_));
+}
+
+# The same, but die if it fails.  Return its standard output.
+sub must
+{
+	my ($code, $out, $err) = run(@_);
+	die "@_: $err" if $code != 0;
+	return $out;
 }
 
 # Start ruststream with the given environment variables.
@@ -80,30 +85,33 @@ sub finish
 	return ($code, map { contents("$child->{files}.$_") } qw(out err));
 }
 
-# Wait until a child's standard error matches a pattern, for at most a minute or the given number of seconds.
-sub said
+# Poll until a function returns true, and then return true.  Die after a minute.  So a wait for a setup needs no check,
+# and ok(WAIT, NAME) is only for a promise.
+sub eventually(&)
 {
-	my ($child, $pattern, $seconds) = @_;
-	my $until = time() + ($seconds // 60);
-	do
+	my ($condition) = @_;
+	my $until = time() + 60;
+
+	until ($condition->())
 	{
-		return 1 if contents("$child->{files}.err") =~ $pattern;
+		confess 'waited for a minute' if time() > $until;
 		sleep 0.02;
-	} while (time() < $until);
-	return 0;
+	}
+	return 1;
 }
 
-# Return true if the file appears within a minute.
+# Wait until a child's standard error matches a pattern.
+sub said
+{
+	my ($child, $pattern) = @_;
+	return eventually { contents("$child->{files}.err") =~ $pattern };
+}
+
+# Wait until a file exists.
 sub appears
 {
 	my ($file) = @_;
-	my $until = time() + 60;
-	while (time() < $until)
-	{
-		return 1 if -e $file;
-		sleep 0.02;
-	}
-	return 0;
+	return eventually { -e $file };
 }
 
 sub contents
@@ -117,18 +125,11 @@ sub contents
 # Return the result rows from the sqlite3 shell, joined.
 sub sql { return Sqlite::sql($database, $_[0]); }
 
-# Poll until a query returns the expected result, for at most a minute.
+# Wait until a query returns the expected result.
 sub wait_for
 {
 	my ($text, $wanted) = @_;
-	my $until = time() + 60;
-	while (time() < $until)
-	{
-		return 1 if sql($text) eq $wanted;
-		sleep 0.02;
-	}
-	diag("waited for \"$wanted\", found \"" . sql($text) . '"');
-	return 0;
+	return eventually { sql($text) eq $wanted };
 }
 
 # Return the part of docs/client.md that the pattern captures.

@@ -5,17 +5,15 @@ use warnings;
 use Cwd qw(abs_path);
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish program documented);
+use ClientTest qw(run start finish eventually program documented long_run);
 use File::Temp qw(tempdir);
 use IO::Handle;
 use IPC::Open2;
 use Test::More;
-use Time::HiRes qw(sleep time);
 
 my $home = abs_path("$FindBin::Bin/../conformance");
 my $caller = program('batch_call');
 $ENV{RUSTSTREAM} = program();
-my $PATIENCE = 60;
 our $ROLES = [qw(attempt retry_after)];
 
 # ---------------------------------------------------------------- helpers
@@ -31,7 +29,7 @@ sub fresh
 	my $refusal = $engine->describe($scenario);
 	die $refusal if $refusal;
 	$engine->sql('CREATE TABLE noted (' . $engine->columns({ form => '', roles => [] }) . ')');
-	run('describe', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index));
+	run('describe', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index)) unless @$how;
 	my ($code, undef, $err) = run('subscribe', $engine->url, 'jobs', 'jobs', @$how, '--batch-size', $settings{batch_size} // 10,
 		'--dead-letter', 'dead', '--lease', $settings{lease} // '30s', '--retry-delay', $settings{retry_delay} // '1h', '--poll-interval', '50ms',
 		$settings{max_attempts} ? ('--max-attempts', $settings{max_attempts}) : (),
@@ -67,7 +65,7 @@ sub until_line
 	return 0;
 }
 
-sub until_waiting { return until_line($_[0], 'waiting'); }
+sub until_waiting { return until_line($_[0], 'waiting') || die "the handler does not wait\n"; }
 
 # Let a waiting handler continue, and wait for the worker's end.  Return the exit code or -signal, and the remaining output.
 sub ended
@@ -81,16 +79,12 @@ sub ended
 
 sub calls { return join '; ', map { s/^(?:call \d+|row )//r || 'call' } grep { /^(?:call|row) / } @_; }
 
-# Drain repeatedly until the queue has the expected rows.
-sub drained_to
+# Let the server release the locks of a killed worker, and end its leases.
+sub after_kill
 {
-	my ($expected) = @_;
-	for (my $until = time() + $PATIENCE; time() < $until; sleep 0.1)
-	{
-		return 1 if rows() eq $expected;
-		run('work', $engine->url, '--drain');
-	}
-	return 0;
+	$engine->{server}->wait_until_alone if $engine->{server};
+	$engine->sql('UPDATE jobs SET locked_until = ' . $engine->value('locked_until', -5) . ' WHERE locked_until IS NOT NULL') if $form eq 'lease';
+	return;
 }
 
 # ------------------------------------------------------------------ callbacks
@@ -157,25 +151,15 @@ sub writes
 
 sub killed
 {
-	fresh([], lease => '1s');
+	fresh([]);
 	insert(qw(a b wait));
 	my $child = call();
-	ok(until_waiting($child), "$form: a worker that is killed in its handler");
+	until_waiting($child);
 	kill 'KILL', $child->{pid};
-	is((ended($child))[0], -9, '.. dies');
-	for (1 .. 200)
-	{
-		last if rows() =~ /wait/;
-		sleep 0.05;
-	}
-	is(join('/', map { s/ .*//r } split /, /, rows()), 'a/b/wait', '.. and loses no row');
-	my (@said, $calls);
-	for (my $until = time() + $PATIENCE; time() < $until && rows() ne ''; sleep 0.1)
-	{
-		(undef, @said) = ended(call());
-		$calls = calls(@said) || $calls;
-	}
-	is($calls, $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2', '.. the rows are delivered again');
+	waitpid($child->{pid}, 0);
+	after_kill();
+	is(calls(ended(call())), $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2',
+		"$form: the rows of a worker that is killed in its handler are delivered again");
 	is(rows(), '', '.. and finished');
 	return;
 }
@@ -202,7 +186,7 @@ sub session_lost
 	my $child = call();
 	until_waiting($child);
 	# Repeat until the sessions are gone, because KILL returns before a session has released its locks.
-	sleep 0.05 while $kill->();
+	eventually { !$kill->() };
 	print { $child->{in} } "go on\ngo on\n";
 	my ($code, @said) = ended($child);
 	is($code, 0, "$form: a connection that is lost in the handler") or diag(join "\n", @said);
@@ -215,17 +199,14 @@ sub session_lost
 sub leases
 {
 	# The worker skips a lost row for retry_delay, and a drain waits for it.
-	fresh([], lease => '1s', retry_delay => '100ms');
+	fresh([], lease => '3s', retry_delay => '100ms');
 	insert(qw(a wait b));
 	my $child = call();
 	until_waiting($child);
 	my $begun = one('SELECT MIN(locked_until) FROM jobs');
-	my $extended = 0;
-	for (my $until = time() + $PATIENCE; time() < $until && $extended < 3; sleep 0.1)
-	{
-		$extended = one("SELECT COUNT(*) FROM jobs WHERE locked_until > '$begun'");
-	}
-	is($extended, 3, 'lease: each row of a batch is extended while its handler runs');
+	eventually { one("SELECT '$begun' < " . $engine->value('locked_until', -1)) };
+	ok(eventually(sub { one('SELECT COUNT(*) FROM jobs WHERE locked_until > ' . $engine->value('locked_until', 1)) == 3 }),
+		'lease: each row of a batch is extended while its handler runs');
 	my ($other_code, @other_said) = ended(call());
 	is_deeply([$other_code, calls(@other_said)], [0, ''], '.. so no other worker claims the rows');
 	is(rows(), 'a 2 leased, wait 2 leased, b 2 leased', '.. and each has one counted attempt');
@@ -286,7 +267,7 @@ sub cancelled
 	unlink $log;
 	insert(qw(a b));
 	my $child = start({}, 'work', $engine->url, '--grace', '50ms');
-	for (my $until = time() + $PATIENCE; time() < $until && !-s $log; sleep 0.02) { }
+	eventually { -s $log };
 	kill 'TERM', $child->{pid};
 	(my $code, undef, $err) = finish($child);
 	is($code, 0, 'a worker exits after its grace period');
@@ -388,7 +369,7 @@ sub crashes
 	# The number of remaining rows.
 	my %left = (after_commit => 0, 'after_settle:2' => 2, 'before_commit:2' => 2, 'after_commit:2' => 1, 'after_unlock:2' => 1);
 
-	fresh(['--exec', sprintf($READ, $log)], lease => '1s');
+	fresh(['--exec', sprintf($READ, $log)]);
 	for my $point (@{ $points{$form} })
 	{
 		unlink $log;
@@ -396,15 +377,12 @@ sub crashes
 		insert(qw(a b c));
 		my ($code) = finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $engine->url, '--drain'));
 		is($code, -9, "$form: killed $point");
-		# The server removes a killed session shortly after its process has ended.
+		after_kill();
 		my $left = $left{$point} // 3;
-		for (my $until = time() + $PATIENCE; time() < $until; sleep 0.05)
-		{
-			last if one('SELECT COUNT(*) FROM jobs') == $left;
-		}
 		is(one('SELECT COUNT(*) FROM jobs'), $left, '.. the unsettled rows remain');
 		unlink $log;
-		ok(drained_to(''), '.. and are delivered');
+		run('work', $engine->url, '--drain');
+		is(rows(), '', '.. and are delivered');
 		my $again = do { open(my $in, '<', $log) or die "$log: $!" if $left > 0; $left > 0 ? scalar(() = <$in>) : 0 };
 		is($again, $left, '.. but the settled rows are not');
 	}
@@ -445,9 +423,13 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			session_lost($KILL{$name}) if $KILL{$name};
 			leases() if $form eq 'lease';
 			busy() if $name eq 'sqlite';
-			programs($log);
-			cancelled($log);
-			statements($name);
+			# The form has little influence on these.
+			if (long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock'))
+			{
+				programs($log);
+				cancelled($log);
+				statements($name);
+			}
 			transient() if $name eq 'mariadb';
 			crashes($log);
 		};

@@ -7,7 +7,6 @@ use ClientTest;
 use File::Temp qw(tempdir tempfile);
 use IO::Socket::INET;
 use Test::More;
-use Time::HiRes qw(sleep);
 
 my ($code, $out, $err);
 my $url = url();
@@ -280,8 +279,11 @@ run('work', $url, '--drain');
 is(sql('SELECT count(*) FROM leased'), 0, 'and one that does gets all of it');
 sql("INSERT INTO leased (payload) VALUES ('slow')");
 run('subscribe', $url, 'p', 'leased', '--exec', 'sleep 600 & sleep 600', '--timeout', '200ms', '--retry-delay', '1h');
-run('work', $url, '--drain');
-like(sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'), qr/cancelled after its timeout of 200 ms/, 'a program and its children are killed after the timeout');
+# The program and its child inherit the worker's environment.
+my $mark = "TEST_MARK=$$";
+finish(start({ split /=/, $mark }, 'work', $url, '--drain'));
+like(sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'), qr/cancelled after its timeout of 200 ms/, 'a program is cancelled after its timeout');
+ok(eventually(sub { !grep { ClientTest::contents($_) =~ /\b$mark\0/ } glob '/proc/[0-9]*/environ' }), '.. and it is killed with its children');
 
 # -------------------------------------------------------------------- decoding
 
@@ -420,7 +422,7 @@ for my $signal (qw(INT HUP TERM))
 		qq{sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (\$RUSTSTREAM_ID)"; until [ -e $path-go ]; do sleep 0.05; done});
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	$worker = start({}, 'work', $url);
-	ok(wait_for('SELECT count(*) FROM effect', 1), 'a handler is running');
+	wait_for('SELECT count(*) FROM effect', 1);
 	kill $signal, $worker->{pid};
 	ok(said($worker, qr/stopping/), "SIG$signal is reported");
 	open($go, '>', "$path-go") or die;
@@ -442,7 +444,7 @@ sql("INSERT INTO leased (payload) VALUES ('b')");
 
 run('subscribe', $url, 's', 'leased', '--exec', 'sleep 600');
 $worker = start({}, 'work', $url, '--grace', '100ms');
-ok(wait_for('SELECT count(*) FROM leased WHERE locked_until IS NOT NULL', 1), 'a slow handler is running');
+wait_for('SELECT count(*) FROM leased WHERE locked_until IS NOT NULL', 1);
 kill 'INT', $worker->{pid};
 ($code, $out, $err) = finish($worker);
 like($err, qr/released row \d \(attempt 1\)/, 'after the grace period, the worker releases the row and reports it');
@@ -463,7 +465,7 @@ for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout
 	$worker = start({}, 'work', $url, '--grace', '100ms', $why =~ /timeout/ ? '--drain' : ());
 	if ($why !~ /timeout/)
 	{
-		ok(appears("$path-go"), 'a program is running');
+		appears("$path-go");
 		kill 'TERM', $worker->{pid};
 	}
 	($code, $out, $err) = finish($worker);

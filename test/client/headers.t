@@ -36,6 +36,7 @@ for my $name (sort keys %ENGINE)
 		skip "this build does not support $name", 1 if $drivers !~ /\b$name\b/;
 		my ($url, $sql, $server) = $engine->{start}->();
 		skip "there is no server for $name", 1 if !$url;
+		must('install', $url);
 
 		for my $json (@{ $engine->{json} })
 		{
@@ -47,19 +48,12 @@ for my $name (sort keys %ENGINE)
 				my $columns = "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
 				$sql->("CREATE TABLE $_ $columns") for qw(jobs graves);
 				$sql->('CREATE TABLE strict_effect (id INTEGER NOT NULL)');
-				for my $command (
-					['install', $url],
-					['describe', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$described],
-					['subscribe', $url, 's', 'jobs', '--group', $group, '--handler', $engine->{handler}, '--on-error', 'dead_letter', '--dead-letter', $dead])
-				{
-					my ($code, undef, $err) = run(@$command);
-					is($code, 0, "$label: $command->[0]") or diag($err);
-				}
+				must('describe', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$described);
+				must('subscribe', $url, 's', 'jobs', '--group', $group, '--handler', $engine->{handler}, '--on-error', 'dead_letter', '--dead-letter', $dead);
 				$sql->("INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"
 					  . " (3, 'jobs', '{\"mine\": \"3\"}', 'error'), (4, 'jobs', '[\"none\"]', 'dead')");
 				$sql->(q{INSERT INTO jobs (id, kind, headers, payload) VALUES (5, 'jobs', 'no JSON', 'dead')}) if $json eq 'TEXT';
-				my ($code, undef, $err) = run('work', $url, '--drain');
-				is($code, 0, "$label: delivered") or diag($err);
+				must('work', $url, '--drain');
 
 				my $headers = sub { $sql->("SELECT headers FROM $table WHERE id = $_[0]" . ($table eq 'jobs' ? " AND kind = 'graveyard'" : '')) };
 				my %of = map { $_ => eval { decode_json($headers->($_)) } // {} } 1 .. 3;

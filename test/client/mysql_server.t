@@ -3,13 +3,12 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish program);
+use ClientTest qw(run must start finish program);
 use File::Temp qw(tempdir);
 use IO::Socket::UNIX;
 use MysqlServer;
 use POSIX ();
 use Test::More;
-use Time::HiRes qw(sleep);
 
 my $missing = MysqlServer::missing();
 plan skip_all => $missing if $missing;
@@ -21,14 +20,6 @@ my %pretending;
 END { kill 'KILL', keys %pretending; }
 
 sub sql { return $server->sql(@_); }
-
-# Run a command that must succeed.
-sub must
-{
-	my ($status, $text, $wrong) = run(@_);
-	die "@_: $wrong" if $status != 0;
-	return $text;
-}
 
 my %FORM = (row_lock => [], lease => [qw(--locked-until locked_until)], advisory_lock => [qw(--lock-key key-{account}-{id})]);
 my $EFFECT = 'INSERT INTO effect (id, payload, headers) VALUES (:id, :payload, :headers)';
@@ -134,18 +125,6 @@ $session->do('SELECT id FROM other FOR UPDATE');
 is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"), "10\n10 1\n2", 'a NOWAIT error is transient, until the tenth consecutive one') or diag($err);
 $session->do('ROLLBACK');
 
-# Poll until a query returns a true value, for about a minute at most.
-sub wait_until
-{
-	my ($text) = @_;
-	for (1 .. 1200)
-	{
-		return if sql($text);
-		sleep 0.05;
-	}
-	die "timed out: $text\n";
-}
-
 # At repeatable read InnoDB updates the newest version of a row.  With innodb_snapshot_isolation it raises an error if that
 # version is newer than the transaction's snapshot.
 sub change_meanwhile
@@ -159,8 +138,8 @@ sub change_meanwhile
 	$session->do("DO GET_LOCK('gate', 0)");
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'one')");
 	my $worker = start({}, 'work', $url, '--drain');
-	wait_until("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'");
-	wait_until("SELECT locked_until > '" . sql('SELECT locked_until FROM jobs') . "' FROM jobs") if $form eq 'lease';
+	$server->wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'", 1);
+	$server->wait_for("SELECT locked_until > '" . sql('SELECT locked_until FROM jobs') . "' FROM jobs", 1) if $form eq 'lease';
 	sql('UPDATE other SET n = 10');
 	$session->do("DO RELEASE_LOCK('gate')");
 	($code, $out, $err) = finish($worker);

@@ -4,6 +4,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use Browser;
+use ClientTest qw(eventually);
 use ServeTest;
 use Test::More;
 
@@ -27,7 +28,7 @@ SQL
 	qq{SELECT ruststream.publish('mails', jsonb_build_object('wrong', '$evil', 'n', n)) FROM generate_series(1, 3) AS n},
 	q{INSERT INTO events (payload) SELECT '{}' FROM generate_series(1, 1000000)});
 app(q{CALL ruststream.drain('mails')}) unless has_extension();
-becomes(sub { app('SELECT count(*) FROM dead_mails') }, 3, 'there are dead letters');
+eventually { app('SELECT count(*) FROM dead_mails') == 3 };
 
 app(q{UPDATE dead_mails SET headers = headers || '{"ruststream-origin-group": 7, "large": 1e30}' WHERE id = 1});
 

@@ -4,7 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish said appears);
+use ClientTest qw(run start finish eventually said appears);
 use File::Temp qw(tempdir);
 use ServeTest;
 use Test::More;
@@ -17,6 +17,7 @@ my $WAITS = "echo >>$place/\$RUSTSTREAM_ID; until [ -e $place/go -o ! -e $place 
 my $worker;
 
 sub shows { my ($sql, @rest) = @_; return becomes(sub { app($sql) }, @rest); }
+sub wait_until { my ($sql, $wanted) = @_; return eventually { app($sql) eq $wanted }; }
 sub let_finish { open(my $go, '>', "$place/go") or die; return; }
 sub publish { return app('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_); }
 sub failures { return app('SELECT message FROM ruststream.failure ORDER BY id'); }
@@ -70,7 +71,7 @@ for my $form (qw(row_lock advisory_lock))
 	$gate->do('SELECT pg_advisory_lock(20)');
 	publish(11 .. 40);
 	$worker = start({}, 'work', $url, 's', '--workers', 2);
-	shows("SELECT count(*), count(*) FILTER (WHERE wait_event = 'advisory') $OURS", '2|1', 'one of two sessions is inside the handler');
+	wait_until("SELECT count(*), count(*) FILTER (WHERE wait_event = 'advisory') $OURS", '2|1');
 	my $killed = app("SELECT array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)) $OURS");
 	ok(said($worker, qr/connection/), 'the loss of the sessions is reported');
 	$gate->do('SELECT pg_advisory_unlock(20)');
@@ -89,7 +90,7 @@ for my $case (['1h', '1|2', 'the running function finishes, and no other starts'
 	$gate->do('SELECT pg_advisory_lock(1)');
 	publish(1 .. 3);
 	$worker = start({}, 'work', $url, '--drain', '--grace', $case->[0]);
-	shows("SELECT wait_event $OURS", 'advisory', 'a function runs');
+	wait_until("SELECT wait_event $OURS", 'advisory');
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	$gate->do('SELECT pg_advisory_unlock_all()') if $case->[0] eq '1h';
@@ -205,21 +206,21 @@ $worker = start({}, 'work', $url, qw(s --workers 2 --grace 0 --exec), "$WAITS; [
 appears("$place/$_") for 1, 2;
 $gate->do('BEGIN; SELECT FROM app.jobs WHERE id = 1 FOR UPDATE');
 let_finish();
-shows("SELECT count(*) $OURS AND wait_event_type = 'Lock'", 1, 'an ack waits for a lock');
+wait_until("SELECT count(*) $OURS AND wait_event_type = 'Lock'", 1);
 kill 'TERM', $worker->{pid};
-shows("SELECT count(*) $OURS", 1, '.. while the worker is interrupted');
+wait_until("SELECT count(*) $OURS", 1);
 $gate->do('COMMIT');
 finish($worker);
-is(app('SELECT id FROM jobs') . failures(), 2, '.. and is not cancelled');
+is(app('SELECT id FROM jobs') . failures(), 2, 'an ack that waits for a lock is not cancelled by an interrupt');
 
 fresh('lease', 'NULL', "lease => '1 s'");
 publish(1);
 $worker = start({}, 'work', $url, qw(s --grace 0 --exec), "trap ': >$place/ended; exit 1' TERM; $WAITS");
 appears("$place/1");
 $gate->do('BEGIN; SELECT FROM app.jobs FOR UPDATE');
-shows("SELECT wait_event_type $OURS", 'Lock', 'extending a lease waits for a lock');
+wait_until("SELECT wait_event_type $OURS", 'Lock');
 kill 'TERM', $worker->{pid};
-ok(appears("$place/ended"), '.. but the worker still watches its program');
+ok(appears("$place/ended"), 'a worker watches its program while extending the lease waits for a lock');
 $gate->close;
 finish($worker);
 

@@ -4,9 +4,8 @@ use warnings;
 use Cwd qw(abs_path);
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish program);
+use ClientTest qw(run start finish eventually program);
 use Test::More;
-use Time::HiRes qw(sleep time);
 
 $ENV{RUSTSTREAM} = program();
 my $engine;
@@ -20,8 +19,7 @@ sub schedule { my ($times, $word, @more) = @_; return command('subscribe', 'jobs
 sub becomes
 {
 	my ($query, $wanted) = @_;
-	for (my $until = time() + 60; time() < $until; sleep 0.05) { return 1 if one($query) eq $wanted; }
-	return 0;
+	return eventually { one($query) eq $wanted };
 }
 
 # Create a yearly schedule whose first run came due $years years before the current year.
@@ -109,9 +107,9 @@ sub coalescing
 	command('subscribe', @subscribe, '--create-index');
 	$engine->insert({ payload => $_, partition_key => 'x' }, $scenario) for qw(a error);
 	my @workers = start({}, 'work', $engine->url);
-	ok(becomes('SELECT MIN(attempt), MAX(attempt) FROM jobs', '2 2'), 'a worker skips a failed run');
+	becomes('SELECT MIN(attempt), MAX(attempt) FROM jobs', '2 2');
 	$engine->insert({ payload => 'b', partition_key => 'x' }, $scenario);
-	ok(becomes('SELECT COUNT(*) FROM jobs', 0), '.. until its key has a new row');
+	ok(becomes('SELECT COUNT(*) FROM jobs', 0), 'a worker takes a failed run again when its key has a new row');
 
 	push @workers, map { start({}, 'work', $engine->url) } 1 .. 2;
 	$engine->sql(join ';', 'DELETE FROM effect', map { "INSERT INTO jobs (partition_key, payload) VALUES ('x', 'x$_'), ('y', 'y$_')" } 100 .. 399);

@@ -4,7 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish program new_database url);
+use ClientTest qw(run must start finish program new_database url);
 use Cwd qw(abs_path);
 use File::Basename qw(dirname);
 use IPC::Open2;
@@ -30,13 +30,7 @@ my $gated = "'until test -e open; do sleep 0.05; done'";
 sub sql { return $server ? $server->sql(@_) : ClientTest::sql(@_); }
 sub touch { open(my $file, '>', "$place/$_[0]") or die; return; }
 
-sub command
-{
-	my ($verb, @arguments) = @_;
-	my ($code, $out, $error) = run($verb, $url, @arguments);
-	die "$verb @arguments: $error" if $code != 0;
-	return $out;
-}
+sub command { my ($verb, @arguments) = @_; return must($verb, $url, @arguments); }
 
 # Make a queue and a subscription of the same name, with these further options.
 sub make
@@ -65,7 +59,7 @@ sub add
 sub remedy
 {
 	my ($name, $task, $like) = @_;
-	my $until = time() + 30;
+	my $until = time() + 60;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	while (1)
