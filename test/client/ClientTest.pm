@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish eventually said appears sql wait_for url program documented long_run);
+our @EXPORT = qw(new_database run must start finish eventually said appears sql refuses wait_for url program documented long_run);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -124,6 +124,9 @@ sub contents
 
 # Return the result rows from the sqlite3 shell, joined.
 sub sql { return Sqlite::sql($database, $_[0]); }
+
+# Return true if a statement violates a constraint.
+sub refuses { return !eval { sql($_[0]); 1 } && $@ =~ /constraint failed/; }
 
 # Wait until a query returns the expected result.
 sub wait_for

@@ -38,7 +38,7 @@ sub has_extension { return defined $ENV{TEMP_CONFIG}; }
 sub server { return $server; }
 
 # Execute statements as the role app, which owns its schema, and return their output.
-sub app { return join "\n", $server->sql('postgres', 'SET SESSION AUTHORIZATION app', 'SET search_path = app', 'SET client_min_messages = warning', @_); }
+sub app { return join "\n", $server->sql('dbname=postgres user=app', @_); }
 
 # Start the program for a role, and return it with the URL that it has printed.
 sub serve

@@ -230,7 +230,7 @@ like((run('status', $url, '--json'))[1], qr/"running": ?(\w+),\s*"in_work": ?\1,
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');
-like(eval { sql("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')") } // $@, qr/constraint failed/, 'a constraint refuses the row lock form in SQL too');
+ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"), 'a constraint refuses the row lock form in SQL too');
 run('unsubscribe', $url, 'sql');
 
 # ------------------------------------------------------------------- publishing

@@ -97,7 +97,7 @@ if (has_extension())
 }
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 
-server->sql('postgres', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'});
+server->sql('postgres', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app' AND application_name <> 'psql'});
 is(status('GET', "${place}api/overview"), 200, 'a lost connection is replaced');
 
 # -------------------------------------------------------------- refusals
