@@ -5,7 +5,7 @@
 # start or use the machine's own servers.  All files are in one directory, which is
 # removed at exit.
 #
-# If the caller is root, the servers run as the user postgres, or as mysql if that user does
+# If the caller is root, the servers run as the user postgres, or as nobody if that user does
 # not exist.  Otherwise they run as the caller.
 # shellcheck shell=bash
 
@@ -59,7 +59,7 @@ want() {
 	shift
 	for path in "$@"; do
 		if ! [ -e "$path" ]; then
-			MISSING+=("$package")
+			[[ " ${MISSING[*]} " = *" $package "* ]] || MISSING+=("$package")
 			return
 		fi
 	done
@@ -72,23 +72,41 @@ apt_update() {
 		warn 'apt-get update failed; continuing with the existing package lists'
 }
 
-# Install the missing packages.  Do not let the packages of servers start a server.
-install_missing() {
-	local starts=/usr/sbin/policy-rc.d
-	local log status=0 ours=
-	[ ${#MISSING[@]} -gt 0 ] || return 0
-	say "installing: ${MISSING[*]}"
-	apt_update
-	log=$(mktemp)
-	if ! [ -e "$starts" ]; then
-		ours=yes
-		printf '#!/bin/sh\nexit 101\n' | as_root tee "$starts" >/dev/null
-		as_root chmod +x "$starts"
+# install_without_servers PACKAGE..: install packages as root, without creating a cluster, and
+# without starting or stopping a service.  The packages' scripts find programs in their PATH that
+# do nothing, so no configuration has to be changed and restored.
+# shellcheck disable=SC2317  # install_missing passes it to another shell
+install_without_servers() {
+	local idle program status=0
+	idle=$(mktemp -d /var/lib/ruststream.XXXXXX) || return
+	for program in pg_createcluster invoke-rc.d deb-systemd-invoke; do
+		install /dev/stdin "$idle/$program" <<<'#!/bin/sh' || return
+	done
+	DEBIAN_FRONTEND=noninteractive apt-get -y -o DPkg::Lock::Timeout=300 \
+		-o DPkg::Path="$idle:/usr/sbin:/usr/bin:/sbin:/bin" \
+		install --no-install-recommends --no-remove "$@" || status=$?
+	rm -r "$idle"
+	if [[ " $* " = *' pgbouncer '* && -e /etc/init.d/pgbouncer ]]; then
+		update-rc.d pgbouncer disable || status=$?
 	fi
-	as_root env DEBIAN_FRONTEND=noninteractive apt-get -y -o DPkg::Lock::Timeout=300 \
-		install --no-install-recommends "${MISSING[@]}" >"$log" 2>&1 </dev/null || status=$?
-	[ -z "$ours" ] || as_root rm -f "$starts"
-	if [ "$status" -ne 0 ]; then
+	return "$status"
+}
+
+# Say which packages are missing, and install them.
+install_missing() {
+	local log
+	[ ${#MISSING[@]} -gt 0 ] || return 0
+	say "Installing with apt-get: ${MISSING[*]}"
+	apt_update
+	# NodeSource's nodejs contains npm, and conflicts with Debian's package of that name.
+	if grep -qE '^(Provides|Conflicts):.* npm(,|$)' < <(apt-cache show --no-all-versions nodejs 2>/dev/null); then
+		mapfile -t MISSING < <(printf '%s\n' "${MISSING[@]}" | sed 's/^npm$/nodejs/')
+	fi
+	log=$(mktemp)
+	# The installation has its own session, so it finishes if this script is interrupted.  Otherwise
+	# the next run of apt-get would configure the remaining packages, and start their servers.
+	if ! as_root setsid --fork --wait bash -c "$(declare -f install_without_servers)"'
+		install_without_servers "$@"' - "${MISSING[@]}" >"$log" 2>&1 </dev/null; then
 		tail -n 40 "$log" >&2
 		rm -f "$log"
 		die 'could not install the packages'
@@ -136,10 +154,10 @@ choose_postgres() {
 	want "postgresql-server-dev-$PG_MAJOR" "/usr/include/postgresql/$PG_MAJOR/server/postgres.h"
 }
 
-# The packages for tests that start a MariaDB server.
+# The packages for tests that start a MariaDB server.  They contain the programs, but no service.
 want_mariadb() {
-	want mariadb-server /usr/sbin/mariadbd /usr/bin/mariadb-install-db
-	want mariadb-client /usr/bin/mariadb
+	want mariadb-server-core /usr/sbin/mariadbd /usr/bin/mariadb-install-db
+	want mariadb-client-core /usr/bin/mariadb
 	want libmariadb-dev /usr/include/mariadb/mysql.h
 }
 
@@ -155,6 +173,18 @@ want_client_tools() {
 	want libjansson-dev /usr/include/jansson.h
 	want libcurl4-openssl-dev /usr/include/*/curl/curl.h
 	want libssl-dev /usr/include/openssl/hmac.h
+}
+
+# The packages that "make deb" needs besides those of choose_postgres.
+want_debian_tools() {
+	want_build_tools
+	want_client_tools
+	want libmariadb-dev /usr/include/mariadb/mysql.h
+	want libmicrohttpd-dev /usr/include/microhttpd.h
+	want libpq-dev /usr/include/postgresql/libpq-fe.h
+	want libsqlite3-dev /usr/include/sqlite3.h
+	want build-essential /usr/share/build-essential/list
+	want debhelper /usr/bin/dh
 }
 
 # The packages for the web page of "ruststream serve", and a browser to test it.
@@ -180,9 +210,8 @@ memory_directory() {
 # that runs the servers.
 make_work() {
 	local user
-	# If neither user exists, scripts that need no server still work.
 	if [ "$(id -u)" -eq 0 ]; then
-		for user in mysql postgres; do
+		for user in nobody postgres; do
 			! id "$user" >/dev/null 2>&1 || SERVER_USER=$user
 		done
 	fi

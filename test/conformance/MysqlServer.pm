@@ -103,8 +103,8 @@ sub new
 	my $port = delete $options{tcp} ? free_port() : 0;
 	my $directory = tempdir("ruststream-$kind.XXXXXX", TMPDIR => 1, CLEANUP => 1);
 	my $self = bless { directory => $directory, database => 'app', kind => $kind, port => $port }, $class;
-	# The server refuses to run as root.  If root runs the tests, use the user that its package has created.
-	my @user = $> == 0 ? ('--user=mysql') : ();
+	# The server refuses to run as root.  If root runs the tests, use the user nobody.
+	my @user = $> == 0 ? ('--user=nobody') : ();
 	my @settings = (@SMALL, qw(--innodb-flush-log-at-trx-commit=2 --sync-binlog=0));
 
 	push @settings, $port ? ('--bind-address=127.0.0.1,127.0.0.2', "--port=$port") : '--skip-networking';
@@ -115,7 +115,7 @@ sub new
 	chmod 0755, $directory;
 	if ($> == 0)
 	{
-		my (undef, undef, $uid, $gid) = getpwnam('mysql') or die "there is no user mysql\n";
+		my (undef, undef, $uid, $gid) = getpwnam('nobody') or die "there is no user nobody\n";
 		chown $uid, $gid, $directory or die "chown: $!\n";
 	}
 	# MySQL's tables depend on this setting, so it must be the same when they are created.
