@@ -187,6 +187,14 @@ want_debian_tools() {
 	want debhelper /usr/bin/dh
 }
 
+# The packages for everything that a release publishes.
+want_release_tools() {
+	want_debian_tools
+	want git /usr/bin/git
+	want unzip /usr/bin/unzip
+	want python3-venv /usr/share/doc/python3-venv
+}
+
 # The packages for the web page of "ruststream serve", and a browser to test it.
 want_browser() {
 	want libmicrohttpd-dev /usr/include/microhttpd.h
@@ -208,6 +216,7 @@ memory_directory() {
 
 # make_work [PARENT]: create the temporary directory, by default in /tmp.  It belongs to the user
 # that runs the servers.
+# shellcheck disable=SC2120  # most scripts take the default
 make_work() {
 	local user
 	if [ "$(id -u)" -eq 0 ]; then
