@@ -24,7 +24,9 @@ SELECT ruststream.subscribe('pay', 'payment', 'pay',
 SELECT ruststream.publish('payment', '{"from": "ada", "to": "grace", "amount": 30}');
 SELECT ruststream.publish('payment', '{"from": "ada", "to": "grace", "amount": 500}');
 
--- A moment later, one payment has been made, and three attempts are on record:
+-- Wait for the worker.  Then one payment has been made, and three attempts are on record.
+DO $$ BEGIN WHILE EXISTS (SELECT FROM payment) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+
 SELECT * FROM account ORDER BY name;
 --  name  | balance
 -- -------+---------

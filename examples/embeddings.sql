@@ -31,7 +31,9 @@ SELECT ruststream.subscribe('embed', 'embedding', 'embed_documents', batch_size 
 INSERT INTO document VALUES (1, 'A queue is a table'), (2, 'One delivery is one transaction');
 SELECT ruststream.publish('embedding', jsonb_build_object('document', document_id)) FROM document;
 
--- A moment later:
+-- Wait for the worker.
+DO $$ BEGIN WHILE EXISTS (SELECT FROM embedding) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+
 SELECT document_id, embedding FROM document ORDER BY document_id;
 --  document_id | embedding
 -- -------------+-----------

@@ -19,7 +19,9 @@ SELECT ruststream.schedule('daily-total', '30 0 * * *', 'report_yesterday', catc
 INSERT INTO sale VALUES (current_date - interval '2 hours', 10), (current_date - interval '1 hour', 5);
 SELECT ruststream.run_now('daily-total');
 
--- A moment later:
+-- Wait for the run.
+DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM daily_total) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+
 SELECT amount FROM daily_total;
 --  amount
 -- --------

@@ -18,13 +18,15 @@ SELECT ruststream.schedule('expire-sessions', '30 seconds', 'expire_sessions');
 -- Try it now.
 SELECT ruststream.run_now('expire-sessions');
 
--- A moment later:
+-- Wait for the run.
+DO $$ BEGIN WHILE EXISTS (SELECT FROM session WHERE expires_at < now()) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+
 SELECT session_id FROM session;
 --  session_id
 -- ------------
 --           2
 
-SELECT name, result, error FROM ruststream.schedules;
---       name       |  result   | error
--- -----------------+-----------+-------
---  expire-sessions | succeeded |
+SELECT name, schedule, error FROM ruststream.schedules;
+--       name       |  schedule  | error
+-- -----------------+------------+-------
+--  expire-sessions | 30 seconds |

@@ -1,12 +1,9 @@
 # Run the SQL of the README, the guides and the examples, and compare its output.  Check their links.
 #
-# Each file has a database of its own and runs as an ordinary role, which owns the
-# database.  In Markdown, the blocks marked "sql" run, and so do comments that begin
-# with "<!-- sql", which prepare what a page assumes.  A table in psql's format, in
-# comments directly below a statement, is its expected output.  Workers may need a moment, so
-# the statement is repeated until its output is the expected one.  The extension exists
-# already, so a block that only creates it does not run.  Other blocks that begin with
-# CREATE EXTENSION run as a superuser.
+# Each page runs once, in one session of psql, as if a reader had pasted it.  It has a database of
+# its own, and runs as the ordinary role that owns the database.  In Markdown, the blocks marked
+# "sql" run.  So do comments that begin with "<!-- sql", which stand in for other products.  A table
+# in psql's format, in comments directly below a statement, is its expected output.
 use strict;
 use warnings;
 
@@ -57,88 +54,67 @@ my @files = grep { !m{docs/(?:sql-reference|client)\.md$} } @pages, glob(source_
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
-my $database;
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
-# Run SQL as the role; return the status, the output as psql prints it without a footer, and the errors.
-sub run_sql
+# Install the edition that a page is about, and connect as the role.
+sub installation
 {
-	my ($sql) = @_;
-	my ($output, $error) = ('', '');
+	my ($name) = @_;
 
-	my $status = $node->psql($database, "\\pset format aligned\n\\pset tuples_only off\n\\pset footer off\n$sql",
-		stdout => \$output, stderr => \$error, on_error_stop => 1, extra_params => $sql =~ /\ACREATE EXTENSION/ ? [] : [ '-U', 'app' ]);
-	return ($status, $output, $error);
+	return "CREATE EXTENSION ruststream;\n\\connect - app\n" if $name ne 'plain-sql.md';
+	my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
+	system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+	return "\\connect - app\n\\include $script\n";
 }
 
-sub tidy
+# An expected output starts with psql's header and the line below it.
+my $table = qr/--[^\n]*\n-- -[-+]*\n(?:--[^\n]*\n)*/;
+
+# Return a page's SQL with markers around each statement that has an expected output, and then a pair
+# of the statement and its output for each of them.
+sub mark_outputs
 {
-	my ($text) = @_;
-	$text =~ s/^.*(?:is "aligned"|is "off"|format is|footer is|only is).*\n//mg;
-	$text =~ s/[ \t]+$//mg;
-	$text =~ s/\s+\z//;
-	return $text;
-}
+	my ($rest) = @_;
+	my ($script, @expected) = ('');
 
-# Repeat a statement for at most this many seconds.  After one timeout, later statements run
-# only once.
-my $patience = 60;
-
-# Run statements, and compare the output of the last one.
-sub compare
-{
-	my ($name, $sql, $expected) = @_;
-	my ($before, $query) = $sql =~ /\A(.*;[^\n]*\n)?(.+)\z/s;
-	my ($first) = $query =~ /^\s*([^\n]*)/;
-
-	succeed($name, $before) if defined $before;
-	$expected =~ s/^-- ?//mg;
-	my $deadline = time() + $patience;
-	my ($status, $seen, $error) = run_sql($query);
-	while (tidy($seen) ne tidy($expected) && time() < $deadline)
+	while ($rest =~ s/\A(.*?;[^\n]*\n)($table)//s)
 	{
-		$node->safe_psql($database, 'SELECT pg_sleep(0.1)');
-		($status, $seen, $error) = run_sql($query);
+		my ($statements, $output) = ($1, $2);
+		my ($before, $query) = $statements =~ /\A((?:.*;[^\n]*\n)?)(.+)\z/s;
+
+		$script .= "$before\\echo <output>\n$query\\echo </output>\n";
+		push @expected, [ $query =~ /([^\n]*)\n\z/, $output =~ s/^-- ?//mgr ];
 	}
-	is(tidy($seen), tidy($expected), "$name: output of $first") or do { $patience = 0; diag($error) };
-	return;
+	return ($script . $rest, @expected);
 }
 
-sub succeed
-{
-	my ($name, $sql) = @_;
-	my ($first) = $sql =~ /^\s*([^\n]*)/;
-	my ($status, undef, $error) = run_sql($sql);
+sub tidy { return ($_[0] // '') =~ s/ +$//mgr =~ s/\s+\z//r; }
 
-	is($status, 0, "$name: $first") or diag($error);
-	return;
-}
+# End a page that waits for something that never happens.
+$ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 
-# The output starts with psql's header and the line below it.
-my $output = qr/--[^\n]*\n-- -[-+]*\n(?:--[^\n]*\n)*/;
-
+my @with_tabs;
 foreach my $file (@files)
 {
+	my $name = basename($file);
+	my $database = lc $name =~ s/\W/_/gr;
 	my $text = slurp_file($file);
-	my ($name) = $file =~ m{([^/]+)\z};
-	my @blocks = grep { $_ ne "CREATE EXTENSION ruststream;\n" }
-	  $file =~ /\.sql\z/ ? $text : $text =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg;
-	next if !@blocks;
+	my $sql = $name =~ /\.sql\z/ ? $text : join '', $text =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg;
+	next if $sql eq '';
 
-	($database = lc $name) =~ s{\W}{_}g;
-	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app");
-	if ($name eq 'plain-sql.md')
-	{
-		my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-		system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
-		succeed($name, slurp_file($script));
-	}
-	else { $node->safe_psql($database, 'CREATE EXTENSION ruststream'); }
-	foreach my $block (@blocks)
-	{
-		compare($name, $1, $2) while $block =~ /\G(.*?;[^\n]*\n)($output)/sgc;
-		succeed($name, substr($block, pos($block) // 0)) if substr($block, pos($block) // 0) =~ /;/;
-	}
-	$node->safe_psql('postgres', "DROP DATABASE $database");
+	push @with_tabs, $name if $sql =~ /\t/;
+	# The move from the plain SQL edition is the only step for which a page asks for a superuser.
+	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
+	my ($script, @expected) = mark_outputs($sql);
+	my ($status, $output, $error) = $node->psql('postgres',
+		"CREATE DATABASE $database OWNER app;\n\\connect $database\n" . installation($name) . $script
+		  . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
+		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
+	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
+
+	is($status, 0, "$name runs without an error") or diag($error);
+	is(tidy(shift @seen), tidy($_->[1]), "$name: output of $_->[0]") foreach @expected;
 }
+is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
 
 done_testing();
