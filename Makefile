@@ -31,7 +31,7 @@ DATA = $(sort $(wildcard src/sql/extension/ruststream--*.sql))
 
 CORE_SOURCES = $(sort $(wildcard src/core/*.c))
 BACKEND_SOURCES = $(sort $(wildcard src/backend/*.c src/backend/*/*.c src/backend/*/*/*.c))
-CLIENT_SOURCES = $(sort $(wildcard src/client/*.c src/serve/*.c))
+CLIENT_SOURCES = $(sort $(wildcard src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c))
 RS_HEADERS = $(sort $(wildcard src/core/*.h src/backend/*.h src/backend/*/*.h src/backend/*/*/*.h))
 OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
 
@@ -114,7 +114,7 @@ CLANG ?= clang
 CLANG_FORMAT ?= clang-format
 CPPCHECK ?= cppcheck
 FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(RS_HEADERS) \
-	$(sort $(wildcard src/client/*.h src/serve/*.h test/core/*.[ch] test/t/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
+	$(sort $(wildcard src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/t/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
 
 .PHONY: version format format-check cppcheck clang-check walls layers
 

@@ -21,7 +21,6 @@ BUILD ?= build
 
 here := $(patsubst %/,%,$(dir $(lastword $(MAKEFILE_LIST))))
 source := $(here)/..
-serve := $(source)/serve
 top := $(here)/../..
 VERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
 SOVERSION = 0
@@ -42,17 +41,15 @@ PACKAGES = jansson libcurl libcrypto $(foreach name,$(library_drivers),$(package
 HTTP ?= $(shell $(PKG_CONFIG) --exists libmicrohttpd && echo libmicrohttpd)
 program_packages = $(PACKAGES) $(HTTP) $(package_$(filter postgres,$(DRIVERS)))
 
-sources := $(notdir $(wildcard $(source)/core/*.c)) \
-	$(filter-out main%.c work_postgres.c driver_%.c,$(notdir $(wildcard $(here)/*.c))) \
-	$(foreach name,$(DRIVERS),$(notdir $(wildcard $(here)/driver_$(name).c $(here)/driver_$(name)_*.c)))
-program := $(notdir $(wildcard $(here)/main*.c $(DRIVERS:%=$(here)/work_%.c))) \
-	$(filter-out $(if $(HTTP),,serve_serve.c) $(if $(filter postgres,$(DRIVERS)),,serve_postgres.c), \
-		$(patsubst $(serve)/%,serve_%,$(wildcard $(serve)/*.c)))
-headers := $(wildcard $(source)/core/*.h $(here)/*.h)
-schemas := $(patsubst $(here)/%.sql,$(BUILD)/%.h,$(wildcard $(here)/*.sql))
-serve_headers := $(wildcard $(serve)/*.h) \
-	$(patsubst $(serve)/%.sql,$(BUILD)/serve_%.h,$(wildcard $(serve)/*.sql)) \
-	$(patsubst $(serve)/page.%,$(BUILD)/page_%.h,$(wildcard $(serve)/page.*))
+# Files are named relative to src, and their products have the same paths in BUILD.
+files = $(patsubst $(source)/%,%,$(wildcard $(addprefix $(source)/,$(1))))
+sources := $(call files,core/*.c client/*/*.c $(library_drivers:%=client/driver/%/*.c))
+program := $(filter-out $(if $(HTTP),,%/serve.c) $(if $(filter postgres,$(DRIVERS)),,%postgres.c), \
+	$(call files,cli/*.c cli/*/*.c))
+headers := $(wildcard $(addprefix $(source)/,core/*.h client/*.h client/*/*.h client/driver/*/*.h))
+program_headers := $(wildcard $(source)/cli/*.h $(source)/cli/*/*.h)
+schemas := $(patsubst %,$(BUILD)/%.h,$(call files,client/driver/*/*.sql))
+pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/serve/*.sql cli/serve/page.*))
 
 WARNINGS = -Wall -Wextra -pedantic -Wmissing-prototypes -Wstrict-prototypes -Wshadow
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE $(WARNINGS) $(CFLAGS) -fPIC -fvisibility=hidden -pthread \
@@ -65,8 +62,6 @@ LIBRARIES = $(shell $(PKG_CONFIG) --libs $(PACKAGES)) -pthread
 objects = $(sources:%.c=$(BUILD)/%.o)
 program_objects = $(program:%.c=$(BUILD)/%.o)
 shared = libruststream.so.$(VERSION)
-
-vpath %.c $(source)/core $(here)
 
 all: $(BUILD)/libruststream.so $(BUILD)/libruststream.a $(BUILD)/ruststream $(BUILD)/ruststream.pc
 	@true
@@ -83,26 +78,20 @@ $(BUILD):
 
 # Every object depends on every header, because there are few files.  The file "choice" records the drivers
 # and flags, so that changing them rebuilds everything.
-$(BUILD)/%.o: %.c $(headers) $(schemas) $(BUILD)/choice $(top)/ruststream.control | $(BUILD)
+$(objects) $(program_objects): $(BUILD)/%.o: $(source)/%.c $(headers) $(BUILD)/choice $(top)/ruststream.control
+	@mkdir -p $(@D)
 	$(COMPILE) -c -o $@ $<
 
-$(BUILD)/serve_%.o: $(serve)/%.c $(headers) $(serve_headers) $(BUILD)/choice | $(BUILD)
-	$(COMPILE) -c -o $@ $<
+$(filter $(BUILD)/client/driver/%,$(objects)): $(schemas)
+$(program_objects): $(program_headers) $(pages)
 
 $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
 
-# Embed a file as an array of bytes, because C limits the length of string literals.
-bytes = { echo 'static const char rs_$(1)[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
-
-$(BUILD)/%.h: $(here)/%.sql | $(BUILD)
-	$(call bytes,$*)
-
-$(BUILD)/serve_%.h: $(serve)/%.sql | $(BUILD)
-	$(call bytes,serve_$*)
-
-$(BUILD)/page_%.h: $(serve)/page.% | $(BUILD)
-	$(call bytes,page_$*)
+# Embed a file as an array of bytes, because C limits the length of string literals.  page.css becomes rs_page_css.
+$(schemas) $(pages): $(BUILD)/%.h: $(source)/%
+	@mkdir -p $(@D)
+	{ echo 'static const char rs_$(subst .,_,$(<F))[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
 
 $(BUILD)/$(shared): $(objects) $(here)/exports.txt
 	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) -shared -Wl,-soname,libruststream.so.$(SOVERSION) \
@@ -114,7 +103,7 @@ $(BUILD)/libruststream.so: $(BUILD)/$(shared)
 
 $(BUILD)/libruststream.a: $(objects)
 	rm -f $@
-	$(AR) rcs $@ $(objects)
+	$(AR) qcs $@ $(objects)
 
 # Link the static library, so that the program runs from the build directory.
 $(BUILD)/ruststream: $(program_objects) $(BUILD)/libruststream.a

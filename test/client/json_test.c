@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/catalog/catalog.h"
 #include "tap.h"
 
 #include <stdlib.h>

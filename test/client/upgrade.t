@@ -227,7 +227,7 @@ sub one_at_a_time
 sub interrupted
 {
 	my ($fresh) = @_;
-	my $step = text_of('../../src/client/upgrade_mysql_2.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr;
+	my $step = text_of('../../src/client/driver/mysql/upgrade_2.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr;
 
 	of_version_1();
 	my $rows = rows();
@@ -238,7 +238,7 @@ sub interrupted
 	is_upgraded($fresh, $rows, 'after an interrupted upgrade to 2');
 
 	of_version_1();
-	ask(text_of('../../src/client/upgrade_mysql_2.sql') . text_of('../../src/client/upgrade_mysql_3.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);
+	ask(text_of('../../src/client/driver/mysql/upgrade_2.sql') . text_of('../../src/client/driver/mysql/upgrade_3.sql') =~ s/INSERT IGNORE INTO ruststream_version.*//sr);
 	is(version() . ' ' . (install())[0], '2 0', 'install completes an interrupted upgrade from version 2');
 	is_upgraded($fresh, $rows, 'after an interrupted upgrade to 3');
 

@@ -19,12 +19,12 @@ COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g
 all: $(names:%=$(build)/fuzz_%)
 
 # The parser needs only the error functions of client.c.  The linker drops the others, with their references.
-$(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/%.c,url arena utf8) $(core) $(source)/client/client.c
+$(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/base/%.c,url arena utf8) $(core) $(source)/client/driver/connection.c
 	@mkdir -p $(build)
 	$(COMPILE) -fno-sanitize=all -ffunction-sections -fdata-sections -c -o $(build)/client.o $(lastword $^)
 	$(COMPILE) -Wl,--gc-sections -o $@ $(filter-out $(lastword $^),$^) $(build)/client.o
 
-$(build)/fuzz_json: fuzz_json.c $(source)/client/json.c $(source)/client/utf8.c
+$(build)/fuzz_json: fuzz_json.c $(source)/client/base/json.c $(source)/client/base/utf8.c
 	@mkdir -p $(build)
 	$(COMPILE) -o $@ $^ -ljansson
 

@@ -6,7 +6,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/client.h"
+#include "client/catalog/catalog.h"
 
 #include <jansson.h>
 #include <stdlib.h>

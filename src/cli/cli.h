@@ -1,0 +1,144 @@
+/*-------------------------------------------------------------------------
+ *
+ * cli.h
+ *	  Declarations of the command line.  Its files use only the library's public header, except for
+ *	  work_postgres.c and src/serve.
+ *
+ *	main.c		the commands, their options and their help
+ *	main_work.c	work: threads and signals
+ *	main_show.c	output: status, errors, notices
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_MAIN_H
+#define RUSTSTREAM_MAIN_H
+
+#include <pthread.h>
+#include <stdatomic.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "client/ruststream.h"
+
+/* Exit codes, as the help and docs/client.md list them. */
+enum
+{
+	EXIT_DONE = 0,
+	EXIT_FAILED = 1,
+	EXIT_USAGE = 2,
+	EXIT_NOT_FOUND = 3,
+	EXIT_REFUSED = 4,
+	EXIT_NO_DATABASE = 5,
+	EXIT_STILL_BUSY = 6
+};
+
+/* An option of a command.  It is a flag if argument is NULL. */
+typedef struct option_text
+{
+	const char *name;
+	const char *argument;
+	const char *help;
+} option_text;
+
+#define MAX_OPTIONS 32
+
+/* The parsed command line. */
+typedef struct request
+{
+	const struct command *command;
+	const char *url;
+	char *const *words; /* the arguments after the URL */
+	int word_count;
+	const char *values[MAX_OPTIONS]; /* indexed like command->options; NULL: not given */
+	bool json;
+} request;
+
+typedef struct command
+{
+	const char *name;
+	const char *words; /* the arguments after the URL, for the help */
+	int least_words;
+	int most_words;
+	const char *help;
+	const char *example; /* without the leading "ruststream"; may have several lines */
+	const option_text *options;
+	int (*run)(const request *asked, ruststream *db);
+	ruststream_code (*apply)(ruststream *db, const char *name); /* replaces run if it is set */
+	/* The SQL to use instead on PostgreSQL.  If NULL, run() gets no db and connects itself. */
+	const char *sql;
+} command;
+
+/* Return an option's value, "" for a flag, or NULL if it is not given. */
+extern const char *option_value(const request *asked, const char *name);
+extern bool option_flag(const request *asked, const char *name);
+/* These exit with a usage error if the value is invalid.  Durations are in milliseconds. */
+extern int64_t option_duration(const request *asked, const char *name, int64_t least,
+							   int64_t otherwise);
+extern int64_t option_number(const request *asked, const char *name, int64_t least, int64_t most,
+							 int64_t otherwise);
+extern const char *option_program(const request *asked); /* --exec or --url */
+extern bool is_postgres(const request *asked);
+
+/* main_show.c */
+/* Print an error as text or as JSON.  hint and state may be empty. */
+extern void print_error(const request *asked, int code, const char *message, const char *hint,
+						const char *state);
+extern int exit_code(ruststream_code code);
+/* Print the handle's error and return its exit code. */
+extern int show_error(const request *asked, const ruststream *db);
+extern void show_notice(void *arg, const char *text);
+extern int show_status(const request *asked, ruststream *db);
+/*
+ * Copy a text for people to read.  Ids, names and messages of programs and databases may contain
+ * any characters.  Control characters become \xNN, so that they do not affect the terminal.
+ */
+extern const char *printable(const char *text, char *shown, size_t size);
+extern void show_id(const request *asked, const char *id);
+extern void show_counts(const request *asked, int64_t delivered, int64_t failed);
+/* Print an error of the command line itself, and return code. */
+extern int fail_with(const request *asked, int code, const char *format, ...)
+	__attribute__((format(printf, 3, 4)));
+/* Report wrong usage and where to read more, and exit. */
+extern void complain(const request *asked, const char *format, ...)
+	__attribute__((noreturn, format(printf, 2, 3)));
+
+/* main_work.c */
+typedef enum work_stage
+{
+	STAGE_RUNNING,
+	STAGE_STOPPING, /* handlers may finish */
+	STAGE_INTERRUPTED
+} work_stage;
+
+typedef struct work_thread
+{
+	struct work_thread *next;
+	const request *asked;
+	pthread_t thread;
+	bool is_started;
+	int code;                  /* its exit code */
+	char problem[1024];        /* the last error message that it printed */
+	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */
+	_Atomic int64_t delivered; /* excludes the running worker's own count */
+	_Atomic int64_t failed;
+	char name[]; /* of the subscription; on PostgreSQL, "" means all */
+} work_thread;
+
+extern _Atomic work_stage stage;
+extern int run_work(const request *asked, ruststream *db);
+/* Remember a thread's problem, and return true if it differs from the previous one. */
+extern bool is_new_problem(work_thread *me, const char *message);
+
+/* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
+extern int work_postgres(work_thread *thread, bool only_checks);
+extern void check_postgres_url(const request *asked); /* exit if it is invalid */
+/* Connect to the URL.  The caller checks PQstatus, and calls PQfinish. */
+extern struct pg_conn *connect_postgres(const request *asked);
+
+/* src/serve */
+extern int run_serve(const request *asked, ruststream *db);
+extern int run_why(const request *asked, ruststream *db);
+extern int run_top(const request *asked, ruststream *db);
+
+#endif /* RUSTSTREAM_MAIN_H */

@@ -1,0 +1,621 @@
+/*-------------------------------------------------------------------------
+ *
+ * main.c
+ *	  The command line: its commands, their options and their help.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+
+#include <ctype.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <getopt.h>
+#include <limits.h>
+#include <unistd.h>
+
+/* --------------------------------------------------------------- commands */
+
+/* Return the exit code for a call of the library, and print its error. */
+static int
+finish(const request *asked, const ruststream *db, ruststream_code code)
+{
+	return code == RUSTSTREAM_OK ? EXIT_DONE : show_error(asked, db);
+}
+
+static int
+run_install(const request *asked, ruststream *db)
+{
+	return finish(asked, db, ruststream_install(db, option_flag(asked, "wal")));
+}
+
+static const option_text install_options[] = {
+	{"wal", NULL, "SQLite only: turn on write-ahead logging"}, {NULL, NULL, NULL}};
+
+static int
+run_describe(const request *asked, ruststream *db)
+{
+	const ruststream_queue queue = {
+		.table = asked->words[0],
+		.id_column = option_value(asked, "id"),
+		.group_column = option_value(asked, "group"),
+		.priority_column = option_value(asked, "priority"),
+		.partition_key_column = option_value(asked, "partition-key"),
+		.retry_after_column = option_value(asked, "retry-after"),
+		.attempt_column = option_value(asked, "attempt"),
+		.processed_at_column = option_value(asked, "processed-at"),
+		.locked_until_column = option_value(asked, "locked-until"),
+		.headers_column = option_value(asked, "headers"),
+		.payload_column = option_value(asked, "payload"),
+		.fifo = option_flag(asked, "fifo"),
+		.lock_key = option_value(asked, "lock-key"),
+		.isolation = option_value(asked, "isolation"),
+		.mode = option_value(asked, "mode"),
+		.create_index = option_flag(asked, "create-index"),
+		.delete_finished = option_flag(asked, "delete-finished"),
+	};
+
+	if (queue.id_column == NULL)
+		complain(asked, "describe needs --id COLUMN");
+	return finish(asked, db, ruststream_describe(db, &queue));
+}
+
+static const option_text describe_options[] = {
+	{"id", "COLUMN", "identifies a row; must be unique and not NULL; always required"},
+	{"group", "COLUMN", "each subscription reads the rows of one group"},
+	{"priority", "COLUMN", "smaller values go first"},
+	{"partition-key", "COLUMN", "rows with the same key are processed one at a time"},
+	{"retry-after", "COLUMN", "the row is not due before this time"},
+	{"attempt", "COLUMN", "counts deliveries"},
+	{"processed-at", "COLUMN", "keep finished rows and write the time into this column"},
+	{"delete-finished", NULL, "delete finished rows; required without --processed-at"},
+	{"locked-until", "COLUMN", "selects the lease form: the end of a row's lease"},
+	{"headers", "COLUMN", "a JSON object of strings"},
+	{"payload", "COLUMN", "the input of the handler"},
+	{"fifo", NULL, "process one row of a group at a time, in order"},
+	{"lock-key", "TEMPLATE", "selects the advisory lock form, for example 'account-{account}'"},
+	{"isolation", "LEVEL",
+	 "isolation level of deliveries, such as 'read committed'; not on SQLite"},
+	{"mode", "MODE", "SQLite only: deferred (default), immediate or exclusive"},
+	{"create-index", NULL, "create the missing indexes for claims"},
+	{NULL, NULL, NULL}};
+
+static int
+run_subscribe(const request *asked, ruststream *db)
+{
+	ruststream_subscription subscription = {
+		.name = asked->words[0],
+		.queue = asked->word_count > 1 ? asked->words[1] : NULL,
+		.handler = option_value(asked, "handler"),
+		.group_name = option_value(asked, "group"),
+		.program = option_program(asked),
+		/* Zero is refused, because it would mean that the option is not given. */
+		.workers = (int) option_number(asked, "workers", 1, 64, 0),
+		.max_attempts = (int) option_number(asked, "max-attempts", 1, 1000000, 0),
+		.batch_size = (int) option_number(asked, "batch-size", 1, 10000, 0),
+		.retry_delay = option_duration(asked, "retry-delay", 1, 0),
+		.max_retry_delay = option_duration(asked, "max-retry-delay", 1, 0),
+		.lease = option_duration(asked, "lease", 1, 0),
+		.timeout = option_duration(asked, "timeout", 1, 0),
+		.poll_interval = option_duration(asked, "poll-interval", 1, 0),
+		.transactional = option_value(asked, "transactional"),
+		.dead_letter = option_value(asked, "dead-letter"),
+		.on_error = option_value(asked, "on-error"),
+		.on_decode_error = option_value(asked, "on-decode-error"),
+		.decode = option_value(asked, "decode"),
+		.backoff = option_value(asked, "backoff"),
+		.coalesce = option_flag(asked, "coalesce"),
+		.create_index = option_flag(asked, "create-index"),
+		.schedule = option_value(asked, "schedule"),
+		.catch_up = option_flag(asked, "catch-up"),
+	};
+
+	return finish(asked, db, ruststream_subscribe(db, &subscription));
+}
+
+static const option_text subscribe_options[] = {
+	{"handler", "SQL", "SQL that runs for each row; on MySQL also the name of a procedure"},
+	{"exec", "COMMAND", "a program that gets the payload as input and returns an exit status"},
+	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
+	{"group", "NAME", "the group to read; by default the subscription's name"},
+	{"transactional", "on|off",
+	 "off: keep the writes for every outcome; default on, except for programs, URLs and batches"},
+	{"workers", "N", "number of workers; default 1"},
+	{"batch-size", "N", "the handler takes up to N rows per call; not transactional"},
+	{"coalesce", NULL, "call the handler once per partition key, with its newest due row"},
+	{"create-index", NULL, "create the index that --coalesce needs"},
+	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
+	{"catch-up", NULL, "run every missed time of the schedule, not only the latest"},
+	{"max-attempts", "N", "after N failed attempts, a row becomes a dead letter"},
+	{"dead-letter", "NAME", "a group, or a table if the queue has no groups"},
+	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter"},
+	{"on-decode-error", "POLICY", "the same for payloads that do not decode"},
+	{"decode", "any|text|json", "the required format of payloads"},
+	{"retry-delay", "TIME", "base delay of the backoff; default 1s"},
+	{"backoff", "KIND", "exponential (default), linear or constant"},
+	{"max-retry-delay", "TIME", "limit of the backoff; default 1h"},
+	{"lease", "TIME", "duration of a lease; default 30s"},
+	{"timeout", "TIME", "cancel handlers that run longer"},
+	{"poll-interval", "TIME", "how often an idle worker looks for rows; default 1s"},
+	{NULL, NULL, NULL}};
+
+static int
+run_redrive(const request *asked, ruststream *db)
+{
+	const char *id = asked->word_count > 1 ? asked->words[1] : NULL;
+	int64_t moved;
+
+	if (ruststream_redrive(db, asked->words[0], id, &moved) != RUSTSTREAM_OK)
+		return show_error(asked, db);
+	printf(asked->json ? "{\"moved\": %lld}\n" : "%lld\n", (long long) moved);
+	return EXIT_DONE;
+}
+
+/* Return all of standard input, which the caller frees. */
+static char *
+read_input(const request *asked, size_t *length)
+{
+	char *text = NULL;
+	FILE *copy = open_memstream(&text, length);
+	char buffer[65536];
+	size_t got;
+
+	do
+		got = fread(buffer, 1, sizeof(buffer), stdin);
+	while (got > 0 && copy != NULL && fwrite(buffer, 1, got, copy) == got);
+	if (got > 0 || ferror(stdin) || copy == NULL || fclose(copy) != 0)
+		complain(asked, "standard input cannot be read");
+	return text;
+}
+
+static int
+run_publish(const request *asked, ruststream *db)
+{
+	ruststream_task task = {
+		.table = asked->words[0],
+		.payload = asked->word_count > 1 ? asked->words[1] : NULL,
+		.group_name = option_value(asked, "group"),
+		.headers = option_value(asked, "headers"),
+		.partition_key = option_value(asked, "partition-key"),
+		.has_priority = option_flag(asked, "priority"),
+		.priority = option_number(asked, "priority", INT64_MIN, INT64_MAX, 0),
+		.delay = option_duration(asked, "delay", 0, 0),
+	};
+	char id[256];
+	char *input = NULL;
+	int result;
+
+	if (task.payload != NULL && strcmp(task.payload, "-") == 0)
+		task.payload = input = read_input(asked, &task.payload_length);
+	else if (task.payload != NULL)
+		task.payload_length = strlen(task.payload);
+	result = finish(asked, db, ruststream_publish(db, &task, id, sizeof(id)));
+	if (result == EXIT_DONE)
+		show_id(asked, id);
+	free(input);
+	return result;
+}
+
+static const option_text publish_options[] = {
+	{"group", "NAME", "the group that gets the row"},
+	{"priority", "N", "smaller values go first"},
+	{"delay", "TIME", "the row is due after this time"},
+	{"headers", "JSON", "an object of strings"},
+	{"partition-key", "KEY", "rows with the same key are processed one at a time"},
+	{NULL, NULL, NULL}};
+
+static const option_text work_options[] = {
+	{"drain", NULL, "exit when no row is due"},
+	{"grace", "TIME", "how long handlers may continue after SIGTERM; default 30s"},
+	{"trace", NULL, "print each step of each delivery"},
+	{"progress", NULL, "with --drain: report the progress each second; default on a terminal"},
+	{"exec", "COMMAND", "PostgreSQL: run a program for each task of the named subscriptions"},
+	{"url", "URL", "PostgreSQL: send each task in a POST request instead"},
+	{"workers", "N", "PostgreSQL: number of sessions per named subscription; default 1"},
+	{"batch-size", "N", "PostgreSQL: tasks per program, or parallel requests per session"},
+	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
+	{NULL, NULL, NULL}};
+
+#ifndef RS_WITH_HTTP
+int
+run_serve(const request *asked, ruststream *db)
+{
+	(void) db;
+	return fail_with(asked, EXIT_FAILED,
+					 "this program was built without a web server: install "
+					 "libmicrohttpd-dev and build it again");
+}
+#endif
+
+static const option_text serve_options[] = {
+	{"port", "N", "port to listen on; default 7070, 0: any free one"},
+	{"address", "IP", "address to listen on; default 127.0.0.1, others need RUSTSTREAM_TOKEN"},
+	{"allow-actions", NULL, "let users of the page pause, cancel, retry and so on"},
+	{NULL, NULL, NULL}};
+
+static const option_text no_options[] = {{NULL, NULL, NULL}};
+
+static const command commands[] = {
+	{"install", "", 0, 0, "create or upgrade ruststream's tables in a database",
+	 "install sqlite:app.db --wal", install_options, .run = run_install,
+	 .sql = "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
+	{"describe", "TABLE", 1, 1, "make a table a queue, and name its columns",
+	 "describe sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
+	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",
+	 describe_options, .run = run_describe,
+	 .sql = "SELECT ruststream.attach_queue('TABLE', 'ID COLUMN', ..)"},
+	{"forget", "TABLE", 1, 1, "delete the description of a table; the table remains",
+	 "forget sqlite:app.db email", no_options, .apply = ruststream_forget,
+	 .sql = "SELECT ruststream.detach_queue('TABLE')"},
+	{"subscribe", "NAME [TABLE]", 1, 2,
+	 "register a handler for the rows of a table, or for a schedule",
+	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent VALUES (:payload)\"\n"
+	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
+	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
+	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
+	 subscribe_options, .run = run_subscribe,
+	 .sql = "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL), or "
+			"ruststream.schedule(..)"},
+	{"unsubscribe", "NAME", 1, 1, "delete a subscription; the rows remain",
+	 "unsubscribe sqlite:app.db mailer", no_options, .apply = ruststream_unsubscribe,
+	 .sql = "SELECT ruststream.unsubscribe('NAME')"},
+	{"pause", "NAME", 1, 1, "stop the deliveries of a subscription", "pause sqlite:app.db mailer",
+	 no_options, .apply = ruststream_pause, .sql = "SELECT ruststream.pause('NAME')"},
+	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
+	 "resume sqlite:app.db mailer", no_options, .apply = ruststream_resume,
+	 .sql = "SELECT ruststream.resume('NAME')"},
+	{"redrive", "NAME [ID]", 1, 2,
+	 "move one or all dead letters of a subscription back into its queue",
+	 "redrive sqlite:app.db mailer", no_options, .run = run_redrive,
+	 .sql = "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
+	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
+	 "work @/etc/shop/database-url mailer --grace 1m\n"
+	 "  ruststream work postgres://app@/shop mailer --exec ./send-mail --workers 4",
+	 work_options, .run = run_work},
+	{"publish", "TABLE [PAYLOAD]", 1, 2, "insert a row (- reads the payload from standard input)",
+	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
+	 .run = run_publish, .sql = "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
+	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
+	 "status sqlite:app.db", no_options, .run = show_status,
+	 .sql = "SELECT * FROM ruststream.status"},
+	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
+	 "why sqlite:app.db email 42", no_options, .run = run_why},
+	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
+	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve},
+	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
+	 no_options, .run = run_top},
+};
+
+#define COMMAND_COUNT ((int) (sizeof(commands) / sizeof(commands[0])))
+
+/* ------------------------------------------------------------------- help */
+
+static void
+print_help(void)
+{
+	printf("Use any table of a database as a transactional task queue.\n\n"
+		   "Usage: ruststream COMMAND URL [ARGUMENT ..] [OPTION ..]\n\nCommands:\n");
+	for (int i = 0; i < COMMAND_COUNT; i++)
+		printf("  %-12s %-16s %s\n", commands[i].name, commands[i].words, commands[i].help);
+	printf("  %-12s %-16s %s\n", "help", "[COMMAND]", "show this, or a command's options");
+	printf("\nURL is one of\n"
+		   "  sqlite:PATH           ?mode=rwc creates the file\n"
+		   "  mysql://user@host/database\n"
+		   "  postgres://user@host/database\n"
+		   "  @FILE                 the first line of a file\n"
+		   "  -                     the environment variable RUSTSTREAM_URL\n"
+		   "Put the password in such a file, or in RUSTSTREAM_PASSWORD.\n"
+		   "This build supports: %s.\n\n"
+		   "TIME is a number with the unit ms, s, m, h or d. Without a unit, it means seconds.\n"
+		   "--json prints results and errors as JSON.\n\n"
+		   "Exit status: 0 success; 1 an error of the database or the system; 2 wrong usage;\n3 "
+		   "not found; 4 invalid description or setting; 5 no connection, or not installed;\n6 the "
+		   "database stayed locked.\n",
+		   RS_ENGINES);
+}
+
+static void
+print_command_help(const command *one)
+{
+	printf("Usage: ruststream %s URL%s%s [OPTION ..]\n\n%c%s.\n", one->name,
+		   one->words[0] != '\0' ? " " : "", one->words, toupper((unsigned char) one->help[0]),
+		   one->help + 1);
+	printf("\nOptions:\n");
+	for (const option_text *option = one->options; option->name != NULL; option++)
+	{
+		char text[64];
+
+		(void) snprintf(text, sizeof(text), "--%s%s%s", option->name,
+						option->argument != NULL ? " " : "",
+						option->argument != NULL ? option->argument : "");
+		printf("  %-26s %s\n", text, option->help);
+	}
+	printf("  %-26s %s\n", "--json", "print results and errors as JSON");
+	printf("\nExample:\n  ruststream %s\n", one->example);
+	if (strcmp(one->name, "subscribe") == 0)
+		printf(
+			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"
+			"  SQLite: SELECT ruststream_retry_after(30), or ruststream_retry, _discard,\n"
+			"  _dead_letter or _undecodable; a reason may be the last argument.\n"
+			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
+			"  procedure's OUT parameters outcome, delay and reason.\n"
+			"With --batch-size, :payload is a JSON array of the rows' id, attempt, headers and\n"
+			"  payload. A program gets one line per row, and may print one outcome per row.\n"
+			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
+			"  such as \"30\" on its output is the delay in seconds), 12 discard, 13 dead_letter,\n"
+			"  14 the payload does not decode; anything else is a failure.\n");
+}
+
+static const command *
+find_command(const request *asked, const char *name)
+{
+	for (int i = 0; i < COMMAND_COUNT; i++)
+	{
+		if (strcmp(commands[i].name, name) == 0)
+			return &commands[i];
+	}
+	complain(asked, "there is no command \"%s\"", name);
+}
+
+/* ---------------------------------------------------------------- options */
+
+const char *
+option_value(const request *asked, const char *name)
+{
+	const option_text *options = asked->command->options;
+
+	for (int i = 0; options[i].name != NULL; i++)
+	{
+		if (strcmp(options[i].name, name) == 0)
+			return asked->values[i];
+	}
+	return NULL;
+}
+
+bool
+option_flag(const request *asked, const char *name)
+{
+	return option_value(asked, name) != NULL;
+}
+
+int64_t
+option_duration(const request *asked, const char *name, int64_t least, int64_t otherwise)
+{
+	static const struct
+	{
+		const char *unit;
+		double milliseconds;
+	} units[] = {{"ms", 1},          {"s", 1000},      {"", 1000},
+				 {"m", 60 * 1000.0}, {"h", 3600000.0}, {"d", 86400000.0}};
+	const char *text = option_value(asked, name);
+	char *end;
+	double number;
+
+	if (text == NULL)
+		return otherwise;
+	number = strtod(text, &end);
+	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
+	{
+		double milliseconds = number * units[i].milliseconds;
+
+		if (end == text || strcmp(end, units[i].unit) != 0 || !(number >= 0 && milliseconds < 1e15))
+			continue;
+		if (milliseconds < (double) least)
+			complain(asked, "--%s must be at least %dms, not \"%s\"", name, (int) least, text);
+		return (int64_t) milliseconds;
+	}
+	complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 2h or 1d, not \"%s\"", name, text);
+}
+
+int64_t
+option_number(const request *asked, const char *name, int64_t least, int64_t most,
+			  int64_t otherwise)
+{
+	const char *text = option_value(asked, name);
+	char *end;
+	long long number;
+
+	if (text == NULL)
+		return otherwise;
+	errno = 0;
+	number = strtoll(text, &end, 10);
+	if (end != text && *end == '\0' && errno == 0 && number >= least && number <= most)
+		return number;
+	complain(asked, "--%s takes a number from %lld to %lld, not \"%s\"", name, (long long) least,
+			 (long long) most, text);
+}
+
+const char *
+option_program(const request *asked)
+{
+	const char *url = option_value(asked, "url");
+
+	if (url == NULL)
+		return option_value(asked, "exec");
+	if (option_flag(asked, "exec"))
+		complain(asked, "--exec and --url cannot be combined");
+	if (strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
+		complain(asked, "--url must begin with http:// or https://");
+	return url;
+}
+
+bool
+is_postgres(const request *asked)
+{
+	return strncmp(asked->url, "postgres://", 11) == 0 ||
+		   strncmp(asked->url, "postgresql://", 13) == 0;
+}
+
+/* Overwrite the password in an argument, so that it does not stay in the list of processes. */
+static void
+hide_password(char *url)
+{
+	const char *at = strrchr(url, '@');
+	char *slashes = strstr(url, "://");
+	char *colon = slashes != NULL && at != NULL ? strchr(slashes + 3, ':') : NULL;
+
+	for (; colon != NULL && colon + 1 < at; colon++)
+		colon[1] = 'x';
+	/* libpq also accepts it as a parameter. */
+	while ((url = strstr(url, "password=")) != NULL)
+	{
+		url += strlen("password=");
+		memset(url, 'x', strcspn(url, "&"));
+	}
+}
+
+/* Return the URL from a file, the environment or the command line. */
+static const char *
+resolve_url(const request *asked, char *given)
+{
+	static char url[2 * PATH_MAX];
+	const char *text = strcmp(given, "-") == 0 ? getenv("RUSTSTREAM_URL") : given;
+
+	if (given[0] == '@')
+	{
+		FILE *file = fopen(given + 1, "r");
+
+		if (file == NULL || fgets(url, sizeof(url), file) == NULL)
+			complain(asked, "cannot read a URL from \"%s\": %s", given + 1,
+					 file != NULL && feof(file) ? "it is empty" : strerror(errno));
+		(void) fclose(file);
+		url[strcspn(url, "\r\n")] = '\0';
+	}
+	else if (text == NULL)
+		complain(asked, "RUSTSTREAM_URL is not set");
+	else if (snprintf(url, sizeof(url), "%s", text) >= (int) sizeof(url))
+		complain(asked, "the URL is too long");
+	hide_password(given);
+	return url;
+}
+
+/* The result of getopt_long for --json, which has no short option. */
+#define JSON 999
+
+/* Read the words and options after the command.  Return false if they ask for its help. */
+static bool
+parse(request *asked, int argc, char **argv)
+{
+	struct option known[MAX_OPTIONS + 2] = {{NULL, 0, NULL, 0}};
+	int count = 0;
+	int found;
+
+	for (; asked->command->options[count].name != NULL; count++)
+	{
+		known[count].name = asked->command->options[count].name;
+		known[count].has_arg =
+			asked->command->options[count].argument != NULL ? required_argument : no_argument;
+		known[count].val = 1000 + count;
+	}
+	known[count++] = (struct option){"json", no_argument, NULL, JSON};
+	known[count] = (struct option){"help", no_argument, NULL, 'h'};
+
+	opterr = 0;
+	while ((found = getopt_long(argc, argv, ":h", known, NULL)) != -1)
+	{
+		if (found >= 1000)
+			asked->values[found - 1000] = optarg != NULL ? optarg : "";
+		else if (found == JSON)
+			asked->json = true;
+		else if (found == 'h')
+			return false;
+		/* If several letters follow one dash, getopt_long has not finished this word. */
+		else if (optopt > ' ' && optopt < JSON && optopt != 'h')
+			complain(asked, "unknown option -%c", optopt);
+		else
+			complain(asked, found == ':' ? "%s needs an argument" : "unknown option %s",
+					 argv[optind - 1]);
+	}
+	if (optind == argc)
+		complain(asked, "%s needs a database's URL", asked->command->name);
+	asked->words = argv + optind + 1;
+	asked->word_count = argc - optind - 1;
+	if (asked->word_count < asked->command->least_words)
+		complain(asked, "%s needs %s", asked->command->name, asked->command->words);
+	if (asked->word_count > asked->command->most_words)
+		complain(asked, "unexpected argument \"%s\"", asked->words[asked->command->most_words]);
+	asked->url = resolve_url(asked, argv[optind]);
+	return true;
+}
+
+static int
+run(request *asked)
+{
+	ruststream *db = NULL;
+	int result;
+
+	if (is_postgres(asked) && asked->command->sql != NULL)
+	{
+		print_error(asked, EXIT_USAGE, "on PostgreSQL, use SQL instead of this command",
+					asked->command->sql, "");
+		return EXIT_USAGE;
+	}
+#ifndef RS_WITH_POSTGRES
+	if (is_postgres(asked))
+		return fail_with(
+			asked, EXIT_NO_DATABASE,
+			"this program was built without libpq: install libpq-dev and build it again");
+#endif
+	if (asked->command->sql == NULL)
+		return asked->command->run(asked, NULL);
+	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK)
+		result = show_error(asked, db);
+	else if (asked->command->apply != NULL)
+		result = finish(asked, db, asked->command->apply(db, asked->words[0]));
+	else
+	{
+		ruststream_on_notice(db, show_notice, NULL);
+		result = asked->command->run(asked, db);
+	}
+	ruststream_close(db);
+	return result;
+}
+
+/*
+ * The parent process may have closed some standard files.  Then a new file, such as a connection,
+ * would get one of their numbers, and receive our messages.
+ */
+static bool
+ensure_standard_files(void)
+{
+	for (int fd = STDIN_FILENO; fd <= STDERR_FILENO; fd++)
+	{
+		/* Use the opposite access mode, so that reading or writing still fails. */
+		if (fcntl(fd, F_GETFD) == -1 &&
+			open("/dev/null", fd == STDIN_FILENO ? O_WRONLY : O_RDONLY) != fd)
+			return false;
+	}
+	return true;
+}
+
+int
+main(int argc, char **argv)
+{
+	request asked = {0};
+	const char *name = argc > 1 ? argv[1] : "";
+	bool is_help =
+		strcmp(name, "help") == 0 || strcmp(name, "--help") == 0 || strcmp(name, "-h") == 0;
+	int result = EXIT_DONE;
+
+	if (!ensure_standard_files())
+		return EXIT_FAILED;
+	for (int i = 1; i < argc && strcmp(argv[i], "--") != 0; i++)
+		asked.json |= strcmp(argv[i], "--json") == 0;
+	if (name[0] == '\0')
+		complain(&asked, "no command is given");
+	if (strcmp(name, "--version") == 0 || strcmp(name, "version") == 0)
+		printf("ruststream %s (%s)\n", ruststream_version(), RS_ENGINES);
+	else if (is_help && argc == 2)
+		print_help();
+	else
+	{
+		asked.command = find_command(&asked, is_help ? argv[2] : name);
+		if (is_help || !parse(&asked, argc - 1, argv + 1))
+			print_command_help(asked.command);
+		else
+			result = run(&asked);
+	}
+	if ((fflush(stdout) != 0 || ferror(stdout)) && result == EXIT_DONE)
+		return fail_with(&asked, EXIT_FAILED, "the output cannot be written: %s", strerror(errno));
+	return result;
+}

@@ -1,0 +1,250 @@
+/*-------------------------------------------------------------------------
+ *
+ * output.c
+ *	  The output of the command line.
+ *
+ * Results go to standard output, everything else to standard error.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+
+#include <jansson.h>
+#include <stdarg.h>
+
+/* The buffer size for printable(), which is larger than any message or hint. */
+#define MOST_SHOWN 4096
+
+int
+exit_code(ruststream_code code)
+{
+	static const int codes[RUSTSTREAM_SYSTEM + 1] = {
+		[RUSTSTREAM_MISUSE] = EXIT_USAGE,
+		[RUSTSTREAM_NOT_FOUND] = EXIT_NOT_FOUND,
+		[RUSTSTREAM_REFUSED] = EXIT_REFUSED,
+		[RUSTSTREAM_UNAVAILABLE] = EXIT_NO_DATABASE,
+		[RUSTSTREAM_NOT_INSTALLED] = EXIT_NO_DATABASE,
+		[RUSTSTREAM_BUSY] = EXIT_STILL_BUSY,
+	};
+
+	return code == RUSTSTREAM_OK ? EXIT_DONE : codes[code] != 0 ? codes[code] : EXIT_FAILED;
+}
+
+/* Return a JSON string for a text, even if it is not valid UTF-8.  NULL gives null. */
+static json_t *
+text_value(const char *text)
+{
+	size_t length = text != NULL ? strlen(text) : 0;
+	json_t *value = text != NULL ? json_stringn(text, length) : json_null();
+
+	/* A truncated text may end inside a character. */
+	for (int i = 0; i < 3 && value == NULL && length > 0; i++)
+		value = json_stringn(text, --length);
+	return value != NULL ? value : json_string("(not UTF-8)");
+}
+
+const char *
+printable(const char *text, char *shown, size_t size)
+{
+	size_t length = 0;
+
+	for (; *text != '\0' && length + 5 < size; text++)
+	{
+		unsigned char c = (unsigned char) *text;
+		/* U+0080 to U+009F, which are control characters for some terminals, too. */
+		bool is_wide =
+			c == 0xC2 && (unsigned char) text[1] >= 0x80 && (unsigned char) text[1] < 0xA0;
+
+		if (is_wide)
+			c = (unsigned char) *++text;
+		if (is_wide || c < 0x20 || c == 0x7F)
+			length += (size_t) snprintf(shown + length, size - length, "\\x%02x", c);
+		else
+			shown[length++] = (char) c;
+	}
+	shown[length] = '\0';
+	return shown;
+}
+
+static void
+print_json(FILE *to, json_t *value)
+{
+	char *text = value != NULL ? json_dumps(value, JSON_COMPACT | JSON_ENCODE_ANY) : NULL;
+
+	fprintf(to, "%s\n", text != NULL ? text : "null");
+	free(text);
+	json_decref(value);
+}
+
+void
+print_error(const request *asked, int code, const char *message, const char *hint,
+			const char *state)
+{
+	char shown[MOST_SHOWN];
+
+	if (asked->json)
+		print_json(stderr,
+				   json_pack("{s:o, s:o, s:o, s:i}", "error", text_value(message), "hint",
+							 text_value(hint[0] != '\0' ? hint : NULL), "state",
+							 text_value(state[0] != '\0' ? state : NULL), "exit_code", code));
+	else
+		fprintf(stderr, "ruststream: %s\n", printable(message, shown, sizeof(shown)));
+	if (!asked->json && hint[0] != '\0')
+		fprintf(stderr, "hint: %s\n", printable(hint, shown, sizeof(shown)));
+}
+
+int
+show_error(const request *asked, const ruststream *db)
+{
+	int code = exit_code(db != NULL ? ruststream_error(db) : RUSTSTREAM_NO_MEMORY);
+
+	if (db != NULL)
+		print_error(asked, code, ruststream_message(db), ruststream_hint(db), ruststream_state(db));
+	else
+		print_error(asked, code, "out of memory", "", "");
+	return code;
+}
+
+int
+fail_with(const request *asked, int code, const char *format, ...)
+{
+	va_list arguments;
+	char message[1024];
+
+	va_start(arguments, format);
+	(void) vsnprintf(message, sizeof(message), format, arguments);
+	va_end(arguments);
+	print_error(asked, code, message, "", "");
+	return code;
+}
+
+void
+complain(const request *asked, const char *format, ...)
+{
+	va_list arguments;
+	char message[1024];
+	char hint[128];
+
+	va_start(arguments, format);
+	(void) vsnprintf(message, sizeof(message), format, arguments);
+	va_end(arguments);
+	(void) snprintf(hint, sizeof(hint), "Try: ruststream help%s%s",
+					asked->command != NULL ? " " : "",
+					asked->command != NULL ? asked->command->name : "");
+	print_error(asked, EXIT_USAGE, message, hint, "");
+	_Exit(EXIT_USAGE);
+}
+
+void
+show_notice(void *arg, const char *text)
+{
+	char shown[MOST_SHOWN];
+
+	(void) arg;
+	fprintf(stderr, "ruststream: %s\n", printable(text, shown, sizeof(shown)));
+}
+
+void
+show_id(const request *asked, const char *id)
+{
+	if (asked->json)
+		print_json(stdout, json_pack("{s:o}", "id", text_value(id)));
+	else
+		printf("%s\n", id);
+}
+
+void
+show_counts(const request *asked, int64_t delivered, int64_t failed)
+{
+	if (asked->json)
+		print_json(stdout, json_pack("{s:I, s:I}", "delivered", (json_int_t) delivered, "failed",
+									 (json_int_t) failed));
+	else
+		fprintf(stderr, "ruststream: delivered %lld, of which %lld failed\n", (long long) delivered,
+				(long long) failed);
+}
+
+/* ----------------------------------------------------------------- status */
+
+static json_t *
+count_value(int64_t count)
+{
+	return count >= 0 ? json_integer((json_int_t) count) : json_null();
+}
+
+static void
+add_row(void *rows, const ruststream_status *row)
+{
+	json_t *object = json_object();
+
+	json_object_set_new(object, "subscription", text_value(row->subscription));
+	json_object_set_new(object, "queue", text_value(row->queue));
+	json_object_set_new(object, "state", text_value(row->state));
+	json_object_set_new(object, "workers", json_integer((json_int_t) row->workers));
+	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
+	json_object_set_new(object, "ready", count_value(row->ready));
+	json_object_set_new(object, "waiting", count_value(row->waiting));
+	json_object_set_new(object, "running", count_value(row->running));
+	json_object_set_new(object, "in_work", count_value(row->running)); /* its name in 0.1 */
+	json_object_set_new(object, "dead", count_value(row->dead));
+	json_object_set_new(object, "capped", json_boolean(row->capped));
+	json_object_set_new(object, "oldest", text_value(row->oldest));
+	json_object_set_new(object, "delivered", json_integer((json_int_t) row->delivered));
+	json_object_set_new(object, "failed", json_integer((json_int_t) row->failed));
+	json_object_set_new(object, "last_error", text_value(row->last_error));
+	json_object_set_new(object, "last_error_at", text_value(row->last_error_at));
+	json_array_append_new(rows, object);
+}
+
+static void
+print_count(int64_t count)
+{
+	if (count < 0)
+		printf("%9s", "-");
+	else
+		printf("%9lld", (long long) count);
+}
+
+static void
+show_row(void *arg, const ruststream_status *row)
+{
+	int *count = arg;
+	char name[256];
+	char queue[256];
+	char shown[MOST_SHOWN];
+
+	if ((*count)++ == 0)
+		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
+			   "waiting", "running", "dead", "delivered", "failed");
+	printf("%-20s %-20s %-10.10s ", printable(row->subscription, name, sizeof(name)),
+		   printable(row->queue, queue, sizeof(queue)),
+		   printable(row->state, shown, sizeof(shown)));
+	print_count(row->ready);
+	print_count(row->waiting);
+	print_count(row->running);
+	print_count(row->dead);
+	printf("%10lld%9lld%s\n", (long long) row->delivered, (long long) row->failed,
+		   row->capped ? "  (counted up to 10,000)" : "");
+	if (strlen(row->state) > 10)
+		printf("    %s\n", shown);
+	if (row->last_error != NULL)
+		printf("    last error, %s: %s\n", row->last_error_at != NULL ? row->last_error_at : "",
+			   printable(row->last_error, shown, sizeof(shown)));
+}
+
+int
+show_status(const request *asked, ruststream *db)
+{
+	const char *name = asked->word_count > 0 ? asked->words[0] : NULL;
+	json_auto_t *rows = json_array();
+	int count = 0;
+
+	if ((asked->json ? ruststream_look(db, name, add_row, rows)
+					 : ruststream_look(db, name, show_row, &count)) != RUSTSTREAM_OK)
+		return show_error(asked, db);
+	if (asked->json)
+		print_json(stdout, json_incref(rows));
+	else if (count == 0)
+		printf("no subscriptions\n");
+	return EXIT_DONE;
+}

@@ -1,0 +1,156 @@
+/*-------------------------------------------------------------------------
+ *
+ * metrics.c
+ *	  The figures of an overview in OpenMetrics format.
+ *
+ * https://github.com/prometheus/OpenMetrics defines the format.  The samples of a metric must be
+ * adjacent, so the outer loop is over metrics and the inner loop over subscriptions.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/serve/serve.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+typedef struct sample
+{
+	const char *key; /* in the overview */
+	const char *label;
+} sample;
+
+typedef struct metric
+{
+	const char *name;
+	const char *type;
+	const char *help;
+	const char *label; /* distinguishes its samples; NULL if it has only one */
+	sample samples[6];
+} metric;
+
+static const metric metrics[] = {
+	{"ruststream_healthy",
+	 "gauge",
+	 "Whether the subscription can deliver. Paused counts as healthy.",
+	 NULL,
+	 {{"healthy", NULL}}},
+	{"ruststream_tasks",
+	 "gauge",
+	 "Tasks in the queue. Counting stops at 10000, or earlier on a busy server.",
+	 "state",
+	 {{"ready", "ready"}, {"waiting", "waiting"}, {"running", "running"}, {"dead", "dead"}}},
+	{"ruststream_oldest_task_seconds",
+	 "gauge",
+	 "How long the oldest task has been due.",
+	 NULL,
+	 {{"oldest", NULL}}},
+	{"ruststream_waiting_seconds",
+	 "summary",
+	 "How long due tasks have waited in the last minutes.",
+	 "quantile",
+	 {{"waiting_p50", "0.5"}, {"waiting_p95", "0.95"}, {"waiting_p99", "0.99"}}},
+	{"ruststream_running_seconds",
+	 "summary",
+	 "How long the handler has run in the last minutes.",
+	 "quantile",
+	 {{"running_p50", "0.5"}, {"running_p95", "0.95"}, {"running_p99", "0.99"}}},
+	{"ruststream_workers",
+	 "gauge",
+	 "Workers that serve the subscription now.",
+	 NULL,
+	 {{"workers", NULL}}},
+	{"ruststream_deliveries",
+	 "counter",
+	 "Finished deliveries by their outcome.",
+	 "outcome",
+	 {{"acked", "ack"},
+	  {"retried", "retry"},
+	  {"delayed", "retry_after"},
+	  {"discarded", "discard"},
+	  {"dead_lettered", "dead_letter"}}},
+	{"ruststream_failures",
+	 "counter",
+	 "Deliveries that ended with an error.",
+	 NULL,
+	 {{"failed", NULL}}},
+	{"ruststream_transient_failures",
+	 "counter",
+	 "Deliveries that were repeated after a deadlock or a serialization failure.",
+	 NULL,
+	 {{"transient", NULL}}},
+	{"ruststream_lost_leases",
+	 "counter",
+	 "Deliveries that were undone because their lease had been lost.",
+	 NULL,
+	 {{"lease_lost", NULL}}},
+};
+
+static void
+print_label(FILE *out, const char *name, const char *value)
+{
+	fprintf(out, "%s=\"", name);
+	for (; *value != '\0'; value++)
+	{
+		if (*value == '\n')
+			fputs("\\n", out);
+		else if (*value == '\\' || *value == '"')
+			fprintf(out, "\\%c", *value);
+		else
+			fputc(*value, out);
+	}
+	fputc('"', out);
+}
+
+static void
+print_sample(FILE *out, const metric *one, const sample *which, const json_t *row)
+{
+	const json_t *value = json_object_get(row, which->key);
+
+	if (!json_is_number(value) && !json_is_boolean(value))
+		return;
+	fprintf(out, "%s%s{", one->name, strcmp(one->type, "counter") == 0 ? "_total" : "");
+	print_label(out, "subscription", text_of(row, "subscription"));
+	fputc(',', out);
+	print_label(out, "queue", text_of(row, "queue"));
+	if (one->label != NULL)
+	{
+		fputc(',', out);
+		print_label(out, one->label, which->label);
+	}
+	if (json_is_real(value))
+		fprintf(out, "} %.6f\n", json_real_value(value));
+	else
+		fprintf(out, "} %" PRId64 "\n",
+				json_is_true(value) ? 1 : (int64_t) json_integer_value(value));
+}
+
+char *
+metrics_text(const json_t *overview)
+{
+	char *text = NULL;
+	size_t size;
+	FILE *out = open_memstream(&text, &size);
+	size_t row_number;
+	json_t *row;
+
+	if (out == NULL)
+		return NULL;
+	for (size_t i = 0; i < sizeof(metrics) / sizeof(metrics[0]); i++)
+	{
+		fprintf(out, "# TYPE %s %s\n# HELP %s %s\n", metrics[i].name, metrics[i].type,
+				metrics[i].name, metrics[i].help);
+		if (strstr(metrics[i].name, "_seconds") != NULL)
+			fprintf(out, "# UNIT %s seconds\n", metrics[i].name);
+		json_array_foreach(json_object_get(overview, "subscriptions"), row_number, row)
+		{
+			for (const sample *which = metrics[i].samples; which->key != NULL; which++)
+				print_sample(out, &metrics[i], which, row);
+		}
+	}
+	fputs("# EOF\n", out);
+	if (fclose(out) == 0)
+		return text;
+	free(text);
+	return NULL;
+}

@@ -1,0 +1,370 @@
+/*-------------------------------------------------------------------------
+ *
+ * serve.c
+ *	  ruststream serve: a page that shows and operates subscriptions, and their figures for
+ *	  monitoring.
+ *
+ * One thread answers all requests in sequence.  The data comes from untrusted tasks, and other
+ * sites can make a browser send requests to this server.  So:
+ *
+ * - Other machines need a token, which browsers ask for and send with each request.
+ * - Without a token, the Host header must name this machine.  Otherwise another site could resolve
+ *	 its own name to this address, and read the answers (DNS rebinding).
+ * - An action needs a custom header, which browsers do not allow other sites to send.
+ * - The page may run only the program's own script, which never turns data into markup.  Other
+ *	 pages may not embed it.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/serve/serve.h"
+
+#include "cli/serve/page.css.h"
+#include "cli/serve/page.html.h"
+#include "cli/serve/page.js.h"
+#include "cli/serve/page.svg.h"
+
+#include <arpa/inet.h>
+#include <errno.h>
+#include <microhttpd.h>
+#include <netdb.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#define DEFAULT_PORT 7070
+#define SHORTEST_TOKEN 16
+
+/* The longest interval between two samples of the counters, for the chart. */
+#define SAMPLE_SECONDS 15
+
+typedef struct server
+{
+	source *source;
+	history *history;
+	const char *token; /* NULL: none is needed */
+	bool allows_actions;
+} server;
+
+/* The static files of the page. */
+static const struct
+{
+	const char *path;
+	const char *type;
+	const char *content;
+	size_t size;
+} parts[] = {
+	{"/", "text/html; charset=utf-8", rs_page_html, sizeof(rs_page_html) - 1},
+	{"/page.css", "text/css; charset=utf-8", rs_page_css, sizeof(rs_page_css) - 1},
+	{"/page.js", "text/javascript; charset=utf-8", rs_page_js, sizeof(rs_page_js) - 1},
+	{"/page.svg", "image/svg+xml", rs_page_svg, sizeof(rs_page_svg) - 1},
+};
+
+static volatile sig_atomic_t is_stopped;
+
+static void
+stop(int signal_number)
+{
+	(void) signal_number;
+	is_stopped = 1;
+}
+
+/* ------------------------------------------------------------- access control */
+
+static const char *
+header(struct MHD_Connection *connection, const char *name)
+{
+	return MHD_lookup_connection_value(connection, MHD_HEADER_KIND, name);
+}
+
+/* Return true if the Host header of a request names this machine. */
+static bool
+is_this_machine(const char *host)
+{
+	size_t length = host != NULL ? strcspn(host, host[0] == '[' ? "]" : ":") : 0;
+
+	return (length == 9 && strncasecmp(host, "localhost", length) == 0) ||
+		   (length == 4 && strncmp(host, "[::1]", 5) == 0) ||
+		   (length > 4 && strncmp(host, "127.", 4) == 0 && strspn(host, "0123456789.") == length);
+}
+
+/* Compare in constant time, so that the timing does not reveal a correct prefix. */
+static bool
+matches_token(const char *given, const char *token)
+{
+	size_t length = strlen(given);
+	int differences = length != strlen(token);
+
+	for (size_t i = 0; i < length; i++)
+		differences |= given[i] ^ token[i % strlen(token)];
+	return differences == 0;
+}
+
+static bool
+has_token(struct MHD_Connection *connection, const char *token)
+{
+	char *password = NULL;
+	char *user = MHD_basic_auth_get_username_password(connection, &password);
+	bool result = password != NULL && matches_token(password, token);
+
+	MHD_free(user);
+	MHD_free(password);
+	return result;
+}
+
+/* Return the reason to refuse a request, and set its HTTP status.  Return NULL if it is allowed. */
+static const char *
+reason_to_refuse(const server *me, struct MHD_Connection *connection, const char *url,
+				 bool is_action, unsigned int *status)
+{
+	const char *site = header(connection, "Sec-Fetch-Site");
+
+	*status = MHD_HTTP_UNAUTHORIZED;
+	if (me->token != NULL && !has_token(connection, me->token))
+		return "the token is missing or wrong";
+	*status = MHD_HTTP_FORBIDDEN;
+	if (me->token == NULL && !is_this_machine(header(connection, MHD_HTTP_HEADER_HOST)))
+		return "without a token, the Host header must name localhost";
+	/* Another site cannot read an answer, but it could measure its time, and load the database. */
+	if ((is_equal(site, "cross-site") || is_equal(site, "same-site")) &&
+		strncmp(url, "/api/", 5) == 0)
+		return "requests from other sites are not allowed";
+	if (is_action && header(connection, "X-Ruststream") == NULL)
+		return "an action needs the header X-Ruststream";
+	if (is_action && !me->allows_actions)
+		return "ruststream serve was started without --allow-actions";
+	return NULL;
+}
+
+/* -------------------------------------------------------------------- answers */
+
+static enum MHD_Result
+send_response(struct MHD_Connection *connection, unsigned int status, const char *type,
+			  struct MHD_Response *response)
+{
+	static const char *const headers[][2] = {
+		{"Content-Security-Policy",
+		 "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src "
+		 "'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"},
+		{"X-Content-Type-Options", "nosniff"},
+		{"Cross-Origin-Resource-Policy", "same-origin"},
+		{"Referrer-Policy", "no-referrer"},
+		{MHD_HTTP_HEADER_CACHE_CONTROL, "no-store"}};
+	enum MHD_Result result;
+
+	if (response == NULL)
+		return MHD_NO;
+	(void) MHD_add_response_header(response, MHD_HTTP_HEADER_CONTENT_TYPE, type);
+	for (size_t i = 0; i < sizeof(headers) / sizeof(headers[0]); i++)
+		(void) MHD_add_response_header(response, headers[i][0], headers[i][1]);
+	if (status == MHD_HTTP_UNAUTHORIZED)
+		(void) MHD_add_response_header(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE,
+									   "Basic realm=\"ruststream\", charset=\"UTF-8\"");
+	result = MHD_queue_response(connection, status, response);
+	MHD_destroy_response(response);
+	return result;
+}
+
+/* Send a text, and free it. */
+static enum MHD_Result
+send_text(struct MHD_Connection *connection, unsigned int status, const char *type, char *text)
+{
+	if (text == NULL)
+		return MHD_NO;
+	return send_response(
+		connection, status, type,
+		MHD_create_response_from_buffer(strlen(text), text, MHD_RESPMEM_MUST_FREE));
+}
+
+/* Send an answer, and release it. */
+static enum MHD_Result
+send_json(struct MHD_Connection *connection, unsigned int status, json_t *answer)
+{
+	char *text = json_dumps(answer, JSON_COMPACT | JSON_ENCODE_ANY);
+
+	json_decref(answer);
+	return send_text(connection, status, "application/json", text);
+}
+
+static enum MHD_Result
+answer_question(const server *me, struct MHD_Connection *connection, const char *word,
+				bool is_action)
+{
+	static const char *const words[QUESTION_COUNT] = {[ASK_OVERVIEW] = "overview",
+													  [ASK_SUBSCRIPTION] = "subscription",
+													  [ASK_DEAD_LETTERS] = "dead_letters",
+													  [ASK_WHY] = "why",
+													  [DO_PAUSE] = "pause",
+													  [DO_RESUME] = "resume",
+													  [DO_RUN] = "run",
+													  [DO_CANCEL] = "cancel",
+													  [DO_RETRY] = "retry",
+													  [DO_REDRIVE] = "redrive"};
+	const char *name = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "name");
+	const char *id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "id");
+	question asked = ASK_OVERVIEW;
+	json_t *answer;
+
+	while (asked < QUESTION_COUNT && strcmp(words[asked], word) != 0)
+		asked++;
+	if (asked == QUESTION_COUNT || (asked >= DO_PAUSE) != is_action)
+		return send_json(connection, MHD_HTTP_NOT_FOUND,
+						 source_error("there is no such endpoint", NULL));
+	if ((name == NULL && asked != ASK_OVERVIEW) ||
+		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
+		return send_json(connection, MHD_HTTP_BAD_REQUEST,
+						 source_error("the name or the id is missing", NULL));
+	answer = asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
+								   : me->source->ask(me->source, asked, name, id);
+	if (json_object_get(answer, "error") != NULL)
+		return send_json(connection, MHD_HTTP_CONFLICT, answer);
+	json_object_set_new(answer, "allows_actions", json_boolean(me->allows_actions));
+	return send_json(connection, MHD_HTTP_OK, answer);
+}
+
+static enum MHD_Result
+answer_metrics(const server *me, struct MHD_Connection *connection)
+{
+	json_t *overview = source_overview(me->source, me->history);
+	char *text;
+
+	if (json_object_get(overview, "error") != NULL)
+		return send_json(connection, MHD_HTTP_SERVICE_UNAVAILABLE, overview);
+	text = metrics_text(overview);
+	json_decref(overview);
+	return send_text(connection, MHD_HTTP_OK,
+					 "application/openmetrics-text; version=1.0.0; charset=utf-8", text);
+}
+
+static enum MHD_Result
+answer(void *arg, struct MHD_Connection *connection, const char *url, const char *method,
+	   const char *version, const char *upload, size_t *upload_size, void **state)
+{
+	const server *me = arg;
+	bool is_action = strcmp(method, MHD_HTTP_METHOD_POST) == 0;
+	const char *why;
+	unsigned int status;
+
+	(void) version;
+	(void) upload;
+	/* The first call only announces the request.  A body is ignored. */
+	if (*state == NULL || *upload_size > 0)
+	{
+		*state = arg;
+		*upload_size = 0;
+		return MHD_YES;
+	}
+	why = reason_to_refuse(me, connection, url, is_action, &status);
+	if (why != NULL)
+		return send_json(connection, status, source_error(why, NULL));
+	if (!is_action && strcmp(method, MHD_HTTP_METHOD_GET) != 0)
+		return send_json(connection, MHD_HTTP_METHOD_NOT_ALLOWED,
+						 source_error("only GET and POST are allowed", NULL));
+	if (strncmp(url, "/api/", 5) == 0)
+		return answer_question(me, connection, url + 5, is_action);
+	if (strcmp(url, "/metrics") == 0)
+		return answer_metrics(me, connection);
+	for (size_t i = 0; i < sizeof(parts) / sizeof(parts[0]); i++)
+	{
+		if (strcmp(url, parts[i].path) == 0)
+			return send_response(
+				connection, MHD_HTTP_OK, parts[i].type,
+				MHD_create_response_from_buffer(
+					parts[i].size, (void *) (uintptr_t) parts[i].content, MHD_RESPMEM_PERSISTENT));
+	}
+	return send_json(connection, MHD_HTTP_NOT_FOUND, source_error("there is no such page", NULL));
+}
+
+/* -------------------------------------------------------------------- the server */
+
+static bool
+is_loopback(const struct addrinfo *address)
+{
+	if (address->ai_family == AF_INET6)
+		return IN6_IS_ADDR_LOOPBACK(&((struct sockaddr_in6 *) address->ai_addr)->sin6_addr);
+	return ntohl(((struct sockaddr_in *) address->ai_addr)->sin_addr.s_addr) >> 24 == 127;
+}
+
+/* Return the address to listen on.  Exit with a usage error if it or the token is invalid. */
+static struct addrinfo *
+find_address(const request *asked, const char *host, const char *token)
+{
+	const struct addrinfo hints = {.ai_flags = AI_PASSIVE | AI_NUMERICHOST,
+								   .ai_socktype = SOCK_STREAM};
+	struct addrinfo *found;
+	int64_t port = option_number(asked, "port", 0, 65535, DEFAULT_PORT);
+	char port_text[8];
+
+	(void) snprintf(port_text, sizeof(port_text), "%d", (int) port);
+	if (getaddrinfo(host, port_text, &hints, &found) != 0)
+		complain(asked, "\"%s\" is not the IP address of a network interface", host);
+	if (token != NULL && strlen(token) < SHORTEST_TOKEN)
+		complain(asked, "RUSTSTREAM_TOKEN needs at least %d characters", SHORTEST_TOKEN);
+	else if (token == NULL && !is_loopback(found))
+		complain(asked, "set RUSTSTREAM_TOKEN to a secret text to listen on %s", host);
+	return found;
+}
+
+/* Answer requests until a signal stops the program. */
+static void
+run(const server *me, struct MHD_Daemon *web)
+{
+	const struct sigaction action = {.sa_handler = stop};
+	time_t sampled = 0;
+
+	(void) sigaction(SIGTERM, &action, NULL);
+	(void) sigaction(SIGINT, &action, NULL);
+	(void) signal(SIGPIPE, SIG_IGN);
+	while (!is_stopped)
+	{
+		/* Test for inequality, because the clock may have been set back. */
+		if (time(NULL) / SAMPLE_SECONDS != sampled)
+		{
+			json_decref(source_overview(me->source, me->history));
+			sampled = time(NULL) / SAMPLE_SECONDS;
+		}
+		(void) MHD_run_wait(web, 1000);
+	}
+}
+
+/* Start the web server, run it, and stop it. */
+static int
+listen_at(const request *asked, server *me, const struct addrinfo *address)
+{
+	const char *host = option_value(asked, "address");
+	bool is_ipv6 = address->ai_family == AF_INET6;
+	struct MHD_Daemon *web = MHD_start_daemon(is_ipv6 ? MHD_USE_IPv6 : MHD_NO_FLAG, 0, NULL, NULL,
+											  answer, me, MHD_OPTION_SOCK_ADDR, address->ai_addr,
+											  MHD_OPTION_CONNECTION_TIMEOUT, 60U, MHD_OPTION_END);
+
+	if (web == NULL)
+		return fail_with(asked, EXIT_FAILED, "cannot listen on this address and port: %s",
+						 strerror(errno));
+	printf(is_ipv6 ? "http://[%s]:%d/\n" : "http://%s:%d/\n", host != NULL ? host : "127.0.0.1",
+		   MHD_get_daemon_info(web, MHD_DAEMON_INFO_BIND_PORT)->port);
+	(void) fflush(stdout);
+	run(me, web);
+	MHD_stop_daemon(web);
+	return EXIT_DONE;
+}
+
+int
+run_serve(const request *asked, ruststream *db)
+{
+	const char *host = option_value(asked, "address");
+	server me = {.token = getenv("RUSTSTREAM_TOKEN"),
+				 .allows_actions = option_flag(asked, "allow-actions")};
+	struct addrinfo *address = find_address(asked, host != NULL ? host : "127.0.0.1", me.token);
+	int result = EXIT_NO_DATABASE;
+
+	(void) db;
+	me.source = source_open(asked);
+	me.history = history_create();
+	if (me.source != NULL && me.history != NULL)
+		result = listen_at(asked, &me, address);
+	if (me.source != NULL)
+		me.source->close(me.source);
+	history_free(me.history);
+	freeaddrinfo(address);
+	return result;
+}

@@ -1,0 +1,87 @@
+/*-------------------------------------------------------------------------
+ *
+ * serve.h
+ *	  Declarations for the commands serve, top and why.
+ *
+ *	serve.c				the web server and its access control
+ *	source.c			the interface to a database of any engine
+ *	history.c			each subscription's deliveries in the last hour
+ *	metrics.c			the figures in OpenMetrics format
+ *	postgres.c			answers from PostgreSQL
+ *	tables.c			answers from SQLite, MySQL and MariaDB
+ *	tables_*.c			their queries, their locks, and why their tasks wait
+ *	why.c				ruststream why
+ *	top.c				the overview in a terminal
+ *	page.*				the page, which is built into the program
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_SERVE_H
+#define RUSTSTREAM_SERVE_H
+
+#include "cli/cli.h"
+
+#include <jansson.h>
+#include <time.h>
+
+/* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
+typedef enum question
+{
+	ASK_OVERVIEW,     /* the figures of all subscriptions */
+	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
+	ASK_DEAD_LETTERS, /* name */
+	ASK_WHY,          /* the name of a queue, id */
+	DO_PAUSE,         /* name */
+	DO_RESUME,        /* name */
+	DO_RUN,           /* name: run a schedule now */
+	DO_CANCEL,        /* name, id: cancel a running task */
+	DO_RETRY,         /* name, id: make a delayed task due now */
+	DO_REDRIVE,       /* name, id or NULL: move dead letters back */
+	QUESTION_COUNT
+} question;
+
+/*
+ * A connection to a database of any engine.  ask returns a new reference to a JSON object.  After
+ * a failure, that object has the members "error" (a string) and "hint" (a string or null).
+ */
+typedef struct source
+{
+	json_t *(*ask)(struct source *source, question asked, const char *name, const char *id);
+	void (*close)(struct source *source);
+} source;
+
+/* Connect to the database that the request names.  Report an error and return NULL on failure. */
+extern source *source_connect(const request *asked);
+extern source *source_open_postgres(const request *asked);
+extern source *source_open_tables(const request *asked);
+
+/* Connect, and check that the database can give an overview. */
+extern source *source_open(const request *asked);
+
+/* If an answer is an error, report it with this exit code and return true. */
+extern bool source_report(const request *asked, const json_t *answer, int code);
+
+/* Read answers.  Any argument except name may be NULL.  As in SQL, NULL equals nothing. */
+extern const char *text_of(const json_t *row, const char *name);
+extern json_t *first_row(const json_t *rows);
+extern json_t *find_member(const json_t *rows, const char *name, const char *value);
+extern bool is_equal(const char *a, const char *b);
+
+/* Build an error answer.  The hint may be NULL. */
+extern json_t *source_error(const char *message, const char *hint);
+
+/* The deliveries of each subscription in the last hour, kept in memory. */
+typedef struct history history;
+
+extern history *history_create(void);
+extern void history_free(history *all);
+/* Record an overview's counters, and add each subscription's rate and history to the overview. */
+extern void history_add(history *all, json_t *overview, time_t now);
+
+/* Return an overview with each subscription's health and history, or an error answer. */
+extern json_t *source_overview(source *from, history *all);
+
+/* Return an overview in OpenMetrics format.  The caller frees the text. */
+extern char *metrics_text(const json_t *overview);
+
+#endif /* RUSTSTREAM_SERVE_H */

@@ -1,0 +1,107 @@
+/*-------------------------------------------------------------------------
+ *
+ * tables.h
+ *	  Internal declarations of the source for SQLite, MySQL and MariaDB.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_TABLES_H
+#define RUSTSTREAM_TABLES_H
+
+#include "client/catalog/catalog.h"
+#include "cli/serve/serve.h"
+
+typedef struct tables
+{
+	source base;
+	ruststream *db;
+	const char *url; /* as it was given, perhaps with a password */
+	int files[2];    /* SQLite's database and its -shm file, to see their locks; -1: not open */
+
+	/* The following members are reset for each question. */
+	rs_arena arena;
+	struct kept_plan *plans;
+	json_t *results; /* owns the rows of all queries */
+	json_t *error;   /* the answer, after a query has failed */
+	int64_t now;     /* the database's time */
+} tables;
+
+/* ---------------------------------------------------------- tables_query.c */
+
+/* Begin a question, or return false.  tables_end returns the answer, or else the first error. */
+extern bool tables_begin(tables *me);
+extern json_t *tables_end(tables *me, json_t *answer);
+
+/*
+ * Execute a statement with up to two parameters, and return its rows as objects.  names lists the
+ * columns, separated by commas.  After an error, set me->error and return NULL, which reads like an
+ * empty array.
+ */
+extern json_t *tables_query(tables *me, const char *names, const char *text, const char *first,
+							const char *second);
+
+/* Like tables_query, for a template (core/template.h) with :id, :now, :group and :dead_group. */
+extern json_t *tables_find(tables *me, const rs_plan *plan, const char *names, const char *template,
+						   const char *id);
+
+/* Return the text of a template. */
+extern const char *tables_render(tables *me, const rs_plan *plan, const char *template);
+
+/* Make the handle's error the answer, unless there is one already.  Return NULL. */
+extern json_t *tables_fail(tables *me);
+
+/* Load and check a queue or a subscription.  On failure, set the handle's error and return NULL. */
+extern rs_plan *tables_queue(tables *me, const char *name);
+extern rs_plan *tables_subscription(tables *me, const char *name);
+
+/* Return a plan without the roles that its dead-letter table lacks. */
+extern rs_plan tables_dead_plan(const rs_plan *plan);
+
+/*
+ * Read the headers of a task in the dead-letter table.  If the table is large and has no index on
+ * the id, set *is_unread and return NULL.
+ */
+extern json_t *tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread);
+
+/*
+ * Return the live workers of a queue: worker, subscription and state.  If a worker has reported a
+ * task, id is that task.
+ */
+extern json_t *tables_workers(tables *me, const char *queue);
+
+/*
+ * Replace a dead letter's headers with the texts "origin", "subscription", "reason", "sqlstate" and
+ * "at".  If the headers lack them, use the task's last failure.
+ */
+extern void tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter);
+
+/* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
+extern const char *tables_shell_quote(tables *me, const char *text);
+
+/* Return a shell command "ruststream VERB URL NAME [SECOND]", with safely quoted arguments. */
+extern const char *tables_command(tables *me, const char *verb, const char *name,
+								  const char *second);
+
+/* ---------------------------------------------------------- tables_locks.c */
+
+/* The holder of a lock. */
+typedef struct holder
+{
+	const char *who;    /* the subject of a sentence; NULL: there is no such lock */
+	const char *remedy; /* a command that ends the holder; NULL if the holder is uncertain */
+	int pid;            /* only on SQLite */
+} holder;
+
+/* Find the holder of a lock that blocks all claims on the table. */
+extern holder tables_table_holder(tables *me, const rs_plan *plan);
+/* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
+extern holder tables_row_holder(tables *me, const rs_plan *plan, const char *id);
+extern holder tables_inserter(tables *me, const rs_plan *plan, const char *id);
+/* Find the session that holds an advisory key. */
+extern holder tables_key_holder(tables *me, const char *key);
+
+/* ------------------------------------------------------------ tables_why.c */
+
+extern json_t *tables_why(tables *me, const char *queue, const char *id);
+
+#endif /* RUSTSTREAM_TABLES_H */

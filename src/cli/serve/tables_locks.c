@@ -1,0 +1,159 @@
+/*-------------------------------------------------------------------------
+ *
+ * tables_locks.c
+ *	  Find the holders of locks on SQLite, MySQL and MariaDB.
+ *
+ * SQLite has one write lock, whose holder the operating system knows.  MySQL names the holder of
+ * an advisory key.  InnoDB names the holder of a row only while another transaction waits for it,
+ * so that holder is certain only if a single transaction has locks.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/serve/tables.h"
+
+#include <fcntl.h>
+#include <string.h>
+
+static const holder no_holder = {NULL, NULL, 0};
+
+static bool
+is_sqlite(const tables *me)
+{
+	return me->db->driver->dialect == RS_DIALECT_SQLITE;
+}
+
+/* Return the rows of a query, and clear its error, because the user may lack a privilege. */
+static json_t *
+ignore_error(tables *me, json_t *rows)
+{
+	json_decref(me->error);
+	me->error = NULL;
+	return rows;
+}
+
+/*
+ * Find the process that writes to an SQLite database.  The files stay open as long as the database,
+ * because closing a file would release this process's own locks on it.
+ */
+static holder
+find_writer(tables *me)
+{
+	/* The offsets of SQLite's write lock: in the database, and with WAL in the -shm file. */
+	static const off_t bytes[] = {0x40000001, 120};
+	const char *path = me->db->url.database;
+	const char *const paths[] = {path, rs_print(&me->arena, "%s-shm", path)};
+
+	for (int i = 0; i < 2 && paths[i] != NULL; i++)
+	{
+		struct flock lock = {
+			.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = bytes[i], .l_len = 1};
+
+		if (me->files[i] < 0)
+			me->files[i] = open(paths[i], O_RDONLY | O_CLOEXEC);
+		if (fcntl(me->files[i], F_GETLK, &lock) != 0 || lock.l_type == F_UNLCK)
+			continue;
+		/* A process in another container has no pid in our namespace. */
+		if (lock.l_pid <= 0)
+			return (holder){.who = "Another process"};
+		return (holder){rs_print(&me->arena, "Process %d", (int) lock.l_pid),
+						rs_print(&me->arena, "kill %d", (int) lock.l_pid), lock.l_pid};
+	}
+	return no_holder;
+}
+
+static holder
+session_holder(tables *me, const char *id, const char *since)
+{
+	const json_t *session =
+		first_row(tables_query(me, "user,query",
+							   "SELECT user, LEFT(COALESCE(info, 'none'), 200)"
+							   " FROM information_schema.processlist WHERE id = ?",
+							   id, NULL));
+
+	return (holder){
+		.who = session == NULL
+				   ? rs_print(&me->arena, "Connection %s", id)
+				   : rs_print(&me->arena, "Connection %s (user %s%s, current query: %s)", id,
+							  text_of(session, "user"), since, text_of(session, "query")),
+		.remedy = rs_print(&me->arena, "KILL %s", id)};
+}
+
+static holder
+find_transaction(tables *me)
+{
+	const json_t *rows = ignore_error(
+		me,
+		tables_query(
+			me, "id,since",
+			"SELECT CONCAT(trx_mysql_thread_id), CONCAT(', in a transaction since ', trx_started)"
+			" FROM information_schema.innodb_trx WHERE trx_rows_locked + trx_rows_modified > 0"
+			" AND trx_mysql_thread_id NOT IN (0, CONNECTION_ID()) ORDER BY trx_started",
+			NULL, NULL));
+	holder oldest;
+
+	if (json_array_size(rows) == 0)
+		return (holder){.who = "A transaction that you cannot see"};
+	oldest = session_holder(me, text_of(first_row(rows), "id"), text_of(first_row(rows), "since"));
+	if (json_array_size(rows) == 1)
+		return oldest;
+	return (holder){.who = rs_print(&me->arena, "%s or a younger transaction", oldest.who)};
+}
+
+holder
+tables_table_holder(tables *me, const rs_plan *plan)
+{
+	if (is_sqlite(me))
+		return find_writer(me);
+	if (ignore_error(me, tables_find(me, plan, "one",
+									 "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE", NULL)) !=
+			NULL ||
+		me->db->error.kind != RS_TRANSIENT)
+		return no_holder;
+	return (holder){.who = "Another session"};
+}
+
+holder
+tables_row_holder(tables *me, const rs_plan *plan, const char *id)
+{
+	const json_t *rows;
+
+	if (is_sqlite(me) || me->error != NULL)
+		return no_holder;
+	rows = ignore_error(
+		me, tables_find(me, plan, "one",
+						"SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED", id));
+	return rows != NULL && json_array_size(rows) == 0 ? find_transaction(me) : no_holder;
+}
+
+holder
+tables_inserter(tables *me, const rs_plan *plan, const char *id)
+{
+	if (is_sqlite(me))
+		return no_holder;
+	/* This level applies only to the next statement. */
+	(void) tables_query(me, "", "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", NULL, NULL);
+	return first_row(tables_find(me, plan, "one", "SELECT 1 FROM {table} WHERE {id} = :id", id)) !=
+				   NULL
+			   ? find_transaction(me)
+			   : no_holder;
+}
+
+holder
+tables_key_holder(tables *me, const char *key)
+{
+	/* If the server would refuse a lock's name, workers use its hash.  So try both names. */
+	static const char *const queries[] = {
+		"SELECT CONCAT(IS_USED_LOCK(CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?)))",
+		"SELECT CONCAT(IS_USED_LOCK(SHA2(CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?), "
+		"256)))"};
+
+	for (int i = 0; i < 2 && !is_sqlite(me) && key != NULL && me->error == NULL; i++)
+	{
+		const char *id = text_of(
+			first_row(ignore_error(me, tables_query(me, "id", queries[i], key, NULL))), "id");
+
+		if (id != NULL)
+			return session_holder(me, id, "");
+	}
+	return no_holder;
+}

@@ -1,0 +1,354 @@
+/*-------------------------------------------------------------------------
+ *
+ * tables_query.c
+ *	  Query SQLite, MySQL and MariaDB, and return the rows as JSON.  Write remedies for the shell.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "core/template.h"
+#include "cli/serve/tables.h"
+
+#include <stdio.h>
+#include <string.h>
+
+/* Like the view ruststream_status, ignore workers that have not reported for this long. */
+#define WORKER_SILENCE (30 * RS_SECOND)
+
+/* The plans of a question, whose arenas must be freed. */
+typedef struct kept_plan
+{
+	rs_plan plan;
+	struct kept_plan *next;
+} kept_plan;
+
+static json_t *
+value_json(const rs_value *value)
+{
+	json_t *text;
+
+	switch (value->kind)
+	{
+		case RS_INTEGER:
+			return json_integer(value->integer);
+		case RS_REAL:
+			return json_real(value->real);
+		case RS_NULL:
+			return json_null();
+		default:
+			text = json_stringn(value->text, value->length);
+			return text != NULL ? text : json_sprintf("(%zu bytes)", value->length);
+	}
+}
+
+/* Return a row as an object.  The names of its columns are separated by commas. */
+static json_t *
+row_json(const char *names, const rs_value *columns)
+{
+	json_t *row = json_object();
+
+	while (*names != '\0')
+	{
+		char key[32];
+		int length = (int) strcspn(names, ",");
+
+		(void) snprintf(key, sizeof(key), "%.*s", length, names);
+		json_object_set_new(row, key, value_json(columns++));
+		names += length + (names[length] != '\0');
+	}
+	return row;
+}
+
+bool
+tables_begin(tables *me)
+{
+	/* A locked table must not block the page.  MySQL raises this timeout to a second. */
+	static const char no_wait[] = "SET SESSION lock_wait_timeout = 0";
+	ruststream *db = me->db;
+
+	me->arena = (rs_arena){0};
+	me->plans = NULL;
+	me->results = json_array();
+	me->error = NULL;
+	/* The connection may have been lost since the last question. */
+	return ((db->session != NULL && rs_check_version(db->session)) ||
+			(rs_connect(db) && rs_check_version(db->session))) &&
+		   db->driver->now(db->session, &me->now) &&
+		   (db->driver->dialect != RS_DIALECT_MYSQL ||
+			rs_query(db->session, NULL, no_wait, NULL, 0));
+}
+
+json_t *
+tables_end(tables *me, json_t *answer)
+{
+	if (me->arena.is_exhausted && me->error == NULL)
+		me->error = source_error("out of memory", NULL);
+	for (kept_plan *each = me->plans; each != NULL; each = each->next)
+		rs_arena_free(&each->plan.arena);
+	rs_arena_free(&me->arena);
+	json_decref(me->results);
+	if (me->error == NULL)
+		return answer;
+	json_decref(answer);
+	return me->error;
+}
+
+json_t *
+tables_fail(tables *me)
+{
+	const char *hint = ruststream_hint(me->db);
+
+	if (me->error != NULL)
+		return NULL;
+	me->error = source_error(ruststream_message(me->db), hint[0] != '\0' ? hint : NULL);
+	json_object_set_new(me->error, "not_found",
+						json_boolean(ruststream_error(me->db) == RUSTSTREAM_NOT_FOUND));
+	return NULL;
+}
+
+static json_t *
+execute(tables *me, const char *names, const char *text, const rs_value *values, int count)
+{
+	rs_rows rows = {.arena = &me->arena};
+	json_t *result;
+
+	if (me->error != NULL || !rs_check_memory(me->db->session, &me->arena) ||
+		!rs_query(me->db->session, &rows, text, values, count))
+		return tables_fail(me);
+	result = json_array();
+	for (int i = 0; i < rows.count; i++)
+		json_array_append_new(result, row_json(names, rows.row[i]));
+	return json_array_append_new(me->results, result) == 0 ? result : NULL;
+}
+
+json_t *
+tables_query(tables *me, const char *names, const char *text, const char *first, const char *second)
+{
+	const rs_value values[] = {rs_text(first), rs_text(second)};
+
+	return execute(me, names, text, values, (first != NULL) + (second != NULL));
+}
+
+/* Render a template.  Return NULL if memory is exhausted. */
+static const char *
+render(tables *me, const rs_plan *plan, const char *template, rs_statement *statement)
+{
+	const char *const pieces[] = {template, NULL};
+	rs_dialect dialect = me->db->driver->dialect;
+	char *text;
+
+	*statement = rs_template_render(dialect, &plan->table, &plan->destination, pieces, NULL, 0);
+	text = rs_alloc(&me->arena, statement->length + 1);
+	if (text != NULL)
+		(void) rs_template_render(dialect, &plan->table, &plan->destination, pieces, text,
+								  statement->length + 1);
+	return text;
+}
+
+const char *
+tables_render(tables *me, const rs_plan *plan, const char *template)
+{
+	rs_statement statement;
+
+	return render(me, plan, template, &statement);
+}
+
+json_t *
+tables_find(tables *me, const rs_plan *plan, const char *names, const char *template,
+			const char *id)
+{
+	rs_time_text now = me->db->driver->format_time(me->now, false);
+	const char *const values[RS_PARAM_COUNT] = {[RS_PARAM_ID] = id,
+												[RS_PARAM_NOW] = now.text,
+												[RS_PARAM_GROUP] = plan->group,
+												[RS_PARAM_DEAD_GROUP] =
+													plan->subscription.dead_letter};
+	rs_value bound[RS_MAX_PARAMETERS];
+	rs_statement statement;
+	const char *text = render(me, plan, template, &statement);
+
+	for (int i = 0; i < statement.parameter_count; i++)
+		bound[i] = rs_text(values[statement.parameters[i]]);
+	return execute(me, names, text, bound, statement.parameter_count);
+}
+
+static rs_plan *
+load(tables *me, bool (*read)(rs_session *, rs_plan *, const char *), const char *name)
+{
+	kept_plan *kept = rs_alloc(&me->arena, sizeof(kept_plan));
+
+	if (!rs_check_memory(me->db->session, &me->arena))
+		return NULL;
+	kept->next = me->plans;
+	me->plans = kept;
+	return read(me->db->session, &kept->plan, name) ? &kept->plan : NULL;
+}
+
+rs_plan *
+tables_queue(tables *me, const char *name)
+{
+	rs_plan *plan = load(me, rs_load_queue, name);
+
+	return plan != NULL && rs_bind_queue(me->db->session, plan) ? plan : NULL;
+}
+
+rs_plan *
+tables_subscription(tables *me, const char *name)
+{
+	rs_plan *plan = load(me, rs_load_subscription, name);
+
+	return plan != NULL && rs_bind_subscription(me->db->session, plan) ? plan : NULL;
+}
+
+rs_plan
+tables_dead_plan(const rs_plan *plan)
+{
+	rs_plan result = *plan;
+
+	for (int role = 0; role < RS_ROLE_COUNT; role++)
+	{
+		bool is_there = false;
+
+		for (int i = 0; i < plan->destination.column_count; i++)
+			is_there |= is_equal(plan->destination.columns[i], plan->table.column[role]);
+		if (!is_there)
+			result.table.column[role] = NULL;
+	}
+	return result;
+}
+
+/* Return true if an index of the dead-letter table begins with the id. */
+static bool
+has_dead_index(tables *me, const rs_plan *plan)
+{
+	rs_rows others = {.arena = &me->arena};
+	rs_rows columns = others;
+	rs_rows indexes = others;
+
+	if (!me->db->driver->look(me->db->session, plan->subscription.dead_letter, &others, &columns,
+							  &indexes))
+		return false;
+	for (int i = 0; i < indexes.count; i++)
+	{
+		const rs_value *part = indexes.row[i];
+
+		if (is_equal(part[2].text, plan->table.column[RS_ROLE_ID]) && part[3].text == NULL &&
+			(i == 0 || !is_equal(part[0].text, indexes.row[i - 1][0].text)))
+			return true;
+	}
+	return false;
+}
+
+/* Return the headers of a row, or NULL.  They last until the end of the question. */
+static json_t *
+read_headers(tables *me, const json_t *row)
+{
+	json_t *headers =
+		json_loads(text_of(row, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
+
+	return json_array_append_new(me->results, headers) == 0 ? headers : NULL;
+}
+
+json_t *
+tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread)
+{
+	static const char is_large[] = "SELECT 1 FROM {dest} LIMIT 1 OFFSET 10000";
+	static const char letter[] =
+		"SELECT [headers:{headers}][!headers:NULL] FROM {dest} WHERE {id} = :id";
+	rs_plan dead = tables_dead_plan(plan);
+	const json_t *rows;
+	json_t *row;
+	size_t i;
+
+	*is_unread =
+		!has_dead_index(me, plan) && first_row(tables_find(me, &dead, "", is_large, NULL)) != NULL;
+	rows = *is_unread ? NULL : tables_find(me, &dead, "headers", letter, id);
+	/* Several queues can share a dead-letter table, so check each row's origin. */
+	json_array_foreach(rows, i, row)
+	{
+		const char *origin = text_of(read_headers(me, row), "ruststream-origin-queue");
+
+		if (origin == NULL || is_equal(origin, plan->subscription.queue))
+			return row;
+	}
+	return NULL;
+}
+
+json_t *
+tables_workers(tables *me, const char *queue)
+{
+	rs_time_text since = me->db->driver->format_time(me->now - WORKER_SILENCE, false);
+
+	return tables_query(me, "worker,subscription,state,id",
+						"SELECT w.id, w.subscription, w.state,"
+						" CASE WHEN w.state LIKE 'running task %' THEN SUBSTR(w.state, 14) END"
+						" FROM ruststream_worker AS w JOIN ruststream_subscription AS s"
+						" ON s.name = w.subscription WHERE s.queue = ? AND w.seen_at >= ?",
+						queue, since.text);
+}
+
+void
+tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter)
+{
+	static const char *const members[][2] = {{"origin", "ruststream-origin-queue"},
+											 {"origin", "ruststream-origin-group"},
+											 {"subscription", "ruststream-origin-subscription"},
+											 {"reason", "ruststream-reason"},
+											 {"sqlstate", "ruststream-sqlstate"},
+											 {"at", "ruststream-dead-lettered-at"}};
+	static const char failure[] =
+		"SELECT subscription, message, `sqlstate`, at FROM ruststream_failure"
+		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
+		" AND id = ? ORDER BY number DESC LIMIT 1";
+	json_t *headers = read_headers(me, letter);
+
+	for (size_t i = 0; i < sizeof(members) / sizeof(members[0]); i++)
+		json_object_set_new(letter, members[i][0], json_string(text_of(headers, members[i][1])));
+	if (text_of(letter, "at") == NULL && id != NULL)
+		json_object_update(letter, first_row(tables_query(me, "subscription,reason,sqlstate,at",
+														  failure, queue, id)));
+	json_object_del(letter, "headers");
+}
+
+const char *
+tables_shell_quote(tables *me, const char *text)
+{
+	static const char safe[] =
+		"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/@";
+	char *quoted = rs_alloc(&me->arena, 4 * strlen(text) + 1);
+	char *end = quoted;
+
+	if (quoted == NULL)
+		return "";
+	if (text[0] != '\0' && text[strspn(text, safe)] == '\0')
+		return text;
+	for (; *text != '\0'; text++)
+	{
+		if (*text == '\'')
+			end = stpcpy(end, "'\\'");
+		*end++ = *text;
+	}
+	return rs_print(&me->arena, "'%s'", quoted);
+}
+
+static const char *
+url_without_password(tables *me)
+{
+	const char *url = me->url;
+	const char *colon = strchr(url + strcspn(url, "/"), ':');
+	const char *at = colon != NULL ? strrchr(colon, '@') : NULL;
+
+	if (at != NULL && me->db->driver->dialect != RS_DIALECT_SQLITE)
+		url = rs_print(&me->arena, "%.*s%s", (int) (colon - url), url, at);
+	return url != NULL ? url : "";
+}
+
+const char *
+tables_command(tables *me, const char *verb, const char *name, const char *second)
+{
+	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
+
+	return rs_print(&me->arena, "ruststream %s %s %s%s%s%s", verb,
+					tables_shell_quote(me, url_without_password(me)), has_dash ? "-- " : "",
+					tables_shell_quote(me, name), second != NULL ? " " : "",
+					second != NULL ? tables_shell_quote(me, second) : "");
+}

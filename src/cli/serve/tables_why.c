@@ -1,0 +1,626 @@
+/*-------------------------------------------------------------------------
+ *
+ * tables_why.c
+ *	  Say why a task of SQLite, MySQL or MariaDB waits, and what to do about it.
+ *
+ * The causes have the same names as in ruststream.why.  The array "causes" lists them in the order
+ * in which a user must fix them.  If several subscriptions could take the task, each has its own
+ * cause.  We report the cause that comes latest in the array, because that subscription is closest
+ * to delivering the task.
+ *
+ * A remedy is an SQL statement, or a shell command if it begins with a lower-case letter.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/serve/tables.h"
+
+#include <string.h>
+
+typedef struct inquiry
+{
+	tables *me;
+	const char *queue;
+	const json_t *subscriptions; /* of the queue */
+	const json_t *workers;       /* of those subscriptions */
+	holder table_holder;
+	const char *id;
+	json_t *task;  /* NULL: the task is not in the queue */
+	bool is_first; /* this task blocks the task that the user asked about */
+
+	/*
+	 * A subscription that reads the task, or NULL.  "plan" describes the subscription and its
+	 * table.  If the subscription is NULL or cannot be loaded, "plan" describes only the table.
+	 */
+	const json_t *subscription;
+	const char *name;
+	rs_plan *plan;
+	rs_error problem;
+
+	/* The answer. */
+	int cause;
+	const char *sentence;
+	const char *remedy;
+} inquiry;
+
+#define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
+#define COLUMN(role) "[" role ":CAST({" role "} AS CHAR)][!" role ":NULL]"
+#define IF_LATER(role)                                                                             \
+	"[" role ":CASE WHEN {" role "} > :now THEN CAST({" role "} AS CHAR) END][!" role ":NULL]"
+
+/* The unfinished tasks of the subscription, in claim order. */
+#define UNFINISHED                                                                                 \
+	"FROM {table}{index} WHERE TRUE[group: AND {group} = :group][processed_at: AND "               \
+	"{processed_at} IS NULL]"
+#define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {retry_after},] {id}"
+#define SAME_KEY "{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"
+
+static void explain(inquiry *why);
+
+static bool
+answer(inquiry *why, const char *sentence, const char *remedy)
+{
+	why->sentence = sentence;
+	why->remedy = remedy;
+	return true;
+}
+
+static json_t *
+find_row(inquiry *why, const char *names, const char *template)
+{
+	return first_row(tables_find(why->me, why->plan, names, template, why->id));
+}
+
+static void
+read_task(inquiry *why, const char *id)
+{
+	/* clang-format off */
+	static const char template[] =
+		"SELECT CAST({id} AS CHAR), " COLUMN("group") ", " COLUMN("partition_key") ", "
+		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after") ", "
+		IF_LATER("locked_until") ", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL]"
+		" FROM {table} AS ruststream_row WHERE {id} = :id";
+	/* clang-format on */
+
+	why->id = id;
+	why->task =
+		find_row(why, "id,group,partition_key,headers,finished,due,lease,lock_key", template);
+	if (text_of(why->task, "id") != NULL)
+		why->id = text_of(why->task, "id");
+}
+
+/* ---------------------------------------------------------------- remedies */
+
+static const char *
+literal(inquiry *why, const char *text)
+{
+	const char *quoted =
+		text_of(first_row(tables_query(why->me, "text", "SELECT QUOTE(?)", text, NULL)), "text");
+
+	return quoted != NULL ? quoted : "NULL";
+}
+
+/* Return an UPDATE that sets a column of the task.  "column" is a template such as "{group}". */
+static const char *
+set_column(inquiry *why, const char *column, const char *value)
+{
+	return PRINT("UPDATE %s SET %s = %s WHERE %s = %s",
+				 tables_render(why->me, why->plan, "{table}"),
+				 tables_render(why->me, why->plan, column), value,
+				 tables_render(why->me, why->plan, "{id}"), literal(why, why->id));
+}
+
+/* Return a statement that makes the task due now. */
+static const char *
+make_due(inquiry *why)
+{
+	const tables *me = why->me;
+	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
+	const char *now = literal(why, time.text);
+
+	/*
+	 * run_at is the scheduled time of this run, and the worker computes the next run from it.  If
+	 * run_at is in the future, set it to now, so that the early run does not replace the regular
+	 * run.
+	 */
+	if (why->plan->subscription.schedule != NULL)
+		now = PRINT("%s, run_at = CASE WHEN run_at > %s THEN %s ELSE run_at END", now, now, now);
+	return set_column(why, "{retry_after}", now);
+}
+
+/* --------------------------------------------------------- the task itself */
+
+static bool
+is_uncommitted(inquiry *why)
+{
+	const char *who = why->task == NULL ? tables_inserter(why->me, why->plan, why->id).who : NULL;
+
+	return who != NULL &&
+		   answer(
+			   why,
+			   PRINT(
+				   "%s has inserted task %s and has not committed. Run the remedy in that session.",
+				   who, why->id),
+			   "COMMIT");
+}
+
+/* Return the prefix followed by the row's JSON member "name", or "" if that member is missing. */
+static const char *
+if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
+{
+	return text_of(row, name) != NULL ? PRINT("%s%s", prefix, text_of(row, name)) : "";
+}
+
+static bool
+is_dead_letter(inquiry *why)
+{
+	/* If a subscription reads the task's group, do not report the task as a dead letter. */
+	for (size_t i = 0; i < json_array_size(why->subscriptions) && why->subscription == NULL; i++)
+	{
+		const char *name = text_of(json_array_get(why->subscriptions, i), "name");
+		const char *place = text_of(json_array_get(why->subscriptions, i), "dead_letter");
+		json_t *letter = is_equal(place, text_of(why->task, "group")) ? why->task : NULL;
+		bool is_unread = false;
+		const rs_plan *plan =
+			why->task == NULL && place != NULL ? tables_subscription(why->me, name) : NULL;
+
+		if (plan != NULL && plan->policy.dead_letter_is_table)
+			letter = tables_dead_letter(why->me, plan, why->id, &is_unread);
+		/* If no dead letter is found, is_gone reports this sentence instead of its own. */
+		if (is_unread)
+			why->sentence = PRINT("Task %s is not in the queue. It may be a dead letter, but %s is "
+								  "too large to search without an index on the id.",
+								  why->id, place);
+		if (letter == NULL)
+			continue;
+		tables_add_origin(why->me, why->queue, why->id, letter);
+		/* Subscriptions may share a dead-letter group, but each redrives only its own tasks. */
+		if (text_of(letter, "subscription") != NULL)
+			name = text_of(letter, "subscription");
+		return answer(why,
+					  PRINT("Task %s %s a dead letter in %s%s%s.", why->id,
+							text_of(letter, "at") != NULL ? "has been" : "is", place,
+							if_known(why, " since ", letter, "at"),
+							if_known(why, ": ", letter, "reason")),
+					  tables_command(why->me, "redrive", name, why->id));
+	}
+	return false;
+}
+
+static bool
+is_gone(inquiry *why)
+{
+	if (why->task == NULL && why->sentence == NULL)
+		why->sentence = PRINT(
+			"There is no task %s. It has finished and was deleted, or it was never committed.",
+			why->id);
+	return why->task == NULL;
+}
+
+static bool
+is_finished(inquiry *why)
+{
+	const char *time = text_of(why->task, "finished");
+
+	return time != NULL &&
+		   answer(why, PRINT("Task %s finished at %s. The remedy runs it again.", why->id, time),
+				  set_column(why, "{processed_at}", "NULL"));
+}
+
+/* Return a subscribe command.  Use a new name, so that no existing subscription is replaced. */
+static const char *
+subscribe(inquiry *why, const char *group)
+{
+	static const char is_used[] = "SELECT 1 FROM ruststream_subscription WHERE name = ?";
+	const char *stem = group != NULL ? group : why->queue;
+	const char *name = stem;
+	const char *verb = "subscribe --exec ./handler";
+
+	for (int i = 2; first_row(tables_query(why->me, "", is_used, name, NULL)) != NULL; i++)
+		name = PRINT("%s_%d", stem, i);
+	if (group != NULL && name != stem)
+		verb = PRINT("%s --group %s", verb, tables_shell_quote(why->me, group));
+	return name != NULL && verb != NULL ? tables_command(why->me, verb, name, why->queue) : NULL;
+}
+
+static bool
+has_no_subscription(inquiry *why)
+{
+	const char *group = text_of(why->task, "group");
+	const char *known = text_of(first_row(why->subscriptions), "group");
+	const char *name = group != NULL ? group : why->queue;
+
+	if (why->subscription != NULL)
+		return false;
+	if (group == NULL && known != NULL)
+		return answer(why, PRINT("Task %s has no group, so no subscription reads it.", why->id),
+					  set_column(why, "{group}", literal(why, known)));
+	return answer(why,
+				  PRINT("No subscription reads %s%s. Write your program in place of \"./handler\".",
+						group != NULL ? "group " : "", name),
+				  subscribe(why, group));
+}
+
+static bool
+is_running(inquiry *why)
+{
+	const json_t *worker = find_member(why->workers, "id", why->id);
+
+	return worker != NULL &&
+		   answer(why,
+				  PRINT("Task %s is running in worker %s.", why->id, text_of(worker, "worker")),
+				  NULL);
+}
+
+/* -------------------------------------------------------- the subscription */
+
+static bool
+is_paused(inquiry *why)
+{
+	return json_integer_value(json_object_get(why->subscription, "paused")) != 0 &&
+		   answer(why, PRINT("Subscription %s is paused.", why->name),
+				  tables_command(why->me, "resume", why->name, NULL));
+}
+
+static bool
+is_broken(inquiry *why)
+{
+	const char *state = text_of(find_member(why->workers, "subscription", why->name), "state");
+	const char *remedy = NULL;
+
+	if (why->problem.code == RUSTSTREAM_OK)
+		return state != NULL && strncmp(state, "broken", 6) == 0 &&
+			   answer(why, PRINT("Subscription %s is %s.", why->name, state), NULL);
+	for (int index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
+		remedy = rs_missing_index(why->me->db->session, why->plan, (rs_index) index);
+	return answer(
+		why, PRINT("Subscription %s cannot deliver: %s.", why->name, why->problem.message), remedy);
+}
+
+/*
+ * Return the command that runs the due tasks, or NULL if the handler is an application's callback,
+ * which the command line cannot call.
+ */
+static const char *
+drain_command(inquiry *why)
+{
+	const ruststream_subscription *subscription = &why->plan->subscription;
+
+	return subscription->handler != NULL || subscription->program != NULL
+			   ? tables_command(why->me, "work --drain", why->name, NULL)
+			   : NULL;
+}
+
+static bool
+has_no_workers(inquiry *why)
+{
+	return find_member(why->workers, "subscription", why->name) == NULL &&
+		   answer(
+			   why,
+			   PRINT("Task %s is due, but no worker serves subscription %s.", why->id, why->name),
+			   drain_command(why));
+}
+
+/* Return the name (host:pid:number) of the worker that holds SQLite's write lock, or NULL. */
+static const char *
+writing_worker(inquiry *why)
+{
+	return why->table_holder.pid == 0
+			   ? NULL
+			   : text_of(first_row(tables_query(why->me, "worker",
+												"SELECT id FROM ruststream_worker WHERE id LIKE ?",
+												PRINT("%%:%d:%%", why->table_holder.pid), NULL)),
+						 "worker");
+}
+
+static bool
+has_busy_workers(inquiry *why)
+{
+	/* On SQLite, only one process can use advisory locks, so do not suggest a second process. */
+	bool is_exclusive =
+		why->me->db->driver->dialect == RS_DIALECT_SQLITE && why->plan->table.lock_key != NULL;
+	const char *writer = writing_worker(why);
+
+	if (writer != NULL)
+		return answer(
+			why, PRINT("Worker %s is writing, and SQLite allows one writer at a time.", writer),
+			NULL);
+	for (size_t i = 0; i < json_array_size(why->workers); i++)
+	{
+		const json_t *worker = json_array_get(why->workers, i);
+
+		if (is_equal(text_of(worker, "subscription"), why->name) && text_of(worker, "id") == NULL)
+			return false;
+	}
+	return answer(why,
+				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
+						"increase its setting \"workers\" and restart the workers.",
+						why->name),
+				  is_exclusive ? NULL : drain_command(why));
+}
+
+/* --------------------------------------------------- locks and other tasks */
+
+/*
+ * If the lock has a holder, name the holder in the answer.  The holder may be a worker in a short
+ * delivery.  is_running misses such workers, because the table ruststream_worker shows a delivery
+ * only after it has run for a while.
+ */
+static bool
+answer_locked(inquiry *why, holder found, const char *what)
+{
+	return found.who != NULL &&
+		   answer(why,
+				  PRINT("%s has locked %s. It may finish soon, so ask again before you end it.",
+						found.who, what),
+				  found.remedy);
+}
+
+static bool
+is_database_locked(inquiry *why)
+{
+	return writing_worker(why) == NULL && answer_locked(why, why->table_holder, "the database");
+}
+
+static bool
+is_locked(inquiry *why)
+{
+	return answer_locked(why, tables_row_holder(why->me, why->plan, why->id),
+						 PRINT("task %s", why->id));
+}
+
+static bool
+is_leased(inquiry *why)
+{
+	const char *time = text_of(why->task, "lease");
+
+	return time != NULL && answer(why,
+								  PRINT("A worker has leased task %s until %s. If that worker is "
+										"gone, the remedy ends the lease.",
+										why->id, time),
+								  set_column(why, "{locked_until}", "NULL"));
+}
+
+/*
+ * Return true if why->task has the same group or key as the task "other".  In that case, answer
+ * that why->task waits for "other", and add the explanation for "other".  The argument "member"
+ * names the field to compare: "group", "partition_key" or "lock_key".
+ */
+static bool
+is_behind(inquiry *why, const json_t *other, const char *member, const char *what)
+{
+	inquiry first = *why;
+
+	if (text_of(other, "id") == NULL || is_equal(text_of(other, "id"), why->id))
+		return false;
+	first.is_first = true;
+	read_task(&first, text_of(other, "id"));
+	if (!is_equal(text_of(first.task, member), text_of(why->task, member)))
+		return false;
+	explain(&first);
+	return answer(why,
+				  PRINT("Task %s waits for task %s, which has the same %s. %s", why->id, first.id,
+						what, first.sentence),
+				  first.remedy);
+}
+
+/* Apply is_behind to running and leased tasks, which go first regardless of their priority. */
+static bool
+is_behind_running(inquiry *why, const char *member, const char *what)
+{
+	/* The inner query makes the planner use the index on the leases. */
+	static const char leased[] =
+		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, [fifo:{group}][!fifo:{partition_key}]"
+		" FROM {table} WHERE {locked_until} > :now LIMIT 1000) AS leased"
+		" WHERE [fifo:{group} = :group][!fifo:" SAME_KEY "] LIMIT 1";
+
+	for (size_t i = 0; i < json_array_size(why->workers); i++)
+	{
+		if (is_behind(why, json_array_get(why->workers, i), member, what))
+			return true;
+	}
+	return rs_table_form(&why->plan->table) == RS_FORM_LEASE &&
+		   is_behind(why, find_row(why, "id", leased), member, what);
+}
+
+static bool
+is_behind_in_group(inquiry *why)
+{
+	static const char head[] = "SELECT CAST({id} AS CHAR) " UNFINISHED CLAIM_ORDER " LIMIT 1";
+
+	return !why->is_first && why->plan->table.fifo &&
+		   (is_behind_running(why, "group", "FIFO group") ||
+			is_behind(why, find_row(why, "id", head), "group", "FIFO group"));
+}
+
+static bool
+is_behind_in_key(inquiry *why)
+{
+	/* The partition key may have no index, so search only the first 1,000 tasks. */
+	static const char head[] =
+		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {partition_key}[priority:, {priority}]"
+		"[retry_after:, {retry_after}] " UNFINISHED CLAIM_ORDER
+		" LIMIT 1000) AS front WHERE " SAME_KEY
+		"[retry_after: AND COALESCE({retry_after} <= :now, TRUE)]" CLAIM_ORDER " LIMIT 1";
+	static const char lock[] = "SELECT {partition} FROM {table} AS ruststream_row WHERE {id} = :id";
+
+	if (why->is_first || text_of(why->task, "partition_key") == NULL)
+		return false;
+	return is_behind_running(why, "partition_key", "partition key") ||
+		   (why->me->db->driver->dialect == RS_DIALECT_MYSQL &&
+			answer_locked(why,
+						  tables_key_holder(why->me, text_of(find_row(why, "name", lock), "name")),
+						  PRINT("the partition key of task %s", why->id))) ||
+		   is_behind(why, find_row(why, "id", head), "partition_key", "partition key");
+}
+
+static bool
+is_key_locked(inquiry *why)
+{
+	const char *key = text_of(why->task, "lock_key");
+
+	return key != NULL && ((!why->is_first && is_behind_running(why, "lock_key", "lock key")) ||
+						   answer_locked(why, tables_key_holder(why->me, key),
+										 PRINT("the lock key of task %s", why->id)));
+}
+
+/* -------------------------------------------------------------------- time */
+
+static const char *
+last_failure(inquiry *why)
+{
+	const json_t *row =
+		first_row(tables_query(why->me, "at,message",
+							   "SELECT at, message FROM ruststream_failure WHERE subscription = ? "
+							   "AND id = ? ORDER BY number DESC LIMIT 1",
+							   why->name, why->id));
+
+	return row != NULL ? PRINT(" It failed at %s: %s", text_of(row, "at"), text_of(row, "message"))
+					   : NULL;
+}
+
+static bool
+is_not_due(inquiry *why)
+{
+	const char *time = text_of(why->task, "due");
+	const char *failure = time != NULL ? last_failure(why) : NULL;
+
+	return time != NULL && answer(why,
+								  PRINT("Task %s is not due until %s.%s", why->id, time,
+										failure != NULL ? failure : ""),
+								  make_due(why));
+}
+
+static bool
+has_failed(inquiry *why)
+{
+	const char *failure =
+		why->plan->table.column[RS_ROLE_RETRY_AFTER] == NULL ? last_failure(why) : NULL;
+
+	return failure != NULL &&
+		   answer(
+			   why,
+			   PRINT("Its worker tries task %s again after the retry delay of subscription %s.%s",
+					 why->id, why->name, failure),
+			   drain_command(why));
+}
+
+static bool
+is_ready(inquiry *why)
+{
+	return answer(why,
+				  PRINT("Task %s is due. A worker takes it after the tasks ahead of it.", why->id),
+				  NULL);
+}
+
+/* ---------------------------------------------------------------- the list */
+
+/*
+ * explain() calls these functions in order until one returns true.  So is_running and all later
+ * functions can assume that why->subscription is set.  The functions after is_broken can also
+ * assume that why->plan describes that subscription.
+ */
+static const struct
+{
+	const char *word;
+	bool (*applies)(inquiry *why);
+} causes[] = {
+	{"uncommitted", is_uncommitted},
+	{"dead_letter", is_dead_letter},
+	{"gone", is_gone},
+	{"finished", is_finished},
+	{"no_subscription", has_no_subscription},
+	{"running", is_running},
+	{"table_locked", is_database_locked},
+	{"paused", is_paused},
+	{"broken", is_broken},
+	{"locked", is_locked},
+	{"leased", is_leased},
+	{"group", is_behind_in_group},
+	{"not_due", is_not_due},
+	{"partition_key", is_behind_in_key},
+	{"lock_key", is_key_locked},
+	{"no_workers", has_no_workers},
+	{"failed", has_failed},
+	{"busy", has_busy_workers},
+	{"ready", is_ready},
+};
+
+static void
+explain(inquiry *why)
+{
+	why->cause = 0;
+	while (!causes[why->cause].applies(why))
+		why->cause++;
+}
+
+/* Let the database compare the groups as a claim does, because the collation may ignore case. */
+static bool
+is_in_group(const inquiry *why, const char *group)
+{
+	static const char template[] = "SELECT 1 FROM {table} WHERE {id} = :id AND {group} = :group";
+	rs_plan plan = *why->plan;
+
+	plan.group = group;
+	return plan.table.column[RS_ROLE_GROUP] == NULL ||
+		   first_row(tables_find(why->me, &plan, "", template, why->id)) != NULL;
+}
+
+/* Explain the task for each subscription that reads it.  Keep the cause latest in causes[]. */
+static void
+find_cause(inquiry *why)
+{
+	const inquiry asked = *why;
+
+	for (size_t i = 0; i < json_array_size(asked.subscriptions) && asked.task != NULL; i++)
+	{
+		inquiry each = asked;
+
+		each.subscription = json_array_get(asked.subscriptions, i);
+		each.name = text_of(each.subscription, "name");
+		if (!is_in_group(&asked, text_of(each.subscription, "group")))
+			continue;
+		each.plan = tables_subscription(why->me, each.name);
+		if (each.plan == NULL)
+		{
+			each.problem = why->me->db->error;
+			each.plan = asked.plan;
+		}
+		explain(&each);
+		if (each.cause > why->cause)
+			*why = each;
+	}
+	if (why->subscription == NULL)
+		explain(why);
+}
+
+static json_t *
+answer_json(const char *sentence, const char *cause, const char *remedy)
+{
+	json_t *result =
+		json_pack("{s:s, s:s, s:s?}", "explanation", sentence, "cause", cause, "remedy", remedy);
+
+	return result != NULL ? result : source_error("the id is not valid UTF-8", NULL);
+}
+
+json_t *
+tables_why(tables *me, const char *queue, const char *id)
+{
+	inquiry why = {.me = me, .queue = queue, .plan = tables_queue(me, queue)};
+
+	if (why.plan == NULL)
+		return tables_fail(me);
+	why.table_holder = tables_table_holder(me, why.plan);
+	/* Answer immediately, because reading a locked table may fail. */
+	if (why.table_holder.who != NULL && me->db->driver->dialect == RS_DIALECT_MYSQL)
+		return answer_json("Another session has locked the table, or is altering it. Run the "
+						   "remedy in that session.",
+						   "table_locked", "UNLOCK TABLES");
+	why.subscriptions = tables_query(me, "name,group,dead_letter,paused",
+									 "SELECT name, COALESCE(group_name, name), dead_letter, paused "
+									 "FROM ruststream_subscription WHERE queue = ? ORDER BY name",
+									 queue, NULL);
+	why.workers = tables_workers(me, queue);
+	read_task(&why, id);
+	find_cause(&why);
+	return answer_json(why.sentence, causes[why.cause].word, why.remedy);
+}

@@ -1,0 +1,182 @@
+/*-------------------------------------------------------------------------
+ *
+ * top.c
+ *	  ruststream top: what each subscription is doing, in a terminal.
+ *
+ * The display refreshes every two seconds, until the user presses q or a signal arrives.  If the
+ * output is not a terminal, the command prints the overview once.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/serve/serve.h"
+
+#include <limits.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <termios.h>
+#include <unistd.h>
+
+#define REFRESH_MS 2000
+#define FIGURE_WIDTH 8
+
+static volatile sig_atomic_t is_stopped;
+
+static void
+stop(int signal_number)
+{
+	(void) signal_number;
+	is_stopped = 1;
+}
+
+/* Print at most width characters of a text, and return the unused width. */
+static int
+print_cell(const char *text, int width)
+{
+	char shown[1024];
+
+	for (const char *at = printable(text, shown, sizeof(shown)); *at != '\0'; at++)
+	{
+		/* The first byte of a character. */
+		if ((*at & 0xC0) != 0x80 && --width < 0)
+			return 0;
+		putchar(*at);
+	}
+	return width;
+}
+
+static void
+print_figure(const json_t *value, bool may_be_more)
+{
+	char text[32] = "-";
+
+	if (json_is_real(value))
+		(void) snprintf(text, sizeof(text), "%.1f", json_real_value(value));
+	else if (json_is_integer(value))
+		(void) snprintf(text, sizeof(text), "%lld%s", (long long) json_integer_value(value),
+						may_be_more && json_integer_value(value) > 0 ? "+" : "");
+	printf(" %*s", FIGURE_WIDTH - 1, text);
+}
+
+/* Return the width of the first column.  In an 80-column terminal, the state still gets ten. */
+static int
+name_width(int width)
+{
+	return width >= 48 ? width / 4 : 12;
+}
+
+static void
+print_row(const json_t *row, int width)
+{
+	/* Counting also has a time limit, so it can stop at any number. */
+	bool is_capped = json_is_true(json_object_get(row, "capped"));
+
+	printf("%*s", print_cell(text_of(row, "subscription"), name_width(width)), "");
+	print_figure(json_object_get(row, "rate"), false);
+	print_figure(json_object_get(row, "running"), false);
+	print_figure(json_object_get(row, "ready"), is_capped);
+	print_figure(json_object_get(row, "waiting"), is_capped);
+	print_figure(json_object_get(row, "dead"), is_capped);
+	print_figure(json_object_get(row, "failed"), false);
+	printf("  ");
+	(void) print_cell(text_of(row, "state"), width - name_width(width) - 6 * FIGURE_WIDTH - 2);
+	putchar('\n');
+}
+
+/* Print an overview or its error, within the given number of lines and columns. */
+static void
+print_overview(const json_t *overview, int lines, int width)
+{
+	const char *error = text_of(overview, "error");
+	const json_t *rows = json_object_get(overview, "subscriptions");
+	size_t i;
+	json_t *row;
+
+	if (error != NULL)
+	{
+		(void) print_cell(error, width);
+		return;
+	}
+	printf("%-*s%8s%8s%8s%8s%8s%8s  %s\n", name_width(width), "subscription", "per s", "running",
+		   "ready", "waiting", "dead", "failed", "state");
+	json_array_foreach(rows, i, row)
+	{
+		if ((int) i + 2 >= lines)
+		{
+			printf(".. and %d more", (int) (json_array_size(rows) - i));
+			return;
+		}
+		print_row(row, width);
+	}
+}
+
+/* Wait for the next refresh.  Return false if the user wants to leave. */
+static bool
+wait_for_key(void)
+{
+	struct pollfd input = {.fd = STDIN_FILENO, .events = POLLIN};
+	char key = '\0';
+
+	if (poll(&input, 1, REFRESH_MS) <= 0)
+		return !is_stopped;
+	return read(STDIN_FILENO, &key, 1) == 1 && key != 'q';
+}
+
+/* Show the overview on the alternate screen, and restore the terminal afterwards. */
+static void
+refresh_until_stopped(source *from, history *all)
+{
+	const struct sigaction action = {.sa_handler = stop};
+	struct winsize size;
+	struct termios before;
+	struct termios raw;
+
+	(void) sigaction(SIGTERM, &action, NULL);
+	(void) sigaction(SIGINT, &action, NULL);
+	(void) tcgetattr(STDIN_FILENO, &before);
+	raw = before;
+	raw.c_lflag &= ~(tcflag_t) (ICANON | ECHO);
+	(void) tcsetattr(STDIN_FILENO, TCSANOW, &raw);
+	printf("\033[?1049h");
+	do
+	{
+		json_t *overview = source_overview(from, all);
+
+		if (ioctl(STDOUT_FILENO, TIOCGWINSZ, &size) != 0 || size.ws_col == 0)
+			size = (struct winsize){.ws_row = 24, .ws_col = 80};
+		printf("\033[H\033[J");
+		print_overview(overview, size.ws_row, size.ws_col);
+		(void) fflush(stdout);
+		json_decref(overview);
+	} while (wait_for_key());
+	printf("\033[?1049l");
+	(void) tcsetattr(STDIN_FILENO, TCSANOW, &before);
+}
+
+int
+run_top(const request *asked, ruststream *db)
+{
+	source *from = source_open(asked);
+	history *all = history_create();
+
+	(void) db;
+	if (from != NULL && !asked->json && isatty(STDOUT_FILENO) && isatty(STDIN_FILENO))
+		refresh_until_stopped(from, all);
+	else if (from != NULL)
+	{
+		json_t *overview = source_overview(from, NULL);
+
+		if (!asked->json)
+			print_overview(overview, INT_MAX, 160);
+		else if (json_dumpf(overview, stdout, JSON_COMPACT) == 0)
+			putchar('\n');
+		json_decref(overview);
+	}
+	history_free(all);
+	if (from == NULL)
+		return EXIT_NO_DATABASE;
+	from->close(from);
+	return EXIT_DONE;
+}

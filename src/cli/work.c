@@ -1,0 +1,415 @@
+/*-------------------------------------------------------------------------
+ *
+ * work.c
+ *	  ruststream work: a thread with a connection of its own for each worker.
+ *
+ * The main thread receives the signals.  The first SIGTERM, SIGINT or SIGHUP stops claiming and
+ * lets handlers finish.  After the grace period, or at the second signal, the handlers are
+ * interrupted and their rows released.  The process exits half a minute later, or at the third
+ * signal, even if workers are still running.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+
+#include <malloc.h>
+#include <signal.h>
+#include <sys/time.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#define DEFAULT_GRACE 30000
+/* The time for workers to end after an interrupt.  It covers killing programs, and lock waits. */
+#define LEAVE_SECONDS 30
+/* A worker's thread reports to the main thread that it has finished. */
+#define SIGNAL_DONE SIGUSR1
+
+/* The list does not change while the threads run. */
+static work_thread *threads;
+static bool has_several_subscriptions;
+static atomic_int running_count;
+/* Guards work_thread.worker of all threads. */
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+
+_Atomic work_stage stage;
+
+/* --------------------------------------------------------------- a worker */
+
+static void
+print_trace(void *arg, const char *text)
+{
+	const work_thread *me = arg;
+
+	if (has_several_subscriptions)
+		printf("%s: %s\n", me->name, text);
+	else
+		printf("%s\n", text);
+	fflush(stdout);
+}
+
+/* Register this thread's worker so that it can be stopped.  NULL unregisters it. */
+static void
+set_worker(work_thread *me, ruststream_worker *worker)
+{
+	int64_t delivered = 0;
+	int64_t failed = 0;
+
+	pthread_mutex_lock(&mutex);
+	if (me->worker != NULL)
+		ruststream_worker_counts(me->worker, &delivered, &failed);
+	me->delivered += delivered;
+	me->failed += failed;
+	me->worker = worker;
+	pthread_mutex_unlock(&mutex);
+}
+
+bool
+is_new_problem(work_thread *me, const char *message)
+{
+	bool is_new = strcmp(me->problem, message) != 0;
+
+	(void) snprintf(me->problem, sizeof(me->problem), "%s", message);
+	return is_new;
+}
+
+/* Connect, and deliver until the worker is stopped or cannot continue.  Return the exit code. */
+static int
+work_once(work_thread *me)
+{
+	ruststream *db;
+	ruststream_worker *worker = NULL;
+	ruststream_code code;
+
+#ifdef RS_WITH_POSTGRES
+	if (is_postgres(me->asked))
+		return work_postgres(me, false);
+#endif
+	code = ruststream_open(me->asked->url, &db);
+	if (db == NULL)
+		return show_error(me->asked, NULL);
+	ruststream_on_notice(db, show_notice, NULL);
+	if (option_flag(me->asked, "trace"))
+		ruststream_on_trace(db, print_trace, me);
+	if (code == RUSTSTREAM_OK)
+		code = ruststream_worker_open(db, me->name, NULL, NULL, &worker);
+	set_worker(me, worker);
+	if (code == RUSTSTREAM_OK && stage == STAGE_RUNNING)
+		code = ruststream_worker_run(worker, option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN
+																			 : RUSTSTREAM_FOREVER);
+	if (code != RUSTSTREAM_OK && is_new_problem(me, ruststream_message(db)))
+		(void) show_error(me->asked, db);
+	set_worker(me, NULL);
+	ruststream_worker_close(worker);
+	ruststream_close(db);
+	return exit_code(code);
+}
+
+/* Run a worker.  After a problem, try again each second. */
+static void *
+run_thread(void *arg)
+{
+	work_thread *me = arg;
+
+	while (stage == STAGE_RUNNING)
+	{
+		me->code = work_once(me);
+		if (me->code == EXIT_DONE || me->code == EXIT_NOT_FOUND || option_flag(me->asked, "drain"))
+			break;
+		(void) sleep(1);
+	}
+	running_count--;
+	(void) kill(getpid(), SIGNAL_DONE);
+	return NULL;
+}
+
+/* -------------------------------------------------------- choosing workers */
+
+static void
+add_threads(const request *asked, const char *name, int64_t count)
+{
+	has_several_subscriptions |= threads != NULL && count > 0;
+	for (; count > 0; count--)
+	{
+		work_thread *one = calloc(1, sizeof(work_thread) + strlen(name) + 1);
+
+		if (one == NULL)
+			exit(show_error(asked, NULL));
+		strcpy(one->name, name);
+		one->asked = asked;
+		one->next = threads;
+		threads = one;
+	}
+}
+
+/*
+ * Add the threads of a subscription if it is to be served.  If workers is 0, it is served only
+ * by name or with --drain.  If workers is negative, another program serves it with a callback.
+ */
+static void
+add_subscription(void *arg, const char *name, int workers)
+{
+	const request *asked = arg;
+	bool is_named = false;
+
+	for (int i = 0; i < asked->word_count; i++)
+		is_named |= strcmp(asked->words[i], name) == 0;
+	if (is_named)
+		add_threads(asked, name, workers > 0 ? workers : 1);
+	else if (asked->word_count == 0)
+		add_threads(asked, name, workers == 0 && option_flag(asked, "drain") ? 1 : workers);
+}
+
+/* Read from our tables which subscriptions need workers.  Return an exit code. */
+static int
+choose_from_tables(const request *asked)
+{
+	static const char *const settings[] = {"exec", "url", "workers", "batch-size", "timeout"};
+	ruststream *db;
+	int result = EXIT_DONE;
+
+	for (size_t i = 0; i < sizeof(settings) / sizeof(settings[0]); i++)
+	{
+		if (option_flag(asked, settings[i]))
+			complain(asked, "on SQLite and MySQL, --%s is an option of subscribe", settings[i]);
+	}
+	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK ||
+		ruststream_each_subscription(db, add_subscription, (void *) (uintptr_t) asked) !=
+			RUSTSTREAM_OK)
+		result = show_error(asked, db);
+	ruststream_close(db);
+	for (int i = 0; i < asked->word_count && result == EXIT_DONE; i++)
+	{
+		const work_thread *one = threads;
+
+		while (one != NULL && strcmp(one->name, asked->words[i]) != 0)
+			one = one->next;
+		if (one == NULL)
+			result = fail_with(asked, EXIT_NOT_FOUND, "there is no subscription \"%s\"",
+							   asked->words[i]);
+	}
+	return result;
+}
+
+/* On PostgreSQL, the arguments choose the workers.  Check them, and return an exit code. */
+static int
+choose_from_arguments(const request *asked)
+{
+	int64_t workers = option_number(asked, "workers", 1, 64, 1);
+	int result = EXIT_DONE;
+
+	for (int i = 0; (i == 0 || i < asked->word_count) && result == EXIT_DONE; i++)
+	{
+		add_threads(asked, asked->word_count > 0 ? asked->words[i] : "", workers);
+#ifdef RS_WITH_POSTGRES
+		result = work_postgres(threads, true);
+#endif
+	}
+	return result;
+}
+
+/* --------------------------------------------------------- the main thread */
+
+static void
+set_stage(work_stage next)
+{
+	pthread_mutex_lock(&mutex);
+	stage = next;
+	for (work_thread *one = threads; one != NULL; one = one->next)
+	{
+		if (one->worker != NULL && next == STAGE_INTERRUPTED)
+			ruststream_worker_interrupt(one->worker);
+		else if (one->worker != NULL)
+			ruststream_worker_stop(one->worker);
+	}
+	pthread_mutex_unlock(&mutex);
+}
+
+static void
+print_counts(const request *asked, bool is_final)
+{
+	int64_t all_delivered = 0;
+	int64_t all_failed = 0;
+
+	/* If the handlers are SQL functions on PostgreSQL, only the server can count deliveries. */
+	if (is_postgres(asked) && !option_flag(asked, "exec") && !option_flag(asked, "url"))
+		return;
+	pthread_mutex_lock(&mutex);
+	for (const work_thread *one = threads; one != NULL; one = one->next)
+	{
+		int64_t delivered = 0;
+		int64_t failed = 0;
+
+		if (one->worker != NULL)
+			ruststream_worker_counts(one->worker, &delivered, &failed);
+		all_delivered += one->delivered + delivered;
+		all_failed += one->failed + failed;
+	}
+	pthread_mutex_unlock(&mutex);
+	if (is_final)
+		show_counts(asked, all_delivered, all_failed);
+	else
+		fprintf(stderr, "ruststream: %lld delivered so far, %lld failed\n",
+				(long long) all_delivered, (long long) all_failed);
+}
+
+/* Wait for a signal.  Return false if all workers have finished first. */
+static bool
+await_signal(const request *asked, sigset_t signals)
+{
+	const struct timespec second = {.tv_sec = 1};
+	bool shows_progress = option_flag(asked, "drain") && !asked->json &&
+						  (option_flag(asked, "progress") || isatty(STDERR_FILENO));
+
+	sigaddset(&signals, SIGNAL_DONE);
+	while (running_count > 0)
+	{
+		int caught = sigtimedwait(&signals, NULL, &second);
+
+		if (caught > 0 && caught != SIGNAL_DONE)
+			return true;
+		if (caught < 0 && shows_progress)
+			print_counts(asked, false);
+	}
+	return false;
+}
+
+static void
+exit_immediately(int caught)
+{
+	static const char text[] = "ruststream: exiting before all workers have ended; uncommitted "
+							   "work is undone, and leases expire\n";
+
+	(void) caught;
+	(void) !write(STDERR_FILENO, text, sizeof(text) - 1);
+	_exit(EXIT_FAILED);
+}
+
+/* Stop the workers at the first signal, and interrupt them at the second or after grace. */
+static void
+supervise_workers(const request *asked, const sigset_t *signals, int64_t grace)
+{
+	/* A timer of zero would never expire. */
+	const struct itimerval timer = {.it_value = {grace / 1000, grace % 1000 * 1000 + 1}};
+
+	if (!await_signal(asked, *signals))
+		return;
+	set_stage(STAGE_STOPPING);
+	fprintf(stderr, "ruststream: stopping; handlers have %lld ms to finish\n", (long long) grace);
+	(void) setitimer(ITIMER_REAL, &timer, NULL);
+	if (!await_signal(asked, *signals))
+		return;
+
+	/* Exit from a signal handler, because set_stage can hang if a server does not answer. */
+	(void) alarm(LEAVE_SECONDS);
+	for (int number = 1; number < NSIG; number++)
+	{
+		if (sigismember(signals, number) == 1)
+			(void) signal(number, exit_immediately);
+	}
+	pthread_sigmask(SIG_UNBLOCK, signals, NULL);
+	set_stage(STAGE_INTERRUPTED);
+}
+
+static int
+run_threads(const request *asked, int64_t grace)
+{
+	sigset_t signals;
+	struct sigaction hangup;
+	int result = EXIT_DONE;
+
+#ifdef M_TRIM_THRESHOLD
+	/*
+	 * Each delivery allocates and frees the same memory.  Returning it to the system would cost a
+	 * fifth of the speed.
+	 */
+	(void) mallopt(M_TRIM_THRESHOLD, 16 * 1024 * 1024);
+#endif
+	sigemptyset(&signals);
+	sigaddset(&signals, SIGTERM);
+	sigaddset(&signals, SIGINT);
+	sigaddset(&signals, SIGALRM);
+	/* Stop when the terminal is closed, unless nohup has made the process ignore SIGHUP. */
+	if (sigaction(SIGHUP, NULL, &hangup) == 0 && hangup.sa_handler != SIG_IGN)
+		sigaddset(&signals, SIGHUP);
+	/* Block the signals for all threads.  The main thread receives them when it is ready. */
+	sigaddset(&signals, SIGNAL_DONE);
+	pthread_sigmask(SIG_BLOCK, &signals, NULL);
+	sigdelset(&signals, SIGNAL_DONE);
+	for (work_thread *one = threads; one != NULL; one = one->next)
+	{
+		one->is_started = pthread_create(&one->thread, NULL, run_thread, one) == 0;
+		if (one->is_started)
+			running_count++;
+		else
+			one->code = fail_with(asked, EXIT_FAILED, "cannot start a thread");
+	}
+	supervise_workers(asked, &signals, grace);
+	for (work_thread *one = threads; one != NULL; one = one->next)
+	{
+		if (one->is_started)
+			pthread_join(one->thread, NULL);
+		if (one->code != EXIT_DONE)
+			result = one->code;
+	}
+	print_counts(asked, true);
+	return result;
+}
+
+/*
+ * Act as init if this is process 1 of a container: run the workers in a child, forward signals to
+ * it, and collect orphaned processes.  Return only in the child, or if this is not process 1.
+ */
+static void
+become_init(void)
+{
+	sigset_t all;
+	sigset_t before;
+	pid_t workers;
+
+	if (getpid() != 1)
+		return;
+	sigfillset(&all);
+	(void) sigprocmask(SIG_BLOCK, &all, &before);
+	workers = fork();
+	if (workers <= 0)
+	{
+		/* The parent receives the terminal's signals and forwards them. */
+		if (workers == 0)
+			(void) setpgid(0, 0);
+		(void) sigprocmask(SIG_SETMASK, &before, NULL);
+		return;
+	}
+	for (;;)
+	{
+		int caught = sigwaitinfo(&all, NULL);
+		int status;
+		pid_t ended;
+
+		if (caught > 0 && caught != SIGCHLD)
+			(void) kill(workers, caught);
+		while ((ended = waitpid(-1, &status, WNOHANG)) > 0)
+		{
+			if (ended == workers)
+				_exit(WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status));
+		}
+	}
+}
+
+int
+run_work(const request *asked, ruststream *db)
+{
+	int64_t grace = option_duration(asked, "grace", 0, DEFAULT_GRACE);
+	int result;
+
+	(void) db;
+	/* Some service managers start us with SIGCHLD ignored, which loses children's exit status. */
+	(void) signal(SIGCHLD, SIG_DFL);
+	become_init();
+	result = is_postgres(asked) ? choose_from_arguments(asked) : choose_from_tables(asked);
+	if (result != EXIT_DONE)
+		return result;
+	if (threads != NULL)
+		return run_threads(asked, grace);
+	fprintf(stderr, "ruststream: there are no subscriptions to serve\n");
+	return EXIT_DONE;
+}

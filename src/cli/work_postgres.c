@@ -1,0 +1,656 @@
+/*-------------------------------------------------------------------------
+ *
+ * work_postgres.c
+ *	  ruststream work postgres://..: a worker for the extension or the plain SQL edition.
+ *
+ * If the handler is an SQL function, the worker only keeps calling ruststream.work or drain.  If
+ * it is a program or a URL, the worker calls the SQL routines claim, extend, settle and wait.
+ *
+ * An error that does not concern a single task closes the session, because a failed CALL may leave
+ * settings and locks behind.  main_work.c then starts the worker again.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+#include "client/handler/handler.h"
+
+#include <libpq-fe.h>
+#include <poll.h>
+#include <unistd.h>
+
+/* Keep each CALL short, because a worker can stop cleanly only between calls. */
+#define CALL_TIME (RS_SECOND / 4)
+#define MAX_CALL_DELIVERIES 1024
+/* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
+#define SETTLE_TRIES 30
+
+#define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
+
+typedef struct task
+{
+	ruststream_delivery delivery;
+	rs_answer answer;
+	char lease[64]; /* the lease's token; empty in the row lock form */
+} task;
+
+typedef struct worker
+{
+	work_thread *thread;
+	PGconn *connection;
+	PGresult *result; /* of the last statement */
+	rs_error error;   /* of the last statement that failed */
+	bool drains;
+	const char *program; /* a command or a URL; NULL: the subscription's function */
+	int64_t batch_size;  /* 0: one task at a time */
+	int64_t timeout_option;
+	void *connections; /* the HTTP connections, if the handler is a URL */
+
+	/* The subscription's settings; times are in microseconds. */
+	PGresult *settings;
+	int64_t loaded_at;
+	const char *queue;
+	rs_outcome on_decode_error;
+	int64_t max_attempts;
+	int64_t lease;
+	int64_t timeout;
+	int64_t poll_interval;
+
+	/* The current claim. */
+	rs_arena arena;
+	task *tasks;
+	int count;
+	int64_t claimed_at;
+	int64_t extended_at;
+} worker;
+
+/* ------------------------------------------------------------- statements */
+
+static bool
+has_state(const worker *me, const char *state)
+{
+	return strcmp(me->error.state, state) == 0;
+}
+
+/* Store the error of the last statement or of the connection, and return false. */
+static bool
+store_error(worker *me)
+{
+	const char *message = PQresultErrorField(me->result, PG_DIAG_MESSAGE_PRIMARY);
+	bool is_lost = PQstatus(me->connection) != CONNECTION_OK;
+
+	if (message == NULL)
+		message = PQerrorMessage(me->connection);
+	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE,
+				 PQresultErrorField(me->result, PG_DIAG_SQLSTATE),
+				 PQresultErrorField(me->result, PG_DIAG_MESSAGE_HINT), "%.*s",
+				 (int) strcspn(message, "\n"), message);
+	return false;
+}
+
+/* Wait for a result.  An interrupt cancels the statement, unless the worker has claimed tasks. */
+static PGresult *
+await_result(const worker *me)
+{
+	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
+	bool may_cancel = me->count == 0;
+
+	while (PQisBusy(me->connection))
+	{
+		if (poll(&server, 1, RS_CANCEL_INTERVAL_MS) > 0 && !PQconsumeInput(me->connection))
+			break;
+		if (may_cancel && stage == STAGE_INTERRUPTED)
+		{
+			PGcancel *cancel = PQgetCancel(me->connection);
+			char ignored[256];
+
+			(void) PQcancel(cancel, ignored, sizeof(ignored));
+			PQfreeCancel(cancel);
+			may_cancel = false;
+		}
+	}
+	return PQgetResult(me->connection);
+}
+
+/* Execute sql, which may be several statements if parameters is NULL.  Return false on error. */
+static bool
+run(worker *me, const char *sql, const char *const *parameters)
+{
+	int count = 0;
+	PGresult *next;
+
+	while (parameters != NULL && parameters[count] != NULL)
+		count++;
+	if (option_flag(me->thread->asked, "trace"))
+		dprintf(STDOUT_FILENO, "%s\n", sql);
+	PQclear(me->result);
+	me->result = NULL;
+	if (count == 0
+			? !PQsendQuery(me->connection, sql)
+			: !PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0))
+		return store_error(me);
+	while ((next = await_result(me)) != NULL)
+	{
+		PQclear(me->result);
+		me->result = next;
+	}
+	return PQresultStatus(me->result) != PGRES_FATAL_ERROR || store_error(me);
+}
+
+/* Return the last result, which the caller must clear. */
+static PGresult *
+keep_result(worker *me)
+{
+	PGresult *result = me->result;
+
+	me->result = NULL;
+	return result;
+}
+
+static void
+print_notice(void *arg, const PGresult *notice)
+{
+	show_notice(arg, PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY));
+}
+
+PGconn *
+connect_postgres(const request *asked)
+{
+	/* Later values override earlier ones.  libpq ignores NULL values. */
+	return PQconnectdbParams(
+		PARAMETERS("fallback_application_name", "connect_timeout", "password", "dbname",
+				   "client_encoding"),
+		PARAMETERS("ruststream", "10", getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"), 1);
+}
+
+static bool
+open_session(worker *me)
+{
+	me->connection = connect_postgres(me->thread->asked);
+	if (PQstatus(me->connection) != CONNECTION_OK)
+		return store_error(me);
+	(void) PQsetNoticeReceiver(me->connection, print_notice, NULL);
+	if (run(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
+		return true;
+	if (has_state(me, "42P01"))
+		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "",
+					 "Run CREATE EXTENSION ruststream, or psql -f ruststream.sql.",
+					 "ruststream 0.2 or later is not installed in this database");
+	return false;
+}
+
+static int64_t
+time_setting(const worker *me, int column)
+{
+	return (int64_t) (strtod(PQgetvalue(me->settings, 0, column), NULL) * (double) RS_SECOND);
+}
+
+/* Read the settings of a subscription, and check that it has exactly one handler. */
+static bool
+load(worker *me, const char *name)
+{
+	if (!run(me,
+			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
+			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
+			 " extract(epoch FROM lease), extract(epoch FROM timeout),"
+			 " extract(epoch FROM poll_interval), retry_after_column"
+			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
+			 PARAMETERS(name)))
+		return false;
+	if (PQntuples(me->result) == 0)
+		return rs_error_set(&me->error, RUSTSTREAM_NOT_FOUND, "",
+							"Connect as its owner, or create it with ruststream.subscribe.",
+							"there is no subscription \"%s\"", name);
+	if (PQgetisnull(me->result, 0, 0) == (me->program == NULL))
+		return rs_error_set(
+			&me->error, RUSTSTREAM_REFUSED, "",
+			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
+			"subscription \"%s\" %s", name,
+			me->program == NULL ? "has no handler" : "already has a handler");
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 7))
+		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
+							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
+	PQclear(me->settings);
+	me->settings = keep_result(me);
+	me->loaded_at = rs_monotonic();
+	me->queue = PQgetvalue(me->settings, 0, 1);
+	me->max_attempts = atoll(PQgetvalue(me->settings, 0, 2));
+	(void) rs_outcome_find(PQgetvalue(me->settings, 0, 3), &me->on_decode_error);
+	me->lease = time_setting(me, 4);
+	me->timeout =
+		me->timeout_option > 0 ? me->timeout_option * RS_MILLISECOND : time_setting(me, 5);
+	me->poll_interval = time_setting(me, 6);
+	return me->program == NULL || rs_program_check(me->program, &me->error);
+}
+
+static bool
+wait_for_task(worker *me, const char *name)
+{
+	return run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name));
+}
+
+/* -------------------------------------------------------------- functions */
+
+/* Drain a subscription in short calls, until nothing is due or the worker is stopped. */
+static bool
+drain(worker *me, const char *name)
+{
+	int64_t counted = -1;
+	int limit = 1;
+
+	while (stage == STAGE_RUNNING)
+	{
+		int64_t started = rs_monotonic();
+		char number[16];
+
+		if (!run(me,
+				 "SELECT pg_catalog.sum(deliveries) FROM ruststream.stat_subscription"
+				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
+				 PARAMETERS(name)))
+			return false;
+		/*
+		 * If the last CALL counted no delivery, either nothing is due or the server keeps no
+		 * counters.  Rows may remain in the second case, so finish with an unlimited drain.
+		 */
+		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
+			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
+		counted = atoll(PQgetvalue(me->result, 0, 0));
+		(void) snprintf(number, sizeof(number), "%d", limit);
+		if (!run(me, "CALL ruststream.drain($1, $2)", PARAMETERS(name, number)))
+			return false;
+		if (rs_monotonic() - started > CALL_TIME)
+			limit = (limit + 1) / 2;
+		else if (limit < MAX_CALL_DELIVERIES)
+			limit *= 2;
+	}
+	return true;
+}
+
+static bool
+serve_function(worker *me, const char *name)
+{
+	bool can_wait = true;
+
+	while (drain(me, name))
+	{
+		int64_t next_poll = rs_monotonic() + me->poll_interval;
+
+		if (me->drains || stage != STAGE_RUNNING)
+			return true;
+		me->thread->problem[0] = '\0';
+		/* ruststream.wait raises 0A000 for some queues (e.g. advisory locks), so poll those. */
+		can_wait = can_wait && wait_for_task(me, name);
+		if (!can_wait && !has_state(me, "0A000"))
+			break;
+		while (!can_wait && stage == STAGE_RUNNING && rs_monotonic() < next_poll)
+			(void) poll(NULL, 0, RS_CANCEL_INTERVAL_MS);
+	}
+	return false;
+}
+
+static bool
+serve_all_functions(worker *me)
+{
+	PGresult *names;
+	bool is_done = true;
+
+	if (!me->drains)
+	{
+		while (stage == STAGE_RUNNING && (is_done = run(me, "CALL ruststream.work('1 s')", NULL)))
+			me->thread->problem[0] = '\0';
+		return is_done;
+	}
+	if (!run(me,
+			 "SELECT s.name FROM ruststream.subscriptions AS s"
+			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
+			 " WHERE s.handler IS NOT NULL AND s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
+			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY 1",
+			 NULL))
+		return false;
+	names = keep_result(me);
+	for (int i = 0; i < PQntuples(names) && is_done; i++)
+		is_done = drain(me, PQgetvalue(names, i, 0));
+	PQclear(names);
+	return is_done;
+}
+
+/* ------------------------------------------------------ programs and URLs */
+
+/* Begin a transaction, which may stay open as long as a program runs. */
+static bool
+begin(worker *me)
+{
+	return run(me,
+			   "BEGIN ISOLATION LEVEL READ COMMITTED;"
+			   " SET LOCAL idle_in_transaction_session_timeout = 0",
+			   NULL);
+}
+
+/* Claim tasks.  The transaction stays open only if it holds row locks. */
+static bool
+claim(worker *me)
+{
+	char limit[24];
+
+	(void) snprintf(limit, sizeof(limit), "%d", me->batch_size > 0 ? (int) me->batch_size : 1);
+	me->count = 0;
+	if (!begin(me) || !run(me,
+						   "SELECT id, attempt, coalesce(payload, \"row\"),"
+						   " coalesce(headers, '{}'), lease FROM ruststream.claim($1, $2)",
+						   PARAMETERS(me->thread->name, limit)))
+		return false;
+	me->claimed_at = me->extended_at = rs_monotonic();
+	me->count = PQntuples(me->result);
+	rs_arena_reset(&me->arena);
+	me->tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(task));
+	for (int i = 0; me->tasks != NULL && i < me->count; i++)
+	{
+		task *one = &me->tasks[i];
+
+		one->delivery = (ruststream_delivery){
+			.subscription = me->thread->name,
+			.queue = me->queue,
+			.id = rs_copy(&me->arena, PQgetvalue(me->result, i, 0)),
+			.attempt = atoll(PQgetvalue(me->result, i, 1)),
+			.payload = rs_copy(&me->arena, PQgetvalue(me->result, i, 2)),
+			.payload_length = (size_t) PQgetlength(me->result, i, 2),
+			.headers = rs_copy(&me->arena, PQgetvalue(me->result, i, 3)),
+		};
+		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 4));
+	}
+	if (me->tasks == NULL || me->arena.is_exhausted)
+		return rs_out_of_memory(&me->error);
+	if (me->count == 0 || me->tasks[0].lease[0] != '\0')
+		return run(me, "COMMIT", NULL);
+	return !rs_is_http(me->program) ||
+		   rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
+						RS_HTTP_NEEDS_NO_TRANSACTION);
+}
+
+/*
+ * Execute a statement for a claimed task in its own transaction or savepoint, so that an error
+ * does not affect other tasks.  If the session is lost, reconnect for a leased task.
+ */
+static bool
+run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
+{
+	bool is_leased = one->lease[0] != '\0';
+	bool is_done;
+	PGresult *result;
+
+	if (is_leased && PQstatus(me->connection) != CONNECTION_OK)
+		PQreset(me->connection);
+	is_done = (is_leased ? begin(me) : run(me, "SAVEPOINT task", NULL)) && run(me, sql, parameters);
+	result = keep_result(me);
+	if (is_done)
+		is_done = run(me, is_leased ? "COMMIT" : "RELEASE task", NULL);
+	else if (PQstatus(me->connection) == CONNECTION_OK)
+		(void) run(me, is_leased ? "ROLLBACK" : "ROLLBACK TO task; RELEASE task", NULL);
+	PQclear(me->result);
+	me->result = result;
+	return is_done;
+}
+
+/* Extend the leases of tasks[first] and later tasks if needed.  settle() reports lost leases. */
+static void
+extend_leases(worker *me, int first)
+{
+	/* Extend four times per lease period, so that one or two failures do no harm. */
+	if (me->tasks[first].lease[0] == '\0' || rs_monotonic() - me->extended_at < me->lease / 4)
+		return;
+	for (task *one = &me->tasks[first]; one < &me->tasks[me->count]; one++)
+	{
+		/* Do not wait long for a locked row, because this thread also watches the handler. */
+		if (run_for_task(me, one,
+						 "SELECT ruststream.extend($1, $2, $3)"
+						 " FROM pg_catalog.set_config('lock_timeout', '1s', true)",
+						 PARAMETERS(me->thread->name, one->delivery.id, one->lease)))
+			(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, 0, 0));
+		else if (me->error.code == RUSTSTREAM_UNAVAILABLE)
+			break;
+	}
+	me->extended_at = rs_monotonic();
+}
+
+/* Return true if a program has run too long.  HTTP requests have timeouts of their own. */
+static bool
+is_timed_out(const worker *me)
+{
+	return me->timeout > 0 && !rs_is_http(me->program) &&
+		   rs_monotonic() - me->claimed_at >= me->timeout;
+}
+
+/* Extend the leases while a handler runs.  Return true if the handler must be cancelled. */
+static bool
+watch_handler(void *arg)
+{
+	extend_leases(arg, 0);
+	return stage == STAGE_INTERRUPTED || is_timed_out(arg);
+}
+
+/* Write a task's answer.  Retry after a lost connection, so the handler need not run again. */
+static bool
+write_answer(worker *me, task *one)
+{
+	rs_answer *answer = &one->answer;
+	const char *action = answer->undecodable ? rs_outcome_word(me->on_decode_error)
+						 : answer->failed    ? "failed"
+											 : rs_outcome_word(answer->outcome);
+	char delay[32];
+
+	(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
+	rs_make_utf8(answer->reason);
+	for (int tries = 1;; tries++)
+	{
+		if (run_for_task(
+				me, one,
+				"SELECT ruststream.settle($1, $2, ROW($3, CASE WHEN $4 THEN $5::interval END,"
+				" CASE WHEN $6 OPERATOR(pg_catalog.<>) '' THEN $6 END)::ruststream.outcome,"
+				" CASE WHEN $7 OPERATOR(pg_catalog.<>) '' THEN $7 END)",
+				PARAMETERS(me->thread->name, one->delivery.id, action,
+						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
+			return true;
+		if (tries == SETTLE_TRIES || stage == STAGE_INTERRUPTED ||
+			!(has_state(me, "40P01") ||
+			  (me->error.code == RUSTSTREAM_UNAVAILABLE && one->lease[0] != '\0')))
+			return false;
+		if (tries > 1)
+			(void) sleep(1);
+	}
+}
+
+static void
+report(const worker *me, const task *one, const char *what, const char *why)
+{
+	char text[2048];
+
+	(void) snprintf(text, sizeof(text), "subscription \"%s\": row %s %s (attempt %lld): %s",
+					me->thread->name, one->delivery.id, what, (long long) one->delivery.attempt,
+					why);
+	show_notice(NULL, text);
+}
+
+/* Settle a task.  Return false if the session cannot continue. */
+static bool
+settle(worker *me, task *one)
+{
+	bool is_settled = write_answer(me, one);
+
+	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
+	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE)
+	{
+		one->answer = (rs_answer){.failed = true};
+		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
+		is_settled = write_answer(me, one);
+	}
+	me->thread->delivered++;
+	me->thread->failed += !is_settled || one->answer.failed;
+	if (!is_settled)
+		report(me, one, "could not be settled", me->error.message);
+	else if (one->answer.failed)
+		report(me, one, "failed", one->answer.reason);
+	return is_settled || (one->lease[0] != '\0' && me->error.code == RUSTSTREAM_DATABASE);
+}
+
+/*
+ * Release a task whose handler was interrupted, by settling it as a retry.  At the last attempt,
+ * let the lease expire instead, because a retry would make the task a dead letter.  In the row
+ * lock form, the caller's rollback releases the task.
+ */
+static void
+release(worker *me, task *one)
+{
+	one->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
+	if (one->lease[0] != '\0' &&
+		(me->max_attempts == 0 || one->delivery.attempt < me->max_attempts))
+		(void) write_answer(me, one);
+	report(me, one, "was released", "the worker stops");
+}
+
+/* Call the handler, and give each task its answer.  Return false if memory is exhausted. */
+static bool
+call_handler(worker *me)
+{
+	const rs_call call = {
+		.program = me->program,
+		.tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
+		.answers = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
+		.count = me->count,
+		.is_batch = me->batch_size > 0,
+		.has_json = true,
+		.timeout = me->timeout / RS_MILLISECOND,
+		.is_cancelled = watch_handler,
+		.arg = me,
+	};
+	rs_error error;
+
+	if (me->arena.is_exhausted)
+		return rs_out_of_memory(&me->error);
+	for (int i = 0; i < me->count; i++)
+	{
+		call.tasks[i] = &me->tasks[i].delivery;
+		call.answers[i] = &me->tasks[i].answer;
+	}
+	if (rs_is_http(me->program))
+		rs_http_send(&call, &me->connections);
+	else if (!rs_program_run(&call, &error))
+	{
+		if (is_timed_out(me))
+			rs_error_set(&error, RUSTSTREAM_DATABASE, "", NULL,
+						 "the handler was cancelled after its timeout of %lld ms",
+						 (long long) call.timeout);
+		for (int i = 0; i < me->count; i++)
+		{
+			call.answers[i]->failed = true;
+			call.answers[i]->is_cancelled = stage == STAGE_INTERRUPTED;
+			memcpy(call.answers[i]->reason, error.message, sizeof(call.answers[i]->reason));
+		}
+	}
+	return true;
+}
+
+/* Run the handler for the claimed tasks, and settle them. */
+static bool
+deliver(worker *me)
+{
+	bool must_undo;
+
+	if (!call_handler(me))
+		return false;
+	/* Only the row lock form uses must_undo.  In that form, the handler is always a program. */
+	/* A program's tasks are all cancelled together, so checking the first is enough. */
+	must_undo = me->tasks[0].answer.is_cancelled;
+	for (int i = 0; i < me->count; i++)
+	{
+		task *one = &me->tasks[i];
+
+		extend_leases(me, i);
+		if (one->answer.is_cancelled)
+			release(me, one);
+		else if (!settle(me, one))
+			return false;
+	}
+	return me->tasks[0].lease[0] != '\0' || run(me, must_undo ? "ROLLBACK" : "COMMIT", NULL);
+}
+
+static bool
+serve_program(worker *me, const char *name)
+{
+	while (stage == STAGE_RUNNING)
+	{
+		if ((rs_monotonic() - me->loaded_at > RS_SECOND && !load(me, name)) || !claim(me))
+			return false;
+		if (me->count == 0 && me->drains)
+			break;
+		if (me->count == 0 ? !wait_for_task(me, name) : !deliver(me))
+			return false;
+		me->thread->problem[0] = '\0';
+	}
+	return true;
+}
+
+/* --------------------------------------------------------------- a worker */
+
+void
+check_postgres_url(const request *asked)
+{
+	PQconninfoOption *parsed = PQconninfoParse(asked->url, NULL);
+	bool is_valid = parsed != NULL;
+
+	/* Check the URL here, because libpq's error messages could show all or part of a password. */
+	for (const PQconninfoOption *one = parsed; is_valid && one->keyword != NULL; one++)
+	{
+		if (strcmp(one->keyword, "host") == 0 && one->val != NULL &&
+			strchr("/@", one->val[0]) == NULL)
+			is_valid = strchr(one->val, '@') == NULL;
+	}
+	PQconninfoFree(parsed);
+	if (!is_valid)
+		complain(
+			asked,
+			"invalid database URL: check its parameters, and write special characters as %%XX");
+}
+
+static void
+read_options(worker *me, const request *asked)
+{
+	check_postgres_url(asked);
+	me->program = option_program(asked);
+	me->batch_size = option_number(asked, "batch-size", 1, 10000, 0);
+	me->timeout_option = option_duration(asked, "timeout", 1, 0);
+	if (me->program != NULL && asked->word_count == 0)
+		complain(asked, "--exec and --url need the name of a subscription");
+	if (me->program == NULL && (me->batch_size > 0 || me->timeout_option > 0))
+		complain(asked, "--batch-size and --timeout need --exec or --url");
+}
+
+int
+work_postgres(work_thread *thread, bool only_checks)
+{
+	worker me = {.thread = thread, .drains = option_flag(thread->asked, "drain")};
+	const char *name = thread->name;
+	int result = EXIT_DONE;
+	bool is_named = thread->asked->word_count > 0;
+	bool is_done;
+
+	read_options(&me, thread->asked);
+	is_done = open_session(&me) && (!is_named || load(&me, name));
+	if (is_done && !only_checks)
+		is_done = me.program != NULL ? serve_program(&me, name)
+				  : is_named         ? serve_function(&me, name)
+									 : serve_all_functions(&me);
+	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
+	{
+		/* Replace the server's hint, because this command always claims at READ COMMITTED. */
+		if (me.program != NULL && has_state(&me, "25000"))
+			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
+		result = exit_code(me.error.code);
+		if (is_new_problem(thread, me.error.message))
+			print_error(thread->asked, result, me.error.message, me.error.hint, me.error.state);
+	}
+	rs_http_close(me.connections);
+	rs_arena_free(&me.arena);
+	PQclear(me.settings);
+	PQclear(me.result);
+	PQfinish(me.connection);
+	return result;
+}

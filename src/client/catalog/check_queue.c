@@ -1,0 +1,316 @@
+/*-------------------------------------------------------------------------
+ *
+ * check_queue.c
+ *	  Check a queue's description against the current structure of its table.
+ *
+ * The checks run in describe, and again when a worker starts, because the table may have changed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+#include <strings.h>
+
+/* The columns of the results of rs_driver.look. */
+enum
+{
+	COLUMN_NAME,
+	COLUMN_TYPE,
+	COLUMN_IS_NULLABLE,
+	COLUMN_IS_GENERATED,
+	COLUMN_REUSES_VALUES,
+	INDEX_NAME = 0,
+	INDEX_IS_UNIQUE,
+	INDEX_COLUMN,
+	INDEX_IF_PARTIAL
+};
+
+/* Read a table's structure, and replace *name by the database's spelling. */
+static bool
+read_structure(rs_session *session, const char **schema, const char **name, rs_rows *columns,
+			   rs_rows *indexes)
+{
+	rs_rows table = {.arena = columns->arena};
+
+	if (!session->driver->look(session, *name, &table, columns, indexes))
+		return false;
+	*schema = table.row[0][0].text;
+	*name = table.row[0][1].text;
+	return true;
+}
+
+/* ---------------------------------------------------------------- columns */
+
+/* Return the column with this name, or NULL.  The name may be NULL. */
+static const rs_value *
+find_column(const rs_rows *columns, const char *name)
+{
+	for (int i = 0; i < columns->count && name != NULL; i++)
+	{
+		if (strcmp(columns->row[i][COLUMN_NAME].text, name) == 0)
+			return columns->row[i];
+	}
+	return NULL;
+}
+
+/* Check a column's existence and type.  RS_ROLE_COUNT means that it is part of the lock key. */
+static bool
+check_column(rs_session *session, const rs_plan *plan, const char *name, rs_role role)
+{
+	const rs_value *column = find_column(&plan->columns, name);
+	rs_dialect dialect = session->driver->dialect;
+	bool of_key = role == RS_ROLE_COUNT;
+	const char *type;
+	const char *hint;
+
+	if (column == NULL)
+		return rs_refuse(session,
+						 "Write names exactly as in the table, including upper and lower case.",
+						 "table \"%s\" has no column \"%s\", which %s names", plan->table.name,
+						 name, of_key ? "the lock key" : "its description");
+	type = column[COLUMN_TYPE].text;
+	hint = of_key ? rs_key_refuses_type(dialect, type) : rs_role_refuses_type(dialect, role, type);
+	return hint == NULL || rs_refuse(session, hint, "column \"%s\" of type %s cannot be %s %s",
+									 name, type, of_key ? "part of a" : "the queue's",
+									 of_key ? "lock key" : rs_role_word(role));
+}
+
+static bool
+check_columns(rs_session *session, rs_plan *plan)
+{
+	const rs_table *table = &plan->table;
+	const char *start;
+	size_t length;
+
+	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
+	{
+		if (table->column[role] != NULL && !check_column(session, plan, table->column[role], role))
+			return false;
+	}
+	for (int n = 0; table->lock_key != NULL && rs_key_column(table->lock_key, n, &start, &length);
+		 n++)
+	{
+		const char *name = rs_copy_bytes(&plan->arena, start, length);
+
+		if (!rs_check_memory(session, &plan->arena) ||
+			!check_column(session, plan, name, RS_ROLE_COUNT))
+			return false;
+	}
+	return true;
+}
+
+/* Check that settlements can write the columns of their roles. */
+bool
+rs_check_writable(rs_session *session, const rs_plan *plan)
+{
+	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
+	{
+		const char *name = plan->table.column[role];
+		const rs_value *column = find_column(&plan->columns, name);
+
+		if (column != NULL && rs_role_is_written(role) && column[COLUMN_IS_GENERATED].integer != 0)
+			return rs_refuse(session, "Name a column that can be written.",
+							 "generated column \"%s\" cannot be the queue's %s", name,
+							 rs_role_word(role));
+		if (column != NULL && rs_role_needs_null(role) && column[COLUMN_IS_NULLABLE].integer == 0)
+			return rs_refuse(session, "Allow NULL in the column.",
+							 "NOT NULL column \"%s\" cannot be the queue's %s", name,
+							 rs_role_word(role));
+	}
+	return true;
+}
+
+/* ---------------------------------------------------------------- indexes */
+
+static bool
+is_column(const rs_value *part, const char *name)
+{
+	return part[INDEX_COLUMN].text != NULL && strcasecmp(part[INDEX_COLUMN].text, name) == 0;
+}
+
+/* Return the number of columns of the index that starts at this row. */
+static int
+width_of(const rs_rows *indexes, int first)
+{
+	int end = first + 1;
+
+	while (end < indexes->count &&
+		   rs_value_equal(&indexes->row[first][INDEX_NAME], &indexes->row[end][INDEX_NAME]))
+		end++;
+	return end - first;
+}
+
+/*
+ * Return true if an index starts with the columns that claims need.  More columns may follow.
+ * ends_with_id means that the database adds the id to each index.
+ */
+static bool
+index_is_suitable(rs_dialect dialect, const rs_table *table, rs_index index, rs_value *const *parts,
+				  int width, bool ends_with_id)
+{
+	const char *processed = table->column[RS_ROLE_PROCESSED_AT];
+	const char *partial = parts[0][INDEX_IF_PARTIAL].text;
+	rs_role roles[RS_ROLE_COUNT];
+	int count = rs_index_columns(dialect, table, index, roles);
+	char tested[RS_NAME_SIZE];
+
+	for (int i = 0; i < count; i++)
+	{
+		if (i < width ? !is_column(parts[i], table->column[roles[i]])
+					  : !ends_with_id || roles[i] != RS_ROLE_ID)
+			return false;
+		if (roles[i] == RS_ROLE_PROCESSED_AT)
+			processed = NULL;
+	}
+	if (index == RS_INDEX_LEASE)
+		return true;
+	/* The index must exclude processed rows.  Otherwise they would accumulate at its start. */
+	if (processed == NULL || partial == NULL)
+		return processed == partial;
+	return rs_sqlite_null_condition(partial, tested) && strcasecmp(tested, processed) == 0;
+}
+
+/* Check that the id is unique, and note the indexes that serve claims. */
+static bool
+check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
+{
+	const char *id = plan->table.column[RS_ROLE_ID];
+	bool is_unique = false;
+	bool is_primary = false; /* InnoDB appends the primary key to every other index */
+
+	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
+	{
+		const rs_value *part = indexes->row[i];
+		bool fits = width_of(indexes, i) == 1 && is_column(part, id) &&
+					part[INDEX_IS_UNIQUE].integer != 0 && part[INDEX_IF_PARTIAL].kind == RS_NULL;
+
+		is_unique |= fits;
+		is_primary |= fits && strcmp(part[INDEX_NAME].text, "PRIMARY") == 0;
+	}
+	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
+	{
+		for (int i = 0; i < indexes->count && plan->index[index] == NULL; i += width_of(indexes, i))
+		{
+			if (index_is_suitable(session->driver->dialect, &plan->table, index, &indexes->row[i],
+								  width_of(indexes, i), is_primary))
+				plan->index[index] = indexes->row[i][INDEX_NAME].text;
+		}
+	}
+	plan->table.claim_index = plan->index[RS_INDEX_CLAIM];
+	return is_unique ||
+		   rs_refuse(session,
+					 "The id must be the only column of a primary key, or of a unique index "
+					 "without a condition.",
+					 "column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
+}
+
+const char *
+rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
+{
+	rs_dialect dialect = session->driver->dialect;
+	size_t size;
+	char *text;
+
+	if (plan->index[index] != NULL || !rs_index_is_needed(dialect, &plan->table, index))
+		return NULL;
+	size = rs_index_render(dialect, &plan->table, index, NULL, 0).length + 1;
+	text = rs_alloc(&plan->arena, size);
+	if (text != NULL)
+		(void) rs_index_render(dialect, &plan->table, index, text, size);
+	return text;
+}
+
+/* ----------------------------------------------------------------- tables */
+
+/* Report the problem that the core has found, if any. */
+static bool
+check_problem(rs_session *session, rs_problem problem)
+{
+	return problem.code == RS_OK || rs_refuse(session, rs_problem_hint(problem.code),
+											  rs_problem_text(problem.code), problem.subject);
+}
+
+static rs_table
+table_of(const ruststream_queue *queue)
+{
+	return (rs_table){
+		.name = queue->table,
+		.column = {[RS_ROLE_ID] = queue->id_column,
+				   [RS_ROLE_GROUP] = queue->group_column,
+				   [RS_ROLE_PRIORITY] = queue->priority_column,
+				   [RS_ROLE_PARTITION_KEY] = queue->partition_key_column,
+				   [RS_ROLE_RETRY_AFTER] = queue->retry_after_column,
+				   [RS_ROLE_ATTEMPT] = queue->attempt_column,
+				   [RS_ROLE_PROCESSED_AT] = queue->processed_at_column,
+				   [RS_ROLE_LOCKED_UNTIL] = queue->locked_until_column,
+				   [RS_ROLE_HEADERS] = queue->headers_column,
+				   [RS_ROLE_PAYLOAD] = queue->payload_column},
+		.fifo = queue->fifo,
+		.lock_key = queue->lock_key,
+	};
+}
+
+bool
+rs_bind_queue(rs_session *session, rs_plan *plan)
+{
+	rs_dialect dialect = session->driver->dialect;
+	rs_table *table = &plan->table;
+	rs_rows indexes = {.arena = &plan->arena};
+	const rs_value *column;
+
+	*table = table_of(&plan->queue);
+	table->coalesce = plan->subscription.coalesce;
+	plan->form = rs_table_form(table);
+	plan->columns = indexes;
+	if (!check_problem(session,
+					   rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
+		!check_problem(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
+		!check_problem(session, rs_table_check(table)) ||
+		!check_problem(session, rs_table_check_dialect(dialect, table)))
+		return false;
+	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes) ||
+		!check_columns(session, plan) || !check_indexes(session, plan, &indexes))
+		return false;
+	column = find_column(&plan->columns, plan->queue.payload_column);
+	plan->payload_is_bytes =
+		column != NULL && rs_type_stores_bytes(dialect, column[COLUMN_TYPE].text);
+	column = find_column(&plan->columns, plan->queue.id_column);
+	plan->reuses_ids = column[COLUMN_REUSES_VALUES].integer != 0;
+	return column[COLUMN_IS_NULLABLE].integer == 0 ||
+		   rs_refuse(session,
+					 "Declare the column NOT NULL, because a row without an id cannot be settled.",
+					 "column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column,
+					 table->name);
+}
+
+/* Check that the dead-letter table has all columns that a move copies. */
+bool
+rs_bind_dead_table(rs_session *session, rs_plan *plan)
+{
+	const char **names = rs_alloc(&plan->arena, sizeof(char *) * (size_t) plan->columns.count);
+	rs_destination *dead = &plan->destination;
+	rs_rows columns = {.arena = &plan->arena};
+
+	*dead = (rs_destination){.name = plan->subscription.dead_letter, .columns = names};
+	if (!rs_check_memory(session, &plan->arena) ||
+		!read_structure(session, &dead->schema, &dead->name, &columns, NULL))
+		return false;
+	if (strcmp(dead->name, plan->table.name) == 0)
+		return rs_refuse(session, "Name another table.",
+						 "the dead letters of \"%s\" cannot go into the same table", dead->name);
+	for (int i = 0; i < plan->columns.count; i++)
+	{
+		const char *name = plan->columns.row[i][COLUMN_NAME].text;
+		const rs_value *to = find_column(&columns, name);
+
+		if (plan->columns.row[i][COLUMN_IS_GENERATED].integer != 0)
+			continue;
+		if (to == NULL || to[COLUMN_IS_GENERATED].integer != 0)
+			return rs_refuse(session, "Give the dead-letter table every column of its queue.",
+							 "dead-letter table \"%s\" has no column \"%s\" to write", dead->name,
+							 name);
+		names[dead->column_count++] = name;
+	}
+	plan->policy.dead_letter_is_table = true;
+	return true;
+}

@@ -1,0 +1,222 @@
+/*-------------------------------------------------------------------------
+ *
+ * check_subscription.c
+ *	  Check the settings of a subscription, and execute the statements on its queue.
+ *
+ * The checks run in subscribe, and again when a worker starts, because tables may have changed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/handler/handler.h"
+
+/* ------------------------------------------------------------- statements */
+
+rs_binding
+rs_binding_of(rs_session *session, rs_plan *plan)
+{
+	return (rs_binding){.session = session,
+						.plan = plan,
+						.value = {[RS_PARAM_GROUP] = rs_text(plan->group),
+								  [RS_PARAM_DEAD_GROUP] = rs_text(plan->subscription.dead_letter)}};
+}
+
+bool
+rs_bind_now(rs_binding *with)
+{
+	if (with->value[RS_PARAM_NOW].kind != RS_NULL)
+		return true;
+	if (!with->session->driver->now(with->session, &with->now))
+		return false;
+	with->now_text = with->session->driver->format_time(with->now, false);
+	with->value[RS_PARAM_NOW] = rs_text(with->now_text.text);
+	return true;
+}
+
+bool
+rs_bind_until(rs_binding *with, int64_t delay)
+{
+	if (!rs_bind_now(with))
+		return false;
+	with->until_text = with->session->driver->format_time(
+		delay > INT64_MAX - with->now ? INT64_MAX : with->now + delay, false);
+	with->value[RS_PARAM_UNTIL] = rs_text(with->until_text.text);
+	return true;
+}
+
+int
+rs_count_statements(const rs_binding *with, rs_operation operation)
+{
+	return rs_statement_count(with->session->driver->dialect, operation, &with->plan->table);
+}
+
+static rs_command *
+render(rs_session *session, rs_plan *plan, rs_operation operation, int index)
+{
+	rs_dialect dialect = session->driver->dialect;
+	rs_statement measured =
+		rs_statement_render(dialect, operation, index, &plan->table, &plan->destination, NULL, 0);
+	rs_command *command = rs_alloc(&plan->arena, sizeof(rs_command) + measured.length + 1);
+
+	if (command == NULL)
+		(void) rs_out_of_memory(session->error);
+	else
+		command->statement =
+			rs_statement_render(dialect, operation, index, &plan->table, &plan->destination,
+								command->text, measured.length + 1);
+	return command;
+}
+
+const rs_command *
+rs_bind(rs_binding *with, rs_operation operation, int index, rs_value values[RS_MAX_PARAMETERS])
+{
+	rs_command **command = &with->plan->commands[operation][index];
+
+	if (*command == NULL)
+		*command = render(with->session, with->plan, operation, index);
+	for (int i = 0; *command != NULL && i < (*command)->statement.parameter_count; i++)
+	{
+		rs_parameter parameter = (*command)->statement.parameters[i];
+
+		if (parameter == RS_PARAM_NOW && !rs_bind_now(with))
+			return NULL;
+		values[i] = with->value[parameter];
+	}
+	return *command;
+}
+
+bool
+rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows)
+{
+	rs_value values[RS_MAX_PARAMETERS];
+	const rs_command *command = rs_bind(with, operation, index, values);
+
+	return command != NULL && rs_execute(with->session, rows, command->text, values,
+										 command->statement.parameter_count);
+}
+
+bool
+rs_run(rs_binding *with, rs_operation operation, rs_rows *rows)
+{
+	for (int i = 0, count = rs_count_statements(with, operation); i < count; i++)
+	{
+		if (!rs_run_one(with, operation, i, rows))
+			return false;
+	}
+	return true;
+}
+
+/* ---------------------------------------------------------- subscriptions */
+
+static bool
+check_indexes(rs_session *session, rs_plan *plan)
+{
+	for (rs_index index = 0; index < RS_INDEX_COUNT; index++)
+	{
+		const char *missing = rs_missing_index(session, plan, index);
+
+		if (missing != NULL)
+			return rs_refuse(session,
+							 rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
+							 "table \"%s\" has no index for its claims", plan->table.name);
+	}
+	return rs_check_memory(session, &plan->arena);
+}
+
+static bool
+bind_handler(rs_session *session, rs_plan *plan)
+{
+	const ruststream_subscription *from = &plan->subscription;
+
+	/* A program cannot write through the delivery's transaction, so none is open while it runs. */
+	plan->policy.transactional = from->transactional != NULL
+									 ? strcmp(from->transactional, "on") == 0
+									 : from->program == NULL && from->batch_size == 0;
+	if (from->handler != NULL && from->program != NULL)
+		return rs_refuse(session, "Give one of them.",
+						 "a subscription has a handler or a program, not both");
+	if (rs_is_http(from->program) && (plan->policy.transactional || plan->form == RS_FORM_ROW_LOCK))
+		return rs_refuse(session,
+						 "Use a queue with leases or advisory locks, and omit transactional.",
+						 RS_HTTP_NEEDS_NO_TRANSACTION);
+	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
+		return rs_refuse(session, "Describe the queue with a column for retry_after.",
+						 RS_HTTP_NEEDS_DELAY);
+	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
+		return false;
+	if (from->batch_size > 0 && plan->policy.transactional)
+		return rs_refuse(session, "Omit transactional, or omit batch_size.",
+						 "a batch subscription cannot be transactional");
+	if (from->batch_size > 0 && rs_table_series(&plan->table) != RS_SERIES_NONE)
+		return rs_refuse(
+			session, "Omit batch_size, because such rows are processed one at a time.",
+			"the client library does not support batches with %s, which queue \"%s\" has",
+			plan->table.fifo ? "FIFO groups" : "partition keys", plan->table.name);
+	if (from->handler != NULL && rs_is_empty_sql(session->driver->dialect, from->handler))
+		return rs_refuse(session, "Write at least one statement.", "the handler is empty");
+	if (from->handler == NULL || session->driver->check_handler(session, from->handler))
+		return true;
+	if (session->error->code == RUSTSTREAM_DATABASE)
+		session->error->code = RUSTSTREAM_REFUSED;
+	return false;
+}
+
+static bool
+bind_dead_letter(rs_session *session, rs_plan *plan)
+{
+	const ruststream_subscription *from = &plan->subscription;
+
+	/* A schedule needs no dead_letter: the failed run ends, and the schedule continues. */
+	plan->policy.has_dead_letter = from->dead_letter != NULL || from->schedule != NULL;
+	plan->policy.max_attempts = from->max_attempts;
+	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)
+		return rs_refuse(session, "Set dead_letter to a group or table.",
+						 "max_attempts needs a dead_letter");
+	if (from->max_attempts > 0 && plan->queue.attempt_column == NULL)
+		return rs_refuse(session, "Describe the queue with a column for the attempt.",
+						 "max_attempts needs a queue that counts attempts");
+	if (from->dead_letter == NULL)
+		return true;
+	if (plan->queue.group_column == NULL)
+		return rs_bind_dead_table(session, plan);
+	return strcmp(from->dead_letter, plan->group) != 0 ||
+		   rs_refuse(session, "Name another group.",
+					 "the dead letters of group \"%s\" cannot go into the same group", plan->group);
+}
+
+static bool
+bind_policy(rs_session *session, rs_plan *plan)
+{
+	const ruststream_subscription *from = &plan->subscription;
+	rs_policy *policy = &plan->policy;
+
+	(void) rs_backoff_find(from->backoff, &policy->backoff);
+	policy->retry_delay = rs_microseconds(from->retry_delay);
+	policy->max_retry_delay = rs_microseconds(from->max_retry_delay);
+	plan->lease = (from->lease + 999) / 1000 * RS_SECOND;
+	if (from->on_error == NULL || !rs_outcome_find(from->on_error, &policy->on_error))
+		policy->on_error = rs_default_on_error(&plan->table);
+	if (from->on_decode_error == NULL ||
+		!rs_outcome_find(from->on_decode_error, &policy->on_decode_error))
+		policy->on_decode_error = rs_default_on_decode_error(&plan->table, policy->has_dead_letter);
+	if (policy->has_dead_letter || (policy->on_error != RS_OUTCOME_DEAD_LETTER &&
+									policy->on_decode_error != RS_OUTCOME_DEAD_LETTER))
+		return true;
+	return rs_refuse(session, "Set dead_letter to a group or table.",
+					 "%s is dead_letter, but no dead-letter group or table is set",
+					 policy->on_error == RS_OUTCOME_DEAD_LETTER ? "on_error" : "on_decode_error");
+}
+
+bool
+rs_bind_subscription(rs_session *session, rs_plan *plan)
+{
+	const ruststream_subscription *from = &plan->subscription;
+
+	plan->group = from->group_name != NULL ? from->group_name : from->name;
+	if (strcmp(plan->group, "*") == 0 && plan->queue.group_column != NULL)
+		return rs_refuse(session, "Create a subscription for each group.",
+						 "the client library does not support the group \"*\"");
+	return rs_check_schedule(session, from) && rs_bind_queue(session, plan) &&
+		   check_indexes(session, plan) && bind_handler(session, plan) &&
+		   bind_dead_letter(session, plan) && bind_policy(session, plan) &&
+		   (session->driver->check_plan == NULL || session->driver->check_plan(session, plan));
+}

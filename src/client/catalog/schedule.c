@@ -1,0 +1,211 @@
+/*-------------------------------------------------------------------------
+ *
+ * schedule.c
+ *	  Schedules: tasks that come due again.
+ *
+ * A schedule is a subscription and one row of ruststream_schedule, which is a queue of the lease
+ * form.  So the loop delivers it like any other task, and its runs never overlap.  The payload is
+ * the scheduled time.  Instead of ending the row, the settlement moves it to its next time, in one
+ * commit with the handler's writes.  All times are UTC.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+const ruststream_queue rs_schedule_queue = {.table = "ruststream_schedule",
+											.id_column = "id",
+											.group_column = "name",
+											.retry_after_column = "due",
+											.attempt_column = "attempt",
+											.locked_until_column = "locked_until",
+											.payload_column = "run_at"};
+
+/* The columns of the query below.  The times come first. */
+enum
+{
+	RUN_AT,    /* the scheduled time of the current run, or of the next one */
+	DUE,       /* the same, or the time of the run's next attempt */
+	PAUSED_AT, /* runs scheduled between this and RESUMED_AT are skipped */
+	RESUMED_AT,
+	LOCKED_UNTIL,
+	ATTEMPT,
+	MISSED,
+	PLANNED_BY, /* the schedule from which RUN_AT was computed */
+	SCHEDULE,
+	CATCH_UP,
+	PAUSED
+};
+
+static const char query[] =
+	"SELECT run_at, due, paused_at, resumed_at, locked_until, attempt, missed, planned_by,"
+	" schedule, catch_up, paused FROM ruststream_subscription AS s"
+	" LEFT JOIN ruststream_schedule ON id = s.name WHERE s.name = ? AND schedule IS NOT NULL";
+
+typedef struct timetable
+{
+	rs_schedule schedule;
+	int64_t time[LOCKED_UNTIL + 1]; /* 0: NULL */
+	int64_t attempt;
+	int64_t missed;
+} timetable;
+
+static bool
+parse(rs_session *session, const char *text, rs_schedule *schedule)
+{
+	rs_schedule_problem problem;
+
+	if (rs_schedule_parse(text, schedule, &problem))
+		return true;
+	if (problem.length == strlen(text))
+		return rs_refuse(session, problem.text, "\"%s\" is not a schedule", text);
+	return rs_refuse(session, problem.text, "\"%.*s\" is not valid in schedule \"%s\"",
+					 (int) problem.length, problem.part, text);
+}
+
+bool
+rs_check_schedule(rs_session *session, const ruststream_subscription *given)
+{
+	rs_schedule unused;
+
+	if ((given->schedule != NULL) != (strcmp(given->queue, rs_schedule_queue.table) == 0))
+		return rs_refuse(session, "Give either a schedule or one of your tables.",
+						 "a subscription reads a queue or has a schedule, not both");
+	if (given->schedule == NULL)
+		return !given->catch_up ||
+			   rs_refuse(session, "Set a schedule, too.", "catch_up needs a schedule");
+	if (given->group_name != NULL || given->dead_letter != NULL || given->batch_size > 0 ||
+		given->coalesce)
+		return rs_refuse(session, "Omit the setting. Failed runs are in ruststream_failure.",
+						 "a schedule has no group, dead letter, batch_size or coalesce");
+	return parse(session, given->schedule, &unused);
+}
+
+static int64_t
+utc_identity(const rs_zone *zone, int64_t time)
+{
+	(void) zone;
+	return time;
+}
+
+static int64_t
+next_time(const timetable *of, int64_t after)
+{
+	static const rs_zone utc = {utc_identity, utc_identity};
+	int64_t next = rs_schedule_next(&of->schedule, &utc, after / RS_SECOND) * RS_SECOND;
+	bool was_paused = next > of->time[PAUSED_AT] && next <= of->time[RESUMED_AT];
+
+	return was_paused ? next_time(of, of->time[RESUMED_AT]) : next;
+}
+
+static void
+plan_run(timetable *of, int64_t after)
+{
+	of->time[RUN_AT] = of->time[DUE] = next_time(of, after);
+	of->attempt = 1;
+}
+
+static void
+apply_event(timetable *of, const rs_value *row, rs_schedule_event event, int64_t now)
+{
+	int64_t *time = of->time;
+	bool was_paused = time[PAUSED_AT] != 0 && time[RESUMED_AT] == 0;
+	/* A run that was due before a change or a pause still runs. */
+	bool is_void = time[RUN_AT] > now && !rs_value_equal(&row[PLANNED_BY], &row[SCHEDULE]);
+
+	if (was_paused && row[PAUSED].integer == 0)
+	{
+		time[RESUMED_AT] = now;
+		is_void |= time[RUN_AT] > time[PAUSED_AT];
+	}
+	else if (!was_paused && row[PAUSED].integer != 0)
+	{
+		time[PAUSED_AT] = now;
+		time[RESUMED_AT] = 0;
+	}
+	if (event == RS_RUN_ENDED)
+		plan_run(of, time[RUN_AT]);
+	else if (time[RUN_AT] == 0 || (is_void && time[LOCKED_UNTIL] <= now))
+		plan_run(of, now);
+	if (row[CATCH_UP].integer != 0)
+		return;
+	/* Skip to the latest due time.  The claim counts as that run's first attempt. */
+	for (; event == RS_RUN_CLAIMED && next_time(of, time[RUN_AT]) <= now; of->missed++)
+	{
+		plan_run(of, time[RUN_AT]);
+		of->attempt++;
+	}
+	/* Do not delay a failed run beyond the next scheduled time. */
+	if (time[DUE] > next_time(of, time[RUN_AT]))
+		time[DUE] = next_time(of, time[RUN_AT]);
+}
+
+static bool
+write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value name)
+{
+	static const char update[] =
+		"UPDATE ruststream_schedule SET run_at = ?, due = ?, paused_at = ?, resumed_at = ?,"
+		" attempt = ?, missed = ?, planned_by = ?, name = ? WHERE id = ?";
+	static const char insert[] =
+		"INSERT INTO ruststream_schedule (run_at, due, paused_at, resumed_at, attempt, missed,"
+		" planned_by, name, id) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+	rs_value values[] = {
+		[RESUMED_AT + 1] = rs_integer(of->attempt), rs_integer(of->missed), schedule, name, name};
+	rs_time_text texts[RESUMED_AT + 1];
+
+	for (int i = 0; i <= RESUMED_AT; i++)
+	{
+		texts[i] = session->driver->format_time(of->time[i], false);
+		values[i] = rs_text(of->time[i] != 0 ? texts[i].text : NULL);
+	}
+	return rs_put(session, update, insert, values, RS_COUNT_OF(values));
+}
+
+bool
+rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedule_event event)
+{
+	/* The row of a deleted schedule stays during a run, so that the run can commit. */
+	static const char delete[] =
+		"DELETE FROM ruststream_schedule WHERE id = ? AND (locked_until > ?) IS NOT TRUE";
+	static const char lock[] = "UPDATE ruststream_schedule SET missed = missed WHERE id = ?";
+	rs_binding with = rs_binding_of(session, plan);
+	rs_value name = rs_text(plan->subscription.name);
+	rs_rows rows = {.arena = arena};
+	const rs_value *row;
+	timetable of;
+
+	/* Read the current settings, because they may have changed during a run. */
+	if (!rs_execute(session, NULL, lock, &name, 1) ||
+		!rs_execute(session, &rows, query, &name, 1) || !rs_bind_now(&with))
+		return false;
+	if (rows.count == 0)
+		return rs_query(session, NULL, delete, RS_VALUES(name, with.value[RS_PARAM_NOW]));
+	row = rows.row[0];
+	of = (timetable){.attempt = row[ATTEMPT].integer, .missed = row[MISSED].integer};
+	for (int i = 0; i <= LOCKED_UNTIL; i++)
+	{
+		if (row[i].text != NULL)
+			(void) rs_time_parse(row[i].text, row[i].length, &of.time[i]);
+	}
+	if (!parse(session, row[SCHEDULE].text, &of.schedule))
+		return false;
+	apply_event(&of, row, event, with.now);
+	return write_row(session, &of, row[SCHEDULE], name);
+}
+
+bool
+rs_update_schedule(rs_session *session, void *arg)
+{
+	rs_plan *plan = arg;
+
+	return rs_move_schedule(session, plan, &plan->arena, RS_SCHEDULE_CHANGED);
+}
+
+bool
+rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed)
+{
+	claimed->count = 0;
+	return rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED) &&
+		   rs_execute(session, claimed,
+					  "SELECT id, attempt - 1, NULL, run_at FROM ruststream_schedule WHERE id = ?",
+					  RS_VALUES(rs_text(plan->subscription.name)));
+}

@@ -1,0 +1,235 @@
+/*-------------------------------------------------------------------------
+ *
+ * settings.c
+ *	  Read and write descriptions and subscriptions, which are rows of our tables.
+ *
+ * Two lists name the columns, their members in the public structures, and their valid values.  A
+ * new setting needs one line there, in addition to its column and its member.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+typedef enum setting_type
+{
+	TEXT,
+	FLAG,
+	NUMBER,
+	TIME /* milliseconds; the name of its column ends with _ms */
+} setting_type;
+
+typedef struct setting
+{
+	const char *name;
+	size_t offset; /* in rs_plan */
+	setting_type type;
+	const char *words; /* the valid texts, separated by spaces; NULL: all */
+	int64_t least;
+	int64_t most;
+	const char *hint;
+	rs_value otherwise; /* the default, if the caller gives zero or NULL */
+} setting;
+
+#define OF_QUEUE(member) .name = #member, .offset = offsetof(rs_plan, queue.member)
+#define OF(member) .name = #member, .offset = offsetof(rs_plan, subscription.member)
+#define TIME_FROM(first)                                                                           \
+	TIME, .least = first, .most = RS_MAX_MILLISECONDS, .hint = "Times are in milliseconds."
+#define POLICY                                                                                     \
+	.words = "retry retry_after discard dead_letter",                                              \
+	.hint = "Use retry, retry_after, discard or dead_letter."
+#define MAX_SETTINGS 32
+
+static const setting of_queue[MAX_SETTINGS] = {
+	{OF_QUEUE(id_column)},           {OF_QUEUE(group_column)},
+	{OF_QUEUE(priority_column)},     {OF_QUEUE(partition_key_column)},
+	{OF_QUEUE(retry_after_column)},  {OF_QUEUE(attempt_column)},
+	{OF_QUEUE(processed_at_column)}, {OF_QUEUE(locked_until_column)},
+	{OF_QUEUE(headers_column)},      {OF_QUEUE(payload_column)},
+	{OF_QUEUE(fifo), FLAG},          {OF_QUEUE(lock_key)},
+	{OF_QUEUE(isolation)},           {OF_QUEUE(mode)},
+};
+
+static const setting of_subscription[MAX_SETTINGS] = {
+	/* This one comes first, because subscribing does not write it. */
+	{.name = "paused", .offset = offsetof(rs_plan, is_paused), FLAG},
+	{OF(queue)},
+	{OF(handler)},
+	{OF(program)},
+	{OF(group_name)},
+	{OF(transactional), .words = "on off", .hint = "Use on or off."},
+	{OF(workers), NUMBER, .most = 64, .hint = "Use 1 to 64.", .otherwise.integer = 1},
+	{OF(max_attempts), NUMBER, .most = INT32_MAX, .hint = "Use 1 or more, or omit it."},
+	{OF(dead_letter)},
+	{OF(on_error), POLICY},
+	{OF(on_decode_error), POLICY},
+	{OF(decode), .words = "any text json", .hint = "Use any, text or json.",
+	 .otherwise.text = "any"},
+	{OF(retry_delay), TIME_FROM(0), .otherwise.integer = 1000},
+	{OF(backoff), .words = "exponential linear constant",
+	 .hint = "Use exponential, linear or constant.", .otherwise.text = "exponential"},
+	{OF(max_retry_delay), TIME_FROM(0), .otherwise.integer = 3600000},
+	{OF(lease), TIME_FROM(1), .otherwise.integer = 30000},
+	{OF(timeout), TIME_FROM(0)},
+	{OF(poll_interval), TIME_FROM(1), .otherwise.integer = 1000},
+	{OF(batch_size), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it."},
+	{OF(coalesce), FLAG},
+	{OF(schedule)},
+	{OF(catch_up), FLAG},
+};
+
+/* ---------------------------------------------------------------- members */
+
+/* Return the value for a setting's column.  A number that is zero is stored as NULL. */
+static rs_value
+get(const rs_plan *plan, const setting *one)
+{
+	const void *member = (const char *) plan + one->offset;
+	int64_t number;
+
+	if (one->type == TEXT)
+		return rs_text(*(const char *const *) member);
+	if (one->type == FLAG)
+		return rs_integer(*(const bool *) member);
+	number = one->type == TIME ? *(const int64_t *) member : *(const int *) member;
+	return number != 0 ? rs_integer(number) : RS_VALUE_NULL;
+}
+
+/* Check a value, and store it in the setting's member. */
+static bool
+set(rs_session *session, rs_plan *plan, const setting *one, rs_value value)
+{
+	void *member = (char *) plan + one->offset;
+
+	if (one->words != NULL && value.text != NULL && !rs_is_among(value.text, one->words))
+		return rs_refuse(session, one->hint, "%s cannot be \"%s\"", one->name, value.text);
+	if (one->most > 0 && (value.integer < one->least || value.integer > one->most))
+		return rs_refuse(session, one->hint, "%s cannot be %lld%s", one->name,
+						 (long long) value.integer, one->type == TIME ? " ms" : "");
+	if (one->type == TEXT)
+		*(const char **) member = value.text;
+	else if (one->type == FLAG)
+		*(bool *) member = value.integer != 0;
+	else if (one->type == NUMBER)
+		*(int *) member = (int) value.integer;
+	else
+		*(int64_t *) member = value.integer;
+	return true;
+}
+
+bool
+rs_complete_subscription(rs_session *session, rs_plan *plan)
+{
+	for (const setting *one = of_subscription; one->name != NULL; one++)
+	{
+		rs_value given = get(plan, one);
+
+		if (!set(session, plan, one, given.kind != RS_NULL ? given : one->otherwise))
+			return false;
+	}
+	return true;
+}
+
+static bool
+are_equal(const setting *list, const rs_plan *a, const rs_plan *b)
+{
+	for (; list->name != NULL; list++)
+	{
+		const rs_value values[] = {get(a, list), get(b, list)};
+
+		if (!rs_value_equal(&values[0], &values[1]))
+			return false;
+	}
+	return true;
+}
+
+bool
+rs_same_settings(const rs_plan *a, const rs_plan *b)
+{
+	return are_equal(of_queue, a, b) && are_equal(of_subscription, a, b);
+}
+
+/* ------------------------------------------------------------------- rows */
+
+/* A statement, or a part of it.  It names only the columns above, so the buffer is large enough. */
+typedef struct sql
+{
+	char text[1024];
+} sql;
+
+/* Return the columns of a list, separated by commas.  The format gets a name and its suffix. */
+static sql
+join(const setting *list, const char *format)
+{
+	sql joined = {""};
+	char *end = joined.text;
+
+	for (; list->name != NULL; list++)
+	{
+		end += sprintf(end, format, list->name, list->type == TIME ? "_ms" : "");
+		end = stpcpy(end, list[1].name != NULL ? ", " : "");
+	}
+	return joined;
+}
+
+/* Read a row into the plan.  If it does not exist, session->found is 0. */
+static bool
+load(rs_session *session, rs_plan *plan, const char *table, const setting *list, const char *name)
+{
+	const char *query = rs_print(&plan->arena, "SELECT %s FROM %s WHERE name = ?",
+								 join(list, "`%s%s`").text, table);
+	rs_rows rows = {.arena = &plan->arena};
+	bool done = rs_check_memory(session, &plan->arena) &&
+				rs_execute(session, &rows, query, RS_VALUES(rs_text(name)));
+
+	for (int i = 0; done && rows.count > 0 && list[i].name != NULL; i++)
+		done = set(session, plan, &list[i], rows.row[0][i]);
+	return done;
+}
+
+static bool
+store(rs_session *session, rs_plan *plan, const char *table, const setting *list, const char *name)
+{
+	const char *update = rs_print(&plan->arena, "UPDATE %s SET %s WHERE name = ?", table,
+								  join(list, "`%s%s` = ?").text);
+	const char *insert = rs_print(&plan->arena, "INSERT INTO %s (%s, name) VALUES (%s, ?)", table,
+								  join(list, "`%s%s`").text, join(list, "?").text);
+	rs_value values[MAX_SETTINGS];
+	int count = 0;
+
+	for (; list[count].name != NULL; count++)
+		values[count] = get(plan, &list[count]);
+	values[count++] = rs_text(name);
+	return rs_check_memory(session, &plan->arena) && rs_put(session, update, insert, values, count);
+}
+
+bool
+rs_load_queue(rs_session *session, rs_plan *plan, const char *name)
+{
+	plan->queue.table = rs_copy(&plan->arena, name);
+	return load(session, plan, "ruststream_queue", of_queue, name) &&
+		   (session->found > 0 ||
+			rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Describe the table first.",
+					 "table \"%s\" is not described as a queue", name));
+}
+
+bool
+rs_load_subscription(rs_session *session, rs_plan *plan, const char *name)
+{
+	plan->subscription.name = rs_copy(&plan->arena, name);
+	return load(session, plan, "ruststream_subscription", of_subscription, name) &&
+		   rs_check_found(session, "subscription", name) &&
+		   rs_load_queue(session, plan, plan->subscription.queue);
+}
+
+bool
+rs_store_queue(rs_session *session, void *plan)
+{
+	return store(session, plan, "ruststream_queue", of_queue, ((rs_plan *) plan)->table.name);
+}
+
+bool
+rs_store_subscription(rs_session *session, rs_plan *plan)
+{
+	return store(session, plan, "ruststream_subscription", of_subscription + 1,
+				 plan->subscription.name);
+}

@@ -1,0 +1,359 @@
+/*-------------------------------------------------------------------------
+ *
+ * call_handler.c
+ *	  Decode the rows of a claim, call the handler, and give each row its answer.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* Check that the payload has the format that the subscription requires, or fail the row. */
+static void
+decode_row(rs_row *row, const char *form)
+{
+	const rs_value *payload = &row->payload;
+	size_t problem;
+
+	if (strcmp(form, "any") == 0)
+		return;
+	if (payload->text == NULL)
+		rs_fail_row(row, "", NULL, "the payload is NULL");
+	else if (!rs_is_utf8(payload->text, payload->length))
+		rs_fail_row(row, "", NULL, "the payload is not UTF-8");
+	else if (strcmp(form, "json") == 0 && !rs_is_json(payload->text, payload->length, &problem))
+		rs_fail_row(row, "", NULL, "the payload is not JSON: error at byte %zu", problem + 1);
+}
+
+/* Choose the rows that the handler gets. */
+void
+rs_decode(rs_claim *claim)
+{
+	rs_each_row (row, claim)
+	{
+		decode_row(row, claim->worker->plan.subscription.decode);
+		row->is_refused = row->answer.undecodable = row->has_error;
+		if (!row->is_refused)
+			claim->given[claim->given_count++] = &row->delivery;
+	}
+}
+
+/* -------------------------------------------------------------- callbacks */
+
+static void
+set_outcome(rs_answer *answer, ruststream_outcome outcome)
+{
+	static const rs_outcome outcomes[] = {
+		[RUSTSTREAM_ACK] = RS_OUTCOME_ACK,
+		[RUSTSTREAM_RETRY] = RS_OUTCOME_RETRY,
+		[RUSTSTREAM_RETRY_AFTER] = RS_OUTCOME_RETRY_AFTER,
+		[RUSTSTREAM_DISCARD] = RS_OUTCOME_DISCARD,
+		[RUSTSTREAM_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER,
+	};
+
+	answer->undecodable = outcome == RUSTSTREAM_UNDECODABLE;
+	answer->failed = (unsigned) outcome >= RS_COUNT_OF(outcomes);
+	if (!answer->failed)
+		answer->outcome = outcomes[outcome];
+}
+
+void
+ruststream_answer(ruststream_delivery *delivery, ruststream_outcome outcome)
+{
+	set_outcome(&((rs_row *) delivery)->answer, outcome);
+	((rs_row *) delivery)->is_answered = true;
+}
+
+void
+ruststream_delay(ruststream_delivery *delivery, int64_t delay)
+{
+	rs_answer *answer = &((rs_row *) delivery)->answer;
+
+	answer->has_delay = true;
+	answer->delay = rs_microseconds(delay);
+}
+
+void
+ruststream_reason(ruststream_delivery *delivery, const char *reason)
+{
+	rs_answer *answer = &((rs_row *) delivery)->answer;
+
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", reason != NULL ? reason : "");
+}
+
+bool
+ruststream_is_cancelled(const ruststream_delivery *delivery)
+{
+	return rs_watch_is_cancelled(&((const rs_row *) delivery)->worker->watch);
+}
+
+/* Return the message for an answer that is a failure. */
+static const char *
+failure_of(const rs_answer *answer)
+{
+	if (answer->reason[0] != '\0')
+		return answer->reason;
+	return answer->undecodable ? "the handler could not decode the payload" : "the handler failed";
+}
+
+/* ------------------------------------------------------ kinds of handlers */
+
+/* Each of these sets the answer for all rows, and returns false if the whole call has failed. */
+
+static bool
+call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
+{
+	ruststream_worker *worker = claim->worker;
+	ruststream_outcome outcome =
+		claim->is_batch
+			? worker->batch_handler(claim->given, (size_t) claim->given_count, worker->handler_arg)
+			: worker->handler(claim->given[0], worker->handler_arg);
+
+	set_outcome(answer, outcome);
+	/* Like an outcome, undecodable applies to the rows without an answer of their own. */
+	if (!answer->failed || answer->undecodable)
+		return true;
+	if (outcome != RUSTSTREAM_FAIL)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "the handler returned no outcome");
+	if (!session->driver->check_failure(session))
+		return false;
+	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s", failure_of(answer));
+}
+
+/* Call an SQL handler.  For a batch, the only argument is :payload, a JSON array of the rows. */
+static bool
+call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *answer)
+{
+	rs_value arguments[RS_ARGUMENT_COUNT] = {[RS_ARGUMENT_PAYLOAD] = rs_text(batch)};
+
+	if (batch == NULL)
+	{
+		arguments[RS_ARGUMENT_ID] = claim->rows->id;
+		arguments[RS_ARGUMENT_PAYLOAD] = claim->rows->payload;
+		arguments[RS_ARGUMENT_ATTEMPT] = rs_integer(claim->rows->attempt);
+		arguments[RS_ARGUMENT_HEADERS] = rs_text(claim->rows->delivery.headers);
+	}
+	if (!session->driver->call_handler(session, claim->worker->sql, arguments, answer))
+	{
+		answer->undecodable = false;
+		return false;
+	}
+	return !answer->undecodable ||
+		   rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s",
+					answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
+}
+
+/* Return true if a program or the requests to a URL must end. */
+static bool
+is_cancelled(void *watch)
+{
+	return rs_watch_is_cancelled(watch);
+}
+
+static bool
+call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, rs_answer *answer)
+{
+	call->answers = rs_alloc(&worker->arena, sizeof(void *) * (size_t) call->count);
+	if (call->answers == NULL)
+		return rs_out_of_memory(error);
+	for (int i = 0; i < call->count; i++)
+	{
+		call->answers[i] = &((rs_row *) call->tasks[i])->answer;
+		((rs_row *) call->tasks[i])->is_answered = true;
+	}
+	if (!rs_is_http(call->program))
+	{
+		answer->failed = !rs_program_run(call, error);
+		answer->undecodable = call->answers[0]->undecodable;
+		return !answer->failed;
+	}
+	rs_http_send(call, &worker->connections);
+	for (int i = 0; i < call->count; i++)
+	{
+		rs_row *row = (rs_row *) call->tasks[i];
+
+		row->is_released = row->answer.is_cancelled && atomic_load(&worker->interrupts);
+		if (!row->is_released)
+			continue;
+		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
+		rs_notice(worker->handle, "subscription \"%s\": released row %s", worker->name,
+				  row->delivery.id);
+	}
+	return true;
+}
+
+static bool
+call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_call call = {
+		.program = worker->program,
+		.tasks = claim->given,
+		.count = claim->given_count,
+		.is_batch = claim->is_batch,
+		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
+		.timeout = worker->plan.subscription.timeout,
+		.is_cancelled = is_cancelled,
+		.arg = &worker->watch,
+	};
+	char *rows = NULL;
+	size_t length;
+	bool done;
+
+	if (worker->program != NULL)
+		return call_program_or_url(worker, &call, session->error, answer);
+	if (worker->sql == NULL)
+		return call_callback(claim, session, answer);
+	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)
+		return rs_out_of_memory(session->error);
+	done = call_sql(claim, session, rows, answer);
+	free(rows);
+	return done;
+}
+
+/* ---------------------------------------------------------------- calling */
+
+/* Return true if the worker's handlers run in a transaction of ours. */
+static bool
+in_transaction(const ruststream_worker *worker)
+{
+	return worker->plan.policy.transactional || worker->plan.form == RS_FORM_ROW_LOCK;
+}
+
+/* Return true if a rollback cannot undo the handler's work, so a second call would repeat it. */
+bool
+rs_is_beyond_rollback(const ruststream_worker *worker)
+{
+	return worker->program != NULL || !in_transaction(worker);
+}
+
+/*
+ * Fail a handler that has left a transaction of its own open.  Its writes would be lost, and our
+ * next transaction could not start.  done is the result of the call so far.
+ */
+static bool
+check_left_open(rs_session *session, bool done)
+{
+	const char *state = session->driver->left_open(session);
+
+	if (state == NULL)
+		return done;
+	if (done)
+		rs_raise(
+			session, RUSTSTREAM_DATABASE, state,
+			"The subscription is not transactional, so the handler must end its own transactions.",
+			"the handler has left a transaction open");
+	if (!rs_roll_back(session))
+		session->error->kind = RS_LOST;
+	return false;
+}
+
+/* Call the handler with its timeout, then check its transaction.  Fail if the whole call fails. */
+static bool
+call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
+{
+	ruststream_worker *worker = claim->worker;
+	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
+	int64_t timeout = rs_is_http(worker->program) ? 0 : worker->plan.subscription.timeout;
+	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
+	bool reports =
+		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));
+	bool done;
+
+	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout),
+						  reports ? claim->given[0]->id : NULL))
+		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
+						"no thread could be started to watch the handler");
+	worker->has_handled = session->handles = true;
+	session->guards = in_transaction(worker);
+	done = call_handler(claim, session, answer);
+	session->handles = session->guards = false;
+	(void) rs_watch_handler(&worker->watch, NULL, 0, NULL);
+	if (!in_transaction(worker))
+		done = check_left_open(session, done);
+	RS_FAILPOINT("after_handler");
+
+	/*
+	 * If a cancelled handler finished anyway and its work cannot be undone, accept its answer.
+	 * SQL is the exception, because an interrupted statement such as SLEEP may raise no error.
+	 */
+	if (rs_watch_is_cancelled(&worker->watch) &&
+		(!done || worker->sql != NULL || !rs_is_beyond_rollback(worker)))
+	{
+		claim->is_interrupted = atomic_load(&worker->interrupts);
+		answer->undecodable = false;
+		if (!done && session->error->kind == RS_LOST)
+			return false;
+		if (worker->watch.is_revoked)
+			return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+							"the handler was cancelled by a user");
+		return rs_raise(session, RUSTSTREAM_DATABASE, "57014", NULL,
+						"the handler was cancelled after its timeout of %lld ms",
+						(long long) timeout);
+	}
+	/* If the handler's writes are to be committed, check them now.  An error fails the handler. */
+	if (!done || rs_is_beyond_rollback(worker) || (answer->failed && !claim->is_batch) ||
+		(worker->plan.policy.transactional && answer->outcome != RS_OUTCOME_ACK))
+		return done;
+	done = session->driver->check_writes(session);
+	answer->undecodable &= done;
+	return done;
+}
+
+/* Copy the batch's answer to a row.  Keep the row's delay and reason if the batch has none. */
+static void
+inherit_answer(rs_answer *own, const rs_answer *common)
+{
+	own->outcome = common->outcome;
+	own->undecodable = common->undecodable;
+	own->failed = common->failed;
+	if (common->has_delay)
+	{
+		own->has_delay = true;
+		own->delay = common->delay;
+	}
+	if (common->reason[0] != '\0')
+		memcpy(own->reason, common->reason, sizeof(own->reason));
+}
+
+/*
+ * Call the handler.  Afterwards, each row that it got has an answer or an error.  Return false if
+ * the worker was interrupted, or after a transient failure or a lost connection.
+ */
+bool
+rs_handle(rs_claim *claim)
+{
+	rs_session *session = claim->worker->handle->session;
+	rs_answer common = {0};
+	bool done;
+
+	rs_trace(claim->worker, RS_STEP_HANDLER, NULL);
+	for (int i = 0; i < claim->given_count; i++)
+	{
+		rs_row *row = (rs_row *) claim->given[i];
+
+		/* An earlier call may have ended with a transient failure. */
+		row->answer = common;
+		row->is_answered = row->has_error = false;
+		row->delivery.connection = session->native;
+	}
+	done = call_watched(claim, session, claim->is_batch ? &common : &claim->rows->answer);
+	if (claim->is_interrupted || (!done && session->error->kind != RS_FAILED))
+		return false;
+	claim->may_undo |= !done;
+	if (!done && claim->is_batch)
+		rs_report_batch(claim, session->error);
+	for (int i = 0; i < claim->given_count; i++)
+	{
+		rs_row *row = (rs_row *) claim->given[i];
+
+		if (claim->is_batch && (!done || !row->is_answered))
+			inherit_answer(&row->answer, &common);
+		rs_make_utf8(row->answer.reason);
+		if (!done)
+			*rs_error_of(row) = *session->error;
+		else if (row->answer.failed)
+			rs_fail_row(row, "", NULL, "%s", failure_of(&row->answer));
+		row->is_told = !done && claim->is_batch;
+	}
+	return true;
+}

@@ -1,0 +1,436 @@
+/*-------------------------------------------------------------------------
+ *
+ * claim.c
+ *	  Claim rows in each form, and hold their leases or advisory keys.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* Advisory lock form: the most keys that a claim locks, and the fewest candidates it asks for. */
+#define MAX_KEYS 100
+#define LEAST_CANDIDATES 8
+
+/* ------------------------------------------------------------------- rows */
+
+static void
+trace_claim(const ruststream_worker *worker, int count)
+{
+	char number[16];
+
+	if (worker->handle->trace == NULL)
+		return;
+	(void) snprintf(number, sizeof(number), "%d", count);
+	rs_trace(worker, RS_STEP_CLAIM, number);
+}
+
+/* Search for rows, except those already in found and those that this worker skips. */
+static bool
+search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
+{
+	rs_session *session = with->session;
+	int before = found->count;
+	bool done;
+
+	session->table = &worker->plan.table;
+	session->held = &worker->held;
+	session->passed = *found;
+	done = session->driver->search(with, limit, found);
+	session->table = NULL;
+	session->held = NULL;
+	session->passed.count = 0;
+	if (done)
+		trace_claim(worker, found->count - before);
+	return done;
+}
+
+/* Return the text of an id.  A binary id becomes \x and hexadecimal digits. */
+const char *
+rs_text_of_id(rs_arena *arena, const rs_value *id)
+{
+	char *text = id->kind == RS_BYTES ? rs_alloc(arena, 2 * id->length + 3) : NULL;
+
+	if (text == NULL)
+		return id->text;
+	memcpy(text, "\\x", 2);
+	for (size_t i = 0; i < id->length; i++)
+		(void) snprintf(text + 2 + 2 * i, 3, "%02x", (unsigned char) id->text[i]);
+	return text;
+}
+
+/* Create the claim's rows from a result: id, attempt, headers, payload. */
+static bool
+create_rows(rs_claim *claim, const rs_rows *found)
+{
+	ruststream_worker *worker = claim->worker;
+
+	claim->rows = rs_alloc(&worker->arena, sizeof(rs_row) * (size_t) found->count);
+	claim->given = rs_alloc(&worker->arena, sizeof(void *) * (size_t) found->count);
+	for (int i = 0; i < found->count && claim->rows != NULL; i++)
+	{
+		const rs_value *columns = found->row[i];
+		rs_row *row = &claim->rows[i];
+
+		row->worker = worker;
+		row->id = columns[0];
+		row->attempt = columns[1].kind == RS_INTEGER ? columns[1].integer : 1;
+		row->payload = columns[3];
+		row->delivery = (ruststream_delivery){.handle = worker->handle,
+											  .subscription = worker->name,
+											  .queue = worker->plan.subscription.queue,
+											  .id = rs_text_of_id(&worker->arena, &row->id),
+											  .attempt = row->attempt,
+											  .headers = columns[2].text,
+											  .payload = row->payload.text,
+											  .payload_length = row->payload.length};
+	}
+	if (!rs_check_memory(worker->handle->session, &worker->arena))
+		return false;
+	claim->count = found->count;
+	return true;
+}
+
+/* --------------------------------------------------- row locks and leases */
+
+/* Create the token of a lease that begins now. */
+static bool
+make_token(rs_binding *with, rs_time_text *token)
+{
+	if (!rs_bind_now(with))
+		return false;
+	*token = with->session->driver->format_time(with->now + with->plan->lease, true);
+	return true;
+}
+
+/* Let the watch extend the leases of the claim's rows. */
+static bool
+watch_leases(rs_claim *claim, rs_binding *with)
+{
+	rs_value unused[RS_MAX_PARAMETERS];
+	const rs_command *extend = rs_bind(with, RS_OP_EXTEND, 0, unused);
+
+	return extend != NULL && (rs_watch_leases(&claim->worker->watch, claim, extend) ||
+							  rs_raise(with->session, RUSTSTREAM_SYSTEM, "", NULL,
+									   "no thread could be started to extend leases"));
+}
+
+/*
+ * Claim a coalesced run: all due rows that share the found row's partition key.  Claim only the
+ * newest row, which replaces the found row, and list the others.  They need no locks or leases,
+ * because the newest row holds the key.  If the found row has no key, or another session has
+ * locked the newest one, claim only the found row.
+ */
+static bool
+claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
+{
+	rs_value first = found->row[0][0];
+
+	found->count = 0;
+	with->value[RS_PARAM_ID] = first;
+	if (!rs_run(with, RS_OP_LIST_RUN, others))
+		return false;
+	if (others->count > 0)
+	{
+		with->value[RS_PARAM_ID] = others->row[--others->count][0];
+		if (!rs_run(with, RS_OP_CLAIM_RUN_ROW, found))
+			return false;
+	}
+	if (found->count > 0)
+		return true;
+	others->count = 0;
+	with->value[RS_PARAM_ID] = first;
+	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
+}
+
+/* Claim rows in the row lock or lease form. */
+static bool
+claim_directly(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	rs_rows found = {.arena = &worker->arena};
+	rs_rows others = found;
+	bool leases = !claim->one_transaction;
+	rs_time_text token = {""};
+
+	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY) ||
+		(leases && !make_token(&with, &token)))
+		return false;
+	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
+	if (!search(worker, &with, worker->limit, &found))
+		return false;
+	if (found.count > 0 && worker->plan.table.coalesce && !claim_run(&with, &found, &others))
+		return false;
+	/* Write the leases, if this database's search has only read the rows. */
+	for (int i = 0; i < found.count; i++)
+	{
+		with.value[RS_PARAM_ID] = found.row[i][0];
+		if (!rs_run(&with, RS_OP_STAMP, NULL))
+			return false;
+	}
+	if (found.count > 0 && worker->plan.subscription.schedule != NULL &&
+		!rs_begin_run(with.session, with.plan, &found))
+		return false;
+	if (found.count == 0)
+		return rs_commit(worker);
+	if (!create_rows(claim, &found))
+		return false;
+	claim->rows->others = others;
+	RS_FAILPOINT("after_claim");
+	if (!leases)
+		return true;
+	rs_each_row (row, claim)
+		row->token = row->announced = token;
+	if (!rs_commit(worker))
+		return false;
+	RS_FAILPOINT("after_claim_commit");
+	return watch_leases(claim, &with);
+}
+
+/* Renew a lease, which the watch may have been unable to extend.  Return false on failure. */
+static bool
+renew_lease(rs_row *row)
+{
+	rs_binding with = rs_binding_of_row(row);
+	rs_time_text token = {""};
+	bool is_ours = false;
+	bool done = rs_begin(row->worker, RS_FOR_US) && make_token(&with, &token);
+
+	with.value[RS_PARAM_UNTIL] = rs_text(token.text);
+	if (done && rs_run(&with, RS_OP_EXTEND, NULL))
+	{
+		trace_claim(row->worker, (int) with.session->found);
+		is_ours = with.session->found > 0 && rs_commit(row->worker);
+	}
+	if (is_ours)
+		row->token = row->announced = token;
+	else
+		(void) rs_undo(row->worker);
+	return is_ours;
+}
+
+/* ---------------------------------------------------------- advisory keys */
+
+/* Return true if the session still holds all keys of the row.  A handler can release them. */
+bool
+rs_holds_keys(const rs_row *row)
+{
+	rs_session *session = row->worker->handle->session;
+
+	for (int i = 0; i < 2 && row->keys[i] != NULL; i++)
+	{
+		if (session == NULL || !session->driver->key_is_held(session, row->keys[i]))
+			return false;
+	}
+	return true;
+}
+
+/*
+ * Lock a row's keys again after its handler has released them, or its session has ended.  Return
+ * false if another session has one of them, or the row has none.
+ */
+bool
+rs_lock_again(const rs_row *row)
+{
+	rs_session *session = row->worker->handle->session;
+	bool locked = true;
+
+	if (row->keys[0] == NULL || session == NULL)
+		return false;
+	for (int i = 0; i < 2 && row->keys[i] != NULL && locked; i++)
+	{
+		if (!session->driver->key_is_held(session, row->keys[i]))
+			(void) session->driver->lock_key(session, row->keys[i], &locked);
+	}
+	rs_trace(row->worker, RS_STEP_LOCK, locked ? NULL : "0");
+	return locked;
+}
+
+static void
+unlock(const ruststream_worker *worker, const char *keys[2])
+{
+	rs_session *session = worker->handle->session;
+
+	if (keys[0] == NULL || session == NULL)
+		return;
+	rs_trace(worker, RS_STEP_UNLOCK, NULL);
+	for (int i = 0; i < 2 && keys[i] != NULL; i++)
+		session->driver->unlock_key(session, keys[i]);
+	keys[0] = keys[1] = NULL;
+}
+
+void
+rs_unlock_keys(rs_row *row)
+{
+	unlock(row->worker, row->keys);
+}
+
+/* A candidate whose keys a claim has asked for. */
+typedef struct candidate
+{
+	const rs_value *columns; /* id, key, partition key */
+	const char *keys[2];     /* as in rs_row; NULL once they are released */
+	bool is_locked;
+} candidate;
+
+/*
+ * Lock the keys of tried[n].  Skip it if an earlier candidate shares a key, because MySQL grants a
+ * session the same lock twice, and because the earlier row must go first even if its key was busy.
+ */
+static bool
+lock_candidate(ruststream_worker *worker, candidate *tried, int n, const rs_value *columns)
+{
+	rs_session *session = worker->handle->session;
+	const rs_table *table = &worker->plan.table;
+	candidate *one = &tried[n];
+	bool done;
+
+	*one = (candidate){columns, {columns[1].text != NULL ? columns[1].text : ""}, false};
+	if (columns[2].kind != RS_NULL)
+		one->keys[1] = rs_print(&worker->arena, RS_PARTITION_LOCK, table->schema, table->name,
+								columns[2].text);
+	for (const candidate *other = tried; other < one; other++)
+	{
+		for (int i = 0; i < 2 && one->keys[i] != NULL && other->keys[i] != NULL; i++)
+		{
+			if (strcmp(one->keys[i], other->keys[i]) == 0)
+				return true;
+		}
+	}
+	done = rs_check_memory(session, &worker->arena) &&
+		   session->driver->lock_key(session, one->keys[0], &one->is_locked);
+	if (one->is_locked && one->keys[1] != NULL)
+	{
+		done = session->driver->lock_key(session, one->keys[1], &one->is_locked);
+		if (!one->is_locked)
+			session->driver->unlock_key(session, one->keys[0]);
+	}
+	if (done)
+		rs_trace(worker, RS_STEP_LOCK, one->is_locked ? NULL : "0");
+	return done;
+}
+
+/*
+ * Take the row of a locked candidate.  Release its keys instead if it was settled in the meantime,
+ * or if an earlier row of its partition key is due again.
+ */
+static bool
+take_candidate(ruststream_worker *worker, rs_binding *with, candidate *one, rs_rows *taken)
+{
+	const rs_driver *driver = with->session->driver;
+	rs_rows head = {.arena = taken->arena};
+	bool asks = one->keys[1] != NULL && driver->find_head != NULL;
+	int before = taken->count;
+
+	with->value[RS_PARAM_ID] = one->columns[0];
+	with->value[RS_PARAM_KEY] = rs_text(one->keys[0]);
+	with->value[RS_PARAM_PARTITION_KEY] = one->columns[2];
+	if (asks && !driver->find_head(with, &head))
+		return false;
+	if ((!asks || (head.count > 0 && rs_value_equal(&head.row[0][0], &one->columns[0]))) &&
+		!rs_run(with, RS_OP_TAKE_ROW, taken))
+		return false;
+	one->is_locked = taken->count > before;
+	rs_trace(worker, RS_STEP_TAKE, one->is_locked ? NULL : "0");
+	if (one->is_locked)
+		return rs_run(with, RS_OP_COUNT_ATTEMPT, NULL);
+	unlock(worker, one->keys);
+	return true;
+}
+
+/* Lock up to limit candidates from number *next on, and take their rows in one transaction. */
+static bool
+take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *next, int limit)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	rs_rows taken = {.arena = &worker->arena};
+	int first = *next;
+	int locked = 0;
+	bool done = true;
+
+	for (; done && *next < found->count && locked < limit; ++*next)
+	{
+		done = lock_candidate(worker, tried, *next, found->row[*next]);
+		locked += tried[*next].is_locked;
+	}
+	if (locked == 0)
+		return done;
+	RS_FAILPOINT("after_lock");
+	done = done && rs_begin(worker, RS_FOR_US);
+	for (int i = first; done && i < *next; i++)
+		done = !tried[i].is_locked || take_candidate(worker, &with, &tried[i], &taken);
+	done = done && create_rows(claim, &taken);
+	for (int i = first, n = 0; i < *next; i++)
+	{
+		if (tried[i].is_locked && done)
+			memcpy(claim->rows[n++].keys, tried[i].keys, sizeof(tried[i].keys));
+		else if (tried[i].is_locked)
+			unlock(worker, tried[i].keys);
+	}
+	return done && rs_commit(worker);
+}
+
+/* Claim rows in the advisory lock form.  If no candidate is free, search for the next ones. */
+static bool
+claim_by_keys(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	int limit = worker->limit < MAX_KEYS ? worker->limit : MAX_KEYS;
+	rs_rows found = {.arena = &worker->arena};
+	candidate tried[RS_MAX_HELD + MAX_KEYS];
+	int next = 0;
+
+	do
+	{
+		rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+		if (!rs_begin(worker, RS_FOR_US) ||
+			!search(worker, &with, limit > LEAST_CANDIDATES ? limit : LEAST_CANDIDATES, &found) ||
+			!rs_commit(worker))
+			return false;
+		if (next == found.count)
+			break;
+		while (next < found.count && claim->count == 0)
+		{
+			if (!take_candidates(claim, &found, tried, &next, limit))
+				return false;
+		}
+	} while (claim->count == 0 && worker->held.count + found.count < RS_MAX_HELD);
+	claim->has_missed = found.count > 0;
+	if (claim->count > 0)
+		RS_FAILPOINT("after_take");
+	return true;
+}
+
+/* -------------------------------------------------------------- all forms */
+
+/* Claim rows.  The transaction stays open only if there are rows in the row lock form. */
+bool
+rs_claim_rows(rs_claim *claim)
+{
+	return claim->worker->plan.form == RS_FORM_ADVISORY_LOCK ? claim_by_keys(claim)
+															 : claim_directly(claim);
+}
+
+/*
+ * Keep the remaining rows for another call of the handler, after a rollback.  A new claim would
+ * count an attempt each time, and max_attempts would end a task that has never failed.  Return
+ * false if a row is no longer this claim's, or if the worker is to stop.
+ */
+bool
+rs_claim_again(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	bool leases = worker->plan.form == RS_FORM_LEASE;
+
+	if (claim->one_transaction || atomic_load(&worker->stops))
+		return false;
+	rs_each_row (row, claim)
+	{
+		if (!row->is_over && !(leases ? renew_lease(row) : rs_holds_keys(row)))
+			return false;
+	}
+	return !leases || watch_leases(claim, &with);
+}

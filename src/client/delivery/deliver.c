@@ -1,0 +1,228 @@
+/*-------------------------------------------------------------------------
+ *
+ * deliver.c
+ *	  The delivery loop: claim rows, call the handler, settle them.
+ *
+ * A claim takes one row, or several for a handler of batches.  The handler is called once, and each
+ * row is settled by its own outcome.  The forms differ in their transactions:
+ *
+ *	row lock	BEGIN, CLAIM n, SAVEPOINT, HANDLER, [ROLLBACK TO,] SETTLE .., COMMIT
+ *	lease		BEGIN, CLAIM n, COMMIT; [BEGIN(level),] HANDLER; a COMMIT per row
+ *	advisory	BEGIN, CLAIM n, COMMIT; LOCK ..; BEGIN, TAKE .., COMMIT; then as for leases
+ *
+ * The core's rs_settle names the steps after the handler.  An error of the handler is settled by
+ * the subscription's policy.  Any other error, and a transient one anywhere, rolls back the whole
+ * transaction: see recover.c.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* The number of immediate retries if other workers have taken all candidates. */
+#define MAX_MISSES 10
+
+/* ----------------------------------------------------------- transactions */
+
+/* Report a step to the handle's trace.  suffix may be NULL. */
+void
+rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix)
+{
+	ruststream *handle = worker->handle;
+	char text[96];
+
+	if (handle->trace == NULL)
+		return;
+	if (suffix != NULL)
+		(void) snprintf(text, sizeof(text), "%s %s", rs_step_word(step), suffix);
+	handle->trace(handle->trace_arg, suffix != NULL ? text : rs_step_word(step));
+}
+
+bool
+rs_begin(ruststream_worker *worker, rs_purpose purpose)
+{
+	rs_trace(worker, RS_STEP_BEGIN, NULL);
+	return worker->handle->driver->begin(worker->handle->session, purpose, &worker->plan.table);
+}
+
+bool
+rs_commit(ruststream_worker *worker)
+{
+	rs_trace(worker, RS_STEP_COMMIT, NULL);
+	return worker->handle->driver->commit(worker->handle->session);
+}
+
+/* Roll back, and keep the session's error.  If that fails, mark the error as RS_LOST. */
+bool
+rs_undo(ruststream_worker *worker)
+{
+	rs_trace(worker, RS_STEP_ROLLBACK, NULL);
+	if (rs_roll_back(worker->handle->session))
+		return true;
+	worker->is_loaded = false;
+	worker->handle->error.kind = RS_LOST;
+	return false;
+}
+
+/* --------------------------------------------------------------- settling */
+
+static bool
+take_step(rs_claim *claim, rs_row *row, rs_step step)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_session *session = worker->handle->session;
+
+	switch (step)
+	{
+		case RS_STEP_ROLLBACK_TO:
+			if (!claim->may_undo)
+				return true;
+			/* A second rollback would undo the settlements of earlier rows. */
+			claim->may_undo = false;
+			rs_trace(worker, step, NULL);
+			return session->driver->rollback_to(session);
+		case RS_STEP_ROLLBACK:
+			rs_trace(worker, step, NULL);
+			if (!session->driver->rollback(session))
+				return false;
+			RS_FAILPOINT("after_rollback");
+			return true;
+		case RS_STEP_BEGIN:
+			return rs_begin(worker, RS_FOR_US);
+		case RS_STEP_SETTLE:
+			if (!rs_write_settlement(row))
+				return false;
+			RS_FAILPOINT("after_settle");
+			return rs_record_failure(row);
+		case RS_STEP_COMMIT:
+			RS_FAILPOINT("before_commit");
+			claim->stage = RS_STAGE_COMMIT;
+			row->is_lost = !rs_holds_keys(row);
+			if (row->is_lost || !rs_commit(worker))
+				return false;
+			RS_FAILPOINT("after_commit");
+			return true;
+		default:
+			rs_unlock_keys(row);
+			RS_FAILPOINT("after_unlock");
+			return true;
+	}
+}
+
+/*
+ * Settle rows.  In the row lock form, leave COMMIT to the caller.  In a batch, undecodable rows
+ * are settled before the handler runs, and all others afterwards.
+ */
+static bool
+settle_rows(rs_claim *claim)
+{
+	rs_each_row (row, claim)
+	{
+		if (row->is_over || (claim->is_batch && row->is_refused) == claim->is_handled)
+			continue;
+		claim->stage = RS_STAGE_SETTLE;
+		claim->settling = row;
+		rs_decide(row);
+		for (const rs_step *step = row->settlement.steps; *step != RS_STEP_END; step++)
+		{
+			if (claim->one_transaction && *step == RS_STEP_COMMIT)
+				break;
+			if (!take_step(claim, row, *step))
+				return false;
+		}
+		if (!claim->one_transaction)
+			rs_conclude(row, true);
+	}
+	claim->settling = claim->count == 1 ? claim->rows : NULL;
+	return true;
+}
+
+/* --------------------------------------------------------------- the loop */
+
+/* Begin the handler's savepoint or transaction, and call the handler. */
+static bool
+handle_rows(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_session *session = worker->handle->session;
+
+	claim->stage = RS_STAGE_HANDLER;
+	claim->may_undo = !claim->is_batch;
+	if (claim->is_batch && claim->given_count == 0)
+		return true;
+	claim->is_interrupted = atomic_load(&worker->interrupts);
+	if (claim->is_interrupted)
+		return false;
+	if (claim->one_transaction)
+	{
+		rs_trace(worker, RS_STEP_SAVEPOINT, NULL);
+		if (!session->driver->savepoint(session))
+			return false;
+	}
+	else if (worker->plan.policy.transactional && !rs_begin(worker, claim->purpose))
+		return false;
+	RS_FAILPOINT("after_begin_delivery");
+	return claim->given_count == 0 || rs_handle(claim);
+}
+
+/* Deliver the claim's remaining rows.  Return false if the caller must call rs_recover. */
+static bool
+deliver(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	int most = claim->is_batch ? worker->plan.subscription.batch_size : 1;
+
+	if (!claim->is_handled && !(settle_rows(claim) && handle_rows(claim)))
+		return false;
+	claim->is_handled = true;
+	if (!settle_rows(claim))
+		return false;
+	if (!claim->one_transaction)
+		return true;
+	if (!take_step(claim, claim->rows, RS_STEP_COMMIT))
+		return false;
+	rs_each_row (row, claim)
+		rs_conclude(row, true);
+	worker->limit = 2 * worker->limit < most ? 2 * worker->limit : most;
+	return true;
+}
+
+/* Return the result of a claim that succeeded but found no row. */
+static rs_progress
+found_nothing(const rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+
+	if (claim->has_missed && ++worker->miss_count < MAX_MISSES)
+		return RS_PROGRESS_TRANSIENT;
+	worker->miss_count = 0;
+	if (worker->transient_id == NULL)
+		worker->transient_count = 0;
+	return worker->held.count > 0 ? RS_PROGRESS_HELD : RS_PROGRESS_NOTHING;
+}
+
+/* Claim rows, deliver them and settle them. */
+rs_progress
+rs_deliver(ruststream_worker *worker)
+{
+	rs_claim claim = {.worker = worker,
+					  .is_batch = worker->plan.subscription.batch_size > 0,
+					  .one_transaction = worker->plan.form == RS_FORM_ROW_LOCK,
+					  .purpose = RS_FOR_DELIVERY};
+	rs_progress progress;
+
+	rs_arena_reset(&worker->arena);
+	if (!rs_claim_rows(&claim))
+		progress = rs_recover(&claim);
+	else if (claim.count == 0)
+		return found_nothing(&claim);
+	else
+	{
+		worker->miss_count = 0;
+		rs_decode(&claim);
+		do
+			progress = deliver(&claim) ? RS_PROGRESS_DELIVERED : rs_recover(&claim);
+		while (progress == RS_PROGRESS_AGAIN);
+	}
+	(void) rs_watch_leases(&worker->watch, NULL, NULL);
+	return progress;
+}

@@ -1,0 +1,236 @@
+/*-------------------------------------------------------------------------
+ *
+ * delivery.h
+ *	  Workers and their deliveries.  deliver.c describes the loop.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ENGINE_H
+#define RUSTSTREAM_ENGINE_H
+
+#include <pthread.h>
+#include <stdatomic.h>
+
+#include "client/handler/handler.h"
+
+/* The delivery of one row.  Its memory is the worker's arena. */
+typedef struct rs_row
+{
+	ruststream_delivery delivery; /* must be first: callbacks' pointers are cast to rs_row */
+	ruststream_worker *worker;
+	rs_value id;
+	rs_value payload;
+	int64_t attempt;
+	rs_rows others; /* with coalesce, the ids of the older rows of its run */
+
+	/* Lease form.  The watch's mutex guards these until rs_watch_stop. */
+	rs_time_text token;
+	rs_time_text announced; /* equal to the token unless a new one is being written */
+	int64_t next_extension; /* monotonic; 0: the watch does not extend the lease */
+
+	/* Advisory lock form: the names of the locks for the lock key and partition key, or NULL. */
+	const char *keys[2];
+
+	rs_answer answer;
+	bool is_answered; /* a row of a batch with an answer of its own */
+	bool is_refused;  /* it did not decode, so the handler does not get it */
+	bool is_released; /* its HTTP request was interrupted: retry it, ignoring max_attempts */
+	bool has_error;
+	bool is_told;   /* the error was already reported for the whole batch */
+	bool is_lost;   /* its settlement found that this delivery no longer owns the row */
+	bool is_over;   /* its delivery has ended */
+	rs_error error; /* of the handler, or of the settlement */
+	rs_settlement settlement;
+} rs_row;
+
+/* How far the delivery of an rs_claim has got.  This decides how rs_recover treats a failure. */
+typedef enum rs_stage
+{
+	RS_STAGE_CLAIM,
+	RS_STAGE_HANDLER,
+	RS_STAGE_SETTLE,
+	RS_STAGE_COMMIT
+} rs_stage;
+
+/* The rows of one claim, for one call of the handler.  A single row is a batch of one. */
+typedef struct rs_claim
+{
+	ruststream_worker *worker;
+	bool is_batch;        /* the handler takes an array */
+	bool one_transaction; /* row lock form: the claim's transaction lasts until all are settled */
+	rs_row *rows;
+	int count;
+	ruststream_delivery **given; /* the rows that the handler gets */
+	int given_count;
+
+	rs_stage stage;
+	rs_purpose purpose;  /* of the handler's transaction */
+	rs_row *settling;    /* the row that a failure concerns, if it is known */
+	bool is_handled;     /* the handler has returned */
+	bool may_undo;       /* a settlement may roll back to the savepoint */
+	bool is_interrupted; /* the worker was interrupted, so the rows are released */
+	bool has_missed;     /* other workers have taken all candidates */
+} rs_claim;
+
+#define rs_each_row(row, claim)                                                                    \
+	for (rs_row *row = (claim)->rows; row < (claim)->rows + (claim)->count; row++)
+
+/*
+ * The watch is a thread with a connection of its own.  It extends the leases of a claim, and ends
+ * handlers that exceed their timeout.
+ *
+ * A token is the end of a lease, as stored in the row, and proves ownership.  The thread sets
+ * rs_row.announced before it writes a new token, so the table always has the current or the
+ * announced one.  A settlement calls rs_watch_stop and accepts both.  It need not wait for the
+ * thread's UPDATE, because that UPDATE does not match a settled row.  If it is unclear whether a
+ * token was written, the thread writes it again before it announces another one.
+ */
+typedef struct rs_watch
+{
+	const ruststream *handle;
+	rs_session *own; /* the thread's session, opened when it is first needed */
+	rs_error error;  /* of that session */
+
+	pthread_mutex_t mutex; /* guards everything below */
+	pthread_cond_t changed;
+	pthread_t thread;
+	bool is_started;
+	bool quits;
+	int64_t sleeps_until; /* monotonic; INT64_MAX: until it is woken */
+
+	const rs_claim *claim; /* the claim whose leases are extended, or NULL */
+	const rs_command *extend;
+	uint64_t generation; /* changes with the claim */
+
+	rs_session *session; /* in which a handler runs, or NULL */
+	int64_t deadline;    /* of that handler; monotonic, INT64_MAX: none */
+	bool timed_out;
+	bool cancels; /* the worker was interrupted */
+
+	/* The thread lists a long-running task in ruststream_worker, where a user can cancel it. */
+	const char *task;         /* its id; NULL: there is nothing to report */
+	int64_t next_report;      /* when to list the task next; set again when a new task starts */
+	bool is_revoked;          /* a user has cancelled the call */
+	atomic_bool has_reported; /* the thread has overwritten the worker's state; needs no mutex */
+} rs_watch;
+
+/* The columns of ruststream_counter: one per outcome, and then these. */
+enum
+{
+	RS_COUNT_FAILED = RS_OUTCOME_COUNT,
+	RS_COUNT_LEASE_LOST,
+	RS_COUNT_TRANSIENT,
+	RS_COUNTERS
+};
+
+struct ruststream_worker
+{
+	ruststream *handle;
+	ruststream_handler handler; /* both NULL: the subscription's own */
+	ruststream_batch_handler batch_handler;
+	void *handler_arg;
+	bool needs_transaction;
+
+	rs_plan plan;
+	const char *sql;     /* the subscription's handler, unless the worker has a callback */
+	const char *program; /* the same for its command or URL */
+	void *connections;   /* to the subscription's URL */
+	bool is_loaded;
+	bool has_handled; /* a handler has run in the session */
+
+	rs_arena arena; /* reset before each claim */
+	rs_held held;
+	rs_watch watch;
+
+	char *transient_id;  /* the last row with a transient failure; NULL if the claim failed */
+	int transient_count; /* the number of its consecutive transient failures */
+	int limit;           /* rows per claim; reduced after a batch could not be settled */
+	int miss_count;      /* consecutive claims that found candidates but could take none */
+
+	atomic_bool stops;
+	atomic_bool interrupts;
+	int stop_pipe[2]; /* becomes readable when the worker must stop */
+
+	int64_t counts[RS_COUNTERS]; /* not yet written to our tables */
+	_Atomic int64_t delivered;   /* read by all threads, like the next one */
+	_Atomic int64_t failed;
+	char id[96];     /* host, pid and number */
+	char state[256]; /* "running", or the reason why not */
+	bool is_registered;
+	int64_t next_flush; /* monotonic, like the next two */
+	int64_t next_look;
+	int64_t next_seen;
+	char name[]; /* of the subscription */
+};
+
+/* The result of an attempt to deliver. */
+typedef enum rs_progress
+{
+	RS_PROGRESS_NOTHING,
+	RS_PROGRESS_HELD, /* no row is due, except rows that this worker skips */
+	RS_PROGRESS_DELIVERED,
+	RS_PROGRESS_TRANSIENT, /* claim again */
+	RS_PROGRESS_AGAIN,     /* only from rs_recover: continue with the claim's remaining rows */
+	RS_PROGRESS_RELEASED,  /* interrupted: the rows were released */
+	RS_PROGRESS_BROKEN     /* the handle's error says why */
+} rs_progress;
+
+/* The functions are described where they are defined. */
+
+/* worker.c */
+extern void rs_back_off(ruststream_worker *worker);
+
+/* deliver.c */
+extern rs_progress rs_deliver(ruststream_worker *worker);
+extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix);
+extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
+extern bool rs_commit(ruststream_worker *worker);
+extern bool rs_undo(ruststream_worker *worker);
+
+/* claim.c */
+extern const char *rs_text_of_id(rs_arena *arena, const rs_value *id);
+extern bool rs_claim_rows(rs_claim *claim);
+extern bool rs_claim_again(rs_claim *claim);
+extern bool rs_holds_keys(const rs_row *row);
+extern bool rs_lock_again(const rs_row *row);
+extern void rs_unlock_keys(rs_row *row);
+
+/* handle.c */
+extern void rs_decode(rs_claim *claim);
+extern bool rs_handle(rs_claim *claim);
+extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
+
+/* settle_row.c */
+extern rs_error *rs_error_of(rs_row *row);
+#define rs_fail_row(row, ...)                                                                      \
+	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
+extern void rs_decide(rs_row *row);
+extern rs_binding rs_binding_of_row(rs_row *row);
+extern bool rs_write_settlement(rs_row *row);
+extern bool rs_record_failure(const rs_row *row);
+extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
+extern void rs_conclude(rs_row *row, bool is_settled);
+extern int64_t rs_expire_held(rs_held *held, int64_t now);
+
+/* failpoint.c */
+#ifdef RUSTSTREAM_FAILPOINTS
+extern void rs_failpoint(const char *name);
+#define RS_FAILPOINT(name) rs_failpoint(name)
+#else
+#define RS_FAILPOINT(name) ((void) 0)
+#endif
+
+/* recover.c */
+extern rs_progress rs_recover(rs_claim *claim);
+
+/* watch.c */
+extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
+extern void rs_watch_destroy(rs_watch *watch);
+extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend);
+extern void rs_watch_stop(rs_watch *watch, rs_row *row);
+extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout,
+							 const char *task);
+extern void rs_watch_cancel(rs_watch *watch);
+extern bool rs_watch_is_cancelled(rs_watch *watch);
+
+#endif /* RUSTSTREAM_ENGINE_H */

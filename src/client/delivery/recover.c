@@ -1,0 +1,372 @@
+/*-------------------------------------------------------------------------
+ *
+ * recover.c
+ *	  Recover after a transaction of a claim has failed.
+ *
+ * The transaction is rolled back.  After a transient failure or a lost connection, the handler
+ * runs again.  But if it has finished and its work cannot be undone, only the settlements are
+ * repeated.  After any other failure, the rows are settled as failed in new transactions.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <poll.h>
+
+/* This number of consecutive transient failures counts as an ordinary failure. */
+#define TRANSIENT_LIMIT 10
+
+/* The interval between attempts to connect to an unavailable server. */
+#define RECONNECT_MS 100
+
+/*
+ * Replace a lost session, and keep trying for this many microseconds.  Leases outlive a session,
+ * but the keys of the remaining rows must be locked again.
+ */
+static bool
+reconnect(rs_claim *claim, int64_t patience)
+{
+	ruststream_worker *worker = claim->worker;
+	int64_t until = rs_monotonic() + patience;
+
+	worker->is_loaded = false;
+	while (!rs_connect(worker->handle))
+	{
+		if (atomic_load(&worker->interrupts) || rs_monotonic() >= until)
+			return false;
+		(void) poll(NULL, 0, RECONNECT_MS);
+	}
+	for (int i = 0; i < claim->count; i++)
+		(void) rs_lock_again(&claim->rows[i]);
+	return true;
+}
+
+/* ------------------------------------------ settling in a new transaction */
+
+typedef enum settle_result
+{
+	SETTLED,
+	TAKEN, /* another session has the row, so only the failure was recorded */
+	FAILED
+} settle_result;
+
+/* Make one attempt for settle_separately.  Settle only if no other session has taken the row. */
+static settle_result
+settle_once(rs_row *row, bool settles)
+{
+	rs_binding with = rs_binding_of_row(row);
+
+	if (!rs_begin(row->worker, RS_FOR_US))
+		return FAILED;
+	settles = settles && rs_holds_keys(row);
+	if (settles && !rs_run(&with, RS_OP_RECLAIM, NULL))
+		return FAILED;
+	settles = settles && with.session->found > 0;
+	if (settles && !rs_write_settlement(row) && !row->is_lost)
+		return FAILED;
+	if (!rs_record_failure(row) || !rs_commit(row->worker))
+		return FAILED;
+	return settles && !row->is_lost ? SETTLED : TAKEN;
+}
+
+/*
+ * Record the row's failure in a new transaction, together with its settlement if settles is true.
+ * Repeat this for a while after transient failures and lost connections.
+ */
+static settle_result
+settle_separately(rs_claim *claim, rs_row *row, bool settles)
+{
+	const ruststream *handle = claim->worker->handle;
+	bool is_lost = handle->session == NULL;
+
+	for (int i = 0; i < TRANSIENT_LIMIT && (!is_lost || reconnect(claim, 0)); i++)
+	{
+		settle_result result = settle_once(row, settles);
+
+		if (result != FAILED)
+			return result;
+		(void) rs_undo(claim->worker);
+		if (handle->error.kind == RS_FAILED)
+			break;
+		is_lost = handle->error.kind == RS_LOST;
+	}
+	return FAILED;
+}
+
+/* Set a settlement that makes the row available again, whatever max_attempts says. */
+static void
+decide_to_release(rs_row *row, rs_outcome outcome)
+{
+	const rs_plan *plan = &row->worker->plan;
+	rs_policy uncapped = plan->policy;
+
+	uncapped.max_attempts = 0;
+	row->settlement =
+		rs_settle(&plan->table, &uncapped, RS_CAUSE_ANSWER, outcome, false, row->attempt);
+}
+
+/* Set the row's error.  If the handler had already failed, append its message. */
+static void
+add_error(rs_row *row, const rs_error *error)
+{
+	if (!row->has_error)
+		*rs_error_of(row) = *error;
+	else if (strstr(row->error.message, error->message) == NULL)
+		rs_fail_row(row, error->state, error->hint, "%.500s; the handler had failed before: %.450s",
+					error->message, row->error.message);
+}
+
+/* Record a failure and leave the row unchanged.  It may be due immediately, as after a retry. */
+static void
+leave_unchanged(rs_claim *claim, rs_row *row)
+{
+	(void) settle_separately(claim, row, false);
+	decide_to_release(row, RS_OUTCOME_RETRY);
+	rs_conclude(row, false);
+}
+
+/*
+ * Apply the subscription's policy to a failed row.  If that fails too, make the row available
+ * again.  If even that fails, leave the row unchanged.
+ */
+static void
+settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
+{
+	const rs_plan *plan = &claim->worker->plan;
+	settle_result result;
+
+	row->settlement =
+		rs_settle(&plan->table, &plan->policy, cause, RS_OUTCOME_ACK, false, row->attempt);
+	result = settle_separately(claim, row, true);
+	if (result == FAILED)
+	{
+		add_error(row, &claim->worker->handle->error);
+		decide_to_release(row, rs_on_settle_error(&plan->table, &plan->policy));
+		result = settle_separately(claim, row, true);
+	}
+	if (result == FAILED)
+		leave_unchanged(claim, row);
+	else
+		rs_conclude(row, result == SETTLED);
+}
+
+/* Release the remaining rows, without recording a failure. */
+static void
+release_rows(rs_claim *claim)
+{
+	for (int i = 0; i < claim->count; i++)
+	{
+		rs_row *row = &claim->rows[i];
+
+		if (!row->is_over && claim->worker->plan.form == RS_FORM_LEASE)
+		{
+			row->has_error = false;
+			row->answer.reason[0] = '\0';
+			decide_to_release(row, RS_OUTCOME_RETRY);
+			(void) settle_separately(claim, row, true);
+		}
+		rs_unlock_keys(row);
+	}
+}
+
+/* ------------------------------------------------------ kinds of failures */
+
+/* Record that the delivery has lost its row's lease or lock, and end the delivery. */
+static void
+fail_lost_row(rs_claim *claim, rs_row *row)
+{
+	const char *because = row->has_error ? "; it had failed before: " : "";
+	const char *before = row->has_error ? row->error.message : "";
+
+	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
+	if (claim->worker->plan.form == RS_FORM_LEASE)
+		rs_fail_row(row, "55000",
+					"Another claim took the row after its lease had ended, or the handler changed "
+					"the lease.",
+					"the lease was lost before the delivery was settled%s%s", because, before);
+	else if (claim->one_transaction)
+		rs_fail_row(row, "55000",
+					"The row was free after the connection was lost, and another claim took it.",
+					"the row's lock was lost before the delivery was settled%s%s", because, before);
+	else if (rs_holds_keys(row))
+		rs_fail_row(
+			row, "55000", "Sessions that do not lock the queue's keys must not change its rows.",
+			"another session ended the row, though key \"%.200s\" was locked", row->keys[0]);
+	else
+		rs_fail_row(row, "55000", "A handler must not release keys that it has not taken.",
+					"the lock on key \"%.200s\" was lost before the delivery was settled",
+					row->keys[0]);
+	claim->worker->counts[RS_COUNT_LEASE_LOST]++;
+	/* If the keys can be locked again, apply the policy, so that max_attempts takes effect. */
+	if (rs_lock_again(row))
+		settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+	else
+		leave_unchanged(claim, row);
+}
+
+/*
+ * Repeat the settlements of the failed transaction, each in its own transaction.  If the server is
+ * restarting, wait for it for at most the duration of a lease.
+ */
+static void
+repeat_settlements(rs_claim *claim, rs_failure kind)
+{
+	ruststream_worker *worker = claim->worker;
+	/* The row may have ended already: by our COMMIT, or by a handler that held the row's key. */
+	bool may_be_done = claim->stage == RS_STAGE_COMMIT ||
+					   (worker->plan.form == RS_FORM_ADVISORY_LOCK && kind != RS_LOST);
+
+	worker->counts[RS_COUNT_TRANSIENT]++;
+	if (kind == RS_LOST && !reconnect(claim, worker->plan.lease))
+		return;
+	rs_each_row (row, claim)
+	{
+		settle_result result;
+
+		if (!claim->one_transaction && row != claim->settling)
+			continue;
+		rs_decide(row);
+		result = settle_separately(claim, row, true);
+		if (worker->handle->session == NULL)
+			return;
+		if (result == FAILED)
+		{
+			add_error(row, &worker->handle->error);
+			settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+		}
+		else if (result == SETTLED || may_be_done)
+			rs_conclude(row, result == SETTLED);
+		else
+			fail_lost_row(claim, row);
+	}
+}
+
+/*
+ * Count a transient failure.  Return false if it reaches TRANSIENT_LIMIT.  A batch is identified
+ * by its first row.  Failures of the claim itself belong to no row.
+ */
+static bool
+count_transient(const rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+	const char *id = claim->count > 0 ? claim->rows->delivery.id : NULL;
+	char *last = worker->transient_id;
+
+	worker->counts[RS_COUNT_TRANSIENT]++;
+	if (id == NULL || last == NULL ? id != last : strcmp(id, last) != 0)
+	{
+		free(last);
+		worker->transient_id = id != NULL ? strdup(id) : NULL;
+		worker->transient_count = 0;
+	}
+	worker->transient_count = (worker->transient_count + 1) % TRANSIENT_LIMIT;
+	return worker->transient_count != 0;
+}
+
+/* Call the handler again if the claim still has its rows.  Otherwise, let them be claimed again. */
+static rs_progress
+try_again(rs_claim *claim)
+{
+	if (claim->stage == RS_STAGE_CLAIM || !rs_claim_again(claim))
+	{
+		release_rows(claim);
+		return RS_PROGRESS_TRANSIENT;
+	}
+	claim->is_handled = false;
+	claim->purpose = RS_FOR_ANOTHER_TRY;
+	rs_back_off(claim->worker);
+	return RS_PROGRESS_AGAIN;
+}
+
+/* Settle all remaining rows as failed.  Report the error of a batch only once. */
+static rs_progress
+fail_rows(rs_claim *claim, const rs_error *error)
+{
+	rs_cause cause = claim->stage == RS_STAGE_HANDLER ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR;
+
+	if (claim->is_batch)
+		rs_report_batch(claim, error);
+	rs_each_row (row, claim)
+	{
+		if (row->is_over)
+			continue;
+		if (!row->is_refused)
+			add_error(row, error);
+		row->is_told = claim->is_batch && !row->is_refused;
+		settle_by_policy(claim, row, row->is_refused ? RS_CAUSE_DECODE_ERROR : cause);
+	}
+	return RS_PROGRESS_DELIVERED;
+}
+
+/*
+ * Handle an ordinary error of a settlement or its COMMIT.  Other rows of the transaction are
+ * delivered again in smaller batches, which isolates the row that causes the error.
+ */
+static void
+fail_settlement(rs_claim *claim, const rs_error *error)
+{
+	if (claim->one_transaction)
+		claim->worker->limit = claim->count > 1 ? claim->count / 2 : 1;
+	if (claim->settling == NULL)
+		rs_report_batch(claim, error);
+	else
+	{
+		add_error(claim->settling, error);
+		settle_by_policy(claim, claim->settling, RS_CAUSE_SETTLE_ERROR);
+	}
+}
+
+/* Release the rows, because the worker was interrupted. */
+static rs_progress
+release_interrupted(rs_claim *claim)
+{
+	ruststream_worker *worker = claim->worker;
+
+	release_rows(claim);
+	if (claim->is_batch)
+		rs_notice(worker->handle,
+				  "subscription \"%s\": released a batch of %d rows, starting with row %s",
+				  worker->name, claim->count, claim->rows->delivery.id);
+	else
+		rs_notice(worker->handle, "subscription \"%s\": released row %s (attempt %lld)",
+				  worker->name, claim->rows->delivery.id, (long long) claim->rows->attempt);
+	return RS_PROGRESS_RELEASED;
+}
+
+/* Roll back after a failure of a claim or of its delivery.  The handle's error is the reason. */
+rs_progress
+rs_recover(rs_claim *claim)
+{
+	ruststream *handle = claim->worker->handle;
+	bool was_settling = claim->stage >= RS_STAGE_SETTLE;
+	bool is_finished = was_settling && rs_is_beyond_rollback(claim->worker) &&
+					   (claim->is_handled || !claim->one_transaction);
+	bool is_connected = rs_undo(claim->worker);
+	rs_error error = handle->error;
+
+	if (claim->is_interrupted)
+		return release_interrupted(claim);
+	/* If the session was lost, keep the row: a new session can lock its keys again. */
+	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
+		fail_lost_row(claim, claim->settling);
+	else if (is_finished &&
+			 (error.kind != RS_FAILED || (claim->one_transaction && claim->is_batch)))
+		repeat_settlements(claim, error.kind);
+	else if (was_settling && error.kind == RS_FAILED)
+		fail_settlement(claim, &error);
+	else
+	{
+		bool has_session = error.kind != RS_LOST || reconnect(claim, 0);
+
+		if (has_session && error.kind != RS_FAILED && count_transient(claim))
+			return try_again(claim);
+		handle->error = error;
+		/* Without a row, the subscription itself has a problem. */
+		return has_session && claim->count > 0 ? fail_rows(claim, &error) : RS_PROGRESS_BROKEN;
+	}
+	if (handle->session == NULL)
+		return RS_PROGRESS_BROKEN;
+	if (!claim->one_transaction)
+		return RS_PROGRESS_AGAIN;
+	return is_finished || claim->settling != NULL ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
+}

@@ -1,0 +1,294 @@
+/*-------------------------------------------------------------------------
+ *
+ * settle.c
+ *	  Decide how a row is settled, write the settlement, and report it.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <jansson.h>
+
+/* Mark a row as failed, and return the error for the caller to set. */
+rs_error *
+rs_error_of(rs_row *row)
+{
+	row->has_error = true;
+	row->is_told = false;
+	return &row->error;
+}
+
+/* Set the row's settlement according to its handler's result. */
+void
+rs_decide(rs_row *row)
+{
+	const rs_plan *plan = &row->worker->plan;
+	const rs_answer *answer = &row->answer;
+	rs_cause failure = answer->undecodable ? RS_CAUSE_DECODE_ERROR : RS_CAUSE_ERROR;
+	rs_policy policy = plan->policy;
+
+	if (row->is_released)
+		policy.max_attempts = 0;
+	row->settlement = rs_settle(&plan->table, &policy, row->has_error ? failure : RS_CAUSE_ANSWER,
+								answer->outcome, answer->has_delay, row->attempt);
+	if (row->settlement.lacks_dead_letter)
+		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
+					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,
+					answer->reason[0] != '\0' ? "; the handler's reason: " : "", answer->reason);
+}
+
+/* ---------------------------------------------------------------- writing */
+
+/* Stop extending the row's lease, and return the values for statements on the row. */
+rs_binding
+rs_binding_of_row(rs_row *row)
+{
+	ruststream_worker *worker = row->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+	rs_watch_stop(&worker->watch, row);
+	with.value[RS_PARAM_ID] = row->id;
+	/* Except in the row lock form, the claim has counted the attempt. */
+	with.value[RS_PARAM_ATTEMPT] =
+		rs_integer(row->attempt + (worker->plan.form != RS_FORM_ROW_LOCK));
+	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
+	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
+	return with;
+}
+
+/* Bind the headers that say where a dead letter came from.  The statement adds the row's group. */
+static bool
+bind_origin(const rs_row *row, rs_binding *with)
+{
+	const char *reason = row->has_error ? row->error.message : row->answer.reason;
+	bool has_state = row->has_error && row->error.state[0] != '\0';
+	char at[RS_TIME_SIZE];
+	json_t *object;
+	char *text;
+
+	if (!rs_bind_now(with))
+		return false;
+	rs_time_format(with->now, at);
+	object = json_pack("{ss, ss, ss*, ss*, ss}", "ruststream-origin-queue", row->delivery.queue,
+					   "ruststream-origin-subscription", row->worker->name, "ruststream-reason",
+					   reason[0] != '\0' ? reason : NULL, "ruststream-sqlstate",
+					   has_state ? row->error.state : NULL, "ruststream-dead-lettered-at", at);
+	text = json_dumps(object, JSON_COMPACT);
+	with->value[RS_PARAM_ORIGIN] = rs_text(rs_copy(&row->worker->arena, text));
+	free(text);
+	json_decref(object);
+	return with->value[RS_PARAM_ORIGIN].kind == RS_TEXT || rs_out_of_memory(with->session->error);
+}
+
+/*
+ * Return true if another session still sees a row that the delivery's transaction no longer sees.
+ * In that case, the delivery's own handler has deleted or finished the row.
+ */
+static bool
+is_visible_to_others(rs_binding with)
+{
+	int last = rs_count_statements(&with, RS_OP_UNSETTLED) - 1;
+	rs_error ignored;
+	bool found;
+
+	with.session = rs_session_open(with.session->driver, with.session->url, true, &ignored);
+	found = with.session != NULL && rs_run_one(&with, RS_OP_UNSETTLED, last, NULL) &&
+			with.session->found > 0;
+	rs_session_close(with.session);
+	return found;
+}
+
+/*
+ * The settlement changed no row.  Decide whether this is correct.  In the lease form, the delivery
+ * has usually lost its lease.  In the other forms, the handler may have ended the row itself.
+ * Accept such an ended row if the outcome is ack, or if the subscription is not transactional.
+ *
+ * The advisory lock form locks a key and not the row.  So a session with another key, such as a
+ * worker with a newer description of the queue, may have delivered the row too.
+ */
+static bool
+check_empty_settlement(rs_row *row, rs_binding *with)
+{
+	bool is_lease = with->plan->form == RS_FORM_LEASE;
+	bool transactional = with->plan->policy.transactional;
+	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK || !transactional || is_lease;
+
+	if (!rs_run_one(with, RS_OP_UNSETTLED, 0, NULL))
+		return false;
+	if (with->session->found > 0 || !may_be_gone)
+		return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
+						"Check whether a trigger prevents deleting or updating the row.",
+						"the settlement of row %s changed nothing", row->delivery.id);
+	row->is_lost =
+		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
+	return !row->is_lost;
+}
+
+/* Return the delay of the row in microseconds. */
+static int64_t
+delay_of(const rs_row *row)
+{
+	const rs_policy *policy = &row->worker->plan.policy;
+
+	if (row->settlement.delay_is_given)
+		return row->answer.delay;
+	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
+							row->attempt, rs_random());
+}
+
+/* Finish the older rows of a coalesced run, or give them the newest row's delay and attempt. */
+static bool
+settle_others(const rs_row *row, rs_binding *with, bool ends)
+{
+	for (int i = 0; i < row->others.count; i++)
+	{
+		with->value[RS_PARAM_ID] = row->others.row[i][0];
+		if (!rs_run(with, ends ? RS_OP_END_OTHERS : RS_OP_DELAY_OTHERS, NULL))
+			return false;
+	}
+	return true;
+}
+
+/* Write the settlement in the open transaction.  If it sets is_lost, it fails without an error. */
+bool
+rs_write_settlement(rs_row *row)
+{
+	rs_outcome outcome = row->settlement.outcome;
+	rs_operation operation = row->settlement.operation;
+	rs_binding with = rs_binding_of_row(row);
+	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
+	bool is_schedule = with.plan->subscription.schedule != NULL;
+
+	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
+	row->is_lost = false;
+	if (is_schedule && ends)
+		operation = RS_OP_RELEASE;
+	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
+	if (row->others.count > 0 && !ends)
+		operation = RS_OP_RETRY_AFTER;
+	if (operation == RS_OP_RETRY_AFTER &&
+		!rs_bind_until(&with, outcome == RS_OUTCOME_RETRY ? 0 : delay_of(row)))
+		return false;
+	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL &&
+		!bind_origin(row, &with))
+		return false;
+	if (rs_count_statements(&with, operation) == 0)
+		return true;
+	if (!rs_run(&with, operation, NULL) ||
+		(with.session->found == 0 && !check_empty_settlement(row, &with)))
+		return false;
+	if (is_schedule)
+		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
+								ends ? RS_RUN_ENDED : RS_SCHEDULE_CHANGED);
+	return settle_others(row, &with, ends);
+}
+
+/* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
+bool
+rs_record_failure(const rs_row *row)
+{
+	const rs_error *error = row->has_error ? &row->error : NULL;
+	rs_binding with;
+
+	if (error == NULL && (row->answer.outcome == RS_OUTCOME_ACK || row->answer.reason[0] == '\0'))
+		return true;
+	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
+	return rs_bind_now(&with) &&
+		   rs_execute(
+			   with.session, NULL,
+			   "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
+			   " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+			   RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
+						 rs_text(row->delivery.queue), rs_text(row->delivery.id),
+						 rs_integer(row->attempt), rs_text(error != NULL ? error->state : "00000"),
+						 rs_text(error != NULL ? error->message : row->answer.reason),
+						 rs_text(error != NULL && error->hint[0] != '\0' ? error->hint : NULL)));
+}
+
+/* ----------------------------------------------------------- skipped rows */
+
+/* Stop skipping the rows whose delay has expired.  Return the next expiry, or INT64_MAX. */
+int64_t
+rs_expire_held(rs_held *held, int64_t now)
+{
+	int64_t next = INT64_MAX;
+	int count = held->count;
+
+	held->count = 0;
+	for (int n = 0; n < count; n++)
+	{
+		if (held->until[n] <= now)
+		{
+			free((char *) held->ids[n].text);
+			continue;
+		}
+		next = held->until[n] < next ? held->until[n] : next;
+		held->ids[held->count] = held->ids[n];
+		held->until[held->count++] = held->until[n];
+	}
+	return next;
+}
+
+/*
+ * Make this worker skip a failed row for the retry delay, although the row is due.  Other workers
+ * may take it.  If there are too many such rows, stop skipping the oldest one.
+ */
+static void
+hold_row(const rs_row *row)
+{
+	rs_held *held = &row->worker->held;
+	char *text = malloc(row->id.length + 1);
+
+	if (text == NULL)
+		return;
+	if (held->count == RS_MAX_HELD)
+		(void) rs_expire_held(held, held->until[0]);
+	held->ids[held->count] = row->id;
+	memcpy(text, row->id.text, row->id.length + 1);
+	held->ids[held->count].text = text;
+	held->until[held->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
+}
+
+/* -------------------------------------------------------------- reporting */
+
+/* Report one line for a batch whose rows have failed together. */
+void
+rs_report_batch(const rs_claim *claim, const rs_error *error)
+{
+	bool was_given = claim->given_count > 0;
+
+	rs_notice(
+		claim->worker->handle,
+		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
+		claim->worker->name, was_given ? claim->given_count : claim->count,
+		was_given ? claim->given[0]->id : claim->rows->delivery.id, error->message,
+		error->hint[0] != '\0' ? ". " : "", error->hint);
+}
+
+/* End the delivery of a row, with or without a committed settlement: report it and count it. */
+void
+rs_conclude(rs_row *row, bool is_settled)
+{
+	ruststream_worker *worker = row->worker;
+
+	rs_unlock_keys(row);
+	row->is_over = true;
+	worker->delivered++;
+	worker->transient_count = 0;
+	worker->counts[row->settlement.outcome] += is_settled;
+	if (is_settled && row->settlement.lacks_retry_after)
+		rs_notice(worker->handle,
+				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
+				  row->delivery.id, worker->plan.table.name);
+	if (!row->has_error)
+		return;
+	worker->counts[RS_COUNT_FAILED]++;
+	worker->failed++;
+	if (!row->is_told)
+		rs_notice(worker->handle,
+				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
+				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
+				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
+	if (row->settlement.outcome == RS_OUTCOME_RETRY)
+		hold_row(row);
+}

@@ -1,0 +1,312 @@
+/*-------------------------------------------------------------------------
+ *
+ * watch.c
+ *	  The thread that extends leases and cancels handlers.  See rs_watch in engine.h.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <signal.h>
+#include <time.h>
+
+#define REPORT_INTERVAL RS_SECOND
+
+/* Initialize a watch without starting its thread.  Return false if the system lacks resources. */
+bool
+rs_watch_init(rs_watch *watch, const ruststream *handle)
+{
+	pthread_condattr_t attributes;
+	bool done;
+
+	*watch = (rs_watch){.handle = handle, .mutex = PTHREAD_MUTEX_INITIALIZER};
+	if (pthread_condattr_init(&attributes) != 0)
+		return false;
+	done = pthread_condattr_setclock(&attributes, CLOCK_MONOTONIC) == 0 &&
+		   pthread_cond_init(&watch->changed, &attributes) == 0;
+	pthread_condattr_destroy(&attributes);
+	return done;
+}
+
+void
+rs_watch_destroy(rs_watch *watch)
+{
+	pthread_mutex_lock(&watch->mutex);
+	watch->quits = true;
+	pthread_cond_signal(&watch->changed);
+	pthread_mutex_unlock(&watch->mutex);
+	if (watch->is_started)
+		pthread_join(watch->thread, NULL);
+	pthread_cond_destroy(&watch->changed);
+	pthread_mutex_destroy(&watch->mutex);
+}
+
+/* ------------------------------------------------------------- the thread */
+
+/*
+ * The following functions are called with the mutex.  They release it while they wait for the
+ * database, so a row may be settled and freed meanwhile.
+ */
+
+/* Read the time through the thread's own session.  Open the session if it is missing or lost. */
+static bool
+read_clock(rs_watch *watch, int64_t *now)
+{
+	const rs_driver *driver = watch->handle->driver;
+	bool done;
+
+	pthread_mutex_unlock(&watch->mutex);
+	done = watch->own != NULL && driver->now(watch->own, now);
+	if (!done)
+	{
+		rs_session_close(watch->own);
+		watch->own = rs_session_open(driver, &watch->handle->url, true, &watch->error);
+		done = watch->own != NULL && driver->now(watch->own, now);
+	}
+	pthread_mutex_lock(&watch->mutex);
+	return done;
+}
+
+/* Write the row's announced token. */
+static bool
+write_token(rs_watch *watch, const rs_row *row)
+{
+	const rs_value named[RS_PARAM_COUNT] = {[RS_PARAM_ID] = row->id,
+											[RS_PARAM_TOKEN] = rs_text(row->token.text),
+											[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text),
+											[RS_PARAM_UNTIL] = rs_text(row->announced.text)};
+	rs_arena arena = {0};
+	const char *text = rs_copy(&arena, watch->extend->text);
+	int count = watch->extend->statement.parameter_count;
+	rs_value values[RS_MAX_PARAMETERS];
+	bool done;
+
+	for (int i = 0; i < count; i++)
+		values[i] = rs_copy_value(&arena, &named[watch->extend->statement.parameters[i]]);
+	pthread_mutex_unlock(&watch->mutex);
+	done = rs_check_memory(watch->own, &arena) && rs_execute(watch->own, NULL, text, values, count);
+	if (!done)
+		(void) rs_roll_back(watch->own);
+	rs_arena_free(&arena);
+	pthread_mutex_lock(&watch->mutex);
+	return done;
+}
+
+/* Extend a lease.  If another session has taken the row, the settlement will detect that. */
+static void
+extend_lease(rs_watch *watch, rs_row *row)
+{
+	uint64_t generation = watch->generation;
+	int64_t lease = row->worker->plan.lease;
+	bool is_unclear = strcmp(row->token.text, row->announced.text) != 0;
+	int64_t now = 0;
+	int64_t held = 0;
+	bool done = read_clock(watch, &now);
+
+	if (watch->generation != generation || row->next_extension == 0)
+		return;
+	/* A lease always moves forward, even if the clock jumps back. */
+	(void) rs_time_parse(row->token.text, strlen(row->token.text), &held);
+	if (done && !is_unclear)
+		row->announced = watch->own->driver->format_time(
+			now + lease > held ? now + lease : held + RS_SECOND, true);
+	done = done && write_token(watch, row);
+	if (watch->generation != generation || row->next_extension == 0)
+		return;
+	row->next_extension = rs_monotonic() + lease / (done ? 2 : 8);
+	if (done && watch->own->found > 0)
+		row->token = row->announced;
+	else if (done)
+		row->next_extension = 0;
+	/* Withdraw the announcement, unless a lost connection leaves the write in doubt. */
+	if (!is_unclear && (done || watch->error.kind != RS_LOST))
+		row->announced = row->token;
+}
+
+/* Report the running task, and end its handler if a user has asked for that. */
+static void
+report_task(rs_watch *watch)
+{
+	int64_t next = watch->next_report = rs_monotonic() + REPORT_INTERVAL;
+	rs_value worker = rs_text(watch->handle->worker->id);
+	rs_arena arena = {0};
+	rs_value running = rs_text(rs_print(&arena, "running task %s", watch->task));
+	rs_value cancel = rs_text(rs_print(&arena, "cancel task %s", watch->task));
+	int64_t now = 0;
+	bool has_session = read_clock(watch, &now);
+	rs_time_text seen = watch->handle->driver->format_time(now, false);
+	bool is_revoked;
+
+	pthread_mutex_unlock(&watch->mutex);
+	is_revoked =
+		has_session &&
+		rs_query(watch->own, NULL,
+				 "UPDATE ruststream_worker SET seen_at = ?, state = ? WHERE id = ? AND state <> ?",
+				 RS_VALUES(rs_text(seen.text), running, worker, cancel)) &&
+		watch->own->found == 0 &&
+		rs_query(watch->own, NULL, "SELECT 1 FROM ruststream_worker WHERE id = ? AND state = ?",
+				 RS_VALUES(worker, cancel)) &&
+		watch->own->found > 0;
+	atomic_store(&watch->has_reported, true);
+	rs_arena_free(&arena);
+	pthread_mutex_lock(&watch->mutex);
+	if (is_revoked && watch->task != NULL && watch->next_report == next)
+	{
+		watch->is_revoked = true;
+		watch->deadline = 0;
+	}
+}
+
+/* Return the row whose lease must be extended next, or NULL. */
+static rs_row *
+next_lease(const rs_watch *watch)
+{
+	rs_row *next = NULL;
+
+	if (watch->claim == NULL)
+		return NULL;
+	rs_each_row (row, watch->claim)
+	{
+		if (row->next_extension != 0 &&
+			(next == NULL || row->next_extension < next->next_extension))
+			next = row;
+	}
+	return next;
+}
+
+static void *
+watch_main(void *arg)
+{
+	rs_watch *watch = arg;
+
+	pthread_mutex_lock(&watch->mutex);
+	while (!watch->quits)
+	{
+		int64_t now = rs_monotonic();
+		rs_row *row = next_lease(watch);
+		int64_t until = watch->session != NULL ? watch->deadline : INT64_MAX;
+
+		if (now >= until)
+		{
+			watch->timed_out = true;
+			watch->session->driver->interrupt(watch->session);
+			/* Repeat the interrupt, because it has no effect between two statements. */
+			until = now + 50 * RS_MILLISECOND;
+		}
+		if (row != NULL && row->next_extension < until)
+			until = row->next_extension;
+		/* Wake at next_report even if no handler runs, so a new handler need not wake us. */
+		if (watch->next_report > now && watch->next_report < until)
+			until = watch->next_report;
+		watch->sleeps_until = until;
+		if (row != NULL && now >= until)
+			extend_lease(watch, row);
+		else if (watch->task != NULL && !watch->timed_out && now >= watch->next_report)
+			report_task(watch);
+		else if (until == INT64_MAX)
+			pthread_cond_wait(&watch->changed, &watch->mutex);
+		else
+			pthread_cond_timedwait(&watch->changed, &watch->mutex,
+								   &(struct timespec){.tv_sec = until / RS_SECOND,
+													  .tv_nsec = until % RS_SECOND * 1000});
+	}
+	pthread_mutex_unlock(&watch->mutex);
+	rs_session_close(watch->own);
+	return NULL;
+}
+
+/* ------------------------------------------------------ the worker's side */
+
+/*
+ * Make the thread wake up no later than the given time, and release the mutex.  Return false if
+ * the thread cannot be started.
+ */
+static bool
+wake_and_unlock(rs_watch *watch, int64_t time)
+{
+	bool done = true;
+
+	if (!watch->is_started && time != INT64_MAX)
+	{
+		sigset_t all;
+		sigset_t before;
+
+		/* The application's threads handle signals. */
+		sigfillset(&all);
+		pthread_sigmask(SIG_SETMASK, &all, &before);
+		done = watch->is_started = pthread_create(&watch->thread, NULL, watch_main, watch) == 0;
+		pthread_sigmask(SIG_SETMASK, &before, NULL);
+	}
+	else if (time < watch->sleeps_until)
+		pthread_cond_signal(&watch->changed);
+	if (!done)
+	{
+		watch->session = NULL;
+		watch->task = NULL;
+	}
+	pthread_mutex_unlock(&watch->mutex);
+	return done;
+}
+
+/* Start extending the leases of the claim's remaining rows.  Stop if claim is NULL. */
+bool
+rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend)
+{
+	int64_t time = claim != NULL ? rs_monotonic() + claim->worker->plan.lease / 2 : INT64_MAX;
+
+	pthread_mutex_lock(&watch->mutex);
+	watch->generation++;
+	watch->claim = claim;
+	watch->extend = extend;
+	for (int i = 0; claim != NULL && i < claim->count; i++)
+		claim->rows[i].next_extension = claim->rows[i].is_over ? 0 : time;
+	return wake_and_unlock(watch, time);
+}
+
+/* Stop extending a row's lease.  Its tokens do not change afterwards. */
+void
+rs_watch_stop(rs_watch *watch, rs_row *row)
+{
+	pthread_mutex_lock(&watch->mutex);
+	row->next_extension = 0;
+	pthread_mutex_unlock(&watch->mutex);
+}
+
+/* Start watching a handler, or stop if session is NULL.  A timeout of 0 means none. */
+bool
+rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task)
+{
+	pthread_mutex_lock(&watch->mutex);
+	watch->session = session;
+	watch->timed_out &= session == NULL;
+	watch->deadline = watch->cancels ? 0 : timeout > 0 ? rs_monotonic() + timeout : INT64_MAX;
+	watch->is_revoked &= session == NULL;
+	watch->task = task;
+	if (task != NULL)
+		watch->next_report = rs_monotonic() + REPORT_INTERVAL;
+	if (task != NULL && watch->next_report < watch->deadline)
+		return wake_and_unlock(watch, watch->next_report);
+	return wake_and_unlock(watch, session != NULL ? watch->deadline : INT64_MAX);
+}
+
+/* Cancel the running handler and all later ones. */
+void
+rs_watch_cancel(rs_watch *watch)
+{
+	pthread_mutex_lock(&watch->mutex);
+	watch->cancels = true;
+	watch->deadline = 0;
+	(void) wake_and_unlock(watch, watch->session != NULL ? 0 : INT64_MAX);
+}
+
+/* Return true if the last handler was asked to end. */
+bool
+rs_watch_is_cancelled(rs_watch *watch)
+{
+	bool cancelled;
+
+	pthread_mutex_lock(&watch->mutex);
+	cancelled = watch->cancels || watch->timed_out;
+	pthread_mutex_unlock(&watch->mutex);
+	return cancelled;
+}

@@ -1,0 +1,476 @@
+/*-------------------------------------------------------------------------
+ *
+ * worker.c
+ *	  A worker: load its subscription, deliver, wait, and report its counters and its state.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <unistd.h>
+
+/* The interval at which a worker checks for changes of its subscription and writes its counters. */
+#define LOOK_INTERVAL RS_SECOND
+#define FLUSH_INTERVAL RS_SECOND
+#define SEEN_INTERVAL (5 * RS_SECOND)
+/* The interval at which an idle worker asks its driver for commits of other sessions. */
+#define NEWS_MS 20
+
+/* ---------------------------------------------------------------- loading */
+
+/* Check that the worker's handler fits a subscription. */
+static bool
+check_handler(ruststream_worker *worker, const rs_plan *plan)
+{
+	rs_session *session = worker->handle->session;
+	const ruststream_subscription *subscription = &plan->subscription;
+
+	if (worker->handler != NULL && subscription->batch_size > 0)
+		return rs_refuse(
+			session,
+			"Open its worker with ruststream_worker_open_batch, or subscribe without batch_size.",
+			"the callback takes one row at a time, but subscription \"%s\" uses batches",
+			worker->name);
+	if (worker->batch_handler != NULL && subscription->batch_size == 0)
+		return rs_refuse(session, "Subscribe again with a batch_size.",
+						 "the callback takes batches, but subscription \"%s\" uses single rows",
+						 worker->name);
+	if (worker->needs_transaction && !plan->policy.transactional)
+		return rs_refuse(session,
+						 subscription->batch_size > 0
+							 ? "Subscribe without batch_size: batches are not transactional."
+							 : "Subscribe again with transactional \"on\", or do not use the "
+							   "delivery's transaction.",
+						 "the handler of subscription \"%s\" needs the delivery's transaction, but "
+						 "the subscription is not transactional",
+						 worker->name);
+	if (worker->handler != NULL || worker->batch_handler != NULL)
+		return true;
+	worker->sql = subscription->handler;
+	worker->program = subscription->program;
+	return worker->sql != NULL || worker->program != NULL ||
+		   rs_refuse(
+			   session,
+			   "Subscribe again with a handler or a program, or open its worker with a callback.",
+			   "subscription \"%s\" has no handler", worker->name);
+}
+
+/* Switch to a newly loaded plan if its settings differ.  *plan then receives the old plan. */
+static bool
+switch_plan(ruststream_worker *worker, rs_plan *plan)
+{
+	rs_session *session = worker->handle->session;
+	rs_plan previous = worker->plan;
+
+	if (worker->is_loaded && rs_same_settings(plan, &previous))
+		return true;
+	if (!rs_bind_subscription(session, plan) || !check_handler(worker, plan))
+		return false;
+	if (plan->form == RS_FORM_ADVISORY_LOCK && session->driver->prepare_keys != NULL &&
+		!session->driver->prepare_keys(session))
+		return false;
+	/* The subscription may have been changed in SQL. */
+	if (plan->subscription.schedule != NULL &&
+		!rs_transact(session, RS_TRIES, rs_update_schedule, plan))
+		return false;
+	if (plan->is_paused && !previous.is_paused)
+		rs_notice(worker->handle, "subscription \"%s\" is paused", worker->name);
+	rs_forget_statements(session);
+	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
+	worker->next_look = 0;
+	worker->plan = *plan;
+	*plan = previous;
+	return true;
+}
+
+/* Reconnect if necessary, and load the subscription's current settings. */
+static bool
+load(ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+	rs_plan plan = {0};
+
+	if (handle->session == NULL || !rs_roll_back(handle->session))
+	{
+		worker->is_loaded = false;
+		if (!rs_connect(handle))
+			return false;
+	}
+	worker->is_loaded =
+		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
+	rs_arena_free(&plan.arena);
+	if (!worker->is_loaded || rs_monotonic() < worker->next_look)
+		return worker->is_loaded;
+	worker->next_look = rs_monotonic() + LOOK_INTERVAL;
+	return worker->program == NULL || rs_program_check(worker->program, &handle->error);
+}
+
+/* -------------------------------------------------------------- reporting */
+
+/* Run apply in a transaction, and preserve the handle's error.  Callers retry later on failure. */
+static bool
+report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
+{
+	ruststream *handle = worker->handle;
+	rs_error kept = handle->error;
+	bool done = handle->session != NULL && rs_transact(handle->session, 1, apply, worker);
+
+	handle->error = kept;
+	return done;
+}
+
+/* Add the worker's counts, and delete all but the newest 1,000 failures. */
+static bool
+add_counts(rs_session *session, void *arg)
+{
+	static const char update[] =
+		"UPDATE ruststream_counter SET acked = acked + ?, retried = retried + ?,"
+		" `delayed` = `delayed` + ?, discarded = discarded + ?, dead_lettered = dead_lettered + ?,"
+		" failed = failed + ?, lease_lost = lease_lost + ?, transient = transient + ?"
+		" WHERE subscription = ?";
+	static const char insert[] =
+		"INSERT INTO ruststream_counter (acked, retried, `delayed`, discarded, dead_lettered,"
+		" failed, lease_lost, transient, subscription) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
+	static const char prune[] =
+		"DELETE FROM ruststream_failure WHERE subscription = ? AND number <="
+		" (SELECT number FROM (SELECT number FROM ruststream_failure WHERE subscription = ?"
+		" ORDER BY number DESC LIMIT 1 OFFSET 1000) AS oldest)";
+	const ruststream_worker *worker = arg;
+	rs_value name = rs_text(worker->name);
+	rs_value values[] = {[RS_COUNTERS] = name};
+	bool has_only_acks = true;
+
+	for (int i = 0; i < RS_COUNTERS; i++)
+	{
+		values[i] = rs_integer(worker->counts[i]);
+		has_only_acks &= i == RS_OUTCOME_ACK || worker->counts[i] == 0;
+	}
+	return rs_put(session, update, insert, values, RS_COUNT_OF(values)) &&
+		   (has_only_acks || rs_query(session, NULL, prune, RS_VALUES(name, name)));
+}
+
+static void
+flush_counts(ruststream_worker *worker)
+{
+	static const int64_t none[RS_COUNTERS];
+
+	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, add_counts))
+		memset(worker->counts, 0, sizeof(worker->counts));
+}
+
+/* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
+static bool
+write_state(rs_session *session, void *arg)
+{
+	ruststream_worker *worker = arg;
+	rs_binding with = rs_binding_of(session, &worker->plan);
+	const rs_value *now = &with.value[RS_PARAM_NOW];
+	rs_value state = rs_text(worker->state);
+
+	if (!rs_bind_until(&with, -3600 * RS_SECOND) ||
+		!rs_query(session, NULL, "UPDATE ruststream_worker SET seen_at = ?, state = ? WHERE id = ?",
+				  RS_VALUES(*now, state, rs_text(worker->id))))
+		return false;
+	if (session->found > 0)
+		return true;
+	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
+					&with.value[RS_PARAM_UNTIL], 1) &&
+		   rs_query(session, NULL,
+					"INSERT INTO ruststream_worker (started_at, seen_at, state, subscription, id)"
+					" VALUES (?, ?, ?, ?, ?)",
+					RS_VALUES(*now, *now, state, rs_text(worker->name), rs_text(worker->id)));
+}
+
+static bool
+unregister(rs_session *session, void *arg)
+{
+	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE id = ?",
+					RS_VALUES(rs_text(((ruststream_worker *) arg)->id)));
+}
+
+/* Write the counters once per second, and report every few seconds that the worker is running. */
+static void
+report_if_due(ruststream_worker *worker, ruststream_run how)
+{
+	int64_t now = rs_monotonic();
+
+	if (now >= worker->next_flush)
+	{
+		flush_counts(worker);
+		worker->next_flush = now + FLUSH_INTERVAL;
+	}
+	if (atomic_exchange(&worker->watch.has_reported, false))
+		worker->next_seen = 0;
+	if (how == RUSTSTREAM_FOREVER && now >= worker->next_seen)
+	{
+		worker->is_registered |= report(worker, write_state);
+		worker->next_seen = now + SEEN_INTERVAL;
+	}
+}
+
+/* Set the worker's state to running, or to the handle's error.  Report a change immediately. */
+static void
+set_state(ruststream_worker *worker, bool is_broken)
+{
+	const rs_error *error = &worker->handle->error;
+	char state[sizeof(worker->state)] = "running";
+
+	if (is_broken)
+		(void) snprintf(state, sizeof(state), "broken: %.240s", error->message);
+	rs_make_utf8(state);
+	if (strcmp(state, worker->state) == 0)
+		return;
+	if (is_broken)
+		rs_notice(worker->handle, "subscription \"%s\": %s%s%s", worker->name, error->message,
+				  error->hint[0] != '\0' ? ". " : "", error->hint);
+	memcpy(worker->state, state, sizeof(state));
+	worker->next_seen = 0;
+}
+
+/* ---------------------------------------------------- opening and closing */
+
+static bool
+open_worker(ruststream *handle, const char *name, ruststream_handler handler,
+			ruststream_batch_handler batch_handler, void *arg, ruststream_worker **result)
+{
+	static atomic_int number;
+	ruststream_worker *worker;
+	char host[64] = "";
+
+	*result = NULL;
+	if (!rs_enter(handle, RS_NEEDS_ALL))
+		return false;
+	if (handle->worker != NULL)
+		return rs_raise(handle->session, RUSTSTREAM_MISUSE, "", "Open another handle for it.",
+						"this handle already has a worker");
+	worker = calloc(1, sizeof(ruststream_worker) + strlen(name) + 1);
+	if (worker == NULL || !rs_watch_init(&worker->watch, handle))
+	{
+		free(worker);
+		return rs_out_of_memory(&handle->error);
+	}
+	handle->worker = worker;
+	worker->handle = handle;
+	worker->handler = handler;
+	worker->batch_handler = batch_handler;
+	worker->handler_arg = arg;
+	worker->stop_pipe[0] = worker->stop_pipe[1] = -1;
+	memcpy(worker->name, name, strlen(name));
+	(void) gethostname(host, sizeof(host) - 1);
+	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%d", host, (long) getpid(),
+					atomic_fetch_add(&number, 1) + 1);
+	set_state(worker, false);
+	if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
+		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
+	else if (load(worker))
+		*result = worker;
+	if (*result == NULL)
+		ruststream_worker_close(worker);
+	return *result != NULL;
+}
+
+ruststream_code
+ruststream_worker_open(ruststream *handle, const char *subscription, ruststream_handler handler,
+					   void *arg, ruststream_worker **worker)
+{
+	return rs_leave(handle, NULL, open_worker(handle, subscription, handler, NULL, arg, worker));
+}
+
+ruststream_code
+ruststream_worker_open_batch(ruststream *handle, const char *subscription,
+							 ruststream_batch_handler handler, void *arg,
+							 ruststream_worker **worker)
+{
+	return rs_leave(handle, NULL, open_worker(handle, subscription, NULL, handler, arg, worker));
+}
+
+ruststream_code
+ruststream_worker_needs_transaction(ruststream_worker *worker)
+{
+	worker->needs_transaction = true;
+	return rs_leave(worker->handle, NULL,
+					rs_enter(worker->handle, 0) && check_handler(worker, &worker->plan));
+}
+
+void
+ruststream_worker_close(ruststream_worker *worker)
+{
+	if (worker == NULL || rs_in_handler(worker->handle))
+		return;
+	flush_counts(worker);
+	if (worker->is_registered)
+		(void) report(worker, unregister);
+	rs_watch_destroy(&worker->watch);
+	rs_http_close(worker->connections);
+	(void) rs_expire_held(&worker->held, INT64_MAX);
+	if (worker->handle->session != NULL)
+		rs_forget_statements(worker->handle->session);
+	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
+		(void) close(worker->stop_pipe[i]);
+	rs_arena_free(&worker->plan.arena);
+	rs_arena_free(&worker->arena);
+	free(worker->transient_id);
+	worker->handle->worker = NULL;
+	free(worker);
+}
+
+void
+ruststream_worker_stop(ruststream_worker *worker)
+{
+	int kept = errno;
+
+	atomic_store(&worker->stops, true);
+	/* A full pipe has the same effect as another byte.  A signal handler must not change errno. */
+	if (write(worker->stop_pipe[1], "", 1) != 1)
+		errno = kept;
+}
+
+void
+ruststream_worker_interrupt(ruststream_worker *worker)
+{
+	atomic_store(&worker->interrupts, true);
+	ruststream_worker_stop(worker);
+	rs_watch_cancel(&worker->watch);
+}
+
+void
+ruststream_worker_counts(const ruststream_worker *worker, int64_t *delivered, int64_t *failed)
+{
+	*delivered = worker->delivered;
+	*failed = worker->failed;
+}
+
+/* ---------------------------------------------------------------- waiting */
+
+/* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
+static void
+wait_for(ruststream_worker *worker, int64_t time)
+{
+	rs_session *session = worker->handle->session;
+	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
+	bool asks = worker->is_loaded && session->driver->has_news != NULL;
+	int slice = asks ? NEWS_MS : 60000;
+
+	for (int64_t ms = (time + 999) / 1000; ms > 0; ms -= slice)
+	{
+		if ((asks && session->driver->has_news(session)) ||
+			poll(&stop, 1, ms < slice ? (int) ms : slice) != 0)
+			return;
+	}
+}
+
+/* Wait for a random time, which grows with the number of consecutive transient failures. */
+void
+rs_back_off(ruststream_worker *worker)
+{
+	int doublings = worker->transient_count < 8 ? worker->transient_count : 8;
+	int64_t most = RS_MILLISECOND << doublings;
+
+	wait_for(worker, (int64_t) (rs_random() % (uint32_t) most));
+}
+
+/* Return the time until the next known row is due, or INT64_MAX. */
+static int64_t
+time_until_due(ruststream_worker *worker)
+{
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	rs_rows next = {.arena = &worker->arena};
+	int64_t due;
+
+	rs_arena_reset(&worker->arena);
+	if (!rs_run(&with, RS_OP_NEXT_DUE, &next))
+		(void) rs_roll_back(with.session);
+	if (next.count == 0 || !rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
+		return INT64_MAX;
+	/* Wait at least a millisecond, the precision of stored times, to avoid a busy loop. */
+	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
+}
+
+/* Wait after a step that has delivered nothing, at most for the poll interval. */
+static void
+wait_while_idle(ruststream_worker *worker, rs_progress progress)
+{
+	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
+	int64_t time = most;
+
+	if (progress == RS_PROGRESS_HELD)
+		time = rs_expire_held(&worker->held, 0) - rs_monotonic();
+	else if (progress == RS_PROGRESS_NOTHING)
+		time = time_until_due(worker);
+	else if (time > 60 * RS_SECOND)
+		time = 60 * RS_SECOND;
+	wait_for(worker, time < most ? time : most);
+}
+
+/* ---------------------------------------------------------------- running */
+
+/* Deliver one claim, if the subscription allows it.  Wait after a transient failure. */
+static rs_progress
+step(ruststream_worker *worker)
+{
+	int64_t now = rs_monotonic();
+	/* Reload a schedule before each claim, so that no run starts after it was paused. */
+	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
+	rs_progress progress = RS_PROGRESS_BROKEN;
+
+	(void) rs_expire_held(&worker->held, now);
+	if ((worker->is_loaded && is_current) || load(worker))
+		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
+	if (progress == RS_PROGRESS_TRANSIENT)
+		rs_back_off(worker);
+	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;
+	if (progress == RS_PROGRESS_BROKEN && worker->has_handled)
+	{
+		/* A handler may have left its session unusable, so use a new one for the next attempt. */
+		rs_error kept = worker->handle->error;
+
+		worker->has_handled = false;
+		(void) rs_connect(worker->handle);
+		worker->handle->error = kept;
+	}
+	return progress;
+}
+
+ruststream_code
+ruststream_worker_step(ruststream_worker *worker, bool *delivered)
+{
+	rs_progress progress;
+
+	if (rs_in_handler(worker->handle))
+		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
+	do
+		progress = step(worker);
+	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
+	report_if_due(worker, RUSTSTREAM_DRAIN);
+	if (delivered != NULL)
+		*delivered = progress == RS_PROGRESS_DELIVERED;
+	return rs_leave(worker->handle, NULL, progress != RS_PROGRESS_BROKEN);
+}
+
+ruststream_code
+ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
+{
+	rs_progress progress = RS_PROGRESS_NOTHING;
+
+	if (rs_in_handler(worker->handle))
+		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
+	report_if_due(worker, how);
+	while (!atomic_load(&worker->stops) && (progress = step(worker)) != RS_PROGRESS_RELEASED)
+	{
+		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
+
+		if (is_idle && how == RUSTSTREAM_DRAIN)
+			break;
+		if (progress != RS_PROGRESS_TRANSIENT)
+			set_state(worker, progress == RS_PROGRESS_BROKEN);
+		report_if_due(worker, how);
+		if (is_idle || progress == RS_PROGRESS_HELD)
+			wait_while_idle(worker, progress);
+	}
+	flush_counts(worker);
+	return rs_leave(worker->handle, NULL,
+					how == RUSTSTREAM_FOREVER || progress != RS_PROGRESS_BROKEN);
+}

@@ -1,0 +1,295 @@
+/*-------------------------------------------------------------------------
+ *
+ * claim.c
+ *	  The driver for MySQL and MariaDB: claims, which are several statements.
+ *
+ *	no series		Read and lock due rows until enough are found.  With retry_after, each priority
+ *					has two ranges in the index: undelayed rows, and rows whose delay is over.
+ *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
+ *					skips locked ones.  If the counts agree and no row is leased, none is running,
+ *					so take the first one (the head).
+ *	partition keys	Read candidates without locks.  Lock the first candidate's key (GET_LOCK).
+ *					Find the head of that key, lock it, and take it if it can still be claimed.
+ *
+ * The handler and the search for the head must both see the commit of the key's previous holder.
+ * So their snapshots are taken after we lock the key.  At READ COMMITTED each non-locking read has
+ * its own snapshot.  At other levels, we begin the transaction only after we have found the head.
+ *
+ * Nothing here waits for a lock.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#define MAX_CANDIDATES 16
+
+/* The core's templates put this marker before and after the condition for one skipped row. */
+#define HELD "/*skipped*/"
+
+/* Execute a statement, and repeat the condition between the markers for each skipped row. */
+static bool
+run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
+{
+	const rs_statement *statement = &command->statement;
+	const char *begin = strstr(command->text, HELD) + strlen(HELD);
+	const char *end = strstr(begin, HELD);
+	int skipped = base->held->count + base->passed.count;
+	int first = 0;
+	int last = statement->parameter_count - 1;
+	int count;
+	rs_value *all;
+	char *text;
+	char *at;
+	bool done;
+
+	while (statement->parameters[first] != RS_PARAM_SKIPPED)
+		first++;
+	while (statement->parameters[last] != RS_PARAM_SKIPPED)
+		last--;
+	count = statement->parameter_count + skipped * (last - first + 1);
+	all = malloc(sizeof(rs_value) * (size_t) count + statement->length + 1 +
+				 (size_t) (skipped * (end - begin + 4)));
+	if (all == NULL)
+		return rs_out_of_memory(base->error);
+	text = (char *) (all + count);
+	at = mempcpy(text, command->text, (size_t) (begin - command->text));
+	memcpy(all, values, sizeof(rs_value) * (size_t) first);
+	count = first;
+	for (int n = 0; n < skipped; n++)
+	{
+		at += sprintf(at, "%s%.*s", n > 0 ? " OR " : "", (int) (end - begin), begin);
+		for (int i = first; i <= last; i++)
+			all[count++] =
+				statement->parameters[i] == RS_PARAM_SKIPPED ? *rs_skipped(base, n) : values[i];
+	}
+	memcpy(at, end, strlen(end) + 1);
+	for (int i = last + 1; i < statement->parameter_count; i++)
+		all[count++] = values[i];
+	done = rs_query(base, rows, text, all, count);
+	free(all);
+	return done;
+}
+
+/* Read a range of the index, until there are as many rows as wanted. */
+static bool
+read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
+{
+	rs_value values[RS_MAX_PARAMETERS];
+	const rs_command *command;
+
+	if (rows->count >= wanted)
+		return true;
+	with->value[RS_PARAM_LIMIT] = rs_integer(wanted - rows->count);
+	command = rs_bind(with, operation, 0, values);
+	if (command == NULL)
+		return false;
+	if (rs_skipped(with->session, 0) != NULL && strstr(command->text, HELD) != NULL)
+		return run_skipping(with->session, command, values, rows);
+	return rs_execute(with->session, rows, command->text, values,
+					  command->statement.parameter_count);
+}
+
+/* Statements for [0] tables without retry_after, [1] undelayed rows, [2] delayed rows now due. */
+typedef rs_operation ranges[3];
+
+static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_UNDELAYED, RS_OP_CLAIM_COME_DUE};
+static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_UNDELAYED, RS_OP_HEAD_COME_DUE};
+static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_UNDELAYED,
+									 RS_OP_CANDIDATES_COME_DUE};
+
+/* Read the ranges of each priority in claim order, so that rows due later are never read. */
+static bool
+read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
+{
+	bool has_priority = with->plan->queue.priority_column != NULL;
+	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
+	int wanted = rows->count + limit;
+
+	if (with->plan->queue.retry_after_column == NULL)
+		return read_range(with, of[0], wanted, rows);
+	for (bool is_first = true; rows->count < wanted && (is_first || has_priority); is_first = false)
+	{
+		rs_rows level = {.arena = rows->arena};
+
+		/* NULL sorts before every number. */
+		if (priority->kind == RS_NULL)
+			*priority = rs_integer(INT64_MIN);
+		if (has_priority && !rs_run_one(with, RS_OP_LEVEL, is_first ? 0 : 1, &level))
+			return false;
+		if (has_priority && level.count == 0)
+			break;
+		*priority = has_priority ? level.row[0][0] : RS_VALUE_NULL;
+		if (!read_range(with, of[1], wanted, rows) || !read_range(with, of[2], wanted, rows))
+			return false;
+	}
+	return true;
+}
+
+/* --------------------------------------------------------- partition keys */
+
+bool
+rs_mysql_find_head(rs_binding *with, rs_rows *head)
+{
+	return read_ranges(with, of_head, 1, head);
+}
+
+/* Return true if the non-locking reads of a claim must run before its transaction begins. */
+static bool
+reads_before_begin(const rs_plan *plan)
+{
+	return plan->form == RS_FORM_ROW_LOCK && plan->table.isolation != RS_ISOLATION_READ_COMMITTED;
+}
+
+/* Lock the first row of the candidate's key, whose lock this session holds. */
+static bool
+take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
+{
+	rs_session *base = with->session;
+	rs_rows head = {.arena = rows->arena};
+
+	with->value[RS_PARAM_ID] = candidate[0];
+	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
+	/* With coalesce, all due rows of the key run together, so we need not find the head. */
+	if (candidate[2].kind != RS_NULL && !with->plan->table.coalesce)
+	{
+		if (!rs_mysql_find_head(with, &head))
+			return false;
+		if (head.count == 0 || rs_is_skipped(base, &head.row[0][0]))
+			return true;
+		with->value[RS_PARAM_ID] = head.row[0][0];
+	}
+	return (!reads_before_begin(with->plan) ||
+			base->driver->begin(base, RS_FOR_DELIVERY, &with->plan->table)) &&
+		   rs_run(with, RS_OP_LOCK_CANDIDATE, rows);
+}
+
+/* Lock the candidate's key until the transaction ends, and claim a row with that key. */
+static bool
+try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
+{
+	rs_session *base = with->session;
+	char *guard = strdup(candidate[1].text);
+	bool locked = false;
+	bool done = guard != NULL ? base->driver->lock_key(base, guard, &locked)
+							  : rs_out_of_memory(base->error);
+
+	if (!locked)
+	{
+		free(guard);
+		return done;
+	}
+	rs_mysql_of(base)->guard = guard;
+	if (!take_head(with, candidate, rows))
+		return false;
+	if (rows->count == 0 && reads_before_begin(with->plan))
+		return base->driver->commit(base);
+	if (rows->count == 0)
+		rs_mysql_release_guard(base);
+	return true;
+}
+
+/* Try one candidate per key.  If no row can be claimed, search again without these keys. */
+static bool
+claim_by_partition_key(rs_binding *with, rs_rows *rows)
+{
+	rs_session *base = with->session;
+	rs_rows found = {.arena = rows->arena};
+	bool has_more = true;
+
+	if (reads_before_begin(with->plan) && !base->driver->commit(base))
+		return false;
+	while (has_more && rows->count == 0)
+	{
+		int tried = found.count;
+
+		base->passed = found;
+		if (!read_ranges(with, of_candidates, MAX_CANDIDATES, &found))
+			return false;
+		has_more = found.count - tried == MAX_CANDIDATES;
+		for (int n = tried; n < found.count && rows->count == 0; n++)
+		{
+			bool is_new = true;
+
+			for (int i = 0; i < tried; i++)
+				is_new &= !rs_value_equal(&found.row[i][1], &found.row[n][1]);
+			if (is_new && !try_candidate(with, found.row[n], rows))
+				return false;
+			if (is_new)
+				found.row[tried++] = found.row[n];
+		}
+		found.count = tried;
+		has_more &= tried > base->passed.count && base->held->count + tried < RS_MAX_HELD;
+	}
+	return true;
+}
+
+/* ------------------------------------------------------------ FIFO groups */
+
+/* The number of repetitions of the two counts, in case rows are inserted in between. */
+#define MAX_COUNTS 5
+
+/* How many times a worker tries a claim that collides.  Must be below TRANSIENT_LIMIT. */
+#define MAX_MISSES 8
+
+/*
+ * Handle a claim that found a row locked, by a delivery or by another claim that is counting.  If
+ * two claims collide, neither takes a row.  So the worker repeats the claim a few times, after a
+ * short random wait outside the transaction.
+ */
+static bool
+report_collision(rs_mysql_session *session)
+{
+	session->fifo_misses = (session->fifo_misses + 1) % MAX_MISSES;
+	if (session->fifo_misses == 0)
+		return true;
+	rs_raise(&session->base, RUSTSTREAM_BUSY, "", NULL,
+			 "a row of the group is running or being claimed");
+	return rs_fail_as(&session->base, RS_TRANSIENT);
+}
+
+static bool
+claim_fifo_head(rs_binding *with, rs_rows *rows)
+{
+	rs_session *base = with->session;
+	rs_rows counts = {.arena = rows->arena}; /* unlocked rows, and the leased ones among them */
+	int64_t all;
+
+	/* If the second count is lower, a row is locked.  If it is higher, a row was inserted. */
+	do
+	{
+		if (!rs_run_one(with, RS_OP_COUNT_GROUP, 0, NULL))
+			return false;
+		all = base->number;
+		if (all == 0)
+			return true;
+		if (!rs_run_one(with, RS_OP_COUNT_GROUP, 1, &counts))
+			return false;
+	} while (base->number > all && counts.count < MAX_COUNTS);
+	if (base->number != all)
+		return report_collision(rs_mysql_of(base));
+	rs_mysql_of(base)->fifo_misses = 0;
+	if (counts.row[counts.count - 1][1].integer == 0 && !rs_run(with, RS_OP_CLAIM_ROW, rows))
+		return false;
+	/* If the head is not due, or if this worker skips it, the rows behind it wait. */
+	if (rows->count > 0 && (rows->row[0][4].integer == 0 || rs_is_skipped(base, &rows->row[0][0])))
+		rows->count = 0;
+	return true;
+}
+
+/* ------------------------------------------------------------- all tables */
+
+bool
+rs_mysql_search(rs_binding *with, int limit, rs_rows *rows)
+{
+	const rs_plan *plan = with->plan;
+
+	if (plan->form == RS_FORM_ADVISORY_LOCK)
+		return read_ranges(with, of_candidates, limit, rows);
+	if (plan->table.fifo)
+		return claim_fifo_head(with, rows);
+	if (plan->queue.partition_key_column != NULL)
+		return claim_by_partition_key(with, rows);
+	if (plan->form == RS_FORM_ROW_LOCK && plan->table.isolation == RS_ISOLATION_SERIALIZABLE)
+		return read_range(with, RS_OP_CLAIM_ROW, limit, rows);
+	return read_ranges(with, of_rows, limit, rows);
+}

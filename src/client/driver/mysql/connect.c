@@ -1,0 +1,189 @@
+/*-------------------------------------------------------------------------
+ *
+ * connect.c
+ *	  The driver for MySQL and MariaDB: connections and their settings.
+ *
+ * A session uses READ COMMITTED, UTC and a fixed SQL mode, regardless of the server's defaults.
+ * "Affected rows" means matched rows, not changed ones, because settlements check that count.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#include <fcntl.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <pthread.h>
+#include <sys/socket.h>
+
+/* The oldest versions with SKIP LOCKED. */
+#define OLDEST_MYSQL 80001
+#define OLDEST_MARIADB 100600
+
+static void
+initialize_library(void)
+{
+	(void) mysql_library_init(0, NULL, NULL);
+}
+
+/*
+ * Keep child processes from inheriting the socket.  Turn on TCP keepalives, which detect an
+ * unreachable server within a minute.  Unix sockets reject the TCP options, which is harmless.
+ */
+static void
+prepare_socket(int socket)
+{
+	static const struct
+	{
+		int option;
+		int value;
+	} options[] = {
+		{TCP_KEEPIDLE, 30}, {TCP_KEEPINTVL, 10}, {TCP_KEEPCNT, 3}, {TCP_USER_TIMEOUT, 60000}};
+	const int on = 1;
+
+	(void) fcntl(socket, F_SETFD, FD_CLOEXEC);
+	(void) setsockopt(socket, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof(on));
+	for (size_t i = 0; i < sizeof(options) / sizeof(options[0]); i++)
+		(void) setsockopt(socket, IPPROTO_TCP, options[i].option, &options[i].value, sizeof(int));
+}
+
+/* Connect as the session's URL says.  The caller closes the connection, also after a failure. */
+static bool
+connect_session(rs_session *base, bool is_brief)
+{
+	static pthread_once_t once = PTHREAD_ONCE_INIT;
+	const rs_url *url = base->url;
+	const char *tls = rs_url_parameter(url, "tls", "off");
+	unsigned timeout = (unsigned) atoi(rs_url_parameter(url, "connect_timeout", "10"));
+	my_bool wants_tls = strcmp(tls, "off") != 0;
+	my_bool verifies = strcmp(tls, "verify") == 0;
+	MYSQL *db;
+
+	(void) pthread_once(&once, initialize_library);
+	base->native = rs_mysql_of(base)->db = db = mysql_init(NULL);
+	if (db == NULL)
+		return rs_out_of_memory(base->error);
+	(void) mysql_options(db, MYSQL_SET_CHARSET_NAME, "utf8mb4");
+	(void) mysql_options(db, MYSQL_OPT_CONNECT_TIMEOUT, &timeout);
+	if (is_brief)
+		(void) mysql_options(db, MYSQL_OPT_READ_TIMEOUT, &timeout);
+	if (wants_tls)
+	{
+		(void) mysql_options(db, MYSQL_OPT_SSL_ENFORCE, &wants_tls);
+		(void) mysql_options(db, MYSQL_OPT_SSL_VERIFY_SERVER_CERT, &verifies);
+		(void) mysql_options(db, MYSQL_OPT_SSL_CA, rs_url_parameter(url, "tls_ca", NULL));
+	}
+	if (mysql_real_connect(db, url->host, url->user, url->password, url->database,
+						   (unsigned) url->port, rs_url_parameter(url, "socket", NULL),
+						   CLIENT_FOUND_ROWS) == NULL)
+		return rs_mysql_fail(base, NULL);
+	prepare_socket((int) mysql_get_socket(db));
+	/* If the server has no TLS, the library silently connects without encryption. */
+	return !wants_tls || mysql_get_ssl_cipher(db) != NULL ||
+		   rs_refuse(base, "Turn on TLS on the server, or remove tls from the URL.",
+					 "the connection is not encrypted, though the URL says tls=%s", tls);
+}
+
+/* Set the settings that our statements need. */
+bool
+rs_mysql_set_up(rs_session *base)
+{
+	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
+	static const char ours[] =
+		"SET SESSION time_zone = '+00:00', completion_type = 'NO_CHAIN',"
+		" sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION', wait_timeout = 31536000"
+		" /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
+		" idle_write_transaction_timeout = 0 */";
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	if ((session->database != NULL && mysql_select_db(session->db, session->database) != 0) ||
+		mysql_set_character_set(session->db, "utf8mb4") != 0)
+		return rs_mysql_fail(base, NULL);
+	return rs_mysql_run(base, ours) &&
+		   (session->limits == NULL || rs_mysql_run(base, session->limits)) &&
+		   rs_mysql_run(base, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE");
+}
+
+/* Some variable names are arguments, because MariaDB before 11.1 lacks MySQL's names. */
+#define LIMITS(timeout)                                                                            \
+	"CONCAT('SET SESSION sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"       \
+	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \
+	" = ', @@" timeout ")"
+#define SETTINGS(transaction, timeout)                                                             \
+	"CONCAT_WS(' ', DATABASE(), @@time_zone, @@sql_mode, @@character_set_client,"                  \
+	" @@character_set_results, @@collation_connection, @@completion_type, @@sql_select_limit,"     \
+	" @@sql_safe_updates, @@foreign_key_checks, @@" transaction "_isolation, @@" transaction       \
+	"_read_only, @@" timeout ")"
+
+/* Remember the settings of a new session, so that changes by handlers can be found and undone. */
+static bool
+remember_settings(rs_mysql_session *session)
+{
+	rs_rows rows = {.arena = &session->arena};
+	char query[1024];
+
+	session->settings = session->is_mariadb ? SETTINGS("tx", "max_statement_time")
+											: SETTINGS("transaction", "max_execution_time");
+	(void) snprintf(query, sizeof(query), "SELECT DATABASE(), %s, %s LIMIT 1", session->settings,
+					session->is_mariadb ? LIMITS("max_statement_time")
+										: LIMITS("max_execution_time"));
+	if (!rs_query(&session->base, &rows, query, NULL, 0))
+		return false;
+	session->database = rows.row[0][0].text;
+	session->ours = rows.row[0][1];
+	session->limits = rows.row[0][2].text;
+	return true;
+}
+
+bool
+rs_mysql_open(rs_session *base, bool is_brief)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	if (base->url->database == NULL || base->url->database[0] == '\0')
+		return rs_raise(base, RUSTSTREAM_MISUSE, "", "Write mysql://user@host/database.",
+						"the URL names no database");
+	if (!connect_session(base, is_brief))
+		return false;
+	session->thread_id = mysql_thread_id(session->db);
+	session->is_mariadb = mariadb_connection(session->db) != 0;
+	if (mysql_get_server_version(session->db) <
+		(session->is_mariadb ? OLDEST_MARIADB : OLDEST_MYSQL))
+		return rs_refuse(base, "Use MariaDB 10.6 or later, or MySQL 8.0.1 or later.",
+						 "the server is %s %.60s, which cannot skip locked rows",
+						 session->is_mariadb ? "MariaDB" : "MySQL",
+						 mysql_get_server_info(session->db));
+	return rs_mysql_run(base, "SET SESSION autocommit = 1") && rs_mysql_set_up(base) &&
+		   remember_settings(session) &&
+		   (!is_brief ||
+			rs_mysql_run(base, "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1"));
+}
+
+void
+rs_mysql_close(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	mysql_close(session->killer);
+	mysql_close(session->db);
+	free(session->guard);
+	rs_arena_free(&session->arena);
+}
+
+/* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
+void
+rs_mysql_interrupt(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	rs_error ignored;
+	rs_mysql_session other = {.base = {.url = base->url, .error = &ignored}, .db = session->killer};
+	char text[64];
+
+	(void) snprintf(text, sizeof(text), "KILL QUERY %lu", session->thread_id);
+	session->killer = NULL;
+	if ((other.db != NULL || connect_session(&other.base, true)) &&
+		mysql_query(other.db, text) == 0)
+		session->killer = other.db;
+	else
+		mysql_close(other.db);
+}

@@ -1,0 +1,363 @@
+/*-------------------------------------------------------------------------
+ *
+ * driver.c
+ *	  The driver for MySQL and MariaDB: transactions, keys and the structure of tables.
+ *
+ * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction
+ * after a deadlock.  If the handler ignores that error, its next statements begin another
+ * transaction instead of committing automatically.  check_writes detects this, because the
+ * savepoint that was set before the handler no longer exists.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#include <strings.h>
+
+#include "client/driver/mysql/schema.sql.h" /* generated */
+#include "client/driver/mysql/upgrade_2.sql.h"
+#include "client/driver/mysql/upgrade_3.sql.h"
+
+#define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
+#define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
+#define INSTALL_KEY "ruststream install"
+
+/* ------------------------------------------------------------------- keys */
+
+/* SQL for the name of a key's lock; "?" is the key.  See LOCK_NAME in statement_mysql.c. */
+#define FROM_NAME                                                                                  \
+	" FROM (SELECT CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?) AS name)"              \
+	" AS ruststream_name"
+#define LOCK_NAME                                                                                  \
+	"IF(CHAR_LENGTH(name) BETWEEN 1 AND 64 AND (/*M! TRUE OR */"                                   \
+	" LENGTH(CONVERT(name USING utf16)) = 2 * CHAR_LENGTH(name)), name, SHA2(name, 256))"
+
+static bool
+lock_key(rs_session *base, const char *key, bool *locked)
+{
+	bool done = rs_execute(base, NULL, "SELECT GET_LOCK(" LOCK_NAME ", 0)" FROM_NAME,
+						   RS_VALUES(rs_text(key)));
+
+	*locked = base->number == 1;
+	return done;
+}
+
+static void
+unlock_key(rs_session *base, const char *key)
+{
+	(void) rs_execute(base, NULL, "SELECT RELEASE_LOCK(" LOCK_NAME ")" FROM_NAME,
+					  RS_VALUES(rs_text(key)));
+}
+
+static bool
+key_is_held(rs_session *base, const char *key)
+{
+	return rs_execute(base, NULL, "SELECT IS_USED_LOCK(" LOCK_NAME ") = CONNECTION_ID()" FROM_NAME,
+					  RS_VALUES(rs_text(key))) &&
+		   base->number == 1;
+}
+
+/* Unlock the claim's partition key.  Named locks do not end with the transaction. */
+void
+rs_mysql_release_guard(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	if (session->guard != NULL)
+		unlock_key(base, session->guard);
+	free(session->guard);
+	session->guard = NULL;
+}
+
+/* ----------------------------------------------------------- transactions */
+
+/* Return true if the server's last response, to us or to a handler, had this status flag. */
+static bool
+has_status(rs_session *base, unsigned flag)
+{
+	return (rs_mysql_of(base)->db->server_status & flag) != 0;
+}
+
+static bool
+savepoint(rs_session *base)
+{
+	return rs_mysql_run(base, "SAVEPOINT ruststream_claim");
+}
+
+static bool
+begin(rs_session *base, rs_purpose purpose, const rs_table *table)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	char level[64];
+
+	if (session->needs_set_up && !rs_mysql_set_up(base))
+		return false;
+	session->needs_set_up = false;
+	session->may_be_open = true;
+	if (purpose == RS_FOR_US)
+		return rs_mysql_run_promptly(base, "START TRANSACTION READ WRITE");
+	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
+					rs_isolation_word(table->isolation));
+	if (table->isolation != RS_ISOLATION_DEFAULT &&
+		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_run_promptly(base, level))
+		return false;
+	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
+	if (!rs_mysql_run_promptly(base, session->is_mariadb
+										 ? "SET SESSION autocommit = 0, tx_read_only = 0"
+										 : "SET SESSION autocommit = 0, transaction_read_only = 0"))
+		return false;
+	/* In the row lock form, the savepoint is set later, after the claim. */
+	return rs_table_form(table) == RS_FORM_ROW_LOCK || savepoint(base);
+}
+
+static bool
+commit(rs_session *base)
+{
+	/* Turning autocommit on commits the transaction. */
+	if (!rs_mysql_run(base, has_status(base, SERVER_STATUS_AUTOCOMMIT) ? "COMMIT" : AUTOCOMMIT_ON))
+		return false;
+	rs_mysql_of(base)->may_be_open = false;
+	rs_mysql_release_guard(base);
+	return true;
+}
+
+static const char *
+left_open(rs_session *base)
+{
+	return has_status(base, SERVER_STATUS_IN_TRANS) ? "25000" : NULL;
+}
+
+static bool
+rollback(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
+	bool done = session->may_be_open || left_open(base) != NULL
+					? rs_mysql_run(base, ROLLBACK)
+					: rs_mysql_run_promptly(base, ROLLBACK);
+
+	done =
+		done && (has_status(base, SERVER_STATUS_AUTOCOMMIT) || rs_mysql_run(base, AUTOCOMMIT_ON));
+	session->is_lost |= !done;
+	session->may_be_open = false;
+	rs_mysql_release_guard(base);
+	return done || rs_fail_as(base, RS_LOST);
+}
+
+/* Report that the handler "has ended" or "would end" the delivery's transaction. */
+bool
+rs_mysql_refuse_end(rs_session *base, const char *what)
+{
+	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000",
+					"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, "
+					"and no statement that commits, such as CREATE TABLE. A deadlock also ends "
+					"the transaction, so let the handler fail after one.",
+					"the handler %s its delivery's transaction", what);
+}
+
+/* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
+static bool
+use_savepoint(rs_session *base, const char *text)
+{
+	return rs_mysql_run(base, text) || (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST &&
+										rs_mysql_refuse_end(base, "has ended"));
+}
+
+static bool
+rollback_to(rs_session *base)
+{
+	return use_savepoint(base, "ROLLBACK TO SAVEPOINT ruststream_claim");
+}
+
+/* Fail if the handler has released its partition key or ended the transaction. */
+static bool
+check_writes(rs_session *base)
+{
+	const rs_mysql_session *session = rs_mysql_of(base);
+
+	if (session->guard != NULL && !key_is_held(base, session->guard) && !session->is_lost)
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, "55000",
+			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",
+			"the handler has released the lock of its partition key");
+	return use_savepoint(base, "RELEASE SAVEPOINT ruststream_claim");
+}
+
+/* ------------------------------------------------------------------ times */
+
+/* Write "YYYY-MM-DD HH:MM:SS.ffffff".  A token is rounded up, so that no lease gets shorter. */
+static rs_time_text
+format_time(int64_t time, bool is_token)
+{
+	const size_t length = strlen("YYYY-MM-DD HH:MM:SS");
+	int64_t fraction = (time % RS_SECOND + RS_SECOND) % RS_SECOND;
+	rs_time_text result;
+
+	rs_time_format(is_token ? time + RS_SECOND - 1 : time, result.text);
+	result.text[strlen("YYYY-MM-DD")] = ' ';
+	result.text[length] = '\0';
+	if (!is_token)
+		(void) snprintf(result.text + length, sizeof(result.text) - length, ".%06d",
+						(int) fraction);
+	return result;
+}
+
+/* Read the clock with SYSDATE, because a handler can change NOW by setting "timestamp". */
+static bool
+now(rs_session *base, int64_t *result)
+{
+	bool done = rs_execute(
+		base, NULL, "SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', SYSDATE(6)) LIMIT 1", NULL, 0);
+
+	*result = base->number;
+	return done;
+}
+
+/* ----------------------------------------------------------------- tables */
+
+#define OF_TABLE " WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?"
+/* Omit invisible indexes, because FORCE INDEX cannot name them. */
+#define OF_INDEXES(is_visible)                                                                     \
+	"SELECT INDEX_NAME, NON_UNIQUE = 0, IF(SUB_PART IS NULL AND COLLATION = 'A', COLUMN_NAME,"     \
+	" NULL), NULL FROM information_schema.STATISTICS" OF_TABLE                                     \
+	" AND INDEX_TYPE = 'BTREE' AND " is_visible " ORDER BY INDEX_NAME, SEQ_IN_INDEX"
+
+static bool
+read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *columns,
+			   rs_rows *indexes)
+{
+	static const char of_table[] =
+		"SELECT TABLE_SCHEMA, TABLE_NAME, TABLE_TYPE LIKE '%VIEW%', IFNULL(ENGINE, 'none')"
+		" FROM information_schema.TABLES" OF_TABLE " AND CAST(TABLE_NAME AS BINARY) ="
+		" CAST(IF(@@lower_case_table_names = 0, ?, LOWER(?)) AS BINARY)";
+	static const char of_columns[] =
+		"SELECT COLUMN_NAME, DATA_TYPE, IS_NULLABLE = 'YES',"
+		" EXTRA REGEXP '(VIRTUAL|STORED|PERSISTENT) GENERATED', 0"
+		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
+	const rs_mysql_session *session = rs_mysql_of(base);
+	const rs_value *found;
+
+	if (!rs_query(base, table, of_table, RS_VALUES(rs_text(name), rs_text(name), rs_text(name))))
+		return false;
+	if (table->count == 0)
+		return rs_raise(base, RUSTSTREAM_NOT_FOUND, "", NULL,
+						"there is no table \"%.200s\" in database \"%s\"", name, session->database);
+	found = table->row[0];
+	if (found[2].integer != 0)
+		return rs_refuse(base, NULL, "\"%s\" is a view, but a queue must be a table", name);
+	if (strcasecmp(found[3].text, "InnoDB") != 0)
+		return rs_refuse(base, "Convert it with ALTER TABLE .. ENGINE = InnoDB.",
+						 "table \"%s\" uses the engine %s, but a queue must use InnoDB", name,
+						 found[3].text);
+	return rs_query(base, columns, of_columns, RS_VALUES(rs_text(found[1].text))) &&
+		   rs_query(base, indexes,
+					session->is_mariadb ? OF_INDEXES("IGNORED = 'NO'")
+										: OF_INDEXES("IS_VISIBLE = 'YES'"),
+					RS_VALUES(rs_text(found[1].text)));
+}
+
+/*
+ * From version 11.6 on, MariaDB by default refuses to write to a row that has changed since the
+ * transaction's snapshot.  Such a transaction could not settle a row whose lease was extended in
+ * the meantime.
+ */
+static bool
+check_plan(rs_session *base, const rs_plan *plan)
+{
+	static const char query[] =
+		"SELECT 1 FROM information_schema.SESSION_VARIABLES"
+		" WHERE VARIABLE_NAME = 'innodb_snapshot_isolation' AND VARIABLE_VALUE = 'ON'";
+
+	if (!rs_mysql_of(base)->is_mariadb || !plan->policy.transactional ||
+		plan->form != RS_FORM_LEASE || plan->table.isolation < RS_ISOLATION_REPEATABLE_READ)
+		return true;
+	if (!rs_query(base, NULL, query, NULL, 0))
+		return false;
+	return base->found == 0 ||
+		   rs_refuse(base,
+					 "Describe the queue at read committed, or subscribe with transactional off.",
+					 "leases do not support transactions at %s if the server's "
+					 "innodb_snapshot_isolation is on",
+					 rs_isolation_word(plan->table.isolation));
+}
+
+static bool
+find_version(rs_session *base)
+{
+	return rs_query(base, NULL, "SELECT MAX(version) FROM ruststream_version", NULL, 0) ||
+		   rs_mysql_of(base)->code == ER_NO_SUCH_TABLE;
+}
+
+/* Execute a script, in which each statement ends with ";" at the end of a line. */
+static bool
+run_script(rs_session *base, const char *text)
+{
+	for (const char *end; (end = strstr(text, ";\n")) != NULL; text = end + 2)
+	{
+		if (mysql_real_query(base->native, text, (unsigned long) (end - text)) != 0)
+			return rs_mysql_fail(base, NULL);
+	}
+	return true;
+}
+
+/*
+ * Each statement of the schema commits separately, and can be repeated.  The version is written
+ * last.  So the next install completes an interrupted installation or upgrade.
+ */
+static bool
+install(ruststream *handle, bool with_wal)
+{
+	static const char *const scripts[] = {rs_schema_sql, rs_upgrade_2_sql, rs_upgrade_3_sql};
+	rs_session *base = handle->session;
+	bool locked;
+	bool done;
+
+	(void) with_wal;
+	if (!lock_key(base, INSTALL_KEY, &locked))
+		return false;
+	if (!locked)
+		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
+						"another installation is running in this database");
+	done = rs_make_tables(base, scripts, run_script);
+	unlock_key(base, INSTALL_KEY);
+	return done;
+}
+
+/* The server does not report commits, so workers find new rows when the poll interval ends. */
+const rs_driver rs_mysql_driver = {
+	.dialect = RS_DIALECT_MYSQL,
+	.session_size = sizeof(rs_mysql_session),
+	.url_rules = {{.name = "socket"},
+				  {"tls", .words = "off on verify"},
+				  {.name = "tls_ca"},
+				  {"connect_timeout", .least = 1, .most = 3600}},
+	.url_hint = "MySQL's and MariaDB's parameters are socket=PATH, tls=off|on|verify, tls_ca=PATH "
+				"and connect_timeout=SECONDS.",
+	.open = rs_mysql_open,
+	.close = rs_mysql_close,
+	.begin = begin,
+	.commit = commit,
+	.rollback = rollback,
+	.savepoint = savepoint,
+	.rollback_to = rollback_to,
+	.execute = rs_mysql_execute,
+	.drop = rs_mysql_drop,
+	.now = now,
+	.format_time = format_time,
+	.search = rs_mysql_search,
+	.find_head = rs_mysql_find_head,
+	.lock_key = lock_key,
+	.unlock_key = unlock_key,
+	.key_is_held = key_is_held,
+	.look = read_structure,
+	.check_plan = check_plan,
+	.check_handler = rs_mysql_check_handler,
+	.call_handler = rs_mysql_call_handler,
+	.forget_handler = rs_mysql_forget_handler,
+	.check_failure = rs_mysql_check_failure,
+	.check_writes = check_writes,
+	.left_open = left_open,
+	.interrupt = rs_mysql_interrupt,
+	.install = install,
+	.find_version = find_version,
+};

@@ -1,0 +1,309 @@
+/*-------------------------------------------------------------------------
+ *
+ * statement.c
+ *	  The driver for MySQL and MariaDB: statements, their values and their errors.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+#include <errmsg.h>
+#include <errno.h>
+#include <poll.h>
+
+/* Errors of MySQL that the headers of MariaDB do not name. */
+#define MYSQL_SESSION_KILLED 3169
+#define MYSQL_LOCK_NOWAIT 3572
+#define MYSQL_DISCONNECTED 4031
+
+#define BINARY_CHARACTER_SET 63
+
+/* ----------------------------------------------------------------- errors */
+
+static rs_failure
+kind_of(unsigned code)
+{
+	if ((code >= CR_MIN_ERROR && code <= CR_MAX_ERROR && code != CR_OUT_OF_MEMORY) ||
+		(code >= CER_MIN_ERROR && code <= CR_MARIADB_LAST_ERROR) || code == ER_SERVER_SHUTDOWN ||
+		code == ER_CONNECTION_KILLED || code == MYSQL_SESSION_KILLED || code == MYSQL_DISCONNECTED)
+		return RS_LOST;
+	if (code == ER_LOCK_DEADLOCK || code == ER_LOCK_WAIT_TIMEOUT || code == ER_CHECKREAD ||
+		code == MYSQL_LOCK_NOWAIT)
+		return RS_TRANSIENT;
+	return RS_FAILED;
+}
+
+static const char *
+hint_of(unsigned code)
+{
+	if (code == ER_BINLOG_STMT_MODE_AND_ROW_ENGINE)
+		return "Claims and settlements run at READ COMMITTED, which the server's binlog_format "
+			   "STATEMENT cannot log. Set it to ROW or MIXED.";
+	if (code == ER_LOCK_WAIT_TIMEOUT)
+		return "Another transaction held a lock for longer than innodb_lock_wait_timeout.";
+	if (code == ER_ACCESS_DENIED_ERROR)
+		return "The password comes from the URL, or from the environment variable "
+			   "RUSTSTREAM_PASSWORD.";
+	return NULL;
+}
+
+/* Report the last error of a statement, or, if it is NULL or has none, that of the connection. */
+bool
+rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+	bool has_own = prepared != NULL && mysql_stmt_errno(prepared) != 0;
+	unsigned code = has_own ? mysql_stmt_errno(prepared) : mysql_errno(session->db);
+	ruststream_code ours = code == CR_OUT_OF_MEMORY ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE;
+
+	session->code = code;
+	session->is_lost |= kind_of(code) == RS_LOST;
+	rs_raise(base, session->is_lost ? RUSTSTREAM_UNAVAILABLE : ours,
+			 has_own ? mysql_stmt_sqlstate(prepared) : mysql_sqlstate(session->db), hint_of(code),
+			 code == ER_SIGNAL_EXCEPTION ? "%.900s" : "%.900s (error %u)",
+			 has_own ? mysql_stmt_error(prepared) : mysql_error(session->db), code);
+	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
+}
+
+bool
+rs_mysql_check_failure(rs_session *base)
+{
+	return kind_of(mysql_errno(base->native)) != RS_TRANSIENT || rs_mysql_fail(base, NULL);
+}
+
+/* Reset the error number before a statement.  If the session is lost, fail with its last error. */
+static bool
+check_usable(rs_session *base)
+{
+	rs_mysql_of(base)->code = 0;
+	if (!rs_mysql_of(base)->is_lost)
+		return true;
+	if (base->error->code != RUSTSTREAM_UNAVAILABLE)
+		rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the connection was lost");
+	return rs_fail_as(base, RS_LOST);
+}
+
+/* ----------------------------------------------------- statements as text */
+
+/* Run one statement without parameters, and ignore its result. */
+bool
+rs_mysql_run(rs_session *base, const char *text)
+{
+	if (!check_usable(base))
+		return false;
+	if (mysql_query(base->native, text) == 0 && mysql_field_count(base->native) > 0)
+		mysql_free_result(mysql_store_result(base->native));
+	return mysql_errno(base->native) == 0 || rs_mysql_fail(base, NULL);
+}
+
+/*
+ * The same for a statement that waits for no lock and returns no rows.  If it gets no answer in
+ * time, the connection is lost, for example because a load balancer has dropped it.
+ */
+bool
+rs_mysql_run_promptly(rs_session *base, const char *text)
+{
+	struct pollfd answer = {.fd = (int) mysql_get_socket(base->native), .events = POLLIN};
+	unsigned seconds = 0;
+	int ready;
+
+	if (!check_usable(base))
+		return false;
+	if (mysql_send_query(base->native, text, (unsigned long) strlen(text)) != 0)
+		return rs_mysql_fail(base, NULL);
+	(void) mysql_get_optionv(base->native, MYSQL_OPT_CONNECT_TIMEOUT, &seconds);
+	do
+		ready = poll(&answer, 1, (int) seconds * 1000);
+	while (ready == -1 && errno == EINTR);
+	if (ready != 0)
+		return mysql_read_query_result(base->native) == 0 || rs_mysql_fail(base, NULL);
+	rs_mysql_of(base)->is_lost = true;
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "", NULL, "the server has not answered for %u s",
+			 seconds);
+	return rs_fail_as(base, RS_LOST);
+}
+
+/* ---------------------------------------------------- prepared statements */
+
+void
+rs_mysql_drop(void *prepared)
+{
+	if (prepared != NULL)
+		(void) mysql_stmt_close(prepared);
+}
+
+/* Close a failed statement, so that libmariadb does not refuse to close others.  Return false. */
+static bool
+drop_failed(void **prepared)
+{
+	rs_mysql_drop(*prepared);
+	*prepared = NULL;
+	return false;
+}
+
+/* Prepare a text, unless *prepared is set. */
+bool
+rs_mysql_prepare(rs_session *base, void **prepared, const char *text)
+{
+	if (!check_usable(base))
+		return false;
+	if (*prepared != NULL)
+		return true;
+	*prepared = mysql_stmt_init(base->native);
+	if (*prepared != NULL && mysql_stmt_prepare(*prepared, text, (unsigned long) strlen(text)) == 0)
+		return true;
+	(void) rs_mysql_fail(base, *prepared);
+	return drop_failed(prepared);
+}
+
+/* Execute a prepared statement.  The caller reads its results. */
+bool
+rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, int count)
+{
+	/* Text has the connection's character set, and bytes have none. */
+	static const enum enum_field_types types[] = {[RS_NULL] = MYSQL_TYPE_NULL,
+												  [RS_INTEGER] = MYSQL_TYPE_LONGLONG,
+												  [RS_REAL] = MYSQL_TYPE_DOUBLE,
+												  [RS_TEXT] = MYSQL_TYPE_STRING,
+												  [RS_BYTES] = MYSQL_TYPE_BLOB};
+	MYSQL_BIND *binds;
+	bool done;
+
+	if (mysql_stmt_param_count(prepared) != (unsigned long) count)
+		return rs_refuse(base, NULL, "a statement has parameters without values");
+	binds = calloc((size_t) count + 1, sizeof(MYSQL_BIND));
+	if (binds == NULL)
+		return rs_out_of_memory(base->error);
+	for (int i = 0; i < count; i++)
+	{
+		binds[i].buffer_type = types[values[i].kind];
+		binds[i].buffer = values[i].kind == RS_INTEGER ? (void *) &values[i].integer
+						  : values[i].kind == RS_REAL  ? (void *) &values[i].real
+													   : (void *) values[i].text;
+		binds[i].buffer_length = (unsigned long) values[i].length;
+	}
+	done = (count == 0 || mysql_stmt_bind_param(prepared, binds) == 0) &&
+		   mysql_stmt_execute(prepared) == 0;
+	free(binds);
+	return done || rs_mysql_fail(base, prepared);
+}
+
+/* ---------------------------------------------------------------- results */
+
+/* The memory for a column of the current row.  Values too long for it are fetched separately. */
+typedef struct column
+{
+	rs_value value;
+	unsigned long length;
+	my_bool is_null;
+	char text[256];
+} column;
+
+/* Choose the kind of a column's values, and return how they are fetched. */
+static MYSQL_BIND
+bind_column(const MYSQL_FIELD *field, column *into)
+{
+	enum enum_field_types type = field->type;
+	bool is_string = type >= MYSQL_TYPE_TINY_BLOB && type <= MYSQL_TYPE_STRING;
+	bool is_real = type == MYSQL_TYPE_FLOAT || type == MYSQL_TYPE_DOUBLE;
+	MYSQL_BIND bind = {.buffer_type = MYSQL_TYPE_STRING,
+					   .buffer = into->text,
+					   .buffer_length = sizeof(into->text),
+					   .length = &into->length,
+					   .is_null = &into->is_null,
+					   .is_unsigned = (field->flags & UNSIGNED_FLAG) != 0};
+
+	into->value = (rs_value){.kind = RS_TEXT};
+	if (is_real || type == MYSQL_TYPE_TINY || type == MYSQL_TYPE_SHORT ||
+		type == MYSQL_TYPE_INT24 || type == MYSQL_TYPE_LONG || type == MYSQL_TYPE_LONGLONG ||
+		type == MYSQL_TYPE_YEAR)
+	{
+		into->value.kind = is_real ? RS_REAL : RS_INTEGER;
+		bind.buffer_type = is_real ? MYSQL_TYPE_DOUBLE : MYSQL_TYPE_LONGLONG;
+		bind.buffer = is_real ? (void *) &into->value.real : (void *) &into->value.integer;
+	}
+	else if (type == MYSQL_TYPE_BIT || (is_string && field->charsetnr == BINARY_CHARACTER_SET))
+		into->value.kind = RS_BYTES;
+	return bind;
+}
+
+/* Read column n of the current row.  A long text is allocated in the arena. */
+static bool
+read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, column *from,
+		   rs_arena *arena, rs_value *value)
+{
+	*value = from->is_null ? RS_VALUE_NULL : from->value;
+	/* Return an unsigned integer above INT64_MAX as text, so that comparisons stay exact. */
+	if (value->integer < 0 && bind.is_unsigned)
+		*value = rs_text(rs_print(arena, "%llu", (unsigned long long) value->integer));
+	else if (value->kind == RS_TEXT || value->kind == RS_BYTES)
+	{
+		value->text = from->text;
+		value->length = from->length;
+	}
+	if (value->length > sizeof(from->text))
+	{
+		bind.buffer_length = from->length;
+		value->text = bind.buffer = rs_alloc(arena, value->length);
+		if (bind.buffer != NULL && mysql_stmt_fetch_column(prepared, &bind, (unsigned) n, 0) != 0)
+			return rs_mysql_fail(base, prepared);
+	}
+	return rs_check_memory(base, arena);
+}
+
+static bool
+read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
+{
+	int count = (int) mysql_stmt_field_count(prepared);
+	MYSQL_BIND binds[RS_MAX_COLUMNS];
+	column columns[RS_MAX_COLUMNS];
+	rs_value values[RS_MAX_COLUMNS];
+	bool done = count <= RS_MAX_COLUMNS || rs_refuse(base, NULL, "a result has too many columns");
+
+	/* Read all rows first, because freeing an unbuffered result can hang after an error. */
+	if (mysql_stmt_store_result(prepared) != 0)
+		return rs_mysql_fail(base, prepared);
+	for (int i = 0; done && i < count; i++)
+		binds[i] = bind_column(&prepared->fields[i], &columns[i]);
+	if (done && mysql_stmt_bind_result(prepared, binds) != 0)
+		done = rs_mysql_fail(base, prepared);
+	for (int code; done && (code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA;)
+	{
+		rs_arena arena = {0};
+
+		done = code != 1 || rs_mysql_fail(base, prepared);
+		for (int i = 0; done && i < count; i++)
+			done = read_value(base, prepared, i, binds[i], &columns[i], &arena, &values[i]);
+		done = done && rs_receive_row(base, rows, values, count);
+		rs_arena_free(&arena);
+	}
+	(void) mysql_stmt_free_result(prepared);
+	return done;
+}
+
+/* Execute a statement.  If a table has changed, prepare and execute it once more. */
+bool
+rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
+				 int count, rs_rows *rows)
+{
+	rs_value id;
+
+	for (int tries = 1;
+		 !rs_mysql_prepare(base, prepared, text) || !rs_mysql_start(base, *prepared, values, count);
+		 tries++)
+	{
+		unsigned code = rs_mysql_of(base)->code;
+
+		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))
+			return false;
+		(void) drop_failed(prepared);
+	}
+	if (mysql_stmt_field_count(*prepared) > 0)
+		return read_rows(base, *prepared, rows) || drop_failed(prepared);
+	/* Return the generated id of an inserted row, as RETURNING does in other databases. */
+	id = rs_integer((int64_t) mysql_stmt_insert_id(*prepared));
+	if (id.integer != 0 && !rs_receive_row(base, rows, &id, 1))
+		return false;
+	base->found = (int64_t) mysql_stmt_affected_rows(*prepared);
+	return true;
+}

@@ -1,0 +1,247 @@
+/*-------------------------------------------------------------------------
+ *
+ * session.c
+ *	  The parts of a session that all drivers share: prepared statements, results, transactions.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+/* ---------------------------------------------------------------- opening */
+
+static bool
+matches_rule(const rs_url_rule *rule, const char *value)
+{
+	char *end;
+	long number = strtol(value, &end, 10);
+
+	if (rule->words != NULL)
+		return rs_is_among(value, rule->words);
+	return rule->most == 0 ||
+		   (end != value && *end == '\0' && number >= rule->least && number <= rule->most);
+}
+
+static bool
+check_parameter(const rs_driver *driver, const char *name, const char *value, rs_error *error)
+{
+	for (int i = 0; i < RS_COUNT_OF(driver->url_rules) && driver->url_rules[i].name != NULL; i++)
+	{
+		if (strcmp(name, driver->url_rules[i].name) == 0)
+			return matches_rule(&driver->url_rules[i], value) ||
+				   rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
+								"invalid value for the URL's parameter \"%s\": \"%.100s\"", name,
+								value);
+	}
+	return rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
+						"the URL has an unknown parameter \"%s\"", name);
+}
+
+rs_session *
+rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_error *error)
+{
+	rs_session *session;
+
+	for (int i = 0; i < url->parameter_count; i++)
+	{
+		if (!check_parameter(driver, url->parameter_names[i], url->parameter_values[i], error))
+			return NULL;
+	}
+	session = calloc(1, driver->session_size);
+	if (session == NULL)
+	{
+		(void) rs_out_of_memory(error);
+		return NULL;
+	}
+	*session = (rs_session){.driver = driver, .url = url, .error = error};
+	if (driver->open(session, is_brief))
+		return session;
+	if (error->code != RUSTSTREAM_MISUSE && error->code != RUSTSTREAM_NO_MEMORY)
+		rs_error_set(error, RUSTSTREAM_UNAVAILABLE, error->state, error->hint, "%s: %s",
+					 url->display, error->message);
+	rs_session_close(session);
+	return NULL;
+}
+
+void
+rs_session_close(rs_session *session)
+{
+	if (session == NULL)
+		return;
+	rs_forget_statements(session);
+	session->driver->close(session);
+	free(session);
+}
+
+/* ------------------------------------------------------------- statements */
+
+static void
+drop_statement(const rs_session *session, rs_kept *kept)
+{
+	if (kept->prepared != NULL)
+		session->driver->drop(kept->prepared);
+	free(kept->text);
+	*kept = (rs_kept){0};
+}
+
+void
+rs_forget_statements(rs_session *session)
+{
+	session->driver->forget_handler(session);
+	for (int i = 0; i < RS_MAX_KEPT; i++)
+		drop_statement(session, &session->kept[i]);
+	session->next_kept = 0;
+}
+
+/* Find or add a statement's cache entry, evicting the oldest.  Return NULL if out of memory. */
+static rs_kept *
+find_kept(rs_session *session, const char *text)
+{
+	size_t length = strlen(text);
+	rs_kept *kept;
+
+	for (kept = session->kept; kept < session->kept + RS_MAX_KEPT; kept++)
+	{
+		if (kept->length == length && memcmp(kept->text, text, length) == 0)
+			return kept;
+	}
+	kept = &session->kept[session->next_kept];
+	session->next_kept = (session->next_kept + 1) % RS_MAX_KEPT;
+	drop_statement(session, kept);
+	kept->text = strdup(text);
+	if (kept->text == NULL)
+		return NULL;
+	kept->length = length;
+	return kept;
+}
+
+bool
+rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *values, int count)
+{
+	rs_kept once = {0};
+	bool done;
+
+	session->found = session->number = 0;
+	done = session->driver->execute(session, &once.prepared, text, values, count, rows);
+	drop_statement(session, &once);
+	return done;
+}
+
+bool
+rs_execute(rs_session *session, rs_rows *rows, const char *text, const rs_value *values, int count)
+{
+	rs_kept *kept = find_kept(session, text);
+
+	if (kept == NULL)
+		return rs_query(session, rows, text, values, count);
+	session->found = session->number = 0;
+	return session->driver->execute(session, &kept->prepared, text, values, count, rows);
+}
+
+bool
+rs_put(rs_session *session, const char *update, const char *insert, const rs_value *values,
+	   int count)
+{
+	return rs_query(session, NULL, update, values, count) &&
+		   (session->found > 0 || rs_query(session, NULL, insert, values, count));
+}
+
+bool
+rs_find_argument(rs_session *session, const char *name, size_t length, rs_argument *argument)
+{
+	*argument = rs_argument_find(name, length);
+	return *argument != RS_ARGUMENT_COUNT ||
+		   rs_refuse(session, "Use :id, :payload, :attempt or :headers.",
+					 "the handler has an unknown parameter \"%.*s\"", (int) length, name);
+}
+
+bool
+rs_fail_as(rs_session *session, rs_failure kind)
+{
+	session->error->kind = kind;
+	return false;
+}
+
+bool
+rs_check_found(rs_session *session, const char *what, const char *name)
+{
+	return session->found > 0 ||
+		   rs_raise(session, RUSTSTREAM_NOT_FOUND, "", NULL, "there is no %s \"%s\"", what, name);
+}
+
+bool
+rs_check_memory(rs_session *session, const rs_arena *arena)
+{
+	return !arena->is_exhausted || rs_out_of_memory(session->error);
+}
+
+bool
+rs_receive_row(rs_session *session, rs_rows *rows, const rs_value *values, int count)
+{
+	rs_value **all;
+	rs_value *copy;
+
+	if (session->found++ == 0)
+		session->number = values[0].integer;
+	if (rows == NULL)
+		return true;
+	all = rs_grow(rows->arena, rows->row, rows->count, &rows->room, sizeof(rs_value *));
+	copy = rs_alloc(rows->arena, sizeof(rs_value) * (size_t) count);
+	for (int i = 0; i < count && copy != NULL; i++)
+		copy[i] = rs_copy_value(rows->arena, &values[i]);
+	if (!rs_check_memory(session, rows->arena))
+		return false;
+	rows->row = all;
+	rows->row[rows->count++] = copy;
+	return true;
+}
+
+/* ----------------------------------------------------------- transactions */
+
+bool
+rs_roll_back(rs_session *session)
+{
+	rs_error kept = *session->error;
+	bool is_usable = session->driver->rollback(session);
+
+	*session->error = kept;
+	return is_usable;
+}
+
+bool
+rs_transact(rs_session *session, int tries, bool (*apply)(rs_session *session, void *arg),
+			void *arg)
+{
+	do
+	{
+		if (session->driver->begin(session, RS_FOR_US, NULL) && apply(session, arg) &&
+			session->driver->commit(session))
+			return true;
+		(void) rs_roll_back(session);
+	} while (--tries > 0 && session->error->kind == RS_TRANSIENT);
+	return false;
+}
+
+/* ----------------------------------------------------------- skipped rows */
+
+const rs_value *
+rs_skipped(const rs_session *session, int n)
+{
+	int held = session->held != NULL ? session->held->count : 0;
+
+	if (n < 0 || n >= held + session->passed.count)
+		return NULL;
+	return n < held ? &session->held->ids[n] : &session->passed.row[n - held][0];
+}
+
+bool
+rs_is_skipped(const rs_session *session, const rs_value *id)
+{
+	const rs_value *skipped;
+
+	for (int n = 0; (skipped = rs_skipped(session, n)) != NULL; n++)
+	{
+		if (rs_value_equal(id, skipped))
+			return true;
+	}
+	return false;
+}

@@ -1,0 +1,445 @@
+/*-------------------------------------------------------------------------
+ *
+ * driver.c
+ *	  The SQLite driver: connections, statements, transactions and the structure of tables.
+ *
+ * A writer locks the whole database.  A session retries a lock at random intervals, up to
+ * busy_timeout, and then reports a transient failure.  SQLITE_BUSY_SNAPSHOT is transient, too. It
+ * occurs immediately if a transaction reads, another one writes, and the first one then tries to
+ * write.  Our own transactions avoid it by beginning with IMMEDIATE.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/sqlite/internal.h"
+
+#include <limits.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "client/driver/sqlite/schema.sql.h" /* generated */
+#include "client/driver/sqlite/upgrade_2.sql.h"
+#include "client/driver/sqlite/upgrade_3.sql.h"
+
+/* The oldest version with RETURNING. */
+#define OLDEST_VERSION 3035000
+
+/* ----------------------------------------------------------------- errors */
+
+static bool
+is_busy(const rs_session *base)
+{
+	int code = sqlite3_errcode(base->native) & 0xFF;
+
+	return code == SQLITE_BUSY || code == SQLITE_LOCKED;
+}
+
+/* Report the connection's last error. */
+bool
+rs_sqlite_fail(rs_session *base)
+{
+#define NAMED(code) [SQLITE_##code] = "SQLITE_" #code
+	static const char *const names[256] = {
+		NAMED(BUSY),  NAMED(LOCKED),  NAMED(CONSTRAINT), NAMED(READONLY), NAMED(INTERRUPT),
+		NAMED(IOERR), NAMED(CORRUPT), NAMED(FULL),       NAMED(CANTOPEN), NAMED(NOTADB),
+		NAMED(AUTH),  NAMED(NOMEM),   NAMED(TOOBIG),     NAMED(MISMATCH), NAMED(SCHEMA)};
+	int code = sqlite3_errcode(base->native) & 0xFF;
+	const char *name = names[code] != NULL ? names[code] : "SQLITE_ERROR";
+
+	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_setting)
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"Set foreign_keys and busy_timeout in the URL, and other settings through "
+						"another connection.",
+						"a handler must not change the settings of its connection");
+	if (code == SQLITE_AUTH)
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, name,
+			"A handler must not end its delivery's transaction. Return an outcome instead.",
+			"a handler must not begin or end a transaction");
+	if (!is_busy(base))
+		return rs_raise(
+			base, code == SQLITE_NOMEM ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE, name,
+			code == SQLITE_CANTOPEN ? "The file must exist, unless the URL says ?mode=rwc." : NULL,
+			"%s", sqlite3_errmsg(base->native));
+	rs_raise(base, RUSTSTREAM_BUSY, name,
+			 "Another transaction holds the write lock of the database. A delivery holds it from "
+			 "its first write to its end.",
+			 "the database stayed locked: %s", sqlite3_errmsg(base->native));
+	return rs_fail_as(base, RS_TRANSIENT);
+}
+
+static bool
+check_failure(rs_session *base)
+{
+	return !is_busy(base) || rs_sqlite_fail(base);
+}
+
+/* ------------------------------------------------------------- statements */
+
+/* Bind parameter number n.  The value must exist until the bindings are cleared. */
+bool
+rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value)
+{
+	int code = SQLITE_OK;
+
+	if (value->kind == RS_INTEGER)
+		code = sqlite3_bind_int64(statement, n, value->integer);
+	else if (value->kind == RS_REAL)
+		code = sqlite3_bind_double(statement, n, value->real);
+	else if (value->kind == RS_TEXT)
+		code = sqlite3_bind_text64(statement, n, value->text, value->length, SQLITE_STATIC,
+								   SQLITE_UTF8);
+	else if (value->kind == RS_BYTES)
+		code = sqlite3_bind_blob64(statement, n, value->text, value->length, SQLITE_STATIC);
+	return code == SQLITE_OK || rs_sqlite_fail(base);
+}
+
+/* Convert an argument or a column.  With SQLITE_OPEN_NOMUTEX, reading it needs no SQLite mutex. */
+rs_value
+rs_sqlite_value(sqlite3_value *value)
+{
+	int type = sqlite3_value_type(value);
+	rs_value result = {.kind = type == SQLITE_TEXT ? RS_TEXT : RS_BYTES};
+
+	if (type == SQLITE_NULL)
+		return RS_VALUE_NULL;
+	if (type == SQLITE_INTEGER)
+		return rs_integer(sqlite3_value_int64(value));
+	if (type == SQLITE_FLOAT)
+		return (rs_value){.kind = RS_REAL, .real = sqlite3_value_double(value)};
+	result.text = type == SQLITE_TEXT ? sqlite3_value_text(value) : sqlite3_value_blob(value);
+	result.length = result.text != NULL ? (size_t) sqlite3_value_bytes(value) : 0;
+	return result;
+}
+
+static bool
+step_through(rs_session *base, sqlite3_stmt *statement, rs_rows *rows)
+{
+	int code;
+
+	while ((code = sqlite3_step(statement)) == SQLITE_ROW)
+	{
+		rs_value values[RS_MAX_COLUMNS];
+		int count = 0;
+
+		for (; count < sqlite3_column_count(statement) && count < RS_MAX_COLUMNS; count++)
+			values[count] = rs_sqlite_value(sqlite3_column_value(statement, count));
+		if (!rs_receive_row(base, rows, values, count))
+			return false;
+	}
+	if (sqlite3_column_count(statement) == 0)
+		base->found = sqlite3_changes(base->native);
+	return code == SQLITE_DONE || rs_sqlite_fail(base);
+}
+
+static bool
+execute(rs_session *base, void **prepared, const char *text, const rs_value *values, int count,
+		rs_rows *rows)
+{
+	sqlite3_stmt *statement = *prepared;
+	bool done = true;
+
+	if (statement == NULL && sqlite3_prepare_v3(base->native, text, -1, SQLITE_PREPARE_PERSISTENT,
+												&statement, NULL) != SQLITE_OK)
+		return rs_sqlite_fail(base);
+	*prepared = statement;
+	for (int i = 0; i < count && done; i++)
+		done = rs_sqlite_bind(base, statement, i + 1, &values[i]);
+	done = done && step_through(base, statement, rows);
+	(void) sqlite3_reset(statement);
+	(void) sqlite3_clear_bindings(statement);
+	return done;
+}
+
+static void
+drop(void *prepared)
+{
+	(void) sqlite3_finalize(prepared);
+}
+
+static bool
+run_script(rs_session *base, const char *text)
+{
+	return sqlite3_exec(base->native, text, NULL, NULL, NULL) == SQLITE_OK || rs_sqlite_fail(base);
+}
+
+/* ------------------------------------------------------------ connections */
+
+/*
+ * Wait for a short random time, so that waiting connections do not all return at once.  The time
+ * grows with the number of failed attempts.
+ */
+static int
+on_busy(void *arg, int times)
+{
+	rs_sqlite_session *session = arg;
+	int64_t now = rs_monotonic();
+	int64_t most = RS_MILLISECOND << (times < 5 ? times : 5);
+
+	if (times == 0)
+		session->busy_until = now + session->busy_limit;
+	if (now >= session->busy_until)
+		return 0;
+	(void) usleep(100 + rs_random() % (uint32_t) most);
+	return 1;
+}
+
+/* Keep handlers from ending our transaction, and from changing the settings that we depend on. */
+static int
+authorize(void *arg, int action, const char *first, const char *second, const char *database,
+		  const char *trigger)
+{
+	static const char *const settings[] = {"busy_timeout", "foreign_keys", "journal_mode",
+										   "locking_mode", "query_only",   "synchronous"};
+	rs_sqlite_session *session = arg;
+	bool sets = action == SQLITE_PRAGMA && session->base.handles && second != NULL;
+
+	(void) database;
+	(void) trigger;
+	session->denied_setting = false;
+	for (int i = 0; sets && i < RS_COUNT_OF(settings); i++)
+		session->denied_setting |= sqlite3_stricmp(first, settings[i]) == 0;
+	if (session->denied_setting || (action == SQLITE_TRANSACTION && session->base.guards))
+		return SQLITE_DENY;
+	return SQLITE_OK;
+}
+
+static bool
+open_session(rs_session *base, bool is_brief)
+{
+	const char *mode = rs_url_parameter(base->url, "mode", "rw");
+	int flags = (strchr(mode, 'w') != NULL ? SQLITE_OPEN_READWRITE : SQLITE_OPEN_READONLY) |
+				(strchr(mode, 'c') != NULL ? SQLITE_OPEN_CREATE : 0);
+	int64_t limit = atoi(rs_url_parameter(base->url, "busy_timeout", "10000")) * RS_MILLISECOND;
+	int foreign_keys = strcmp(rs_url_parameter(base->url, "foreign_keys", "on"), "on") == 0;
+	sqlite3 *db = NULL;
+	int code;
+
+	if (sqlite3_libversion_number() < OLDEST_VERSION)
+		return rs_refuse(base, "Use SQLite 3.35 or later.", "SQLite %s is too old",
+						 sqlite3_libversion());
+	if (strcmp(base->url->database, ":memory:") == 0)
+		return rs_raise(base, RUSTSTREAM_MISUSE, "", "Name a file.",
+						"a database in memory cannot contain queues, because it belongs to a "
+						"single connection");
+	rs_sqlite_of(base)->busy_limit = is_brief && limit > RS_SECOND ? RS_SECOND : limit;
+	/* One thread at a time uses a connection.  sqlite3_interrupt may be called from any thread. */
+	code = sqlite3_open_v2(base->url->database, &db, flags | SQLITE_OPEN_NOMUTEX, NULL);
+	base->native = db;
+	if (code != SQLITE_OK || !rs_sqlite_register_claims(base) || !rs_sqlite_register_outcomes(base))
+		return rs_sqlite_fail(base);
+	(void) sqlite3_extended_result_codes(db, 1);
+	(void) sqlite3_busy_handler(db, on_busy, base);
+	(void) sqlite3_set_authorizer(db, authorize, base);
+	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys, (int *) NULL);
+	/* This reads the start of the file, so it fails if the file is not a database. */
+	return run_script(base, "SELECT 1 FROM sqlite_schema LIMIT 1");
+}
+
+static void
+close_session(rs_session *base)
+{
+	(void) sqlite3_close_v2(base->native);
+	rs_sqlite_close_keys(base);
+}
+
+/*
+ * Do not serve a file that was renamed or removed while it is open.  Publishers would use another
+ * file with its name, and the journals of the two files would be mixed up.
+ */
+static bool
+check_file(rs_session *base)
+{
+	int has_moved = 0;
+
+	rs_sqlite_of(base)->next_file_check = rs_monotonic() + 100 * RS_MILLISECOND;
+	(void) sqlite3_file_control(base->native, "main", SQLITE_FCNTL_HAS_MOVED, &has_moved);
+	if (has_moved == 0)
+		return true;
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "SQLITE_READONLY",
+			 "Stop all programs that use a database before you replace its file.",
+			 "the database's file was renamed or removed");
+	return rs_fail_as(base, RS_LOST);
+}
+
+/* Return true if another connection has committed.  data_version ignores our own commits. */
+static bool
+has_news(rs_session *base)
+{
+	int64_t before = rs_sqlite_of(base)->data_version;
+
+	(void) rs_execute(base, NULL, "PRAGMA data_version", NULL, 0);
+	rs_sqlite_of(base)->data_version = base->number;
+	return base->number != before;
+}
+
+static void
+interrupt(rs_session *base)
+{
+	sqlite3_interrupt(base->native);
+}
+
+/* ------------------------------------------------- transactions and times */
+
+static bool
+begin(rs_session *base, rs_purpose purpose, const rs_table *table)
+{
+	const char *text = "BEGIN";
+
+	/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
+	if (purpose == RS_FOR_US && rs_monotonic() >= rs_sqlite_of(base)->next_file_check &&
+		!check_file(base))
+		return false;
+	if (purpose != RS_FOR_US && table->mode == RS_MODE_EXCLUSIVE)
+		text = "BEGIN EXCLUSIVE";
+	else if (purpose != RS_FOR_DELIVERY || table->mode == RS_MODE_IMMEDIATE)
+		text = "BEGIN IMMEDIATE";
+	return rs_execute(base, NULL, text, NULL, 0);
+}
+
+static bool
+commit(rs_session *base)
+{
+	return rs_execute(base, NULL, "COMMIT", NULL, 0);
+}
+
+static const char *
+left_open(rs_session *base)
+{
+	return sqlite3_get_autocommit(base->native) == 0 ? "SQLITE_ERROR" : NULL;
+}
+
+static bool
+rollback(rs_session *base)
+{
+	/* Some errors have already rolled the transaction back. */
+	if (left_open(base) != NULL)
+		(void) rs_execute(base, NULL, "ROLLBACK", NULL, 0);
+	return left_open(base) == NULL || rs_fail_as(base, RS_LOST);
+}
+
+static bool
+now(rs_session *base, int64_t *result)
+{
+	struct timespec time;
+
+	(void) base;
+	(void) clock_gettime(CLOCK_REALTIME, &time);
+	*result = (int64_t) time.tv_sec * RS_SECOND + time.tv_nsec / 1000;
+	return true;
+}
+
+static rs_time_text
+format_time(int64_t time, bool is_token)
+{
+	rs_time_text result = {""};
+
+	(void) is_token;
+	rs_time_format(time, result.text);
+	return result;
+}
+
+/* ----------------------------------------------------------------- tables */
+
+/* A primary key without an index of its own is the rowid, by which the table itself is ordered. */
+#define IS_ROWID "(pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
+
+static bool
+read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *columns,
+			   rs_rows *indexes)
+{
+	static const char of_table[] = "SELECT 'main', name, type = 'view' FROM sqlite_schema"
+								   " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')";
+	static const char of_columns[] = "SELECT name, lower(type), NOT (\"notnull\" OR " IS_ROWID
+									 "), hidden, " IS_ROWID " FROM pragma_table_xinfo(?1)";
+	static const char of_indexes[] =
+		"SELECT l.name, l.\"unique\", iif(x.desc AND l.origin <> 'pk', NULL, x.name),"
+		" (SELECT sql FROM sqlite_schema WHERE l.partial AND type = 'index' AND name = l.name),"
+		" x.seqno FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x WHERE x.key"
+		" UNION ALL SELECT '', 1, name, NULL, 0 FROM pragma_table_xinfo(?1) WHERE " IS_ROWID
+		" ORDER BY 1, 5";
+	rs_value value = rs_text(name);
+
+	if (!rs_execute(base, table, of_table, &value, 1) || !rs_check_found(base, "table", name))
+		return false;
+	if (table->row[0][2].integer != 0)
+		return rs_refuse(base, NULL, "\"%s\" is a view, but a queue must be a table", name);
+	if (!rs_execute(base, columns, of_columns, &value, 1))
+		return false;
+	/* Without AUTOINCREMENT, SQLite gives a new row the rowid after the largest existing one. */
+	for (int i = 0; i < columns->count; i++)
+	{
+		int is_automatic = 0;
+
+		(void) sqlite3_table_column_metadata(base->native, "main", name, columns->row[i][0].text,
+											 NULL, NULL, NULL, NULL, &is_automatic);
+		columns->row[i][4].integer &= !is_automatic;
+	}
+	return rs_execute(base, indexes, of_indexes, &value, 1);
+}
+
+static bool
+find_version(rs_session *base)
+{
+	static const char exists[] =
+		"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'ruststream_version'";
+
+	return check_file(base) && rs_query(base, NULL, exists, NULL, 0) &&
+		   (base->found == 0 ||
+			rs_query(base, NULL, "SELECT max(version) FROM ruststream_version", NULL, 0));
+}
+
+static bool
+make_tables(rs_session *base, void *scripts)
+{
+	return rs_make_tables(base, scripts, run_script);
+}
+
+static bool
+install(ruststream *handle, bool with_wal)
+{
+	const char *scripts[] = {rs_schema_sql, rs_upgrade_2_sql, rs_upgrade_3_sql};
+	rs_session *base = handle->session;
+
+	if ((with_wal && !run_script(base, "PRAGMA journal_mode = wal")) ||
+		!rs_query(base, NULL, "SELECT journal_mode = 'wal' FROM pragma_journal_mode", NULL, 0))
+		return false;
+	if (base->number == 0)
+		rs_notice(handle, with_wal ? "write-ahead logging could not be turned on for this database"
+								   : "write-ahead logging is off, so readers and writers wait for "
+									 "each other; install --wal turns it on");
+	return rs_transact(base, 1, make_tables, scripts);
+}
+
+const rs_driver rs_sqlite_driver = {
+	.dialect = RS_DIALECT_SQLITE,
+	.session_size = sizeof(rs_sqlite_session),
+	.url_rules = {{"mode", .words = "ro rw rwc"},
+				  {"busy_timeout", .most = INT_MAX},
+				  {"foreign_keys", .words = "on off"}},
+	.url_hint = "SQLite's parameters are mode=ro|rw|rwc, busy_timeout=MS and foreign_keys=on|off.",
+	.open = open_session,
+	.close = close_session,
+	.begin = begin,
+	.commit = commit,
+	.rollback = rollback,
+	.execute = execute,
+	.drop = drop,
+	.now = now,
+	.format_time = format_time,
+	.search = rs_sqlite_search,
+	.prepare_keys = rs_sqlite_prepare_keys,
+	.lock_key = rs_sqlite_lock_key,
+	.unlock_key = rs_sqlite_unlock_key,
+	.key_is_held = rs_sqlite_key_is_held,
+	.look = read_structure,
+	.check_handler = rs_sqlite_check_handler,
+	.call_handler = rs_sqlite_call_handler,
+	.forget_handler = rs_sqlite_forget_handler,
+	.check_failure = check_failure,
+	.check_writes = rs_sqlite_check_writes,
+	.left_open = left_open,
+	.interrupt = interrupt,
+	.has_news = has_news,
+	.install = install,
+	.find_version = find_version,
+};

@@ -1,0 +1,199 @@
+/*-------------------------------------------------------------------------
+ *
+ * handler.c
+ *	  The SQLite driver: SQL handlers, and the functions that return their outcomes.
+ *
+ * A handler is one or more statements, which may use :id, :payload, :attempt and :headers.  It
+ * sets its outcome with ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds),
+ * ruststream_discard(), ruststream_dead_letter() or ruststream_undecodable().  Except for ack, a
+ * reason may be the last argument.  The last call counts, and the default is ack.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/sqlite/internal.h"
+
+/* --------------------------------------------------------------- outcomes */
+
+static const char *
+word_of(rs_outcome outcome)
+{
+	return outcome == RS_OUTCOME_COUNT ? "undecodable" : rs_outcome_word(outcome);
+}
+
+/* Return false if the value is neither NULL nor a number of seconds. */
+static bool
+parse_delay(sqlite3_value *value, rs_answer *answer)
+{
+	int type = sqlite3_value_numeric_type(value);
+	double seconds = sqlite3_value_double(value);
+
+	answer->has_delay =
+		(type == SQLITE_INTEGER || type == SQLITE_FLOAT) && seconds >= 0 && seconds < 3.2e9;
+	answer->delay = answer->has_delay ? (int64_t) (seconds * (double) RS_SECOND) : 0;
+	return answer->has_delay || type == SQLITE_NULL;
+}
+
+static void
+set_outcome(sqlite3_context *context, int count, sqlite3_value **values)
+{
+	const rs_sqlite_outcome *call = sqlite3_user_data(context);
+	bool undecodable = call->outcome == RS_OUTCOME_COUNT;
+	rs_answer given = {.outcome = undecodable ? RS_OUTCOME_RETRY : call->outcome,
+					   .undecodable = undecodable};
+	int delays = call->outcome == RS_OUTCOME_RETRY_AFTER && count > 0;
+	const char *reason = count > delays ? (const char *) sqlite3_value_text(values[delays]) : NULL;
+
+	if (reason != NULL)
+		(void) snprintf(given.reason, sizeof(given.reason), "%s", reason);
+	if (call->session->answer == NULL)
+		sqlite3_result_error(context, "outcomes can only be returned inside a handler", -1);
+	else if (delays > 0 && !parse_delay(values[0], &given))
+		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
+	else
+	{
+		*call->session->answer = given;
+		sqlite3_result_text(context, word_of(call->outcome), -1, SQLITE_STATIC);
+	}
+}
+
+bool
+rs_sqlite_register_outcomes(rs_session *base)
+{
+	for (rs_outcome outcome = 0; outcome <= RS_OUTCOME_COUNT; outcome++)
+	{
+		rs_sqlite_outcome *call = &rs_sqlite_of(base)->outcomes[outcome];
+		int most = outcome == RS_OUTCOME_ACK ? 0 : outcome == RS_OUTCOME_RETRY_AFTER ? 2 : 1;
+		char name[32];
+
+		*call = (rs_sqlite_outcome){rs_sqlite_of(base), outcome};
+		(void) snprintf(name, sizeof(name), "ruststream_%s", word_of(outcome));
+		for (int count = 0; count <= most; count++)
+		{
+			if (sqlite3_create_function(base->native, name, count, SQLITE_UTF8, call, set_outcome,
+										NULL, NULL) != SQLITE_OK)
+				return false;
+		}
+	}
+	return true;
+}
+
+/* --------------------------------------------------------------- handlers */
+
+void
+rs_sqlite_forget_handler(rs_session *base)
+{
+	rs_sqlite_session *session = rs_sqlite_of(base);
+
+	while (session->statement_count > 0)
+		(void) sqlite3_finalize(session->statements[--session->statement_count]);
+	free(session->statements);
+	session->statements = NULL;
+	session->prepared_length = 0;
+}
+
+/* Bind the arguments that a statement names, and refuse other parameters. */
+static bool
+bind_arguments(rs_session *base, sqlite3_stmt *statement, const rs_value *arguments)
+{
+	for (int n = sqlite3_bind_parameter_count(statement); n > 0; n--)
+	{
+		const char *name = sqlite3_bind_parameter_name(statement, n);
+		rs_argument argument;
+
+		name = name != NULL ? name : "?";
+		if (!rs_find_argument(base, name, strlen(name), &argument) ||
+			!rs_sqlite_bind(base, statement, n, &arguments[argument]))
+			return false;
+	}
+	return true;
+}
+
+/* Only the first statement must be valid now.  Later ones may depend on its effects. */
+bool
+rs_sqlite_check_handler(rs_session *base, const char *handler)
+{
+	static const rs_value none[RS_ARGUMENT_COUNT];
+	bool is_empty = true;
+	bool done = true;
+
+	while (done && *handler != '\0')
+	{
+		sqlite3_stmt *statement;
+
+		if (sqlite3_prepare_v2(base->native, handler, -1, &statement, &handler) != SQLITE_OK)
+			return !is_empty || rs_sqlite_fail(base);
+		is_empty &= statement == NULL;
+		done = bind_arguments(base, statement, none);
+		(void) sqlite3_finalize(statement);
+	}
+	return done;
+}
+
+/* Prepare the handler's next statement.  It is NULL if only a comment remains. */
+static bool
+prepare_next(rs_sqlite_session *session, const char *handler)
+{
+	const char *rest = handler + session->prepared_length;
+	sqlite3_stmt **all =
+		realloc(session->statements, sizeof(*all) * (size_t) (session->statement_count + 1));
+
+	if (all == NULL)
+		return rs_out_of_memory(session->base.error);
+	session->statements = all;
+	if (sqlite3_prepare_v3(session->base.native, rest, -1, SQLITE_PREPARE_PERSISTENT,
+						   &all[session->statement_count], &rest) != SQLITE_OK)
+		return rs_sqlite_fail(&session->base);
+	session->statement_count++;
+	session->prepared_length = (size_t) (rest - handler);
+	return true;
+}
+
+/* Execute a statement completely, and ignore its result rows. */
+static bool
+run_statement(rs_session *base, sqlite3_stmt *statement, const rs_value *arguments)
+{
+	bool done = bind_arguments(base, statement, arguments);
+	int code = SQLITE_ROW;
+
+	while (done && code == SQLITE_ROW)
+		code = sqlite3_step(statement);
+	done = done && (code == SQLITE_DONE || rs_sqlite_fail(base));
+	(void) sqlite3_reset(statement);
+	(void) sqlite3_clear_bindings(statement);
+	return done;
+}
+
+/* Execute the handler's statements, and prepare each one at its first use. */
+bool
+rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
+					   rs_answer *answer)
+{
+	rs_sqlite_session *session = rs_sqlite_of(base);
+	bool done = true;
+
+	session->answer = answer;
+	for (int n = 0;
+		 done && (n < session->statement_count || handler[session->prepared_length] != '\0'); n++)
+	{
+		done = n < session->statement_count || prepare_next(session, handler);
+		if (done && session->statements[n] != NULL)
+			done = run_statement(base, session->statements[n], arguments);
+	}
+	session->answer = NULL;
+	return done;
+}
+
+bool
+rs_sqlite_check_writes(rs_session *base)
+{
+	int unresolved = 0;
+	int unused = 0;
+
+	if (sqlite3_get_autocommit(base->native) != 0)
+		return rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_AUTH",
+						"A handler must not end its delivery's transaction.",
+						"the handler has ended its delivery's transaction");
+	(void) sqlite3_db_status(base->native, SQLITE_DBSTATUS_DEFERRED_FKS, &unresolved, &unused, 0);
+	return unresolved == 0 || rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_CONSTRAINT", NULL,
+									   "FOREIGN KEY constraint failed");
+}

@@ -1,0 +1,71 @@
+/*-------------------------------------------------------------------------
+ *
+ * internal.h
+ *	  Internal declarations of the SQLite driver.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DRIVER_SQLITE_H
+#define RUSTSTREAM_DRIVER_SQLITE_H
+
+#include <sqlite3.h>
+#include <sys/stat.h>
+
+#include "client/catalog/catalog.h"
+
+/* The user data of an SQL function that returns an outcome. */
+typedef struct rs_sqlite_outcome
+{
+	struct rs_sqlite_session *session;
+	rs_outcome outcome; /* RS_OUTCOME_COUNT: undecodable */
+} rs_sqlite_outcome;
+
+typedef struct rs_sqlite_session
+{
+	rs_session base;
+	int64_t busy_limit; /* the longest wait for a lock, in microseconds */
+	int64_t busy_until; /* for the running statement; monotonic, like the next one */
+	int64_t next_file_check;
+	int64_t data_version;
+	bool denied_setting; /* the authorizer has refused a PRAGMA */
+
+	/* An SQL handler: the statements that have run, the length of their text, and its answer. */
+	sqlite3_stmt **statements;
+	int statement_count;
+	size_t prepared_length;
+	rs_answer *answer; /* while it runs */
+	rs_sqlite_outcome outcomes[RS_OUTCOME_COUNT + 1];
+
+	/* Advisory keys. */
+	bool has_keys;
+	struct stat file;
+	int lock_file;
+	struct rs_sqlite_key *keys;
+	struct rs_sqlite_session *next_with_keys;
+} rs_sqlite_session;
+
+#define rs_sqlite_of(base) ((rs_sqlite_session *) (base))
+
+/* driver_sqlite.c */
+extern bool rs_sqlite_fail(rs_session *base);
+extern bool rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value);
+extern rs_value rs_sqlite_value(sqlite3_value *value);
+
+/* driver_sqlite_claim.c */
+extern bool rs_sqlite_register_claims(rs_session *base);
+extern bool rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows);
+extern bool rs_sqlite_prepare_keys(rs_session *base);
+extern void rs_sqlite_close_keys(rs_session *base);
+extern bool rs_sqlite_lock_key(rs_session *base, const char *key, bool *locked);
+extern void rs_sqlite_unlock_key(rs_session *base, const char *key);
+extern bool rs_sqlite_key_is_held(rs_session *base, const char *key);
+
+/* driver_sqlite_handler.c */
+extern bool rs_sqlite_register_outcomes(rs_session *base);
+extern bool rs_sqlite_check_handler(rs_session *base, const char *handler);
+extern bool rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
+								   rs_answer *answer);
+extern void rs_sqlite_forget_handler(rs_session *base);
+extern bool rs_sqlite_check_writes(rs_session *base);
+
+#endif /* RUSTSTREAM_DRIVER_SQLITE_H */

@@ -1,0 +1,171 @@
+/*-------------------------------------------------------------------------
+ *
+ * batch_text.c
+ *	  The text that a program or SQL gets for a batch, and the outcomes that a program prints.
+ *
+ * A program gets a JSON object for each row, on a line of its standard input.  SQL gets an array of
+ * these as :payload, and returns one outcome for all:
+ *
+ *		{"id":"17","attempt":1,"headers":{"trace":"a"},"payload":"..."}
+ *
+ * The payload is a string, unless the subscription decodes it as JSON.  If it is not UTF-8, the
+ * object has "payload_base64" instead.  A program that exits with status 0 either prints nothing,
+ * which acknowledges all rows, or prints one line per row, in the order of the rows:
+ *
+ *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
+ *		dead_letter [reason] | undecodable [reason] | fail [reason]
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/handler/handler.h"
+
+#include <openssl/evp.h>
+
+/* ----------------------------------------------------------- rows as JSON */
+
+static void
+write_string(FILE *out, const char *text, size_t length)
+{
+	fputc('"', out);
+	for (size_t i = 0; i < length; i++)
+	{
+		unsigned char c = (unsigned char) text[i];
+
+		if (c == '"' || c == '\\')
+			fprintf(out, "\\%c", c);
+		else if (c < 0x20)
+			fprintf(out, "\\u%04x", c);
+		else
+			fputc(c, out);
+	}
+	fputc('"', out);
+}
+
+/* Write a JSON text on one line.  Strings in JSON contain no line ends. */
+static void
+write_json(FILE *out, const char *text, size_t length)
+{
+	for (size_t i = 0; i < length; i++)
+		fputc(text[i] == '\n' || text[i] == '\r' ? ' ' : text[i], out);
+}
+
+static void
+write_base64(FILE *out, const unsigned char *bytes, size_t length)
+{
+	unsigned char digits[5];
+
+	for (size_t i = 0; i < length; i += 3)
+	{
+		(void) EVP_EncodeBlock(digits, bytes + i, length - i < 3 ? (int) (length - i) : 3);
+		fputs((char *) digits, out);
+	}
+}
+
+static void
+write_row(FILE *out, const ruststream_delivery *row, bool is_json)
+{
+	size_t length = row->payload_length;
+	bool is_text = row->payload == NULL ||
+				   (rs_is_utf8(row->payload, length) && memchr(row->payload, 0, length) == NULL);
+	size_t ignored;
+
+	fputs("{\"id\":", out);
+	write_string(out, row->id, strlen(row->id));
+	fprintf(out, ",\"attempt\":%lld,\"headers\":", (long long) row->attempt);
+	if (row->headers != NULL && rs_is_json(row->headers, strlen(row->headers), &ignored))
+		write_json(out, row->headers, strlen(row->headers));
+	else
+		fputs("null", out);
+	fputs(is_text ? ",\"payload\":" : ",\"payload_base64\":\"", out);
+	if (row->payload == NULL)
+		fputs("null", out);
+	else if (!is_text)
+		write_base64(out, row->payload, length);
+	else if (is_json)
+		write_json(out, row->payload, length);
+	else
+		write_string(out, row->payload, length);
+	fputs(is_text ? "}" : "\"}", out);
+}
+
+/* Return the rows for the handler, which the caller frees, or NULL if memory is exhausted. */
+char *
+rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
+{
+	char *text = NULL;
+	FILE *out = open_memstream(&text, length);
+	bool failed;
+
+	if (out == NULL)
+		return NULL;
+	fputs(as_array ? "[" : "", out);
+	for (int i = 0; i < call->count; i++)
+	{
+		write_row(out, call->tasks[i], call->has_json);
+		fputc(!as_array ? '\n' : i + 1 < call->count ? ',' : ']', out);
+	}
+	failed = ferror(out) != 0;
+	if (fclose(out) == 0 && !failed)
+		return text;
+	free(text);
+	return NULL;
+}
+
+/* --------------------------------------------------------------- outcomes */
+
+/* Split off the next line, and return it without surrounding spaces.  Return NULL at the end. */
+char *
+rs_next_line(char **text)
+{
+	char *line = *text + strspn(*text, " \t");
+	char *end = line + strcspn(line, "\n");
+
+	if (*line == '\0')
+		return NULL;
+	*text = *end != '\0' ? end + 1 : end;
+	while (end > line && strchr(" \t\r\n", end[-1]) != NULL)
+		end--;
+	*end = '\0';
+	return line;
+}
+
+/* Read "word", "word reason" or "retry_after seconds reason".  Return false for unknown words. */
+static bool
+read_line(char *line, rs_answer *answer)
+{
+	char *rest = line + strcspn(line, " \t");
+	bool is_fail;
+
+	if (*rest != '\0')
+		*rest++ = '\0';
+	rest += strspn(rest, " \t");
+	is_fail = strcmp(line, "fail") == 0;
+	answer->undecodable = strcmp(line, "undecodable") == 0;
+	answer->failed = is_fail || answer->undecodable;
+	if (!answer->failed && !rs_outcome_find(line, &answer->outcome))
+		return false;
+	if (!answer->failed && answer->outcome == RS_OUTCOME_RETRY_AFTER)
+		rest = rs_program_delay(rest, answer);
+	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", rest);
+	return true;
+}
+
+/* Read the output of a program: nothing, or an outcome for each row. */
+bool
+rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
+{
+	static const char hint[] =
+		"Print one line with an outcome for each row, in the order of the rows, or print nothing.";
+	int count = 0;
+
+	for (char *line; (line = rs_next_line(&output)) != NULL; count++)
+	{
+		if (count < call->count && !read_line(line, call->answers[count]))
+			return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
+								"the program's output for row %.80s is not an outcome: \"%.80s\"",
+								call->tasks[count]->id, line);
+	}
+	return count == 0 || count == call->count ||
+		   rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
+						"the program printed %d outcomes for %d rows", count, call->count);
+}

@@ -1,0 +1,284 @@
+/*-------------------------------------------------------------------------
+ *
+ * http.c
+ *	  A URL as the handler: one POST per task, and its status is the outcome.
+ *
+ * The requests of a batch run in parallel.  Their signatures follow the Standard Webhooks
+ * specification, so receivers can check them with its libraries.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/handler/handler.h"
+
+#include <curl/curl.h>
+#include <jansson.h>
+#include <openssl/hmac.h>
+#include <time.h>
+
+#define SECRET "RUSTSTREAM_HTTP_SECRET"
+#define ENCODED_PREFIX "whsec_"
+#define MAX_SECRET 512
+#define DEFAULT_TIMEOUT_MS 30000
+/* A hundred years, the same limit as for a delay that a program requests. */
+#define MAX_DELAY_SECONDS INT64_C(3200000000)
+
+typedef struct transfer
+{
+	CURL *easy;
+	struct curl_slist *headers;
+	bool is_exhausted; /* a header is missing */
+	rs_answer *answer;
+	char body[200]; /* the beginning of the response, terminated */
+	char error[CURL_ERROR_SIZE];
+} transfer;
+
+bool
+rs_is_http(const char *program)
+{
+	return program != NULL &&
+		   (strncmp(program, "http://", 7) == 0 || strncmp(program, "https://", 8) == 0);
+}
+
+/* Read the signing key.  Return its length, or at most 0 if it is missing or invalid. */
+static int
+read_key(unsigned char key[MAX_SECRET])
+{
+	const char *secret = getenv(SECRET);
+	int padding;
+
+	if (secret == NULL || strlen(secret) >= MAX_SECRET)
+		return 0;
+	if (strncmp(secret, ENCODED_PREFIX, strlen(ENCODED_PREFIX)) != 0)
+		return snprintf((char *) key, MAX_SECRET, "%s", secret);
+	secret += strlen(ENCODED_PREFIX);
+	padding = (int) strspn(secret + strcspn(secret, "="), "=");
+	return EVP_DecodeBlock(key, (const unsigned char *) secret, (int) strlen(secret)) - padding;
+}
+
+/* Check a URL.  A process that sends requests also needs the secret. */
+bool
+rs_http_check(const char *url, bool sends, rs_error *error)
+{
+	unsigned char key[MAX_SECRET];
+	CURLU *parsed = curl_url();
+	bool is_valid = curl_url_set(parsed, CURLUPART_URL, url, 0) == CURLUE_OK;
+
+	curl_url_cleanup(parsed);
+	/* No message contains the URL, which may include a password or a token. */
+	if (!is_valid)
+		return rs_error_set(error, RUSTSTREAM_REFUSED, "", "Write it as https://host/path.",
+							"the handler's URL is invalid");
+	return !sends || read_key(key) > 0 ||
+		   rs_error_set(
+			   error, RUSTSTREAM_REFUSED, "",
+			   "Set it to a secret that the receiver knows: a text of less than 512 bytes, "
+			   "or " ENCODED_PREFIX " and a key in base64.",
+			   "requests cannot be signed, because " SECRET " is missing or invalid");
+}
+
+/* ------------------------------------------------------------ the request */
+
+/* Add a header.  A value of NULL means that memory was exhausted. */
+static void
+add_header(transfer *one, rs_arena *arena, const char *name, const char *value)
+{
+	const char *line = value != NULL ? rs_print(arena, "%s: %s", name, value) : NULL;
+	struct curl_slist *longer = line != NULL ? curl_slist_append(one->headers, line) : NULL;
+
+	if (longer != NULL)
+		one->headers = longer;
+	else
+		one->is_exhausted = true;
+}
+
+/* Write special characters as %XX, because an id or a name may contain line ends. */
+static const char *
+escape(const transfer *one, rs_arena *arena, const char *text)
+{
+	char *escaped = text != NULL ? curl_easy_escape(one->easy, text, 0) : NULL;
+	const char *result = rs_copy(arena, escaped);
+
+	curl_free(escaped);
+	return result;
+}
+
+/* Return the signature of "id.time.body", or NULL. */
+static const char *
+sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t length)
+{
+	unsigned char key[MAX_SECRET];
+	unsigned char digest[32];
+	unsigned char encoded[45];
+	int key_length = read_key(key);
+	char *text = arena->is_exhausted || id == NULL || key_length <= 0
+					 ? NULL
+					 : rs_alloc(arena, strlen(id) + strlen(now) + length + sizeof(".."));
+	size_t start;
+
+	if (text == NULL)
+		return NULL;
+	start = (size_t) sprintf(text, "%s.%s.", id, now);
+	memcpy(text + start, body, length);
+	if (HMAC(EVP_sha256(), key, key_length, (unsigned char *) text, start + length, digest, NULL) ==
+		NULL)
+		return NULL;
+	(void) EVP_EncodeBlock(encoded, digest, sizeof(digest));
+	return rs_print(arena, "v1,%s", (char *) encoded);
+}
+
+static void
+add_headers(transfer *one, const ruststream_delivery *task, const char *body)
+{
+	rs_arena arena = {0};
+	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
+	bool is_run = strcmp(task->queue, rs_schedule_queue.table) == 0;
+	const char *id =
+		escape(one, &arena, is_run ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
+	const char *now = rs_print(&arena, "%lld", (long long) time(NULL));
+	json_t *parsed = json_loads(task->headers, 0, NULL);
+	char *headers = json_dumps(parsed, JSON_COMPACT | JSON_ENSURE_ASCII);
+	size_t ignored;
+
+	add_header(one, &arena, "Content-Type",
+			   rs_is_json(body, task->payload_length, &ignored) ? "application/json"
+																: "application/octet-stream");
+	add_header(one, &arena, "Idempotency-Key", id);
+	add_header(one, &arena, "Ruststream-Subscription", escape(one, &arena, task->subscription));
+	add_header(one, &arena, "Ruststream-Attempt",
+			   rs_print(&arena, "%lld", (long long) task->attempt));
+	add_header(one, &arena, "Ruststream-Headers", headers != NULL ? headers : "{}");
+	add_header(one, &arena, "Webhook-Id", id);
+	add_header(one, &arena, "Webhook-Timestamp", now);
+	add_header(one, &arena, "Webhook-Signature", sign(&arena, id, now, body, task->payload_length));
+	/* Otherwise libcurl waits for the receiver's permission to send a large body. */
+	add_header(one, &arena, "Expect", "");
+	free(headers);
+	json_decref(parsed);
+	rs_arena_free(&arena);
+}
+
+static size_t
+keep_body(char *bytes, size_t size, size_t count, void *arg)
+{
+	transfer *one = arg;
+	size_t room = sizeof(one->body) - 1 - strlen(one->body);
+
+	strncat(one->body, bytes, size * count < room ? size * count : room);
+	return size * count;
+}
+
+/* Start a request.  Return false if memory is exhausted. */
+static bool
+start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_delivery *task)
+{
+	const char *body = task->payload != NULL ? task->payload : "";
+	int64_t timeout = call->timeout > 0 ? call->timeout : DEFAULT_TIMEOUT_MS;
+
+	one->easy = curl_easy_init();
+	if (one->easy == NULL)
+		return false;
+	add_headers(one, task, body);
+	curl_easy_setopt(one->easy, CURLOPT_URL, call->program);
+	curl_easy_setopt(one->easy, CURLOPT_USERAGENT, "ruststream/" RUSTSTREAM_VERSION);
+	curl_easy_setopt(one->easy, CURLOPT_HTTPHEADER, one->headers);
+	curl_easy_setopt(one->easy, CURLOPT_POSTFIELDS, body);
+	curl_easy_setopt(one->easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t) task->payload_length);
+	curl_easy_setopt(one->easy, CURLOPT_TIMEOUT_MS, (long) timeout);
+	curl_easy_setopt(one->easy, CURLOPT_NOSIGNAL, 1L);
+	curl_easy_setopt(one->easy, CURLOPT_WRITEFUNCTION, keep_body);
+	curl_easy_setopt(one->easy, CURLOPT_WRITEDATA, one);
+	curl_easy_setopt(one->easy, CURLOPT_ERRORBUFFER, one->error);
+	curl_easy_setopt(one->easy, CURLOPT_PRIVATE, one);
+	return !one->is_exhausted && curl_multi_add_handle(connections, one->easy) == CURLM_OK;
+}
+
+/* ----------------------------------------------------------- the response */
+
+static void
+read_response(CURL *easy, CURLcode result)
+{
+	char *private = NULL;
+	transfer *one;
+	rs_answer *answer;
+	long status = 0;
+	curl_off_t seconds = 0;
+
+	curl_easy_getinfo(easy, CURLINFO_PRIVATE, &private);
+	curl_easy_getinfo(easy, CURLINFO_RESPONSE_CODE, &status);
+	curl_easy_getinfo(easy, CURLINFO_RETRY_AFTER, &seconds);
+	one = (transfer *) private;
+	answer = one->answer;
+	*answer = (rs_answer){.outcome = RS_OUTCOME_ACK, .failed = result != CURLE_OK};
+	/* The status of an incomplete response does not count, because the receiver may have died. */
+	if (answer->failed)
+		(void) snprintf(answer->reason, sizeof(answer->reason), "the request failed: %s",
+						one->error[0] != '\0' ? one->error : curl_easy_strerror(result));
+	if (answer->failed || status / 100 == 2)
+		return;
+
+	if (status == 429 || status == 503)
+	{
+		answer->outcome = RS_OUTCOME_RETRY_AFTER;
+		answer->has_delay = seconds > 0 && seconds < MAX_DELAY_SECONDS;
+		answer->delay = answer->has_delay ? seconds * RS_SECOND : 0;
+	}
+	else if (status == 410)
+		answer->outcome = RS_OUTCOME_DISCARD;
+	else
+		answer->failed = true;
+	one->body[strcspn(one->body, "\r\n")] = '\0';
+	(void) snprintf(answer->reason, sizeof(answer->reason), "HTTP status %ld%s%s%s", status,
+					status / 100 == 3 ? " (redirects are not followed)" : "",
+					one->body[0] != '\0' ? ": " : "", one->body);
+}
+
+static void
+initialize(void)
+{
+	(void) curl_global_init(CURL_GLOBAL_DEFAULT);
+}
+
+/*
+ * Send all tasks of a call, and wait for their answers.  *connections is NULL at first, and keeps
+ * open connections for the next call, until rs_http_close.
+ */
+void
+rs_http_send(const rs_call *call, void **connections)
+{
+	static pthread_once_t once = PTHREAD_ONCE_INIT;
+	transfer *transfers = calloc((size_t) call->count, sizeof(transfer));
+	const CURLMsg *ended;
+	int left;
+
+	(void) pthread_once(&once, initialize);
+	if (*connections == NULL)
+		*connections = curl_multi_init();
+	for (int i = 0; i < call->count; i++)
+	{
+		*call->answers[i] = (rs_answer){.failed = true, .reason = "out of memory"};
+		if (transfers == NULL || !start(call, *connections, &transfers[i], call->tasks[i]))
+			continue;
+		transfers[i].answer = call->answers[i];
+		call->answers[i]->is_cancelled = true;
+		strcpy(call->answers[i]->reason, "the request was cancelled");
+	}
+	while (curl_multi_perform(*connections, &left) == CURLM_OK && left > 0 &&
+		   !call->is_cancelled(call->arg))
+		(void) curl_multi_poll(*connections, NULL, 0, RS_CANCEL_INTERVAL_MS, NULL);
+	while ((ended = curl_multi_info_read(*connections, &left)) != NULL)
+		read_response(ended->easy_handle, ended->data.result);
+	for (int i = 0; transfers != NULL && i < call->count; i++)
+	{
+		(void) curl_multi_remove_handle(*connections, transfers[i].easy);
+		curl_easy_cleanup(transfers[i].easy);
+		curl_slist_free_all(transfers[i].headers);
+	}
+	free(transfers);
+}
+
+void
+rs_http_close(void *connections)
+{
+	if (connections != NULL)
+		(void) curl_multi_cleanup(connections);
+}
