@@ -33,7 +33,7 @@ static const option_text install_options[] = {
 	{"wal", NULL, "SQLite only: turn on write-ahead logging"}, {NULL, NULL, NULL}};
 
 static int
-run_describe(const request *asked, ruststream *db)
+run_attach(const request *asked, ruststream *db)
 {
 	const ruststream_queue queue = {
 		.table = asked->words[0],
@@ -56,11 +56,11 @@ run_describe(const request *asked, ruststream *db)
 	};
 
 	if (queue.id_column == NULL)
-		complain(asked, "describe needs --id COLUMN");
-	return finish(asked, db, ruststream_describe(db, &queue));
+		complain(asked, "attach needs --id COLUMN");
+	return finish(asked, db, ruststream_attach(db, &queue));
 }
 
-static const option_text describe_options[] = {
+static const option_text attach_options[] = {
 	{"id", "COLUMN", "identifies a row; must be unique and not NULL; always required"},
 	{"group", "COLUMN", "each subscription reads the rows of one group"},
 	{"priority", "COLUMN", "smaller values go first"},
@@ -239,13 +239,13 @@ static const command commands[] = {
 	{"install", "", 0, 0, "create or upgrade ruststream's tables in a database",
 	 "install sqlite:app.db --wal", install_options, .run = run_install,
 	 .sql = "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
-	{"describe", "TABLE", 1, 1, "make a table a queue, and name its columns",
-	 "describe sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
+	{"attach", "TABLE", 1, 1, "make a table a queue, and name its columns",
+	 "attach sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
 	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",
-	 describe_options, .run = run_describe,
+	 attach_options, .run = run_attach,
 	 .sql = "SELECT ruststream.attach_queue('TABLE', 'ID COLUMN', ..)"},
-	{"forget", "TABLE", 1, 1, "delete the description of a table; the table remains",
-	 "forget sqlite:app.db email", no_options, .apply = ruststream_forget,
+	{"detach", "TABLE", 1, 1, "undo attach; the table and its rows remain",
+	 "detach sqlite:app.db email", no_options, .apply = ruststream_detach,
 	 .sql = "SELECT ruststream.detach_queue('TABLE')"},
 	{"subscribe", "NAME [TABLE]", 1, 2,
 	 "register a handler for the rows of a table, or for a schedule",

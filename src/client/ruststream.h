@@ -200,23 +200,22 @@ typedef struct ruststream_queue
 } ruststream_queue;
 
 /*
- * Describe a table, or replace its description.  RUSTSTREAM_NOT_FOUND: the table does not exist.
+ * Attach a table as a queue, or attach it again.  RUSTSTREAM_NOT_FOUND: the table does not exist.
  * RUSTSTREAM_REFUSED: the description or the table is unsuitable; the message says why.  If an
  * index is missing, a notice says how to create it.
  */
-RUSTSTREAM_API ruststream_code ruststream_describe(ruststream *handle,
-												   const ruststream_queue *queue);
+RUSTSTREAM_API ruststream_code ruststream_attach(ruststream *handle, const ruststream_queue *queue);
 
 /*
- * Delete a description.  The table remains.  RUSTSTREAM_NOT_FOUND: there is no description.
+ * Detach a queue.  The table remains.  RUSTSTREAM_NOT_FOUND: the table is not attached.
  * RUSTSTREAM_REFUSED: a subscription uses it.
  */
-RUSTSTREAM_API ruststream_code ruststream_forget(ruststream *handle, const char *table);
+RUSTSTREAM_API ruststream_code ruststream_detach(ruststream *handle, const char *table);
 
 typedef struct ruststream_subscription
 {
 	const char *name;
-	const char *queue;      /* a described table; NULL for a schedule */
+	const char *queue;      /* an attached table; NULL for a schedule */
 	const char *handler;    /* SQL text, or the name of a stored procedure */
 	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
 	const char *group_name; /* the group to read; by default the subscription's name */
@@ -245,7 +244,7 @@ typedef struct ruststream_subscription
 /*
  * Create a subscription, or replace the one with this name, which must have the same queue.
  * Workers check for changes before a claim, about once per second.  RUSTSTREAM_NOT_FOUND: the
- * queue is not described.  RUSTSTREAM_REFUSED: a setting is invalid; the message says which.
+ * queue is not attached.  RUSTSTREAM_REFUSED: a setting is invalid; the message says which.
  */
 RUSTSTREAM_API ruststream_code ruststream_subscribe(ruststream *handle,
 													const ruststream_subscription *subscription);
@@ -276,7 +275,7 @@ RUSTSTREAM_API ruststream_code ruststream_redrive(ruststream *handle, const char
 
 typedef struct ruststream_task
 {
-	const char *table;   /* a described table */
+	const char *table;   /* an attached table */
 	const void *payload; /* NULL: none */
 	size_t payload_length;
 	const char *group_name;
@@ -293,7 +292,7 @@ typedef struct ruststream_task
  *
  * 	id, size	receives the row's id as text, truncated to size; may be NULL, 0
  *
- * RUSTSTREAM_NOT_FOUND: the table is not described.  RUSTSTREAM_REFUSED: the table has no column
+ * RUSTSTREAM_NOT_FOUND: the table is not attached.  RUSTSTREAM_REFUSED: the table has no column
  * for a given value, or the headers are invalid.  On SQLite, another handle cannot publish while a
  * delivery has written and not committed.  It returns RUSTSTREAM_BUSY after the busy timeout.
  */

@@ -179,7 +179,7 @@ extern bool rs_mode_find(const char *word, rs_mode *result);
 	X(RS_PROBLEM_COALESCE_ADVISORY, "queues of the advisory lock form cannot coalesce",            \
 	  "Use a queue of the row lock or lease form.")                                                \
 	X(RS_PROBLEM_COALESCE_ROLES, "queue \"%s\" cannot coalesce",                                   \
-	  "Describe it with columns for partition_key, retry_after and attempt.")                      \
+	  "Attach it with columns for partition_key, retry_after and attempt.")                        \
 	X(RS_PROBLEM_KEY_EMPTY, "the lock key is empty", "Write a template such as 'jobs-{id}'.")      \
 	X(RS_PROBLEM_KEY_UNCLOSED, "the lock key \"%s\" has a \"{\" without its \"}\"",                \
 	  "Write columns as {column}; \"{{\" and \"}}\" stand for the braces themselves.")             \

@@ -294,7 +294,7 @@ column_of(const rs_table *table, const char *role_name, size_t length)
 }
 
 /*
- * Name an index after its table and columns.  If a table is described again with other columns, it
+ * Name an index after its table and columns.  If a table is attached again with other columns, it
  * needs another index with another name.
  */
 static void

@@ -38,9 +38,9 @@ sub new_database
 		  . 'CREATE TABLE keyed (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER);'
 		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, id INTEGER, attempt INTEGER)');
 	must('install', url());
-	must('describe', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
+	must('attach', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
 		  --locked-until locked_until --create-index));
-	must('describe', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
+	must('attach', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
 	return;
 }
 

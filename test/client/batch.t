@@ -26,10 +26,10 @@ sub fresh
 	my ($how, %settings) = @_;
 	$scenario = { form => $form, roles => $ROLES, settings => {} };
 	$engine->setup($scenario);
-	my $refusal = $engine->describe($scenario);
+	my $refusal = $engine->attach($scenario);
 	die $refusal if $refusal;
 	$engine->sql('CREATE TABLE noted (' . $engine->columns({ form => '', roles => [] }) . ')');
-	run('describe', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index)) unless @$how;
+	run('attach', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index)) unless @$how;
 	my ($code, undef, $err) = run('subscribe', $engine->url, 'jobs', 'jobs', @$how, '--batch-size', $settings{batch_size} // 10,
 		'--dead-letter', 'dead', '--lease', $settings{lease} // '30s', '--retry-delay', $settings{retry_delay} // '1h', '--poll-interval', '50ms',
 		$settings{max_attempts} ? ('--max-attempts', $settings{max_attempts}) : (),

@@ -15,7 +15,7 @@ my $url = url();
 
 ($code, $out, $err) = run('help');
 ok($code == 0 && $out =~ /Exit status/ && $err eq '', 'help');
-for my $command (qw(install describe forget subscribe unsubscribe pause resume work publish status))
+for my $command (qw(install attach detach subscribe unsubscribe pause resume work publish status))
 {
 	($code, $out) = run('help', $command);
 	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m, "help $command");
@@ -61,8 +61,8 @@ like($err, qr/hint: Run: ruststream install/, 'with a hint');
 
 new_database();
 is((run('install', $url))[0], 0, 'install is idempotent');
-($code, $out, $err) = run('describe', $url, 'leased');
-ok($code == 2 && $err =~ /describe needs --id COLUMN/, 'a description without an id');
+($code, $out, $err) = run('attach', $url, 'leased');
+ok($code == 2 && $err =~ /attach needs --id COLUMN/, 'a description without an id');
 for my $case (
 	[['--lease', '5 parsecs'], '--lease takes a time'],
 	[['--lease', '-1s'], '--lease takes a time'],
@@ -126,14 +126,14 @@ for my $case (['work', $url, 'nobody'], ['status', $url, 'nobody'], ['publish', 
 	($code, $out, $err) = run(@$case, '--json');
 	ok($code != 0 && $out eq '' && $err =~ /^\{"error":".*","hint":.*,"state":null,"exit_code":$code\}\n\z/, "in JSON: $case->[0] $case->[2]") or diag($err);
 }
-($code, $out, $err) = run('describe', $url, 'effect', '--id', 'number');
+($code, $out, $err) = run('attach', $url, 'effect', '--id', 'number');
 ok($code == 4 && $err =~ /SQLite has no row lock form/ && $err =~ /hint: Name a column for the lease/, 'refused: 4');
-($code, $out, $err) = run('describe', $url, 'effect', '--id', 'number', '--lock-key', '{number', '--json');
+($code, $out, $err) = run('attach', $url, 'effect', '--id', 'number', '--lock-key', '{number', '--json');
 ok($code == 4 && $err =~ /^\{"error":".*","hint":".*","state":null,"exit_code":4\}$/, 'an error in JSON') or diag($err);
 # Processed rows are deleted only if the description says so.
-($code, $out, $err) = run('describe', $url, 'keyed', qw(--id id --lock-key key-{id}));
+($code, $out, $err) = run('attach', $url, 'keyed', qw(--id id --lock-key key-{id}));
 ok($code == 4 && $err =~ /hint: .*--processed-at COLUMN.*--delete-finished/, 'a description that does not say what becomes of finished rows');
-($code, $out, $err) = run('describe', $url, 'keyed', qw(--id id --lock-key key-{id} --processed-at payload --delete-finished));
+($code, $out, $err) = run('attach', $url, 'keyed', qw(--id id --lock-key key-{id} --processed-at payload --delete-finished));
 ok($code == 4 && $err =~ /cannot be combined/, '.. or says both');
 is(sql("SELECT count(*) FROM ruststream_queue WHERE name = 'keyed' AND attempt_column = 'attempt'"), 1, '.. changes nothing');
 for my $case (
@@ -156,24 +156,24 @@ for my $case (
 	ok($code == 4 && index($err, $case->[1]) >= 0, "refused: $case->[1]") or diag("$code: $err");
 }
 sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
-($code, $out, $err) = run('describe', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
+($code, $out, $err) = run('attach', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
 ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \("due", "id"\)/, 'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1');
 ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, '.. and subscribe requires it');
 sql('CREATE INDEX mine ON plain (due, id)');
 is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, '.. but accepts an index that the user has created');
-is((run('forget', $url, 'plain'))[0], 4, 'forget refuses a queue that has a subscription');
+is((run('detach', $url, 'plain'))[0], 4, 'detach refuses a queue that has a subscription');
 ($code, $out, $err) = run('subscribe', $url, 's', 'leased', '--handler', 'SELECT 1');
 ok($code == 4 && $err =~ /already exists for queue "plain"/, 'subscribe refuses a name that another queue uses');
 run('unsubscribe', $url, 's');
-is((run('forget', $url, 'plain'))[0], 0, 'forget works after unsubscribe');
+is((run('detach', $url, 'plain'))[0], 0, 'detach works after unsubscribe');
 
-# A table that is described again with another role needs another index, in addition to the first one.
+# A table that is attached again with another role needs another index, in addition to the first one.
 sql('CREATE TABLE twice (id INTEGER PRIMARY KEY, due TEXT, until TEXT, done TEXT)');
 for my $more (['--delete-finished'], ['--delete-finished', '--retry-after', 'due'], ['--processed-at', 'done', '--retry-after', 'due'], ['--processed-at', 'done'])
 {
-	($code, $out, $err) = run('describe', $url, 'twice', qw(--id id --locked-until until --create-index), @$more);
-	is($code, 0, "described and indexed: @$more") or diag($err);
+	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --locked-until until --create-index), @$more);
+	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 's', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
 }
 run('unsubscribe', $url, 's');
@@ -188,16 +188,16 @@ for my $case (
 	["(id TEXT NOT NULL PRIMARY KEY, $COLUMNS)", 0])
 {
 	my ($columns, $expected) = @$case;
-	my @describe = ('describe', $url, 'reused', qw(--id id --locked-until until --delete-finished --create-index));
+	my @attach = ('attach', $url, 'reused', qw(--id id --locked-until until --delete-finished --create-index));
 	sql("DROP TABLE IF EXISTS reused; DROP TABLE IF EXISTS reused_dead; CREATE TABLE reused $columns;"
 		  . "CREATE TABLE reused_dead (id PRIMARY KEY, $COLUMNS)");
-	is((run(@describe))[0], 0, "described without dead letters: $columns");
+	is((run(@attach))[0], 0, "attached without dead letters: $columns");
 	($code, $out, $err) = run('subscribe', $url, 's', 'reused', '--handler', 'SELECT 1', '--dead-letter', 'reused_dead');
 	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/), '.. then with them') or diag("$code: $err");
 	sql("INSERT OR IGNORE INTO ruststream_subscription (name, queue, handler, dead_letter) VALUES ('s', 'reused', 'SELECT 1', 'reused_dead')");
-	is((run(@describe))[0], $expected, '.. and described again');
+	is((run(@attach))[0], $expected, '.. and attached again');
 	run('unsubscribe', $url, 's');
-	run('forget', $url, 'reused');
+	run('detach', $url, 'reused');
 }
 
 # ------------------------------------------------------------ the documentation
@@ -242,9 +242,9 @@ is(sql("SELECT payload || (retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'no
 is(sql("SELECT retry_after GLOB '????-??-??T??:??:??*+00:00' FROM leased"), 1, 'its time is text that sorts');
 is((run('publish', $url, 'leased', 'x', '--group', 'g'))[0], 4, 'no group without a column for it');
 sql("CREATE TABLE binary_id (id BLOB NOT NULL PRIMARY KEY DEFAULT x'00ff', payload TEXT, locked_until TEXT)");
-run('describe', $url, qw(binary_id --id id --payload payload --locked-until locked_until --delete-finished));
+run('attach', $url, qw(binary_id --id id --payload payload --locked-until locked_until --delete-finished));
 is((run('publish', $url, 'binary_id', 'x'))[1], "\\x00ff\n", 'a binary id is printed as handlers get it');
-run('forget', $url, 'binary_id');
+run('detach', $url, 'binary_id');
 sql('DELETE FROM leased');
 
 # -------------------------------------------------------------------- programs
@@ -313,7 +313,7 @@ unlink "$file.link";
 
 # Ids and programs' messages may contain control characters.  They must not reach the terminal.
 sql('CREATE TABLE named (id TEXT NOT NULL PRIMARY KEY, payload TEXT, until TEXT)');
-run('describe', $url, 'named', qw(--id id --payload payload --locked-until until --delete-finished --create-index));
+run('attach', $url, 'named', qw(--id id --payload payload --locked-until until --delete-finished --create-index));
 run('subscribe', $url, 's', 'named', '--exec', q{printf '\033[2J\302\2331m\177 why' >&2; exit 3}, '--retry-delay', '1h', '--on-error', 'discard');
 sql(q{INSERT INTO named (id) VALUES ('a' || char(10, 27, 7) || 'b')});
 $err = (run('work', $url, '--drain'))[2];
@@ -328,7 +328,7 @@ for my $case (['a table', [], 'letters_dead', 'letters_dead', 'queue'], ['a grou
 {
 	my ($what, $roles, $dead, $table, $origin) = @$case;
 	sql('DELETE FROM letters; DELETE FROM letters_dead');
-	run('describe', $url, 'letters', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --locked-until until),
+	run('attach', $url, 'letters', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --locked-until until),
 		qw(--delete-finished --create-index), @$roles);
 	run('subscribe', $url, 's', 'letters', '--handler', q{SELECT ruststream_dead_letter('no')}, '--dead-letter', $dead, '--max-attempts', '1');
 	sql(q{INSERT INTO letters (kind, payload, headers) VALUES ('s', 'a', '{"key":"a"}'), ('s', 'b', NULL)});
@@ -350,7 +350,7 @@ run('unsubscribe', $url, 's');
 
 # If many priorities have only waiting tasks, the due tasks are still found in order.
 sql('CREATE TABLE levels (id INTEGER PRIMARY KEY AUTOINCREMENT, priority INT, later TEXT, until TEXT)');
-run('describe', $url, 'levels', qw(--id id --priority priority --retry-after later --locked-until until --delete-finished --create-index));
+run('attach', $url, 'levels', qw(--id id --priority priority --retry-after later --locked-until until --delete-finished --create-index));
 run('subscribe', $url, 's', 'levels', '--handler', 'INSERT INTO effect (id) VALUES (:id)');
 sql(q{INSERT INTO levels (priority, later) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)
 	SELECT CASE WHEN i <= 1500 THEN i ELSE 700 END, '9999-01-01T00:00:00+00:00' FROM n;
@@ -553,7 +553,7 @@ sql("INSERT INTO leased (payload) VALUES ('e')");
 ok(wait_for('SELECT count(*) FROM effect', 2), '.. and resumes when the file is back');
 
 sql('ALTER TABLE leased ADD processed_at TEXT');
-run('describe', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
+run('attach', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
 	  --processed-at processed_at --create-index));
 $rounds = 0;
 do
@@ -568,7 +568,7 @@ is((finish($worker))[0], 0, 'and exits cleanly');
 # Columns that settlements cannot write, and the leases of a fast worker.
 sql('CREATE TABLE fast (id INTEGER PRIMARY KEY, until TEXT, always TEXT NOT NULL DEFAULT 0, made AS (1)); CREATE TABLE longest (seconds);'
 	  . 'INSERT INTO longest VALUES (0); INSERT INTO fast (id) SELECT value FROM generate_series(1, 2000)');
-my @fast = ('describe', $url, qw(fast --id id --delete-finished --locked-until));
+my @fast = ('attach', $url, qw(fast --id id --delete-finished --locked-until));
 like((run(@fast, 'always'))[2], qr/NOT NULL column "always" cannot be the queue's locked_until/, 'a lease needs a column that allows NULL');
 like((run(@fast, qw(until --attempt made)))[2], qr/generated column "made" cannot be the queue's attempt/, 'an attempt needs one that can be written');
 run(@fast, 'until');

@@ -138,8 +138,8 @@ begin(void)
 		"CREATE TABLE effect (number INTEGER PRIMARY KEY, what TEXT)");
 	db = open_db();
 	must(db, ruststream_install(db, false));
-	must(db, ruststream_describe(db, &leased));
-	must(db, ruststream_describe(db, &keyed));
+	must(db, ruststream_attach(db, &leased));
+	must(db, ruststream_attach(db, &keyed));
 	return db;
 }
 
@@ -235,8 +235,8 @@ misuses(ruststream_delivery *delivery, void *arg)
 
 	write_effect(delivery);
 	misused += ruststream_install(db, false) == RUSTSTREAM_MISUSE;
-	misused += ruststream_describe(db, &queue) == RUSTSTREAM_MISUSE;
-	misused += ruststream_forget(db, "leased") == RUSTSTREAM_MISUSE;
+	misused += ruststream_attach(db, &queue) == RUSTSTREAM_MISUSE;
+	misused += ruststream_detach(db, "leased") == RUSTSTREAM_MISUSE;
 	misused += ruststream_subscribe(db, &subscription) == RUSTSTREAM_MISUSE;
 	misused += ruststream_unsubscribe(db, "s") == RUSTSTREAM_MISUSE;
 	misused += ruststream_pause(db, "s") == RUSTSTREAM_MISUSE;
@@ -1019,7 +1019,7 @@ test_order(bool fifo)
 			   " attempt INTEGER, locked_until TEXT);"
 			   "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 30)"
 			   " INSERT INTO ordered (payload) SELECT i FROM n");
-	must(db, ruststream_describe(db, &queue));
+	must(db, ruststream_attach(db, &queue));
 	subscribe(db, "ordered", 0, 0);
 	atomic_store(&most_running, 0);
 	do
@@ -1085,7 +1085,7 @@ test_busy_head(void)
 	(void) sql("CREATE TABLE lines (id INTEGER PRIMARY KEY, key TEXT, line TEXT, payload TEXT);"
 			   "INSERT INTO lines (key, line, payload) VALUES ('busy', NULL, 'first'),"
 			   " ('busy', 'a', 'a1'), ('k3', 'a', 'a2'), ('k4', 'a', 'a3'), ('k5', 'b', 'b1')");
-	must(db, ruststream_describe(db, &queue));
+	must(db, ruststream_attach(db, &queue));
 	subscribe(db, "lines", 0, 0);
 	must(db, ruststream_worker_open(db, "s", let_other_work, NULL, &worker));
 	must(db, ruststream_worker_step(worker, &delivered));
@@ -1187,14 +1187,14 @@ test_errors(void)
 	ruststream_close(none);
 
 	db = begin();
-	ok(ruststream_describe(db, &nothing) == RUSTSTREAM_REFUSED, "the row lock form is refused");
+	ok(ruststream_attach(db, &nothing) == RUSTSTREAM_REFUSED, "the row lock form is refused");
 	is(ruststream_hint(db),
 	   "Name a column for the lease (locked_until), or a lock key for the advisory lock form.",
 	   "with a hint");
-	ok(ruststream_describe(db, &bad_column) == RUSTSTREAM_REFUSED &&
+	ok(ruststream_attach(db, &bad_column) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_message(db), "\"until\"") != NULL,
 	   "the message names a missing column");
-	ok(ruststream_describe(db, &not_unique) == RUSTSTREAM_REFUSED, "an id must be unique");
+	ok(ruststream_attach(db, &not_unique) == RUSTSTREAM_REFUSED, "an id must be unique");
 	ok(ruststream_worker_open(db, "s", by_payload, NULL, &worker) == RUSTSTREAM_NOT_FOUND &&
 		   worker == NULL,
 	   "no worker without a subscription");
@@ -1210,10 +1210,10 @@ test_errors(void)
 	   "headers need a column for them");
 	ok(ruststream_publish(db, &nowhere, NULL, 0) == RUSTSTREAM_NOT_FOUND,
 	   "publishing needs a queue");
-	ok(ruststream_forget(db, "leased") == RUSTSTREAM_REFUSED, "a subscribed queue stays");
+	ok(ruststream_detach(db, "leased") == RUSTSTREAM_REFUSED, "a subscribed queue stays");
 	must(db, ruststream_unsubscribe(db, "s"));
 	ok(ruststream_unsubscribe(db, "s") == RUSTSTREAM_NOT_FOUND, "a second unsubscribe fails");
-	must(db, ruststream_forget(db, "leased"));
+	must(db, ruststream_detach(db, "leased"));
 	must(db, ruststream_install(db, false));
 	(void) sql("UPDATE ruststream_version SET version = 99");
 	ok(ruststream_pause(db, "s") == RUSTSTREAM_NOT_INSTALLED,

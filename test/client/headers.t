@@ -42,13 +42,13 @@ for my $name (sort keys %ENGINE)
 		{
 			for my $case (['a table', [], 'graves', 'graves', 's'], ['a group', ['--group', 'kind'], 'graveyard', 'jobs', 'jobs'])
 			{
-				my ($what, $described, $dead, $table, $group) = @$case;
+				my ($what, $attached, $dead, $table, $group) = @$case;
 				my $label = "$name, $json, $what";
 				$sql->("DROP TABLE IF EXISTS $_") for qw(jobs graves strict_effect);
 				my $columns = "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
 				$sql->("CREATE TABLE $_ $columns") for qw(jobs graves);
 				$sql->('CREATE TABLE strict_effect (id INTEGER NOT NULL)');
-				must('describe', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$described);
+				must('attach', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$attached);
 				must('subscribe', $url, 's', 'jobs', '--group', $group, '--handler', $engine->{handler}, '--on-error', 'dead_letter', '--dead-letter', $dead);
 				$sql->("INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"
 					  . " (3, 'jobs', '{\"mine\": \"3\"}', 'error'), (4, 'jobs', '[\"none\"]', 'dead')");

@@ -196,7 +196,7 @@ sub refusals
 	if ($name eq 'mysql')
 	{
 		run('unsubscribe', $engine->{url}, 's');
-		run('describe', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
+		run('attach', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
 	}
 	like((run(@command, '--url', $target, $name eq 'sqlite' ? qw(--transactional on) : ()))[2], qr/in an open transaction/, 'so is an open transaction');
 	if ($name eq 'postgres')
@@ -206,7 +206,7 @@ sub refusals
 	}
 	else
 	{
-		run('describe', $engine->{url}, qw(jobs --id id --locked-until locked_until --delete-finished --create-index));
+		run('attach', $engine->{url}, qw(jobs --id id --locked-until locked_until --delete-finished --create-index));
 	}
 	like((run(@command, '--url', $target))[2], qr/to obey Retry-After/, 'so is a queue without delays');
 	return;
@@ -226,7 +226,7 @@ for (sort keys %ENGINE)
 	else
 	{
 		run('install', $engine->{url}, $name eq 'sqlite' ? '--wal' : ());
-		run('describe', $engine->{url}, qw(jobs --delete-finished --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
+		run('attach', $engine->{url}, qw(jobs --delete-finished --create-index), map { ('--' . tr/_/-/r, $_) } @roles);
 	}
 	requests();
 	responses();

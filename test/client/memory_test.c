@@ -163,9 +163,9 @@ work(void)
 																		   : RUSTSTREAM_NO_MEMORY);
 
 	well = well && went_well(db, ruststream_install(db, false)) &&
-		   went_well(db, ruststream_describe(db, &leased)) &&
-		   went_well(db, ruststream_describe(db, &keyed)) &&
-		   went_well(db, ruststream_describe(db, &batched)) &&
+		   went_well(db, ruststream_attach(db, &leased)) &&
+		   went_well(db, ruststream_attach(db, &keyed)) &&
+		   went_well(db, ruststream_attach(db, &batched)) &&
 		   went_well(db, ruststream_subscribe(db, &by_sql)) &&
 		   went_well(db, ruststream_subscribe(db, &by_program)) &&
 		   went_well(db, ruststream_subscribe(db, &by_batch)) &&

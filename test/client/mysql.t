@@ -59,11 +59,11 @@ for my $case (
 	['jobs', ['--id', 'id', '--mode', 'immediate'], 4, 'only SQLite has transaction modes'],
 	['jobs', ['--id', 'id', '--group', 'group_name', '--fifo', '--isolation', 'serializable'], 4, 'cannot be served at serializable'])
 {
-	($code, $out, $err) = run('describe', $url, $case->[0], @{ $case->[1] });
+	($code, $out, $err) = run('attach', $url, $case->[0], @{ $case->[1] });
 	ok($code == $case->[2] && index($err, $case->[3]) >= 0, "refused: $case->[3]") or diag("$code: $err");
 }
 
-($code, $out, $err) = run('describe', $url, 'jobs', qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
+($code, $out, $err) = run('attach', $url, 'jobs', qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
 my ($index) = $err =~ /(ALTER TABLE .*\))/;
 is($index, 'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)', 'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
@@ -71,8 +71,8 @@ ok($code == 4 && index($err, $index) >= 0, '.. and subscribe requires it');
 sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6), until DATETIME, line INT)');
 for my $more ([], ['--retry-after', 'due'], ['--retry-after', 'due', '--partition-key', 'line', '--locked-until', 'until'])
 {
-	($code, $out, $err) = run('describe', $url, 'twice', qw(--id id --delete-finished --create-index), @$more);
-	is($code, 0, "described and indexed: @$more") or diag($err);
+	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --delete-finished --create-index), @$more);
+	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 'twice', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
 }
 run('unsubscribe', $url, 'twice');
@@ -313,7 +313,7 @@ for my $case (['a table', [], 'jobs_dead', 'jobs_dead', 'queue'], ['a group', [q
 	my ($what, $roles, $dead, $table, $origin) = @$case;
 	new_queue('row_lock');
 	sql('ALTER TABLE jobs ADD headers JSON; CREATE TABLE jobs_dead LIKE jobs');
-	must('describe', $url, 'jobs', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --delete-finished --create-index), @$roles);
+	must('attach', $url, 'jobs', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --delete-finished --create-index), @$roles);
 	subscribe(q{SET @ruststream_outcome = 'dead_letter'}, '--dead-letter', $dead);
 	sql(q{INSERT INTO jobs (payload, headers, attempt) VALUES ('a', '{"key": "a"}', 3), ('b', NULL, 3)});
 	work();
@@ -337,7 +337,7 @@ for my $case (
 	my ($type, @ids) = @$case;
 	new_queue('row_lock');
 	sql("CREATE TABLE odd (`i``d` $type NOT NULL PRIMARY KEY, word VARCHAR(10), tries INT)");
-	must('describe', $url, 'odd', '--id', 'i`d', qw(--payload word --attempt tries --delete-finished --create-index));
+	must('attach', $url, 'odd', '--id', 'i`d', qw(--payload word --attempt tries --delete-finished --create-index));
 	must('subscribe', $url, 'o', 'odd', '--retry-delay', '300ms', '--handler',
 		"INSERT INTO effect (id) VALUES (1); SELECT IF(:payload = 'bad' AND :attempt < 3, (SELECT 1 UNION SELECT 2), 1)");
 	sql("INSERT INTO odd VALUES ($ids[0], 'bad', NULL), ($ids[1], 'bad', NULL), ($ids[2], 'good', NULL)");

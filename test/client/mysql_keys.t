@@ -117,7 +117,7 @@ for my $case (
 	{
 		new_queue($form);
 		sql("DROP TABLE jobs; CREATE TABLE jobs (id INT NOT NULL AUTO_INCREMENT PRIMARY KEY, line $type, payload TEXT, attempt INT, locked_until DATETIME)");
-		must('describe', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key line --delete-finished --create-index), @{ $FORM{$form} });
+		must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key line --delete-finished --create-index), @{ $FORM{$form} });
 		sql('INSERT INTO jobs (line) VALUES ' . join(', ', map { "($_), (NULL), ($_)" } @keys));
 		sql('CREATE TABLE key_of AS SELECT id, line FROM jobs');
 		subscribe($EFFECT, '--workers', 2);
@@ -146,7 +146,7 @@ for my $form (qw(row_lock lease))
 }
 # The same for an advisory key, in the advisory lock form.
 new_queue('row_lock');
-must('describe', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key account --lock-key {payload} --delete-finished --create-index));
+must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key account --lock-key {payload} --delete-finished --create-index));
 sql("INSERT INTO jobs (id, account, payload) SELECT seq, 'a', IF(seq = 1, 'taken', seq) FROM seq_1_to_40; INSERT INTO jobs (id, account, payload) VALUES (41, 'b', 'x')");
 subscribe($EFFECT);
 $session->do("SELECT GET_LOCK('app.taken', 0)");
@@ -192,7 +192,7 @@ my $shop = $url =~ s{/app\?}{/Shop?}r;
 my $long_key = 'k' x 70;
 sql('CREATE DATABASE Shop; CREATE TABLE Shop.jobs (id INT NOT NULL PRIMARY KEY); INSERT INTO Shop.jobs VALUES (1)', '');
 must('install', $shop);
-must('describe', $shop, 'jobs', qw(--id id --lock-key), "$long_key-{id}", qw(--delete-finished --create-index));
+must('attach', $shop, 'jobs', qw(--id id --lock-key), "$long_key-{id}", qw(--delete-finished --create-index));
 must('subscribe', $shop, 's', 'jobs', '--handler', 'DO 1');
 is($session->do("SELECT GET_LOCK(SHA2('shop.$long_key-1', 256), 0)"), 1, 'a session locks a key with the database name in lower case');
 must('work', $shop, '--drain');
@@ -234,7 +234,7 @@ for my $case ([qw(advisory_lock row_lock)], [qw(advisory_lock lease)], [qw(lease
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
 	my @both = start_worker();
 	wait_for($waiting, 1);
-	must('describe', $url, 'jobs', qw(--id id --payload payload --attempt attempt --delete-finished), @{ $FORM{$after} });
+	must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --delete-finished), @{ $FORM{$after} });
 	push @both, start_worker();
 	wait_for($waiting, 2);
 	$session->do("DO RELEASE_LOCK('gate')");

@@ -40,7 +40,7 @@ sub new_queue
 		  . " CREATE TABLE effect (number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, id BIGINT, payload $payload, headers JSON)");
 	sql($given{after}) if $given{after};
 	must('install', $url);
-	must('describe', $url, 'jobs', qw(--delete-finished --id id --payload payload --attempt attempt --group group_name --priority priority --retry-after retry_after
+	must('attach', $url, 'jobs', qw(--delete-finished --id id --payload payload --attempt attempt --group group_name --priority priority --retry-after retry_after
 		  --headers headers --create-index), @keys, @{ $FORM{$form} });
 	must('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 	return;

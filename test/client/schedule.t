@@ -102,7 +102,7 @@ sub coalescing
 	my @subscribe = ('jobs', 'jobs', '--coalesce', '--handler', $engine->handler($scenario), qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
 
 	$engine->setup($scenario);
-	$engine->describe($scenario);
+	$engine->attach($scenario);
 	like((run('subscribe', $engine->url, @subscribe))[2], qr/no index.*--create-index.*partition_key/s, "$form: coalesce needs an index");
 	command('subscribe', @subscribe, '--create-index');
 	$engine->insert({ payload => $_, partition_key => 'x' }, $scenario) for qw(a error);

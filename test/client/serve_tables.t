@@ -25,7 +25,7 @@ sub check
 	my ($engine, $url, $sql) = @_;
 	for my $command (
 		[ 'install', $url ],
-		[ 'describe', $url, 'task', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
+		[ 'attach', $url, 'task', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
 			  --headers headers --delete-finished --create-index) ],
 		[ 'subscribe', $url, 'mailer', 'task', qw(--dead-letter task_dead --max-attempts 1 --handler), 'INSERT INTO note VALUES (:payload)' ],
 		map({ [ 'publish', $url, 'task', $_ ] } '"<b>too long</b>"', '1', '"<b>too long</b>"'), [ 'work', $url, '--drain' ], [ 'publish', $url, 'task', '2', '--delay', '1h' ])

@@ -41,7 +41,7 @@ sub make
 	my $columns = "payload TEXT, kind VARCHAR(50), priority INT, attempt INT, headers TEXT, due $time, done $time, lease $time";
 
 	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)");
-	command('describe', $name, qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index), split ' ', $queue);
+	command('attach', $name, qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index), split ' ', $queue);
 	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h), split ' ', $subscription // '');
 	return;
 }

@@ -16,7 +16,7 @@ KEY = ['--lock-key', 'torture-{id}']
 FIFO = ['--group', 'group_name', '--fifo']
 PARTITION_KEY = ['--partition-key', 'partition_key']
 
-# A queue's name, the options of describe that belong to it, and the number of processes that serve it.
+# A queue's name, the options of attach that belong to it, and the number of processes that serve it.
 SQLITE = {
 	'lease': (LEASE, 2),
 	'lease_fifo': (LEASE + FIFO, 2),
@@ -67,7 +67,7 @@ class Client(Subject):
 		for name, (roles, processes) in self.queues.items():
 			self.sql(f"""CREATE TABLE {name} (id {self.identity}, group_name VARCHAR(40), partition_key VARCHAR(40), payload VARCHAR(40) NOT NULL,
 				attempt INT, retry_after {self.time_type}, locked_until {self.time_type})""")
-			self.call('describe', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
+			self.call('attach', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
 				'--delete-finished', '--create-index', *roles)
 			# Only the policy "retry" keeps a row's place in its FIFO group.
 			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.handler_end, '--lease', '1s', '--poll-interval', '100ms',

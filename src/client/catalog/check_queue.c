@@ -3,7 +3,7 @@
  * check_queue.c
  *	  Check a queue's description against the current structure of its table.
  *
- * The checks run in describe, and again when a worker starts, because the table may have changed.
+ * The checks run in attach, and again when a worker starts, because the table may have changed.
  *
  *-------------------------------------------------------------------------
  */

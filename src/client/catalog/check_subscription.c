@@ -139,7 +139,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 						 "Use a queue with leases or advisory locks, and omit transactional.",
 						 RS_HTTP_NEEDS_NO_TRANSACTION);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
-		return rs_refuse(session, "Describe the queue with a column for retry_after.",
+		return rs_refuse(session, "Attach the queue with a column for retry_after.",
 						 RS_HTTP_NEEDS_DELAY);
 	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
 		return false;
@@ -172,7 +172,7 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 		return rs_refuse(session, "Set dead_letter to a group or table.",
 						 "max_attempts needs a dead_letter");
 	if (from->max_attempts > 0 && plan->queue.attempt_column == NULL)
-		return rs_refuse(session, "Describe the queue with a column for the attempt.",
+		return rs_refuse(session, "Attach the queue with a column for the attempt.",
 						 "max_attempts needs a queue that counts attempts");
 	if (from->dead_letter == NULL)
 		return true;

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * manage.c
- *	  The calls that install our tables, describe queues and manage subscriptions.
+ *	  The calls that install our tables, attach queues and manage subscriptions.
  *
  *-------------------------------------------------------------------------
  */
@@ -107,7 +107,7 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 }
 
 static bool
-describe(ruststream *handle, rs_plan *plan)
+attach(ruststream *handle, rs_plan *plan)
 {
 	static const char dead_letters[] =
 		"SELECT 1 FROM ruststream_subscription WHERE queue = ? AND dead_letter IS NOT NULL";
@@ -124,15 +124,15 @@ describe(ruststream *handle, rs_plan *plan)
 }
 
 ruststream_code
-ruststream_describe(ruststream *handle, const ruststream_queue *queue)
+ruststream_attach(ruststream *handle, const ruststream_queue *queue)
 {
 	rs_plan plan = {.queue = *queue};
 
-	return rs_leave(handle, &plan.arena, rs_enter(handle, RS_NEEDS_ALL) && describe(handle, &plan));
+	return rs_leave(handle, &plan.arena, rs_enter(handle, RS_NEEDS_ALL) && attach(handle, &plan));
 }
 
 static bool
-forget(rs_session *session, rs_arena *arena, rs_value table)
+detach(rs_session *session, rs_arena *arena, rs_value table)
 {
 	rs_rows readers = {.arena = arena};
 
@@ -147,13 +147,13 @@ forget(rs_session *session, rs_arena *arena, rs_value table)
 }
 
 ruststream_code
-ruststream_forget(ruststream *handle, const char *table)
+ruststream_detach(ruststream *handle, const char *table)
 {
 	rs_arena arena = {0};
 
 	return rs_leave(handle, &arena,
 					rs_enter(handle, RS_NEEDS_ALL) &&
-						forget(handle->session, &arena, rs_text(table)));
+						detach(handle->session, &arena, rs_text(table)));
 }
 
 /* ---------------------------------------------------------- subscriptions */

@@ -208,8 +208,8 @@ rs_load_queue(rs_session *session, rs_plan *plan, const char *name)
 	plan->queue.table = rs_copy(&plan->arena, name);
 	return load(session, plan, "ruststream_queue", of_queue, name) &&
 		   (session->found > 0 ||
-			rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Describe the table first.",
-					 "table \"%s\" is not described as a queue", name));
+			rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Attach the table first.",
+					 "table \"%s\" is not attached as a queue", name));
 }
 
 bool

@@ -49,7 +49,7 @@ check_roles(rs_session *session, const rs_table *table, const ruststream_task *t
 	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
 	{
 		if (is_given[role] && table->column[role] == NULL)
-			return rs_refuse(session, "Describe the queue with this column, or omit the value.",
+			return rs_refuse(session, "Attach the queue with this column, or omit the value.",
 							 "queue \"%s\" has no column for %s", table->name, rs_role_word(role));
 	}
 	if (table->column[RS_ROLE_GROUP] != NULL && task->group_name == NULL)

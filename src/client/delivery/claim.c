@@ -33,11 +33,11 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	bool done;
 
 	session->table = &worker->plan.table;
-	session->held = &worker->held;
+	session->skipped = &worker->skipped;
 	session->passed = *found;
 	done = session->driver->search(with, limit, found);
 	session->table = NULL;
-	session->held = NULL;
+	session->skipped = NULL;
 	session->passed.count = 0;
 	if (done)
 		trace_claim(worker, found->count - before);
@@ -378,7 +378,7 @@ claim_by_keys(rs_claim *claim)
 	ruststream_worker *worker = claim->worker;
 	int limit = worker->limit < MAX_KEYS ? worker->limit : MAX_KEYS;
 	rs_rows found = {.arena = &worker->arena};
-	candidate tried[RS_MAX_HELD + MAX_KEYS];
+	candidate tried[RS_MAX_SKIPPED + MAX_KEYS];
 	int next = 0;
 
 	do
@@ -396,7 +396,7 @@ claim_by_keys(rs_claim *claim)
 			if (!take_candidates(claim, &found, tried, &next, limit))
 				return false;
 		}
-	} while (claim->count == 0 && worker->held.count + found.count < RS_MAX_HELD);
+	} while (claim->count == 0 && worker->skipped.count + found.count < RS_MAX_SKIPPED);
 	claim->has_missed = found.count > 0;
 	if (claim->count > 0)
 		RS_FAILPOINT("after_take");

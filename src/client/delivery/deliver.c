@@ -197,7 +197,7 @@ found_nothing(const rs_claim *claim)
 	worker->miss_count = 0;
 	if (worker->transient_id == NULL)
 		worker->transient_count = 0;
-	return worker->held.count > 0 ? RS_PROGRESS_HELD : RS_PROGRESS_NOTHING;
+	return worker->skipped.count > 0 ? RS_PROGRESS_SKIPPED : RS_PROGRESS_NOTHING;
 }
 
 /* Claim rows, deliver them and settle them. */

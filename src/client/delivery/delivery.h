@@ -139,7 +139,7 @@ struct ruststream_worker
 	bool has_handled; /* a handler has run in the session */
 
 	rs_arena arena; /* reset before each claim */
-	rs_held held;
+	rs_skip_list skipped;
 	rs_watch watch;
 
 	char *transient_id;  /* the last row with a transient failure; NULL if the claim failed */
@@ -167,7 +167,7 @@ struct ruststream_worker
 typedef enum rs_progress
 {
 	RS_PROGRESS_NOTHING,
-	RS_PROGRESS_HELD, /* no row is due, except rows that this worker skips */
+	RS_PROGRESS_SKIPPED, /* no row is due, except rows that this worker skips */
 	RS_PROGRESS_DELIVERED,
 	RS_PROGRESS_TRANSIENT, /* claim again */
 	RS_PROGRESS_AGAIN,     /* only from rs_recover: continue with the claim's remaining rows */
@@ -210,7 +210,7 @@ extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
-extern int64_t rs_expire_held(rs_held *held, int64_t now);
+extern int64_t rs_expire_skipped(rs_skip_list *skipped, int64_t now);
 
 /* failpoint.c */
 #ifdef RUSTSTREAM_FAILPOINTS

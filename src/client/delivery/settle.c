@@ -209,22 +209,22 @@ rs_record_failure(const rs_row *row)
 
 /* Stop skipping the rows whose delay has expired.  Return the next expiry, or INT64_MAX. */
 int64_t
-rs_expire_held(rs_held *held, int64_t now)
+rs_expire_skipped(rs_skip_list *skipped, int64_t now)
 {
 	int64_t next = INT64_MAX;
-	int count = held->count;
+	int count = skipped->count;
 
-	held->count = 0;
+	skipped->count = 0;
 	for (int n = 0; n < count; n++)
 	{
-		if (held->until[n] <= now)
+		if (skipped->until[n] <= now)
 		{
-			free((char *) held->ids[n].text);
+			free((char *) skipped->ids[n].text);
 			continue;
 		}
-		next = held->until[n] < next ? held->until[n] : next;
-		held->ids[held->count] = held->ids[n];
-		held->until[held->count++] = held->until[n];
+		next = skipped->until[n] < next ? skipped->until[n] : next;
+		skipped->ids[skipped->count] = skipped->ids[n];
+		skipped->until[skipped->count++] = skipped->until[n];
 	}
 	return next;
 }
@@ -234,19 +234,19 @@ rs_expire_held(rs_held *held, int64_t now)
  * may take it.  If there are too many such rows, stop skipping the oldest one.
  */
 static void
-hold_row(const rs_row *row)
+skip_row(const rs_row *row)
 {
-	rs_held *held = &row->worker->held;
+	rs_skip_list *skipped = &row->worker->skipped;
 	char *text = malloc(row->id.length + 1);
 
 	if (text == NULL)
 		return;
-	if (held->count == RS_MAX_HELD)
-		(void) rs_expire_held(held, held->until[0]);
-	held->ids[held->count] = row->id;
+	if (skipped->count == RS_MAX_SKIPPED)
+		(void) rs_expire_skipped(skipped, skipped->until[0]);
+	skipped->ids[skipped->count] = row->id;
 	memcpy(text, row->id.text, row->id.length + 1);
-	held->ids[held->count].text = text;
-	held->until[held->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
+	skipped->ids[skipped->count].text = text;
+	skipped->until[skipped->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
 }
 
 /* -------------------------------------------------------------- reporting */
@@ -290,5 +290,5 @@ rs_conclude(rs_row *row, bool is_settled)
 				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY)
-		hold_row(row);
+		skip_row(row);
 }

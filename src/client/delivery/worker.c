@@ -305,7 +305,7 @@ ruststream_worker_close(ruststream_worker *worker)
 		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
-	(void) rs_expire_held(&worker->held, INT64_MAX);
+	(void) rs_expire_skipped(&worker->skipped, INT64_MAX);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);
 	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
@@ -396,8 +396,8 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
 	int64_t time = most;
 
-	if (progress == RS_PROGRESS_HELD)
-		time = rs_expire_held(&worker->held, 0) - rs_monotonic();
+	if (progress == RS_PROGRESS_SKIPPED)
+		time = rs_expire_skipped(&worker->skipped, 0) - rs_monotonic();
 	else if (progress == RS_PROGRESS_NOTHING)
 		time = time_until_due(worker);
 	else if (time > 60 * RS_SECOND)
@@ -416,7 +416,7 @@ step(ruststream_worker *worker)
 	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	(void) rs_expire_held(&worker->held, now);
+	(void) rs_expire_skipped(&worker->skipped, now);
 	if ((worker->is_loaded && is_current) || load(worker))
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
@@ -467,7 +467,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 		if (progress != RS_PROGRESS_TRANSIENT)
 			set_state(worker, progress == RS_PROGRESS_BROKEN);
 		report_if_due(worker, how);
-		if (is_idle || progress == RS_PROGRESS_HELD)
+		if (is_idle || progress == RS_PROGRESS_SKIPPED)
 			wait_while_idle(worker, progress);
 	}
 	flush_counts(worker);

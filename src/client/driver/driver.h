@@ -114,14 +114,14 @@ typedef struct rs_url
 	char *display; /* the URL without the password, for messages */
 } rs_url;
 
-/* Held rows: a worker skips them for the retry delay, because they have just failed. */
-#define RS_MAX_HELD 64
-typedef struct rs_held
+/* The rows that a worker skips for the retry delay, because they have just failed. */
+#define RS_MAX_SKIPPED 64
+typedef struct rs_skip_list
 {
 	int count;
-	rs_value ids[RS_MAX_HELD];  /* the worker owns their text */
-	int64_t until[RS_MAX_HELD]; /* on the monotonic clock, microseconds */
-} rs_held;
+	rs_value ids[RS_MAX_SKIPPED];  /* the worker owns their text */
+	int64_t until[RS_MAX_SKIPPED]; /* on the monotonic clock, microseconds */
+} rs_skip_list;
 
 /* A statement that a session keeps prepared. */
 #define RS_MAX_KEPT 48
@@ -147,7 +147,7 @@ typedef struct rs_session
 
 	/* Set during a claim. */
 	const rs_table *table;
-	const rs_held *held;
+	const rs_skip_list *skipped;
 	rs_rows passed; /* candidates already tried, which the next search also skips */
 
 	bool handles; /* a handler is running */

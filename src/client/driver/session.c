@@ -226,11 +226,11 @@ rs_transact(rs_session *session, int tries, bool (*apply)(rs_session *session, v
 const rs_value *
 rs_skipped(const rs_session *session, int n)
 {
-	int held = session->held != NULL ? session->held->count : 0;
+	int failed = session->skipped != NULL ? session->skipped->count : 0;
 
-	if (n < 0 || n >= held + session->passed.count)
+	if (n < 0 || n >= failed + session->passed.count)
 		return NULL;
-	return n < held ? &session->held->ids[n] : &session->passed.row[n - held][0];
+	return n < failed ? &session->skipped->ids[n] : &session->passed.row[n - failed][0];
 }
 
 bool

@@ -55,7 +55,7 @@ sub must
 	return $text;
 }
 
-sub describe
+sub attach
 {
 	my ($self, $scenario) = @_;
 	my @options = ('--id', 'id', '--payload', 'payload', '--create-index');
@@ -66,7 +66,7 @@ sub describe
 	push @options, '--lock-key', $scenario->{lock_key} // 'key-{id}' if $scenario->{form} eq 'advisory_lock';
 	push @options, '--fifo' if $scenario->{fifo};
 	push @options, "--$_", $scenario->{$_} for grep { defined $scenario->{$_} } qw(isolation mode);
-	my ($text, $well) = $self->run($self->{program}, 'describe', $self->url, 'jobs', @options);
+	my ($text, $well) = $self->run($self->{program}, 'attach', $self->url, 'jobs', @options);
 	return $well ? '' : $text;
 }
 

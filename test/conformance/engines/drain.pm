@@ -146,7 +146,7 @@ sub arguments
 }
 
 # attach_queue reports missing indexes in a notice.  Create them.
-sub describe
+sub attach
 {
 	my ($self, $scenario) = @_;
 	my %argument = (queue => "'jobs'", id_column => "'id'", payload_column => "'payload'");

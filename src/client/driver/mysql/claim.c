@@ -33,7 +33,7 @@ run_skipping(rs_session *base, const rs_command *command, const rs_value *values
 	const rs_statement *statement = &command->statement;
 	const char *begin = strstr(command->text, HELD) + strlen(HELD);
 	const char *end = strstr(begin, HELD);
-	int skipped = base->held->count + base->passed.count;
+	int skipped = base->skipped->count + base->passed.count;
 	int first = 0;
 	int last = statement->parameter_count - 1;
 	int count;
@@ -218,7 +218,7 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 				found.row[tried++] = found.row[n];
 		}
 		found.count = tried;
-		has_more &= tried > base->passed.count && base->held->count + tried < RS_MAX_HELD;
+		has_more &= tried > base->passed.count && base->skipped->count + tried < RS_MAX_SKIPPED;
 	}
 	return true;
 }

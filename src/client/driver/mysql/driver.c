@@ -275,7 +275,7 @@ check_plan(rs_session *base, const rs_plan *plan)
 		return false;
 	return base->found == 0 ||
 		   rs_refuse(base,
-					 "Describe the queue at read committed, or subscribe with transactional off.",
+					 "Attach the queue at read committed, or subscribe with transactional off.",
 					 "leases do not support transactions at %s if the server's "
 					 "innodb_snapshot_isolation is on",
 					 rs_isolation_word(plan->table.isolation));
