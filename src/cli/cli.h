@@ -1,17 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * cli.h
- *	  Declarations of the command line.  Its files use only the library's public header, except for
- *	  work_postgres.c and src/serve.
+ *	  The command line.  main.c lists the commands, their options and their help.
  *
- *	main.c		the commands, their options and their help
- *	main_work.c	work: threads and signals
- *	main_show.c	output: status, errors, notices
+ * Its files use only the library's public header, with two exceptions.  work_postgres.c calls
+ * programs and URLs through client/handler, and serve/ reads queues through client/catalog.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_MAIN_H
-#define RUSTSTREAM_MAIN_H
+#ifndef RUSTSTREAM_CLI_H
+#define RUSTSTREAM_CLI_H
 
 #include <pthread.h>
 #include <stdatomic.h>
@@ -69,6 +67,7 @@ typedef struct command
 	const char *sql;
 } command;
 
+/* options.c */
 /* Return an option's value, "" for a flag, or NULL if it is not given. */
 extern const char *option_value(const request *asked, const char *name);
 extern bool option_flag(const request *asked, const char *name);
@@ -80,7 +79,7 @@ extern int64_t option_number(const request *asked, const char *name, int64_t lea
 extern const char *option_program(const request *asked); /* --exec or --url */
 extern bool is_postgres(const request *asked);
 
-/* main_show.c */
+/* output.c */
 /* Print an error as text or as JSON.  hint and state may be empty. */
 extern void print_error(const request *asked, int code, const char *message, const char *hint,
 						const char *state);
@@ -103,7 +102,7 @@ extern int fail_with(const request *asked, int code, const char *format, ...)
 extern void complain(const request *asked, const char *format, ...)
 	__attribute__((noreturn, format(printf, 2, 3)));
 
-/* main_work.c */
+/* work_thread.c */
 typedef enum work_stage
 {
 	STAGE_RUNNING,
@@ -126,9 +125,11 @@ typedef struct work_thread
 } work_thread;
 
 extern _Atomic work_stage stage;
-extern int run_work(const request *asked, ruststream *db);
 /* Remember a thread's problem, and return true if it differs from the previous one. */
 extern bool is_new_problem(work_thread *me, const char *message);
+
+/* work.c */
+extern int run_work(const request *asked, ruststream *db);
 
 /* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
 extern int work_postgres(work_thread *thread, bool only_checks);
@@ -136,9 +137,9 @@ extern void check_postgres_url(const request *asked); /* exit if it is invalid *
 /* Connect to the URL.  The caller checks PQstatus, and calls PQfinish. */
 extern struct pg_conn *connect_postgres(const request *asked);
 
-/* src/serve */
+/* serve/ */
 extern int run_serve(const request *asked, ruststream *db);
 extern int run_why(const request *asked, ruststream *db);
 extern int run_top(const request *asked, ruststream *db);
 
-#endif /* RUSTSTREAM_MAIN_H */
+#endif /* RUSTSTREAM_CLI_H */

@@ -31,8 +31,6 @@ static atomic_int running_count;
 /* Guards work_thread.worker of all threads. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 
-_Atomic work_stage stage;
-
 /* --------------------------------------------------------------- a worker */
 
 static void
@@ -61,15 +59,6 @@ set_worker(work_thread *me, ruststream_worker *worker)
 	me->failed += failed;
 	me->worker = worker;
 	pthread_mutex_unlock(&mutex);
-}
-
-bool
-is_new_problem(work_thread *me, const char *message)
-{
-	bool is_new = strcmp(me->problem, message) != 0;
-
-	(void) snprintf(me->problem, sizeof(me->problem), "%s", message);
-	return is_new;
 }
 
 /* Connect, and deliver until the worker is stopped or cannot continue.  Return the exit code. */

@@ -7,7 +7,7 @@
  * it is a program or a URL, the worker calls the SQL routines claim, extend, settle and wait.
  *
  * An error that does not concern a single task closes the session, because a failed CALL may leave
- * settings and locks behind.  main_work.c then starts the worker again.
+ * settings and locks behind.  work.c then starts the worker again.
  *
  *-------------------------------------------------------------------------
  */

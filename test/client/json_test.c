@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 #include "tap.h"
 
 #include <stdlib.h>

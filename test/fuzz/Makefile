@@ -14,15 +14,13 @@ seeds_json = [1e-2,{"a":"\ud83d\ude00\n"},null] "x"
 seeds_key = jobs-{id} {{a}}{b}c
 seeds_time = 2026-01-01T00:00:00+00:00 1999-12-31T23:59:59.999-12:30
 COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g \
-	-fsanitize=fuzzer,address,undefined -fno-sanitize-recover=undefined -I$(source) -DRUSTSTREAM_VERSION='"0"' -DRS_DRIVERS='""'
+	-fsanitize=fuzzer,address,undefined -fno-sanitize-recover=undefined -I$(source)
 
 all: $(names:%=$(build)/fuzz_%)
 
-# The parser needs only the error functions of client.c.  The linker drops the others, with their references.
-$(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/base/%.c,url arena utf8) $(core) $(source)/client/driver/connection.c
+$(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/base/%.c,url arena utf8 error) $(core)
 	@mkdir -p $(build)
-	$(COMPILE) -fno-sanitize=all -ffunction-sections -fdata-sections -c -o $(build)/client.o $(lastword $^)
-	$(COMPILE) -Wl,--gc-sections -o $@ $(filter-out $(lastword $^),$^) $(build)/client.o
+	$(COMPILE) -o $@ $^
 
 $(build)/fuzz_json: fuzz_json.c $(source)/client/base/json.c $(source)/client/base/utf8.c
 	@mkdir -p $(build)

@@ -6,7 +6,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 #include <jansson.h>
 #include <stdlib.h>

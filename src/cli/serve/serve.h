@@ -1,10 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * serve.h
- *	  Declarations for the commands serve, top and why.
+ *	  The commands that observe a database: serve, top and why.
  *
  *	serve.c				the web server and its access control
  *	source.c			the interface to a database of any engine
+ *	answer.c			helpers that read a source's answers
  *	history.c			each subscription's deliveries in the last hour
  *	metrics.c			the figures in OpenMetrics format
  *	postgres.c			answers from PostgreSQL

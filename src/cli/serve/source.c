@@ -1,41 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * source.c
- *	  The interface to a database of any engine, and helpers that read its answers.
+ *	  Connect to a database of any engine, and get its overview.
  *
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/serve.h"
 
 #include <string.h>
-
-const char *
-text_of(const json_t *row, const char *name)
-{
-	return json_string_value(json_object_get(row, name));
-}
-
-json_t *
-first_row(const json_t *rows)
-{
-	return json_array_get(rows, 0);
-}
-
-bool
-is_equal(const char *a, const char *b)
-{
-	return a != NULL && b != NULL && strcmp(a, b) == 0;
-}
-
-json_t *
-find_member(const json_t *rows, const char *name, const char *value)
-{
-	size_t i = 0;
-
-	while (i < json_array_size(rows) && !is_equal(text_of(json_array_get(rows, i), name), value))
-		i++;
-	return json_array_get(rows, i);
-}
 
 source *
 source_connect(const request *asked)
@@ -75,15 +47,6 @@ source_open(const request *asked)
 	}
 	json_decref(overview);
 	return result;
-}
-
-json_t *
-source_error(const char *message, const char *hint)
-{
-	json_t *text = json_string(message);
-
-	return json_pack("{s:o, s:s?}", "error", text != NULL ? text : json_string("(not UTF-8)"),
-					 "hint", hint);
 }
 
 /* Return true if a subscription can deliver, judging by the first words of its state. */

@@ -5,7 +5,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 #include <stdarg.h>
 
@@ -188,4 +188,18 @@ rs_copy_value(rs_arena *arena, const rs_value *value)
 		copy.length = copy.text != NULL ? strlen(copy.text) : 0;
 	}
 	return copy;
+}
+
+/* Return the text of an id.  A binary id becomes \x and hexadecimal digits. */
+const char *
+rs_text_of_id(rs_arena *arena, const rs_value *id)
+{
+	char *text = id->kind == RS_BYTES ? rs_alloc(arena, 2 * id->length + 3) : NULL;
+
+	if (text == NULL)
+		return id->text;
+	memcpy(text, "\\x", 2);
+	for (size_t i = 0; i < id->length; i++)
+		(void) snprintf(text + 2 + 2 * i, 3, "%02x", (unsigned char) id->text[i]);
+	return text;
 }

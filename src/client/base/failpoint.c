@@ -8,11 +8,12 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/delivery/delivery.h"
+#include "client/base/base.h"
 
 #ifdef RUSTSTREAM_FAILPOINTS
 
 #include <signal.h>
+#include <stdatomic.h>
 #include <unistd.h>
 
 void

@@ -8,7 +8,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 /* No database accepts deeper nesting. */
 #define MAX_DEPTH 10000

@@ -10,7 +10,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 #include <ctype.h>
 

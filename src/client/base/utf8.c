@@ -6,7 +6,7 @@
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 /*
  * Return the length of the first character of a text that is not empty, or 0 if its bytes are

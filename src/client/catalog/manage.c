@@ -9,41 +9,6 @@
 
 /* ------------------------------------------------------------- installing */
 
-static bool
-refuse_version(rs_session *session, int64_t version)
-{
-	const char *hint = version > RS_SCHEMA_VERSION ? "Use a newer version of ruststream."
-												   : "Run: ruststream install URL";
-
-	if (version == 0)
-		return rs_raise(session, RUSTSTREAM_NOT_INSTALLED, "", hint,
-						"this database has no ruststream tables yet");
-	return rs_raise(session, RUSTSTREAM_NOT_INSTALLED, "", hint,
-					"the ruststream tables in this database have version %lld, but this program "
-					"needs version %d",
-					(long long) version, RS_SCHEMA_VERSION);
-}
-
-bool
-rs_check_version(rs_session *session)
-{
-	return session->driver->find_version(session) &&
-		   (session->number == RS_SCHEMA_VERSION || refuse_version(session, session->number));
-}
-
-bool
-rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
-			   bool (*run)(rs_session *session, const char *script))
-{
-	for (int version = 0; version < RS_SCHEMA_VERSION; version++)
-	{
-		if (!session->driver->find_version(session) ||
-			(session->number == version && !run(session, scripts[version])))
-			return false;
-	}
-	return rs_check_version(session);
-}
-
 ruststream_code
 ruststream_install(ruststream *handle, bool with_wal)
 {
@@ -98,7 +63,7 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 			continue;
 		if (creates && !rs_query(handle->session, NULL, missing, NULL, 0))
 			return false;
-		rs_notice(handle, "%s: %s",
+		rs_notice(&handle->notices, "%s: %s",
 				  creates ? "created the index for claims"
 						  : "the index for claims is missing; create it before you subscribe",
 				  missing);

@@ -175,7 +175,7 @@ call_program_or_url(ruststream_worker *worker, rs_call *call, rs_error *error, r
 		if (!row->is_released)
 			continue;
 		row->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-		rs_notice(worker->handle, "subscription \"%s\": released row %s", worker->name,
+		rs_notice(&worker->handle->notices, "subscription \"%s\": released row %s", worker->name,
 				  row->delivery.id);
 	}
 	return true;
@@ -190,6 +190,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.tasks = claim->given,
 		.count = claim->given_count,
 		.is_batch = claim->is_batch,
+		.is_scheduled = worker->plan.subscription.schedule != NULL,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.timeout = worker->plan.subscription.timeout,
 		.is_cancelled = is_cancelled,

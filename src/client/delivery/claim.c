@@ -44,18 +44,21 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	return done;
 }
 
-/* Return the text of an id.  A binary id becomes \x and hexadecimal digits. */
-const char *
-rs_text_of_id(rs_arena *arena, const rs_value *id)
+/* Stop extending the row's lease, and return the values for statements on the row. */
+rs_binding
+rs_binding_of_row(rs_row *row)
 {
-	char *text = id->kind == RS_BYTES ? rs_alloc(arena, 2 * id->length + 3) : NULL;
+	ruststream_worker *worker = row->worker;
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 
-	if (text == NULL)
-		return id->text;
-	memcpy(text, "\\x", 2);
-	for (size_t i = 0; i < id->length; i++)
-		(void) snprintf(text + 2 + 2 * i, 3, "%02x", (unsigned char) id->text[i]);
-	return text;
+	rs_watch_stop(&worker->watch, row);
+	with.value[RS_PARAM_ID] = row->id;
+	/* Except in the row lock form, the claim has counted the attempt. */
+	with.value[RS_PARAM_ATTEMPT] =
+		rs_integer(row->attempt + (worker->plan.form != RS_FORM_ROW_LOCK));
+	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
+	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
+	return with;
 }
 
 /* Create the claim's rows from a result: id, attempt, headers, payload. */

@@ -1,16 +1,20 @@
 /*-------------------------------------------------------------------------
  *
  * delivery.h
- *	  Workers and their deliveries.  deliver.c describes the loop.
+ *	  Workers and their deliveries.  worker.c runs a worker, and deliver.c describes its loop.
+ *
+ * A worker delivers in the session of its handle.  So if a handler publishes through that handle,
+ * the new task is part of the delivery.  Only the watch (rs_watch) has another connection.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_ENGINE_H
-#define RUSTSTREAM_ENGINE_H
+#ifndef RUSTSTREAM_DELIVERY_H
+#define RUSTSTREAM_DELIVERY_H
 
 #include <pthread.h>
 #include <stdatomic.h>
 
+#include "client/catalog/catalog.h"
 #include "client/handler/handler.h"
 
 /* The delivery of one row.  Its memory is the worker's arena. */
@@ -177,48 +181,42 @@ typedef enum rs_progress
 
 /* The functions are described where they are defined. */
 
-/* worker.c */
+/* wait.c */
+extern void rs_wait(ruststream_worker *worker, int64_t time);
 extern void rs_back_off(ruststream_worker *worker);
 
 /* deliver.c */
 extern rs_progress rs_deliver(ruststream_worker *worker);
+
+/* transaction.c */
 extern void rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix);
 extern bool rs_begin(ruststream_worker *worker, rs_purpose purpose);
 extern bool rs_commit(ruststream_worker *worker);
 extern bool rs_undo(ruststream_worker *worker);
 
 /* claim.c */
-extern const char *rs_text_of_id(rs_arena *arena, const rs_value *id);
+extern rs_binding rs_binding_of_row(rs_row *row);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);
 extern bool rs_holds_keys(const rs_row *row);
 extern bool rs_lock_again(const rs_row *row);
 extern void rs_unlock_keys(rs_row *row);
 
-/* handle.c */
+/* call_handler.c */
 extern void rs_decode(rs_claim *claim);
 extern bool rs_handle(rs_claim *claim);
 extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 
-/* settle_row.c */
+/* settle.c */
 extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
 extern void rs_decide(rs_row *row);
-extern rs_binding rs_binding_of_row(rs_row *row);
 extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
 extern int64_t rs_expire_skipped(rs_skip_list *skipped, int64_t now);
-
-/* failpoint.c */
-#ifdef RUSTSTREAM_FAILPOINTS
-extern void rs_failpoint(const char *name);
-#define RS_FAILPOINT(name) rs_failpoint(name)
-#else
-#define RS_FAILPOINT(name) ((void) 0)
-#endif
 
 /* recover.c */
 extern rs_progress rs_recover(rs_claim *claim);
@@ -233,4 +231,4 @@ extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeo
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
 
-#endif /* RUSTSTREAM_ENGINE_H */
+#endif /* RUSTSTREAM_DELIVERY_H */

@@ -324,11 +324,11 @@ release_interrupted(rs_claim *claim)
 
 	release_rows(claim);
 	if (claim->is_batch)
-		rs_notice(worker->handle,
+		rs_notice(&worker->handle->notices,
 				  "subscription \"%s\": released a batch of %d rows, starting with row %s",
 				  worker->name, claim->count, claim->rows->delivery.id);
 	else
-		rs_notice(worker->handle, "subscription \"%s\": released row %s (attempt %lld)",
+		rs_notice(&worker->handle->notices, "subscription \"%s\": released row %s (attempt %lld)",
 				  worker->name, claim->rows->delivery.id, (long long) claim->rows->attempt);
 	return RS_PROGRESS_RELEASED;
 }

@@ -39,23 +39,6 @@ rs_decide(rs_row *row)
 
 /* ---------------------------------------------------------------- writing */
 
-/* Stop extending the row's lease, and return the values for statements on the row. */
-rs_binding
-rs_binding_of_row(rs_row *row)
-{
-	ruststream_worker *worker = row->worker;
-	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
-
-	rs_watch_stop(&worker->watch, row);
-	with.value[RS_PARAM_ID] = row->id;
-	/* Except in the row lock form, the claim has counted the attempt. */
-	with.value[RS_PARAM_ATTEMPT] =
-		rs_integer(row->attempt + (worker->plan.form != RS_FORM_ROW_LOCK));
-	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
-	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
-	return with;
-}
-
 /* Bind the headers that say where a dead letter came from.  The statement adds the row's group. */
 static bool
 bind_origin(const rs_row *row, rs_binding *with)
@@ -258,7 +241,7 @@ rs_report_batch(const rs_claim *claim, const rs_error *error)
 	bool was_given = claim->given_count > 0;
 
 	rs_notice(
-		claim->worker->handle,
+		&claim->worker->handle->notices,
 		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
 		claim->worker->name, was_given ? claim->given_count : claim->count,
 		was_given ? claim->given[0]->id : claim->rows->delivery.id, error->message,
@@ -277,7 +260,7 @@ rs_conclude(rs_row *row, bool is_settled)
 	worker->transient_count = 0;
 	worker->counts[row->settlement.outcome] += is_settled;
 	if (is_settled && row->settlement.lacks_retry_after)
-		rs_notice(worker->handle,
+		rs_notice(&worker->handle->notices,
 				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
 				  row->delivery.id, worker->plan.table.name);
 	if (!row->has_error)
@@ -285,7 +268,7 @@ rs_conclude(rs_row *row, bool is_settled)
 	worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
 	if (!row->is_told)
-		rs_notice(worker->handle,
+		rs_notice(&worker->handle->notices,
 				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
 				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * watch.c
- *	  The thread that extends leases and cancels handlers.  See rs_watch in engine.h.
+ *	  The thread that extends leases and cancels handlers.  See rs_watch in delivery.h.
  *
  *-------------------------------------------------------------------------
  */

@@ -9,15 +9,12 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <poll.h>
 #include <unistd.h>
 
 /* The interval at which a worker checks for changes of its subscription and writes its counters. */
 #define LOOK_INTERVAL RS_SECOND
 #define FLUSH_INTERVAL RS_SECOND
 #define SEEN_INTERVAL (5 * RS_SECOND)
-/* The interval at which an idle worker asks its driver for commits of other sessions. */
-#define NEWS_MS 20
 
 /* ---------------------------------------------------------------- loading */
 
@@ -77,7 +74,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 		!rs_transact(session, RS_TRIES, rs_update_schedule, plan))
 		return false;
 	if (plan->is_paused && !previous.is_paused)
-		rs_notice(worker->handle, "subscription \"%s\" is paused", worker->name);
+		rs_notice(&worker->handle->notices, "subscription \"%s\" is paused", worker->name);
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
 	worker->next_look = 0;
@@ -224,8 +221,8 @@ set_state(ruststream_worker *worker, bool is_broken)
 	if (strcmp(state, worker->state) == 0)
 		return;
 	if (is_broken)
-		rs_notice(worker->handle, "subscription \"%s\": %s%s%s", worker->name, error->message,
-				  error->hint[0] != '\0' ? ". " : "", error->hint);
+		rs_notice(&worker->handle->notices, "subscription \"%s\": %s%s%s", worker->name,
+				  error->message, error->hint[0] != '\0' ? ". " : "", error->hint);
 	memcpy(worker->state, state, sizeof(state));
 	worker->next_seen = 0;
 }
@@ -345,33 +342,6 @@ ruststream_worker_counts(const ruststream_worker *worker, int64_t *delivered, in
 
 /* ---------------------------------------------------------------- waiting */
 
-/* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
-static void
-wait_for(ruststream_worker *worker, int64_t time)
-{
-	rs_session *session = worker->handle->session;
-	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
-	bool asks = worker->is_loaded && session->driver->has_news != NULL;
-	int slice = asks ? NEWS_MS : 60000;
-
-	for (int64_t ms = (time + 999) / 1000; ms > 0; ms -= slice)
-	{
-		if ((asks && session->driver->has_news(session)) ||
-			poll(&stop, 1, ms < slice ? (int) ms : slice) != 0)
-			return;
-	}
-}
-
-/* Wait for a random time, which grows with the number of consecutive transient failures. */
-void
-rs_back_off(ruststream_worker *worker)
-{
-	int doublings = worker->transient_count < 8 ? worker->transient_count : 8;
-	int64_t most = RS_MILLISECOND << doublings;
-
-	wait_for(worker, (int64_t) (rs_random() % (uint32_t) most));
-}
-
 /* Return the time until the next known row is due, or INT64_MAX. */
 static int64_t
 time_until_due(ruststream_worker *worker)
@@ -402,7 +372,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 		time = time_until_due(worker);
 	else if (time > 60 * RS_SECOND)
 		time = 60 * RS_SECOND;
-	wait_for(worker, time < most ? time : most);
+	rs_wait(worker, time < most ? time : most);
 }
 
 /* ---------------------------------------------------------------- running */

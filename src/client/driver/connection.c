@@ -1,15 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * connection.c
- *	  Handles and their errors.
+ *	  Handles: choose the driver for a URL, connect, and keep the last error.
  *
  *-------------------------------------------------------------------------
  */
-#include "client/catalog/catalog.h"
-
-#include <stdarg.h>
-#include <sys/random.h>
-#include <time.h>
+#include "client/driver/driver.h"
 
 static const rs_driver *const drivers[RS_DIALECT_COUNT] = {
 	[RS_DIALECT_POSTGRESQL] = NULL,
@@ -34,25 +30,6 @@ ruststream_drivers(void)
 }
 
 /* ----------------------------------------------------------------- errors */
-
-bool
-rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
-			 const char *format, ...)
-{
-	rs_error made = {.code = code, .kind = RS_FAILED};
-	va_list arguments;
-
-	(void) snprintf(made.state, sizeof(made.state), "%s", state != NULL ? state : "");
-	(void) snprintf(made.hint, sizeof(made.hint), "%s", hint != NULL ? hint : "");
-	va_start(arguments, format);
-	(void) vsnprintf(made.message, sizeof(made.message), format, arguments);
-	va_end(arguments);
-	/* These texts are stored.  They may have been truncated, or come from a program. */
-	rs_make_utf8(made.message);
-	rs_make_utf8(made.hint);
-	*error = made;
-	return false;
-}
 
 bool
 rs_in_handler(const ruststream *handle)
@@ -82,20 +59,6 @@ rs_leave(ruststream *handle, rs_arena *arena, bool succeeded)
 	return handle->error.code;
 }
 
-void
-rs_notice(ruststream *handle, const char *format, ...)
-{
-	va_list arguments;
-	char text[2560];
-
-	if (handle->notice == NULL)
-		return;
-	va_start(arguments, format);
-	(void) vsnprintf(text, sizeof(text), format, arguments);
-	va_end(arguments);
-	handle->notice(handle->notice_arg, text);
-}
-
 ruststream_code
 ruststream_error(const ruststream *handle)
 {
@@ -123,8 +86,7 @@ ruststream_state(const ruststream *handle)
 void
 ruststream_on_notice(ruststream *handle, ruststream_notice_callback callback, void *arg)
 {
-	handle->notice = callback;
-	handle->notice_arg = arg;
+	handle->notices = (rs_listener){callback, arg};
 }
 
 void
@@ -186,34 +148,4 @@ void *
 ruststream_connection(ruststream *handle)
 {
 	return handle->session != NULL ? handle->session->native : NULL;
-}
-
-/* ----------------------------------------------------------------- clocks */
-
-int64_t
-rs_monotonic(void)
-{
-	struct timespec now;
-
-	(void) clock_gettime(CLOCK_MONOTONIC, &now);
-	return (int64_t) now.tv_sec * RS_SECOND + now.tv_nsec / 1000;
-}
-
-int64_t
-rs_microseconds(int64_t milliseconds)
-{
-	if (milliseconds > RS_MAX_MILLISECONDS)
-		milliseconds = RS_MAX_MILLISECONDS;
-	return milliseconds > 0 ? milliseconds * RS_MILLISECOND : 0;
-}
-
-/* Only jitter uses these numbers, so the clock is sufficient if there is no entropy yet. */
-uint32_t
-rs_random(void)
-{
-	uint32_t random;
-
-	if (getrandom(&random, sizeof(random), GRND_NONBLOCK) != (ssize_t) sizeof(random))
-		random = (uint32_t) rs_monotonic() * UINT32_C(2654435761);
-	return random;
 }

@@ -1,85 +1,27 @@
 /*-------------------------------------------------------------------------
  *
  * driver.h
- *	  Sessions, and the interface between the library and the driver of a database.
+ *	  Connections, and the interface between the library and the driver of a database.
  *
- * Only drivers contain database-specific code.  The statements on queues come from the core's
- * catalogue for the driver's dialect.  Only the files driver_<database>* include a database's
- * header.  The Makefile defines RS_WITH_<DATABASE> if it finds that database's client library.
+ * Only sqlite/ and mysql/ contain database-specific code, and include a database's header.  The
+ * statements on queues come from the core's catalogue for the driver's dialect.  The Makefile
+ * defines RS_WITH_<DATABASE> if it finds that database's client library.
+ *
+ * A session is a driver's connection.  One thread at a time uses it, except for
+ * rs_driver.interrupt.  A handle (from ruststream_open) has one session.  Code that begins a
+ * transaction ends it on every path.  If a rollback fails, the session is closed, never reused.
  *
  * Unless its comment says otherwise, a function that returns bool returns false after it has set
- * the session's error.  One thread at a time uses a session, except for rs_driver.interrupt.
+ * the session's error.
  *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_DRIVER_H
 #define RUSTSTREAM_DRIVER_H
 
-#include "core/core.h"
-#include "client/ruststream.h"
+#include "client/base/base.h"
 
-/* ----------------------------------------------------------------- errors */
-
-typedef enum rs_failure
-{
-	RS_FAILED,    /* an ordinary error; the transaction can be rolled back */
-	RS_TRANSIENT, /* the whole transaction must be rolled back, and may succeed the next time */
-	RS_LOST       /* the session must be closed */
-} rs_failure;
-
-/* An error with fixed memory, so that reporting it cannot fail. */
-typedef struct rs_error
-{
-	ruststream_code code;
-	rs_failure kind;
-	char state[24];
-	char message[1024];
-	char hint[768];
-} rs_error;
-
-/*
- * Set an ordinary error and return false.  Long messages are truncated.  hint may be NULL.  The
- * arguments may point into the error.
- */
-extern bool rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
-						 const char *format, ...) __attribute__((format(printf, 5, 6)));
-
-#define rs_raise(session, ...) rs_error_set((session)->error, __VA_ARGS__)
-#define rs_refuse(session, ...) rs_raise(session, RUSTSTREAM_REFUSED, "", __VA_ARGS__)
-#define rs_out_of_memory(error) rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory")
-
-/* ----------------------------------------------------------------- values */
-
-/*
- * Memory that is freed all at once, with one arena per lifetime.  A failed allocation returns NULL
- * and is remembered, so the caller can check a series of calls once.
- */
-typedef struct rs_arena
-{
-	struct rs_block *blocks;
-	bool is_exhausted; /* an allocation has failed since the last reset */
-} rs_arena;
-
-typedef enum rs_kind
-{
-	RS_NULL,
-	RS_INTEGER,
-	RS_REAL,
-	RS_TEXT,
-	RS_BYTES
-} rs_kind;
-
-/* A value for or from a database.  In a result, each value except NULL has a terminated text. */
-typedef struct rs_value
-{
-	rs_kind kind;
-	int64_t integer;
-	double real;
-	const char *text;
-	size_t length;
-} rs_value;
-
-#define RS_VALUE_NULL ((rs_value){.kind = RS_NULL})
+/* --------------------------------------------------------------- sessions */
 
 /* Rows that statements have returned.  The caller sets the arena, and each statement appends. */
 typedef struct rs_rows
@@ -97,22 +39,6 @@ typedef struct rs_time_text
 {
 	char text[RS_TIME_SIZE + 8];
 } rs_time_text;
-
-/* --------------------------------------------------------------- sessions */
-
-typedef struct rs_url
-{
-	rs_dialect dialect;
-	char *user; /* NULL if it is not given, like everything below */
-	char *password;
-	char *host;
-	int port;       /* 0: not given */
-	char *database; /* SQLite's path */
-	char **parameter_names;
-	char **parameter_values;
-	int parameter_count;
-	char *display; /* the URL without the password, for messages */
-} rs_url;
 
 /* The rows that a worker skips for the retry delay, because they have just failed. */
 #define RS_MAX_SKIPPED 64
@@ -154,6 +80,9 @@ typedef struct rs_session
 	bool guards;  /* the handler runs in our transaction, which it must not end */
 } rs_session;
 
+#define rs_raise(session, ...) rs_error_set((session)->error, __VA_ARGS__)
+#define rs_refuse(session, ...) rs_raise(session, RUSTSTREAM_REFUSED, "", __VA_ARGS__)
+
 /* Set the kind of the session's error, and return false. */
 extern bool rs_fail_as(rs_session *session, rs_failure kind);
 
@@ -167,18 +96,6 @@ typedef enum rs_purpose
 	RS_FOR_DELIVERY,   /* the queue's own level or mode */
 	RS_FOR_ANOTHER_TRY /* the same, but SQLite takes the write lock before it reads */
 } rs_purpose;
-
-/* The answer of a handler. */
-typedef struct rs_answer
-{
-	bool failed;       /* an error: ignore the outcome and see the session's error */
-	bool is_cancelled; /* it failed because the worker ended the HTTP request or the program */
-	bool undecodable;
-	rs_outcome outcome;
-	bool has_delay;
-	int64_t delay; /* microseconds */
-	char reason[1024];
-} rs_answer;
 
 /* --------------------------------------------------------------- a driver */
 
@@ -295,5 +212,145 @@ typedef struct rs_driver
 
 extern const rs_driver rs_sqlite_driver;
 extern const rs_driver rs_mysql_driver;
+
+/* -------------------------------------------------------------- session.c */
+
+/* Open a session that reports its errors in *error.  Return NULL on failure. */
+extern rs_session *rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief,
+								   rs_error *error);
+extern void rs_session_close(rs_session *session); /* NULL is allowed */
+
+/* Build the arguments "values" and "count" of the following functions. */
+#define RS_VALUES(...) (const rs_value[]){__VA_ARGS__}, RS_COUNT_OF((const rs_value[]){__VA_ARGS__})
+
+/* Execute a statement.  rows may be NULL.  rs_execute keeps the statement prepared. */
+extern bool rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *values,
+					 int count);
+extern bool rs_execute(rs_session *session, rs_rows *rows, const char *text, const rs_value *values,
+					   int count);
+extern void rs_forget_statements(rs_session *session);
+/* Update a row, or insert it if it does not exist.  Both statements take the same values. */
+extern bool rs_put(rs_session *session, const char *update, const char *insert,
+				   const rs_value *values, int count);
+/* Fail with "there is no <what> <name>" if the last statement found no row. */
+extern bool rs_check_found(rs_session *session, const char *what, const char *name);
+/* Find the argument that a parameter of an SQL handler names. */
+extern bool rs_find_argument(rs_session *session, const char *name, size_t length,
+							 rs_argument *argument);
+/* Count a row of the running statement's result, and append a copy unless rows is NULL. */
+extern bool rs_receive_row(rs_session *session, rs_rows *rows, const rs_value *values, int count);
+/* Fail if an allocation in the arena has failed. */
+extern bool rs_check_memory(rs_session *session, const rs_arena *arena);
+
+/* Roll back, and keep the session's error.  Return false if the session is lost. */
+extern bool rs_roll_back(rs_session *session);
+/* Apply a change in one transaction.  After transient failures, try it up to this many times. */
+#define RS_TRIES 3
+extern bool rs_transact(rs_session *session, int tries,
+						bool (*apply)(rs_session *session, void *arg), void *arg);
+
+/* Return the id of the n-th row that the running claim skips, or NULL after the last one. */
+extern const rs_value *rs_skipped(const rs_session *session, int n);
+extern bool rs_is_skipped(const rs_session *session, const rs_value *id);
+
+/* ------------------------------------------------------------------ plans */
+
+/* A statement of the core's catalogue, rendered for a table. */
+typedef struct rs_command
+{
+	rs_statement statement;
+	char text[];
+} rs_command;
+
+/* A loaded queue or subscription: its settings, its table's structure, and its statements. */
+typedef struct rs_plan
+{
+	rs_arena arena; /* contains everything below */
+
+	/* As stored in our tables (settings.c). */
+	ruststream_queue queue;
+	ruststream_subscription subscription;
+	bool is_paused;
+
+	/* The table (check_queue.c). */
+	rs_table table;
+	rs_form form;
+	rs_rows columns;                   /* as rs_driver.look returns them */
+	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
+	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
+	bool payload_is_bytes;             /* its column stores bytes, not text */
+	rs_destination destination;
+
+	/* The subscription (check_subscription.c). */
+	const char *group;
+	rs_policy policy;
+	int64_t lease;                                               /* microseconds; whole seconds */
+	rs_command *commands[RS_OPERATION_COUNT][RS_MAX_STATEMENTS]; /* rendered at first use */
+} rs_plan;
+
+/* -------------------------------------------------------------- operation.c */
+
+/* Values for the statements of a plan.  The clock is read once, when a statement needs it. */
+typedef struct rs_binding
+{
+	rs_session *session;
+	rs_plan *plan;
+	rs_value value[RS_PARAM_COUNT];
+	int64_t now;
+	rs_time_text now_text;
+	rs_time_text until_text;
+} rs_binding;
+
+/* Return a binding in which the subscription's group and dead-letter group are set. */
+extern rs_binding rs_binding_of(rs_session *session, rs_plan *plan);
+extern bool rs_bind_now(rs_binding *with);
+extern bool rs_bind_until(rs_binding *with, int64_t delay);
+/* Return the number of an operation's statements. */
+extern int rs_count_statements(const rs_binding *with, rs_operation operation);
+/* Return statement number index, and fill in its parameter values.  Return NULL on failure. */
+extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int index,
+								 rs_value values[RS_MAX_PARAMETERS]);
+/* Execute one statement of an operation, or all of them.  rows may be NULL. */
+extern bool rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows);
+extern bool rs_run(rs_binding *with, rs_operation operation, rs_rows *rows);
+
+/* ------------------------------------------------------------- connection.c */
+
+struct ruststream
+{
+	rs_arena arena; /* the URL */
+	rs_url url;
+	const rs_driver *driver;
+	rs_session *session; /* NULL after a connection has failed */
+	rs_error error;      /* shared with the session */
+	rs_listener notices;
+	ruststream_notice_callback trace;
+	void *trace_arg;
+	ruststream_worker *worker; /* at most one */
+};
+
+/* The requirements of a public call, in addition to a session. */
+enum
+{
+	RS_NEEDS_TABLES = 1,     /* our tables exist and have this version */
+	RS_NEEDS_NO_HANDLER = 2, /* not called by a handler, whose transaction the call would end */
+	RS_NEEDS_ALL = 3
+};
+
+/* Start and end a public call.  rs_leave frees the arena, if there is one, and returns the code. */
+extern bool rs_enter(ruststream *handle, int needs);
+extern ruststream_code rs_leave(ruststream *handle, rs_arena *arena, bool succeeded);
+/* Return true if a handler runs in the handle's session. */
+extern bool rs_in_handler(const ruststream *handle);
+/* Replace the handle's session by a new one. */
+extern bool rs_connect(ruststream *handle);
+
+/* ----------------------------------------------------------------- schema.c */
+
+/* Fail unless our tables have the version of the driver's last script. */
+extern bool rs_check_version(rs_session *session);
+/* Create our tables, or upgrade them and keep their rows, by passing the missing scripts to run. */
+extern bool rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
+						   bool (*run)(rs_session *session, const char *script));
 
 #endif /* RUSTSTREAM_DRIVER_H */

@@ -169,3 +169,17 @@ rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 		   rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
 						"the program printed %d outcomes for %d rows", count, call->count);
 }
+
+/* Read a delay in seconds, up to a hundred years, and return the text after it. */
+char *
+rs_program_delay(char *text, rs_answer *answer)
+{
+	char *end;
+	double seconds = strtod(text, &end);
+
+	if (end == text || !(seconds >= 0 && seconds < 3.2e9))
+		return text;
+	answer->has_delay = true;
+	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
+	return end + strspn(end, " \t");
+}

@@ -6,10 +6,10 @@
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_OUTSIDE_H
-#define RUSTSTREAM_OUTSIDE_H
+#ifndef RUSTSTREAM_HANDLER_H
+#define RUSTSTREAM_HANDLER_H
 
-#include "client/catalog/catalog.h"
+#include "client/base/base.h"
 
 /* The longest time between two calls of is_cancelled. */
 #define RS_CANCEL_INTERVAL_MS 50
@@ -22,8 +22,9 @@ typedef struct rs_call
 	rs_answer **answers; /* receive the result of each task; the reason describes a failure */
 	int count;
 	bool is_batch;
-	bool has_json;   /* all payloads are JSON */
-	int64_t timeout; /* of a request, in milliseconds; 0: the default */
+	bool is_scheduled; /* the task is a run of a schedule */
+	bool has_json;     /* all payloads are JSON */
+	int64_t timeout;   /* of a request, in milliseconds; 0: the default */
 	bool (*is_cancelled)(void *arg);
 	void *arg;
 } rs_call;
@@ -31,10 +32,10 @@ typedef struct rs_call
 /* program.c */
 extern bool rs_program_check(const char *program, rs_error *error);
 extern bool rs_program_run(const rs_call *call, rs_error *error);
-extern char *rs_program_delay(char *text, rs_answer *answer);
 
 /* batch_text.c */
 extern char *rs_rows_as_json(const rs_call *call, bool as_array, size_t *length);
+extern char *rs_program_delay(char *text, rs_answer *answer);
 extern char *rs_next_line(char **text);
 extern bool rs_read_outcomes(const rs_call *call, char *output, rs_error *error);
 
@@ -47,4 +48,4 @@ extern bool rs_http_check(const char *url, bool sends, rs_error *error);
 extern void rs_http_send(const rs_call *call, void **connections);
 extern void rs_http_close(void *connections);
 
-#endif /* RUSTSTREAM_OUTSIDE_H */
+#endif /* RUSTSTREAM_HANDLER_H */

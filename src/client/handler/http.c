@@ -127,13 +127,12 @@ sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t 
 }
 
 static void
-add_headers(transfer *one, const ruststream_delivery *task, const char *body)
+add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task, const char *body)
 {
 	rs_arena arena = {0};
 	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
-	bool is_run = strcmp(task->queue, rs_schedule_queue.table) == 0;
-	const char *id =
-		escape(one, &arena, is_run ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
+	const char *id = escape(
+		one, &arena, call->is_scheduled ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
 	const char *now = rs_print(&arena, "%lld", (long long) time(NULL));
 	json_t *parsed = json_loads(task->headers, 0, NULL);
 	char *headers = json_dumps(parsed, JSON_COMPACT | JSON_ENSURE_ASCII);
@@ -177,7 +176,7 @@ start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_d
 	one->easy = curl_easy_init();
 	if (one->easy == NULL)
 		return false;
-	add_headers(one, task, body);
+	add_headers(call, one, task, body);
 	curl_easy_setopt(one->easy, CURLOPT_URL, call->program);
 	curl_easy_setopt(one->easy, CURLOPT_USERAGENT, "ruststream/" RUSTSTREAM_VERSION);
 	curl_easy_setopt(one->easy, CURLOPT_HTTPHEADER, one->headers);

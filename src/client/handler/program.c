@@ -288,20 +288,6 @@ last_line(char *text)
 	return text + length;
 }
 
-/* Read a delay in seconds, up to a hundred years, and return the text after it. */
-char *
-rs_program_delay(char *text, rs_answer *answer)
-{
-	char *end;
-	double seconds = strtod(text, &end);
-
-	if (end == text || !(seconds >= 0 && seconds < 3.2e9))
-		return text;
-	answer->has_delay = true;
-	answer->delay = (int64_t) (seconds * (double) RS_SECOND);
-	return end + strspn(end, " \t");
-}
-
 /* Convert the exit status to an answer.  If the program failed, set the error and return false. */
 static bool
 read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error *error)

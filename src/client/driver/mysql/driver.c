@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * driver.c
- *	  The driver for MySQL and MariaDB: transactions, keys and the structure of tables.
+ *	  The driver for MySQL and MariaDB: transactions and the structure of tables.
  *
  * Autocommit is off during a delivery's transaction.  InnoDB rolls back the whole transaction
  * after a deadlock.  If the handler ignores that error, its next statements begin another
@@ -21,53 +21,6 @@
 #define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
 #define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
 #define INSTALL_KEY "ruststream install"
-
-/* ------------------------------------------------------------------- keys */
-
-/* SQL for the name of a key's lock; "?" is the key.  See LOCK_NAME in statement_mysql.c. */
-#define FROM_NAME                                                                                  \
-	" FROM (SELECT CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?) AS name)"              \
-	" AS ruststream_name"
-#define LOCK_NAME                                                                                  \
-	"IF(CHAR_LENGTH(name) BETWEEN 1 AND 64 AND (/*M! TRUE OR */"                                   \
-	" LENGTH(CONVERT(name USING utf16)) = 2 * CHAR_LENGTH(name)), name, SHA2(name, 256))"
-
-static bool
-lock_key(rs_session *base, const char *key, bool *locked)
-{
-	bool done = rs_execute(base, NULL, "SELECT GET_LOCK(" LOCK_NAME ", 0)" FROM_NAME,
-						   RS_VALUES(rs_text(key)));
-
-	*locked = base->number == 1;
-	return done;
-}
-
-static void
-unlock_key(rs_session *base, const char *key)
-{
-	(void) rs_execute(base, NULL, "SELECT RELEASE_LOCK(" LOCK_NAME ")" FROM_NAME,
-					  RS_VALUES(rs_text(key)));
-}
-
-static bool
-key_is_held(rs_session *base, const char *key)
-{
-	return rs_execute(base, NULL, "SELECT IS_USED_LOCK(" LOCK_NAME ") = CONNECTION_ID()" FROM_NAME,
-					  RS_VALUES(rs_text(key))) &&
-		   base->number == 1;
-}
-
-/* Unlock the claim's partition key.  Named locks do not end with the transaction. */
-void
-rs_mysql_release_guard(rs_session *base)
-{
-	rs_mysql_session *session = rs_mysql_of(base);
-
-	if (session->guard != NULL)
-		unlock_key(base, session->guard);
-	free(session->guard);
-	session->guard = NULL;
-}
 
 /* ----------------------------------------------------------- transactions */
 
@@ -144,17 +97,6 @@ rollback(rs_session *base)
 	return done || rs_fail_as(base, RS_LOST);
 }
 
-/* Report that the handler "has ended" or "would end" the delivery's transaction. */
-bool
-rs_mysql_refuse_end(rs_session *base, const char *what)
-{
-	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000",
-					"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, "
-					"and no statement that commits, such as CREATE TABLE. A deadlock also ends "
-					"the transaction, so let the handler fail after one.",
-					"the handler %s its delivery's transaction", what);
-}
-
 /* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
 static bool
 use_savepoint(rs_session *base, const char *text)
@@ -175,7 +117,7 @@ check_writes(rs_session *base)
 {
 	const rs_mysql_session *session = rs_mysql_of(base);
 
-	if (session->guard != NULL && !key_is_held(base, session->guard) && !session->is_lost)
+	if (session->guard != NULL && !rs_mysql_key_is_held(base, session->guard) && !session->is_lost)
 		return rs_raise(
 			base, RUSTSTREAM_DATABASE, "55000",
 			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",
@@ -313,13 +255,13 @@ install(ruststream *handle, bool with_wal)
 	bool done;
 
 	(void) with_wal;
-	if (!lock_key(base, INSTALL_KEY, &locked))
+	if (!rs_mysql_lock_key(base, INSTALL_KEY, &locked))
 		return false;
 	if (!locked)
 		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
 						"another installation is running in this database");
 	done = rs_make_tables(base, scripts, run_script);
-	unlock_key(base, INSTALL_KEY);
+	rs_mysql_unlock_key(base, INSTALL_KEY);
 	return done;
 }
 
@@ -346,9 +288,9 @@ const rs_driver rs_mysql_driver = {
 	.format_time = format_time,
 	.search = rs_mysql_search,
 	.find_head = rs_mysql_find_head,
-	.lock_key = lock_key,
-	.unlock_key = unlock_key,
-	.key_is_held = key_is_held,
+	.lock_key = rs_mysql_lock_key,
+	.unlock_key = rs_mysql_unlock_key,
+	.key_is_held = rs_mysql_key_is_held,
 	.look = read_structure,
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,

@@ -11,7 +11,7 @@
 #include <mysql.h>
 #include <mysqld_error.h>
 
-#include "client/catalog/catalog.h"
+#include "client/driver/driver.h"
 
 typedef struct rs_mysql_session
 {
@@ -42,19 +42,22 @@ typedef struct rs_mysql_session
 
 #define rs_mysql_of(base) ((rs_mysql_session *) (base))
 
-/* driver_mysql.c */
-extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
+/* keys.c */
+extern bool rs_mysql_lock_key(rs_session *base, const char *key, bool *locked);
+extern void rs_mysql_unlock_key(rs_session *base, const char *key);
+extern bool rs_mysql_key_is_held(rs_session *base, const char *key);
 extern void rs_mysql_release_guard(rs_session *base);
 
-/* driver_mysql_connect.c */
+/* connect.c */
 extern bool rs_mysql_open(rs_session *base, bool is_brief);
 extern void rs_mysql_close(rs_session *base);
 extern bool rs_mysql_set_up(rs_session *base);
 extern void rs_mysql_interrupt(rs_session *base);
 
-/* driver_mysql_statement.c */
+/* statement.c */
 extern bool rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared);
 extern bool rs_mysql_check_failure(rs_session *base);
+extern bool rs_mysql_refuse_end(rs_session *base, const char *what);
 extern bool rs_mysql_run(rs_session *base, const char *text);
 extern bool rs_mysql_run_promptly(rs_session *base, const char *text);
 extern bool rs_mysql_prepare(rs_session *base, void **prepared, const char *text);
@@ -64,11 +67,11 @@ extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text
 							 const rs_value *values, int count, rs_rows *rows);
 extern void rs_mysql_drop(void *prepared);
 
-/* driver_mysql_claim.c */
+/* claim.c */
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);
 extern bool rs_mysql_find_head(rs_binding *with, rs_rows *head);
 
-/* driver_mysql_handler.c */
+/* handler.c */
 extern bool rs_mysql_check_handler(rs_session *base, const char *handler);
 extern bool rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arguments,
 								  rs_answer *answer);

@@ -65,6 +65,17 @@ rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
 }
 
+/* Report that the handler "has ended" or "would end" the delivery's transaction. */
+bool
+rs_mysql_refuse_end(rs_session *base, const char *what)
+{
+	return rs_raise(base, RUSTSTREAM_DATABASE, "2D000",
+					"Let ruststream end the transaction. Use no COMMIT or ROLLBACK in the handler, "
+					"and no statement that commits, such as CREATE TABLE. A deadlock also ends "
+					"the transaction, so let the handler fail after one.",
+					"the handler %s its delivery's transaction", what);
+}
+
 bool
 rs_mysql_check_failure(rs_session *base)
 {

@@ -11,7 +11,7 @@
 #include <sqlite3.h>
 #include <sys/stat.h>
 
-#include "client/catalog/catalog.h"
+#include "client/driver/driver.h"
 
 /* The user data of an SQL function that returns an outcome. */
 typedef struct rs_sqlite_outcome
@@ -46,12 +46,16 @@ typedef struct rs_sqlite_session
 
 #define rs_sqlite_of(base) ((rs_sqlite_session *) (base))
 
-/* driver_sqlite.c */
+/* statement.c */
+extern bool rs_sqlite_check_failure(rs_session *base);
+extern bool rs_sqlite_execute(rs_session *base, void **prepared, const char *text,
+							  const rs_value *values, int count, rs_rows *rows);
+extern void rs_sqlite_drop(void *prepared);
 extern bool rs_sqlite_fail(rs_session *base);
 extern bool rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value);
 extern rs_value rs_sqlite_value(sqlite3_value *value);
 
-/* driver_sqlite_claim.c */
+/* claim.c */
 extern bool rs_sqlite_register_claims(rs_session *base);
 extern bool rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows);
 extern bool rs_sqlite_prepare_keys(rs_session *base);
@@ -60,7 +64,7 @@ extern bool rs_sqlite_lock_key(rs_session *base, const char *key, bool *locked);
 extern void rs_sqlite_unlock_key(rs_session *base, const char *key);
 extern bool rs_sqlite_key_is_held(rs_session *base, const char *key);
 
-/* driver_sqlite_handler.c */
+/* handler.c */
 extern bool rs_sqlite_register_outcomes(rs_session *base);
 extern bool rs_sqlite_check_handler(rs_session *base, const char *handler);
 extern bool rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *arguments,

@@ -1,0 +1,97 @@
+/*-------------------------------------------------------------------------
+ *
+ * options.c
+ *	  Read the values of options, and refuse invalid ones.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+
+#include <errno.h>
+
+const char *
+option_value(const request *asked, const char *name)
+{
+	const option_text *options = asked->command->options;
+
+	for (int i = 0; options[i].name != NULL; i++)
+	{
+		if (strcmp(options[i].name, name) == 0)
+			return asked->values[i];
+	}
+	return NULL;
+}
+
+bool
+option_flag(const request *asked, const char *name)
+{
+	return option_value(asked, name) != NULL;
+}
+
+int64_t
+option_duration(const request *asked, const char *name, int64_t least, int64_t otherwise)
+{
+	static const struct
+	{
+		const char *unit;
+		double milliseconds;
+	} units[] = {{"ms", 1},          {"s", 1000},      {"", 1000},
+				 {"m", 60 * 1000.0}, {"h", 3600000.0}, {"d", 86400000.0}};
+	const char *text = option_value(asked, name);
+	char *end;
+	double number;
+
+	if (text == NULL)
+		return otherwise;
+	number = strtod(text, &end);
+	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
+	{
+		double milliseconds = number * units[i].milliseconds;
+
+		if (end == text || strcmp(end, units[i].unit) != 0 || !(number >= 0 && milliseconds < 1e15))
+			continue;
+		if (milliseconds < (double) least)
+			complain(asked, "--%s must be at least %dms, not \"%s\"", name, (int) least, text);
+		return (int64_t) milliseconds;
+	}
+	complain(asked, "--%s takes a time such as 500ms, 30s, 5m, 2h or 1d, not \"%s\"", name, text);
+}
+
+int64_t
+option_number(const request *asked, const char *name, int64_t least, int64_t most,
+			  int64_t otherwise)
+{
+	const char *text = option_value(asked, name);
+	char *end;
+	long long number;
+
+	if (text == NULL)
+		return otherwise;
+	errno = 0;
+	number = strtoll(text, &end, 10);
+	if (end != text && *end == '\0' && errno == 0 && number >= least && number <= most)
+		return number;
+	complain(asked, "--%s takes a number from %lld to %lld, not \"%s\"", name, (long long) least,
+			 (long long) most, text);
+}
+
+const char *
+option_program(const request *asked)
+{
+	const char *url = option_value(asked, "url");
+
+	if (url == NULL)
+		return option_value(asked, "exec");
+	if (option_flag(asked, "exec"))
+		complain(asked, "--exec and --url cannot be combined");
+	if (strncmp(url, "http://", 7) != 0 && strncmp(url, "https://", 8) != 0)
+		complain(asked, "--url must begin with http:// or https://");
+	return url;
+}
+
+bool
+is_postgres(const request *asked)
+{
+	return strncmp(asked->url, "postgres://", 11) == 0 ||
+		   strncmp(asked->url, "postgresql://", 13) == 0;
+}

@@ -1,0 +1,177 @@
+/*-------------------------------------------------------------------------
+ *
+ * base.h
+ *	  Errors, memory, values, clocks and parsers.  This directory uses only src/core.
+ *
+ * A function that can fail returns false after it has set an rs_error.  The error says whether the
+ * failure is transient, and whether the session is lost.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_BASE_H
+#define RUSTSTREAM_BASE_H
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "core/core.h"
+#include "client/ruststream.h"
+
+#define RS_MILLISECOND INT64_C(1000)
+#define RS_SECOND INT64_C(1000000)
+#define RS_COUNT_OF(...) ((int) (sizeof(__VA_ARGS__) / sizeof((__VA_ARGS__)[0])))
+
+/* ----------------------------------------------------------------- errors */
+
+typedef enum rs_failure
+{
+	RS_FAILED,    /* an ordinary error; the transaction can be rolled back */
+	RS_TRANSIENT, /* the whole transaction must be rolled back, and may succeed the next time */
+	RS_LOST       /* the session must be closed */
+} rs_failure;
+
+/* An error with fixed memory, so that reporting it cannot fail. */
+typedef struct rs_error
+{
+	ruststream_code code;
+	rs_failure kind;
+	char state[24];
+	char message[1024];
+	char hint[768];
+} rs_error;
+
+/*
+ * Set an ordinary error and return false.  Long messages are truncated.  hint may be NULL.  The
+ * arguments may point into the error.
+ */
+extern bool rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
+						 const char *format, ...) __attribute__((format(printf, 5, 6)));
+
+#define rs_out_of_memory(error) rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory")
+
+/* A callback for notices.  It may be NULL. */
+typedef struct rs_listener
+{
+	ruststream_notice_callback callback;
+	void *arg;
+} rs_listener;
+
+extern void rs_notice(const rs_listener *listener, const char *format, ...)
+	__attribute__((format(printf, 2, 3)));
+
+/* ----------------------------------------------------------------- values */
+
+/*
+ * Memory that is freed all at once, with one arena per lifetime.  A failed allocation returns NULL
+ * and is remembered, so the caller can check a series of calls once.
+ */
+typedef struct rs_arena
+{
+	struct rs_block *blocks;
+	bool is_exhausted; /* an allocation has failed since the last reset */
+} rs_arena;
+
+typedef enum rs_kind
+{
+	RS_NULL,
+	RS_INTEGER,
+	RS_REAL,
+	RS_TEXT,
+	RS_BYTES
+} rs_kind;
+
+/* A value for or from a database.  In a result, each value except NULL has a terminated text. */
+typedef struct rs_value
+{
+	rs_kind kind;
+	int64_t integer;
+	double real;
+	const char *text;
+	size_t length;
+} rs_value;
+
+#define RS_VALUE_NULL ((rs_value){.kind = RS_NULL})
+
+/* The answer of a handler. */
+typedef struct rs_answer
+{
+	bool failed;       /* an error: ignore the outcome and see the session's error */
+	bool is_cancelled; /* it failed because the worker ended the HTTP request or the program */
+	bool undecodable;
+	rs_outcome outcome;
+	bool has_delay;
+	int64_t delay; /* microseconds */
+	char reason[1024];
+} rs_answer;
+
+/* ---------------------------------------------------------------- arena.c */
+
+extern void *rs_alloc(rs_arena *arena, size_t size);                           /* zeroed */
+extern char *rs_copy(rs_arena *arena, const char *text);                       /* NULL gives NULL */
+extern char *rs_copy_bytes(rs_arena *arena, const char *bytes, size_t length); /* terminated */
+extern char *rs_print(rs_arena *arena, const char *format, ...)
+	__attribute__((format(printf, 2, 3)));
+/*
+ * Return an array with room for one more item: the same array, or a larger copy.  It has count
+ * items of size bytes; *room is 0 at first.  Return NULL if memory is exhausted.
+ */
+extern void *rs_grow(rs_arena *arena, void *items, int count, int *room, size_t size);
+/* Empty the arena, but keep its first block for the next use. */
+extern void rs_arena_reset(rs_arena *arena);
+extern void rs_arena_free(rs_arena *arena);
+
+extern rs_value rs_integer(int64_t integer);
+extern rs_value rs_text(const char *text); /* NULL gives RS_NULL */
+extern bool rs_value_equal(const rs_value *a, const rs_value *b);
+/* Copy a value, and give it a terminated text. */
+extern rs_value rs_copy_value(rs_arena *arena, const rs_value *value);
+extern const char *rs_text_of_id(rs_arena *arena, const rs_value *id);
+
+/* -------------------------------------------------- url.c, utf8.c, json.c */
+
+typedef struct rs_url
+{
+	rs_dialect dialect;
+	char *user; /* NULL if it is not given, like everything below */
+	char *password;
+	char *host;
+	int port;       /* 0: not given */
+	char *database; /* SQLite's path */
+	char **parameter_names;
+	char **parameter_values;
+	int parameter_count;
+	char *display; /* the URL without the password, for messages */
+} rs_url;
+
+/* Read a URL. The result is allocated in the arena. */
+extern bool rs_url_parse(const char *text, rs_arena *arena, rs_url *url, rs_error *error);
+/* Return the value of a URL's parameter, or its default. */
+extern const char *rs_url_parameter(const rs_url *url, const char *name, const char *otherwise);
+
+extern bool rs_is_utf8(const char *text, size_t length);
+/* Replace bytes that are not UTF-8 by "?", and remove an incomplete character at the end. */
+extern void rs_make_utf8(char *text);
+
+/* Return true if the text is JSON in UTF-8.  If not, *problem is the offset of the error. */
+extern bool rs_is_json(const char *text, size_t length, size_t *problem);
+
+/* ------------------------------------------------------------------ clock.c */
+
+/* Return the microseconds of a monotonic clock.  It is used for waits, never for rows. */
+extern int64_t rs_monotonic(void);
+/* Convert milliseconds to microseconds.  The limit keeps sums with times from overflowing. */
+#define RS_MAX_MILLISECONDS (INT64_MAX / (4 * RS_MILLISECOND))
+extern int64_t rs_microseconds(int64_t milliseconds);
+extern uint32_t rs_random(void);
+
+/* -------------------------------------------------------------- failpoint.c */
+
+#ifdef RUSTSTREAM_FAILPOINTS
+extern void rs_failpoint(const char *name);
+#define RS_FAILPOINT(name) rs_failpoint(name)
+#else
+#define RS_FAILPOINT(name) ((void) 0)
+#endif
+
+#endif /* RUSTSTREAM_BASE_H */

@@ -1,0 +1,39 @@
+/*-------------------------------------------------------------------------
+ *
+ * clock.c
+ *	  The monotonic clock, and random numbers for jitter.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/base/base.h"
+
+#include <sys/random.h>
+#include <time.h>
+
+int64_t
+rs_monotonic(void)
+{
+	struct timespec now;
+
+	(void) clock_gettime(CLOCK_MONOTONIC, &now);
+	return (int64_t) now.tv_sec * RS_SECOND + now.tv_nsec / 1000;
+}
+
+int64_t
+rs_microseconds(int64_t milliseconds)
+{
+	if (milliseconds > RS_MAX_MILLISECONDS)
+		milliseconds = RS_MAX_MILLISECONDS;
+	return milliseconds > 0 ? milliseconds * RS_MILLISECOND : 0;
+}
+
+/* Only jitter uses these numbers, so the clock is sufficient if there is no entropy yet. */
+uint32_t
+rs_random(void)
+{
+	uint32_t random;
+
+	if (getrandom(&random, sizeof(random), GRND_NONBLOCK) != (ssize_t) sizeof(random))
+		random = (uint32_t) rs_monotonic() * UINT32_C(2654435761);
+	return random;
+}

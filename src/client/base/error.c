@@ -1,0 +1,43 @@
+/*-------------------------------------------------------------------------
+ *
+ * error.c
+ *	  Errors and notices.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/base/base.h"
+
+#include <stdarg.h>
+
+bool
+rs_error_set(rs_error *error, ruststream_code code, const char *state, const char *hint,
+			 const char *format, ...)
+{
+	rs_error made = {.code = code, .kind = RS_FAILED};
+	va_list arguments;
+
+	(void) snprintf(made.state, sizeof(made.state), "%s", state != NULL ? state : "");
+	(void) snprintf(made.hint, sizeof(made.hint), "%s", hint != NULL ? hint : "");
+	va_start(arguments, format);
+	(void) vsnprintf(made.message, sizeof(made.message), format, arguments);
+	va_end(arguments);
+	/* These texts are stored.  They may have been truncated, or come from a program. */
+	rs_make_utf8(made.message);
+	rs_make_utf8(made.hint);
+	*error = made;
+	return false;
+}
+
+void
+rs_notice(const rs_listener *listener, const char *format, ...)
+{
+	va_list arguments;
+	char text[2560];
+
+	if (listener->callback == NULL)
+		return;
+	va_start(arguments, format);
+	(void) vsnprintf(text, sizeof(text), format, arguments);
+	va_end(arguments);
+	listener->callback(listener->arg, text);
+}

@@ -1,0 +1,98 @@
+/*-------------------------------------------------------------------------
+ *
+ * publish.c
+ *	  Insert a task into a queue.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+#include <jansson.h>
+
+/* Check that headers are a JSON object of strings. */
+static bool
+check_headers(rs_session *session, const char *headers)
+{
+	json_error_t problem;
+	json_t *parsed = json_loads(headers, JSON_REJECT_DUPLICATES, &problem);
+	const char *name;
+	json_t *value;
+	bool all_strings = json_is_object(parsed);
+
+	json_object_foreach(parsed, name, value) all_strings = all_strings && json_is_string(value);
+	json_decref(parsed);
+	if (all_strings)
+		return true;
+	return rs_refuse(session, "Headers must be a JSON object of strings.",
+					 "the headers are invalid: %.200s",
+					 parsed == NULL ? problem.text : "not every value is a string");
+}
+
+/* Check that the table has a column for each given value. */
+static bool
+check_roles(rs_session *session, const rs_table *table, const ruststream_task *task)
+{
+	const bool is_given[RS_ROLE_COUNT] = {
+		[RS_ROLE_GROUP] = task->group_name != NULL,
+		[RS_ROLE_PRIORITY] = task->has_priority,
+		[RS_ROLE_RETRY_AFTER] = task->delay > 0,
+		[RS_ROLE_PARTITION_KEY] = task->partition_key != NULL,
+		[RS_ROLE_HEADERS] = task->headers != NULL,
+		[RS_ROLE_PAYLOAD] = task->payload != NULL,
+	};
+
+	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
+	{
+		if (is_given[role] && table->column[role] == NULL)
+			return rs_refuse(session, "Attach the queue with this column, or omit the value.",
+							 "queue \"%s\" has no column for %s", table->name, rs_role_word(role));
+	}
+	if (table->column[RS_ROLE_GROUP] != NULL && task->group_name == NULL)
+		return rs_refuse(session, "Name the group that gets the row.",
+						 "queue \"%s\" has groups, but no group is given", table->name);
+	return true;
+}
+
+static bool
+publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows *id)
+{
+	rs_binding with = rs_binding_of(session, plan);
+
+	if (task->table == NULL)
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
+	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan) ||
+		!check_roles(session, &plan->table, task) ||
+		(task->headers != NULL && !check_headers(session, task->headers)))
+		return false;
+	with.value[RS_PARAM_GROUP] = rs_text(task->group_name);
+	with.value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
+	with.value[RS_PARAM_HEADERS] = rs_text(task->headers != NULL ? task->headers : "{}");
+	if (task->has_priority)
+		with.value[RS_PARAM_PRIORITY] = rs_integer(task->priority);
+	if (task->payload != NULL)
+		with.value[RS_PARAM_PAYLOAD] =
+			(rs_value){.kind = plan->payload_is_bytes ? RS_BYTES : RS_TEXT,
+					   .text = task->payload,
+					   .length = task->payload_length};
+	/* Reserve the memory for the id, because the call must not fail after the row is inserted. */
+	(void) rs_alloc(id->arena, 1);
+	return rs_check_memory(session, id->arena) &&
+		   (task->delay <= 0 || rs_bind_until(&with, rs_microseconds(task->delay))) &&
+		   rs_run(&with, RS_OP_PUBLISH, id);
+}
+
+ruststream_code
+ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, size_t size)
+{
+	rs_plan plan = {0};
+	rs_arena arena = {0};
+	rs_rows returned = {.arena = &arena};
+	bool done =
+		rs_enter(handle, RS_NEEDS_TABLES) && publish(handle->session, &plan, task, &returned);
+
+	if (id != NULL)
+		(void) snprintf(id, size, "%s",
+						done && returned.count > 0 ? rs_text_of_id(&arena, returned.row[0]) : "");
+	rs_arena_free(&plan.arena);
+	return rs_leave(handle, &arena, done);
+}

@@ -1,0 +1,83 @@
+/*-------------------------------------------------------------------------
+ *
+ * status.c
+ *	  Report the state of each subscription, and count its rows.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+/* Counting stops here. */
+#define COUNT_LIMIT 10000
+
+static bool
+count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	rs_rows depth = {.arena = &plan->arena};
+	rs_binding with = rs_binding_of(session, plan);
+
+	with.value[RS_PARAM_LIMIT] = rs_integer(COUNT_LIMIT);
+	if (!rs_run(&with, RS_OP_DEPTH, &depth))
+		return false;
+	status->ready = depth.row[0][0].integer;
+	status->waiting = depth.row[0][1].integer;
+	status->oldest = depth.row[0][2].text;
+	status->running = plan->form == RS_FORM_LEASE ? depth.row[0][3].integer : -1;
+	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
+	if (plan->subscription.dead_letter == NULL)
+		return true;
+	if (!rs_run(&with,
+				plan->policy.dead_letter_is_table ? RS_OP_DEPTH_DEAD_TABLE : RS_OP_DEPTH_DEAD_GROUP,
+				NULL))
+		return false;
+	status->dead = session->number;
+	status->capped |= status->dead >= COUNT_LIMIT;
+	return true;
+}
+
+/* Report one subscription.  If it is broken, this becomes its state, not an error of the call. */
+static bool
+report_status(rs_session *session, const rs_value *row, ruststream_status_callback callback,
+			  void *arg)
+{
+	ruststream_status status = {.subscription = row[0].text,
+								.queue = row[1].text,
+								.state = row[2].text,
+								.workers = row[3].integer,
+								.workers_wanted = row[4].integer,
+								.delivered = row[5].integer,
+								.failed = row[6].integer,
+								.last_error = row[7].text,
+								.last_error_at = row[8].text,
+								.running = -1,
+								.dead = -1};
+	rs_plan plan = {0};
+	bool done;
+
+	if (!rs_load_subscription(session, &plan, status.subscription) ||
+		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status))
+		status.state = rs_print(&plan.arena, "broken: %s", session->error->message);
+	done = rs_check_memory(session, &plan.arena);
+	if (done)
+		callback(arg, &status);
+	rs_arena_free(&plan.arena);
+	return done;
+}
+
+ruststream_code
+ruststream_look(ruststream *handle, const char *name, ruststream_status_callback callback,
+				void *arg)
+{
+	static const char query[] =
+		"SELECT subscription, queue, state, workers, workers_wanted, delivered, failed, last_error,"
+		" last_error_at FROM ruststream_status WHERE ? IS NULL OR subscription = ? ORDER BY 1";
+	rs_arena arena = {0};
+	rs_rows rows = {.arena = &arena};
+	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
+				rs_query(handle->session, &rows, query, RS_VALUES(rs_text(name), rs_text(name))) &&
+				(name == NULL || rs_check_found(handle->session, "subscription", name));
+
+	for (int i = 0; done && i < rows.count; i++)
+		done = report_status(handle->session, rows.row[i], callback, arg);
+	return rs_leave(handle, &arena, done);
+}

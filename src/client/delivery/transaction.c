@@ -1,0 +1,48 @@
+/*-------------------------------------------------------------------------
+ *
+ * transaction.c
+ *	  Begin and end a worker's transactions, and trace the steps of a delivery.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* Report a step to the handle's trace.  suffix may be NULL. */
+void
+rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix)
+{
+	ruststream *handle = worker->handle;
+	char text[96];
+
+	if (handle->trace == NULL)
+		return;
+	if (suffix != NULL)
+		(void) snprintf(text, sizeof(text), "%s %s", rs_step_word(step), suffix);
+	handle->trace(handle->trace_arg, suffix != NULL ? text : rs_step_word(step));
+}
+
+bool
+rs_begin(ruststream_worker *worker, rs_purpose purpose)
+{
+	rs_trace(worker, RS_STEP_BEGIN, NULL);
+	return worker->handle->driver->begin(worker->handle->session, purpose, &worker->plan.table);
+}
+
+bool
+rs_commit(ruststream_worker *worker)
+{
+	rs_trace(worker, RS_STEP_COMMIT, NULL);
+	return worker->handle->driver->commit(worker->handle->session);
+}
+
+/* Roll back, and keep the session's error.  If that fails, mark the error as RS_LOST. */
+bool
+rs_undo(ruststream_worker *worker)
+{
+	rs_trace(worker, RS_STEP_ROLLBACK, NULL);
+	if (rs_roll_back(worker->handle->session))
+		return true;
+	worker->is_loaded = false;
+	worker->handle->error.kind = RS_LOST;
+	return false;
+}

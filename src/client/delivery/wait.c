@@ -1,0 +1,40 @@
+/*-------------------------------------------------------------------------
+ *
+ * wait.c
+ *	  Let a worker wait for new rows, or back off after a transient failure.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+#include <poll.h>
+
+/* The interval at which an idle worker asks its driver for commits of other sessions. */
+#define NEWS_MS 20
+
+/* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
+void
+rs_wait(ruststream_worker *worker, int64_t time)
+{
+	rs_session *session = worker->handle->session;
+	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
+	bool asks = worker->is_loaded && session->driver->has_news != NULL;
+	int slice = asks ? NEWS_MS : 60000;
+
+	for (int64_t ms = (time + 999) / 1000; ms > 0; ms -= slice)
+	{
+		if ((asks && session->driver->has_news(session)) ||
+			poll(&stop, 1, ms < slice ? (int) ms : slice) != 0)
+			return;
+	}
+}
+
+/* Wait for a random time, which grows with the number of consecutive transient failures. */
+void
+rs_back_off(ruststream_worker *worker)
+{
+	int doublings = worker->transient_count < 8 ? worker->transient_count : 8;
+	int64_t most = RS_MILLISECOND << doublings;
+
+	rs_wait(worker, (int64_t) (rs_random() % (uint32_t) most));
+}

@@ -1,0 +1,53 @@
+/*-------------------------------------------------------------------------
+ *
+ * keys.c
+ *	  The driver for MySQL and MariaDB: advisory keys, which are named locks.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+
+/* SQL for the name of a key's lock; "?" is the key.  See LOCK_NAME in statement_mysql.c. */
+#define FROM_NAME                                                                                  \
+	" FROM (SELECT CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?) AS name)"              \
+	" AS ruststream_name"
+#define LOCK_NAME                                                                                  \
+	"IF(CHAR_LENGTH(name) BETWEEN 1 AND 64 AND (/*M! TRUE OR */"                                   \
+	" LENGTH(CONVERT(name USING utf16)) = 2 * CHAR_LENGTH(name)), name, SHA2(name, 256))"
+
+bool
+rs_mysql_lock_key(rs_session *base, const char *key, bool *locked)
+{
+	bool done = rs_execute(base, NULL, "SELECT GET_LOCK(" LOCK_NAME ", 0)" FROM_NAME,
+						   RS_VALUES(rs_text(key)));
+
+	*locked = base->number == 1;
+	return done;
+}
+
+void
+rs_mysql_unlock_key(rs_session *base, const char *key)
+{
+	(void) rs_execute(base, NULL, "SELECT RELEASE_LOCK(" LOCK_NAME ")" FROM_NAME,
+					  RS_VALUES(rs_text(key)));
+}
+
+bool
+rs_mysql_key_is_held(rs_session *base, const char *key)
+{
+	return rs_execute(base, NULL, "SELECT IS_USED_LOCK(" LOCK_NAME ") = CONNECTION_ID()" FROM_NAME,
+					  RS_VALUES(rs_text(key))) &&
+		   base->number == 1;
+}
+
+/* Unlock the claim's partition key.  Named locks do not end with the transaction. */
+void
+rs_mysql_release_guard(rs_session *base)
+{
+	rs_mysql_session *session = rs_mysql_of(base);
+
+	if (session->guard != NULL)
+		rs_mysql_unlock_key(base, session->guard);
+	free(session->guard);
+	session->guard = NULL;
+}

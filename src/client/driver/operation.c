@@ -1,0 +1,102 @@
+/*-------------------------------------------------------------------------
+ *
+ * operation.c
+ *	  Render the core's statements for a plan, bind their values, and execute them.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/driver.h"
+
+rs_binding
+rs_binding_of(rs_session *session, rs_plan *plan)
+{
+	return (rs_binding){.session = session,
+						.plan = plan,
+						.value = {[RS_PARAM_GROUP] = rs_text(plan->group),
+								  [RS_PARAM_DEAD_GROUP] = rs_text(plan->subscription.dead_letter)}};
+}
+
+bool
+rs_bind_now(rs_binding *with)
+{
+	if (with->value[RS_PARAM_NOW].kind != RS_NULL)
+		return true;
+	if (!with->session->driver->now(with->session, &with->now))
+		return false;
+	with->now_text = with->session->driver->format_time(with->now, false);
+	with->value[RS_PARAM_NOW] = rs_text(with->now_text.text);
+	return true;
+}
+
+bool
+rs_bind_until(rs_binding *with, int64_t delay)
+{
+	if (!rs_bind_now(with))
+		return false;
+	with->until_text = with->session->driver->format_time(
+		delay > INT64_MAX - with->now ? INT64_MAX : with->now + delay, false);
+	with->value[RS_PARAM_UNTIL] = rs_text(with->until_text.text);
+	return true;
+}
+
+int
+rs_count_statements(const rs_binding *with, rs_operation operation)
+{
+	return rs_statement_count(with->session->driver->dialect, operation, &with->plan->table);
+}
+
+static rs_command *
+render(rs_session *session, rs_plan *plan, rs_operation operation, int index)
+{
+	rs_dialect dialect = session->driver->dialect;
+	rs_statement measured =
+		rs_statement_render(dialect, operation, index, &plan->table, &plan->destination, NULL, 0);
+	rs_command *command = rs_alloc(&plan->arena, sizeof(rs_command) + measured.length + 1);
+
+	if (command == NULL)
+		(void) rs_out_of_memory(session->error);
+	else
+		command->statement =
+			rs_statement_render(dialect, operation, index, &plan->table, &plan->destination,
+								command->text, measured.length + 1);
+	return command;
+}
+
+const rs_command *
+rs_bind(rs_binding *with, rs_operation operation, int index, rs_value values[RS_MAX_PARAMETERS])
+{
+	rs_command **command = &with->plan->commands[operation][index];
+
+	if (*command == NULL)
+		*command = render(with->session, with->plan, operation, index);
+	for (int i = 0; *command != NULL && i < (*command)->statement.parameter_count; i++)
+	{
+		rs_parameter parameter = (*command)->statement.parameters[i];
+
+		if (parameter == RS_PARAM_NOW && !rs_bind_now(with))
+			return NULL;
+		values[i] = with->value[parameter];
+	}
+	return *command;
+}
+
+bool
+rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows)
+{
+	rs_value values[RS_MAX_PARAMETERS];
+	const rs_command *command = rs_bind(with, operation, index, values);
+
+	return command != NULL && rs_execute(with->session, rows, command->text, values,
+										 command->statement.parameter_count);
+}
+
+bool
+rs_run(rs_binding *with, rs_operation operation, rs_rows *rows)
+{
+	for (int i = 0, count = rs_count_statements(with, operation); i < count; i++)
+	{
+		if (!rs_run_one(with, operation, i, rows))
+			return false;
+	}
+	return true;
+}

@@ -1,0 +1,141 @@
+/*-------------------------------------------------------------------------
+ *
+ * statement.c
+ *	  The SQLite driver: statements, their values and their errors.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/sqlite/internal.h"
+
+/* ----------------------------------------------------------------- errors */
+
+static bool
+is_busy(const rs_session *base)
+{
+	int code = sqlite3_errcode(base->native) & 0xFF;
+
+	return code == SQLITE_BUSY || code == SQLITE_LOCKED;
+}
+
+/* Report the connection's last error. */
+bool
+rs_sqlite_fail(rs_session *base)
+{
+#define NAMED(code) [SQLITE_##code] = "SQLITE_" #code
+	static const char *const names[256] = {
+		NAMED(BUSY),  NAMED(LOCKED),  NAMED(CONSTRAINT), NAMED(READONLY), NAMED(INTERRUPT),
+		NAMED(IOERR), NAMED(CORRUPT), NAMED(FULL),       NAMED(CANTOPEN), NAMED(NOTADB),
+		NAMED(AUTH),  NAMED(NOMEM),   NAMED(TOOBIG),     NAMED(MISMATCH), NAMED(SCHEMA)};
+	int code = sqlite3_errcode(base->native) & 0xFF;
+	const char *name = names[code] != NULL ? names[code] : "SQLITE_ERROR";
+
+	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_setting)
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"Set foreign_keys and busy_timeout in the URL, and other settings through "
+						"another connection.",
+						"a handler must not change the settings of its connection");
+	if (code == SQLITE_AUTH)
+		return rs_raise(
+			base, RUSTSTREAM_DATABASE, name,
+			"A handler must not end its delivery's transaction. Return an outcome instead.",
+			"a handler must not begin or end a transaction");
+	if (!is_busy(base))
+		return rs_raise(
+			base, code == SQLITE_NOMEM ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE, name,
+			code == SQLITE_CANTOPEN ? "The file must exist, unless the URL says ?mode=rwc." : NULL,
+			"%s", sqlite3_errmsg(base->native));
+	rs_raise(base, RUSTSTREAM_BUSY, name,
+			 "Another transaction holds the write lock of the database. A delivery holds it from "
+			 "its first write to its end.",
+			 "the database stayed locked: %s", sqlite3_errmsg(base->native));
+	return rs_fail_as(base, RS_TRANSIENT);
+}
+
+bool
+rs_sqlite_check_failure(rs_session *base)
+{
+	return !is_busy(base) || rs_sqlite_fail(base);
+}
+
+/* ------------------------------------------------------------- statements */
+
+/* Bind parameter number n.  The value must exist until the bindings are cleared. */
+bool
+rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value)
+{
+	int code = SQLITE_OK;
+
+	if (value->kind == RS_INTEGER)
+		code = sqlite3_bind_int64(statement, n, value->integer);
+	else if (value->kind == RS_REAL)
+		code = sqlite3_bind_double(statement, n, value->real);
+	else if (value->kind == RS_TEXT)
+		code = sqlite3_bind_text64(statement, n, value->text, value->length, SQLITE_STATIC,
+								   SQLITE_UTF8);
+	else if (value->kind == RS_BYTES)
+		code = sqlite3_bind_blob64(statement, n, value->text, value->length, SQLITE_STATIC);
+	return code == SQLITE_OK || rs_sqlite_fail(base);
+}
+
+/* Convert an argument or a column.  With SQLITE_OPEN_NOMUTEX, reading it needs no SQLite mutex. */
+rs_value
+rs_sqlite_value(sqlite3_value *value)
+{
+	int type = sqlite3_value_type(value);
+	rs_value result = {.kind = type == SQLITE_TEXT ? RS_TEXT : RS_BYTES};
+
+	if (type == SQLITE_NULL)
+		return RS_VALUE_NULL;
+	if (type == SQLITE_INTEGER)
+		return rs_integer(sqlite3_value_int64(value));
+	if (type == SQLITE_FLOAT)
+		return (rs_value){.kind = RS_REAL, .real = sqlite3_value_double(value)};
+	result.text = type == SQLITE_TEXT ? sqlite3_value_text(value) : sqlite3_value_blob(value);
+	result.length = result.text != NULL ? (size_t) sqlite3_value_bytes(value) : 0;
+	return result;
+}
+
+static bool
+step_through(rs_session *base, sqlite3_stmt *statement, rs_rows *rows)
+{
+	int code;
+
+	while ((code = sqlite3_step(statement)) == SQLITE_ROW)
+	{
+		rs_value values[RS_MAX_COLUMNS];
+		int count = 0;
+
+		for (; count < sqlite3_column_count(statement) && count < RS_MAX_COLUMNS; count++)
+			values[count] = rs_sqlite_value(sqlite3_column_value(statement, count));
+		if (!rs_receive_row(base, rows, values, count))
+			return false;
+	}
+	if (sqlite3_column_count(statement) == 0)
+		base->found = sqlite3_changes(base->native);
+	return code == SQLITE_DONE || rs_sqlite_fail(base);
+}
+
+bool
+rs_sqlite_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
+				  int count, rs_rows *rows)
+{
+	sqlite3_stmt *statement = *prepared;
+	bool done = true;
+
+	if (statement == NULL && sqlite3_prepare_v3(base->native, text, -1, SQLITE_PREPARE_PERSISTENT,
+												&statement, NULL) != SQLITE_OK)
+		return rs_sqlite_fail(base);
+	*prepared = statement;
+	for (int i = 0; i < count && done; i++)
+		done = rs_sqlite_bind(base, statement, i + 1, &values[i]);
+	done = done && step_through(base, statement, rows);
+	(void) sqlite3_reset(statement);
+	(void) sqlite3_clear_bindings(statement);
+	return done;
+}
+
+void
+rs_sqlite_drop(void *prepared)
+{
+	(void) sqlite3_finalize(prepared);
+}
