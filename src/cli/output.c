@@ -185,7 +185,6 @@ add_row(void *rows, const ruststream_status *row)
 	json_object_set_new(object, "ready", count_value(row->ready));
 	json_object_set_new(object, "waiting", count_value(row->waiting));
 	json_object_set_new(object, "running", count_value(row->running));
-	json_object_set_new(object, "in_work", count_value(row->running)); /* its name in 0.1 */
 	json_object_set_new(object, "dead", count_value(row->dead));
 	json_object_set_new(object, "capped", json_boolean(row->capped));
 	json_object_set_new(object, "oldest", text_value(row->oldest));

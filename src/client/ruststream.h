@@ -92,7 +92,7 @@ typedef enum ruststream_code
 	RUSTSTREAM_SYSTEM = 9         /* the operating system reported an error */
 } ruststream_code;
 
-/* Return the library's version, such as "0.1".  The text is a constant. */
+/* Return the library's version, such as "0.3".  The text is a constant. */
 RUSTSTREAM_API const char *ruststream_version(void);
 
 /*
@@ -311,11 +311,7 @@ typedef struct ruststream_status
 	int64_t workers_wanted;
 	int64_t ready;
 	int64_t waiting;
-	union
-	{
-		int64_t running; /* -1 unless the queue has leases */
-		int64_t in_work; /* its name in 0.1, which the next version removes */
-	};
+	int64_t running;    /* -1 unless the queue has leases */
 	int64_t dead;       /* dead letters; -1 if dead_letter is not set */
 	bool capped;        /* a count stopped at its limit */
 	const char *oldest; /* the time since which the oldest ready row has been due, or NULL */

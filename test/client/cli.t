@@ -226,7 +226,6 @@ sql("UPDATE ruststream_subscription SET paused = 1; INSERT INTO leased (payload)
 like((run('work', $url, '--drain'))[2], qr/subscription "sql" is paused/, 'a worker reports a pause that was set with SQL');
 is(sql('SELECT count(*) FROM leased'), 1, '.. and delivers nothing');
 is(sql('SELECT state FROM ruststream_status'), 'paused', '.. and the status shows the pause');
-like((run('status', $url, '--json'))[1], qr/"running": ?(\w+),\s*"in_work": ?\1,/, 'status has the running rows under their new and their old name');
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');

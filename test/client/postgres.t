@@ -1,4 +1,4 @@
-# "ruststream work" on PostgreSQL: functions, programs, kills, signals, and the move from the tables of 0.1.  With
+# "ruststream work" on PostgreSQL: functions, programs, kills and signals.  With
 # TEMP_CONFIG, the server has the extension; otherwise it has the plain SQL edition.
 use strict;
 use warnings;
@@ -223,22 +223,5 @@ kill 'TERM', $worker->{pid};
 ok(appears("$place/ended"), 'a worker watches its program while extending the lease waits for a lock');
 $gate->close;
 finish($worker);
-
-# ---------------------------------------------------------- the tables of 0.1
-
-server()->sql('postgres', 'GRANT CREATE ON SCHEMA public TO app');
-app("\\i $FindBin::Bin/schema_1/postgres.sql",
-	map({ ("CREATE TABLE $_ (id bigint PRIMARY KEY, body jsonb)", "INSERT INTO $_ VALUES (1, '7')", "SELECT public.ruststream_wake('$_')",
-			"INSERT INTO public.ruststream_queue (name, id_column, payload_column) VALUES ('$_', 'id', 'body')") } qw(mails videos)),
-	"INSERT INTO public.ruststream_subscription (name, queue, handler, paused, retry_delay_ms) VALUES ('mailer', 'mails', 'handle', true, 5000)",
-	"INSERT INTO public.ruststream_subscription (name, queue, program, timeout_ms) VALUES ('encoder', 'videos', 'grep ''^7\$''', 60000)");
-my ($options) = app("\\i $FindBin::Bin/../../examples/upgrade/client-0.1.sql") =~ /ruststream work URL (.*)/;
-is(app("SELECT count(*) FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass AND refobjid = 'public'::regnamespace"), 0, 'the script drops the old objects');
-is(app("SELECT state, retry_delay FROM ruststream.status JOIN ruststream.subscriptions ON name = subscription WHERE name = 'mailer'"),
-	'paused|00:00:05', '.. and keeps the settings');
-like(`@{[ClientTest::program()]} work '$url' $options --drain 2>&1`, qr/delivered 1, of which 0 failed/, '.. its command runs the program');
-app("SELECT ruststream.resume('mailer')");
-run('work', $url, '--drain');
-shows('SELECT n FROM effect', 7, '.. and the function gets the old task');
 
 done_testing();

@@ -99,9 +99,6 @@ typedef enum rs_purpose
 
 /* --------------------------------------------------------------- a driver */
 
-/* The version of our tables that this library uses. */
-#define RS_SCHEMA_VERSION 3
-
 /* A parameter of URLs.  Its value is one of the words, or a number in the range, or any text. */
 typedef struct rs_url_rule
 {
@@ -204,6 +201,12 @@ typedef struct rs_driver
 	/* Return true if another session has committed since the last call.  May be NULL. */
 	bool (*has_news)(rs_session *session);
 
+	/*
+	 * scripts[0] creates version 1 of our tables, and scripts[n] upgrades version n.  NULL ends the
+	 * list.  Each script writes its version, on MySQL last and after statements that can be
+	 * repeated.  A released script never changes.
+	 */
+	const char *const *scripts;
 	/* Create or upgrade our tables with rs_make_tables, while other installations wait or fail. */
 	bool (*install)(ruststream *handle, bool with_wal);
 	/* Set session->number to the version of our tables, or 0 if they are missing or incomplete. */
@@ -350,7 +353,7 @@ extern bool rs_connect(ruststream *handle);
 /* Fail unless our tables have the version of the driver's last script. */
 extern bool rs_check_version(rs_session *session);
 /* Create our tables, or upgrade them and keep their rows, by passing the missing scripts to run. */
-extern bool rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
+extern bool rs_make_tables(rs_session *session,
 						   bool (*run)(rs_session *session, const char *script));
 
 #endif /* RUSTSTREAM_DRIVER_H */

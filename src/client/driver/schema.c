@@ -7,11 +7,22 @@
  */
 #include "client/driver/driver.h"
 
+/* Return the version of our tables that this library uses. */
+static int
+needed_version(const rs_session *session)
+{
+	int version = 0;
+
+	while (session->driver->scripts[version] != NULL)
+		version++;
+	return version;
+}
+
 static bool
 refuse_version(rs_session *session, int64_t version)
 {
-	const char *hint = version > RS_SCHEMA_VERSION ? "Use a newer version of ruststream."
-												   : "Run: ruststream install URL";
+	const char *hint = version > needed_version(session) ? "Use a newer version of ruststream."
+														 : "Run: ruststream install URL";
 
 	if (version == 0)
 		return rs_raise(session, RUSTSTREAM_NOT_INSTALLED, "", hint,
@@ -19,24 +30,23 @@ refuse_version(rs_session *session, int64_t version)
 	return rs_raise(session, RUSTSTREAM_NOT_INSTALLED, "", hint,
 					"the ruststream tables in this database have version %lld, but this program "
 					"needs version %d",
-					(long long) version, RS_SCHEMA_VERSION);
+					(long long) version, needed_version(session));
 }
 
 bool
 rs_check_version(rs_session *session)
 {
 	return session->driver->find_version(session) &&
-		   (session->number == RS_SCHEMA_VERSION || refuse_version(session, session->number));
+		   (session->number == needed_version(session) || refuse_version(session, session->number));
 }
 
 bool
-rs_make_tables(rs_session *session, const char *const scripts[RS_SCHEMA_VERSION],
-			   bool (*run)(rs_session *session, const char *script))
+rs_make_tables(rs_session *session, bool (*run)(rs_session *session, const char *script))
 {
-	for (int version = 0; version < RS_SCHEMA_VERSION; version++)
+	for (int version = 0; version < needed_version(session); version++)
 	{
 		if (!session->driver->find_version(session) ||
-			(session->number == version && !run(session, scripts[version])))
+			(session->number == version && !run(session, session->driver->scripts[version])))
 			return false;
 	}
 	return rs_check_version(session);

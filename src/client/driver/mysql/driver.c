@@ -15,8 +15,6 @@
 #include <strings.h>
 
 #include "client/driver/mysql/schema.sql.h" /* generated */
-#include "client/driver/mysql/upgrade_2.sql.h"
-#include "client/driver/mysql/upgrade_3.sql.h"
 
 #define AUTOCOMMIT_ON "SET SESSION autocommit = 1"
 #define ROLLBACK "ROLLBACK AND NO CHAIN NO RELEASE"
@@ -249,7 +247,6 @@ run_script(rs_session *base, const char *text)
 static bool
 install(ruststream *handle, bool with_wal)
 {
-	static const char *const scripts[] = {rs_schema_sql, rs_upgrade_2_sql, rs_upgrade_3_sql};
 	rs_session *base = handle->session;
 	bool locked;
 	bool done;
@@ -260,7 +257,7 @@ install(ruststream *handle, bool with_wal)
 	if (!locked)
 		return rs_raise(base, RUSTSTREAM_BUSY, "", "Wait until it has finished.",
 						"another installation is running in this database");
-	done = rs_make_tables(base, scripts, run_script);
+	done = rs_make_tables(base, run_script);
 	rs_mysql_unlock_key(base, INSTALL_KEY);
 	return done;
 }
@@ -300,6 +297,7 @@ const rs_driver rs_mysql_driver = {
 	.check_writes = check_writes,
 	.left_open = left_open,
 	.interrupt = rs_mysql_interrupt,
+	.scripts = (const char *const[]){rs_schema_sql, NULL},
 	.install = install,
 	.find_version = find_version,
 };

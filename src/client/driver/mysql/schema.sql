@@ -3,9 +3,6 @@
 -- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
 -- does.  Times are in UTC, flags are 0 and 1, and delays are milliseconds.  CREATE TABLE commits, so each
 -- statement must be repeatable, and the version is written last.
---
--- The scripts upgrade_mysql_N.sql run afterwards and add the newer tables.  The columns that they add to
--- existing tables are also here, so that a new installation does not need the ALTER privilege.
 
 CREATE TABLE IF NOT EXISTS ruststream_version (
 	version INT NOT NULL PRIMARY KEY
@@ -63,6 +60,21 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	CONSTRAINT `batch_size cannot be combined with transactional = on`
 		CHECK (batch_size IS NULL OR transactional IS NULL OR transactional <> 'on'),
 	FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
+
+-- The current or next run of each schedule.  Both id and name are the subscription's name.
+CREATE TABLE IF NOT EXISTS ruststream_schedule (
+	id VARCHAR(190) NOT NULL PRIMARY KEY,
+	name VARCHAR(190) NOT NULL,
+	planned_by TEXT NOT NULL,
+	run_at DATETIME NOT NULL,
+	due DATETIME(6) NOT NULL,
+	attempt INT NOT NULL,
+	missed BIGINT NOT NULL,
+	locked_until DATETIME,
+	paused_at DATETIME(6),
+	resumed_at DATETIME(6),
+	KEY ruststream_schedule_due (name, due, id)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- The newest failures of each subscription, 1,000 at most.
@@ -127,6 +139,4 @@ FROM ruststream_subscription AS s
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;
 
--- Write version 1, so that all upgrades run.  An interrupted installation of an earlier version may have
--- left tables that lack the newer columns, and CREATE TABLE IF NOT EXISTS does not add them.
 INSERT IGNORE INTO ruststream_version VALUES (1);

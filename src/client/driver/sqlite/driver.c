@@ -17,8 +17,6 @@
 #include <unistd.h>
 
 #include "client/driver/sqlite/schema.sql.h" /* generated */
-#include "client/driver/sqlite/upgrade_2.sql.h"
-#include "client/driver/sqlite/upgrade_3.sql.h"
 
 /* The oldest version with RETURNING. */
 #define OLDEST_VERSION 3035000
@@ -256,15 +254,15 @@ find_version(rs_session *base)
 }
 
 static bool
-make_tables(rs_session *base, void *scripts)
+make_tables(rs_session *base, void *unused)
 {
-	return rs_make_tables(base, scripts, run_script);
+	(void) unused;
+	return rs_make_tables(base, run_script);
 }
 
 static bool
 install(ruststream *handle, bool with_wal)
 {
-	const char *scripts[] = {rs_schema_sql, rs_upgrade_2_sql, rs_upgrade_3_sql};
 	rs_session *base = handle->session;
 
 	if ((with_wal && !run_script(base, "PRAGMA journal_mode = wal")) ||
@@ -275,7 +273,7 @@ install(ruststream *handle, bool with_wal)
 				  with_wal ? "write-ahead logging could not be turned on for this database"
 						   : "write-ahead logging is off, so readers and writers wait for "
 							 "each other; install --wal turns it on");
-	return rs_transact(base, 1, make_tables, scripts);
+	return rs_transact(base, 1, make_tables, NULL);
 }
 
 const rs_driver rs_sqlite_driver = {
@@ -308,6 +306,7 @@ const rs_driver rs_sqlite_driver = {
 	.left_open = left_open,
 	.interrupt = interrupt,
 	.has_news = has_news,
+	.scripts = (const char *const[]){rs_schema_sql, NULL},
 	.install = install,
 	.find_version = find_version,
 };

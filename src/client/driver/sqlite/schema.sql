@@ -3,8 +3,6 @@
 -- Queues and subscriptions are rows of ordinary tables, so SQL can read and change them like the command line
 -- does.  Times are text in UTC: YYYY-MM-DDTHH:MM:SS[.fff]+00:00.  Flags are 0 and 1, and delays are
 -- milliseconds.
---
--- These are the tables of version 1.  The scripts upgrade_sqlite_N.sql add the rest, even in a new database.
 
 CREATE TABLE ruststream_version (
 	version INTEGER NOT NULL
@@ -57,11 +55,33 @@ CREATE TABLE ruststream_subscription (
 	timeout_ms INTEGER CHECK (timeout_ms > 0),
 	poll_interval_ms INTEGER NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+	batch_size INTEGER CHECK (batch_size BETWEEN 1 AND 10000),
+	coalesce INTEGER NOT NULL DEFAULT 0 CHECK (coalesce IN (0, 1)),
+	schedule TEXT,
+	catch_up INTEGER NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT "a subscription has a handler or a program, not both"
-		CHECK (handler IS NULL OR program IS NULL)
+		CHECK (handler IS NULL OR program IS NULL),
+	CONSTRAINT "batch_size cannot be combined with transactional = on"
+		CHECK (batch_size IS NULL OR transactional IS NOT 'on')
 );
 
 CREATE INDEX ruststream_subscription_queue ON ruststream_subscription (queue);
+
+-- The current or next run of each schedule.  Both id and name are the subscription's name.
+CREATE TABLE ruststream_schedule (
+	id TEXT NOT NULL PRIMARY KEY,
+	name TEXT NOT NULL,
+	planned_by TEXT NOT NULL,
+	run_at TEXT NOT NULL,
+	due TEXT NOT NULL,
+	attempt INTEGER NOT NULL,
+	missed INTEGER NOT NULL,
+	locked_until TEXT,
+	paused_at TEXT,
+	resumed_at TEXT
+);
+
+CREATE INDEX ruststream_schedule_due ON ruststream_schedule (name, due, id);
 
 -- The newest failures of each subscription, 1,000 at most.
 CREATE TABLE ruststream_failure (
