@@ -116,7 +116,7 @@ CPPCHECK ?= cppcheck
 FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(RS_HEADERS) \
 	$(sort $(wildcard src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/t/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
 
-.PHONY: version format format-check cppcheck clang-check walls layers
+.PHONY: version format format-check cppcheck clang-check walls
 
 version:
 	@echo $(EXTVERSION)
@@ -152,10 +152,5 @@ clang-check:
 	done
 
 # Check the dependencies between the directories of src (see src/README.md).
-walls:
-	CC='$(CC)' test/walls
-
-# Check the order of the directories in src/backend, and that no files depend on each other in a
-# circle.
-layers: $(OBJS)
-	test/walls backend
+walls: $(OBJS) client
+	test/walls
