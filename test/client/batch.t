@@ -414,6 +414,10 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 		$form = $each;
 		subtest "$name: $form" => sub {
 			my $log = tempdir(CLEANUP => 1) . '/log';
+			crashes($log);
+			leases() if $form eq 'lease';
+			# The short run has the others in one form.  The conformance suite has batches in each form.
+			return unless long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock');
 			answers();
 			failures();
 			writes();
@@ -421,17 +425,11 @@ for my $name (@ARGV ? @ARGV : qw(sqlite mariadb))
 			killed();
 			stopped();
 			session_lost($KILL{$name}) if $KILL{$name};
-			leases() if $form eq 'lease';
 			busy() if $name eq 'sqlite';
-			# The form has little influence on these.
-			if (long_run() || $form eq ($name eq 'sqlite' ? 'lease' : 'row_lock'))
-			{
-				programs($log);
-				cancelled($log);
-				statements($name);
-			}
+			programs($log);
+			cancelled($log);
+			statements($name);
 			transient() if $name eq 'mariadb';
-			crashes($log);
 		};
 	}
 	$engine->stop;

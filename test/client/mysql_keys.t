@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(must long_run);
+use ClientTest qw(must);
 use MysqlTest;
 use Test::More;
 
@@ -66,7 +66,7 @@ is(left(), '20', 'a claim skips the group if one of its rows has a live lease');
 my $SAME_KEY = '(SELECT account FROM key_of WHERE id = a.id) = (SELECT account FROM key_of WHERE id = b.id)';
 for my $form (sort keys %FORM)
 {
-	for my $level ('read committed', long_run() ? ('read uncommitted', 'repeatable read', 'serializable') : ())
+	for my $level ('read uncommitted', 'read committed', 'repeatable read', 'serializable')
 	{
 		new_queue($form, qw(--partition-key account --retry-after retry_after --priority priority --isolation), $level);
 		sql("INSERT INTO jobs (account, payload, priority) SELECT IF(seq % 6 = 0, NULL, CONCAT('a', seq % 6)), seq, seq % 2 FROM seq_1_to_60");
@@ -85,7 +85,7 @@ for my $form (sort keys %FORM)
 
 # A key is released while a claim reads candidates.  The claim has skipped the key's first row and finds a later one.
 # Between them are so many rows of a busy key that the release happens in the meantime.
-for my $form (long_run() ? sort keys %FORM : ())
+for my $form (sort keys %FORM)
 {
 	new_queue($form, qw(--partition-key account));
 	sql("INSERT INTO jobs (account) VALUES ('a'); INSERT INTO jobs (account) SELECT 'busy' FROM seq_1_to_60000; INSERT INTO jobs (account) VALUES ('a')");
@@ -113,7 +113,7 @@ for my $case (
 	$server->is_mariadb ? ['UUID', "'00000000-0000-0000-0000-00000000000a'", "'00000000-0000-0000-0000-00000000000b'"] : ())
 {
 	my ($type, @keys) = @$case;
-	for my $form (long_run() ? sort keys %FORM : 'row_lock')
+	for my $form (sort keys %FORM)
 	{
 		new_queue($form);
 		sql("DROP TABLE jobs; CREATE TABLE jobs (id INT NOT NULL AUTO_INCREMENT PRIMARY KEY, line $type, payload TEXT, attempt INT, locked_until DATETIME)");

@@ -244,7 +244,7 @@ sub start
 	$self->{form} = $scenario->{form};
 	$self->{server}->set('ruststream.failpoint', "$point:1:stop") if $point;
 	$self->shut_gate if defined $point && $point eq '';
-	$self->begin;
+	$self->begin(defined $point);
 	return;
 }
 
@@ -327,9 +327,22 @@ sub kill
 
 sub begin
 {
-	my ($self) = @_;
-	$self->{output} = $self->{server}->begin('postgres', 'SET ruststream.trace = on', q{SET statement_timeout = '60 s'}, q{CALL ruststream.drain('jobs')});
+	my ($self, $will_stop) = @_;
+	my @drain = ('SET ruststream.trace = on', q{SET statement_timeout = '60 s'}, q{CALL ruststream.drain('jobs')});
+
+	# A new session is expensive, because it has to compile all functions again.
+	if ($will_stop) { $self->{output} = $self->{server}->begin('postgres', @drain); }
+	else { $self->{result} = [$self->try(@drain)]; }
 	return;
+}
+
+sub lines
+{
+	my ($self) = @_;
+	my ($text, $well) = @{ delete $self->{result} // return $self->SUPER::lines };
+
+	$self->{failed} = !$well;
+	return split /\n/, $text;
 }
 
 # Wait for the delivery to end.  Return its trace, and store its other messages.

@@ -72,7 +72,7 @@ END \$\$
 SQL
 	$self->{offset} = delete $self->{killed_at} // $self->{server}->log_size;
 	$self->shut_gate if defined $point;
-	$self->begin;
+	$self->begin(defined $point);
 	return;
 }
 
