@@ -50,7 +50,7 @@ typedef struct RsObjects
 	Oid queue; /* the table ruststream.queue */
 	Oid subscription;
 	Oid failure_history;
-	Oid schedule; /* the queue of the schedules; InvalidOid before version 0.2 */
+	Oid schedule; /* the queue of the schedules */
 	Oid outcome_type;
 	Oid delivery_type;
 } RsObjects;

@@ -130,8 +130,9 @@ find_objects(RsObjects *objects)
 	objects->delivery_type = find_type("delivery", objects->schema);
 	objects->owner = rs_relation_owner(objects->subscription);
 	return OidIsValid(objects->queue) && OidIsValid(objects->subscription) &&
-		   OidIsValid(objects->failure_history) && OidIsValid(objects->outcome_type) &&
-		   OidIsValid(objects->delivery_type) && OidIsValid(objects->owner);
+		   OidIsValid(objects->failure_history) && OidIsValid(objects->schedule) &&
+		   OidIsValid(objects->outcome_type) && OidIsValid(objects->delivery_type) &&
+		   OidIsValid(objects->owner);
 }
 
 const RsObjects *
