@@ -1,4 +1,5 @@
-# An installation that was updated from an earlier version has the same catalog as a new one.
+# The upgrade to an invented next version, and the move from the plain SQL edition.  Both must keep the tasks, and end
+# with the catalog of a new installation.  Both editions must also have the same interface.
 use strict;
 use warnings;
 
@@ -57,82 +58,75 @@ FROM (
 ORDER BY 1
 SQL
 
-my $node = new_node('upgrade', extension => 0);
-
-# Insert a subscription as an earlier version did.  That version's SQL functions cannot do it, because they already call
-# the new library.
-sub subscribe_to_leases
-{
-	my ($database, $deliveries_per_commit) = @_;
-	$node->safe_psql($database, <<"SQL");
-CREATE TABLE leased (id bigint PRIMARY KEY, locked_until timestamptz);
-CREATE INDEX ON leased (id);
-CREATE TABLE handled (id bigint);
-CREATE FUNCTION handle(task leased) RETURNS void LANGUAGE sql AS 'INSERT INTO handled VALUES (task.id)';
-INSERT INTO leased SELECT generate_series(1, 3);
-INSERT INTO ruststream.queue (relation, id_column, fifo, locked_until_column, wake)
-	VALUES ('leased', 'id', false, 'locked_until', false);
-INSERT INTO ruststream.subscription (name, queue, handler, handler_oid, owner, owner_name, database, system_identifier, paused,
-		workers, retry_delay, backoff, max_retry_delay, lease, poll_interval, deliveries_per_commit, max_commit_wait)
-	SELECT 'leased', 'leased', 'public.handle(leased)', 'handle'::regproc, u.usesysid, u.usename, d.oid,
-		(pg_control_system()).system_identifier, false, 1, '1 s', 'constant', '1 s', '30 s', '5 s', $deliveries_per_commit, '10 ms'
-	FROM pg_user AS u, pg_database AS d WHERE u.usename = current_user AND d.datname = current_database();
+# Return one line for each public routine, and for each column of a public table, view or type.
+my $interface = <<'SQL';
+SELECT concat_ws(' ', prokind, proname, '(' || pg_get_function_arguments(oid) || ')', pg_get_function_result(oid),
+	CASE WHEN proisstrict THEN 'STRICT' END)
+FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace AND proname !~ '^internal_'
+UNION ALL
+SELECT concat_ws(' ', relkind, relname, attnum, attname, format_type(atttypid, atttypmod))
+FROM pg_class AS c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0
+WHERE relnamespace = 'ruststream'::regnamespace AND relname !~ '^internal_'
+UNION ALL
+SELECT concat_ws(' ', typtype, typname, enumsortorder, enumlabel)
+FROM pg_type AS t LEFT JOIN pg_enum ON enumtypid = t.oid
+WHERE typnamespace = 'ruststream'::regnamespace AND typname !~ '^_?internal_'
+ORDER BY 1
 SQL
+
+sub edit
+{
+	my ($file, $pattern, $replacement) = @_;
+	my $text = slurp_file($file);
+	$text =~ s/$pattern/$replacement/ or die "$file does not contain $pattern";
+	unlink $file;
+	append_to_file($file, $text);
 	return;
 }
 
-my @old = map { /--([0-9.]+)\.sql$/ ? $1 : () } grep { !/--.*--/ } glob(source_dir() . '/ruststream--*.sql');
+# Install a copy of the source tree into a directory of this test, so that the next version can replace its files.
+my ($source, $stage) = map { PostgreSQL::Test::Utils::tempdir() } 1 .. 2;
+my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
+my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
+system_or_bail('cp', '-a', (map { source_dir() . "/$_" } qw(Makefile ruststream.control src)), $source);
+system_or_bail(@make, 'install', 'plain');
+my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
+my $script = slurp_file("$source/ruststream.sql");
 
-$node->safe_psql('postgres', 'CREATE DATABASE fresh');
+my $node = new_node('upgrade', extension => 0);
+my $stage_setting = $node->safe_psql('postgres',
+	"SELECT min(name) FROM pg_settings WHERE name IN ('extension_control_path', 'extension_destdir')");
+$node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh early next);
 $node->safe_psql('fresh', 'CREATE EXTENSION ruststream');
-my $current = $node->safe_psql('fresh', "SELECT extversion FROM pg_extension WHERE extname = 'ruststream'");
 my $fresh = $node->safe_psql('fresh', $members);
 cmp_ok(length $fresh, '>', 10_000, 'the query of the catalog returns something');
 
-for my $version (grep { $_ ne $current } @old)
-{
-	(my $database = "from_$version") =~ tr/./_/;
-	$node->safe_psql('postgres', "CREATE DATABASE $database");
-	$node->safe_psql($database, "CREATE EXTENSION ruststream VERSION '$version'");
-	subscribe_to_leases($database, 5);
-
-	# Follow docs/installing.md.  The subscription stays enabled, and writers continue.
-	$node->restart;
-	$node->safe_psql($database, 'INSERT INTO leased VALUES (4)');
-	# Meanwhile, a session reads our tables in the same order as the supervisor.
-	my ($reader, $updater) = map { $node->background_psql($database) } 1 .. 2;
-	$reader->query_safe('BEGIN; TABLE ruststream.subscription');
-	$updater->query_until(qr/started/, "\\echo started\nALTER EXTENSION ruststream UPDATE;\n");
-	wait_for($node, "SELECT wait_event = 'relation' FROM pg_stat_activity WHERE query LIKE 'ALTER EXTENSION%'",
-		'the update waits for a reader');
-	$reader->query_safe('TABLE ruststream.queue; COMMIT');
-	$_->quit foreach $reader, $updater;
-	is($node->safe_psql($database, 'SELECT deliveries_per_commit FROM ruststream.subscription'), '1',
-		"subscriptions to lease queues claim one row at a time after an update from $version");
-	wait_for($node, 'SELECT count(*) = 4 FROM handled', "workers deliver the tasks that were there before an update from $version", 't', $database);
-	is($node->safe_psql($database, $members), $fresh, "after an update from $version, the catalog is that of a new installation");
-}
-
-# Between an upgrade of the library and ALTER EXTENSION .. UPDATE, the tables are still of the
-# earlier version.  Writers of a followed table must continue to work, and their changes must be
-# recorded.
+# Writers of a followed table must continue to work while the table of the subscriptions has another version.
 $node->safe_psql('fresh', <<'SQL');
 CREATE TABLE article (id int PRIMARY KEY);
 CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('article', 'handle', backfill => false, workers => 0);
+SQL
+my $extension_interface = $node->safe_psql('fresh', $interface);
+is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
 ALTER TABLE ruststream.subscription ADD COLUMN of_another_version text;
 INSERT INTO article VALUES (1);
+SELECT key FROM handle_changes;
 SQL
-is($node->safe_psql('fresh', 'SELECT key FROM handle_changes'), '1', 'changes are recorded between the two steps of an upgrade');
-my ($status, undef, $error) = $node->psql('fresh', "SELECT ruststream.pause('handle')");
-like($error, qr/HINT:  Run ALTER EXTENSION ruststream UPDATE/, 'other functions ask for the update');
+
+# ------------------------------------------------------------ the plain edition
 
 # Replace the plain SQL edition, which an ordinary role has installed, by the extension.
-my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 $node->safe_psql('postgres', 'CREATE DATABASE from_plain OWNER app');
-$node->safe_psql('from_plain', slurp_file($script), extra_params => [ '-U', 'app' ]);
+$node->safe_psql('from_plain', $script, extra_params => [ '-U', 'app' ]);
+
+# The interfaces differ twice: only C can take "any", and subscriptions of the plain edition share commits by default.
+$extension_interface =~ s/^f autonomous .*"any".*\n//m;
+$extension_interface =~ s/^f subscribe .*deliveries_per_commit integer DEFAULT \K1\b/20/m;
+is_deeply([ split /\n/, $node->safe_psql('from_plain', $interface) ], [ split /\n/, $extension_interface ],
+	'both editions have the same signatures, defaults, strictness, types and columns');
+
 $node->safe_psql('from_plain', <<'SQL', extra_params => [ '-U', 'app' ]);
 CREATE SCHEMA app;
 SET search_path = app;
@@ -184,5 +178,81 @@ is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.c
 from_plain('DROP TABLE app.article');
 is(from_plain(q{SELECT to_regclass('app.index_article_changes'), count(*) FROM ruststream.status WHERE subscription IN ('index_article', 'paused')}), '|0',
 	'dropping a followed table drops its change queues');
+
+# ------------------------------------------------------------- the next version
+
+# Invent version 99, which has one more column in ruststream.queue, and install it.
+sub install_next_version
+{
+	edit("$source/ruststream.control", qr/default_version = \K'.*'/, "'99'");
+	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
+	append_to_file("$source/src/sql/shared/tables.sql", "ALTER TABLE ruststream.queue ADD COLUMN invented text;\n");
+	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
+LOCK TABLE ruststream.subscription, ruststream.queue;
+ALTER TABLE ruststream.queue ADD COLUMN invented text;
+SQL
+	# To save time, compile only the file that compares the library with the tables.
+	system_or_bail(@make, '--assume-old=ruststream.control', '--assume-old=src/backend/catalog/catalog.h',
+		'--assume-new=src/backend/catalog/catalog.c', 'install');
+	return;
+}
+
+# Check that a database whose tables do not match the library takes task number $id, but does not deliver it.
+sub refuses
+{
+	my ($database, $id, $library) = @_;
+	$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('$id')");
+	like(($node->psql($database, "SELECT ruststream.publish('jobs', '0')"))[2],
+		qr/The library has version \Q$library\E\.\nHINT:  Run ALTER EXTENSION ruststream UPDATE/, "$database: functions ask for the update");
+	return;
+}
+
+SKIP:
+{
+	skip 'this server reads extensions only from its own directory', 1 unless $stage_setting;
+	chomp(my ($libraries, $share) = `$pg_config --pkglibdir --sharedir`);
+	$node->append_conf('postgresql.conf', "dynamic_library_path = '$stage$libraries:\$libdir'\n"
+		  . ($stage_setting eq 'extension_destdir' ? "extension_destdir = '$stage'" : "extension_control_path = '$stage$share:\$system'"));
+	$node->safe_psql('postgres', "DROP DATABASE $_ WITH (FORCE)") for qw(fresh from_plain);
+	$node->restart;
+
+	# The database "postgres" follows docs/installing.md.  "early" is updated before the restart.
+	my $handled = q{SELECT string_agg(task::text, ',' ORDER BY task) FROM handled};
+	for my $database (qw(postgres early))
+	{
+		$node->safe_psql($database, <<'SQL');
+CREATE EXTENSION ruststream;
+CREATE TABLE handled (task jsonb);
+CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
+	'INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1)';
+SELECT ruststream.create_queue('jobs');
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
+SELECT ruststream.publish('jobs', '1');
+SQL
+		wait_for($node, $handled, "$database: a worker delivers before the upgrade", '1', $database);
+	}
+
+	install_next_version();
+	$node->safe_psql('postgres', "SELECT ruststream.publish('jobs', '2')");
+	wait_for($node, $handled, 'the running server continues with the old library', '1,2');
+	$node->safe_psql('early', 'ALTER EXTENSION ruststream UPDATE');
+	refuses('early', 2, $version);
+
+	# The restart interrupts the handler of task 3, and task 4 waits behind it.
+	my $gate = $node->background_psql('postgres');
+	$gate->query_safe(q{SELECT pg_advisory_lock(1); INSERT INTO jobs (payload) VALUES ('3'), ('4')});
+	poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'") or die 'no handler is running';
+	$node->restart;
+	eval { $gate->quit };
+	wait_for($node, $handled, 'early: workers deliver the waiting task after the restart', '1,2', 'early');
+	refuses('postgres', 5, '99');
+
+	$node->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
+	wait_for($node, $handled, 'after the update, workers deliver each waiting task once', '1,2,3,4,5');
+	is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'), '0', 'the upgrade causes no failed attempt');
+	$node->safe_psql('next', 'CREATE EXTENSION ruststream');
+	is($node->safe_psql('postgres', $members), $node->safe_psql('next', $members),
+		'after the update, the catalog is that of a new installation');
+}
 
 done_testing();

@@ -1,5 +1,5 @@
 /*
- * The functions that need C.  They raise an error even if an argument is NULL.
+ * The functions that need C.  In this edition, they raise an error.
  */
 
 CREATE FUNCTION ruststream.autonomous(sql text)
@@ -15,7 +15,7 @@ END $$;
 
 CREATE FUNCTION ruststream.cancel(queue regclass, id text)
 RETURNS boolean
-LANGUAGE plpgsql
+LANGUAGE plpgsql STRICT
 AS $$
 BEGIN
 	RAISE feature_not_supported USING
