@@ -174,7 +174,7 @@ open_session(worker *me)
 	if (has_state(me, "42P01"))
 		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "",
 					 "Run CREATE EXTENSION ruststream, or psql -f ruststream.sql.",
-					 "ruststream 0.2 or later is not installed in this database");
+					 "ruststream 0.3 or later is not installed in this database");
 	return false;
 }
 

@@ -73,7 +73,7 @@ error_of(const postgres *me, const PGresult *result)
 	/* Our schema, or one of its views or functions, does not exist. */
 	if (hint == NULL && state != NULL && message != NULL && strstr(message, "ruststream") != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
-		hint = "Install ruststream 0.2 or later in this database.";
+		hint = "Install ruststream 0.3 or later in this database.";
 	error = source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);
 	json_object_set_new(error, "not_found",
 						json_boolean(is_equal(state, "42704") || is_equal(state, "42P01")));
