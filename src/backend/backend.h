@@ -282,64 +282,85 @@ typedef struct RsGuard
 	LOCKTAG tags[2];
 } RsGuard;
 
-/* A row that is being delivered, or a batch of such rows. */
-typedef struct RsDelivery
+/* The outcome that a handler returned. */
+typedef struct RsAnswer
 {
-	Datum id; /* in its column's type, in the delivery's context */
+	rs_outcome outcome;
+	bool has_delay;
+	int64 delay;           /* microseconds */
+	char *reason;          /* or NULL */
+	struct RsAnswer *each; /* batches: one per row; NULL: this outcome applies to all rows */
+} RsAnswer;
+
+/* What a claim has read of a row.  The values are in the claim's memory. */
+typedef struct RsClaimedRow
+{
+	Datum id; /* in its column's type */
 	char *id_text;
 	int64 attempt; /* the value of the attempt column before the claim */
 	Datum headers;
 	bool headers_isnull;
-	Datum input; /* the row or the raw payload */
+	Datum input; /* the whole row, or its raw payload */
 	bool input_isnull;
-	Datum *key_values; /* RS_INPUT_KEY: the arguments, once decoded */
 	int64 priority;
 	bool priority_isnull;
 	bool was_delayed;         /* the row had a retry_after */
 	TimestampTz due;          /* the row's retry_after, if was_delayed */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
-	TimestampTz claimed_at;
-	Oid place_table; /* row lock form: the row's location at the time of the claim */
+	Oid place_table;          /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
-
-	/*
-	 * The size of a batch, and pointers to its rows.  The size is 0 if this is not a batch.  In a
-	 * batch, the other members of this structure describe the first row.
-	 */
-	int rows;
-	struct RsDelivery **row;
-
-	/* The FIFO group or partition key of the row, if it has one. */
 	bool has_series;
-	Datum series;
-
-	/*
-	 * The ids of the other rows of a coalesced run, as an array in the claim's memory.  These
-	 * rows end or are delayed together with this row.
-	 */
+	Datum series; /* the row's FIFO group or partition key */
 	bool has_others;
-	Datum others;
+	Datum others; /* the ids of the older rows of a coalesced run, which are settled with it */
+} RsClaimedRow;
+
+/* One attempt to handle one row, from its claim until its outcome is reported. */
+typedef struct RsDelivery
+{
+	struct RsEngine *engine;
+	TimestampTz claimed_at;
+	RsClaimedRow row;
 
 	/*
-	 * Lease form.  A token is the lease's expiry time, and proves that we own the row.  Call
-	 * rs_stop_lease before reading the tokens.  See "Leases and the heartbeat" in src/README.md.
+	 * The lease form owns this (delivery/lease.c).  A token is the lease's expiry time, and proves
+	 * that we own the row.  Call rs_stop_lease before reading the tokens.
 	 */
-	bool is_extended;      /* the heartbeat is responsible for extending the lease */
-	int lease_number;      /* the index in RsShared.lease, plus 1; 0: not being extended */
-	bool is_leased;        /* the row has not yet been settled, released or lost */
-	TimestampTz token;     /* the last token known to be in the row */
-	TimestampTz announced; /* the newest token, which may not be in the row yet */
+	struct
+	{
+		bool is_leased;        /* the row has not yet been settled, released or lost */
+		bool is_extended;      /* the heartbeat is responsible for extending the lease */
+		int number;            /* the index in RsShared.lease, plus 1; 0: not being extended */
+		TimestampTz token;     /* the last token known to be in the row */
+		TimestampTz announced; /* the newest token, which may not be in the row yet */
+	} lease;
 
-	/*
-	 * Advisory lock form.  "key" is the row's lock key.  "guard" contains the lock on that key,
-	 * and also the lock on the row's partition key if the row has one.
-	 */
-	char *key;
-	RsGuard guard;
+	/* The advisory lock form owns this (delivery/guard.c). */
+	struct
+	{
+		char *key;
+		RsGuard guard; /* the locks on that key, and on the row's partition key if it has one */
+	} lock;
 
-	/* The reason of a failure, for a dead letter's headers.  Set before the settlement. */
-	const char *reason; /* NULL: not known */
-	int sqlstate;       /* the error's code; 0: the handler returned an outcome */
+	/* The handler's arguments.  They last until the next call (delivery/handler.c). */
+	struct
+	{
+		Datum input;       /* row.input in the type that the handler takes */
+		Datum *key_values; /* RS_INPUT_KEY: the columns of the key */
+	} decoded;
+
+	/* How the handler's call has ended (delivery/handle.c). */
+	RsAnswer answer;
+	ErrorData *error; /* why the delivery failed, in the claim's memory */
+	rs_cause cause;   /* whether the handler answered, or where the error was raised */
+	bool is_given_up; /* the handler was not called: see give_up.c */
+
+	/* What follows for the row (delivery/settle.c, recover.c). */
+	rs_settlement settlement;
+	bool is_set_aside; /* it stays in the queue as it is, and is not claimed again */
+	bool is_unsettled; /* no settlement has succeeded */
+	bool is_reported;  /* do not report the error for this row (a batch reports it once) */
+	bool is_over;      /* the outcome has been reported and counted */
 } RsDelivery;
 
 /*
@@ -379,15 +400,38 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
+/* The type of a queue's ids. */
+typedef struct RsIdType
+{
+	Oid oid;
+	int16 length;
+	bool byval;
+	char align;
+} RsIdType;
+
+/* Limits on the number of rows per claim.  rs_claim_limit applies them. */
+typedef struct RsLimit
+{
+	int estimate;    /* from recent claims; 0: use the subscription's limit */
+	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
+} RsLimit;
+
 /* An engine skips at most this many failed rows.  At this limit, it pauses its claims. */
 #define RS_MAX_SKIPPED 1000
 
-/* A row that a worker skips for a while. */
 typedef struct RsSkipped
 {
 	Datum id; /* a copy in the engine's context */
 	TimestampTz until;
 } RsSkipped;
+
+/* Rows that have failed and are due again immediately.  The engine skips them for a while. */
+typedef struct RsSkipList
+{
+	int count;
+	RsSkipped rows[RS_MAX_SKIPPED];
+	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
+} RsSkipList;
 
 /* The number of rows whose consecutive transient failures an engine can count. */
 #define RS_MAX_TRANSIENT 1000
@@ -398,72 +442,88 @@ typedef struct RsTransient
 	int count;
 } RsTransient;
 
-typedef struct RsSeriesList RsSeriesList;
+/* Counts of consecutive transient failures: for each row that recently had one, and for claims. */
+typedef struct RsTransients
+{
+	RsTransient rows[RS_MAX_TRANSIENT];
+	int claims;
+} RsTransients;
+
+/* The index position of the row that ended last.  The next claim starts its search there. */
+typedef struct RsMark
+{
+	MemoryContext context;
+	bool is_set;
+	Datum id;
+	int64 priority;
+	bool priority_isnull;
+	TimestampTz until;
+} RsMark;
+
+/* The FIFO groups or partition keys that the next claims try. */
+typedef struct RsTurns
+{
+	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
+	bool repeats;              /* the last claim was rolled back, so try the same series again */
+} RsTurns;
 
 /* The state that a session keeps to deliver the rows of one subscription. */
 typedef struct RsEngine
 {
+	/* These do not change. */
 	const RsSession *session;
-	int nest_level; /* the nest level of settings during a transaction */
-	MemoryContext context;
-	MemoryContext claim_context;    /* reset per claim: its rows and their error reports */
-	MemoryContext delivery_context; /* reset per call of the handler */
 	int32 subscription_id;
-	Oid queue; /* the queue's table; InvalidOid if this session is not a worker (engine.c) */
-	RsSubscription *subscription;
-	const struct RsForm *form; /* the operations of the queue's form */
+	MemoryContext context;
+	MemoryContext claim_context;    /* reset per claim: its deliveries and their errors */
+	MemoryContext delivery_context; /* reset per call of the handler */
+
+	/* Each load of the subscription replaces these (engine.c). */
+	RsSubscription *subscription; /* NULL: not loaded */
+	uint64 generation;            /* the catalog's generation at the load */
+	RsPlans *plans;
+	const struct RsForm *form;
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
-	uint64 generation;  /* the catalog's generation at the last load */
-	RsPlans *plans;
+	RsIdType id_type;
 
-	/* Rows that have failed and are due again immediately: this worker skips them for a while. */
-	int skipped_count;
-	RsSkipped skipped[RS_MAX_SKIPPED];
-	Oid skipped_type;       /* the type of their ids */
-	TimestampTz rest_until; /* no claim until then, after errors such as a full disk */
+	/* These carry knowledge from one claim to the next. */
+	RsLimit limit;          /* claim.c */
+	RsSkipList skipped;     /* claim.c */
+	RsTransients transient; /* claim.c */
+	RsMark mark;            /* claim.c */
+	RsTurns series;         /* series.c */
 
-	/* Counts of transient failures: for each row that recently had one, and for claims. */
-	RsTransient transient[RS_MAX_TRANSIENT];
-	int transient_claims;
+	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 
-	/* The mark, which is the position at which the next claim starts its search.  See claim.c. */
-	MemoryContext mark_context;
-	int16 id_length; /* of the id's type */
-	bool id_byval;
-	char id_align;
-	bool has_mark;
-	Datum mark_id;
-	int64 mark_priority;
-	bool mark_priority_isnull;
-	TimestampTz mark_until;
-
-	RsSeriesList *series; /* the FIFO groups or partition keys that come next: see series.c */
-	bool was_rolled_back; /* the last claim was rolled back, so its rows can be claimed again */
-	bool was_blocked;     /* this claim found a guard that another session held */
-	int blocked_claims;   /* the number of consecutive blocked claims that found no row */
-	bool may_be_more;     /* other workers may find more rows */
-
-	bool has_recorded_failures; /* the failure history may need pruning */
-
-	/* Limits on the number of rows per claim.  rs_claim_limit applies them. */
-	int limit;       /* estimated from recent claims; 0: use the subscription's limit */
-	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
-
-	int64 delivery_limit; /* the most rows that one rs_deliver may deliver; 0: no limit */
-	int delivered;        /* the number of rows that the last rs_deliver delivered */
-
-	TimestampTz next_due; /* when a row is known to come due; 0: not known */
+	/* These are shared with the caller of rs_deliver. */
+	Oid queue;                  /* a worker sets the table to lock before the first load */
+	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
 } RsEngine;
 
 typedef enum RsProgress
 {
 	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
 	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
-	RS_PROGRESS_NOTHING,   /* nothing is due; next_due may be set */
+	RS_PROGRESS_NOTHING,   /* nothing is due */
 	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
 	RS_PROGRESS_QUIET      /* the subscription is paused, copied, gone or without a handler */
 } RsProgress;
+
+/* What a claim's search has learned about the rows that it did not take. */
+typedef struct RsOutlook
+{
+	TimestampTz next_due; /* when a row is known to come due; 0: not known */
+	bool was_blocked;     /* another session held a guard or a table's lock; no wake-up follows */
+	bool may_be_more;     /* another worker may find a row now */
+} RsOutlook;
+
+/* The result of rs_deliver. */
+typedef struct RsDelivered
+{
+	RsProgress progress;
+	int count; /* the number of deliveries that have ended, with any outcome */
+	RsOutlook outlook;
+} RsDelivered;
 
 extern void rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id,
 						   MemoryContext parent);
@@ -473,25 +533,15 @@ extern void rs_engine_free(RsEngine *engine);
 extern void rs_set_isolation(rs_isolation isolation);
 
 /*
- * Claim, deliver and settle one row, or several rows in one commit.  Store the number of rows in
- * engine->delivered.  If the subscription is broken or drain's caller was cancelled, roll back and
- * raise an error.  The caller must be outside any transaction of ours.
+ * Claim, deliver and settle one row, or several rows in one commit, but at most max_rows.  If the
+ * subscription is broken or drain's caller was cancelled, roll back and raise an error.  The caller
+ * must be outside any transaction of ours.
  */
-extern RsProgress rs_deliver(RsEngine *engine);
+extern RsDelivered rs_deliver(RsEngine *engine, int64 max_rows);
 
 /* The delivery whose handler is running in this backend, or NULL. */
 extern const RsDelivery *rs_delivery_in_handler;
 extern const RsSubscription *rs_subscription_in_handler;
-
-/* The outcome that a handler returned. */
-typedef struct RsAnswer
-{
-	rs_outcome outcome;
-	bool has_delay;
-	int64 delay;           /* microseconds */
-	char *reason;          /* or NULL */
-	struct RsAnswer *each; /* batches: one per row; NULL: this outcome applies to all rows */
-} RsAnswer;
 
 /* Read a ruststream.outcome, which must not be NULL.  "answerer" names the handler in errors. */
 extern RsAnswer rs_read_outcome(const char *answerer, Datum outcome);
@@ -516,12 +566,23 @@ extern void rs_handler_resolve(const char *text, Oid function, Oid function_owne
 							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
 
 /*
- * rs_handler_decode converts a row to the handler's input, and rs_handler_call calls the handler.
- * Both run in the current transaction, and may raise errors.  For a batch, call rs_handler_decode
- * for each row, and then for the batch itself.
+ * One call of the handler, with one delivery or a batch.  Messages and views name a batch by
+ * deliveries[0].  That element is set even if count is 0, because no row of the batch has decoded.
+ */
+typedef struct RsCall
+{
+	RsDelivery **deliveries; /* in claim order */
+	int count;
+	RsAnswer answer;
+	ErrorData *error; /* why the call failed, in the claim's memory */
+} RsCall;
+
+/*
+ * rs_handler_decode converts a row to the handler's arguments, and rs_handler_call calls the
+ * handler.  Both run in the current transaction, and may raise errors.
  */
 extern void rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery);
-extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery);
+extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsCall *call);
 
 /*
  * Set the handler's search path.  With GUC_ACTION_SET, this works like SET.  With GUC_ACTION_SAVE,
@@ -529,13 +590,11 @@ extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsDeli
  */
 extern void rs_handler_search_path(const RsSubscription *subscription, GucAction action);
 
-/* Build a handler's second argument, or read the handler's result.  Procedures use these too. */
-extern Datum rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delivery);
-extern RsAnswer rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum datum,
+/* Build a handler's first and second argument, or read its result.  Procedures use these too. */
+extern NullableDatum rs_handler_input(const RsSubscription *subscription, const RsCall *call);
+extern Datum rs_handler_deliveries(const RsSubscription *subscription, const RsCall *call);
+extern RsAnswer rs_handler_answer(const RsHandler *handler, const RsCall *call, Datum datum,
 								  bool isnull);
-
-/* Build a batch handler's second argument: an array with one ruststream.delivery per row. */
-extern Datum rs_batch_deliveries(const RsSubscription *subscription, const RsDelivery *batch);
 
 /* ------------------------------------------------------------- procedure.c */
 
@@ -544,7 +603,7 @@ extern Datum rs_batch_deliveries(const RsSubscription *subscription, const RsDel
  * must have begun a transaction for it.  The procedure may commit, so this can
  * return in another transaction.
  */
-extern RsAnswer rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery);
+extern RsAnswer rs_procedure_call(const RsSubscription *subscription, const RsCall *call);
 
 /* --------------------------------------------------------------- failure.c */
 
@@ -619,16 +678,12 @@ extern void rs_stats_count(RsCounter counter);
 /* Use this subscription's counters from now on, in a session without a slot.  Raises no error. */
 extern void rs_stats_count_for(int32 subscription);
 extern void rs_stats_state(RsWorkerState state);
-extern void rs_stats_delivery_begin(const RsDelivery *delivery);
+extern void rs_stats_delivery_begin(const RsDelivery *first, int count);
 extern void rs_stats_delivery_end(void);
 
-/*
- * Record how long a row has waited, and how long a handler has run.  rs_stats_call_begins records
- * the waiting time of each row in a handler call, and returns the start time for rs_stats_ran.
- */
-extern void rs_stats_waited(const RsDelivery *row, TimestampTz now);
+/* Record how long a row has waited, and how long a handler has run. */
+extern void rs_stats_waited(const RsDelivery *delivery, TimestampTz now);
 extern void rs_stats_ran(TimestampTz since);
-extern TimestampTz rs_stats_call_begins(const RsDelivery *call);
 
 /* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
 extern void rs_stats_broken(int32 subscription_id, const char *reason);

@@ -1,7 +1,7 @@
 # Break src/backend/delivery/settle.c: in the lease and advisory lock forms, commit the handler's writes
 # some time before the settlement.
 /case RS_STEP_SETTLE:/ a\
-if (!engine->form->one_transaction)\
+if (!engine->form->locks_rows)\
 {\
 	rs_engine_commit(engine, false);\
 	pg_usleep(20000);\

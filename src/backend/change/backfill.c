@@ -34,10 +34,10 @@ key_before(const RsDelivery *delivery)
 	LOCAL_FCINFO(fcinfo, 2);
 	Datum value;
 
-	if (delivery->headers_isnull)
+	if (delivery->row.headers_isnull)
 		return NULL;
 	InitFunctionCallInfoData(*fcinfo, NULL, 2, DEFAULT_COLLATION_OID, NULL, NULL);
-	fcinfo->args[0] = (NullableDatum){.value = delivery->headers};
+	fcinfo->args[0] = (NullableDatum){.value = delivery->row.headers};
 	fcinfo->args[1] = (NullableDatum){.value = name};
 	value = jsonb_object_field_text(fcinfo);
 	return fcinfo->isnull ? NULL : TextDatumGetCString(value);
@@ -104,8 +104,8 @@ rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery)
 	if (row == NULL || !rs_recorder_bind(row, subscription->source, &recorder))
 		return (RsAnswer){.outcome = RS_OUTCOME_ACK};
 	/* If wait_for waits for this task, it must also wait for the rows that the task records. */
-	transaction = DatumGetFullTransactionId(
-		GetAttributeByName(DatumGetHeapTupleHeader(delivery->input), "transaction_id", &isnull));
+	transaction = DatumGetFullTransactionId(GetAttributeByName(
+		DatumGetHeapTupleHeader(delivery->row.input), "transaction_id", &isnull));
 	if (before != NULL)
 		values = rs_key_values(before, recorder.key_type, recorder.key_count);
 

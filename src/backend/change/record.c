@@ -156,8 +156,8 @@ is_own(const RsRecorder *recorder, const char *key)
 {
 	return rs_subscription_in_handler != NULL &&
 		   rs_subscription_in_handler->id == recorder->subscription &&
-		   rs_delivery_in_handler->has_series &&
-		   strcmp(TextDatumGetCString(rs_delivery_in_handler->series), key) == 0;
+		   rs_delivery_in_handler->row.has_series &&
+		   strcmp(TextDatumGetCString(rs_delivery_in_handler->row.series), key) == 0;
 }
 
 /* Record a key.  It is NULL if one of its columns is null, and is then not recorded. */

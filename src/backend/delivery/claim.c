@@ -24,16 +24,24 @@ rs_claim_limit(const RsEngine *engine)
 				: subscription->max_commit_wait == 0 ? 1
 													 : subscription->deliveries_per_commit;
 
-	if (engine->single_rows > 0 || rs_ends_of_batch(subscription->id))
+	if (engine->limit.single_rows > 0 || rs_ends_of_batch(subscription->id))
 		return 1;
-	if (engine->limit > 0)
-		limit = Min(limit, engine->limit);
+	if (engine->limit.estimate > 0)
+		limit = Min(limit, engine->limit.estimate);
 	/* Each row belongs to another series, and needs the guard of that series. */
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
-	if (engine->delivery_limit > 0)
-		limit = (int) Min(limit, engine->delivery_limit);
 	return limit;
+}
+
+void
+rs_claim_allocate(RsClaim *claim, int capacity)
+{
+	claim->deliveries =
+		MemoryContextAllocZero(claim->engine->claim_context, sizeof(RsDelivery) * capacity);
+	claim->capacity = capacity;
+	for (int i = 0; i < capacity; i++)
+		claim->deliveries[i].engine = claim->engine;
 }
 
 void
@@ -47,18 +55,19 @@ rs_adapt_limit(const RsClaim *claim)
 	if (subscription->batch_size > 0)
 	{
 		/* After a failure has made batches smaller, they grow again. */
-		engine->limit = engine->limit * 2 < subscription->batch_size ? engine->limit * 2 : 0;
+		engine->limit.estimate =
+			engine->limit.estimate * 2 < subscription->batch_size ? engine->limit.estimate * 2 : 0;
 		return;
 	}
 	if (limit == 1)
 		return;
-	time = (double) (GetCurrentTimestamp() - claim->rows[0].delivery.claimed_at) / claim->delivered;
+	time = (double) (GetCurrentTimestamp() - claim->deliveries[0].claimed_at) / claim->done;
 	if (time * limit > (double) subscription->max_commit_wait)
 		limit = (double) subscription->max_commit_wait / time;
 	/* Claim at least two, or we would not notice when handlers need fewer subtransactions. */
 	if (claim->subtransactions > 0)
 		limit = Min(limit, Max(RS_MAX_SUBTRANSACTIONS / claim->subtransactions, 2));
-	engine->limit = Max((int) limit, 1);
+	engine->limit.estimate = Max((int) limit, 1);
 }
 
 /* -------------------------------------------------------------- skipped rows */
@@ -69,14 +78,15 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery)
 	TimestampTz until = rs_steady_now() + engine->subscription->policy.retry_delay;
 	MemoryContext save;
 
-	if (engine->skipped_count == RS_MAX_SKIPPED)
+	if (engine->skipped.count == RS_MAX_SKIPPED)
 	{
-		engine->rest_until = until;
+		engine->skipped.all_until = until;
 		return;
 	}
 	save = MemoryContextSwitchTo(engine->context);
-	engine->skipped[engine->skipped_count++] = (RsSkipped){
-		.id = datumCopy(delivery->id, engine->id_byval, engine->id_length), .until = until};
+	engine->skipped.rows[engine->skipped.count++] = (RsSkipped){
+		.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length),
+		.until = until};
 	MemoryContextSwitchTo(save);
 }
 
@@ -84,20 +94,20 @@ TimestampTz
 rs_skipped_until(RsEngine *engine)
 {
 	TimestampTz now = rs_steady_now();
-	TimestampTz first = engine->rest_until > now ? engine->rest_until : 0;
+	TimestampTz first = engine->skipped.all_until > now ? engine->skipped.all_until : 0;
 
-	for (int i = engine->skipped_count - 1; i >= 0; i--)
+	for (int i = engine->skipped.count - 1; i >= 0; i--)
 	{
-		RsSkipped *row = &engine->skipped[i];
+		RsSkipped *row = &engine->skipped.rows[i];
 
 		if (row->until > now)
 		{
 			first = first == 0 ? row->until : Min(first, row->until);
 			continue;
 		}
-		if (!engine->id_byval)
+		if (!engine->id_type.byval)
 			pfree(DatumGetPointer(row->id));
-		*row = engine->skipped[--engine->skipped_count];
+		*row = engine->skipped.rows[--engine->skipped.count];
 	}
 	return first;
 }
@@ -108,7 +118,7 @@ int
 rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 {
 	uint64 id_hash = rs_id_hash(id);
-	RsTransient *entry = &engine->transient[id_hash % RS_MAX_TRANSIENT];
+	RsTransient *entry = &engine->transient.rows[id_hash % RS_MAX_TRANSIENT];
 
 	if (entry->id_hash == id_hash)
 		entry->count = has_failed ? entry->count + 1 : 0;
@@ -143,12 +153,12 @@ rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)
 {
 	MemoryContext save;
 
-	MemoryContextReset(engine->mark_context);
-	save = MemoryContextSwitchTo(engine->mark_context);
-	engine->mark_id = datumCopy(delivery->id, engine->id_byval, engine->id_length);
-	engine->mark_priority = delivery->priority;
-	engine->mark_priority_isnull = delivery->priority_isnull;
-	engine->has_mark = true;
+	MemoryContextReset(engine->mark.context);
+	save = MemoryContextSwitchTo(engine->mark.context);
+	engine->mark.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
+	engine->mark.priority = delivery->row.priority;
+	engine->mark.priority_isnull = delivery->row.priority_isnull;
+	engine->mark.is_set = true;
 	MemoryContextSwitchTo(save);
 }
 
@@ -158,30 +168,32 @@ use_mark(RsEngine *engine, RsValues *values)
 {
 	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
 	/* If the clock was set back, treat the mark as expired. */
-	bool lasts = engine->has_mark && now < engine->mark_until &&
-				 engine->mark_until - now <= RS_MARK_MAX_LIFE;
+	bool lasts = engine->mark.is_set && now < engine->mark.until &&
+				 engine->mark.until - now <= RS_MARK_MAX_LIFE;
 
-	engine->has_mark = false;
+	engine->mark.is_set = false;
 	if (!lasts)
 		return false;
-	rs_value_set(values, RS_PARAM_ID, engine->mark_id);
-	if (!engine->mark_priority_isnull)
-		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->mark_priority));
+	rs_value_set(values, RS_PARAM_ID, engine->mark.id);
+	if (!engine->mark.priority_isnull)
+		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->mark.priority));
 	return true;
 }
 
 /* -------------------------------------------------------------- the first rows */
 
 void
-rs_note_due(RsEngine *engine, TimestampTz due)
+rs_note_due(RsOutlook *outlook, TimestampTz due)
 {
-	if (due != 0 && !TIMESTAMP_NOT_FINITE(due) && (engine->next_due == 0 || due < engine->next_due))
-		engine->next_due = due;
+	if (due != 0 && !TIMESTAMP_NOT_FINITE(due) &&
+		(outlook->next_due == 0 || due < outlook->next_due))
+		outlook->next_due = due;
 }
 
 void
-rs_look_ahead(RsEngine *engine, TimestampTz since)
+rs_look_ahead(RsClaim *claim, TimestampTz since)
 {
+	RsEngine *engine = claim->engine;
 	RsValues values;
 	bool isnull;
 
@@ -190,12 +202,12 @@ rs_look_ahead(RsEngine *engine, TimestampTz since)
 	SPI_tuptable = NULL;
 	/* A table without delays has no such statement.  rs_fetch returns 0 for NULL. */
 	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
-		rs_note_due(engine, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
+		rs_note_due(&claim->outlook, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
 	SPI_freetuptable(SPI_tuptable);
 }
 
 int
-rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit)
+rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit)
 {
 	/* The searches: from the beginning, after a mark, and after a mark that has a priority. */
 	static const rs_operation searches[3][3] = {
@@ -203,23 +215,24 @@ rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit)
 		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND},
 		{RS_OP_CLAIM_ROW_BEHIND_PRIORITY, RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY,
 		 RS_OP_CANDIDATES_BEHIND_PRIORITY}};
+	RsEngine *engine = claim->engine;
 	RsValues values;
 	TimestampTz now;
 	int found = 0;
 
 	rs_claim_values(engine, limit, &values);
 	if (use_mark(engine, &values))
-		found = rs_find(engine, searches[engine->mark_priority_isnull ? 1 : 2], candidates, &values,
-						rows);
+		found = rs_find(engine, searches[engine->mark.priority_isnull ? 1 : 2], candidates, &values,
+						deliveries);
 	if (found > 0)
 		return found;
 
-	found = rs_find(engine, searches[0], candidates, &values, rows);
+	found = rs_find(engine, searches[0], candidates, &values, deliveries);
 	now = GetCurrentTimestamp();
-	engine->mark_until =
+	engine->mark.until =
 		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_MARK_LIFE,
 				  (TimestampTz) RS_MARK_MAX_LIFE);
 	if (found == 0)
-		rs_look_ahead(engine, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
+		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
 	return found;
 }

@@ -3,13 +3,12 @@
  * deliver.c
  *	  The delivery loop: claim rows, call the handler, settle them.
  *
- * A claim takes one row, or several.  The handler is called for each row, or once for all rows if
- * it takes batches (RsClaim.call).  Settling a row applies its outcome: the row ends, is retried,
- * is delayed, or becomes a dead letter.  deliver(), near the end of this file, is the loop.
- * "One delivery" in src/README.md defines the terms, such as guard, mark and skipped row.
+ * A claim takes one row, or several, and each row gets a delivery.  A call of the handler has one
+ * delivery, or all if the handler takes batches.  Settling a delivery applies its outcome: the row
+ * ends, is retried, is delayed, or becomes a dead letter.  deliver(), near the end, is the loop.
  *
- * Each form has a file (form_*.c).  In the row lock form (RsForm.one_transaction), the claim, the
- * handlers and the settlements share one transaction, and each handler runs below a savepoint:
+ * The queue's form (RsForm, form_*.c) decides about the transactions.  In the row lock form, the
+ * claim, the handlers and the settlements share one, and each handler runs below a savepoint:
  *
  *		BEGIN, CLAIM n
  *		  for each call:	SAVEPOINT ruststream_claim, HANDLER,
@@ -20,13 +19,13 @@
  * share a second transaction.  An ack deletes the row, or sets its processed_at.  Only a
  * non-transactional handler (RsEngine.handler_apart) commits before its settlement.
  *
- * The place where an error is raised decides what it means.  An error of the handler, or of the
- * deferred constraints of its writes, undoes these writes, and the subscription's policy
+ * The place where an error is raised decides what it means (RsStage).  An error of the handler, or
+ * of the deferred constraints of its writes, undoes these writes, and the subscription's policy
  * settles the row.  Any other error rolls back the whole transaction, and so does a transient
  * failure (a serialization failure or a deadlock) in any place: see recover.c.
  *
- * With deliveries_per_commit, several deliveries share a claim and a commit.  may_go_on decides
- * when the commit must come early.  That commit releases the remaining claimed rows unchanged.
+ * With deliveries_per_commit, several deliveries share a claim and a commit.  If the commit must
+ * come early, it releases the remaining claimed rows unchanged.
  *
  *-------------------------------------------------------------------------
  */
@@ -47,48 +46,27 @@
 
 /* Claim rows, and prepare the first call.  If there are none, commit and return false. */
 static bool
-claim_rows(RsClaim *claim)
+claim_rows(RsClaim *claim, int64 max_rows)
 {
 	RsEngine *engine = claim->engine;
-	const RsForm *form = engine->form;
-	RsDelivery *batch = &claim->batch.delivery;
 	int limit = rs_claim_limit(engine);
 
-	/* Set count now, so that rs_recover releases the advisory locks if the claim fails. */
-	claim->count = limit;
-	claim->rows = MemoryContextAllocZero(engine->claim_context, sizeof(RsWork) * limit);
-	for (int i = 0; i < limit; i++)
-		claim->rows[i].engine = engine;
-	claim->batch.engine = engine;
-	claim->count = form->claim(engine, claim->rows, limit);
+	rs_claim_allocate(claim, (int) Min(limit, max_rows));
+	claim->count = engine->form->claim(claim);
 	if (claim->count == 0)
 		return false;
 	rs_engine_check_enabled(engine);
 
-	claim->outer_owner = CurrentResourceOwner;
 	claim->is_batch = engine->subscription->batch_size > 0;
-	claim->call = claim->is_batch ? &claim->batch : claim->rows;
-	claim->call_rows = claim->rows;
-	claim->call_row_count = claim->is_batch ? claim->count : 1;
+	claim->current = claim->deliveries;
+	claim->current_count = claim->is_batch ? claim->count : 1;
+	claim->call.deliveries =
+		MemoryContextAlloc(engine->claim_context, sizeof(RsDelivery *) * claim->current_count);
+	claim->call.deliveries[0] = claim->current;
 	if (claim->is_batch)
-	{
-		engine->delivered = claim->count; /* drain counts these rows even after an error */
 		rs_decode_batch(claim);
-	}
-	if (!form->one_transaction)
-	{
-		rs_engine_commit(engine, /* is_claim */ true);
-		claim->stage = RS_STAGE_DECODE; /* errors now count against the rows, not the claim */
-		if (form->keep != NULL)
-			form->keep(claim->rows, claim->count);
-		/* The views show a batch with the lease of its first row, which "keep" has just started. */
-		if (batch->rows > 0)
-		{
-			batch->token = batch->row[0]->token;
-			batch->lease_number = batch->row[0]->lease_number;
-		}
-		RS_FAILPOINT(claim->rows->delivery.key != NULL ? "after_take" : "after_claim_commit");
-	}
+	engine->form->keep(claim);
+
 	/* Record the claim's guards, so that the cleanup after each handler keeps them. */
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
 		rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE)
@@ -96,33 +74,20 @@ claim_rows(RsClaim *claim)
 	return true;
 }
 
-/*
- * Settle a row.  rs_decide turns the handler's answer or error into steps, such as ROLLBACK TO,
- * SETTLE and COMMIT.  In the row lock form, stop before the COMMIT, which deliver() does later.
- */
+/* Turn the handler's answer or error into a settlement, and let the form apply it. */
 static void
-settle_row(RsClaim *claim, RsWork *row)
+settle(RsClaim *claim, RsDelivery *delivery)
 {
-	RsEngine *engine = claim->engine;
-
-	rs_decide(row);
+	rs_decide(delivery);
 	claim->stage = RS_STAGE_SETTLE;
-	claim->settling = row;
-	for (const rs_step *step = row->settlement.steps; *step != RS_STEP_END; step++)
+	claim->settling = delivery;
+	if (claim->engine->form->settle(claim, delivery))
+		claim->settling = NULL;
+	else
 	{
-		if (engine->form->one_transaction && *step == RS_STEP_COMMIT)
-			break;
-		if (!rs_take_step(claim, row, *step))
-		{
-			/* The delivery has lost its lease or its advisory lock. */
-			rs_engine_rollback(engine);
-			rs_lose(row);
-			return;
-		}
+		rs_engine_rollback(claim->engine);
+		rs_lose(delivery);
 	}
-	claim->settling = NULL;
-	if (!engine->form->one_transaction)
-		rs_conclude(row);
 }
 
 /*
@@ -130,32 +95,32 @@ settle_row(RsClaim *claim, RsWork *row)
  * transient failure, repeat only the settlement, so that the handler does not run twice.
  */
 static void
-settle_apart(RsClaim *claim, RsWork *row)
+settle_apart(RsClaim *claim, RsDelivery *delivery)
 {
-	ErrorData *error = row->error;
+	ErrorData *error = delivery->error;
 	volatile bool settled = false;
 
 	for (volatile int tries = 0; tries < RS_TRANSIENT_LIMIT; tries++)
 	{
-		row->error = error; /* forget the error of the previous try */
+		delivery->error = error; /* forget the error of the previous try */
 		PG_TRY();
 		{
-			settle_row(claim, row);
+			settle(claim, delivery);
 			settled = true;
 		}
 		PG_CATCH();
 		{
-			row->error = rs_keep_error(claim->engine, row->error);
+			delivery->error = rs_keep_error(claim->engine, delivery->error);
 			rs_engine_rollback(claim->engine);
 		}
 		PG_END_TRY();
 		if (settled)
 			return;
-		if (!rs_is_transient(row->error))
+		if (!rs_is_transient(delivery->error))
 			break;
 		rs_stats_count(RS_COUNT_TRANSIENT);
 	}
-	rs_recover_row(row);
+	rs_recover_row(delivery);
 }
 
 /*
@@ -165,16 +130,16 @@ settle_apart(RsClaim *claim, RsWork *row)
 static void
 settle_call(RsClaim *claim, bool undecoded)
 {
-	for (int i = 0; i < claim->call_row_count; i++)
+	for (int i = 0; i < claim->current_count; i++)
 	{
-		RsWork *row = &claim->call_rows[i];
+		RsDelivery *delivery = &claim->current[i];
 
-		if (claim->is_batch && undecoded != (row->cause == RS_CAUSE_DECODE_ERROR))
+		if (claim->is_batch && undecoded != (delivery->cause == RS_CAUSE_DECODE_ERROR))
 			continue;
 		if (claim->engine->handler_apart)
-			settle_apart(claim, row);
+			settle_apart(claim, delivery);
 		else
-			settle_row(claim, row);
+			settle(claim, delivery);
 	}
 }
 
@@ -199,31 +164,19 @@ violates_deferrable(const ErrorData *error)
 	return deferrable;
 }
 
-/*
- * Undo a failed handler.  Return true if it must run again as a transaction's first delivery.
- *
- * An earlier delivery has made all deferred constraints immediate for the rest of this transaction.
- * A handler that violated such a constraint may succeed while it is still deferred.
- */
+/* Return true if the handler has failed, and is not the first of its transaction. */
 static bool
-undo_to_run_first(RsClaim *claim)
+has_failed_after_others(const RsClaim *claim)
 {
-	if (claim->delivered == 0 || claim->is_batch || claim->call->error == NULL)
-		return false;
-	/* The catalog can be read only after the rollback. */
-	(void) rs_take_step(claim, claim->call, RS_STEP_ROLLBACK_TO);
-	if (!violates_deferrable(claim->call->error))
-		return false;
-	claim->engine->single_rows = 1; /* the next claim takes only one row */
-	return true;
+	return claim->done > 0 && claim->call.error != NULL;
 }
 
 /* Return true if no earlier delivery of this transaction has changed the claimed row. */
 static bool
 is_as_claimed(const RsDelivery *delivery)
 {
-	ItemPointerData place = delivery->place;
-	Relation relation = table_open(delivery->place_table, NoLock);
+	ItemPointerData place = delivery->row.place;
+	Relation relation = table_open(delivery->row.place_table, NoLock);
 	TupleTableSlot *slot = table_slot_create(relation, NULL);
 	bool found = table_tuple_fetch_row_version(relation, &place, SnapshotSelf, slot);
 
@@ -232,23 +185,22 @@ is_as_claimed(const RsDelivery *delivery)
 	return found;
 }
 
-/* Return true if this transaction may deliver the next row.  If so, the session was cleaned. */
+/* Return true if a claimed row is left, and the transaction's limits allow to deliver it. */
 static bool
-may_go_on(const RsClaim *claim)
+has_room_for_next(const RsClaim *claim)
 {
 	const RsEngine *engine = claim->engine;
-	const RsWork *last = claim->call;
-	const RsDelivery *next = &claim->rows[claim->delivered].delivery;
-	int skipped = engine->skipped_count;
+	const RsDelivery *last = claim->current;
+	int skipped = engine->skipped.count;
 	int used_subxids = MyProc->subxidStatus.count;
 
 	/* A row that is retried immediately is next in claim order, so commit and claim it again. */
-	if (claim->delivered == claim->count ||
+	if (claim->done == claim->count ||
 		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
 		return false;
 	/* The list of skipped rows must have room for each failed row of this transaction. */
-	for (int i = 0; i < claim->delivered; i++)
-		skipped += claim->rows[i].settlement.outcome == RS_OUTCOME_RETRY;
+	for (int i = 0; i < claim->done; i++)
+		skipped += claim->deliveries[i].settlement.outcome == RS_OUTCOME_RETRY;
 	if (skipped >= RS_MAX_SKIPPED)
 		return false;
 	/* If the subtransactions overflowed the cache in MyProc, all sessions would slow down. */
@@ -256,63 +208,74 @@ may_go_on(const RsClaim *claim)
 		used_subxids + claim->subtransactions > PGPROC_MAX_CACHED_SUBXIDS)
 		return false;
 	/* max_commit_wait limits how long claimed rows stay locked. */
-	return GetCurrentTimestamp() - next->claimed_at < engine->subscription->max_commit_wait &&
-		   !rs_slot_stop_requested() && engine->session->clean_within() &&
-		   !rs_engine_is_outdated(engine) && is_as_claimed(next);
+	return GetCurrentTimestamp() - claim->deliveries[claim->done].claimed_at <
+			   engine->subscription->max_commit_wait &&
+		   !rs_slot_stop_requested();
 }
 
-/* Move to the next row, free the memory of the last call, and show the delivery in the views. */
+/*
+ * Clean the session, and move to the next delivery.  Return false if that delivery needs a new
+ * transaction: the session is not clean, or the subscription or the row has changed.
+ */
+static bool
+try_to_advance(RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+	RsDelivery *next = &claim->deliveries[claim->done];
+
+	if (!engine->session->clean_within() || rs_engine_is_outdated(engine) || !is_as_claimed(next))
+		return false;
+	MemoryContextReset(engine->delivery_context);
+	claim->current = next;
+	return true;
+}
+
+/* Prepare the call of the current deliveries, and show it in the views. */
 static void
 begin_call(RsClaim *claim)
 {
-	RsEngine *engine = claim->engine;
+	RsCall *call = &claim->call;
 
-	if (claim->delivered > 0)
+	if (!claim->is_batch)
 	{
-		MemoryContextReset(engine->delivery_context);
-		claim->call = claim->call_rows = &claim->rows[claim->delivered];
+		*call = (RsCall){.deliveries = call->deliveries, .count = 1};
+		call->deliveries[0] = claim->current;
 	}
 	rs_signals_watch_exit(); /* count it against the row if the handler ends this process */
-	rs_stats_delivery_begin(&claim->call->delivery);
+	rs_stats_delivery_begin(call->deliveries[0], Max(call->count, 1));
 }
 
-/* Report and count the committed rows, and set the mark where the next claim begins (claim.c). */
+/* Let the next claim begin after this one (claim.c), unless a due row may be left in front. */
 static void
-conclude(const RsClaim *claim)
+set_mark(const RsClaim *claim)
 {
-	RsEngine *engine = claim->engine;
-	const RsDelivery *last = &claim->rows[claim->delivered - 1].delivery;
-	bool all_ended = true;
+	const RsDelivery *last = &claim->deliveries[claim->done - 1];
 
-	if (claim->batch.error != NULL)
-		rs_report_failure(&claim->batch);
-	for (int i = 0; i < claim->delivered; i++)
+	for (int i = 0; i < claim->done; i++)
 	{
-		RsWork *row = &claim->rows[i];
+		const RsDelivery *delivery = &claim->deliveries[i];
 
-		all_ended &= row->settlement.operation == RS_OP_ACK && row->error == NULL;
-		if (engine->form->one_transaction)
-			rs_conclude(row);
+		if (delivery->settlement.operation != RS_OP_ACK || delivery->error != NULL)
+			return;
 	}
-	/* Set the mark only if this claim has left no due row in front of it. */
-	if (all_ended && engine->subscription->queue.wake && !claim->has_inserted &&
-		!last->was_delayed && !last->has_others)
-		rs_claim_mark(engine, last);
+	if (claim->engine->subscription->queue.wake && !claim->has_inserted && !last->row.was_delayed &&
+		!last->row.has_others)
+		rs_claim_mark(claim->engine, last);
 }
 
 /* Claim rows, deliver them, and commit.  rs_deliver catches the errors and calls rs_recover. */
 static RsProgress
-deliver(RsClaim *claim)
+deliver(RsClaim *claim, int64 max_rows)
 {
 	RsEngine *engine = claim->engine;
 	RsProgress progress;
 
-	if (!rs_engine_begin_claim(engine, &progress))
+	if (!rs_engine_begin_claim(engine, &claim->outlook, &progress))
 		return progress;
-	if (!claim_rows(claim))
+	if (!claim_rows(claim, max_rows))
 		return RS_PROGRESS_NOTHING;
 	/* This worker is busy now, so another one looks for more rows. */
-	rs_duty_claimed(engine->may_be_more);
+	rs_duty_claimed(claim->outlook.may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);
 	/* If the handler commits separately, we cannot see whether it inserts into the queue. */
 	claim->has_inserted = engine->handler_apart;
@@ -326,74 +289,84 @@ deliver(RsClaim *claim)
 		/* First settle a batch's undecodable rows, because the handler does not receive them. */
 		if (claim->is_batch)
 			settle_call(claim, /* undecoded */ true);
-		if (!claim->is_batch || claim->batch.delivery.rows > 0)
+		if (claim->call.count > 0)
+			rs_handle(claim);
+		if (has_failed_after_others(claim))
 		{
-			rs_handle(claim); /* SAVEPOINT or BEGIN, then HANDLER; keeps the answer or the error */
-			/* If the row needs a new transaction, commit now.  The next claim takes it again. */
-			if (undo_to_run_first(claim))
+			/*
+			 * An earlier delivery has made all deferred constraints immediate.  A handler that
+			 * violated one may succeed as the first of a transaction, so commit, and claim its row
+			 * again.  The catalog can be read only after the rollback.
+			 */
+			(void) rs_take_step(claim, claim->current, RS_STEP_ROLLBACK_TO);
+			if (violates_deferrable(claim->call.error))
+			{
+				engine->limit.single_rows = 1;
 				break;
-			settle_call(claim, /* undecoded */ false);
+			}
 		}
-		claim->delivered += claim->call_row_count;
+		settle_call(claim, /* undecoded */ false);
+		claim->done += claim->current_count;
 		claim->subtransactions =
 			Max(claim->subtransactions, MyProc->subxidStatus.count - used_subxids);
-	} while (may_go_on(claim));
+	} while (has_room_for_next(claim) && try_to_advance(claim));
 
-	engine->delivered = claim->delivered; /* the result for drain */
-	if (engine->form->one_transaction)
-	{
-		rs_adapt_limit(claim);
-		(void) rs_take_step(claim, claim->rows, RS_STEP_COMMIT);
-	}
-	conclude(claim);
+	engine->form->finish(claim);
+	set_mark(claim);
 	return RS_PROGRESS_DELIVERED;
 }
 
-RsProgress
-rs_deliver(RsEngine *engine)
+/* Return the handler's error if its settlement is under way, to add it to a second error. */
+static const ErrorData *
+error_being_settled(const RsClaim *claim)
 {
-	RsClaim state = {.engine = engine};
+	if (claim->stage != RS_STAGE_SETTLE)
+		return NULL;
+	return claim->is_batch ? claim->call.error : claim->current->error;
+}
+
+RsDelivered
+rs_deliver(RsEngine *engine, int64 max_rows)
+{
+	RsClaim state = {.engine = engine, .outlook.may_be_more = true};
 	RsClaim *const claim = &state;
 	volatile RsProgress progress = RS_PROGRESS_QUIET;
+	RsDelivered result;
 	/* Check this before the claim, because a skipped row may come due during the search. */
 	bool skips = rs_skipped_until(engine) != 0;
 
-	engine->next_due = 0;
-	engine->was_blocked = false;
 	/* Claim nothing while backing off after a full disk or repeated failures. */
-	if (engine->rest_until > rs_steady_now() || engine->skipped_count == RS_MAX_SKIPPED)
-		return RS_PROGRESS_SKIPPED;
+	if (engine->skipped.all_until > rs_steady_now() || engine->skipped.count == RS_MAX_SKIPPED)
+		return (RsDelivered){.progress = RS_PROGRESS_SKIPPED};
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
-	engine->delivered = 1; /* the default, in case an error leaves one row to rs_recover */
-	engine->may_be_more = true;
 	rs_stats_state(RS_WORKER_CLAIMING);
 
 	PG_TRY();
 	{
-		progress = deliver(claim);
+		progress = deliver(claim, max_rows);
 	}
 	PG_CATCH();
 	{
-		claim->error =
-			rs_keep_error(engine, claim->stage == RS_STAGE_SETTLE ? claim->call->error : NULL);
+		claim->error = rs_keep_error(engine, error_being_settled(claim));
 		rs_engine_rollback(engine);
 	}
 	PG_END_TRY();
 
-	if (claim->error != NULL)
-		progress = rs_recover(claim);
-	if (progress == RS_PROGRESS_NOTHING && skips)
-		progress = RS_PROGRESS_SKIPPED;
-	engine->was_rolled_back = progress == RS_PROGRESS_TRANSIENT;
+	result = claim->error != NULL ? rs_recover(claim)
+								  : (RsDelivered){.progress = progress, .count = claim->done};
+	result.outlook = claim->outlook;
+	if (result.progress == RS_PROGRESS_NOTHING && skips)
+		result.progress = RS_PROGRESS_SKIPPED;
+	engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
-	if (progress == RS_PROGRESS_DELIVERED && claim->count == 1 && engine->single_rows > 0)
-		engine->single_rows--;
+	if (result.count > 0 && claim->count == 1 && engine->limit.single_rows > 0)
+		engine->limit.single_rows--;
 	rs_stats_delivery_end();
-	if (progress == RS_PROGRESS_DELIVERED)
+	if (result.progress == RS_PROGRESS_DELIVERED)
 		rs_wake_waiting(); /* sessions in ruststream.wait_for */
 	/* Remove the cursors, locks and temporary tables that the handler has left in the session. */
-	if (progress == RS_PROGRESS_DELIVERED || progress == RS_PROGRESS_TRANSIENT)
+	if (result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT)
 	{
 		HOLD_CANCEL_INTERRUPTS();
 		engine->session->clean();
@@ -402,5 +375,5 @@ rs_deliver(RsEngine *engine)
 	else
 		rs_signals_restore();
 	MemoryContextSwitchTo(engine->context);
-	return progress;
+	return result;
 }

@@ -21,61 +21,83 @@ typedef enum RsStage
 	RS_STAGE_SETTLE
 } RsStage;
 
-/* A claimed row, or a whole batch while its handler runs.  Only a batch has delivery.rows > 0. */
-typedef struct RsWork
-{
-	RsEngine *engine;
-	RsDelivery delivery;
-	RsAnswer answer;
-	ErrorData *error; /* why the delivery failed, in the claim's memory */
-	rs_cause cause;   /* whether the handler answered, or where the error was raised */
-	rs_settlement settlement;
-	bool is_reported;  /* do not report the error for this row (a batch reports it once) */
-	bool is_given_up;  /* its handler was not called: see give_up.c */
-	bool is_set_aside; /* it stays in the queue as it is, and is not claimed again */
-	bool is_unsettled; /* no settlement has succeeded */
-	bool is_over;      /* the row's outcome has been reported and counted */
-} RsWork;
-
-/* The rows of one claim.  Lives in the frame of rs_deliver, across its PG_TRY. */
+/* One claim and its deliveries.  Lives in the frame of rs_deliver, across its PG_TRY. */
 typedef struct RsClaim
 {
 	RsEngine *engine;
 	RsStage stage;
-	int count;
-	RsWork *rows;      /* in claim order, in the claim's memory */
-	int delivered;     /* the number of rows that are handled and settled */
-	bool is_batch;     /* the handler takes all rows in one call */
-	RsWork batch;      /* represents all rows in that call */
-	RsWork *call;      /* the handler's input: a row, or the batch */
-	RsWork *call_rows; /* the rows of this call: one, or all */
-	int call_row_count;
-	RsWork *settling; /* the row whose settlement is under way */
 	ErrorData *error; /* the error that aborted the current transaction */
 
-	int subtransactions; /* the most subtransaction ids that one delivery has used */
+	/* The search sets these. */
+	RsDelivery *deliveries; /* in claim order, in the claim's memory */
+	int capacity;           /* the length of that array */
+	int count;              /* the number of claimed rows */
+	RsOutlook outlook;
 
-	/* The resource owner outside the handler's savepoint, and whether that savepoint is open. */
-	ResourceOwner outer_owner;
-	bool below_savepoint;
-	bool has_inserted; /* a handler may have inserted into this queue */
+	/* The loop of deliver.c advances these. */
+	bool is_batch;       /* the handler takes all rows in one call */
+	int done;            /* the number of deliveries that are handled and settled */
+	RsDelivery *current; /* the deliveries that are under way: one, or all of a batch */
+	int current_count;
+	RsCall call;          /* the same, except the rows of a batch that did not decode */
+	RsDelivery *settling; /* the delivery whose settlement is under way */
+	int subtransactions;  /* the most subtransaction ids that one call has used */
+	bool has_inserted;    /* a handler may have inserted into this queue */
+
+	/* The row lock form sets these. */
+	bool shares_commit;        /* several deliveries commit or roll back together */
+	bool below_savepoint;      /* the handler's savepoint is open */
+	ResourceOwner outer_owner; /* the resource owner outside that savepoint */
 } RsClaim;
 
 /*
- * The operations that differ between the forms.  "claim" is called inside a transaction.  It takes
- * up to limit rows in claim order, and returns their number.  If there are none, it ends the
- * transaction.  The optional "keep" starts extending the leases after the claim has committed.
+ * A form: how a claim protects its rows from other claims, and which transactions a delivery has.
+ * deliver.c calls the operations from "claim" to "finish" in this order.
  */
 typedef struct RsForm
 {
-	bool one_transaction; /* the claim, the handler and the settlement share a transaction */
-	int (*claim)(RsEngine *engine, RsWork *rows, int limit);
-	void (*keep)(RsWork *rows, int count);
+	/* Set claim_isolation and handler_apart for a newly loaded subscription. */
+	void (*prepare)(RsEngine *engine);
+
+	/*
+	 * Fill in up to claim->capacity deliveries in claim order, and return their number.  The caller
+	 * has begun a transaction.  If there are no rows, end it.
+	 */
+	int (*claim)(RsClaim *claim);
+
+	/* Protect the claimed rows until they are settled. */
+	void (*keep)(RsClaim *claim);
+
+	/* Begin the savepoint or the transaction in which the handler runs. */
+	void (*begin_call)(RsClaim *claim);
+
+	/* Apply delivery->settlement.  Return false if the lease or the key is lost. */
+	bool (*settle)(RsClaim *claim, RsDelivery *delivery);
+
+	/* Commit and report everything that "settle" has left open, after the last delivery. */
+	void (*finish)(RsClaim *claim);
+
+	bool locks_rows;      /* the claim's row locks last until the settlement */
+	int counted_attempts; /* what the claim itself adds to the attempt column */
 } RsForm;
 
 extern const RsForm rs_row_lock_form;
 extern const RsForm rs_lease_form;
 extern const RsForm rs_advisory_lock_form;
+
+/* form_committed.c: the operations that the lease form and the advisory lock form share. */
+extern void rs_committed_prepare(RsEngine *engine);
+extern void rs_committed_keep(RsClaim *claim);
+extern void rs_committed_begin_call(RsClaim *claim);
+extern bool rs_committed_settle(RsClaim *claim, RsDelivery *delivery);
+extern void rs_committed_finish(RsClaim *claim);
+
+/*
+ * form_row_lock.c: take up to "limit" rows that no other session has locked, and return their
+ * number.  rs_claim_unlocked also commits if there are none.  The lease form claims this way too.
+ */
+extern int rs_find_rows(RsClaim *claim, int limit);
+extern int rs_claim_unlocked(RsClaim *claim, int limit);
 
 /* ---------------------------------------------------------------- engine.c */
 
@@ -87,7 +109,7 @@ extern void rs_engine_forget_subscription(RsEngine *engine);
  * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing
  * can be claimed, store the reason in *progress, and return false with no transaction open.
  */
-extern bool rs_engine_begin_claim(RsEngine *engine, RsProgress *progress);
+extern bool rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress);
 
 /*
  * Raise a transient error if the subscription was paused or deleted since the claim began.  Without
@@ -150,12 +172,12 @@ extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
 /*
- * Search for due rows, store them in "rows", and return their number.  If "candidates" is true,
- * only identify the rows, without claiming them.  "operations" must list three versions of the
- * search, in this order: for whole rows, for payloads, and for candidates.
+ * Search for due rows, store them in "deliveries", and return their number.  If "candidates" is
+ * true, only identify the rows, without claiming them.  "operations" must list three versions of
+ * the search, in this order: for whole rows, for payloads, and for candidates.
  */
 extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates,
-				   const RsValues *values, RsWork *rows);
+				   const RsValues *values, RsDelivery *deliveries);
 
 #define RS_MAX_CANDIDATES 10
 
@@ -163,6 +185,9 @@ extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool cand
 
 /* Return the number of rows that the next claim takes at most. */
 extern int rs_claim_limit(const RsEngine *engine);
+
+/* Allocate the deliveries of a claim, in the claim's memory. */
+extern void rs_claim_allocate(RsClaim *claim, int capacity);
 
 /* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
 extern void rs_adapt_limit(const RsClaim *claim);
@@ -184,9 +209,9 @@ extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 
 /* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
-extern int rs_find_first(RsEngine *engine, bool candidates, RsWork *rows, int limit);
-extern void rs_look_ahead(RsEngine *engine, TimestampTz since); /* calls rs_note_due */
-extern void rs_note_due(RsEngine *engine, TimestampTz due);     /* may make next_due earlier */
+extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
+extern void rs_look_ahead(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
+extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_due earlier */
 
 /* ------------------------------------------------------------ dead_pages.c */
 
@@ -196,10 +221,10 @@ extern void rs_skip_dead_pages(Oid table);
 /* ---------------------------------------------------------------- series.c */
 
 /* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
-extern int rs_claim_series(RsEngine *engine, RsWork *rows, int limit);
+extern int rs_claim_series(RsClaim *claim, int limit);
 
 /* Find a partition key whose guard is free, and store its first row in *candidate. */
-extern bool rs_find_series_candidate(RsEngine *engine, RsWork *candidate);
+extern bool rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate);
 
 /*
  * Return true if our lease has expired and another session has claimed, or is claiming, any row of
@@ -222,21 +247,13 @@ extern bool rs_guard_is_held(const RsGuard *guard);
 extern void rs_guard_release(const RsGuard *guard, bool for_session);
 
 /*
- * Return true if rows[number] needs the same lock as an earlier row.  rs_guard_try cannot detect
- * this, because a session can acquire an advisory lock that it already holds.
+ * Return true if deliveries[number] needs the same lock as an earlier row.  rs_guard_try cannot
+ * detect this, because a session can acquire an advisory lock that it already holds.
  */
-extern bool rs_is_repeated(const RsWork *rows, int number);
+extern bool rs_is_repeated(const RsDelivery *deliveries, int number);
 
-/* ------------------------------------------------------------------- forms */
-
-/* Find and claim rows, in claim order.  The row lock form and the lease form use this. */
-extern int rs_find_rows(RsEngine *engine, RsWork *rows, int limit);
-
-/* Stop extending the lease, if any, and update delivery->token and delivery->announced. */
-extern void rs_stop_lease(RsDelivery *delivery);
-
-/* Record that the lease is gone, so that this process does not try to release it at exit. */
-extern void rs_forget_lease(RsDelivery *delivery);
+/* Lock a row's key, and the guard of its partition key, without waiting. */
+extern bool rs_lock_key(const RsEngine *engine, const RsDelivery *delivery);
 
 /* Try to lock a key that the handler released.  Return false if there is no key, or it is busy. */
 extern bool rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery);
@@ -244,13 +261,24 @@ extern bool rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery
 /* Release the row's key, unless the row has none or the handler has already released it. */
 extern void rs_unlock_key(const RsEngine *engine, RsDelivery *delivery);
 
+/* ------------------------------------------------------------------ lease.c */
+
+/* Let the heartbeat extend the leases of a committed claim.  A worker releases them if it exits. */
+extern void rs_start_leases(RsDelivery *deliveries, int count);
+
+/* Stop extending the lease, if any, and update both of its tokens. */
+extern void rs_stop_lease(RsDelivery *delivery);
+
+/* Record that the lease is gone, so that this process does not try to release it at exit. */
+extern void rs_forget_lease(RsDelivery *delivery);
+
 /* ---------------------------------------------------------------- handle.c */
 
-/* Decode each row of a batch, or set the row's error.  Put the decoded rows in claim->batch. */
+/* Decode each row of a batch, or set the row's error.  Put the decoded rows in claim->call. */
 extern void rs_decode_batch(RsClaim *claim);
 
 /*
- * Call the handler with claim->call, and store the answer or error in claim->call.  Raise an error
+ * Make claim->call, and store the answer or error in the call and its deliveries.  Raise an error
  * only if it is transient, or if drain's caller was cancelled.  The delivery's transaction stays
  * open.  The savepoint also stays open if the settlement has to undo the handler's writes.
  */
@@ -298,20 +326,20 @@ extern void rs_signals_watch_exit(void);
 
 /* --------------------------------------------------------------- give_up.c */
 
-/* Return true, and set work->answer, if the row's deliveries have ended their process too often. */
-extern bool rs_give_up(RsWork *work);
+/* Return true, and set its answer, if the row's deliveries have ended their process too often. */
+extern bool rs_give_up(RsDelivery *delivery);
 
 /* Return the error to record for a row for which rs_give_up returned true. */
-extern ErrorData *rs_give_up_error(const RsWork *work);
+extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
 
 /*
  * Set aside a row that could not become a dead letter at max_attempts, and say so in its error.
  * Return false if the cause may be temporary, or if too many rows are set aside already.
  */
-extern bool rs_give_up_dead_letter(RsWork *work);
+extern bool rs_give_up_dead_letter(RsDelivery *delivery);
 
 /* Record in the catalog that the subscription must not claim this row.  The caller commits. */
-extern void rs_set_aside(const RsWork *work);
+extern void rs_set_aside(const RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- origin.c */
 
@@ -323,46 +351,49 @@ extern Datum rs_origin_headers(void);
 /* ---------------------------------------------------------------- settle.c */
 
 /* Decide how to settle a row, by its answer or error. */
-extern void rs_decide(RsWork *row);
+extern void rs_decide(RsDelivery *delivery);
 
 /* Execute a step that follows the handler.  Return false if the row's lease or key is lost. */
-extern bool rs_take_step(RsClaim *claim, RsWork *row, rs_step step);
+extern bool rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step);
+
+/* Do the same for the steps of the delivery's settlement that come before "end". */
+extern bool rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end);
 
 /*
  * Execute the statements of a settlement.  If the lease is lost, change nothing and return false.
  * Raise 55000 if the statements change nothing although the row is still in the queue.
  */
-extern bool rs_write_settlement(RsWork *row);
+extern bool rs_write_settlement(RsDelivery *delivery);
 
 /*
  * Write the row's error to the failure history.  If there is no error, but the handler gave a
  * reason for an outcome other than ack, write that reason.
  */
-extern void rs_record_failure(const RsWork *row);
+extern void rs_record_failure(const RsDelivery *delivery);
 
-/* Report an error to the log or to drain's caller. */
-extern void rs_report_failure(const RsWork *work);
+/* Report the error of a batch, if it has one, to the log or to drain's caller. */
+extern void rs_report_batch(const RsClaim *claim);
 
 /* Finish a delivery after its commit: report any error, and update counters and skipped rows. */
-extern void rs_conclude(RsWork *row);
+extern void rs_conclude(RsDelivery *delivery);
 
 /* --------------------------------------------------------------- recover.c */
 
 #define RS_TRANSIENT_LIMIT 10 /* see "Transient failures" in docs/concepts.md */
 
 /* Release a row unchanged, for any session to claim. */
-extern void rs_release_row(RsWork *row);
+extern void rs_release_row(RsDelivery *delivery);
 
 /* Record that the delivery has lost its lease or its key.  The caller must have rolled back. */
-extern void rs_lose(RsWork *row);
+extern void rs_lose(RsDelivery *delivery);
 
 /*
  * Settle rows in new transactions, or let them be claimed again (see recover.c).  The caller must
- * have rolled back.  Use rs_recover_row if one row's settlement failed with row->error.  Use
+ * have rolled back.  Use rs_recover_row if one row's settlement failed with its own error.  Use
  * rs_recover if the transaction failed with claim->error.  The error is raised again if the
  * subscription is broken or drain's caller was cancelled.
  */
-extern void rs_recover_row(RsWork *row);
-extern RsProgress rs_recover(RsClaim *claim);
+extern void rs_recover_row(RsDelivery *delivery);
+extern RsDelivered rs_recover(RsClaim *claim);
 
 #endif /* RUSTSTREAM_DELIVERY_H */

@@ -31,7 +31,7 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 	engine->context = AllocSetContextCreate(parent, "ruststream engine", ALLOCSET_DEFAULT_SIZES);
 	engine->delivery_context =
 		AllocSetContextCreate(engine->context, "ruststream delivery", ALLOCSET_DEFAULT_SIZES);
-	engine->mark_context =
+	engine->mark.context =
 		AllocSetContextCreate(engine->context, "ruststream mark", ALLOCSET_SMALL_SIZES);
 	engine->claim_context =
 		AllocSetContextCreate(engine->context, "ruststream claim", ALLOCSET_DEFAULT_SIZES);
@@ -47,8 +47,8 @@ rs_engine_forget_subscription(RsEngine *engine)
 		MemoryContextDelete(engine->subscription->context);
 	engine->plans = NULL;
 	engine->subscription = NULL;
-	engine->series = NULL; /* was in the subscription's memory */
-	engine->has_mark = false;
+	engine->series.list = NULL; /* was in the subscription's memory */
+	engine->mark.is_set = false;
 }
 
 void
@@ -62,7 +62,7 @@ rs_engine_free(RsEngine *engine)
 static bool
 lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 {
-	if (OidIsValid(engine->queue))
+	if (engine->session->is_process)
 		return !OidIsValid(rs_try_lock_table(relid, mode));
 	LockRelationOid(relid, mode);
 	return true;
@@ -73,25 +73,25 @@ lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
  * lock the table that it follows.  Writers and DROP TABLE use this order, so it avoids deadlocks.
  */
 static bool
-lock_queue(RsEngine *engine)
+lock_queue(const RsEngine *engine)
 {
 	const RsSubscription *known = engine->subscription;
 	Oid source = known != NULL ? known->source : InvalidOid;
 	Oid queue = known != NULL ? known->queue.relid : engine->queue;
+	bool is_locked;
 
-	/* If a table is locked, was_blocked makes the worker try again soon, as for a busy guard. */
-	engine->was_blocked = (OidIsValid(source) && !lock_table(engine, source, AccessShareLock)) ||
-						  (OidIsValid(queue) && !lock_table(engine, queue, RowExclusiveLock));
-	if (!engine->was_blocked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
+	is_locked = (!OidIsValid(source) || lock_table(engine, source, AccessShareLock)) &&
+				(!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
+	if (is_locked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
 	{
 		List *partitions = find_all_inheritors(queue, NoLock, NULL);
 		ListCell *cell;
 
 		foreach (cell, partitions)
-			engine->was_blocked |= !lock_table(engine, lfirst_oid(cell), RowExclusiveLock);
+			is_locked &= lock_table(engine, lfirst_oid(cell), RowExclusiveLock);
 		list_free(partitions);
 	}
-	return !engine->was_blocked;
+	return is_locked;
 }
 
 void
@@ -102,14 +102,13 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 
 	engine->subscription = subscription;
 	engine->form = forms[rs_table_form(&queue->table)];
-	engine->claim_isolation =
-		engine->form->one_transaction ? queue->table.isolation : RS_ISOLATION_READ_COMMITTED;
-	engine->handler_apart = !engine->form->one_transaction && !subscription->policy.transactional;
-	get_typlenbyvalalign(id_type, &engine->id_length, &engine->id_byval, &engine->id_align);
+	engine->form->prepare(engine);
+	get_typlenbyvalalign(id_type, &engine->id_type.length, &engine->id_type.byval,
+						 &engine->id_type.align);
 	/* Skipped rows are known by their ids, also after a reload. */
-	if (engine->skipped_type != id_type)
-		engine->skipped_count = 0;
-	engine->skipped_type = id_type;
+	if (engine->id_type.oid != id_type)
+		engine->skipped.count = 0;
+	engine->id_type.oid = id_type;
 	engine->plans = rs_plans_create(queue, &subscription->destination, engine->context);
 }
 
@@ -122,9 +121,8 @@ load_subscription(RsEngine *engine)
 	/* Loading may wait for locks of other tables, so let another worker serve the other duties. */
 	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_DEFAULT);
-	if (lock_queue(engine) && OidIsValid(engine->queue))
-		engine->was_blocked = !rs_try_lock_dead_letter_table(engine->subscription_id);
-	if (engine->was_blocked)
+	if (!lock_queue(engine) ||
+		(engine->session->is_process && !rs_try_lock_dead_letter_table(engine->subscription_id)))
 	{
 		engine->session->commit();
 		return false;
@@ -149,13 +147,16 @@ load_subscription(RsEngine *engine)
 }
 
 bool
-rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
+rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress)
 {
 	*progress = RS_PROGRESS_NOTHING;
 	for (;;)
 	{
 		if (engine->subscription == NULL && !load_subscription(engine))
+		{
+			outlook->was_blocked = true;
 			return false;
+		}
 		if (engine->subscription == NULL || engine->subscription->paused ||
 			engine->subscription->copied || !OidIsValid(engine->subscription->handler.function))
 		{
@@ -169,6 +170,7 @@ rs_engine_begin_claim(RsEngine *engine, RsProgress *progress)
 		if (!lock_queue(engine))
 		{
 			engine->session->rollback();
+			outlook->was_blocked = true;
 			return false;
 		}
 		/* Changes of the catalogs are noticed only inside a transaction. */

@@ -94,8 +94,8 @@ rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery
 	values[1] = Int32GetDatum(subscription->id);
 	values[2] = CStringGetTextDatum(subscription->name);
 	values[3] = ObjectIdGetDatum(subscription->queue.relid);
-	values[4] = CStringGetTextDatum(delivery->id_text);
-	values[5] = Int64GetDatum(delivery->attempt);
+	values[4] = CStringGetTextDatum(delivery->row.id_text);
+	values[5] = Int64GetDatum(delivery->row.attempt);
 	values[6] = CStringGetTextDatum(unpack_sql_state(error->sqlerrcode));
 	values[7] = clipped_text(error->message ? error->message : "");
 	values[8] = optional_text(error->detail, &nulls[8]);

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * form_advisory.c
- *	  The claim and the keys of the advisory lock form.
+ *	  The advisory lock form: a lock of the session keeps other claims away.
  *
  *		BEGIN, CLAIM, COMMIT; LOCK; BEGIN, TAKE, COMMIT; BEGIN(level), HANDLER
  *		  ack:              SETTLE, COMMIT; UNLOCK
@@ -22,42 +22,11 @@
 
 #include "backend/delivery/delivery.h"
 
-/* ---------------------------------------------------------------------- keys */
-
-/* Lock the key of a row, and the guard of its partition key, without waiting. */
-static bool
-lock_key(const RsEngine *engine, const RsDelivery *delivery)
-{
-	bool locked = rs_guard_try(&delivery->guard, true);
-
-	rs_trace_step(engine, RS_STEP_LOCK, locked ? "" : "0");
-	return locked;
-}
-
-bool
-rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery)
-{
-	if (delivery->guard.count == 0)
-		return false;
-	rs_guard_release(&delivery->guard, true);
-	return lock_key(engine, delivery);
-}
-
-void
-rs_unlock_key(const RsEngine *engine, RsDelivery *delivery)
-{
-	if (delivery->guard.count == 0)
-		return;
-	rs_trace_step(engine, RS_STEP_UNLOCK, "");
-	rs_guard_release(&delivery->guard, true);
-	delivery->guard.count = 0;
-}
-
 /* -------------------------------------------------------------------- taking */
 
 /* Take the rows whose keys are locked, if they can still be claimed.  Return their number. */
 static int
-take_rows(RsEngine *engine, RsWork *rows, int count)
+take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 {
 	static const rs_operation take[3] = {RS_OP_TAKE_ROW, RS_OP_TAKE_PAYLOAD};
 	int taken = 0;
@@ -67,23 +36,23 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
 	rs_lock_queue(engine);
 	for (int i = 0; i < count; i++)
 	{
-		RsWork row = rows[i];
+		RsDelivery delivery = deliveries[i];
 		RsValues values;
 		bool is_taken;
 
-		rs_delivery_values(engine, &row.delivery, &values);
-		is_taken = rs_find(engine, take, false, &values, &row) > 0;
+		rs_delivery_values(engine, &delivery, &values);
+		is_taken = rs_find(engine, take, false, &values, &delivery) > 0;
 		rs_trace_step(engine, RS_STEP_TAKE, is_taken ? "" : "0");
 		if (!is_taken)
 			continue;
-		rows[i] = rows[taken];
-		rows[taken++] = row;
+		deliveries[i] = deliveries[taken];
+		deliveries[taken++] = delivery;
 	}
 	/* If a row was taken, the delivery loop commits. */
 	if (taken == 0)
 		rs_engine_commit(engine, true);
 	for (int i = taken; i < count; i++)
-		rs_unlock_key(engine, &rows[i].delivery);
+		rs_unlock_key(engine, &deliveries[i]);
 	return taken;
 }
 
@@ -92,8 +61,10 @@ take_rows(RsEngine *engine, RsWork *rows, int count)
  * rows.  If no row is taken, repeat with the remaining candidates.
  */
 static int
-take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candidates, int count)
+take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int count)
 {
+	RsEngine *engine = claim->engine;
+	RsDelivery *deliveries = claim->deliveries;
 	int next = 0;
 	int taken = 0;
 
@@ -105,18 +76,21 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
 
 		for (; next < count && locked < limit; next++)
 		{
-			const RsDelivery *candidate = &candidates[next].delivery;
+			const RsDelivery *candidate = &candidates[next];
 
 			/* Of two rows with one key, take only the earlier one. */
 			if (rs_is_repeated(candidates, next))
 				continue;
-			if (lock_key(engine, candidate))
-				rows[locked++].delivery = *candidate;
+			if (rs_lock_key(engine, candidate))
+			{
+				deliveries[locked] = *candidate;
+				deliveries[locked++].engine = engine;
+			}
 			else
-				engine->was_blocked |= candidate->has_series;
+				claim->outlook.was_blocked |= candidate->row.has_series;
 		}
 		if (locked > 0)
-			taken = take_rows(engine, rows, locked);
+			taken = take_rows(engine, deliveries, locked);
 	}
 	return taken;
 }
@@ -128,23 +102,23 @@ take_candidates(RsEngine *engine, RsWork *rows, int limit, const RsWork *candida
  * few times, because a partition key's guard may be free while its first row's lock_key is held.
  */
 static int
-take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)
+take_of_other_key(RsClaim *claim, TimestampTz began)
 {
 	for (int i = 0; i < RS_MAX_CANDIDATES; i++)
 	{
-		RsWork candidate = {0};
+		RsDelivery candidate = {0};
 		bool found;
 		int taken;
 
-		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-		found = rs_find_series_candidate(engine, &candidate);
+		rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
+		found = rs_find_series_candidate(claim, &candidate);
 		if (!found)
-			rs_look_ahead(engine, began);
-		taken = take_candidates(engine, rows, 1, &candidate, found);
+			rs_look_ahead(claim, began);
+		taken = take_candidates(claim, 1, &candidate, found);
 		if (taken > 0 || !found)
 			return taken;
 	}
-	engine->was_blocked = true;
+	claim->outlook.was_blocked = true;
 	return 0;
 }
 
@@ -155,30 +129,47 @@ take_of_other_key(RsEngine *engine, RsWork *rows, TimestampTz began)
  * server.  If none of its rows can be taken, a second search excludes them.
  */
 static int
-claim(RsEngine *engine, RsWork *rows, int limit)
+claim_rows(RsClaim *claim)
 {
 	static const rs_operation free_candidates[3] = {[2] = RS_OP_FREE_CANDIDATES};
+	RsEngine *engine = claim->engine;
 	bool has_keys = rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE;
-	int most = Min(limit, RS_MAX_GUARDS);
+	int most = Min(claim->capacity, RS_MAX_GUARDS);
 	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
-	RsWork *candidates = palloc0(sizeof(RsWork) * sought);
+	RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
 	TimestampTz began = GetCurrentTimestamp();
-	int count = rs_find_first(engine, true, candidates, sought);
-	int taken = take_candidates(engine, rows, most, candidates, count);
+	int count = rs_find_first(claim, true, candidates, sought);
+	int taken = take_candidates(claim, most, candidates, count);
 	RsValues values;
 
 	if (count == 0 || taken > 0)
 		return taken;
 	if (has_keys)
-		return take_of_other_key(engine, rows, began);
+		return take_of_other_key(claim, began);
 
 	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 	rs_claim_values(engine, sought, &values);
 	count = rs_find(engine, free_candidates, true, &values, candidates);
 	if (count == 0)
-		rs_look_ahead(engine, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
-	return take_candidates(engine, rows, most, candidates, count);
+		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
+	return take_candidates(claim, most, candidates, count);
 }
 
-const RsForm rs_advisory_lock_form = {.claim = claim};
+static void
+keep(RsClaim *claim)
+{
+	rs_committed_keep(claim);
+	RS_FAILPOINT("after_take");
+}
+
+const RsForm rs_advisory_lock_form = {
+	.prepare = rs_committed_prepare,
+	.claim = claim_rows,
+	.keep = keep,
+	.begin_call = rs_committed_begin_call,
+	.settle = rs_committed_settle,
+	.finish = rs_committed_finish,
+	.locks_rows = false,
+	.counted_attempts = 1,
+};

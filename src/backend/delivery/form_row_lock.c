@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * form_row_lock.c
- *	  The claim of the row lock form, which the lease form shares.
+ *	  The row lock form: one transaction from the claim to the settlement.
  *
  *		BEGIN, CLAIM, SAVEPOINT ruststream_claim, HANDLER
  *		  ack:              SETTLE, COMMIT
@@ -16,57 +16,118 @@
 
 #include "backend/delivery/delivery.h"
 
+#include "access/xact.h"
 #include "utils/typcache.h"
 
 /* Compare two rows in claim order. */
 static int
 compare_rows(const void *a, const void *b, void *arg)
 {
-	const RsDelivery *left = &((const RsWork *) a)->delivery;
-	const RsDelivery *right = &((const RsWork *) b)->delivery;
+	const RsDelivery *left = a;
+	const RsDelivery *right = b;
 	const RsQueue *queue = arg;
 	AttrNumber id = queue->attnum[RS_ROLE_ID];
 
-	if (left->priority_isnull != right->priority_isnull)
-		return left->priority_isnull ? -1 : 1;
-	if (left->priority != right->priority)
-		return left->priority < right->priority ? -1 : 1;
-	if (left->was_delayed != right->was_delayed)
-		return right->was_delayed ? -1 : 1;
-	if (left->due != right->due)
-		return left->due < right->due ? -1 : 1;
+	if (left->row.priority_isnull != right->row.priority_isnull)
+		return left->row.priority_isnull ? -1 : 1;
+	if (left->row.priority != right->row.priority)
+		return left->row.priority < right->row.priority ? -1 : 1;
+	if (left->row.was_delayed != right->row.was_delayed)
+		return right->row.was_delayed ? -1 : 1;
+	if (left->row.due != right->row.due)
+		return left->row.due < right->row.due ? -1 : 1;
 	return DatumGetInt32(FunctionCall2Coll(
 		&lookup_type_cache(queue->type[RS_ROLE_ID], TYPECACHE_CMP_PROC_FINFO)->cmp_proc_finfo,
-		TupleDescAttr(queue->shape, id - 1)->attcollation, left->id, right->id));
+		TupleDescAttr(queue->shape, id - 1)->attcollation, left->row.id, right->row.id));
 }
 
 int
-rs_find_rows(RsEngine *engine, RsWork *rows, int limit)
+rs_find_rows(RsClaim *claim, int limit)
 {
+	RsEngine *engine = claim->engine;
+	RsDelivery *deliveries = claim->deliveries;
 	const RsQueue *queue = &engine->subscription->queue;
 	int count = rs_table_series(&queue->table) != RS_SERIES_NONE
-					? rs_claim_series(engine, rows, limit)
-					: rs_find_first(engine, false, rows, limit);
+					? rs_claim_series(claim, limit)
+					: rs_find_first(claim, false, deliveries, limit);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	/* Sort the rows, because RETURNING has no defined order, and series are tried in turn. */
 	if (count > 1)
-		qsort_arg(rows, count, sizeof(RsWork), compare_rows, unconstify(RsQueue *, queue));
+		qsort_arg(deliveries, count, sizeof(RsDelivery), compare_rows,
+				  unconstify(RsQueue *, queue));
 	return count;
 }
 
-static int
-claim(RsEngine *engine, RsWork *rows, int limit)
+int
+rs_claim_unlocked(RsClaim *claim, int limit)
 {
 	int count;
 
 	RS_FAILPOINT("after_begin");
-	count = rs_find_rows(engine, rows, limit);
+	count = rs_find_rows(claim, limit);
 	if (count == 0)
-		rs_engine_commit(engine, true);
+		rs_engine_commit(claim->engine, true);
 	else
 		RS_FAILPOINT("after_claim");
 	return count;
 }
 
-const RsForm rs_row_lock_form = {.one_transaction = true, .claim = claim};
+static void
+prepare(RsEngine *engine)
+{
+	engine->claim_isolation = engine->subscription->queue.table.isolation;
+	engine->handler_apart = false;
+}
+
+static int
+claim_rows(RsClaim *claim)
+{
+	return rs_claim_unlocked(claim, claim->capacity);
+}
+
+/* The open transaction keeps the rows. */
+static void
+keep(RsClaim *claim)
+{
+	claim->shares_commit = claim->count > 1;
+	claim->outer_owner = CurrentResourceOwner;
+}
+
+static void
+begin_call(RsClaim *claim)
+{
+	rs_trace_step(claim->engine, RS_STEP_SAVEPOINT, "");
+	BeginInternalSubTransaction("ruststream_claim");
+	claim->below_savepoint = true;
+	MemoryContextSwitchTo(claim->engine->delivery_context);
+	RS_FAILPOINT("after_savepoint");
+}
+
+/* Leave the COMMIT to finish(), because more deliveries may share it. */
+static bool
+settle(RsClaim *claim, RsDelivery *delivery)
+{
+	return rs_take_steps(claim, delivery, RS_STEP_COMMIT);
+}
+
+static void
+finish(RsClaim *claim)
+{
+	rs_adapt_limit(claim);
+	(void) rs_take_step(claim, claim->deliveries, RS_STEP_COMMIT);
+	rs_report_batch(claim);
+	for (int i = 0; i < claim->done; i++)
+		rs_conclude(&claim->deliveries[i]);
+}
+
+const RsForm rs_row_lock_form = {
+	.prepare = prepare,
+	.claim = claim_rows,
+	.keep = keep,
+	.begin_call = begin_call,
+	.settle = settle,
+	.finish = finish,
+	.locks_rows = true,
+	.counted_attempts = 0,
+};

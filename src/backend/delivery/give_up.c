@@ -32,27 +32,27 @@
 #define MAX_SET_ASIDE 1000
 
 bool
-rs_give_up(RsWork *work)
+rs_give_up(RsDelivery *delivery)
 {
-	const rs_policy *policy = &work->engine->subscription->policy;
+	const rs_policy *policy = &delivery->engine->subscription->policy;
 	int ends = rs_ends_in_a_row();
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
 
 	/* With leases and advisory locks, "attempt" counts process deaths as well as failures. */
-	if (ends == 0 || (ends < limit && !(has_cap && work->delivery.attempt > policy->max_attempts)))
+	if (ends == 0 || (ends < limit && !(has_cap && delivery->row.attempt > policy->max_attempts)))
 		return false;
-	work->is_set_aside = !policy->has_dead_letter || ends > limit;
-	work->answer =
-		(RsAnswer){.outcome = work->is_set_aside ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
-	work->is_given_up = true;
+	delivery->is_set_aside = !policy->has_dead_letter || ends > limit;
+	delivery->answer =
+		(RsAnswer){.outcome = delivery->is_set_aside ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
+	delivery->is_given_up = true;
 	return true;
 }
 
 static void
-say_set_aside(const RsWork *work, ErrorData *error)
+say_set_aside(const RsDelivery *delivery, ErrorData *error)
 {
-	const RsEngine *engine = work->engine;
+	const RsEngine *engine = delivery->engine;
 	const char *detail = error->detail;
 
 	error->detail = "The row is set aside: no worker claims it any more.";
@@ -64,14 +64,14 @@ say_set_aside(const RsWork *work, ErrorData *error)
 }
 
 ErrorData *
-rs_give_up_error(const RsWork *work)
+rs_give_up_error(const RsDelivery *delivery)
 {
-	ErrorData *error = rs_make_error(work->engine, ERRCODE_CRASH_SHUTDOWN,
+	ErrorData *error = rs_make_error(delivery->engine, ERRCODE_CRASH_SHUTDOWN,
 									 "the delivery has ended its process too often",
 									 "The server's log says how the processes ended.", NULL);
 
-	if (work->is_set_aside)
-		say_set_aside(work, error);
+	if (delivery->is_set_aside)
+		say_set_aside(delivery, error);
 	return error;
 }
 
@@ -91,46 +91,47 @@ may_pass(const ErrorData *error)
 }
 
 bool
-rs_give_up_dead_letter(RsWork *work)
+rs_give_up_dead_letter(RsDelivery *delivery)
 {
 	ErrorData *error;
 
-	if (may_pass(work->error) || work->engine->subscription->set_aside_count >= MAX_SET_ASIDE)
+	if (may_pass(delivery->error) ||
+		delivery->engine->subscription->set_aside_count >= MAX_SET_ASIDE)
 		return false;
-	work->is_set_aside = true;
+	delivery->is_set_aside = true;
 	/* The rows of a batch may share an error. */
-	error = MemoryContextAlloc(work->engine->claim_context, sizeof(ErrorData));
-	*error = *work->error;
-	say_set_aside(work, error);
-	work->error = error;
+	error = MemoryContextAlloc(delivery->engine->claim_context, sizeof(ErrorData));
+	*error = *delivery->error;
+	say_set_aside(delivery, error);
+	delivery->error = error;
 	return true;
 }
 
 /* Return the ids of the row, and of the others in its run, as a text[]. */
 static Datum
-ids_of_run(const RsWork *work)
+ids_of_run(const RsDelivery *delivery)
 {
-	const RsEngine *engine = work->engine;
+	const RsEngine *engine = delivery->engine;
 	Oid type = engine->subscription->queue.type[RS_ROLE_ID];
 	Datum *ids = NULL;
 	Datum *texts;
 	int count = 0;
 
-	if (work->delivery.has_others)
-		deconstruct_array(DatumGetArrayTypeP(work->delivery.others), type, engine->id_length,
-						  engine->id_byval, engine->id_align, &ids, NULL, &count);
+	if (delivery->row.has_others)
+		deconstruct_array(DatumGetArrayTypeP(delivery->row.others), type, engine->id_type.length,
+						  engine->id_type.byval, engine->id_type.align, &ids, NULL, &count);
 	texts = palloc(sizeof(Datum) * (count + 1));
 	for (int i = 0; i < count; i++)
 		texts[i] = CStringGetTextDatum(rs_datum_text(ids[i], type));
-	texts[count] = CStringGetTextDatum(work->delivery.id_text);
+	texts[count] = CStringGetTextDatum(delivery->row.id_text);
 	return rs_array(TEXTOID, texts, count + 1);
 }
 
 void
-rs_set_aside(const RsWork *work)
+rs_set_aside(const RsDelivery *delivery)
 {
 	Oid types[] = {INT4OID, TEXTARRAYOID};
-	Datum values[] = {Int32GetDatum(work->engine->subscription->id), ids_of_run(work)};
+	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id), ids_of_run(delivery)};
 
 	PushActiveSnapshot(GetTransactionSnapshot());
 	(void) rs_catalog_execute(

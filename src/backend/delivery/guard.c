@@ -45,13 +45,13 @@ rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name)
 }
 
 bool
-rs_is_repeated(const RsWork *rows, int number)
+rs_is_repeated(const RsDelivery *deliveries, int number)
 {
-	const RsGuard *guard = &rows[number].delivery.guard;
+	const RsGuard *guard = &deliveries[number].lock.guard;
 
 	for (int i = 0; i < number; i++)
 	{
-		const RsGuard *earlier = &rows[i].delivery.guard;
+		const RsGuard *earlier = &deliveries[i].lock.guard;
 
 		for (int j = 0; j < Min(guard->count, earlier->count); j++)
 		{
@@ -96,4 +96,34 @@ rs_guard_release(const RsGuard *guard, bool for_session)
 		if (rs_lock_held_by_me(&guard->tags[i], ExclusiveLock))
 			(void) LockRelease(&guard->tags[i], ExclusiveLock, for_session);
 	}
+}
+
+/* ---------------------------------------------------------------------- keys */
+
+bool
+rs_lock_key(const RsEngine *engine, const RsDelivery *delivery)
+{
+	bool locked = rs_guard_try(&delivery->lock.guard, true);
+
+	rs_trace_step(engine, RS_STEP_LOCK, locked ? "" : "0");
+	return locked;
+}
+
+bool
+rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery)
+{
+	if (delivery->lock.guard.count == 0)
+		return false;
+	rs_guard_release(&delivery->lock.guard, true);
+	return rs_lock_key(engine, delivery);
+}
+
+void
+rs_unlock_key(const RsEngine *engine, RsDelivery *delivery)
+{
+	if (delivery->lock.guard.count == 0)
+		return;
+	rs_trace_step(engine, RS_STEP_UNLOCK, "");
+	rs_guard_release(&delivery->lock.guard, true);
+	delivery->lock.guard.count = 0;
 }

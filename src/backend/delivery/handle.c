@@ -20,15 +20,15 @@
 static void
 handler_error_context(void *arg)
 {
-	const RsWork *call = arg;
+	const RsCall *call = arg;
+	const RsDelivery *first = call->deliveries[0];
 
-	if (call->delivery.rows > 1)
-		errcontext("delivery of %d rows (first row %s) by subscription \"%s\"", call->delivery.rows,
-				   call->delivery.id_text, call->engine->subscription->name);
+	if (call->count > 1)
+		errcontext("delivery of %d rows (first row %s) by subscription \"%s\"", call->count,
+				   first->row.id_text, first->engine->subscription->name);
 	else
 		errcontext("delivery of row %s (attempt " INT64_FORMAT ") by subscription \"%s\"",
-				   call->delivery.id_text, call->delivery.attempt,
-				   call->engine->subscription->name);
+				   first->row.id_text, first->row.attempt, first->engine->subscription->name);
 }
 
 ErrorData *
@@ -53,91 +53,80 @@ rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 }
 
 /* Keep the error that decoding or the handler has raised. */
-static void
-keep_handler_error(RsClaim *claim, RsWork *work)
+static ErrorData *
+keep_handler_error(RsEngine *engine)
 {
-	ErrorData *error = rs_keep_error(claim->engine, NULL);
+	ErrorData *error = rs_keep_error(engine, NULL);
 
 	if (error->sqlerrcode == ERRCODE_INVALID_TRANSACTION_TERMINATION && error->hint == NULL)
 		error->hint = "Return an outcome instead, because a handler must not end the transaction "
 					  "of its delivery.";
-	work->error = error;
-	/* A cancel during decoding is not a decode error, because the row may be valid. */
-	work->cause = claim->stage == RS_STAGE_DECODE && error->sqlerrcode != ERRCODE_QUERY_CANCELED
-					  ? RS_CAUSE_DECODE_ERROR
-					  : RS_CAUSE_ERROR;
+	return error;
 }
 
 /* Rethrow a transient error, or a cancel of drain's caller, to roll back the whole transaction. */
 static void
-raise_unless_failure(const RsWork *work)
+raise_unless_failure(const RsEngine *engine, ErrorData *error)
 {
-	if (work->error != NULL &&
-		(rs_is_transient(work->error) || rs_is_callers_cancel(work->engine, work->error)))
-		ReThrowError(work->error);
+	if (error != NULL && (rs_is_transient(error) || rs_is_callers_cancel(engine, error)))
+		ReThrowError(error);
 }
 
 /* ------------------------------------------------------------------ decoding */
 
 /* Decode one row of a batch.  An error does not affect the other rows. */
 static void
-decode_row(RsClaim *claim, RsWork *row)
+decode_row(RsDelivery *delivery)
 {
-	RsEngine *engine = claim->engine;
+	RsEngine *engine = delivery->engine;
 	ResourceOwner owner = CurrentResourceOwner;
 
 	BeginInternalSubTransaction(NULL);
 	MemoryContextSwitchTo(engine->delivery_context);
 	PG_TRY();
 	{
-		rs_handler_decode(engine->subscription, &row->delivery);
+		rs_handler_decode(engine->subscription, delivery);
 		ReleaseCurrentSubTransaction();
 	}
 	PG_CATCH();
 	{
-		keep_handler_error(claim, row);
-		row->cause = RS_CAUSE_DECODE_ERROR;
+		delivery->error = keep_handler_error(engine);
+		delivery->cause = RS_CAUSE_DECODE_ERROR;
 		RollbackAndReleaseCurrentSubTransaction();
 	}
 	PG_END_TRY();
 	MemoryContextSwitchTo(engine->delivery_context);
 	CurrentResourceOwner = owner;
-	raise_unless_failure(row);
+	raise_unless_failure(engine, delivery->error);
 }
 
 void
 rs_decode_batch(RsClaim *claim)
 {
-	RsDelivery *batch = &claim->batch.delivery;
-	RsDelivery **rows = palloc(sizeof(RsDelivery *) * claim->count);
-	int count = 0;
+	RsCall *call = &claim->call;
 
 	claim->stage = RS_STAGE_DECODE;
 	for (int i = 0; i < claim->count; i++)
 	{
-		RsWork *row = &claim->rows[i];
+		RsDelivery *delivery = &claim->deliveries[i];
 
 		/* The handler takes the rows as they are: only their headers are decoded. */
 		if (claim->engine->subscription->handler.takes_delivery)
-			decode_row(claim, row);
-		if (row->error == NULL)
-			rows[count++] = &row->delivery;
+			decode_row(delivery);
+		if (delivery->error == NULL)
+			call->deliveries[call->count++] = delivery;
 	}
 	claim->stage = RS_STAGE_CLAIM;
-
-	*batch = count > 0 ? *rows[0] : claim->rows[0].delivery;
-	batch->rows = count;
-	batch->row = rows;
 }
 
 /* ------------------------------------------------------------------- calling */
 
 /* Return true if the handler's writes are kept, now that it has answered. */
 static bool
-keeps_writes(const RsWork *call)
+keeps_writes(const RsClaim *claim)
 {
-	return call->answer.outcome == RS_OUTCOME_ACK ||
-		   !call->engine->subscription->policy.transactional;
+	return claim->call.answer.outcome == RS_OUTCOME_ACK ||
+		   !claim->engine->subscription->policy.transactional;
 }
 
 /* Decode the row and call the handler. */
@@ -145,22 +134,23 @@ static void
 run(void *arg)
 {
 	RsClaim *claim = arg;
-	RsWork *call = claim->call;
+	RsCall *call = &claim->call;
 	const RsSubscription *subscription = claim->engine->subscription;
 
 	/* Decode only after rs_give_up's check, because decoding a large payload may crash, too. */
 	claim->stage = RS_STAGE_DECODE;
-	rs_handler_decode(subscription, &call->delivery);
+	if (!claim->is_batch)
+		rs_handler_decode(subscription, claim->current);
 	claim->stage = RS_STAGE_HANDLER;
 	rs_trace_step(claim->engine, RS_STEP_HANDLER, "");
 
 	if (subscription->handler.is_procedure)
 	{
-		call->answer = rs_procedure_call(subscription, &call->delivery);
+		call->answer = rs_procedure_call(subscription, call);
 		return;
 	}
-	call->answer = rs_handler_call(subscription, &call->delivery);
-	if (keeps_writes(call))
+	call->answer = rs_handler_call(subscription, call);
+	if (keeps_writes(claim))
 		rs_fire_deferred_constraints();
 }
 
@@ -169,10 +159,14 @@ static void
 run_handler(RsClaim *claim)
 {
 	ErrorContextCallback callback = {
-		.previous = error_context_stack, .callback = handler_error_context, .arg = claim->call};
+		.previous = error_context_stack, .callback = handler_error_context, .arg = &claim->call};
 
-	if (rs_give_up(claim->call))
+	/* This never gives up on a batch of several rows. */
+	if (rs_give_up(claim->call.deliveries[0]))
+	{
+		claim->call.answer = claim->call.deliveries[0]->answer;
 		return;
+	}
 	error_context_stack = &callback;
 	rs_run_handler(claim->engine->subscription, run, claim);
 	error_context_stack = callback.previous;
@@ -218,26 +212,35 @@ call_apart(RsClaim *claim)
 	session->commit();
 }
 
-/* Copy the handler's outcome or error to each row of a batch. */
+/* Return how the call has ended. */
+static rs_cause
+cause_of(const RsClaim *claim)
+{
+	const ErrorData *error = claim->call.error;
+
+	if (error == NULL)
+		return RS_CAUSE_ANSWER;
+	/* A cancel during decoding is not a decode error, because the row may be valid. */
+	if (!claim->is_batch && claim->stage == RS_STAGE_DECODE &&
+		error->sqlerrcode != ERRCODE_QUERY_CANCELED)
+		return RS_CAUSE_DECODE_ERROR;
+	return RS_CAUSE_ERROR;
+}
+
+/* Copy the call's answer or error to each of its deliveries. */
 static void
 distribute_answers(RsClaim *claim)
 {
-	const RsWork *batch = &claim->batch;
-	int number = 0;
+	const RsCall *call = &claim->call;
 
-	for (int i = 0; i < claim->count; i++)
+	for (int i = 0; i < call->count; i++)
 	{
-		RsWork *row = &claim->rows[i];
+		RsDelivery *delivery = call->deliveries[i];
 
-		if (row->error != NULL)
-			continue;
-		row->error = batch->error;
-		row->is_reported = batch->error != NULL;
-		row->is_given_up = batch->is_given_up;
-		row->is_set_aside = batch->is_set_aside;
-		row->cause = batch->error != NULL ? RS_CAUSE_ERROR : RS_CAUSE_ANSWER;
-		row->answer = batch->answer.each != NULL ? batch->answer.each[number] : batch->answer;
-		number++;
+		delivery->answer = call->answer.each != NULL ? call->answer.each[i] : call->answer;
+		delivery->error = call->error;
+		delivery->cause = cause_of(claim);
+		delivery->is_reported = claim->is_batch && call->error != NULL;
 	}
 }
 
@@ -246,21 +249,11 @@ rs_handle(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	const RsSession *session = engine->session;
-	TimestampTz begun = rs_stats_call_begins(&claim->call->delivery);
+	TimestampTz begun = GetCurrentTimestamp();
 
-	if (engine->form->one_transaction)
-	{
-		rs_trace_step(engine, RS_STEP_SAVEPOINT, "");
-		BeginInternalSubTransaction("ruststream_claim");
-		claim->below_savepoint = true;
-		MemoryContextSwitchTo(engine->delivery_context);
-		RS_FAILPOINT("after_savepoint");
-	}
-	else if (!engine->handler_apart)
-	{
-		rs_engine_begin(engine, engine->subscription->queue.table.isolation);
-		RS_FAILPOINT("after_begin_delivery");
-	}
+	for (int i = 0; i < claim->call.count; i++)
+		rs_stats_waited(claim->call.deliveries[i], begun);
+	engine->form->begin_call(claim);
 
 	PG_TRY();
 	{
@@ -275,7 +268,7 @@ rs_handle(RsClaim *claim)
 	PG_CATCH();
 	{
 		/* The settlement begins by rolling back to the savepoint, or the delivery's transaction. */
-		keep_handler_error(claim, claim->call);
+		claim->call.error = keep_handler_error(engine);
 		if (engine->subscription->handler.is_procedure)
 			session->rollback_procedure();
 		else if (engine->handler_apart)
@@ -283,7 +276,7 @@ rs_handle(RsClaim *claim)
 	}
 	PG_END_TRY();
 
-	if (claim->below_savepoint && claim->call->error == NULL && keeps_writes(claim->call))
+	if (claim->below_savepoint && claim->call.error == NULL && keeps_writes(claim))
 	{
 		ReleaseCurrentSubTransaction();
 		CurrentResourceOwner = claim->outer_owner;
@@ -291,7 +284,6 @@ rs_handle(RsClaim *claim)
 	}
 	MemoryContextSwitchTo(engine->delivery_context);
 	rs_stats_ran(begun);
-	raise_unless_failure(claim->call);
-	if (claim->is_batch)
-		distribute_answers(claim);
+	distribute_answers(claim);
+	raise_unless_failure(engine, claim->call.error);
 }

@@ -84,19 +84,8 @@ static Datum
 headers_as_jsonb(const RsSubscription *subscription, const RsDelivery *delivery)
 {
 	if (subscription->queue.type[RS_ROLE_HEADERS] == JSONOID)
-		return document_from_text(document_text(delivery->headers, JSONOID), JSONBOID);
-	return delivery->headers;
-}
-
-/* Return the rows of a batch as one array, in claim order. */
-static Datum
-batch_input(const RsSubscription *subscription, const RsDelivery *batch)
-{
-	Datum *rows = palloc(sizeof(Datum) * batch->rows);
-
-	for (int i = 0; i < batch->rows; i++)
-		rows[i] = batch->row[i]->input;
-	return rs_array(subscription->queue.row_type, rows, batch->rows);
+		return document_from_text(document_text(delivery->row.headers, JSONOID), JSONBOID);
+	return delivery->row.headers;
 }
 
 void
@@ -105,22 +94,17 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 	const RsHandler *handler = &subscription->handler;
 	Oid column_type;
 
-	if (delivery->rows > 0)
-	{
-		delivery->input = batch_input(subscription, delivery);
-		delivery->input_isnull = false;
-		return;
-	}
+	delivery->decoded.input = delivery->row.input;
 	/* A handler that takes a ruststream.delivery also needs the headers. */
-	if (handler->takes_delivery && !delivery->headers_isnull)
+	if (handler->takes_delivery && !delivery->row.headers_isnull)
 		(void) headers_as_jsonb(subscription, delivery);
-	if (handler->input == RS_INPUT_KEY && delivery->has_series)
-		delivery->key_values = rs_key_values(TextDatumGetCString(delivery->series),
-											 handler->key_type, handler->key_count);
+	if (handler->input == RS_INPUT_KEY && delivery->row.has_series)
+		delivery->decoded.key_values = rs_key_values(TextDatumGetCString(delivery->row.series),
+													 handler->key_type, handler->key_count);
 	if (handler->input != RS_INPUT_PAYLOAD)
 		return;
 
-	if (delivery->input_isnull)
+	if (delivery->row.input_isnull)
 	{
 		if (handler->strict)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -137,15 +121,15 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 		(column_type == TEXTOID || column_type == VARCHAROID))
 		return;
 
-	delivery->input =
-		document_from_text(document_text(delivery->input, column_type), handler->input_type);
+	delivery->decoded.input =
+		document_from_text(document_text(delivery->row.input, column_type), handler->input_type);
 }
 
 /* ------------------------------------------------------- calling the handler */
 
 /* Return the delivery as a value of type ruststream.delivery. */
-Datum
-rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delivery)
+static Datum
+delivery_value(const RsSubscription *subscription, const RsDelivery *delivery)
 {
 	Oid type = rs_objects(false)->delivery_type;
 	TupleDesc descriptor = lookup_rowtype_tupdesc(type, -1);
@@ -156,14 +140,14 @@ rs_handler_delivery(const RsSubscription *subscription, const RsDelivery *delive
 	Assert(descriptor->natts == lengthof(values));
 	values[0] = CStringGetTextDatum(subscription->name);
 	values[1] = ObjectIdGetDatum(subscription->queue.relid);
-	values[2] = CStringGetTextDatum(delivery->id_text);
-	values[3] = Int32GetDatum((int32) Min(delivery->attempt, PG_INT32_MAX));
-	nulls[4] = delivery->headers_isnull;
+	values[2] = CStringGetTextDatum(delivery->row.id_text);
+	values[3] = Int32GetDatum((int32) Min(delivery->row.attempt, PG_INT32_MAX));
+	nulls[4] = delivery->row.headers_isnull;
 	if (!nulls[4])
 		values[4] = headers_as_jsonb(subscription, delivery);
 	values[5] = TimestampTzGetDatum(delivery->claimed_at);
-	values[6] = TimestampTzGetDatum(delivery->token);
-	nulls[6] = delivery->token == 0;
+	values[6] = TimestampTzGetDatum(delivery->lease.token);
+	nulls[6] = delivery->lease.token == 0;
 
 	tuple = heap_form_tuple(descriptor, values, nulls);
 	ReleaseTupleDesc(descriptor);
@@ -216,7 +200,7 @@ rs_read_outcome(const char *answerer, Datum outcome)
 
 /* Read one outcome for each row of a batch, from an array that is not NULL. */
 static RsAnswer
-read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
+read_outcomes(const RsHandler *handler, const RsCall *batch, Datum array)
 {
 	ArrayType *outcomes = DatumGetArrayTypeP(array);
 	RsAnswer answer = {.outcome = RS_OUTCOME_ACK};
@@ -230,10 +214,10 @@ read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
 				errmsg("the handler %s returned an array of %d dimensions", handler->name,
 					   ARR_NDIM(outcomes)),
 				errhint("Return an array of one dimension, with one outcome for each row."));
-	if (count != batch->rows)
+	if (count != batch->count)
 		ereport(ERROR, errcode(ERRCODE_ARRAY_SUBSCRIPT_ERROR),
 				errmsg("the handler %s returned %d outcomes for %d rows", handler->name, count,
-					   batch->rows),
+					   batch->count),
 				errhint("Return one outcome for each row, in the order of the rows, or declare it "
 						"to return one ruststream.outcome for all."));
 
@@ -244,7 +228,7 @@ read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
 		if (isnull)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 					errmsg("the handler %s returned NULL for row %s", handler->name,
-						   batch->row[i]->id_text),
+						   batch->deliveries[i]->row.id_text),
 					errhint("Return ruststream.ack(), or another outcome, for each row."));
 		answer.each[i] = rs_read_outcome(handler->name, value);
 	}
@@ -253,7 +237,7 @@ read_outcomes(const RsHandler *handler, const RsDelivery *batch, Datum array)
 }
 
 RsAnswer
-rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum datum, bool isnull)
+rs_handler_answer(const RsHandler *handler, const RsCall *call, Datum datum, bool isnull)
 {
 	if (handler->returns_void)
 		return (RsAnswer){.outcome = RS_OUTCOME_ACK};
@@ -261,7 +245,7 @@ rs_handler_answer(const RsHandler *handler, const RsDelivery *delivery, Datum da
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("the handler %s returned NULL", handler->name),
 				errhint("Return ruststream.ack(), or another outcome."));
-	return handler->answers_each ? read_outcomes(handler, delivery, datum)
+	return handler->answers_each ? read_outcomes(handler, call, datum)
 								 : rs_read_outcome(handler->name, datum);
 }
 
@@ -273,9 +257,37 @@ rs_handler_search_path(const RsSubscription *subscription, GucAction action)
 								 PGC_S_SESSION, action, true, 0, false);
 }
 
-RsAnswer
-rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
+NullableDatum
+rs_handler_input(const RsSubscription *subscription, const RsCall *call)
 {
+	const RsDelivery *first = call->deliveries[0];
+	Datum *rows;
+
+	if (subscription->batch_size == 0)
+		return (NullableDatum){.value = first->decoded.input, .isnull = first->row.input_isnull};
+	rows = palloc(sizeof(Datum) * call->count);
+	for (int i = 0; i < call->count; i++)
+		rows[i] = call->deliveries[i]->row.input;
+	return (NullableDatum){.value = rs_array(subscription->queue.row_type, rows, call->count)};
+}
+
+Datum
+rs_handler_deliveries(const RsSubscription *subscription, const RsCall *call)
+{
+	Datum *values;
+
+	if (!subscription->handler.takes_deliveries)
+		return delivery_value(subscription, call->deliveries[0]);
+	values = palloc(sizeof(Datum) * call->count);
+	for (int i = 0; i < call->count; i++)
+		values[i] = delivery_value(subscription, call->deliveries[i]);
+	return rs_array(rs_objects(false)->delivery_type, values, call->count);
+}
+
+RsAnswer
+rs_handler_call(const RsSubscription *subscription, const RsCall *call)
+{
+	const RsDelivery *delivery = call->deliveries[0];
 	const RsHandler *handler = &subscription->handler;
 	int inputs = handler->takes_nothing ? 0 : Max(handler->key_count, 1);
 	LOCAL_FCINFO(fcinfo, INDEX_MAX_KEYS + 1);
@@ -283,7 +295,7 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	PgStat_FunctionCallUsage usage;
 	Datum result;
 
-	if (handler->input == RS_INPUT_KEY && !delivery->has_series)
+	if (handler->input == RS_INPUT_KEY && !delivery->row.has_series)
 		return rs_backfill(subscription, delivery);
 
 	/* Privileges may have changed since the subscription was loaded. */
@@ -295,23 +307,20 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	rs_handler_search_path(subscription, GUC_ACTION_SAVE);
 	fmgr_info_cxt(handler->function, &flinfo, CurrentMemoryContext);
 	/* The function may have been replaced since the subscription was loaded. */
-	if (flinfo.fn_strict && delivery->input_isnull)
+	if (flinfo.fn_strict && delivery->row.input_isnull)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("the payload is null, and the handler is declared STRICT"));
 	InitFunctionCallInfoData(*fcinfo, &flinfo, inputs + handler->takes_delivery,
 							 DEFAULT_COLLATION_OID, NULL, NULL);
-	fcinfo->args[0].value = delivery->input;
-	fcinfo->args[0].isnull = delivery->input_isnull;
+	fcinfo->args[0] = rs_handler_input(subscription, call);
 	for (int i = 0; i < handler->key_count; i++)
 	{
-		fcinfo->args[i].value = delivery->key_values[i];
+		fcinfo->args[i].value = delivery->decoded.key_values[i];
 		fcinfo->args[i].isnull = false;
 	}
 	if (handler->takes_delivery)
 	{
-		fcinfo->args[inputs].value = handler->takes_deliveries
-										 ? rs_batch_deliveries(subscription, delivery)
-										 : rs_handler_delivery(subscription, delivery);
+		fcinfo->args[inputs].value = rs_handler_deliveries(subscription, call);
 		fcinfo->args[inputs].isnull = false;
 	}
 
@@ -330,7 +339,7 @@ rs_handler_call(const RsSubscription *subscription, const RsDelivery *delivery)
 	}
 	PG_END_TRY();
 
-	return rs_handler_answer(handler, delivery, result, fcinfo->isnull);
+	return rs_handler_answer(handler, call, result, fcinfo->isnull);
 }
 
 /* Return the attempt of the running delivery, starting at 1, or NULL outside a handler. */
@@ -339,7 +348,7 @@ rs_sql_attempt(PG_FUNCTION_ARGS)
 {
 	if (rs_delivery_in_handler == NULL)
 		PG_RETURN_NULL();
-	PG_RETURN_INT32((int32) Min(rs_delivery_in_handler->attempt, PG_INT32_MAX));
+	PG_RETURN_INT32((int32) Min(rs_delivery_in_handler->row.attempt, PG_INT32_MAX));
 }
 
 /* Return the running delivery, or NULL outside a handler. */
@@ -348,15 +357,5 @@ rs_sql_delivery(PG_FUNCTION_ARGS)
 {
 	if (rs_delivery_in_handler == NULL)
 		PG_RETURN_NULL();
-	PG_RETURN_DATUM(rs_handler_delivery(rs_subscription_in_handler, rs_delivery_in_handler));
-}
-
-Datum
-rs_batch_deliveries(const RsSubscription *subscription, const RsDelivery *batch)
-{
-	Datum *deliveries = palloc(sizeof(Datum) * batch->rows);
-
-	for (int i = 0; i < batch->rows; i++)
-		deliveries[i] = rs_handler_delivery(subscription, batch->row[i]);
-	return rs_array(rs_objects(false)->delivery_type, deliveries, batch->rows);
+	PG_RETURN_DATUM(delivery_value(rs_subscription_in_handler, rs_delivery_in_handler));
 }

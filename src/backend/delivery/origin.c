@@ -55,6 +55,8 @@ clipped(const char *reason)
 Datum
 rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, TimestampTz now)
 {
+	const ErrorData *error = delivery->error;
+	const char *reason = error != NULL ? error->message : delivery->answer.reason;
 	char at[MAXDATELEN + 1];
 	int utc = 0;
 	StringInfoData object;
@@ -64,10 +66,10 @@ rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, Timest
 		quote_qualified_identifier(subscription->queue.table.schema,
 								   subscription->queue.table.name));
 	add(&object, "ruststream-origin-subscription", subscription->name);
-	if (delivery->reason != NULL)
-		add(&object, "ruststream-reason", clipped(delivery->reason));
-	if (delivery->sqlstate != 0)
-		add(&object, "ruststream-sqlstate", unpack_sql_state(delivery->sqlstate));
+	if (reason != NULL)
+		add(&object, "ruststream-reason", clipped(reason));
+	if (error != NULL && error->sqlerrcode != 0)
+		add(&object, "ruststream-sqlstate", unpack_sql_state(error->sqlerrcode));
 	add(&object, "ruststream-dead-lettered-at",
 		JsonEncodeDateTime(at, TimestampTzGetDatum(now), TIMESTAMPTZOID, &utc));
 	appendStringInfoChar(&object, '}');

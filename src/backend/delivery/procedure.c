@@ -81,7 +81,7 @@ make_portal(const char *text, ParamListInfo parameters)
 
 /* Read the single row that a CALL with an output returns. */
 static RsAnswer
-read_result(const RsHandler *handler, const RsDelivery *delivery, Tuplestorestate *store,
+read_result(const RsHandler *handler, const RsCall *call, Tuplestorestate *store,
 			TupleDesc descriptor)
 {
 	TupleTableSlot *slot = MakeSingleTupleTableSlot(descriptor, &TTSOpsMinimalTuple);
@@ -90,11 +90,11 @@ read_result(const RsHandler *handler, const RsDelivery *delivery, Tuplestorestat
 
 	if (tuplestore_gettupleslot(store, true, false, slot))
 		value = slot_getattr(slot, 1, &isnull);
-	return rs_handler_answer(handler, delivery, value, isnull);
+	return rs_handler_answer(handler, call, value, isnull);
 }
 
 RsAnswer
-rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery)
+rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 {
 	const RsHandler *handler = &subscription->handler;
 	ParamListInfo parameters = makeParamList(2);
@@ -109,19 +109,24 @@ rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery
 	rs_handler_search_path(subscription, GUC_ACTION_SET);
 	parameters->numParams = 0;
 	if (!handler->takes_nothing)
-		set_parameter(parameters, handler->input_type, delivery->input, delivery->input_isnull);
-	if (handler->takes_deliveries)
-		set_parameter(parameters, get_array_type(rs_objects(false)->delivery_type),
-					  rs_batch_deliveries(subscription, delivery), false);
-	else if (handler->takes_delivery)
-		set_parameter(parameters, rs_objects(false)->delivery_type,
-					  rs_handler_delivery(subscription, delivery), false);
+	{
+		NullableDatum input = rs_handler_input(subscription, call);
+
+		set_parameter(parameters, handler->input_type, input.value, input.isnull);
+	}
+	if (handler->takes_delivery)
+	{
+		Oid type = rs_objects(false)->delivery_type;
+
+		set_parameter(parameters, handler->takes_deliveries ? get_array_type(type) : type,
+					  rs_handler_deliveries(subscription, call), false);
+	}
 
 	portal = make_portal(call_text(handler), parameters);
 	descriptor = portal->tupDesc != NULL ? CreateTupleDescCopy(portal->tupDesc) : NULL;
 	SetTuplestoreDestReceiverParams(receiver, store, context, false, NULL, NULL);
 
-	rs_delivery_in_handler = delivery;
+	rs_delivery_in_handler = call->deliveries[0];
 	rs_subscription_in_handler = subscription;
 	PG_TRY();
 	{
@@ -140,7 +145,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsDelivery *delivery
 
 	MemoryContextSwitchTo(context);
 	if (!handler->returns_void)
-		answer = read_result(handler, delivery, store, descriptor);
+		answer = read_result(handler, call, store, descriptor);
 	receiver->rDestroy(receiver);
 	tuplestore_end(store);
 	PortalDrop(portal, false);

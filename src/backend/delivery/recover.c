@@ -25,34 +25,34 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
 /* --------------------------------------------------------- settling one row */
 
 /*
- * Apply row->settlement if "settles", and record the failure if "records", in a new transaction.
+ * Apply its settlement if "settles", and record the failure if "records", in a new transaction.
  * Return false if that transaction fails.
  *
  * If another session has locked or changed the row since the rollback, the row stays unsettled.
  */
 static bool
-try_to_settle(RsWork *row, bool settles, bool records)
+try_to_settle(RsDelivery *delivery, bool settles, bool records)
 {
-	RsEngine *engine = row->engine;
+	RsEngine *engine = delivery->engine;
 	ErrorData *volatile error = NULL;
 
-	row->is_unsettled = true;
+	delivery->is_unsettled = true;
 	PG_TRY();
 	{
 		RsValues values;
 
-		rs_stop_lease(&row->delivery);
+		rs_stop_lease(delivery);
 		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-		rs_delivery_values(engine, &row->delivery, &values);
-		settles = settles && rs_guard_is_held(&row->delivery.guard) &&
+		rs_delivery_values(engine, delivery, &values);
+		settles = settles && rs_guard_is_held(&delivery->lock.guard) &&
 				  rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1 &&
-				  rs_write_settlement(row);
+				  rs_write_settlement(delivery);
 		if (records)
-			rs_record_failure(row);
+			rs_record_failure(delivery);
 		rs_engine_commit(engine, false);
-		row->is_unsettled = !settles;
+		delivery->is_unsettled = !settles;
 		if (settles)
-			rs_forget_lease(&row->delivery);
+			rs_forget_lease(delivery);
 	}
 	PG_CATCH();
 	{
@@ -64,7 +64,7 @@ try_to_settle(RsWork *row, bool settles, bool records)
 	/* On a cancel, keep the lease, because a second cancel could interrupt its release. */
 	if (error != NULL && rs_is_callers_cancel(engine, error))
 	{
-		rs_unlock_key(engine, &row->delivery);
+		rs_unlock_key(engine, delivery);
 		rethrow_cancel(engine, error);
 	}
 	return error == NULL;
@@ -72,25 +72,25 @@ try_to_settle(RsWork *row, bool settles, bool records)
 
 /* Choose a settlement that makes the row available again, ignoring max_attempts. */
 static void
-decide_without_cap(RsWork *row, rs_outcome outcome)
+decide_without_cap(RsDelivery *delivery, rs_outcome outcome)
 {
-	rs_policy policy = row->engine->subscription->policy;
+	rs_policy policy = delivery->engine->subscription->policy;
 
 	policy.max_attempts = 0;
-	row->settlement = rs_settle(&row->engine->subscription->queue.table, &policy, RS_CAUSE_ANSWER,
-								outcome, false, row->delivery.attempt);
+	delivery->settlement = rs_settle(&delivery->engine->subscription->queue.table, &policy,
+									 RS_CAUSE_ANSWER, outcome, false, delivery->row.attempt);
 }
 
 void
-rs_release_row(RsWork *row)
+rs_release_row(RsDelivery *delivery)
 {
-	if (row->delivery.is_leased)
+	if (delivery->lease.is_leased)
 	{
-		decide_without_cap(row, RS_OUTCOME_RETRY);
-		(void) try_to_settle(row, true, false);
-		rs_forget_lease(&row->delivery);
+		decide_without_cap(delivery, RS_OUTCOME_RETRY);
+		(void) try_to_settle(delivery, true, false);
+		rs_forget_lease(delivery);
 	}
-	rs_unlock_key(row->engine, &row->delivery);
+	rs_unlock_key(delivery->engine, delivery);
 }
 
 /*
@@ -102,39 +102,40 @@ rs_release_row(RsWork *row)
  * leave the row unchanged.
  */
 static void
-settle_after_rollback(RsWork *row, rs_cause cause)
+settle_after_rollback(RsDelivery *delivery, rs_cause cause)
 {
-	const RsSubscription *subscription = row->engine->subscription;
+	const RsSubscription *subscription = delivery->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
 
-	row->settlement = rs_settle(table, &subscription->policy, cause, RS_OUTCOME_ACK, false,
-								row->delivery.attempt);
-	if (!try_to_settle(row, true, true))
+	delivery->settlement = rs_settle(table, &subscription->policy, cause, RS_OUTCOME_ACK, false,
+									 delivery->row.attempt);
+	if (!try_to_settle(delivery, true, true))
 	{
-		bool is_set_aside =
-			row->settlement.outcome == RS_OUTCOME_DEAD_LETTER && rs_give_up_dead_letter(row);
+		bool is_set_aside = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER &&
+							rs_give_up_dead_letter(delivery);
 
-		decide_without_cap(row, is_set_aside ? RS_OUTCOME_RETRY
-											 : rs_on_settle_error(table, &subscription->policy));
-		if (!try_to_settle(row, true, true))
-			(void) try_to_settle(row, false, true);
+		decide_without_cap(delivery, is_set_aside
+										 ? RS_OUTCOME_RETRY
+										 : rs_on_settle_error(table, &subscription->policy));
+		if (!try_to_settle(delivery, true, true))
+			(void) try_to_settle(delivery, false, true);
 	}
 	/* Release the key, and a lease that no settlement has ended. */
-	rs_release_row(row);
-	rs_conclude(row);
+	rs_release_row(delivery);
+	rs_conclude(delivery);
 }
 
 /* Describe the loss of a lease or a key. */
 static ErrorData *
-loss(const RsWork *row)
+loss(const RsDelivery *delivery)
 {
-	const char *key = row->delivery.key;
+	const char *key = delivery->lock.key;
 	ErrorData *error = rs_make_error(
-		row->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+		delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
 		key == NULL
 			? "the lease was lost before the delivery was settled"
 			: psprintf("the lock on key \"%s\" was lost before the delivery was settled", key),
-		row->engine->subscription->policy.transactional
+		delivery->engine->subscription->policy.transactional
 			? "Everything the handler wrote in its delivery's transaction is undone."
 			: "The handler's writes are kept.",
 		key == NULL
@@ -142,45 +143,45 @@ loss(const RsWork *row)
 			: "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "
 			  "has taken.");
 
-	if (row->error != NULL)
-		rs_add_detail(row->engine, error,
-					  psprintf("It had failed before: %s", row->error->message));
+	if (delivery->error != NULL)
+		rs_add_detail(delivery->engine, error,
+					  psprintf("It had failed before: %s", delivery->error->message));
 	return error;
 }
 
 void
-rs_lose(RsWork *row)
+rs_lose(RsDelivery *delivery)
 {
-	rs_trace_step(row->engine, RS_STEP_LEASE_LOST, "");
-	row->error = loss(row);
-	row->is_reported = false;
+	rs_trace_step(delivery->engine, RS_STEP_LEASE_LOST, "");
+	delivery->error = loss(delivery);
+	delivery->is_reported = false;
 	rs_stats_count(RS_COUNT_LEASE_LOST);
 	/*
 	 * A key that the handler has released may still be free.  Then the delivery
 	 * counts as a failure, so that max_attempts still limits the row's deliveries.
 	 */
-	if (rs_lock_key_again(row->engine, &row->delivery))
+	if (rs_lock_key_again(delivery->engine, delivery))
 	{
-		settle_after_rollback(row, RS_CAUSE_SETTLE_ERROR);
+		settle_after_rollback(delivery, RS_CAUSE_SETTLE_ERROR);
 		return;
 	}
-	(void) try_to_settle(row, false, true);
-	rs_unlock_key(row->engine, &row->delivery);
-	rs_conclude(row);
+	(void) try_to_settle(delivery, false, true);
+	rs_unlock_key(delivery->engine, delivery);
+	rs_conclude(delivery);
 }
 
 void
-rs_recover_row(RsWork *row)
+rs_recover_row(RsDelivery *delivery)
 {
-	if (rs_is_callers_cancel(row->engine, row->error))
+	if (rs_is_callers_cancel(delivery->engine, delivery->error))
 	{
-		rs_release_row(row);
-		rethrow_cancel(row->engine, row->error);
+		rs_release_row(delivery);
+		rethrow_cancel(delivery->engine, delivery->error);
 	}
-	if (!rs_is_transient(row->error))
+	if (!rs_is_transient(delivery->error))
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
-	row->is_reported = false;
-	settle_after_rollback(row, RS_CAUSE_SETTLE_ERROR);
+	delivery->is_reported = false;
+	settle_after_rollback(delivery, RS_CAUSE_SETTLE_ERROR);
 }
 
 /* ------------------------------------------------------------ the whole claim */
@@ -188,21 +189,22 @@ rs_recover_row(RsWork *row)
 static void
 release_all(RsClaim *claim)
 {
-	for (int i = 0; i < claim->count; i++)
-		rs_release_row(&claim->rows[i]);
+	/* A search that has failed may hold keys of rows that it has not counted yet. */
+	for (int i = 0; i < claim->capacity; i++)
+		rs_release_row(&claim->deliveries[i]);
 }
 
 /* Count a transient failure of the call.  Return true if one of its rows has had too many. */
 static bool
 count_transient(RsClaim *claim)
 {
-	uint64 first = rs_id_hash(claim->call_rows->delivery.id_text) % RS_MAX_TRANSIENT;
+	uint64 first = rs_id_hash(claim->current->row.id_text) % RS_MAX_TRANSIENT;
 	bool result = false;
 
 	/* Count only the first rows of a large batch, because the number of counters is limited. */
-	for (int i = 0; i < Min(claim->call_row_count, RS_MAX_TRANSIENT / 10); i++)
+	for (int i = 0; i < Min(claim->current_count, RS_MAX_TRANSIENT / 10); i++)
 	{
-		const char *id = claim->call_rows[i].delivery.id_text;
+		const char *id = claim->current[i].row.id_text;
 
 		/* Two rows that share a counter would reset each other's count forever. */
 		if (i == 0 || rs_id_hash(id) % RS_MAX_TRANSIENT != first)
@@ -211,31 +213,31 @@ count_transient(RsClaim *claim)
 	return result;
 }
 
-/* Settle the rows of the failed call.  Report the error only once. */
+/* Settle deliveries of the failed call.  Report the error only once. */
 static void
-settle_called(RsClaim *claim, rs_cause cause)
+settle_failed(RsClaim *claim, RsDelivery *deliveries, int count, rs_cause cause)
 {
-	bool is_one = claim->call_row_count == 1;
+	bool is_one = count == 1;
 
 	if (!is_one)
 	{
-		claim->batch.error = claim->error;
-		rs_report_failure(&claim->batch);
+		claim->call.error = claim->error;
+		rs_report_batch(claim);
 	}
-	for (int i = 0; i < claim->call_row_count; i++)
+	for (int i = 0; i < count; i++)
 	{
-		RsWork *row = &claim->call_rows[i];
+		RsDelivery *delivery = &deliveries[i];
 
-		if (row->is_over)
+		if (delivery->is_over)
 			continue;
-		if (claim->is_batch && row->cause == RS_CAUSE_DECODE_ERROR)
+		if (claim->is_batch && delivery->cause == RS_CAUSE_DECODE_ERROR)
 		{
-			settle_after_rollback(row, RS_CAUSE_DECODE_ERROR);
+			settle_after_rollback(delivery, RS_CAUSE_DECODE_ERROR);
 			continue;
 		}
-		row->is_reported = !is_one;
-		row->error = claim->error;
-		settle_after_rollback(row, cause);
+		delivery->is_reported = !is_one;
+		delivery->error = claim->error;
+		settle_after_rollback(delivery, cause);
 	}
 }
 
@@ -249,18 +251,21 @@ after_failed_claim(RsEngine *engine, ErrorData *error, bool is_transient)
 		rs_stats_delivery_end();
 		ReThrowError(error);
 	}
-	if (++engine->transient_claims < RS_TRANSIENT_LIMIT)
+	if (++engine->transient.claims < RS_TRANSIENT_LIMIT)
 		return RS_PROGRESS_TRANSIENT;
-	engine->transient_claims = 0;
-	engine->rest_until = rs_steady_now() + Min(engine->subscription->policy.retry_delay,
-											   engine->subscription->poll_interval);
+	engine->transient.claims = 0;
+	engine->skipped.all_until = rs_steady_now() + Min(engine->subscription->policy.retry_delay,
+													  engine->subscription->poll_interval);
 	return RS_PROGRESS_SKIPPED;
 }
 
-RsProgress
+RsDelivered
 rs_recover(RsClaim *claim)
 {
+	const RsDelivered again = {.progress = RS_PROGRESS_TRANSIENT};
 	RsEngine *engine = claim->engine;
+	RsDelivery *failed = claim->current;
+	int count = claim->current_count;
 	bool is_transient = engine->subscription != NULL && rs_is_transient(claim->error);
 	bool in_handler = is_transient && claim->stage != RS_STAGE_SETTLE;
 
@@ -275,31 +280,31 @@ rs_recover(RsClaim *claim)
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
 		release_all(claim);
-		return after_failed_claim(engine, claim->error, is_transient);
+		return (RsDelivered){.progress = after_failed_claim(engine, claim->error, is_transient)};
 	}
 
-	if (engine->form->one_transaction && !claim->is_batch && claim->count > 1)
+	if (claim->shares_commit && !claim->is_batch)
 	{
 		/* Several deliveries shared the transaction, so repeat them one at a time. */
-		engine->single_rows = claim->count;
+		engine->limit.single_rows = claim->count;
 		/* If a handler has failed, its row is known, so count that failure below. */
 		if (!in_handler)
-			return RS_PROGRESS_TRANSIENT;
+			return again;
 	}
 	if (is_transient && !count_transient(claim))
 	{
 		release_all(claim);
-		return RS_PROGRESS_TRANSIENT;
+		return again;
 	}
-	if (!is_transient && engine->form->one_transaction && claim->is_batch && claim->count > 1)
+	if (!is_transient && claim->shares_commit && claim->is_batch)
 	{
 		/* Settle the responsible row if it is known.  Claim the others in half-size batches. */
-		engine->limit = claim->count / 2;
-		claim->call_rows = claim->settling;
-		engine->delivered = claim->call_row_count = claim->settling != NULL;
+		engine->limit.estimate = claim->count / 2;
+		failed = claim->settling;
+		count = failed != NULL ? 1 : 0;
 	}
 	if (!is_transient)
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
-	settle_called(claim, in_handler ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR);
-	return claim->call_row_count > 0 ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
+	settle_failed(claim, failed, count, in_handler ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR);
+	return count > 0 ? (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = count} : again;
 }

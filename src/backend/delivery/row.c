@@ -37,20 +37,19 @@ void
 rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
-	/* A claim with a transaction of its own has counted the attempt already. */
-	bool counted = !engine->form->one_transaction;
+	int64 attempt = delivery->row.attempt + engine->form->counted_attempts;
 
 	set_common_values(subscription, values);
-	if (delivery->has_series)
-		rs_value_set(values, rs_series_parameter(&subscription->queue.table), delivery->series);
-	rs_value_set(values, RS_PARAM_ID, delivery->id);
-	rs_value_set(values, RS_PARAM_ATTEMPT, Int64GetDatum(delivery->attempt + counted));
-	rs_value_set(values, RS_PARAM_TOKEN, TimestampTzGetDatum(delivery->token));
-	rs_value_set(values, RS_PARAM_ANNOUNCED, TimestampTzGetDatum(delivery->announced));
-	if (delivery->has_others)
-		rs_value_set(values, RS_PARAM_IDS, delivery->others);
-	if (delivery->key != NULL)
-		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->key));
+	if (delivery->row.has_series)
+		rs_value_set(values, rs_series_parameter(&subscription->queue.table), delivery->row.series);
+	rs_value_set(values, RS_PARAM_ID, delivery->row.id);
+	rs_value_set(values, RS_PARAM_ATTEMPT, Int64GetDatum(attempt));
+	rs_value_set(values, RS_PARAM_TOKEN, TimestampTzGetDatum(delivery->lease.token));
+	rs_value_set(values, RS_PARAM_ANNOUNCED, TimestampTzGetDatum(delivery->lease.announced));
+	if (delivery->row.has_others)
+		rs_value_set(values, RS_PARAM_IDS, delivery->row.others);
+	if (delivery->lock.key != NULL)
+		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->lock.key));
 }
 
 /* Return the ids of the rows that are skipped or set aside, as an array. */
@@ -58,15 +57,16 @@ static Datum
 skipped_ids(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
-	Datum *ids = palloc(sizeof(Datum) * (engine->skipped_count + subscription->set_aside_count));
+	Datum *ids = palloc(sizeof(Datum) * (engine->skipped.count + subscription->set_aside_count));
 	int count = 0;
 
-	for (int i = 0; i < engine->skipped_count; i++)
-		ids[count++] = engine->skipped[i].id;
+	for (int i = 0; i < engine->skipped.count; i++)
+		ids[count++] = engine->skipped.rows[i].id;
 	for (int i = 0; i < subscription->set_aside_count; i++)
 		ids[count++] = subscription->set_aside[i];
 	return PointerGetDatum(construct_array(ids, count, subscription->queue.type[RS_ROLE_ID],
-										   engine->id_length, engine->id_byval, engine->id_align));
+										   engine->id_type.length, engine->id_type.byval,
+										   engine->id_type.align));
 }
 
 void
@@ -134,8 +134,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	Oid headers_type =
 		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
 	/* A handler can read its input from the TOAST table only in the claim's transaction. */
-	Datum (*fetch)(int, int, Oid, bool *) =
-		engine->form->one_transaction ? fetch_toasted : rs_fetch;
+	Datum (*fetch)(int, int, Oid, bool *) = engine->form->locks_rows ? fetch_toasted : rs_fetch;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
 	bool nulls[lengthof(columns)];
@@ -143,31 +142,33 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	bool isnull;
 
 	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	delivery->id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
-	delivery->id_text = rs_datum_text(delivery->id, queue->type[RS_ROLE_ID]);
-	delivery->attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
-	delivery->headers = rs_fetch(row, 3, headers_type, &delivery->headers_isnull);
-	delivery->input = fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : queue->row_type,
-							&delivery->input_isnull);
-	delivery->priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->priority_isnull));
-	delivery->due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
-	delivery->was_delayed = !isnull;
+	delivery->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	delivery->row.id_text = rs_datum_text(delivery->row.id, queue->type[RS_ROLE_ID]);
+	delivery->row.attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
+	delivery->row.headers = rs_fetch(row, 3, headers_type, &delivery->row.headers_isnull);
+	delivery->row.input =
+		fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : queue->row_type,
+			  &delivery->row.input_isnull);
+	delivery->row.priority =
+		DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->row.priority_isnull));
+	delivery->row.due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
+	delivery->row.was_delayed = !isnull;
 	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
 	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
-	delivery->published_at = DT_NOBEGIN;
+	delivery->row.published_at = DT_NOBEGIN;
 	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]) && !nulls[column++])
-		delivery->published_at = DatumGetTimestampTz(columns[column - 1]);
-	if (engine->form->one_transaction)
+		delivery->row.published_at = DatumGetTimestampTz(columns[column - 1]);
+	if (engine->form->locks_rows)
 	{
-		delivery->place_table = DatumGetObjectId(columns[column++]);
-		delivery->place = *(ItemPointer) DatumGetPointer(columns[column++]);
+		delivery->row.place_table = DatumGetObjectId(columns[column++]);
+		delivery->row.place = *(ItemPointer) DatumGetPointer(columns[column++]);
 	}
 	if (SPI_tuptable->tupdesc->natts > column)
 	{
 		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
 
-		delivery->others = rs_fetch(row, SPI_tuptable->tupdesc->natts, ids, &isnull);
-		delivery->has_others = ARR_NDIM(DatumGetArrayTypeP(delivery->others)) > 0;
+		delivery->row.others = rs_fetch(row, SPI_tuptable->tupdesc->natts, ids, &isnull);
+		delivery->row.has_others = ARR_NDIM(DatumGetArrayTypeP(delivery->row.others)) > 0;
 	}
 	MemoryContextSwitchTo(save);
 }
@@ -180,26 +181,27 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	bool isnull;
 	Datum key;
 
-	candidate->id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
-	candidate->guard.count = 0;
+	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	candidate->lock.guard.count = 0;
 	key = rs_fetch(row, 2, TEXTOID, &isnull);
 	if (!isnull)
 	{
-		candidate->key = TextDatumGetCString(key);
-		rs_guard_add(&candidate->guard, candidate->key);
+		candidate->lock.key = TextDatumGetCString(key);
+		rs_guard_add(&candidate->lock.guard, candidate->lock.key);
 	}
 	if (rs_table_series(&queue->table) != RS_SERIES_PARTITION_KEY)
 		return;
-	candidate->series = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
-	candidate->has_series = !isnull;
+	candidate->row.series = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
+	candidate->row.has_series = !isnull;
 	if (!isnull)
-		rs_guard_add_series(&candidate->guard, queue,
-							rs_datum_text(candidate->series, queue->type[RS_ROLE_PARTITION_KEY]));
+		rs_guard_add_series(
+			&candidate->lock.guard, queue,
+			rs_datum_text(candidate->row.series, queue->type[RS_ROLE_PARTITION_KEY]));
 }
 
 int
 rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates, const RsValues *values,
-		RsWork *rows)
+		RsDelivery *deliveries)
 {
 	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
 	int found = (int) rs_query(engine->plans, operations[candidates ? 2 : takes_payload], values);
@@ -207,9 +209,9 @@ rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates, con
 	for (int i = 0; i < found; i++)
 	{
 		if (candidates)
-			read_candidate(engine, i, &rows[i].delivery);
+			read_candidate(engine, i, &deliveries[i]);
 		else
-			rs_read_delivery(engine, values, i, &rows[i].delivery);
+			rs_read_delivery(engine, values, i, &deliveries[i]);
 	}
 	SPI_freetuptable(SPI_tuptable);
 	return found;

@@ -50,7 +50,7 @@
 
 #define MAX_KNOWN (2 * PORTION)
 
-struct RsSeriesList
+typedef struct RsSeriesList
 {
 	Oid type; /* of the group names or keys below, which are in the subscription's memory */
 	int16 length;
@@ -64,20 +64,20 @@ struct RsSeriesList
 
 	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
 	Datum cursor;
-};
+} RsSeriesList;
 
 static RsSeriesList *
 list_of(RsEngine *engine)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	RsSeriesList *list = engine->series;
+	RsSeriesList *list = engine->series.list;
 
 	if (list != NULL)
 		return list;
 	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsSeriesList));
 	list->type = queue->type[rs_series_role(&queue->table)];
 	get_typlenbyval(list->type, &list->length, &list->byval);
-	return engine->series = list;
+	return engine->series.list = list;
 }
 
 static Datum
@@ -101,7 +101,7 @@ free_name(const RsSeriesList *list, NullableDatum series)
 static bool
 add_series(RsEngine *engine, int behind, NullableDatum series)
 {
-	RsSeriesList *list = engine->series;
+	RsSeriesList *list = engine->series.list;
 	int place = (list->next + behind) % MAX_KNOWN;
 
 	for (int i = 0; i < list->count; i++)
@@ -142,7 +142,7 @@ guard_of(RsEngine *engine, Datum name)
  * for a lease to end.  Return true if a row of the series is leased.
  */
 static bool
-note_waits(RsEngine *engine, const RsValues *values)
+note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
 {
 	TimestampTz due = 0;
 	TimestampTz leased = 0;
@@ -156,30 +156,31 @@ note_waits(RsEngine *engine, const RsValues *values)
 	}
 	SPI_freetuptable(SPI_tuptable);
 	if (Max(due, leased) > DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
-		rs_note_due(engine, Max(due, leased));
+		rs_note_due(outlook, Max(due, leased));
 	return leased != 0;
 }
 
 bool
 rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
 {
+	RsOutlook unused = {0};
 	RsGuard guard;
 
-	if (!delivery->has_series || delivery->token == 0 ||
-		Max(delivery->token, delivery->announced) >
+	if (!delivery->row.has_series || delivery->lease.token == 0 ||
+		Max(delivery->lease.token, delivery->lease.announced) >
 			DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
 		return false;
 	/* We keep the guard, so that no session claims from the series before our transaction ends. */
-	guard = guard_of(engine, delivery->series);
-	return !rs_guard_try(&guard, false) || note_waits(engine, values);
+	guard = guard_of(engine, delivery->row.series);
+	return !rs_guard_try(&guard, false) || note_waits(engine, values, &unused);
 }
 
 /* A search for rows to claim, or for a candidate of the advisory lock form. */
 typedef struct Search
 {
-	RsEngine *engine;
+	RsClaim *claim;
 	bool candidates;
-	RsWork *rows;
+	RsDelivery *deliveries;
 	int limit;
 	int found;
 } Search;
@@ -197,10 +198,10 @@ try_series(Search *search, NullableDatum series)
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_LOOSE_CANDIDATE},
 		{RS_OP_CLAIM_SERIES_ROW, RS_OP_CLAIM_SERIES_PAYLOAD, RS_OP_SERIES_CANDIDATE},
 		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
-	RsEngine *engine = search->engine;
+	RsEngine *engine = search->claim->engine;
 	const RsSubscription *subscription = engine->subscription;
 	int extent = series.isnull ? 0 : subscription->coalesce ? 2 : 1;
-	RsWork *rows = search->rows + search->found;
+	RsDelivery *deliveries = search->deliveries + search->found;
 	RsGuard guard = {0};
 	RsValues values;
 	int found;
@@ -211,24 +212,25 @@ try_series(Search *search, NullableDatum series)
 	rs_engine_renew(engine);
 	if (!rs_guard_try(&guard, false))
 	{
-		engine->was_blocked = true;
+		search->claim->outlook.was_blocked = true;
 		return true;
 	}
 
 	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
 	if (!series.isnull)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
-	found = rs_find(engine, operations[extent], search->candidates, &values, rows);
+	found = rs_find(engine, operations[extent], search->candidates, &values, deliveries);
 	search->found += found;
 	if (found == 0 || search->candidates)
 		rs_guard_release(&guard, false);
 	if (found > 0 && !series.isnull && !search->candidates)
 	{
-		rows->delivery.has_series = true;
-		rows->delivery.series = copy_name(engine->series, engine->claim_context, series.value);
+		deliveries->row.has_series = true;
+		deliveries->row.series =
+			copy_name(engine->series.list, engine->claim_context, series.value);
 	}
 	else if (found == 0 && !series.isnull)
-		(void) note_waits(engine, &values);
+		(void) note_waits(engine, &values, &search->claim->outlook);
 	return found > 0;
 }
 
@@ -238,7 +240,7 @@ try_series(Search *search, NullableDatum series)
 static void
 try_list(Search *search)
 {
-	RsSeriesList *list = search->engine->series;
+	RsSeriesList *list = search->claim->engine->series.list;
 
 	list->tried = 0;
 	for (int left = list->count; left > 0 && search->found < search->limit; left--)
@@ -270,9 +272,10 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 
 /* Read the next portion, and add those of its series that may have a row to take. */
 static void
-walk_on(RsEngine *engine)
+walk_on(RsClaim *claim)
 {
-	RsSeriesList *list = engine->series;
+	RsEngine *engine = claim->engine;
+	RsSeriesList *list = engine->series.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	int added = 0;
@@ -297,7 +300,7 @@ walk_on(RsEngine *engine)
 		TimestampTz time = DatumGetTimestampTz(rs_fetch(i, 2, TIMESTAMPTZOID, &isnull));
 
 		if (time > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
-			rs_note_due(engine, time);
+			rs_note_due(&claim->outlook, time);
 		else if (!is_of_dead_letters(engine->subscription, series.value))
 		{
 			due++;
@@ -318,10 +321,10 @@ walk_on(RsEngine *engine)
 static void
 search_series(Search *search)
 {
-	RsSeriesList *list = list_of(search->engine);
+	RsSeriesList *list = list_of(search->claim->engine);
 	bool has_begun = false; /* the walk has passed the first series */
 
-	if (search->engine->was_rolled_back && list->count > 0)
+	if (search->claim->engine->series.repeats && list->count > 0)
 	{
 		list->next = (list->next + list->count - list->tried) % list->count;
 		list->turns += list->tried;
@@ -332,15 +335,15 @@ search_series(Search *search)
 	{
 		CHECK_FOR_INTERRUPTS();
 		has_begun |= !list->has_cursor;
-		walk_on(search->engine);
+		walk_on(search->claim);
 		try_list(search);
 	}
 }
 
 bool
-rs_find_series_candidate(RsEngine *engine, RsWork *candidate)
+rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate)
 {
-	Search search = {.engine = engine, .candidates = true, .rows = candidate, .limit = 1};
+	Search search = {.claim = claim, .candidates = true, .deliveries = candidate, .limit = 1};
 
 	search_series(&search);
 	return search.found > 0;
@@ -351,54 +354,56 @@ rs_find_series_candidate(RsEngine *engine, RsWork *candidate)
 static void
 search_keys(Search *search)
 {
-	RsEngine *engine = search->engine;
+	RsClaim *claim = search->claim;
 	TimestampTz began = GetCurrentTimestamp();
-	RsWork candidates[RS_MAX_CANDIDATES] = {0};
-	int count = rs_find_first(engine, true, candidates, RS_MAX_CANDIDATES);
+	RsDelivery candidates[RS_MAX_CANDIDATES] = {0};
+	int count = rs_find_first(claim, true, candidates, RS_MAX_CANDIDATES);
 	bool has_loose = false;
 
 	/* Try the keys of the first due rows, and the rows without a key. */
-	engine->may_be_more = false;
+	claim->outlook.may_be_more = false;
 	for (int i = 0; i < count; i++)
 	{
-		const RsDelivery *candidate = &candidates[i].delivery;
-		bool is_loose = !candidate->has_series;
+		const RsDelivery *candidate = &candidates[i];
+		bool is_loose = !candidate->row.has_series;
 		bool is_repeated = is_loose ? has_loose : rs_is_repeated(candidates, i);
 
 		has_loose |= is_loose;
 		if (!is_repeated && search->found < search->limit)
 			(void) try_series(search,
-							  (NullableDatum){.value = candidate->series, .isnull = is_loose});
+							  (NullableDatum){.value = candidate->row.series, .isnull = is_loose});
 		/* Another worker can take a row of another key. */
 		if (i > 0 && (!is_repeated || is_loose))
-			engine->may_be_more = true;
+			claim->outlook.may_be_more = true;
 	}
 	if (count > 0 && search->found == 0)
 		search_series(search);
 	if (count == 0 || search->found > 0)
 		return;
 	/* All keys with due rows are busy, so find out when a row of another key comes due. */
-	rs_look_ahead(engine, began);
+	rs_look_ahead(claim, began);
 }
 
 int
-rs_claim_series(RsEngine *engine, RsWork *rows, int limit)
+rs_claim_series(RsClaim *claim, int limit)
 {
+	const RsEngine *engine = claim->engine;
 	const RsSubscription *subscription = engine->subscription;
 	/* A new snapshot needs a new transaction, which would release the rows claimed before. */
-	Search search = {
-		.engine = engine, .rows = rows, .limit = IsolationUsesXactSnapshot() ? 1 : limit};
+	Search search = {.claim = claim,
+					 .deliveries = claim->deliveries,
+					 .limit = IsolationUsesXactSnapshot() ? 1 : limit};
 
 	if (rs_table_series(&subscription->queue.table) == RS_SERIES_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)
 	{
 		search_series(&search);
-		engine->may_be_more = engine->series->count > engine->series->tried;
+		claim->outlook.may_be_more = engine->series.list->count > engine->series.list->tried;
 	}
 	else
 	{
-		engine->may_be_more = false;
+		claim->outlook.may_be_more = false;
 		(void) try_series(&search,
 						  (NullableDatum){.value = CStringGetTextDatum(subscription->group_name)});
 	}

@@ -21,25 +21,27 @@
 /* ------------------------------------------------------------------ deciding */
 
 void
-rs_decide(RsWork *row)
+rs_decide(RsDelivery *delivery)
 {
-	const RsSubscription *subscription = row->engine->subscription;
+	const RsSubscription *subscription = delivery->engine->subscription;
 	rs_policy policy = subscription->policy;
 
-	if (row->is_set_aside)
+	if (delivery->is_set_aside)
 		policy.max_attempts = 0;
-	row->settlement = rs_settle(&subscription->queue.table, &policy, row->cause,
-								row->answer.outcome, row->answer.has_delay, row->delivery.attempt);
-	if (row->settlement.lacks_dead_letter)
-		row->error = rs_make_error(
-			row->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+	delivery->settlement =
+		rs_settle(&subscription->queue.table, &policy, delivery->cause, delivery->answer.outcome,
+				  delivery->answer.has_delay, delivery->row.attempt);
+	if (delivery->settlement.lacks_dead_letter)
+		delivery->error = rs_make_error(
+			delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
 			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
-			row->answer.reason != NULL ? psprintf("The handler's reason: %s", row->answer.reason)
-									   : NULL,
+			delivery->answer.reason != NULL
+				? psprintf("The handler's reason: %s", delivery->answer.reason)
+				: NULL,
 			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
 					 quote_literal_cstr(subscription->name)));
-	if (row->is_given_up)
-		row->error = rs_give_up_error(row);
+	if (delivery->is_given_up)
+		delivery->error = rs_give_up_error(delivery);
 }
 
 /* ------------------------------------------------------------------- writing */
@@ -51,34 +53,33 @@ rs_decide(RsWork *row)
  * lock, only the handler can have ended it, and only if the handler's writes are kept.
  */
 static bool
-is_gone(const RsWork *row, const RsValues *values)
+is_gone(const RsDelivery *delivery, const RsValues *values)
 {
-	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK ||
-					   !row->engine->subscription->policy.transactional ||
-					   !row->engine->form->one_transaction;
+	bool may_be_gone = delivery->settlement.outcome == RS_OUTCOME_ACK ||
+					   !delivery->engine->subscription->policy.transactional ||
+					   !delivery->engine->form->locks_rows;
 
-	return may_be_gone && rs_execute(row->engine->plans, RS_OP_UNSETTLED, values) == 0;
+	return may_be_gone && rs_execute(delivery->engine->plans, RS_OP_UNSETTLED, values) == 0;
 }
 
 /* Return the delay before the next attempt: the handler's, or the backoff's. */
 static int64
-delay_of(const RsWork *row)
+delay_of(const RsDelivery *delivery)
 {
-	const rs_policy *policy = &row->engine->subscription->policy;
+	const rs_policy *policy = &delivery->engine->subscription->policy;
 
-	if (row->settlement.delay_is_given)
-		return row->answer.delay;
+	if (delivery->settlement.delay_is_given)
+		return delivery->answer.delay;
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
-							row->delivery.attempt, pg_prng_uint32(&pg_global_prng_state));
+							delivery->row.attempt, pg_prng_uint32(&pg_global_prng_state));
 }
 
 bool
-rs_write_settlement(RsWork *row)
+rs_write_settlement(RsDelivery *delivery)
 {
-	RsEngine *engine = row->engine;
-	RsDelivery *delivery = &row->delivery;
-	rs_outcome outcome = row->settlement.outcome;
-	rs_operation operation = row->settlement.operation;
+	RsEngine *engine = delivery->engine;
+	rs_outcome outcome = delivery->settlement.outcome;
+	rs_operation operation = delivery->settlement.operation;
 	/* The other rows of a run end with the newest one, or are delayed with it. */
 	rs_operation others = RS_OP_END_OTHERS;
 	uint64 generation;
@@ -88,9 +89,9 @@ rs_write_settlement(RsWork *row)
 
 	rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	rs_stop_lease(delivery);
-	if (row->is_set_aside)
+	if (delivery->is_set_aside)
 	{
-		rs_set_aside(row);
+		rs_set_aside(delivery);
 		return true;
 	}
 	rs_delivery_values(engine, delivery, &values);
@@ -100,12 +101,12 @@ rs_write_settlement(RsWork *row)
 	if (outcome == RS_OUTCOME_RETRY_AFTER)
 	{
 		/* Limit the delay, so that the time stays within the range of timestamptz. */
-		int64 delay = Min(delay_of(row), END_TIMESTAMP - 1 - now);
+		int64 delay = Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
 
 		others = RS_OP_DELAY_OTHERS;
 		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(now + delay));
 	}
-	else if (outcome == RS_OUTCOME_RETRY && delivery->has_others)
+	else if (outcome == RS_OUTCOME_RETRY && delivery->row.has_others)
 	{
 		/* Make the whole run due now, because its newest row may still have a delay. */
 		operation = RS_OP_RETRY_AFTER;
@@ -113,11 +114,7 @@ rs_write_settlement(RsWork *row)
 		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(now));
 	}
 	if (outcome == RS_OUTCOME_DEAD_LETTER)
-	{
-		delivery->reason = row->error != NULL ? row->error->message : row->answer.reason;
-		delivery->sqlstate = row->error != NULL ? row->error->sqlerrcode : 0;
 		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
-	}
 
 	generation = rs_catalog_generation();
 	changed = rs_execute(engine->plans, operation, &values);
@@ -126,39 +123,39 @@ rs_write_settlement(RsWork *row)
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("the dead-letter table of subscription \"%s\" changed while row %s "
 					   "was being moved",
-					   engine->subscription->name, delivery->id_text));
+					   engine->subscription->name, delivery->row.id_text));
 	if (changed == 0)
 	{
-		if (!is_gone(row, &values))
+		if (!is_gone(delivery, &values))
 			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-					errmsg("the settlement of row %s changed nothing", delivery->id_text),
+					errmsg("the settlement of row %s changed nothing", delivery->row.id_text),
 					errhint("Check whether a trigger or a row-level security policy keeps the "
 							"owner from ending or changing the row."));
-		if (delivery->token != 0)
+		if (delivery->lease.token != 0)
 			return false;
 	}
-	if (delivery->has_others)
+	if (delivery->row.has_others)
 		(void) rs_execute(engine->plans, others, &values);
 	RS_FAILPOINT("after_settle");
 	return true;
 }
 
 void
-rs_record_failure(const RsWork *row)
+rs_record_failure(const RsDelivery *delivery)
 {
 	ErrorData answered = {.sqlerrcode = ERRCODE_SUCCESSFUL_COMPLETION};
-	const ErrorData *failure = row->error;
+	const ErrorData *failure = delivery->error;
 
 	if (failure == NULL)
 	{
-		if (row->answer.reason == NULL || row->answer.outcome == RS_OUTCOME_ACK)
+		if (delivery->answer.reason == NULL || delivery->answer.outcome == RS_OUTCOME_ACK)
 			return;
-		answered.message = row->answer.reason;
-		answered.context = psprintf("answered %s", rs_outcome_word(row->answer.outcome));
+		answered.message = delivery->answer.reason;
+		answered.context = psprintf("answered %s", rs_outcome_word(delivery->answer.outcome));
 		failure = &answered;
 	}
-	rs_failure_record(row->engine->subscription, &row->delivery, failure);
-	row->engine->has_recorded_failures = true;
+	rs_failure_record(delivery->engine->subscription, delivery, failure);
+	delivery->engine->has_recorded_failures = true;
 }
 
 /*
@@ -166,14 +163,14 @@ rs_record_failure(const RsWork *row)
  * that the settlement's triggers do not affect the next delivery of the transaction.
  */
 static bool
-settle(const RsClaim *claim, RsWork *row)
+settle(const RsClaim *claim, RsDelivery *delivery)
 {
 	int nest_level = NewGUCNestLevel();
 
-	if (!rs_write_settlement(row))
+	if (!rs_write_settlement(delivery))
 		return false;
-	rs_record_failure(row);
-	if (row->engine->form->one_transaction && claim->count > 1)
+	rs_record_failure(delivery);
+	if (claim->shares_commit)
 		rs_fire_deferred_constraints();
 	AtEOXact_GUC(false, nest_level);
 	return true;
@@ -182,7 +179,7 @@ settle(const RsClaim *claim, RsWork *row)
 /* --------------------------------------------------------------------- steps */
 
 bool
-rs_take_step(RsClaim *claim, RsWork *row, rs_step step)
+rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
 {
 	RsEngine *engine = claim->engine;
 
@@ -207,20 +204,20 @@ rs_take_step(RsClaim *claim, RsWork *row, rs_step step)
 			rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
 			return true;
 		case RS_STEP_SETTLE:
-			return settle(claim, row);
+			return settle(claim, delivery);
 		case RS_STEP_COMMIT:
 			RS_FAILPOINT("before_commit");
 			/* Finish deferred user code before checking the key, which that code may unlock. */
-			if (row->delivery.key != NULL)
+			if (delivery->lock.key != NULL)
 				rs_end_user_code(engine->session);
-			if (!rs_guard_is_held(&row->delivery.guard))
+			if (!rs_guard_is_held(&delivery->lock.guard))
 				return false;
 			claim->has_inserted |= rs_wake_is_marked(engine->subscription->queue.relid);
 			rs_engine_commit(engine, false);
 			RS_FAILPOINT("after_commit");
 			return true;
 		case RS_STEP_UNLOCK:
-			rs_unlock_key(engine, &row->delivery);
+			rs_unlock_key(engine, delivery);
 			RS_FAILPOINT("after_unlock");
 			return true;
 		default:
@@ -229,33 +226,44 @@ rs_take_step(RsClaim *claim, RsWork *row, rs_step step)
 	}
 }
 
+bool
+rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
+{
+	for (const rs_step *step = delivery->settlement.steps; *step != end && *step != RS_STEP_END;
+		 step++)
+	{
+		if (!rs_take_step(claim, delivery, *step))
+			return false;
+	}
+	return true;
+}
+
 /* ----------------------------------------------------------------- reporting */
 
 /* How long a worker waits after a delivery that failed because the disk is full. */
 #define FULL_DISK_REST INT64CONST(5000000) /* microseconds */
 
-void
-rs_report_failure(const RsWork *work)
+/* Report the error of "count" deliveries, of which this is the first. */
+static void
+report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 {
-	RsEngine *engine = work->engine;
-	const ErrorData *error = work->error;
+	RsEngine *engine = delivery->engine;
 
 	/* The next rows would fail, too, and each would be logged. */
 	if (error->sqlerrcode == ERRCODE_DISK_FULL)
-		engine->rest_until = rs_steady_now() + FULL_DISK_REST;
+		engine->skipped.all_until = rs_steady_now() + FULL_DISK_REST;
 	/*
 	 * Keep ereport from processing a cancel.  The delivery is committed, and an error now would
 	 * settle and record it a second time.
 	 */
 	HOLD_CANCEL_INTERRUPTS();
 	ereport(engine->session->trace_level == NOTICE ? WARNING : LOG, errcode(error->sqlerrcode),
-			work->delivery.rows > 1
+			count > 1
 				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
-						 engine->subscription->name, work->delivery.rows, work->delivery.id_text,
-						 error->message)
+						 engine->subscription->name, count, delivery->row.id_text, error->message)
 				: errmsg("subscription \"%s\": delivery of row %s failed (attempt " INT64_FORMAT
 						 "): %s",
-						 engine->subscription->name, work->delivery.id_text, work->delivery.attempt,
+						 engine->subscription->name, delivery->row.id_text, delivery->row.attempt,
 						 error->message),
 			error->detail ? errdetail_internal("%s", error->detail) : 0,
 			error->hint ? errhint("%s", error->hint) : 0, errhidestmt(true), errhidecontext(true));
@@ -263,7 +271,14 @@ rs_report_failure(const RsWork *work)
 }
 
 void
-rs_conclude(RsWork *row)
+rs_report_batch(const RsClaim *claim)
+{
+	if (claim->is_batch && claim->call.error != NULL)
+		report_failure(claim->call.deliveries[0], claim->call.count, claim->call.error);
+}
+
+void
+rs_conclude(RsDelivery *delivery)
 {
 	static const RsCounter counter[RS_OUTCOME_COUNT] = {
 		[RS_OUTCOME_ACK] = RS_COUNT_ACKED,
@@ -272,38 +287,38 @@ rs_conclude(RsWork *row)
 		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
 		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
 	};
-	RsEngine *engine = row->engine;
+	RsEngine *engine = delivery->engine;
 	const rs_table *table = &engine->subscription->queue.table;
-	rs_outcome outcome = row->settlement.outcome;
+	rs_outcome outcome = delivery->settlement.outcome;
 
-	HOLD_CANCEL_INTERRUPTS(); /* as in rs_report_failure */
-	row->is_over = true;
-	rs_forget_lease(&row->delivery);
-	if (row->settlement.lacks_retry_after)
+	HOLD_CANCEL_INTERRUPTS(); /* as in report_failure */
+	delivery->is_over = true;
+	rs_forget_lease(delivery);
+	if (delivery->settlement.lacks_retry_after)
 		ereport(WARNING,
 				errmsg("row %s is retried immediately: queue %s has no retry_after column",
-					   row->delivery.id_text,
+					   delivery->row.id_text,
 					   quote_qualified_identifier(table->schema, table->name)),
 				errhint("Attach the queue with retry_after_column to delay its rows."),
 				errhidestmt(true), errhidecontext(true));
-	if (row->error != NULL)
+	if (delivery->error != NULL)
 	{
-		if (!row->is_reported)
-			rs_report_failure(row);
+		if (!delivery->is_reported)
+			report_failure(delivery, 1, delivery->error);
 		/* The row is due again immediately, so this worker skips it.  Others may claim it. */
-		if (row->is_unsettled || (outcome == RS_OUTCOME_RETRY && !row->is_set_aside))
-			rs_skip_row(engine, &row->delivery);
+		if (delivery->is_unsettled || (outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside))
+			rs_skip_row(engine, delivery);
 		rs_stats_count(RS_COUNT_FAILED);
 	}
-	engine->transient_claims = 0;
-	(void) rs_count_transient(engine, row->delivery.id_text, false);
+	engine->transient.claims = 0;
+	(void) rs_count_transient(engine, delivery->row.id_text, false);
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
-	rs_ends_forget(engine->subscription->id, row->delivery.id_text);
+	rs_ends_forget(engine->subscription->id, delivery->row.id_text);
 
 	rs_stats_count(RS_COUNT_DELIVERIES);
-	if (!row->is_unsettled)
+	if (!delivery->is_unsettled)
 		rs_stats_count(counter[outcome]);
-	if (row->cause == RS_CAUSE_DECODE_ERROR)
+	if (delivery->cause == RS_CAUSE_DECODE_ERROR)
 		rs_stats_count(RS_COUNT_DECODE_FAILED);
 	RESUME_CANCEL_INTERRUPTS();
 }

@@ -47,6 +47,7 @@ typedef struct Engine
 {
 	RsEngine engine;
 	int64 used;
+	int blocked_claims; /* the number of consecutive blocked claims that found no row */
 } Engine;
 
 static MemoryContext worker_context;
@@ -237,18 +238,18 @@ worker_cancel(SIGNAL_ARGS)
 	StatementCancelHandler(postgres_signal_arg);
 }
 
-static RsProgress
+static RsDelivered
 deliver(RsEngine *engine)
 {
-	RsProgress progress;
+	RsDelivered result;
 
 	delivering = true;
-	progress = rs_deliver(engine);
+	result = rs_deliver(engine, PG_INT64_MAX);
 	delivering = false;
 	/* Drop a late cancel, so that it does not hit the next delivery. */
 	QueryCancelPending = false;
 	cancel_seen = false;
-	return progress;
+	return result;
 }
 
 /* ------------------------------------------------------------------- engines */
@@ -277,7 +278,7 @@ get_engine(int32 subscription)
 	}
 	if (engine_count == MAX_ENGINES)
 		free_engine(oldest);
-	engine = MemoryContextAlloc(worker_context, sizeof(Engine));
+	engine = MemoryContextAllocZero(worker_context, sizeof(Engine));
 	rs_engine_init(&engine->engine, &worker_session, subscription, worker_context);
 	engines[engine_count++] = engine;
 	return engine;
@@ -312,34 +313,37 @@ turn_to(const RsDuty *duty)
 #define FIRST_LOOK_AGAIN INT64CONST(10000) /* microseconds */
 
 static TimestampTz
-next_look(RsEngine *engine)
+next_look(bool was_blocked)
 {
-	int64 rest = engine->subscription != NULL ? engine->subscription->poll_interval : USECS_PER_SEC;
+	const RsSubscription *subscription = current->engine.subscription;
+	int64 rest = subscription != NULL ? subscription->poll_interval : USECS_PER_SEC;
 
-	if (!engine->was_blocked)
-		engine->blocked_claims = 0;
+	if (!was_blocked)
+		current->blocked_claims = 0;
 	else
-		rest = Min(rest, FIRST_LOOK_AGAIN << Min(engine->blocked_claims++, 7));
+		rest = Min(rest, FIRST_LOOK_AGAIN << Min(current->blocked_claims++, 7));
 	return rs_steady_now() + rest;
 }
 
 /* Release the duty after a claim that found no row.  Workers look again by "due" at the latest. */
 static void
-release_after_nothing(RsEngine *engine, TimestampTz due)
+release_after_nothing(const RsOutlook *outlook, TimestampTz due)
 {
-	TimestampTz look = next_look(engine);
+	TimestampTz look = next_look(outlook->was_blocked);
 
-	if (engine->next_due != 0)
-		due = Min(due, rs_steady_time(engine->next_due));
+	if (outlook->next_due != 0)
+		due = Min(due, rs_steady_time(outlook->next_due));
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
-	rs_duty_release(false, engine->was_blocked ? Min(due, look) : due, look);
+	rs_duty_release(false, outlook->was_blocked ? Min(due, look) : due, look);
 }
 
 /* Deliver rows of the taken duty's subscription, if any are due, and release the duty. */
 static void
 serve(RsEngine *engine)
 {
-	switch (deliver(engine))
+	RsDelivered result = deliver(engine);
+
+	switch (result.progress)
 	{
 		case RS_PROGRESS_DELIVERED:
 		case RS_PROGRESS_TRANSIENT:
@@ -348,10 +352,10 @@ serve(RsEngine *engine)
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
-			release_after_nothing(engine, DT_NOEND);
+			release_after_nothing(&result.outlook, DT_NOEND);
 			break;
 		case RS_PROGRESS_SKIPPED:
-			release_after_nothing(engine, rs_skipped_until(engine));
+			release_after_nothing(&result.outlook, rs_skipped_until(engine));
 			break;
 		case RS_PROGRESS_QUIET:
 			/*

@@ -45,11 +45,11 @@ choose_entry(RsClaimantSet *set, uint64 row)
 void
 rs_claimant_add(const RsSubscription *subscription, const RsDelivery *delivery)
 {
-	const char *id = delivery->id_text;
+	const char *id = delivery->row.id_text;
 	RsClaimant claimant = {.row = rs_claimant_key(subscription->queue.relid, id),
-						   .until = delivery->token != 0 ? delivery->token : DT_NOEND,
+						   .until = delivery->lease.token != 0 ? delivery->lease.token : DT_NOEND,
 						   .since = delivery->claimed_at,
-						   .attempt = delivery->attempt,
+						   .attempt = delivery->row.attempt,
 						   .database = MyDatabaseId,
 						   .subscription = subscription->id,
 						   .pid = MyProcPid,
@@ -70,14 +70,15 @@ void
 rs_claimant_extend(const RsSubscription *subscription, char *id, TimestampTz token,
 				   TimestampTz until)
 {
-	RsDelivery delivery = {.id_text = id, .claimed_at = GetCurrentTimestamp(), .token = until};
+	RsDelivery delivery = {
+		.row.id_text = id, .claimed_at = GetCurrentTimestamp(), .lease.token = until};
 	RsClaimant known;
 
 	/* The entry of the claim may be gone, for example after a restart of the server. */
 	if (rs_claimant_find(subscription->queue.relid, id, token, &known))
 	{
 		delivery.claimed_at = known.since;
-		delivery.attempt = known.attempt;
+		delivery.row.attempt = known.attempt;
 	}
 	rs_claimant_add(subscription, &delivery);
 }

@@ -160,8 +160,9 @@ has_counters(void)
 }
 
 void
-rs_stats_waited(const RsDelivery *row, TimestampTz now)
+rs_stats_waited(const RsDelivery *delivery, TimestampTz now)
 {
+	const RsClaimedRow *row = &delivery->row;
 	TimestampTz since = row->was_delayed ? Max(row->due, row->published_at) : row->published_at;
 
 	if (has_counters() && !TIMESTAMP_NOT_FINITE(since))
@@ -173,18 +174,6 @@ rs_stats_ran(TimestampTz since)
 {
 	if (has_counters())
 		rs_histogram_add(&my_counters->running, since, GetCurrentTimestamp());
-}
-
-TimestampTz
-rs_stats_call_begins(const RsDelivery *call)
-{
-	TimestampTz now = GetCurrentTimestamp();
-
-	if (call->rows == 0)
-		rs_stats_waited(call, now);
-	for (int i = 0; i < call->rows; i++)
-		rs_stats_waited(call->row[i], now);
-	return now;
 }
 
 void
@@ -306,18 +295,18 @@ rs_stats_state(RsWorkerState state)
 }
 
 void
-rs_stats_delivery_begin(const RsDelivery *delivery)
+rs_stats_delivery_begin(const RsDelivery *first, int count)
 {
 	if (rs_my_slot == NULL)
 		return;
 	begin_change(rs_my_slot);
-	copy_clipped(rs_my_slot->id, delivery->id_text, RS_ID_BYTES);
-	rs_my_slot->id_hash = rs_id_hash(delivery->id_text);
-	rs_my_slot->attempt = delivery->attempt;
-	rs_my_slot->rows = Max(delivery->rows, 1);
-	rs_my_slot->delivery_since = delivery->claimed_at;
-	rs_my_slot->lease_until = delivery->token;
-	rs_my_slot->lease_number = delivery->lease_number;
+	copy_clipped(rs_my_slot->id, first->row.id_text, RS_ID_BYTES);
+	rs_my_slot->id_hash = rs_id_hash(first->row.id_text);
+	rs_my_slot->attempt = first->row.attempt;
+	rs_my_slot->rows = count;
+	rs_my_slot->delivery_since = first->claimed_at;
+	rs_my_slot->lease_until = first->lease.token;
+	rs_my_slot->lease_number = first->lease.number;
 	rs_my_slot->delivering = true;
 	end_change(rs_my_slot);
 }

@@ -299,19 +299,19 @@ void
 rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery)
 {
 	int64 length = subscription->lease;
-	TimestampTz due = delivery->token - length / 2;
+	TimestampTz due = delivery->lease.token - length / 2;
 	RsLease *mine;
 
 	if (rs_shared == NULL || rs_my_slot == NULL || reserved_count == 0)
 		return;
-	if (strlen(delivery->id_text) >= RS_LEASE_ID_BYTES)
+	if (strlen(delivery->row.id_text) >= RS_LEASE_ID_BYTES)
 	{
 		warn_of_long_id(subscription);
 		return;
 	}
 
-	delivery->lease_number = reserved[--reserved_count] + 1;
-	mine = &rs_shared->lease[delivery->lease_number - 1];
+	delivery->lease.number = reserved[--reserved_count] + 1;
+	mine = &rs_shared->lease[delivery->lease.number - 1];
 	SpinLockAcquire(&mine->mutex);
 	mine->held = true;
 	mine->lost = false;
@@ -322,11 +322,11 @@ rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery)
 	mine->database = MyDatabaseId;
 	mine->owner = subscription->owner;
 	mine->queue = subscription->queue.relid;
-	mine->token = delivery->token;
-	mine->announced = delivery->token;
+	mine->token = delivery->lease.token;
+	mine->announced = delivery->lease.token;
 	mine->length = length;
 	mine->due = due;
-	strlcpy(mine->id, delivery->id_text, RS_LEASE_ID_BYTES);
+	strlcpy(mine->id, delivery->row.id_text, RS_LEASE_ID_BYTES);
 	SpinLockRelease(&mine->mutex);
 
 	call_heartbeat(subscription->owner, due, RS_LEASE_SERVE_BY(due, length));
@@ -369,12 +369,12 @@ stop_lease(int number, TimestampTz *token, TimestampTz *announced)
 void
 rs_lease_stop(RsDelivery *delivery)
 {
-	int number = delivery->lease_number - 1;
+	int number = delivery->lease.number - 1;
 
 	if (number < 0 || rs_shared == NULL || rs_my_slot == NULL)
 		return;
-	delivery->lease_number = 0;
-	stop_lease(number, &delivery->token, &delivery->announced);
+	delivery->lease.number = 0;
+	stop_lease(number, &delivery->lease.token, &delivery->lease.announced);
 }
 
 void

@@ -232,62 +232,61 @@ is_quiet(const char *name)
 /* ---------------------------------------------------------------------- claiming */
 
 static int
-find_unclaimed(RsEngine *engine, RsWork *rows, int limit)
+find_unclaimed(RsClaim *claim)
 {
-	const int skipped = engine->skipped_count;
+	RsEngine *engine = claim->engine;
+	const int skipped = engine->skipped.count;
 	volatile int count = 0;
 
 	rs_claimed_skip(engine);
 	PG_TRY();
 	{
-		count = rs_find_rows(engine, rows, limit);
+		count = rs_find_rows(claim, claim->capacity);
 	}
 	PG_FINALLY();
 	{
-		engine->skipped_count = skipped;
+		engine->skipped.count = skipped;
 	}
 	PG_END_TRY();
 	return count;
 }
 
-/* Claim rows.  Returns their number. */
-static int
-claim(RsEngine *engine, int limit, RsWork **rows)
+/* Claim up to "limit" rows. */
+static RsClaim
+claim_rows(RsEngine *engine, int limit)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = rs_claimed_count(engine);
-	int count;
+	RsClaim claim = {.engine = engine};
 
 	(void) rs_skipped_until(engine); /* removes rows that are no longer skipped */
-	limit = Min(limit, RS_MAX_SKIPPED - 1 - engine->skipped_count - before);
+	limit = Min(limit, RS_MAX_SKIPPED - 1 - engine->skipped.count - before);
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
-	engine->next_due = 0;
 	/*
 	 * With coalesce, claim nothing if this transaction has claimed rows already.  A new run could
 	 * include those rows again, because it takes the older rows of its key.
 	 */
 	if (limit <= 0 || (subscription->coalesce && before > 0))
-		return 0;
+		return claim;
 
-	*rows = MemoryContextAllocZero(engine->claim_context, sizeof(RsWork) * limit);
+	rs_claim_allocate(&claim, limit);
 	rs_skip_dead_pages(subscription->queue.relid);
 	rs_mark_claiming(subscription->queue.relid);
-	count = find_unclaimed(engine, *rows, limit);
-	for (int i = 0; i < count; i++)
+	claim.count = find_unclaimed(&claim);
+	for (int i = 0; i < claim.count; i++)
 	{
-		RsWork *row = &(*rows)[i];
+		RsDelivery *delivery = &claim.deliveries[i];
 
-		row->engine = engine;
-		if (engine->form->one_transaction)
-			rs_claimed_add(row, InvalidSubTransactionId);
+		if (!rs_has_leases(engine))
+			rs_claimed_add(delivery, InvalidSubTransactionId);
 		else
-			row->delivery.token = row->delivery.claimed_at + subscription->lease;
+			delivery->lease.token = delivery->claimed_at + subscription->lease;
 	}
 	/* An external worker survives a crash of the server, so its lease must survive, too. */
-	if (count > 0 && !engine->form->one_transaction)
+	if (claim.count > 0 && rs_has_leases(engine))
 		ForceSyncCommit();
-	return count;
+	return claim;
 }
 
 static char *
@@ -310,8 +309,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	char *name = text_argument(fcinfo, 0, "subscription");
 	RsIdentity caller;
 	RsEngine *engine;
-	RsWork *rows;
-	int count;
+	RsClaim claim;
 
 	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -321,13 +319,15 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		return (Datum) 0;
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
-	count = claim(engine, PG_GETARG_INT32(1), &rows);
-	for (int i = 0; i < count; i++)
+	claim = claim_rows(engine, PG_GETARG_INT32(1));
+	for (int i = 0; i < claim.count; i++)
 	{
+		const RsDelivery *delivery = &claim.deliveries[i];
+
 		rs_stats_count_for(engine->subscription_id);
-		rs_stats_waited(&rows[i].delivery, rows[i].delivery.claimed_at);
-		rs_claimant_add(engine->subscription, &rows[i].delivery);
-		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, &rows[i]);
+		rs_stats_waited(delivery, delivery->claimed_at);
+		rs_claimant_add(engine->subscription, delivery);
+		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, delivery);
 	}
 	end(&caller);
 	return (Datum) 0;
@@ -362,11 +362,10 @@ extend(const RsEngine *engine, Datum id, TimestampTz token, TimestampTz until)
 
 /* Read a leased row as its claim returned it.  Returns false if the lease is lost. */
 static bool
-read_leased(RsWork *row, Datum id, TimestampTz token)
+read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 {
-	RsEngine *engine = row->engine;
+	RsEngine *engine = delivery->engine;
 	const rs_table *table = &engine->subscription->queue.table;
-	RsDelivery *delivery = &row->delivery;
 	RsValues values;
 
 	rs_values_init(&values);
@@ -379,11 +378,12 @@ read_leased(RsWork *row, Datum id, TimestampTz token)
 		return false;
 	rs_read_delivery(engine, &values, 0, delivery);
 	SPI_freetuptable(SPI_tuptable);
-	delivery->token = delivery->announced = token;
+	delivery->lease.token = delivery->lease.announced = token;
 	if (table->column[RS_ROLE_ATTEMPT] != NULL)
-		delivery->attempt--; /* the claim has counted it */
+		delivery->row.attempt--; /* the claim has counted it */
 	if (rs_table_series(table) != RS_SERIES_NONE)
-		delivery->has_series = rs_claimed_column(row, rs_series_role(table), &delivery->series);
+		delivery->row.has_series =
+			rs_claimed_column(delivery, rs_series_role(table), &delivery->row.series);
 	return true;
 }
 
@@ -398,7 +398,7 @@ lease_argument(FunctionCallInfo fcinfo, int number)
 static void
 check_lease(const RsEngine *engine, bool is_given)
 {
-	if (is_given == !engine->form->one_transaction)
+	if (is_given == rs_has_leases(engine))
 		return;
 	ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 			is_given ? errmsg("the rows of this queue have no lease")
@@ -429,21 +429,21 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
-	if (engine->form->one_transaction)
+	if (!rs_has_leases(engine))
 	{
 		RsClaimed *entry = rs_claimed_find(engine, id_text);
 
-		(void) rs_claimed_settle(&entry->row, PG_GETARG_DATUM(2));
+		(void) rs_claimed_settle(&entry->delivery, PG_GETARG_DATUM(2));
 		entry->settled_by = GetCurrentSubTransactionId();
 	}
 	else
 	{
-		RsWork row = {.engine = engine};
+		RsDelivery delivery = {.engine = engine};
 
-		if (!read_leased(&row, id, lease_argument(fcinfo, 3)) ||
-			!rs_claimed_settle(&row, PG_GETARG_DATUM(2)))
+		if (!read_leased(&delivery, id, lease_argument(fcinfo, 3)) ||
+			!rs_claimed_settle(&delivery, PG_GETARG_DATUM(2)))
 			raise_lost(id_text);
-		rs_claimed_add(&row, GetCurrentSubTransactionId());
+		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
 	}
 	end(&caller);
 	/*
@@ -471,8 +471,8 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	TimestampTz token;
 	TimestampTz until;
 
-	if (engine->form->one_transaction || PG_ARGISNULL(2))
-		check_lease(engine, engine->form->one_transaction);
+	if (!rs_has_leases(engine) || PG_ARGISNULL(2))
+		check_lease(engine, !rs_has_leases(engine));
 	token = lease_argument(fcinfo, 2);
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
 	id = rs_task_id(queue, id_text);
@@ -494,8 +494,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	TimestampTz next;
 	RsIdentity caller;
 	RsEngine *engine;
-	RsWork *rows;
-	bool found;
+	RsClaim claim;
 
 	if (is_quiet(name))
 	{
@@ -504,12 +503,12 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, &caller);
-	found = claim(engine, 1, &rows) > 0;
-	next = rs_next_look(engine);
+	claim = claim_rows(engine, 1);
+	next = rs_next_look(engine, &claim.outlook);
 	*until = Min(*until, next);
 	end(&caller);
 	PopActiveSnapshot();
-	return found;
+	return claim.count > 0;
 }
 
 void
@@ -530,12 +529,12 @@ rs_claim_prune_failures(void)
 }
 
 TimestampTz
-rs_next_look(RsEngine *engine)
+rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 {
 	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
 	TimestampTz skipped_until = rs_skipped_until(engine);
 
-	if (engine->next_due != 0)
-		next = Min(next, rs_steady_time(engine->next_due));
+	if (outlook->next_due != 0)
+		next = Min(next, rs_steady_time(outlook->next_due));
 	return skipped_until != 0 ? Min(next, skipped_until) : next;
 }

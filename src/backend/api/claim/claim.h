@@ -13,12 +13,20 @@
 
 #include "nodes/execnodes.h"
 
+/* Return true in the lease form.  The only other form that these workers can use is the row lock.
+ */
+static inline bool
+rs_has_leases(const RsEngine *engine)
+{
+	return engine->form == &rs_lease_form;
+}
+
 /* --------------------------------------------------------------- claimed.c */
 
 /* A row that this transaction has claimed, or, in the lease form, has settled. */
 typedef struct RsClaimed
 {
-	RsWork row;               /* its pointers refer to the engine's claim_context */
+	RsDelivery delivery;      /* its pointers refer to the engine's claim_context */
 	const char *subscription; /* its name */
 	uint64 claimant_key;      /* identifies the row in claimants.c */
 	SubTransactionId claimed_by;
@@ -33,7 +41,7 @@ extern void rs_claimed_enter(void);
 extern void rs_claimed_leave(void);
 
 /* Add a row to the list of this transaction.  settled_by is as above. */
-extern void rs_claimed_add(const RsWork *row, SubTransactionId settled_by);
+extern void rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by);
 extern int rs_claimed_count(const RsEngine *engine);
 
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */
@@ -45,10 +53,10 @@ extern void rs_claimed_skip(RsEngine *engine);
 /* ------------------------------------------------------------- claim_row.c */
 
 /* Read the column that has a role.  Return false if it is NULL or does not exist. */
-extern bool rs_claimed_column(const RsWork *row, rs_role role, Datum *value);
+extern bool rs_claimed_column(const RsDelivery *delivery, rs_role role, Datum *value);
 
 /* Add a row to the result of ruststream.claim. */
-extern void rs_claimed_put(ReturnSetInfo *result, const RsWork *row);
+extern void rs_claimed_put(ReturnSetInfo *result, const RsDelivery *delivery);
 
 /*
  * Convert a lease to text, and back.  rs_lease_of raises 22P02 or 22003 if the text is not a lease.
@@ -59,7 +67,7 @@ extern TimestampTz rs_lease_of(const char *text);
 /* ---------------------------------------------------------- claim_settle.c */
 
 /* Settle a row in the caller's transaction.  Returns false if its lease is lost. */
-extern bool rs_claimed_settle(RsWork *row, Datum outcome);
+extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
 
 /* ----------------------------------------------------------------- claim.c */
 
@@ -73,7 +81,7 @@ extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 extern void rs_claim_prune_failures(void);
 
 /* Return the time at which an engine that has found no row should claim again. */
-extern TimestampTz rs_next_look(RsEngine *engine);
+extern TimestampTz rs_next_look(RsEngine *engine, const RsOutlook *outlook);
 
 /* ------------------------------------------------------------------ wait.c */
 

@@ -96,23 +96,23 @@ try_json(Datum (*convert)(Datum value, Oid type), Datum value, Oid type)
 }
 
 bool
-rs_claimed_column(const RsWork *row, rs_role role, Datum *value)
+rs_claimed_column(const RsDelivery *delivery, rs_role role, Datum *value)
 {
-	AttrNumber column = row->engine->subscription->queue.attnum[role];
+	AttrNumber column = delivery->engine->subscription->queue.attnum[role];
 	bool isnull = true;
 
 	if (column != 0)
-		*value = GetAttributeByNum(DatumGetHeapTupleHeader(row->delivery.input), column, &isnull);
+		*value = GetAttributeByNum(DatumGetHeapTupleHeader(delivery->row.input), column, &isnull);
 	return !isnull;
 }
 
 /* Read the column that has a role, as JSON.  Return false if it is NULL or does not exist. */
 static bool
-get_json(const RsWork *row, rs_role role, Datum *value)
+get_json(const RsDelivery *delivery, rs_role role, Datum *value)
 {
-	Oid type = row->engine->subscription->queue.type[role];
+	Oid type = delivery->engine->subscription->queue.type[role];
 
-	if (!rs_claimed_column(row, role, value))
+	if (!rs_claimed_column(delivery, role, value))
 		return false;
 	if (type == JSONOID || type == TEXTOID || type == VARCHAROID || type == BYTEAOID)
 		*value = try_json(parse_json, *value, type);
@@ -122,19 +122,19 @@ get_json(const RsWork *row, rs_role role, Datum *value)
 }
 
 void
-rs_claimed_put(ReturnSetInfo *result, const RsWork *row)
+rs_claimed_put(ReturnSetInfo *result, const RsDelivery *delivery)
 {
-	const RsDelivery *delivery = &row->delivery;
 	Datum values[6];
 	bool nulls[6] = {false};
 
-	values[0] = CStringGetTextDatum(delivery->id_text);
-	values[1] = Int32GetDatum((int32) Min(delivery->attempt, PG_INT32_MAX));
-	nulls[2] = !get_json(row, RS_ROLE_PAYLOAD, &values[2]);
-	nulls[3] = !get_json(row, RS_ROLE_HEADERS, &values[3]);
-	values[4] = try_json(as_json, delivery->input, row->engine->subscription->queue.row_type);
-	nulls[5] = row->engine->form->one_transaction;
+	values[0] = CStringGetTextDatum(delivery->row.id_text);
+	values[1] = Int32GetDatum((int32) Min(delivery->row.attempt, PG_INT32_MAX));
+	nulls[2] = !get_json(delivery, RS_ROLE_PAYLOAD, &values[2]);
+	nulls[3] = !get_json(delivery, RS_ROLE_HEADERS, &values[3]);
+	values[4] =
+		try_json(as_json, delivery->row.input, delivery->engine->subscription->queue.row_type);
+	nulls[5] = !rs_has_leases(delivery->engine);
 	if (!nulls[5])
-		values[5] = rs_lease_text(delivery->token);
+		values[5] = rs_lease_text(delivery->lease.token);
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 }

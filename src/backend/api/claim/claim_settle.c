@@ -18,7 +18,7 @@
  * "failed 22012".
  */
 static void
-read_answer(RsWork *row, Datum outcome)
+read_answer(RsDelivery *delivery, Datum outcome)
 {
 	static const char failed[] = "failed";
 	bool isnull;
@@ -26,24 +26,25 @@ read_answer(RsWork *row, Datum outcome)
 	char *word = isnull ? "" : TextDatumGetCString(value);
 	const char *state;
 
-	row->error = NULL;
-	row->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
-	row->cause = RS_CAUSE_ANSWER;
+	delivery->error = NULL;
+	delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
+	delivery->cause = RS_CAUSE_ANSWER;
 	if (strncmp(word, failed, strlen(failed)) != 0)
 	{
-		row->answer = rs_read_outcome("outside the server", outcome);
+		delivery->answer = rs_read_outcome("outside the server", outcome);
 		return;
 	}
-	row->cause = RS_CAUSE_ERROR;
-	row->error = palloc0(sizeof(ErrorData));
-	row->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
+	delivery->cause = RS_CAUSE_ERROR;
+	delivery->error = palloc0(sizeof(ErrorData));
+	delivery->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
 	if (strlen(word) == strlen("failed 22012"))
 	{
 		state = word + strlen("failed ");
-		row->error->sqlerrcode = MAKE_SQLSTATE(state[0], state[1], state[2], state[3], state[4]);
+		delivery->error->sqlerrcode =
+			MAKE_SQLSTATE(state[0], state[1], state[2], state[3], state[4]);
 	}
 	value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 3, &isnull);
-	row->error->message = isnull ? "" : TextDatumGetCString(value);
+	delivery->error->message = isnull ? "" : TextDatumGetCString(value);
 }
 
 /*
@@ -51,32 +52,32 @@ read_answer(RsWork *row, Datum outcome)
  * new error.  Returns false if the lease is lost.
  */
 static bool
-try_settlement(RsWork *row)
+try_settlement(RsDelivery *delivery)
 {
 	ResourceOwner save_owner = CurrentResourceOwner;
 	volatile bool is_kept = true;
 
 	BeginInternalSubTransaction(NULL);
-	MemoryContextSwitchTo(row->engine->delivery_context);
+	MemoryContextSwitchTo(delivery->engine->delivery_context);
 	PG_TRY();
 	{
-		is_kept = rs_write_settlement(row);
+		is_kept = rs_write_settlement(delivery);
 		rs_fire_deferred_constraints();
 		ReleaseCurrentSubTransaction();
-		row->is_unsettled = false;
+		delivery->is_unsettled = false;
 	}
 	PG_CATCH();
 	{
-		row->error = rs_keep_error(row->engine, row->error);
+		delivery->error = rs_keep_error(delivery->engine, delivery->error);
 		RollbackAndReleaseCurrentSubTransaction();
-		row->is_unsettled = true;
+		delivery->is_unsettled = true;
 	}
 	PG_END_TRY();
-	MemoryContextSwitchTo(row->engine->delivery_context);
+	MemoryContextSwitchTo(delivery->engine->delivery_context);
 	CurrentResourceOwner = save_owner;
-	if (row->is_unsettled &&
-		(rs_is_transient(row->error) || row->error->sqlerrcode == ERRCODE_QUERY_CANCELED))
-		ReThrowError(row->error);
+	if (delivery->is_unsettled &&
+		(rs_is_transient(delivery->error) || delivery->error->sqlerrcode == ERRCODE_QUERY_CANCELED))
+		ReThrowError(delivery->error);
 	return is_kept;
 }
 
@@ -88,38 +89,38 @@ try_settlement(RsWork *row)
  * id already, try the row again later.  If that fails too, this session skips the unchanged row.
  */
 static bool
-write_failure(RsWork *row)
+write_failure(RsDelivery *delivery)
 {
-	const rs_table *table = &row->engine->subscription->queue.table;
-	rs_policy policy = row->engine->subscription->policy;
-	bool is_kept = try_settlement(row);
+	const rs_table *table = &delivery->engine->subscription->queue.table;
+	rs_policy policy = delivery->engine->subscription->policy;
+	bool is_kept = try_settlement(delivery);
 
-	if (!row->is_unsettled)
+	if (!delivery->is_unsettled)
 		return is_kept;
 	policy.max_attempts = 0;
-	row->settlement = rs_settle(table, &policy, RS_CAUSE_SETTLE_ERROR, RS_OUTCOME_ACK, false,
-								row->delivery.attempt);
-	return try_settlement(row);
+	delivery->settlement = rs_settle(table, &policy, RS_CAUSE_SETTLE_ERROR, RS_OUTCOME_ACK, false,
+									 delivery->row.attempt);
+	return try_settlement(delivery);
 }
 
 bool
-rs_claimed_settle(RsWork *row, Datum outcome)
+rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 {
-	RsEngine *engine = row->engine;
+	RsEngine *engine = delivery->engine;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 
-	read_answer(row, outcome);
+	read_answer(delivery, outcome);
 	MemoryContextSwitchTo(save);
 	/* The worker itself has sent the error, so do not report it again. */
-	row->is_reported = true;
-	row->is_unsettled = false;
-	rs_decide(row);
-	if (!(row->settlement.outcome == RS_OUTCOME_ACK ? rs_write_settlement(row)
-													: write_failure(row)))
+	delivery->is_reported = true;
+	delivery->is_unsettled = false;
+	rs_decide(delivery);
+	if (!(delivery->settlement.outcome == RS_OUTCOME_ACK ? rs_write_settlement(delivery)
+														 : write_failure(delivery)))
 		return false;
-	rs_record_failure(row);
+	rs_record_failure(delivery);
 	/* Wake a worker, because this row or the next row of its group or key may be due now. */
-	if (row->delivery.has_series || row->settlement.outcome != RS_OUTCOME_ACK)
+	if (delivery->row.has_series || delivery->settlement.outcome != RS_OUTCOME_ACK)
 		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
 	return true;
 }

@@ -25,15 +25,15 @@ static List *claimed = NIL;
 static SubTransactionId entered_by = InvalidSubTransactionId;
 
 void
-rs_claimed_add(const RsWork *row, SubTransactionId settled_by)
+rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
 {
 	MemoryContext save = MemoryContextSwitchTo(TopTransactionContext);
 	RsClaimed *entry = palloc0(sizeof(RsClaimed));
 
-	entry->row = *row;
-	entry->subscription = pstrdup(row->engine->subscription->name);
+	entry->delivery = *delivery;
+	entry->subscription = pstrdup(delivery->engine->subscription->name);
 	entry->claimant_key =
-		rs_claimant_key(row->engine->subscription->queue.relid, row->delivery.id_text);
+		rs_claimant_key(delivery->engine->subscription->queue.relid, delivery->row.id_text);
 	entry->claimed_by = GetCurrentSubTransactionId();
 	entry->settled_by = settled_by;
 	claimed = lappend(claimed, entry);
@@ -47,7 +47,7 @@ rs_claimed_count(const RsEngine *engine)
 	ListCell *cell;
 
 	foreach (cell, claimed)
-		count += ((RsClaimed *) lfirst(cell))->row.engine == engine;
+		count += ((RsClaimed *) lfirst(cell))->delivery.engine == engine;
 	return count;
 }
 
@@ -58,11 +58,11 @@ rs_claimed_skip(RsEngine *engine)
 
 	foreach (cell, claimed)
 	{
-		const RsWork *row = &((RsClaimed *) lfirst(cell))->row;
+		const RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
 
-		if (row->engine == engine)
-			engine->skipped[engine->skipped_count++] =
-				(RsSkipped){.id = row->delivery.id, .until = DT_NOEND};
+		if (delivery->engine == engine)
+			engine->skipped.rows[engine->skipped.count++] =
+				(RsSkipped){.id = delivery->row.id, .until = DT_NOEND};
 	}
 }
 
@@ -76,7 +76,7 @@ rs_claimed_find(const RsEngine *engine, const char *id)
 	{
 		RsClaimed *entry = lfirst(cell);
 
-		if (entry->row.engine != engine || strcmp(entry->row.delivery.id_text, id) != 0)
+		if (entry->delivery.engine != engine || strcmp(entry->delivery.row.id_text, id) != 0)
 			continue;
 		if (entry->settled_by == InvalidSubTransactionId)
 			return entry;
@@ -103,7 +103,7 @@ refuse_unsettled(void)
 		if (entry->settled_by == InvalidSubTransactionId)
 			ereport(ERROR, errcode(ERRCODE_INVALID_TRANSACTION_TERMINATION),
 					errmsg("row %s of subscription \"%s\" is claimed, but not settled",
-						   entry->row.delivery.id_text, entry->subscription),
+						   entry->delivery.row.id_text, entry->subscription),
 					errdetail("The handler's writes would be committed, and the row would be "
 							  "delivered again."),
 					errhint("Between BEGIN and COMMIT, call ruststream.settle for each claimed "
@@ -119,12 +119,12 @@ refuse_unsettled(void)
 static void
 mark_last_row(void)
 {
-	const RsWork *row = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->row;
-	const RsSubscription *subscription = row == NULL ? NULL : row->engine->subscription;
+	const RsDelivery *delivery = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->delivery;
+	const RsSubscription *subscription = delivery == NULL ? NULL : delivery->engine->subscription;
 
-	if (subscription != NULL && row->engine->form->one_transaction && subscription->queue.wake &&
-		!rs_wake_is_marked(subscription->queue.relid) && !row->delivery.was_delayed)
-		rs_claim_mark(row->engine, &row->delivery);
+	if (subscription != NULL && !rs_has_leases(delivery->engine) && subscription->queue.wake &&
+		!rs_wake_is_marked(subscription->queue.relid) && !delivery->row.was_delayed)
+		rs_claim_mark(delivery->engine, delivery);
 }
 
 /* Count the settled rows after the commit.  This must not raise an error. */
@@ -135,15 +135,15 @@ conclude(void)
 
 	foreach (cell, claimed)
 	{
-		RsWork *row = &((RsClaimed *) lfirst(cell))->row;
+		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
 
-		if (row->engine->subscription == NULL)
+		if (delivery->engine->subscription == NULL)
 			continue;
-		rs_stats_count_for(row->engine->subscription_id);
+		rs_stats_count_for(delivery->engine->subscription_id);
 		/* A leased row was claimed by an earlier transaction, at an unknown time. */
-		if (row->engine->form->one_transaction)
-			rs_stats_ran(row->delivery.claimed_at);
-		rs_conclude(row);
+		if (!rs_has_leases(delivery->engine))
+			rs_stats_ran(delivery->claimed_at);
+		rs_conclude(delivery);
 	}
 }
 
@@ -151,8 +151,8 @@ conclude(void)
 static void
 hide(const RsClaimed *entry, bool is_rolled_back)
 {
-	if (!is_rolled_back || entry->row.delivery.token == 0)
-		rs_claimant_remove(entry->claimant_key, entry->row.delivery.claimed_at);
+	if (!is_rolled_back || entry->delivery.lease.token == 0)
+		rs_claimant_remove(entry->claimant_key, entry->delivery.claimed_at);
 }
 
 static void

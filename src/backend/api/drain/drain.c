@@ -323,12 +323,14 @@ deliver_all(void *arg)
 
 	for (int64 delivered = 0; limit < 0 || delivered < limit;)
 	{
+		RsDelivered result;
+
 		CHECK_FOR_INTERRUPTS();
-		engine->delivery_limit = limit < 0 ? 0 : limit - delivered;
-		switch (rs_deliver(engine))
+		result = rs_deliver(engine, limit < 0 ? PG_INT64_MAX : limit - delivered);
+		switch (result.progress)
 		{
 			case RS_PROGRESS_DELIVERED:
-				delivered += engine->delivered;
+				delivered += result.count;
 				if (delivered - pruned < PRUNE_DELIVERIES)
 					break;
 				rs_drain_prune_failures(engine);

@@ -32,9 +32,7 @@ PG_FUNCTION_INFO_V1(rs_sql_rehearse);
 typedef struct Rehearsal
 {
 	RsEngine engine;
-	RsDelivery row;
-	RsDelivery *rows[1];
-	RsDelivery batch; /* for batch handlers: a batch with that row */
+	RsDelivery delivery;
 	RsAnswer answer;
 	bool is_decoded;
 	TimestampTz begun;
@@ -107,7 +105,7 @@ read_row(Rehearsal *rehearsal, char *id)
 	RsEngine *engine = &rehearsal->engine;
 	RsSubscription *subscription = engine->subscription;
 	const RsQueue *queue = &subscription->queue;
-	RsDelivery *row = &rehearsal->row;
+	RsDelivery *delivery = &rehearsal->delivery;
 	Oid locked = InvalidOid;
 	RsTask task;
 	RsValues values;
@@ -126,10 +124,10 @@ read_row(Rehearsal *rehearsal, char *id)
 				errhint("Run SELECT * FROM ruststream.why(%s, %s).",
 						quote_literal_cstr(rs_relation_label(queue->relid)),
 						quote_literal_cstr(task.id_text)));
-	rs_read_delivery(engine, &values, 0, row);
+	rs_read_delivery(engine, &values, 0, delivery);
 	SPI_finish();
-	row->has_series = task.series_text != NULL;
-	row->series = task.series;
+	delivery->row.has_series = task.series_text != NULL;
+	delivery->row.series = task.series;
 }
 
 static void
@@ -137,20 +135,12 @@ run(void *arg)
 {
 	Rehearsal *rehearsal = arg;
 	const RsSubscription *subscription = rehearsal->engine.subscription;
-	RsDelivery *delivery = &rehearsal->row;
+	RsDelivery *delivery = &rehearsal->delivery;
+	RsCall call = {.deliveries = &delivery, .count = 1};
 
 	rs_handler_decode(subscription, delivery);
 	rehearsal->is_decoded = true;
-	if (subscription->batch_size > 0)
-	{
-		rehearsal->rows[0] = &rehearsal->row;
-		rehearsal->batch = rehearsal->row;
-		rehearsal->batch.rows = 1;
-		rehearsal->batch.row = rehearsal->rows;
-		delivery = &rehearsal->batch;
-		rs_handler_decode(subscription, delivery);
-	}
-	rehearsal->answer = rs_handler_call(subscription, delivery);
+	rehearsal->answer = rs_handler_call(subscription, &call);
 	if (rehearsal->answer.each != NULL)
 		rehearsal->answer = rehearsal->answer.each[0];
 	rs_fire_deferred_constraints();
@@ -307,12 +297,12 @@ rs_sql_rehearse(PG_FUNCTION_ARGS)
 	PG_END_TRY();
 
 	error = rehearsal->error;
-	settlement =
-		rs_settle(&subscription->queue.table, &subscription->policy,
-				  error == NULL           ? RS_CAUSE_ANSWER
-				  : rehearsal->is_decoded ? RS_CAUSE_ERROR
-										  : RS_CAUSE_DECODE_ERROR,
-				  rehearsal->answer.outcome, rehearsal->answer.has_delay, rehearsal->row.attempt);
+	settlement = rs_settle(&subscription->queue.table, &subscription->policy,
+						   error == NULL           ? RS_CAUSE_ANSWER
+						   : rehearsal->is_decoded ? RS_CAUSE_ERROR
+												   : RS_CAUSE_DECODE_ERROR,
+						   rehearsal->answer.outcome, rehearsal->answer.has_delay,
+						   rehearsal->delivery.row.attempt);
 	values[OUTCOME] = CStringGetTextDatum(rs_outcome_word(settlement.outcome));
 	nulls[ERROR_MESSAGE] = error == NULL;
 	nulls[CONTEXT] = error == NULL || error->context == NULL;

@@ -95,7 +95,7 @@ static TimestampTz
 take_turn(RsEngine *engine)
 {
 	TimestampTz end = rs_steady_now() + TURN;
-	RsProgress progress;
+	RsDelivered result;
 	bool is_busy;
 
 	if (engine->subscription != NULL)
@@ -111,13 +111,15 @@ take_turn(RsEngine *engine)
 	do
 	{
 		CHECK_FOR_INTERRUPTS();
-		progress = rs_deliver(engine);
-		is_busy = progress == RS_PROGRESS_DELIVERED || progress == RS_PROGRESS_TRANSIENT;
+		result = rs_deliver(engine, PG_INT64_MAX);
+		is_busy =
+			result.progress == RS_PROGRESS_DELIVERED || result.progress == RS_PROGRESS_TRANSIENT;
 	} while (is_busy && rs_steady_now() < end);
 	rs_drain_prune_failures(engine);
-	if (progress == RS_PROGRESS_QUIET)
+	if (result.progress == RS_PROGRESS_QUIET)
 		rs_engine_forget_subscription(engine);
-	return is_busy || progress == RS_PROGRESS_QUIET ? end : rs_next_look(engine);
+	return is_busy || result.progress == RS_PROGRESS_QUIET ? end
+														   : rs_next_look(engine, &result.outlook);
 }
 
 /* Take a turn.  If the subscription cannot deliver, report a warning, so that others continue. */
@@ -142,7 +144,7 @@ try_turn(Work *work, RsEngine *engine)
 		ThrowErrorData(error);
 		FreeErrorData(error);
 		rs_engine_forget_subscription(engine);
-		engine->rest_until = rs_steady_now() + BROKEN_REST;
+		engine->skipped.all_until = rs_steady_now() + BROKEN_REST;
 	}
 	PG_END_TRY();
 }
@@ -163,7 +165,7 @@ serve(void *arg)
 		{
 			RsEngine *engine = lfirst(cell);
 
-			if (engine->rest_until <= rs_steady_now())
+			if (engine->skipped.all_until <= rs_steady_now())
 				try_turn(work, engine);
 		}
 		rs_stats_state(RS_WORKER_IDLE);
