@@ -17,8 +17,10 @@
 #include "miscadmin.h"
 #include "utils/guc.h"
 
-#include "backend/backend.h"
+#include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/delivery/execute.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 #if PG_VERSION_NUM >= 180000

@@ -8,6 +8,9 @@
  * and keeps no state.  So src/backend and src/client can call it at any time, and a longjmp out of
  * the core leaks nothing.  Results are written into the caller's buffers.
  *
+ * Every decision and every statement is in a file of expected output in test/core.  So each change
+ * of the generated SQL changes such a file.
+ *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_CORE_H

@@ -1,8 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * catalog.h
- *	  The rows of ruststream.queue and ruststream.subscription, for the files that read
- *	  and write them.  Other files use RsQueue and RsSubscription (backend.h).
+ *	  The directory catalog/: read our tables, and check queues, subscriptions and privileges.
+ *
+ * An RsRow is a row of ruststream.queue or ruststream.subscription.  A load combines such rows with
+ * the table, the handler and the owner, checks them, and returns an RsQueue or an RsSubscription.
+ *
+ * Each session counts the invalidation messages for these objects in the catalog's generation.  The
+ * triggers of our own tables send such messages, too.  An engine loads its subscription again when
+ * the generation has changed.
  *
  *-------------------------------------------------------------------------
  */
@@ -117,6 +123,38 @@ rs_row_set_null(RsRow *row, AttrNumber column)
 
 /* --------------------------------------------------------------- catalog.c */
 
+/* The oids of our own objects in this database. */
+typedef struct RsObjects
+{
+	Oid schema;
+	Oid owner; /* the extension's owner; we write our tables as this role */
+	Oid queue; /* the table ruststream.queue */
+	Oid subscription;
+	Oid failure_history;
+	Oid schedule; /* the queue of the schedules */
+	Oid outcome_type;
+	Oid delivery_type;
+} RsObjects;
+
+/*
+ * Return our objects in this database.  Needs a transaction.  If the extension is not installed,
+ * raise 55000, or return NULL if missing_ok is true.
+ */
+extern const RsObjects *rs_objects(bool missing_ok);
+
+/*
+ * Return a number that changes when an object that a loaded subscription depends on may have
+ * changed: its row, its table, its handler or a role.  Invalidations arrive at each transaction
+ * start, so compare the number after that.
+ */
+extern uint64 rs_catalog_generation(void);
+
+/* Register the invalidation callbacks.  Called by _PG_init. */
+extern void rs_catalog_init(void);
+
+/* Return the id of a subscription.  If there is none, raise 42704 unless missing_ok is true. */
+extern int32 rs_subscription_id(const char *name, bool missing_ok);
+
 /*
  * Return the rows of a catalog whose column equals key, in no particular order.  equal is the
  * function of the equality operator.  The rows are in the current context.
@@ -181,6 +219,24 @@ extern char *rs_relation_label(Oid relid);
 /* ------------------------------------------------------------------ bind.c */
 
 /*
+ * Read a queue's description and check its table.  The strings are in the current context.  Raises
+ * 42704 if the table is not attached, and other errors if the table no longer fits the description.
+ */
+extern void rs_queue_load(Oid relid, RsQueue *queue);
+
+/*
+ * Return true if the table still has the columns that it had when the queue was loaded.  The
+ * caller must have locked the table.
+ */
+extern bool rs_queue_has_its_shape(const RsQueue *queue);
+
+/* Return CREATE INDEX statements, in the current context, for missing indexes that claims need. */
+extern List *rs_queue_missing_indexes(const RsQueue *queue);
+
+/* Return the index that claims scan, or InvalidOid.  Its first column is the group, if any. */
+extern Oid rs_queue_claim_index(const RsQueue *queue);
+
+/*
  * Fill in a queue from its row and the current definition of its table.  Check everything that
  * deliveries rely on.
  *
@@ -192,55 +248,24 @@ extern void rs_queue_bind(const RsRow *row, RsQueue *queue);
 /* Return the row of a queue.  Raises 42704 if the table is not a queue. */
 extern RsRow *rs_queue_row_of(Oid relid);
 
-/* ---------------------------------------------------------------- change.c */
-
-/* Records the changes of a table, or of one of its partitions, for a subscription. */
-typedef struct RsRecorder
-{
-	int32 subscription;
-	Oid queue;
-	Oid sequence; /* the sequence of the queue's ids */
-	int key_count;
-	AttrNumber key[INDEX_MAX_KEYS];
-	Oid key_type[INDEX_MAX_KEYS];
-	FmgrInfo key_output[INDEX_MAX_KEYS];
-
-	/*
-	 * An update is recorded if it changes the key or one of these columns.  Dropped columns are 0.
-	 */
-	bool every_column;
-	int column_count;
-	AttrNumber *columns;
-} RsRecorder;
-
-/*
- * Fill in a recorder from the row of a subscription that has a source, in the current context.
- * Return false if a column of the key was dropped.
- */
-extern bool rs_recorder_bind(const RsRow *row, Oid relid, RsRecorder *recorder);
-
-/* Return true if equal values of this column always have the same text. */
-extern bool rs_is_key_column(Form_pg_attribute attribute);
-
-/*
- * Return the key of a row as text, or NULL if one of its columns is null.  A key of several columns
- * is an array.  rs_key_values converts such a text back to values of these types.
- */
-extern char *rs_recorder_key(const RsRecorder *recorder, TupleTableSlot *slot);
-extern Datum *rs_key_values(const char *key, const Oid *types, int count);
-
-/* A row of a change queue. */
-typedef struct RsChange
-{
-	const char *key;               /* NULL: a task of backfill.c instead of a change */
-	FullTransactionId transaction; /* the transaction of the change, for wait_for */
-	TimestampTz due;               /* 0: immediately, and before rows with a time */
-	const char *headers;           /* a JSON object, or NULL */
-} RsChange;
-
-extern void rs_record_change(const RsRecorder *recorder, const RsChange *change);
-
 /* ------------------------------------------------------------------ load.c */
+
+/*
+ * Load and check a subscription, in a new memory context below parent.  Needs a transaction and a
+ * snapshot.
+ *
+ * If it does not exist, raise 42704, or return NULL if missing_ok is true.  If the subscription
+ * cannot deliver, raise an error with a hint.  For example, a column was dropped, the handler does
+ * not fit, the owner lacks a privilege, or no index serves the claims.
+ */
+extern RsSubscription *rs_subscription_load(int32 id, bool missing_ok, MemoryContext parent);
+
+/*
+ * Raise an error for a transactional subscription to a lease queue at repeatable read or higher,
+ * because a delivery's snapshot would not see that its lease was extended.  If the queue declares
+ * no isolation level, check this session's default level.
+ */
+extern void rs_subscription_check_level(const RsSubscription *subscription);
 
 /*
  * Build a subscription from its row, with the same checks as rs_subscription_load.  If it was
@@ -249,6 +274,25 @@ extern void rs_record_change(const RsRecorder *recorder, const RsChange *change)
 extern RsSubscription *rs_subscription_build(const RsRow *row, MemoryContext parent);
 
 /* ---------------------------------------------------------- handler_find.c */
+
+/* How a subscription calls its handler. */
+typedef struct RsHandlerUse
+{
+	const RsQueue *queue;
+	bool transactional;
+	bool batch;    /* the handler takes a batch, so it is not transactional */
+	int key_count; /* on_change: the number of key arguments; 0: the input is a row or payload */
+	const Oid *key_type;
+} RsHandlerUse;
+
+/*
+ * Find a subscription's handler by its oid ("function"), or by its name ("text") if the oid is
+ * InvalidOid.  Raise an error if the handler does not fit "use", or if the subscription's owner
+ * ("owner") may not execute it.  function_owner is the handler's last known owner.  It matters
+ * only if the handler was dropped and created again: see check_successor in handler_find.c.
+ */
+extern void rs_handler_resolve(const char *text, Oid function, Oid function_owner,
+							   const RsHandlerUse *use, Oid owner, RsHandler *handler);
 
 /*
  * Return the last part of a handler's name, without its arguments.  Raises 42602
@@ -268,6 +312,17 @@ extern void rs_bind_dead_letter_table(RsSubscription *subscription);
 extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 
 /* ---------------------------------------------------------------- rights.c */
+
+/* Return true if the role is a superuser, or may SET ROLE to one. */
+extern bool rs_may_be_superuser(Oid role);
+
+/*
+ * Return the role that should run our statements on a table.  "other" is a second table that the
+ * statements use, or InvalidOid.  Triggers and index functions run as this role, and a superuser
+ * must not run another role's code.  So the result is either the current user or the owner of one
+ * of these tables or their partitions.  See rights.c for the choice.
+ */
+extern Oid rs_role_for_table(Oid relid, Oid other);
 
 /*
  * Return true if the current user is a member of the table's owner.  Return false if the table does
@@ -322,5 +377,77 @@ extern int64 rs_interval_microseconds(const Interval *interval, const char *what
 
 /* Return microseconds as a text such as "30 s", in the current context. */
 extern char *rs_interval_text(int64 microseconds);
+
+/* --------------------------------------------------------------- identity.c */
+
+/* The user and settings before rs_become. */
+typedef struct RsIdentity
+{
+	Oid user;
+	int sec_context;
+	int nest_level; /* the nest level of settings */
+} RsIdentity;
+
+/*
+ * Become a role in the middle of the caller's transaction.
+ *
+ * If the role is not the caller, this begins a security-restricted operation.  So code that runs as
+ * this role cannot leave anything behind that would later run as the caller.  rs_become_again ends
+ * the operation and restores settings.  After an error, the abort of the (sub)transaction does the
+ * same.
+ */
+extern void rs_become(Oid role, RsIdentity *before);
+extern void rs_become_again(const RsIdentity *before);
+
+/*
+ * Resolve names in pg_catalog only, until rs_become_again.  Otherwise, the caller's search path
+ * could make the other role run a function or operator of the caller.
+ */
+extern void rs_ignore_search_path(void);
+
+/* The delivery whose handler is running in this backend, or NULL. */
+extern const RsDelivery *rs_delivery_in_handler;
+extern const RsSubscription *rs_subscription_in_handler;
+
+/* Execute a command as the caller. */
+extern void rs_execute_as_caller(const char *sql);
+
+/* -------------------------------------------------------------- user_code.c */
+
+/*
+ * Return true if an update of this column would run users' code: triggers, policies, rules or
+ * constraints.
+ *
+ * The caller has opened the table and locked it for the update.  This also locks its partitions,
+ * without waiting, and returns true if another session holds a conflicting lock.
+ */
+extern bool rs_update_runs_code(Relation relation, const char *column);
+
+/* --------------------------------------------------------------- recorder.c */
+
+/* Records the changes of a table, or of one of its partitions, for a subscription. */
+typedef struct RsRecorder
+{
+	int32 subscription;
+	Oid queue;
+	Oid sequence; /* the sequence of the queue's ids */
+	int key_count;
+	AttrNumber key[INDEX_MAX_KEYS];
+	Oid key_type[INDEX_MAX_KEYS];
+	FmgrInfo key_output[INDEX_MAX_KEYS];
+
+	/*
+	 * An update is recorded if it changes the key or one of these columns.  Dropped columns are 0.
+	 */
+	bool every_column;
+	int column_count;
+	AttrNumber *columns;
+} RsRecorder;
+
+/*
+ * Fill in a recorder from the row of a subscription that has a source, in the current context.
+ * Return false if a column of the key was dropped.
+ */
+extern bool rs_recorder_bind(const RsRow *row, Oid relid, RsRecorder *recorder);
 
 #endif /* RUSTSTREAM_CATALOG_H */

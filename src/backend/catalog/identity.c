@@ -13,8 +13,12 @@
 
 #include "backend/catalog/catalog.h"
 
+#include "executor/spi.h"
 #include "miscadmin.h"
 #include "utils/guc.h"
+
+const RsDelivery *rs_delivery_in_handler;
+const RsSubscription *rs_subscription_in_handler;
 
 void
 rs_become(Oid role, RsIdentity *before)
@@ -38,4 +42,16 @@ rs_become_again(const RsIdentity *before)
 {
 	AtEOXact_GUC(false, before->nest_level);
 	SetUserIdAndSecContext(before->user, before->sec_context);
+}
+
+void
+rs_execute_as_caller(const char *sql)
+{
+	int rc;
+
+	SPI_connect();
+	rc = SPI_execute(sql, false, 0);
+	if (rc < 0)
+		elog(ERROR, "could not execute \"%s\": %s", sql, SPI_result_code_string(rc));
+	SPI_finish();
 }

@@ -25,7 +25,7 @@
 #include "utils/rel.h"
 #include "utils/syscache.h"
 
-#include "backend/backend.h"
+#include "backend/catalog/catalog.h"
 
 static bool
 is_users(Oid function, void *context)

@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/delivery/delivery.h"
+#include "backend/change/change.h"
 
 #include "catalog/pg_class.h"
 #include "catalog/pg_collation.h"

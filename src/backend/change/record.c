@@ -19,7 +19,9 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/detoast.h"
 #include "access/table.h"

@@ -13,7 +13,8 @@
  */
 #include "postgres.h"
 
-#include "backend/api/manage/on_change.h"
+#include "backend/change/change.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/dependency.h"
 #include "catalog/objectaddress.h"

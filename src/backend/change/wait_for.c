@@ -18,9 +18,9 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/compat.h"
-#include "backend/api/drain/drain.h"
-#include "backend/api/manage/on_change.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"

@@ -4,11 +4,17 @@
  *	  How many rows a claim takes, which rows it skips because they have just failed,
  *	  and the search for the first rows that are due.
  *
+ * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
+ * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
+ *it does not read a million tasks that are due later.  The mark (below) and dead_pages.c keep it
+ *from reading rows that have ended.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/datum.h"

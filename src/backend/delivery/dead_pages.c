@@ -21,7 +21,6 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/nbtree.h"

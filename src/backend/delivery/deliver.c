@@ -32,6 +32,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/table.h"
 #include "access/tableam.h"

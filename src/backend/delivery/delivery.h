@@ -1,16 +1,36 @@
 /*-------------------------------------------------------------------------
  *
  * delivery.h
- *	  The structures and functions that the files of the delivery loop share.
- *	  "One delivery" in src/README.md defines the terms used here, such as form,
- *	  series, guard, key and mark.
+ *	  The directory delivery/: claim rows, call the handler, and settle the rows.
+ *
+ * engine.h has the entry point, rs_deliver, and deliver.c has its loop.  This header declares the
+ * steps of that loop.  api/ also uses them, for workers outside the server and for rehearsals.
+ *
+ * Three nouns describe the work in hand.  A claim (RsClaim) takes rows of the queue.  A delivery
+ * (RsDelivery) is one attempt to handle one of these rows.  A call (RsCall) passes one delivery, or
+ * a batch of them, to the handler.  src/README.md defines the other terms.
+ *
+ * These invariants hold in every form:
+ *
+ * - A row has one owner: the session with the row's lock, the delivery that knows the lease's
+ *token, or the session that holds the row's key.  Each form_*.c says how its settlement proves
+ *this.
+ * - An error leaves no row claimed.  rs_release_row releases leases and keys before a rethrow.
+ * - The settlement is outside the handler's savepoint, so it does not depend on what the handler
+ *did. The settlement of a failed row and its record in the failure history are one commit.
+ * - User code also runs in settlements, as triggers.  So before a commit we fire deferred triggers,
+ *   close the cursors that user code has left open, and restore the settings.
+ * - No statement of ours depends on the user's settings.  Names and operators are qualified, and
+ *   planner.c keeps statistics and settings from changing a plan.
+ * - A delivery holds RowShareLock and RowExclusiveLock on its queue.  An idle worker holds no lock.
  *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_DELIVERY_H
 #define RUSTSTREAM_DELIVERY_H
 
-#include "backend/backend.h"
+#include "backend/delivery/engine.h"
+#include "backend/delivery/handler.h"
 
 /* The stage that a delivery has reached.  It decides what an error means. */
 typedef enum RsStage
@@ -118,6 +138,9 @@ extern bool rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgre
 extern void rs_engine_check_enabled(const RsEngine *engine);
 
 /* ----------------------------------------------------------- transaction.c */
+
+/* Set the isolation level of the transaction that has just begun. */
+extern void rs_set_isolation(rs_isolation isolation);
 
 /* Report a step by its name in ruststream.transaction_plan, if ruststream.trace is on. */
 extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
@@ -290,11 +313,6 @@ extern ErrorData *rs_keep_error(RsEngine *engine, const ErrorData *earlier);
 /* Return true if drain's caller was cancelled, which is not a failure of the delivery. */
 extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error);
 
-/* -------------------------------------------------------------- backfill.c */
-
-/* Add tasks for some of the rows that existed before on_change was called.  See backfill.c. */
-extern RsAnswer rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery);
-
 /* ------------------------------------------------------------- interrupt.c */
 
 /* Run "call" so that the timeout and ruststream.cancel can cancel it.  Raise 57014 if they do. */
@@ -395,5 +413,20 @@ extern void rs_lose(RsDelivery *delivery);
  */
 extern void rs_recover_row(RsDelivery *delivery);
 extern RsDelivered rs_recover(RsClaim *claim);
+
+/* ---------------------------------------------------------------- failure.c */
+
+/*
+ * Record a failure of a delivery in ruststream.failure_history, in the current
+ * transaction, as the owner of our catalogs.  Needs SPI and a snapshot.
+ */
+extern void rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,
+							  const ErrorData *error);
+
+/*
+ * Delete all failures except the newest 1,000 of each subscription, in the
+ * current transaction.  Opens its own connection to SPI.
+ */
+extern void rs_failure_prune(void);
 
 #endif /* RUSTSTREAM_DELIVERY_H */

@@ -9,6 +9,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_inherits.h"
 #include "storage/lmgr.h"

@@ -8,7 +8,7 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
+#include "backend/delivery/execute.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/lsyscache.h"

@@ -11,7 +11,9 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "mb/pg_wchar.h"

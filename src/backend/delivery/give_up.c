@@ -20,6 +20,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/array.h"

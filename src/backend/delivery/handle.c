@@ -9,6 +9,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
 #include "utils/guc.h"

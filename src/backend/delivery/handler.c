@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 
@@ -32,9 +33,6 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_attempt);
 PG_FUNCTION_INFO_V1(rs_sql_delivery);
-
-const RsDelivery *rs_delivery_in_handler;
-const RsSubscription *rs_subscription_in_handler;
 
 /* ----------------------------------------------------- decoding the payload */
 

@@ -20,7 +20,7 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
+#include "backend/delivery/execute.h"
 
 #include "nodes/pathnodes.h"
 #include "optimizer/plancat.h"

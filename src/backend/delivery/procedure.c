@@ -12,7 +12,8 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/handler.h"
 
 #include "executor/tstoreReceiver.h"
 #include "funcapi.h"

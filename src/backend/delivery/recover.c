@@ -12,6 +12,7 @@
 
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/shmem.h"
 
 /* Clean the session, and raise the cancel again. */
 static void

@@ -8,6 +8,7 @@
  * So it sees what the guard's last holder has committed, and no other session takes a row of the
  * series.  In the row lock form, the guard is held until the delivery's transaction ends.  In the
  * lease form, it is held until the claim is committed; then the row's lease protects the series.
+ * In the advisory lock form, the session holds it together with the row's key.
  *
  * Which series comes next
  * -----------------------

@@ -10,7 +10,9 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
 #include "common/pg_prng.h"

@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/xact.h"

@@ -34,12 +34,11 @@
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
-#include "backend/backend.h"
+#include "backend/api/autonomous/autonomous.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
-#include "backend/api/autonomous/autonomous.h"
 
 /* The process exits after this time without a call. */
 #define IDLE_MSEC 10000

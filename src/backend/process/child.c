@@ -14,9 +14,8 @@
 #include "postmaster/bgworker.h"
 #include "utils/memutils.h"
 
-#include "backend/backend.h"
-#include "backend/shmem/shared.h"
 #include "backend/process/supervisor.h"
+#include "backend/shmem/shared.h"
 
 bool
 rs_child_adopt(RsChild *child, RsEntry *entry)

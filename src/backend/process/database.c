@@ -40,9 +40,9 @@
 #include "utils/resowner.h"
 #include "utils/syscache.h"
 
-#include "backend/backend.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 /* Wait as long as the standard code does.  After that, it reports the remaining sessions. */

@@ -27,11 +27,11 @@
 #include "utils/snapmgr.h"
 #include "utils/timeout.h"
 
-#include "backend/backend.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/heartbeat.h"
+#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 /* The pause after a blocked attempt, and the shortest pause after other failures. */

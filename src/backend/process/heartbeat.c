@@ -27,7 +27,6 @@
 #include "utils/guc.h"
 #include "utils/memutils.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/process/heartbeat.h"
 #include "backend/process/process.h"

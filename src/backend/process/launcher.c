@@ -36,7 +36,6 @@
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"

@@ -22,10 +22,9 @@
 #include "postmaster/bgworker.h"
 #include "utils/memutils.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
 #include "backend/process/supervisor.h"
+#include "backend/shmem/shared.h"
 
 #define GRACE_USEC INT64CONST(10000)
 #define REST_MSEC 60000

@@ -20,9 +20,9 @@
 #include "tcop/tcopprot.h"
 #include "utils/guc.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/process/process.h"
+#include "backend/shmem/shmem.h"
 
 /* ---------------------------------------------------------------- beginning */
 

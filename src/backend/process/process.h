@@ -1,7 +1,22 @@
 /*-------------------------------------------------------------------------
  *
  * process.h
- *	  The entry points of our background processes, and the functions that they share.
+ *	  The directory process/: our background processes.
+ *
+ * postmaster
+ *   |-- launcher		one per server; not connected to a database; registers the supervisors
+ *   |-- supervisor	one per database with the extension; registers its workers and heartbeats
+ *   |-- worker		started on demand; connected as a role; serves the subscriptions of that role
+ *   |-- heartbeat		one per owner of lease subscriptions; extends the leases of that role
+ *
+ * The launcher and the supervisors find the processes that they have registered through shared
+ *memory and the catalogs.  So each of them may exit at any time, and its successor continues.
+ *
+ * A role with lease subscriptions gets a heartbeat even if it delivers only through drain.
+ * Heartbeats count towards max_worker_processes, but not towards ruststream.max_workers.
+ *
+ * autonomous_session.c is the helper of ruststream.autonomous.  database.c stops our processes
+ * before a command that needs a database without sessions.
  *
  *-------------------------------------------------------------------------
  */
@@ -41,5 +56,22 @@ extern void rs_process_settings(void);
 extern void rs_process_interrupts(void);
 extern void rs_process_interrupts_or_exit(int exit_code);
 extern void rs_process_wait(TimestampTz until);
+
+/*
+ * Remove everything that users' code has left in this process's session.  Call this outside any
+ * transaction.
+ */
+extern void rs_session_clean(void);
+
+/* Install the hook of database.c, and register the launcher.  Called by _PG_init. */
+extern void rs_database_init(void);
+extern void rs_launcher_register(void);
+
+/* The arguments of a supervisor, in its bgw_extra. */
+typedef struct RsSupervisorArgs
+{
+	Oid database;
+	uint64 cookie;
+} RsSupervisorArgs;
 
 #endif /* RUSTSTREAM_PROCESS_H */

@@ -35,9 +35,9 @@
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
-#include "backend/backend.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
 #include "backend/process/supervisor.h"
 #include "backend/shmem/shared.h"

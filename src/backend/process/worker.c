@@ -13,7 +13,6 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"

@@ -17,7 +17,6 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

@@ -30,7 +30,6 @@
 #include "miscadmin.h"
 #include "storage/ipc.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

@@ -35,7 +35,6 @@
 #include "storage/ipc.h"
 #include "storage/proc.h"
 
-#include "backend/backend.h"
 #include "backend/shmem/shared.h"
 
 #define ENDS_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.ends"

@@ -19,7 +19,6 @@
 #include "storage/ipc.h"
 #include "utils/memutils.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

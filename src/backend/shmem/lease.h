@@ -10,6 +10,11 @@
  * A settlement first stops further extensions.  It also cancels a running extension, which may be
  * waiting for the delivery's own transaction.  Then the settlement accepts both tokens.
  *
+ * Each lease needs a record in shared memory.  The first row of a batch uses the record of the
+ * worker's slot, and the other rows use a pool of ruststream.batch_leases records.  A claim
+ *reserves records before it looks for rows, takes at most one row per record, and releases the
+ *unused ones.
+ *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_LEASE_H

@@ -12,7 +12,6 @@
 #include "storage/ipc.h"
 #include "storage/shmem.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

@@ -18,15 +18,17 @@
  *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
  *	- RsShared.ends is not empty, so each delivery must look for its row there (ends.c)
  *
+ * Take RsShared.lock after any heavyweight lock, and take no other LWLock while you hold it.
+ *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_SHARED_H
 #define RUSTSTREAM_SHARED_H
 
-#include "backend/backend.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/histogram.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/shmem.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -622,20 +624,5 @@ extern void rs_wake_init(void);
  * (again).
  */
 extern void rs_announce_at_commit(Oid dboid);
-
-/* ------------------------------------------------------------- database.c */
-
-extern void rs_database_init(void);
-
-/* -------------------------------------------------------------- launcher.c */
-
-extern void rs_launcher_register(void);
-
-/* The arguments of a supervisor, in its bgw_extra. */
-typedef struct RsSupervisorArgs
-{
-	Oid database;
-	uint64 cookie;
-} RsSupervisorArgs;
 
 #endif /* RUSTSTREAM_SHARED_H */

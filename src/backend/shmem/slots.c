@@ -4,6 +4,13 @@
  *	  The slots of workers and of sessions that drain, and what they have in common
  *	  with heartbeats: the entries of processes in shared memory.
  *
+ * A slot is free, allocated or attached.  The supervisor allocates it with a new cookie
+ * (rs_slot_allocate), and frees it if the worker does not start.  The worker attaches to it
+ * (rs_slot_attach), and frees it under the lock when it exits.
+ *
+ * To signal a worker or a heartbeat, a process takes RsShared.lock, checks that the cookie is
+ * unchanged, and then uses the pid.  So it never signals another process that has got the same pid.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -11,7 +18,6 @@
 #include "miscadmin.h"
 #include "storage/ipc.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

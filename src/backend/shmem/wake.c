@@ -20,7 +20,6 @@
 #include "utils/memutils.h"
 #include "utils/resowner.h"
 
-#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

@@ -1,10 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * autonomous.h
- *	  The interface between a session that calls ruststream.autonomous
- *	  (autonomous.c) and the helper process that executes its statements
- *	  (autonomous_session.c): a segment of shared memory with two queues, and
- *	  the messages in these queues (autonomous_message.c).
+ *	  The directory api/autonomous/: ruststream.autonomous, whose statements commit separately.
+ *
+ * The calling session (autonomous.c) starts a helper process (process/autonomous_session.c), which
+ * executes the statements.  They share a segment of memory with two queues of messages
+ * (autonomous_message.c).  The caller waits for the helper's virtual transaction id, so the
+ *deadlock detector sees the wait.  The helper exits with its caller, so DROP DATABASE need not stop
+ *it.
  *
  *-------------------------------------------------------------------------
  */

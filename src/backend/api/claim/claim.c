@@ -22,12 +22,12 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
-#include "backend/compat.h"
-#include "backend/shmem/shared.h"
 #include "backend/api/claim/claim.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/task.h"
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
 
 #include "access/xact.h"
 #include "executor/executor.h"

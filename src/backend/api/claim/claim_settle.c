@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
 #include "executor/executor.h"

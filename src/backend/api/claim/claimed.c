@@ -12,8 +12,9 @@
  */
 #include "postgres.h"
 
-#include "backend/shmem/claimants.h"
 #include "backend/api/claim/claim.h"
+#include "backend/shmem/claimants.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
 #include "utils/memutils.h"

@@ -7,11 +7,10 @@
  */
 #include "postgres.h"
 
+#include "backend/api/claim/claim.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
-#include "backend/api/claim/claim.h"
-#include "backend/api/drain/drain.h"
 
 #include "miscadmin.h"
 #include "utils/builtins.h"

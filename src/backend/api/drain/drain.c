@@ -11,11 +11,11 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/drain/drain.h"
+#include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 
 #include "access/xact.h"
@@ -392,13 +392,6 @@ check_can_deliver(const RsSubscription *subscription)
 	reason = lease_unavailable(subscription);
 	if (reason != NULL)
 		refuse_leases(subscription, reason);
-}
-
-bool
-rs_call_is_atomic(FunctionCallInfo fcinfo)
-{
-	return fcinfo->context == NULL || !IsA(fcinfo->context, CallContext) ||
-		   castNode(CallContext, fcinfo->context)->atomic;
 }
 
 void

@@ -1,17 +1,18 @@
 /*-------------------------------------------------------------------------
  *
  * drain.h
- *	  Deliver in the caller's session (drain.c), and keep its state (drain_session.c).
+ *	  The directory api/drain/: drain, work and rehearse, which run handlers in the caller's
+ *session.
+ *
+ * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
+ * left in the session, but keeps the caller's own state.  rehearse.c rolls everything back.
  *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_DRAIN_H
 #define RUSTSTREAM_DRAIN_H
 
-#include "backend/backend.h"
-
-/* Return true if the procedure was called in a context in which it cannot end the transaction. */
-extern bool rs_call_is_atomic(FunctionCallInfo fcinfo);
+#include "backend/delivery/engine.h"
 
 /* Raise 55000 if workers outside the server claim the rows of this subscription. */
 extern void rs_require_handler(const RsSubscription *subscription);
@@ -34,7 +35,7 @@ extern void rs_drain_prune_failures(RsEngine *engine);
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context);
 
-/* The callbacks of an RsSession.  backend.h describes them. */
+/* The callbacks of an RsSession.  delivery/engine.h describes them. */
 extern void rs_drain_drop_cursors(void);
 extern void rs_drain_clean(void);
 extern bool rs_drain_is_clean(void);

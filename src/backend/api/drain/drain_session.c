@@ -9,10 +9,9 @@
  */
 #include "postgres.h"
 
-#include "backend/backend.h"
+#include "backend/api/drain/drain.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
-#include "backend/api/drain/drain.h"
 
 #include "access/xact.h"
 #include "catalog/dependency.h"

@@ -10,11 +10,11 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/drain/drain.h"
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/task.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
 
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"

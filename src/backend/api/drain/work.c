@@ -11,10 +11,11 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/claim/claim.h"
 #include "backend/api/drain/drain.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "miscadmin.h"
 #include "utils/fmgroids.h"

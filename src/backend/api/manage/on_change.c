@@ -10,8 +10,9 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
-#include "backend/api/manage/on_change.h"
 
 #include "access/genam.h"
 #include "access/relation.h"

@@ -15,6 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/htup_details.h"
 #include "catalog/pg_attribute.h"

@@ -10,9 +10,9 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
-#include "backend/api/manage/on_change.h"
 
 #include "access/table.h"
 #include "catalog/namespace.h"
@@ -44,19 +44,6 @@ require_argument(FunctionCallInfo fcinfo, int argument, const char *name)
 	if (PG_ARGISNULL(argument))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", name));
-}
-
-/* Execute a command as the caller. */
-void
-rs_execute_as_caller(const char *sql)
-{
-	int rc;
-
-	SPI_connect();
-	rc = SPI_execute(sql, false, 0);
-	if (rc < 0)
-		elog(ERROR, "could not execute \"%s\": %s", sql, SPI_result_code_string(rc));
-	SPI_finish();
 }
 
 static void

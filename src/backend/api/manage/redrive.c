@@ -10,10 +10,11 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/manage/sweep.h"
 #include "backend/api/observe/task.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/relation.h"
 #include "catalog/namespace.h"

@@ -20,6 +20,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/htup_details.h"
 #include "catalog/pg_type_d.h"

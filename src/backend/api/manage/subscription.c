@@ -11,9 +11,11 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
-#include "backend/api/manage/on_change.h"
+#include "backend/shmem/shmem.h"
 
 #include "access/htup_details.h"
 #include "access/table.h"

@@ -12,8 +12,8 @@
  */
 #include "postgres.h"
 
-#include "backend/delivery/delivery.h"
 #include "backend/api/manage/sweep.h"
+#include "backend/delivery/delivery.h"
 
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"

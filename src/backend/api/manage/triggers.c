@@ -9,6 +9,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
+#include "backend/shmem/shmem.h"
 
 #include "commands/trigger.h"
 #include "fmgr.h"

@@ -8,6 +8,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/lease.h"

@@ -12,8 +12,9 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
 #include "backend/api/observe/look.h"
+#include "backend/api/observe/observe.h"
+#include "backend/catalog/catalog.h"
 
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"

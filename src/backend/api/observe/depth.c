@@ -12,10 +12,11 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
-#include "backend/compat.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/look.h"
+#include "backend/api/observe/observe.h"
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
 
 #include "access/genam.h"
 #include "access/table.h"

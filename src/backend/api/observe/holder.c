@@ -11,10 +11,10 @@
  */
 #include "postgres.h"
 
-#include "backend/delivery/delivery.h"
-#include "backend/shmem/shared.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/look.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shared.h"
 
 #include "lib/stringinfo.h"
 #include "miscadmin.h"

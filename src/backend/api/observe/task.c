@@ -10,11 +10,11 @@
  */
 #include "postgres.h"
 
-#include "backend/compat.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/task.h"
+#include "backend/compat.h"
+#include "backend/delivery/delivery.h"
 
 #include "access/genam.h"
 #include "access/htup_details.h"

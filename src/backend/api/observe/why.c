@@ -16,8 +16,8 @@
  */
 #include "postgres.h"
 
-#include "backend/compat.h"
 #include "backend/api/observe/why.h"
+#include "backend/compat.h"
 
 #include "access/table.h"
 #include "funcapi.h"

@@ -8,10 +8,10 @@
 #ifndef RUSTSTREAM_WHY_H
 #define RUSTSTREAM_WHY_H
 
-#include "backend/catalog/catalog.h"
-#include "backend/delivery/delivery.h"
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/task.h"
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
 
 typedef struct RsWhy
 {

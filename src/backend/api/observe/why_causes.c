@@ -10,11 +10,11 @@
  */
 #include "postgres.h"
 
+#include "backend/api/observe/holder.h"
+#include "backend/api/observe/why.h"
 #include "backend/compat.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/lease.h"
-#include "backend/api/observe/holder.h"
-#include "backend/api/observe/why.h"
 
 #include "storage/procarray.h"
 #include "utils/builtins.h"

@@ -7,9 +7,9 @@
  */
 #include "postgres.h"
 
+#include "backend/api/observe/why.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
-#include "backend/api/observe/why.h"
 
 #include "access/xlog.h"
 #include "catalog/pg_authid_d.h"

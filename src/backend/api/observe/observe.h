@@ -1,0 +1,33 @@
+/*-------------------------------------------------------------------------
+ *
+ * observe.h
+ *	  The directory api/observe/: the functions behind the views, ruststream.why and dead_letters.
+ *
+ * These functions change no queue.  They read a queue as the owner of a subscription, and do not
+ *wait for its locks (look.h).  activity.c reads shared memory, depth.c counts tasks, task.h reads
+ *one task, and holder.h finds the session whose lock keeps rows from being claimed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_OBSERVE_H
+#define RUSTSTREAM_OBSERVE_H
+
+#include "backend/backend.h"
+
+/* ----------------------------------------------------------------- status.c */
+
+/*
+ * The current user's access to a subscription's status.  Members of the role that owns the
+ * subscription see everything.  Members of pg_monitor or of the role that owns the table see
+ * numbers, but no row ids and no error texts.
+ */
+typedef enum RsVisibility
+{
+	RS_SEES_NOTHING,
+	RS_SEES_FIGURES,
+	RS_SEES_ALL
+} RsVisibility;
+
+extern RsVisibility rs_subscription_visibility(int32 id);
+
+#endif /* RUSTSTREAM_OBSERVE_H */

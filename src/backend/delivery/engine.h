@@ -1,0 +1,189 @@
+/*-------------------------------------------------------------------------
+ *
+ * engine.h
+ *	  The engine: what a worker or a drain keeps to deliver the rows of one subscription.
+ *
+ * The caller provides an RsSession, which begins and ends transactions, and then calls rs_deliver
+ * repeatedly.  The engine loads the subscription, and loads it again whenever it has changed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ENGINE_H
+#define RUSTSTREAM_ENGINE_H
+
+#include "backend/delivery/execute.h"
+
+/*
+ * Callbacks that control transactions: directly in a worker, and through SPI in drain.
+ * "rollback" may also be called after an error, or while a savepoint is open.
+ */
+typedef struct RsSession
+{
+	/* Begin a transaction, connect to SPI, and set an active snapshot. */
+	void (*begin)(rs_isolation isolation);
+	void (*commit)(void);
+	void (*rollback)(void);                             /* abort the whole transaction */
+	void (*clean)(void);                                /* remove the handler's session state */
+	void (*drop_cursors)(void);                         /* drop the handler's cursors */
+	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
+	bool rethrows_cancel;                               /* true if a query cancel ends the drain */
+	bool is_process;                                    /* true in a worker */
+
+	/*
+	 * clean_within removes the handler's session state between two deliveries that share a
+	 * transaction.  It returns false if some state remains that only "clean" can remove.
+	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
+	 * does not mistake them for the handler's locks.  The record is allocated in "context", which
+	 * must last until "clean" runs.
+	 */
+	bool (*clean_within)(void);
+	void (*remember_claimed)(MemoryContext context);
+
+	/*
+	 * begin_procedure begins a transaction without an SPI connection, snapshot or savepoint, so
+	 * that a procedure may commit it.  The other two callbacks end the transaction that is open
+	 * when the procedure returns or fails.  They also reset the procedure's settings.
+	 */
+	void (*begin_procedure)(void);
+	void (*commit_procedure)(void);
+	void (*rollback_procedure)(void);
+	int trace_level; /* NOTICE or LOG */
+} RsSession;
+
+/* The type of a queue's ids. */
+typedef struct RsIdType
+{
+	Oid oid;
+	int16 length;
+	bool byval;
+	char align;
+} RsIdType;
+
+/* Limits on the number of rows per claim.  rs_claim_limit applies them. */
+typedef struct RsLimit
+{
+	int estimate;    /* from recent claims; 0: use the subscription's limit */
+	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
+} RsLimit;
+
+/* An engine skips at most this many failed rows.  At this limit, it pauses its claims. */
+#define RS_MAX_SKIPPED 1000
+
+typedef struct RsSkipped
+{
+	Datum id; /* a copy in the engine's context */
+	TimestampTz until;
+} RsSkipped;
+
+/* Rows that have failed and are due again immediately.  The engine skips them for a while. */
+typedef struct RsSkipList
+{
+	int count;
+	RsSkipped rows[RS_MAX_SKIPPED];
+	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
+} RsSkipList;
+
+/* The number of rows whose consecutive transient failures an engine can count. */
+#define RS_MAX_TRANSIENT 1000
+
+typedef struct RsTransient
+{
+	uint64 id_hash;
+	int count;
+} RsTransient;
+
+/* Counts of consecutive transient failures: for each row that recently had one, and for claims. */
+typedef struct RsTransients
+{
+	RsTransient rows[RS_MAX_TRANSIENT];
+	int claims;
+} RsTransients;
+
+/* The index position of the row that ended last.  The next claim starts its search there. */
+typedef struct RsMark
+{
+	MemoryContext context;
+	bool is_set;
+	Datum id;
+	int64 priority;
+	bool priority_isnull;
+	TimestampTz until;
+} RsMark;
+
+/* The FIFO groups or partition keys that the next claims try. */
+typedef struct RsTurns
+{
+	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
+	bool repeats;              /* the last claim was rolled back, so try the same series again */
+} RsTurns;
+
+/* The state that a session keeps to deliver the rows of one subscription. */
+typedef struct RsEngine
+{
+	/* These do not change. */
+	const RsSession *session;
+	int32 subscription_id;
+	MemoryContext context;
+	MemoryContext claim_context;    /* reset per claim: its deliveries and their errors */
+	MemoryContext delivery_context; /* reset per call of the handler */
+
+	/* Each load of the subscription replaces these (engine.c). */
+	RsSubscription *subscription; /* NULL: not loaded */
+	uint64 generation;            /* the catalog's generation at the load */
+	RsPlans *plans;
+	const struct RsForm *form;
+	rs_isolation claim_isolation;
+	bool handler_apart; /* the handler commits its writes separately from the settlement */
+	RsIdType id_type;
+
+	/* These carry knowledge from one claim to the next. */
+	RsLimit limit;          /* claim.c */
+	RsSkipList skipped;     /* claim.c */
+	RsTransients transient; /* claim.c */
+	RsMark mark;            /* claim.c */
+	RsTurns series;         /* series.c */
+
+	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
+
+	/* These are shared with the caller of rs_deliver. */
+	Oid queue;                  /* a worker sets the table to lock before the first load */
+	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
+} RsEngine;
+
+typedef enum RsProgress
+{
+	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
+	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
+	RS_PROGRESS_NOTHING,   /* nothing is due */
+	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
+	RS_PROGRESS_QUIET      /* the subscription is paused, copied, gone or without a handler */
+} RsProgress;
+
+/* What a claim's search has learned about the rows that it did not take. */
+typedef struct RsOutlook
+{
+	TimestampTz next_due; /* when a row is known to come due; 0: not known */
+	bool was_blocked;     /* another session held a guard or a table's lock; no wake-up follows */
+	bool may_be_more;     /* another worker may find a row now */
+} RsOutlook;
+
+/* The result of rs_deliver. */
+typedef struct RsDelivered
+{
+	RsProgress progress;
+	int count; /* the number of deliveries that have ended, with any outcome */
+	RsOutlook outlook;
+} RsDelivered;
+
+extern void rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id,
+						   MemoryContext parent);
+extern void rs_engine_free(RsEngine *engine);
+
+/*
+ * Claim, deliver and settle one row, or several rows in one commit, but at most max_rows.  If the
+ * subscription is broken or drain's caller was cancelled, roll back and raise an error.  The caller
+ * must be outside any transaction of ours.
+ */
+extern RsDelivered rs_deliver(RsEngine *engine, int64 max_rows);
+
+#endif /* RUSTSTREAM_ENGINE_H */

@@ -1,0 +1,67 @@
+/*-------------------------------------------------------------------------
+ *
+ * execute.h
+ *	  Execute the statements that the core generates, with plans that do not depend on statistics.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_EXECUTE_H
+#define RUSTSTREAM_EXECUTE_H
+
+#include "backend/backend.h"
+
+#include "executor/spi.h"
+#include "utils/portal.h"
+
+/* ---------------------------------------------------------------- execute.c */
+
+/* The values of a statement's parameters.  A statement ignores those that it does not use. */
+typedef struct RsValues
+{
+	Datum value[RS_PARAM_COUNT];
+	bool isnull[RS_PARAM_COUNT];
+} RsValues;
+
+typedef struct RsPlans RsPlans;
+
+/*
+ * Create the cache of a queue's prepared statements.  Each statement is prepared at its first use
+ * and kept in a memory context below parent.  The arguments "queue" and "destination" must outlive
+ * the cache.  rs_plans_free also frees SPI's plans.
+ */
+extern RsPlans *rs_plans_create(const RsQueue *queue, const rs_destination *destination,
+								MemoryContext parent);
+extern void rs_plans_free(RsPlans *plans);
+
+/* Clear all values, or set one value. */
+extern void rs_values_init(RsValues *values);
+extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
+
+/*
+ * Execute an operation's statements in order, as the current user and with our
+ * own planner settings.  Needs a connection to SPI.  Each statement sees the
+ * effects of the earlier ones.  Stop after a statement that affects no row.
+ * Return the number of rows that the last statement affected, or -1 if the
+ * operation has no statement for this table.
+ *
+ * rs_query leaves the last result in SPI_tuptable.  The caller must free it,
+ * because in drain SPI keeps its memory until the CALL ends.
+ */
+extern int64 rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values);
+extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values);
+
+/* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
+extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);
+
+/* ---------------------------------------------------------------- planner.c */
+
+/* Install the planner hook, which keeps our statements from scanning or sorting a whole queue. */
+extern void rs_planner_init(void);
+
+/*
+ * The text of our statement that is being executed, or NULL.  The planner hook
+ * recognizes our statements by this address.
+ */
+extern const char *rs_planner_own_text;
+
+#endif /* RUSTSTREAM_EXECUTE_H */

@@ -1,0 +1,188 @@
+/*-------------------------------------------------------------------------
+ *
+ * shmem.h
+ *	  The directory shmem/: what our processes tell each other through shared memory.
+ *
+ * This header has the functions that deliveries and publishers call: they count, wake workers, and
+ * remember which rows have ended their process.  lease.h has those for leases, and claimants.h
+ *those for workers outside the server.  shared.h has the layout and its locks, for the processes
+ *and the views.  Without shared_preload_libraries, there is no shared memory.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_SHMEM_H
+#define RUSTSTREAM_SHMEM_H
+
+#include "backend/backend.h"
+
+/* --------------------------------------------------------------- counters.c */
+
+#define RS_COUNTERS(X)                                                                             \
+	X(RS_COUNT_DELIVERIES, "deliveries")                                                           \
+	X(RS_COUNT_ACKED, "acked")                                                                     \
+	X(RS_COUNT_RETRIED, "retried")                                                                 \
+	X(RS_COUNT_DELAYED, "delayed")                                                                 \
+	X(RS_COUNT_DISCARDED, "discarded")                                                             \
+	X(RS_COUNT_DEAD_LETTERED, "dead_lettered")                                                     \
+	X(RS_COUNT_FAILED, "failed")                                                                   \
+	X(RS_COUNT_DECODE_FAILED, "decode_failed")                                                     \
+	X(RS_COUNT_SETTLE_FAILED, "settle_failed")                                                     \
+	X(RS_COUNT_TRANSIENT, "transient")                                                             \
+	X(RS_COUNT_LEASE_LOST, "lease_lost")
+
+typedef enum RsCounter
+{
+	RS_COUNTERS(RS_ENUM_MEMBER) RS_COUNTER_COUNT
+} RsCounter;
+
+/* The states of a worker, as ruststream.stat_worker shows them. */
+#define RS_WORKER_STATES(X)                                                                        \
+	X(RS_WORKER_STARTING, "starting")                                                              \
+	X(RS_WORKER_CLAIMING, "claiming")                                                              \
+	X(RS_WORKER_IDLE, "idle")                                                                      \
+	X(RS_WORKER_DELIVERING, "delivering")                                                          \
+	X(RS_WORKER_SKIPPING, "skipping")
+
+typedef enum RsWorkerState
+{
+	RS_WORKER_STATES(RS_ENUM_MEMBER) RS_WORKER_STATE_COUNT
+} RsWorkerState;
+
+/*
+ * These functions do nothing if the library was not preloaded.
+ *
+ * rs_stats_attach finds the subscription's counters.  A session that drains also gets a slot here,
+ * but a worker already has one from its supervisor.  After a drain, rs_stats_detach stops counting
+ * and releases the session's slot.  An exiting process releases its slot automatically.
+ */
+extern void rs_stats_attach(const RsSubscription *subscription);
+extern void rs_stats_detach(void);
+extern void rs_stats_count(RsCounter counter);
+
+/* Use this subscription's counters from now on, in a session without a slot.  Raises no error. */
+extern void rs_stats_count_for(int32 subscription);
+extern void rs_stats_state(RsWorkerState state);
+extern void rs_stats_delivery_begin(const RsDelivery *first, int count);
+extern void rs_stats_delivery_end(void);
+
+/* Record how long a row has waited, and how long a handler has run. */
+extern void rs_stats_waited(const RsDelivery *delivery, TimestampTz now);
+extern void rs_stats_ran(TimestampTz since);
+
+/* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
+extern void rs_stats_broken(int32 subscription_id, const char *reason);
+
+/* Return the hash that identifies a row in shared memory. */
+extern uint64 rs_id_hash(const char *id);
+
+/* Return our wait events.  From PostgreSQL 17 on, they have names. */
+extern uint32 rs_wait_event_idle(void);
+extern uint32 rs_wait_event_skip(void);
+extern uint32 rs_wait_event_autonomous(void);
+
+/* ------------------------------------------------------------------- ends.c */
+
+/*
+ * rs_ends_by_delivery records that the current delivery is making this process exit.
+ * rs_ends_in_a_row returns how many consecutive deliveries of the current row have ended their
+ * process.  It returns 0 for a batch, because any row of the batch could be the cause.
+ */
+extern void rs_ends_by_delivery(void);
+extern int rs_ends_in_a_row(void);
+
+/* Reset a row's count of process exits.  Call this when the process has survived a delivery. */
+extern void rs_ends_forget(int32 subscription, const char *id);
+
+/*
+ * Register the current process as a helper of process "pid", until rs_ends_stop_helping.  If
+ * process "pid" is delivering a row, a crash of the helper counts for that row.
+ */
+extern void rs_ends_help(int pid);
+extern void rs_ends_stop_helping(void);
+
+/*
+ * rs_ends_of_batch returns true while rows must be delivered one at a time because a process died
+ * during a batch.  rs_ends_forget_all resets all of a subscription's counts of process exits.
+ */
+extern bool rs_ends_of_batch(int32 subscription);
+extern void rs_ends_forget_all(int32 subscription);
+
+/* ------------------------------------------------------------------- wake.c */
+
+/* After this transaction has committed, wake an idle worker of the queue. */
+extern void rs_wake_at_commit(Oid queue);
+
+/* After this transaction has committed, wake an idle worker for this subscription only. */
+extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
+
+/* Return true if this transaction may have inserted into the queue. */
+extern bool rs_wake_is_marked(Oid queue);
+
+/* After this transaction has committed, let the supervisor read the subscriptions again. */
+extern void rs_wake_supervisor_at_commit(void);
+
+/* After this transaction has committed, let the supervisor delete old failures. */
+extern void rs_wake_pruner_at_commit(void);
+
+/* ------------------------------------------------------------------- duty.c */
+
+/*
+ * Wake or request another worker if other subscriptions of the same database role will need one.
+ * Call this when this worker becomes busy with one subscription.
+ */
+extern void rs_wake_neighbour(void);
+
+/*
+ * Ask another worker to look for more rows, and call rs_wake_neighbour.  Call this when a claim has
+ * found rows.  If may_be_more is false, that worker looks only if this delivery takes long.
+ */
+extern void rs_duty_claimed(bool may_be_more);
+
+/*
+ * Mark this worker as idle, so that publishers can wake it.  Call this before the last check for
+ * subscriptions that need a worker, and then sleep.
+ */
+extern void rs_wake_idle(bool idle);
+
+/* Return true if this worker was woken or asked to stop since rs_wake_idle(true). */
+extern bool rs_wake_pending(void);
+
+/*
+ * Wait for settlements of any subscription, outside any transaction.  Call
+ * rs_wait_for_settlement_begin before looking for the expected change.  rs_wait_for_settlement
+ * returns when a settlement may have been committed, or at the given time.
+ */
+extern void rs_wait_for_settlement_begin(void);
+extern void rs_wait_for_settlement(TimestampTz until);
+extern void rs_wait_for_settlement_end(void);
+
+/* Wake the sessions that wait for settlements, after rows were settled and committed. */
+extern void rs_wake_waiting(void);
+
+/* ------------------------------------------------------------------ slots.c */
+
+/* The arguments of a worker or a heartbeat, in its bgw_extra. */
+typedef struct RsChildArgs
+{
+	Oid database;
+	Oid owner;
+	int number; /* the number of its entry in RsShared.slot or RsShared.heartbeat */
+	uint64 cookie;
+} RsChildArgs;
+
+/*
+ * Attach this worker to the slot that the supervisor has allocated.  Return false if the slot is no
+ * longer reserved for this process.  The process must then exit.
+ *
+ * A worker calls this before it connects.  Exit callbacks run in reverse order, so an exiting
+ * worker leaves its database before it frees its slot.
+ */
+extern bool rs_slot_attach(const RsChildArgs *args);
+
+/*
+ * Return true if this worker was asked to exit after its running delivery.  Such a request also
+ * sets the worker's latch.
+ */
+extern bool rs_slot_stop_requested(void);
+
+#endif /* RUSTSTREAM_SHMEM_H */
