@@ -11,7 +11,9 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
+# An ANALYZE of the queue makes a worker commit early, to load its subscription again.
 my $node = new_node('shared_commit', conf => <<'CONF');
+autovacuum = off
 log_statement = none
 deadlock_timeout = 100ms
 CONF
