@@ -52,16 +52,16 @@
  */
 #define NOT_SKIPPED                                                                                \
 	WHERE                                                                                          \
-		" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                      \
-		" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"    \
-		" FROM {table} AS ruststream_skipped WHERE[group: ruststream_skipped.{group} = :group "    \
-		"AND]"                                                                                     \
-		"[coalesce: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                           \
-		"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                            \
-		"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                  \
-		" OR ruststream_skipped.{retry_after} <= :now) AND] ruststream_skipped.{id} = :skipped), " \
-		"FALSE)]"                                                                                  \
-		"/*skipped*/)"
+	" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                          \
+	" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"        \
+	" FROM {table} AS ruststream_skipped WHERE"                                                    \
+	"[group: ruststream_skipped.{group} = :group AND]"                                             \
+	"[coalesce: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                               \
+	"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                                \
+	"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                      \
+	" OR ruststream_skipped.{retry_after} <= :now) AND]"                                           \
+	" ruststream_skipped.{id} = :skipped), FALSE)]"                                                \
+	"/*skipped*/)"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */
