@@ -43,7 +43,6 @@
 #include "backend/api/autonomous/autonomous.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
-#include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
 /* Wait on the latch for this time first, and then in a way that the deadlock detector sees. */
