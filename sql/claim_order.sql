@@ -261,7 +261,7 @@ RESET ruststream.trace;
 SELECT id, attempt, retry_after > now() AS later, payload FROM twins ORDER BY id;
 SELECT id, attempt, payload FROM twins_dead ORDER BY id;
 SELECT id, attempt, sqlstate, message, detail, hint FROM ruststream.failure WHERE subscription = 'twins' \gx
-SELECT state FROM ruststream.status WHERE subscription = 'twins';
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'twins';
 CALL ruststream.drain('twins');
 DELETE FROM twins_dead WHERE id = 1;
 SELECT ruststream.resume('twins');
@@ -276,7 +276,7 @@ INSERT INTO keeps VALUES (4);
 CALL ruststream.drain('twins');
 SELECT id, attempt FROM twins ORDER BY id;
 SELECT id, attempt FROM twins_dead ORDER BY id;
-SELECT state FROM ruststream.status WHERE subscription = 'twins';
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'twins';
 
 SET client_min_messages = error;
 DROP SCHEMA "rs ""odd"" schema" CASCADE;

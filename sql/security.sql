@@ -238,7 +238,7 @@ SET ROLE sec_writer;
 CREATE FUNCTION work(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SET ROLE sec_owner;
 SELECT refused($$SELECT ruststream.resume('deployed')$$);
-SELECT state FROM ruststream.status WHERE subscription = 'deployed';
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'deployed';
 
 -- this also applies if the handler is found only by its name
 RESET ROLE;
@@ -278,10 +278,10 @@ SELECT ruststream.subscribe('grouped', 'grouped', 'take_payload', workers => 0),
 INSERT INTO grouped (group_name, payload) VALUES ('grouped', '{}');
 INSERT INTO held VALUES (1, true), (2, NULL);
 RESET ROLE;
-CREATE FUNCTION states(lock text) RETURNS TABLE (subscription text, state text, ready bigint) LANGUAGE plpgsql AS $$
+CREATE FUNCTION states(lock text) RETURNS TABLE (subscription text, state text, explanation text, ready bigint) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_advisory_lock(hashtextextended(lock, 0));
-    RETURN QUERY SELECT s.subscription, replace(s.state, pg_backend_pid()::text, 'PID'), s.ready
+    RETURN QUERY SELECT s.subscription, s.state, replace(s.explanation, pg_backend_pid()::text, 'PID'), s.ready
         FROM ruststream.status AS s WHERE s.subscription IN ('grouped', 'held');
     PERFORM pg_advisory_unlock(hashtextextended(lock, 0));
 END $$;

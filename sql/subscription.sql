@@ -238,19 +238,19 @@ SELECT count(*) AS deliveries FROM ruststream.running_delivery;
 ALTER TABLE slow RENAME COLUMN prio TO priority;
 DROP FUNCTION on_bare, handle(jobs);
 SELECT refused($$SELECT ruststream.resume('slow')$$);
-SELECT subscription, state, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT refused($$SELECT ruststream.alter_subscription('to table', poll_interval => '2 s')$$);
 -- a new handler fixes the subscription
 SELECT ruststream.alter_subscription('to table', handler => 'note');
-SELECT subscription, state, ready FROM ruststream.status WHERE subscription = 'to table';
+SELECT subscription, state, explanation, ready FROM ruststream.status WHERE subscription = 'to table';
 
 -- A role sees only its own subscriptions.  pg_monitor sees numbers, but no texts of errors.
 SET ROLE sub_stranger;
-SELECT subscription, state, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT name FROM ruststream.subscriptions;
 SELECT count(*) FROM generate_series(1, 1000) AS id, ruststream.internal_depth(id) AS d WHERE d.ready IS NOT NULL;
 SET ROLE sub_monitor;
-SELECT subscription, state, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT count(*) FROM ruststream.stat_queue;
 SELECT count(*) FROM ruststream.failure;
 RESET ROLE;
@@ -284,23 +284,23 @@ SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststr
 RESET ROLE;
 UPDATE ruststream.subscription SET database = 1, owner = 1;
 SET ROLE sub_owner;
-SELECT subscription, owner, state, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT refused($$SELECT ruststream.alter_subscription('plain', workers => 1)$$);
 SET ROLE sub_stranger;
 SELECT refused($$SELECT ruststream.resume('plain')$$);
 SELECT count(*) FROM ruststream.status;
 SET ROLE sub_owner;
 SELECT ruststream.resume('plain');
-SELECT subscription, owner, state, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
 RESET ROLE;
 UPDATE ruststream.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
-SELECT subscription, owner, state FROM ruststream.status WHERE subscription = 'full';
+SELECT subscription, owner, state, explanation FROM ruststream.status WHERE subscription = 'full';
 -- If the owner of a copied subscription does not exist here, resume fails, but the table's owner
 -- can replace the subscription.
 SET ROLE sub_owner;
 SELECT refused($$SELECT ruststream.resume('full')$$);
 SELECT ruststream.subscribe('full', 'mail', 'handle(jsonb)', workers => 0);
-SELECT subscription, owner, state FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation FROM ruststream.status ORDER BY 1;
 
 --
 -- unsubscribe

@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.subscription }} cannot deliver"
-          description: "ruststream.status says why."
+          description: "The columns state and explanation of ruststream.status say why."
 
       - alert: TasksWaitTooLong
         expr: ruststream_oldest_task_seconds > 300

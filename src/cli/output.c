@@ -180,6 +180,7 @@ add_row(void *rows, const ruststream_status *row)
 	json_object_set_new(object, "subscription", text_value(row->subscription));
 	json_object_set_new(object, "queue", text_value(row->queue));
 	json_object_set_new(object, "state", text_value(row->state));
+	json_object_set_new(object, "explanation", text_value(row->explanation));
 	json_object_set_new(object, "workers", json_integer((json_int_t) row->workers));
 	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
 	json_object_set_new(object, "ready", count_value(row->ready));
@@ -215,17 +216,16 @@ show_row(void *arg, const ruststream_status *row)
 	if ((*count)++ == 0)
 		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
 			   "waiting", "running", "dead", "delivered", "failed");
-	printf("%-20s %-20s %-10.10s ", printable(row->subscription, name, sizeof(name)),
-		   printable(row->queue, queue, sizeof(queue)),
-		   printable(row->state, shown, sizeof(shown)));
+	printf("%-20s %-20s %-10s ", printable(row->subscription, name, sizeof(name)),
+		   printable(row->queue, queue, sizeof(queue)), row->state);
 	print_count(row->ready);
 	print_count(row->waiting);
 	print_count(row->running);
 	print_count(row->dead);
 	printf("%10lld%9lld%s\n", (long long) row->delivered, (long long) row->failed,
 		   row->capped ? "  (counted up to 10,000)" : "");
-	if (strlen(row->state) > 10)
-		printf("    %s\n", shown);
+	if (row->explanation != NULL)
+		printf("    %s\n", printable(row->explanation, shown, sizeof(shown)));
 	if (row->last_error != NULL)
 		printf("    last error, %s: %s\n", row->last_error_at != NULL ? row->last_error_at : "",
 			   printable(row->last_error, shown, sizeof(shown)));

@@ -306,7 +306,8 @@ typedef struct ruststream_status
 {
 	const char *subscription;
 	const char *queue;
-	const char *state; /* "running", "paused", "no worker", "broken: .." */
+	const char *state;       /* "running", "paused", "no_workers" or "broken" */
+	const char *explanation; /* the reason why it is broken, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;
 	int64_t ready;
@@ -325,7 +326,7 @@ typedef void (*ruststream_status_callback)(void *arg, const ruststream_status *s
 
 /*
  * Report all subscriptions in the order of their names, or only the named one.  A subscription that
- * cannot work has the state "broken: ..".  The callback must not use the handle.
+ * cannot work has the state "broken".  The callback must not use the handle.
  * RUSTSTREAM_NOT_FOUND: there is no subscription with this name.
  */
 RUSTSTREAM_API ruststream_code ruststream_look(ruststream *handle, const char *name,

@@ -175,7 +175,7 @@ sub cancel
 	ask("INSERT INTO jobs (id) VALUES ('long')");
 	my $worker = start({}, 'work', $engine->{url}, 's');
 	my $request = receive();
-	ask("UPDATE ruststream_worker SET state = 'cancel task long'");
+	ask("UPDATE ruststream_worker SET state = 'cancelling', task = 'long'");
 	becomes(sub { failure('long') }, 'the request was cancelled', "$name: a user can cancel a request, also a worker's first one");
 	stop($worker);
 	return;

@@ -80,7 +80,7 @@ $browser->resize(1200, 900);
 # ------------------------------------------------------------------ actions
 
 sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
-sub state { return app(q{SELECT split_part(state, ':', 1) FROM ruststream.status WHERE subscription = 'mails'}); }
+sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
 $browser->type('input[name=id]', "4\n");
 ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');

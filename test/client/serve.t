@@ -57,7 +57,7 @@ is(status('GET', "${place}page.c"), 404, 'other paths are not found');
 my (undef, $overview) = ask('GET', "${place}api/overview");
 my ($jobs) = grep { $_->{subscription} eq 'jobs' } @{ $overview->{subscriptions} };
 is_deeply([ @$jobs{qw(queue state ready waiting dead delivered failed)} ],
-	[ 'app.jobs', 'no workers: drained by CALL only', 1, 1, 2, 5, 2 ], 'the overview has figures');
+	[ 'app.jobs', 'no_workers', 1, 1, 2, 5, 2 ], 'the overview has figures');
 is(scalar @{ $jobs->{delivered_by_minute} }, 60, '.. and the last hour');
 ok(!$overview->{allows_actions}, '.. and says that actions are disabled');
 
@@ -87,7 +87,8 @@ app(q{SELECT ruststream.subscribe(E'two\nlines', ruststream.create_queue('lines'
 like((run('why', server->url =~ s/postgres\@/app\@/r, 'lines', 1))[1], qr/^remedy: SELECT ruststream\.resume\('two\nlines'\)$/m, '.. and keeps the line breaks of a remedy');
 app(q{SELECT ruststream.unsubscribe(E'two\nlines')});
 is((run('why', server->url, 'none', 9))[0], 3, '.. and ends with status 3 if there is no such queue');
-like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1 +1 +2 +2  no workers/m, '"ruststream top" shows the overview');
+unlike((run('why', server->url, 'ruststream_none', 9))[2], qr/Install/, '.. and does not take that queue for an object of ours');
+like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1 +1 +2 +2  no_workers/m, '"ruststream top" shows the overview');
 if (has_extension())
 {
 	# The extension does not count rows under row-level security, so it reports "capped" although the numbers are small.

@@ -44,16 +44,16 @@ sub check
 	my $ask = sub { my ($question) = @_; return decode_json($http->get("${place}api/$question")->{content}); };
 
 	my ($row) = @{ $ask->('overview')->{subscriptions} };
-	is_deeply([ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ], [ 'mailer', 'no worker', 1, 2, 1, 2, 2 ], "$engine: the overview");
+	is_deeply([ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ], [ 'mailer', 'no_workers', 1, 2, 1, 2, 2 ], "$engine: the overview");
 	my $one = $ask->('subscription?name=mailer');
 	is_deeply([ @{ $one->{settings} }{qw(queue max_attempts retry_delay)} ], [ 'task', 1, 1 ], "$engine: settings");
 	is($one->{failures}[0]{count}, 2, "$engine: failures are grouped");
 	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
 	is_deeply([ map { [ @$_{qw(id payload)} ] } @$dead ], [ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ], "$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
-	like((run('top', $url))[1], qr/^mailer +- +0 +0 +1 +2 +2  no worker/m, "$engine: top");
+	like((run('top', $url))[1], qr/^mailer +- +0 +0 +1 +2 +2  no_workers/m, "$engine: top");
 	is(decode_json((run('top', $url, '--json'))[1])->{subscriptions}[0]{dead}, 2, "$engine: .. as JSON");
-	like(`echo q | script -qec "stty cols 80 rows 24; @{[ program() ]} top '$url'" /dev/null`, qr/no worker/, "$engine: .. on 80 columns");
+	like(`echo q | script -qec "stty cols 80 rows 24; @{[ program() ]} top '$url'" /dev/null`, qr/no_workers/, "$engine: .. on 80 columns");
 
 	$browser->go($place);
 	press('a[href="#mailer"]');
@@ -61,7 +61,7 @@ sub check
 	press('[data-action=pause]');
 	shows('paused', "$engine: pause");
 	press('[data-action=resume]');
-	shows('no worker', "$engine: resume");
+	shows('no_workers', "$engine: resume");
 	press('[data-action=redrive][data-id="1"]');
 	shows('ready1', "$engine: redrive");
 	$browser->type('input[name=id]', "4\n");

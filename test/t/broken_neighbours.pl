@@ -76,7 +76,7 @@ foreach my $name ('locked', 'leased', 'keyed')
 
 		as_app($break);
 		publish($name);
-		wait_for($node, "SELECT state LIKE 'broken: %' FROM ruststream.status WHERE subscription = '$name'",
+		wait_for($node, "SELECT state = 'broken' FROM ruststream.status WHERE subscription = '$name'",
 			"$name, $what: status shows the reason");
 		others_deliver("$name, $what");
 		as_app($mend);

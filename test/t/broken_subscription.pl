@@ -83,7 +83,7 @@ sub stops
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	put($role, '{}');
 	wait_for($node, "SELECT EXISTS (SELECT FROM ruststream.status WHERE subscription = '$role'"
-		  . " AND state LIKE 'broken: $why')", "$what: the subscription stops, and status shows the reason")
+		  . " AND state = 'broken' AND explanation LIKE '$why')", "$what: the subscription stops, and status shows the reason")
 	  or diag($node->safe_psql('postgres', state_of($role)));
 	note($node->safe_psql('postgres', state_of($role)));
 	is($node->safe_psql('postgres', "SELECT count(*) > 0 FROM $role.jobs"), 't', "$what: its task remains");

@@ -75,7 +75,7 @@ my $fail = q{SELECT ruststream.settle('jobs', '3', ruststream.failed('no such mo
 is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = NULL', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
 	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\n\n3|2\n\n3|no such month", 'after max_attempts, a row is a dead letter');
 is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream.status WHERE subscription = 'jobs'}),
-	'served by ruststream.claim|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
+	'external|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
 
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};
 is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why, 'ROLLBACK'), "ready\n4\nrunning", 'why explains that a row was claimed from outside the server');

@@ -12,7 +12,7 @@ use Test::More;
 
 my $node = new_node('copies', extension => 0, conf => "log_statement = none\nruststream.max_workers = 24");
 my $dump = $PostgreSQL::Test::Utils::tmp_check . '/original.dump';
-my $quiet = 'copied: resume it to start it here';
+my $quiet = 'copied';
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 $node->safe_psql('postgres', 'CREATE DATABASE original OWNER app');

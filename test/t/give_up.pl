@@ -163,7 +163,7 @@ SQL
 	}
 	else
 	{
-		wait_for($node, "SELECT state LIKE 'rows set aside: 1 %' FROM ruststream.status WHERE subscription = '$name'",
+		wait_for($node, "SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = '$name'",
 			"$name: status shows that a row is set aside");
 		is(sql("SELECT payload ->> 'end' FROM $name"), $case->{end}, "$name: the row is still in the queue");
 	}
@@ -178,7 +178,7 @@ is(scalar(() = slurp_file($node->logfile) =~ /$killed/g), 5, 'five of the proces
 
 # resume makes the row available, and it gets as many deliveries as a new one.
 sql(q{SELECT ruststream.resume('aside')});
-wait_for($node, q{SELECT state LIKE 'rows set aside: 1 %' FROM ruststream.status WHERE subscription = 'aside'},
+wait_for($node, q{SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'aside'},
 	'after resume, the row is set aside again');
 is(ends('aside'), 6, 'the row had as many deliveries as before');
 sql(q{UPDATE fifo SET payload = '{}'; SELECT ruststream.resume('fifo')});
@@ -208,7 +208,7 @@ SELECT CASE i WHEN 7 THEN '{"end": "kill"}' ELSE '{}' END::jsonb FROM first, gen
 SQL
 wait_for($node, q{SELECT count(*) = 19 AND count(DISTINCT id) = 19 FROM done WHERE subscription = 'batch'},
 	'batch: the other rows are delivered');
-wait_for($node, q{SELECT state LIKE 'rows set aside: 1 %' FROM ruststream.status WHERE subscription = 'batch'},
+wait_for($node, q{SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'batch'},
 	'batch: one row is set aside');
 is(sql('SELECT id FROM batch'), '7', 'batch: the correct row is set aside');
 is(ends('batch'), 4, 'batch: this took one additional delivery');
@@ -233,7 +233,7 @@ foreach my $how (qw(kill exit terminate))
 sql(q{CALL ruststream.drain('drained')});
 is(ends('drained'), 3, 'drain: the handler has run three times');
 is(sql('SELECT id FROM drained'), '1', 'drain: the row is set aside, and the other one is delivered');
-like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}), qr/^rows set aside: 1 /, 'drain: status shows that a row is set aside');
+like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}), qr/^set_aside$/, 'drain: status shows that a row is set aside');
 
 # Deliveries that were running during a crash of another process do not count.
 is(sql(q{SELECT count(*) FROM neighbour, neighbour_leased}), '1', 'the other deliveries have not ended yet');

@@ -373,7 +373,7 @@ SKIP:
 	$node->safe_psql('postgres', 'ALTER ROLE deputy NOLOGIN;'
 		  . " SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'deputy'");
 	wait_for($node,
-		"SELECT state LIKE '%role \"deputy\" lacks the LOGIN attribute%' FROM ruststream.status WHERE subscription = 'letters'",
+		"SELECT state = 'broken' AND explanation LIKE '%role \"deputy\" lacks the LOGIN attribute%' FROM ruststream.status WHERE subscription = 'letters'",
 		'status shows that no process can connect as the owner');
 }
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('letters')");
@@ -450,7 +450,7 @@ CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle(jobs)');
 SQL
 wait_for($small,
-	"SELECT state LIKE '%waiting for a process for its heartbeat: raise max_worker_processes%'"
+	"SELECT state = 'broken' AND explanation LIKE '%waiting for a process for its heartbeat: raise max_worker_processes%'"
 	  . " FROM ruststream.status WHERE subscription = 'jobs'",
 	'status shows that there is no process for the heartbeat');
 $small->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");

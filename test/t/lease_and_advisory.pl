@@ -209,7 +209,7 @@ ask("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT 
 # When a new session has the setting, the postmaster has also signalled the workers.
 wait_for($node, 'SHOW default_transaction_isolation', 'the default level has changed', 'repeatable read');
 ask("INSERT INTO leased (payload) VALUES ('1')");
-wait_for($node, "SELECT state LIKE 'broken: a lease queue cannot be delivered transactionally at repeatable read%'"
+wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'a lease queue cannot be delivered transactionally at repeatable read%'"
 	  . " FROM ruststream.status WHERE subscription = 'leased'", 'leased: the subscription stops at a default level that does not see extended leases');
 # The handler sleeps at the first attempt, so raise the attempt before the row can be claimed.
 ask('UPDATE leased SET attempt = 2');

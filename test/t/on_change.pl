@@ -168,7 +168,7 @@ my $dump = $node->basedir . '/dump.sql';
 $node->command_ok([ 'pg_dump', '-f', $dump, $node->connstr('postgres') ], 'dump');
 $node->command_ok([ 'psql', '-X', '-q', '-v', 'ON_ERROR_STOP=1', '-f', $dump, $node->connstr('copy') ], 'restore');
 is(ask('SELECT count(*) FROM index_article_changes', 'copy'), '0', 'a restore records nothing');
-like(ask('SELECT DISTINCT state FROM ruststream.status', 'copy'), qr/^copied: resume/, 'status shows that the subscription was copied');
+like(ask('SELECT DISTINCT state FROM ruststream.status', 'copy'), qr/^copied$/, 'status shows that the subscription was copied');
 ask("UPDATE article SET headline = 'in between' WHERE id = 1", 'copy');
 is(ask('SELECT key FROM index_article_changes', 'copy'), '1', 'changes in the copy are recorded before resume');
 ask("SELECT ruststream.resume('index_article'), ruststream.resume('count_articles')", 'copy');

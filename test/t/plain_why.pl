@@ -101,7 +101,7 @@ like(($node->psql('postgres', "SET statement_timeout = '1 min'; SELECT ruststrea
 	'dead_letters does not wait for a lock');
 $locker->query_safe('COMMIT');
 session('BEGIN; LOCK TABLE closed');
-like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked: /, 'status does not wait for the lock');
+like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked\|/, 'status does not wait for the lock');
 is_cured('closed', 1, qr/^table_locked: Process \d+ /);
 
 make('leased', "form => 'lease'", "lease => '1 h'");

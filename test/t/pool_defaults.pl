@@ -97,7 +97,7 @@ $full->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'), ruststream.publish('jobs', '{}');
 SQL
-wait_for($full, "SELECT state LIKE 'waiting for a process for the supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
+wait_for($full, "SELECT state = 'no_slot' AND explanation LIKE '%supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
 wait_for($full, "SELECT cause FROM ruststream.why('jobs', '1')", 'why says that no process is free', 'no_slot');
 $full->append_conf('postgresql.conf', "max_worker_processes = 4\nruststream.max_workers = 1");
 $full->restart;

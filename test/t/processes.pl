@@ -190,7 +190,7 @@ SQL
 $node->safe_psql('postgres', 'DROP FUNCTION brittle_handler(brittle)');
 $node->safe_psql('postgres', "INSERT INTO brittle (payload) VALUES ('{}')");
 wait_for($node,
-	"SELECT state LIKE 'broken: %brittle_handler%' FROM ruststream.status WHERE subscription = 'brittle'",
+	"SELECT state = 'broken' AND explanation LIKE '%brittle_handler%' FROM ruststream.status WHERE subscription = 'brittle'",
 	'if its handler is dropped, the subscription is broken, and status names the handler');
 is($node->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'jobs'"),
 	'running', 'the other subscription still runs');
@@ -217,7 +217,7 @@ $node->safe_psql('postgres', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
 $node->safe_psql('postgres',
 	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'clerk'");
 wait_for($node,
-	"SELECT state = 'broken: role \"clerk\" lacks the CONNECT privilege on this database'"
+	"SELECT state = 'broken' AND explanation = 'role \"clerk\" lacks the CONNECT privilege on this database'"
 	  . " FROM ruststream.status WHERE subscription = 'letters'",
 	'status shows that the owner may not connect');
 $node->safe_psql('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');
@@ -276,7 +276,7 @@ for my $limit ('max_workers', 'max_worker_processes')
 		"$limit: the only worker is busy");
 	$small->safe_psql('postgres', "INSERT INTO second (payload) VALUES ('{}')");
 	wait_for($small,
-		"SELECT state LIKE '%waiting for a worker slot: raise%' FROM ruststream.status WHERE subscription = 'second'",
+		"SELECT state = 'no_slot' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows that a subscription waits for a worker slot");
 	is($small->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'empty'"),
 		'running', "$limit: a subscription of the same role that has no tasks does not wait");
@@ -306,6 +306,7 @@ is($plain->safe_psql('postgres', 'SELECT count(*) FROM done'), '2',
 	'without preloading, inserting and draining work');
 is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0',
 	'without preloading, stat_worker shows no workers');
+is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'workers_off', 'without preloading, status says so');
 is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"), '15',
 	'without preloading, the settings exist');
 $plain->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');

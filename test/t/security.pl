@@ -127,7 +127,7 @@ is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription = 'jobs'}), 
 # more.
 sql('GRANT root TO bob');
 put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
-wait_for($node, "SELECT state LIKE 'broken: %superuser%' FROM ruststream.status WHERE subscription = 'jobs'",
+wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'jobs'",
 	'a member of a superuser does not deliver from a table of another role');
 is(sql('SELECT count(*) FROM work.jobs'), '1', 'the task waits');
 sql('REVOKE root FROM bob');
@@ -171,7 +171,7 @@ for my $table ('parts_all', 'dead_all')
 {
 	sql("ALTER TABLE $table OWNER TO bob");
 	put('parts', 'VALUES (2)');
-	wait_for($node, "SELECT state LIKE 'broken: %superuser%' FROM ruststream.status WHERE subscription = 'parts'",
+	wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
 		"a superuser does not deliver if another role owns $table");
 	wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
 	sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
@@ -188,7 +188,7 @@ for my $table ('parts_all', 'dead_all')
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
 put('parts', 'VALUES (3)');
-wait_for($node, "SELECT state LIKE 'broken: %handlers owned by superusers' FROM ruststream.status"
+wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%handlers owned by superusers' FROM ruststream.status"
 	  . " WHERE subscription = 'parts'", 'a superuser does not deliver if another role owns the handler');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('ALTER FUNCTION parts_handle OWNER TO CURRENT_USER');
@@ -199,7 +199,7 @@ wait_for($node, state_of('parts'), 'status shows that the subscription runs agai
 sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
 sql('GRANT UPDATE (handler) ON ruststream.subscription TO bob');
 put('parts', 'VALUES (4)');
-wait_for($node, "SELECT state LIKE 'broken: %unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
+wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
 	'a superuser does not deliver if another role may write the tables of ruststream');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('REVOKE ALL ON ruststream.subscription FROM bob');
@@ -251,7 +251,7 @@ for my $role (sort keys %answer)
 }
 is(asked('stranger', 'SELECT count(*) FROM ruststream.' . $_), '0', "a stranger sees nothing in $_")
   for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'failure';
-is(asked('monitor', q{SELECT count(*) FILTER (WHERE state LIKE '%broken_handler%' OR last_error IS NOT NULL)
+is(asked('monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_handler%' OR last_error IS NOT NULL)
 	FROM ruststream.status}), '0', 'pg_monitor sees no texts of errors');
 is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');
 is(asked('monitor', 'SELECT (SELECT count(*) FROM ruststream.running_delivery) + (SELECT count(*) FROM ruststream.failure)'),

@@ -88,7 +88,7 @@ INSERT INTO trapped_dead VALUES (12);
 SQL
 {
 	local $ENV{PGAPPNAME} = 'looking';
-	is(status('trapped', 'state, ready, dead, capped'), 'no workers: drained by CALL only|3|1|f',
+	is(status('trapped', 'state, ready, dead, capped'), 'no_workers|3|1|f',
 		'the views run no code that is attached to a table');
 }
 
@@ -117,7 +117,7 @@ BEGIN
 END $$;
 SQL
 set_policy('moody', 'keeper.wait_for_ever()');
-is(status('moody', 'state, capped, ready'), 'no workers: drained by CALL only|t|',
+is(status('moody', 'state, capped, ready'), 'no_workers|t|',
 	'for a table with policies, status shows no numbers');
 is(status('calm', 'capped, ready'), 'f|1', 'status shows the numbers of other queues');
 
@@ -126,7 +126,7 @@ as('keeper', <<'SQL');
 ALTER POLICY p ON keeper.moody USING (keeper.refuse('ruststream: %'));
 SELECT ruststream.alter_subscription('moody', workers => 1);
 SQL
-wait_for($node, "SELECT state = 'broken: moody' FROM ruststream.status WHERE subscription = 'moody'",
+wait_for($node, "SELECT state = 'broken' AND explanation = 'moody' FROM ruststream.status WHERE subscription = 'moody'",
 	'a subscription whose policy fails is broken');
 as('keeper', 'ALTER POLICY p ON keeper.moody USING (true)');
 wait_for_empty($node, 'keeper.moody', 'the subscription resumes when the policy has changed');
@@ -139,10 +139,10 @@ sub while_held
 	my ($sql, $what) = @_;
 
 	$node->safe_psql('postgres', "BEGIN; $sql; PREPARE TRANSACTION 'held'");
-	like(status('calm', 'state'), qr/^locked: /, $what);
+	is(status('calm', 'state'), 'locked', $what);
 	is(status('moody', 'state'), 'running', 'while one queue is locked, status shows the others');
 	$node->safe_psql('postgres', "ROLLBACK PREPARED 'held'");
-	is(status('calm', 'state'), 'no workers: drained by CALL only', 'status shows the queue after the lock was released');
+	is(status('calm', 'state'), 'no_workers', 'status shows the queue after the lock was released');
 }
 
 while_held('LOCK TABLE keeper.calm', 'status does not wait for a lock on the table');

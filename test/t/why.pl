@@ -10,6 +10,10 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
+# Offer the server a German locale.  Only its name matters for messages, so a link to another locale is enough.
+$ENV{LOCPATH} = PostgreSQL::Test::Utils::tempdir();
+symlink((glob '/usr/lib/locale/C.[uU]*')[0], "$ENV{LOCPATH}/de_DE.UTF-8") or die "cannot make a locale: $!";
+
 my $node = new_node('why', conf => <<'CONF');
 max_prepared_transactions = 5
 max_worker_processes = 64
@@ -214,6 +218,9 @@ my $index = sql("SELECT indexname FROM pg_indexes WHERE tablename = 'indexed' AN
 sql("BEGIN; DROP INDEX $index; SELECT ruststream.publish('indexed', '{}'); COMMIT");
 is_cured('indexed', 1, 'broken', like => qr/no index that serves its claims/);
 
+# The workers of these cases report in German, if the server has translations.
+my $speaks_german = as('postgres', q{SET lc_messages = 'de_DE.UTF-8'; SELECT pg_describe_object('pg_authid'::regclass, 10, 0)}) =~ /^Rolle/;
+
 # Each case has its own role, queue and handler.  "@" stands for their name.
 my @damages = (
 	[ 'REVOKE UPDATE ON @ FROM @', qr/privilege to UPDATE/ ],
@@ -225,9 +232,10 @@ my @damages = (
 	[ 'ALTER TABLE @_dead DROP id, ADD id bigint GENERATED ALWAYS AS (1) STORED', qr/generated/ ],
 	[ 'ALTER TABLE @_dead SET UNLOGGED', qr/not permanent/ ],
 	[ 'DROP TABLE @_dead', qr/does not exist any more/, 'as its owner' ],
-	[ 'ALTER ROLE @ SET default_transaction_read_only = on', qr/read-only/ ],
+	[ 'ALTER ROLE @ SET default_transaction_read_only = on', $speaks_german ? qr/Read-Only-Transaktion/ : qr/read-only/ ],
 	[ 'ALTER ROLE @ SET default_transaction_isolation = serializable', qr/at serializable/ ],
-	[ 'ALTER ROLE @ SET row_security = off; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON @ USING (true)', qr/row-level/ ],
+	[ 'ALTER ROLE @ SET row_security = off; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON @ USING (true)',
+		$speaks_german ? qr/Zeilenebene/ : qr/row-level/ ],
 	[ 'REVOKE CONNECT ON DATABASE postgres FROM @', qr/CONNECT/ ],
 	$node->pg_version < 17 ? [ 'ALTER ROLE @ NOLOGIN', qr/LOGIN/ ] : ());
 as('postgres', 'GRANT CONNECT ON DATABASE postgres TO app, other; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
@@ -239,6 +247,7 @@ foreach my $i (0 .. $#damages)
 	as('postgres', (<<'SQL' . "$damage; COMMIT") =~ s/@/$name/gr);
 BEGIN;
 CREATE ROLE @ LOGIN;
+ALTER ROLE @ SET lc_messages = 'de_DE.UTF-8';
 SELECT ruststream.create_queue('@', form => 'lease');
 CREATE TABLE @_dead (LIKE @);
 CREATE FUNCTION @(jsonb, ruststream.delivery) RETURNS void LANGUAGE sql AS 'INSERT INTO started VALUES ($2.queue, $2.id)';
@@ -392,7 +401,7 @@ is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{rem
 is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy}, undef, 'nor does the remedy for the next task');
 publish('claimed', "partition_key => 'a', priority => 0");
 is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'nor that for a more urgent task');
-is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"), 'served by ruststream.claim', 'its subscription is not locked');
+is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"), 'external', 'its subscription is not locked');
 $session->query_safe('ROLLBACK; BEGIN; SELECT id FROM claimed WHERE id = 1 FOR UPDATE');
 is_cause('claimed', 1, 'locked');
 $session->query_safe('ROLLBACK');

@@ -140,8 +140,9 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 		ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 				errmsg("column \"%s\" cannot be the %s column: it is NOT NULL", name,
 					   rs_role_word(role)),
-				errhint("Run ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL.",
-						rs_relation_label(RelationGetRelid(relation)), quote_identifier(name)));
+				rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL",
+									  rs_relation_label(RelationGetRelid(relation)),
+									  quote_identifier(name))));
 }
 
 static void
@@ -442,13 +443,13 @@ check_id(Relation relation, Form_pg_attribute attribute)
 	if (!attribute->attnotnull)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s may be null", name, label),
-				errhint("Run ALTER TABLE %s ALTER COLUMN %s SET NOT NULL.", label, name));
+				rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s SET NOT NULL", label, name)));
 	if (!id_is_unique(relation, attribute->attnum))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s is not unique on its own", name, label),
 				errdetail("It must be the only column of a valid unique index. The index must use "
 						  "the column's collation, and be neither partial nor deferrable."),
-				errhint("Run CREATE UNIQUE INDEX ON %s (%s).", label, name));
+				rs_errremedy(psprintf("CREATE UNIQUE INDEX ON %s (%s)", label, name)));
 }
 
 /*
@@ -490,7 +491,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	if (relation == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("the table of the queue with OID %u does not exist", queue->relid),
-				errhint("Run SELECT ruststream.detach_queue(%u).", queue->relid));
+				rs_errremedy(psprintf("SELECT ruststream.detach_queue(%u)", queue->relid)));
 	check_relation(relation);
 
 	/* Our statements use this name themselves. */

@@ -354,8 +354,16 @@ extern void rs_check_right(Oid owner, Oid relid, AclMode right, const char *word
 /* Raise an error if the owner of a subscription lacks a privilege that deliveries need. */
 extern void rs_check_owner(const RsSubscription *subscription);
 
-/* Return true and the reason if no process can connect to this database as this role. */
-extern bool rs_owner_refusal(Oid owner, char *reason, Size size);
+typedef enum RsRefusal
+{
+	RS_REFUSAL_NONE = 0,
+	RS_REFUSAL_NO_ROLE,
+	RS_REFUSAL_NO_LOGIN,
+	RS_REFUSAL_NO_CONNECT
+} RsRefusal;
+
+/* Return why no process can connect to this database as this role, and write it in words. */
+extern RsRefusal rs_owner_refusal(Oid owner, char *reason, Size size);
 
 /*
  * Raise an error if a role that is not a superuser may write our catalogs, or attach triggers to
@@ -449,5 +457,17 @@ typedef struct RsRecorder
  * Return false if a column of the key was dropped.
  */
 extern bool rs_recorder_bind(const RsRow *row, Oid relid, RsRecorder *recorder);
+
+/* ---------------------------------------------------------------- remedy.c */
+
+/* Within ereport: add the hint "Run <sql>.", and keep the SQL for rs_remedy. */
+extern int rs_errremedy(const char *sql);
+
+/*
+ * Return the remedy of the error that the caller has just caught, or NULL.  Call rs_remedy_clear
+ * before the code that may fail.
+ */
+extern char *rs_remedy(void);
+extern void rs_remedy_clear(void);
 
 #endif /* RUSTSTREAM_CATALOG_H */

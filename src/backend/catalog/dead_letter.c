@@ -49,11 +49,12 @@ check_moved_column(Form_pg_attribute attribute, Relation destination)
 	if (target == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
 				errmsg("dead-letter table %s has no column \"%s\"", label, name),
-				errhint("Run ALTER TABLE %s ADD COLUMN %s %s.", label, column, type));
+				rs_errremedy(psprintf("ALTER TABLE %s ADD COLUMN %s %s", label, column, type)));
 	if (target->attgenerated != '\0')
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),
 				errmsg("column \"%s\" of dead-letter table %s is a generated column", name, label),
-				errhint("Run ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION.", label, column));
+				rs_errremedy(
+					psprintf("ALTER TABLE %s ALTER COLUMN %s DROP EXPRESSION", label, column)));
 	if (target->atttypid != attribute->atttypid ||
 		(target->atttypmod != -1 && target->atttypmod != attribute->atttypmod))
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
@@ -61,8 +62,9 @@ check_moved_column(Form_pg_attribute attribute, Relation destination)
 					   "type %s",
 					   name, label, format_type_with_typemod(target->atttypid, target->atttypmod),
 					   type),
-				errhint("Run ALTER TABLE %s ALTER COLUMN %s TYPE %s USING %s::%s.", label, column,
-						type, column, format_type_with_typemod(attribute->atttypid, -1)));
+				rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s TYPE %s USING %s::%s", label,
+									  column, type, column,
+									  format_type_with_typemod(attribute->atttypid, -1))));
 }
 
 /*
@@ -82,9 +84,9 @@ check_own_column(Form_pg_attribute attribute, TupleDesc source, Relation destina
 	ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 			errmsg("column \"%s\" of dead-letter table %s is NOT NULL and has no default",
 				   NameStr(attribute->attname), rs_relation_label(RelationGetRelid(destination))),
-			errhint("Run ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL.",
-					rs_relation_label(RelationGetRelid(destination)),
-					quote_identifier(NameStr(attribute->attname))));
+			rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL",
+								  rs_relation_label(RelationGetRelid(destination)),
+								  quote_identifier(NameStr(attribute->attname)))));
 }
 
 /* List the columns that a move into the destination copies: all that are not generated. */
@@ -125,10 +127,11 @@ hint_new_table(const RsSubscription *subscription)
 		ChooseRelationName(queue->table.name, NULL, "dead", get_rel_namespace(queue->relid), false);
 	const char *label = quote_qualified_identifier(queue->table.schema, name);
 
-	return errhint("Run CREATE TABLE %s (LIKE %s); "
-				   "SELECT ruststream.alter_subscription(%s, dead_letter => %s).",
-				   label, rs_relation_label(queue->relid), quote_literal_cstr(subscription->name),
-				   quote_literal_cstr(label));
+	return rs_errremedy(psprintf("CREATE TABLE %s (LIKE %s); "
+								 "SELECT ruststream.alter_subscription(%s, dead_letter => %s)",
+								 label, rs_relation_label(queue->relid),
+								 quote_literal_cstr(subscription->name),
+								 quote_literal_cstr(label)));
 }
 
 bool
@@ -174,7 +177,7 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("dead-letter table %s is not permanent", rs_relation_label(relid)),
 				destination->rd_rel->relpersistence == RELPERSISTENCE_UNLOGGED
-					? errhint("Run ALTER TABLE %s SET LOGGED.", rs_relation_label(relid))
+					? rs_errremedy(psprintf("ALTER TABLE %s SET LOGGED", rs_relation_label(relid)))
 					: errhint("Use a permanent table, so that no dead letter is lost."));
 	id = TupleDescAttr(RelationGetDescr(source), subscription->queue.attnum[RS_ROLE_ID] - 1);
 	if (!is_moved(id))

@@ -470,6 +470,6 @@ rs_handler_resolve(const char *text, Oid function, Oid function_owner, const RsH
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not execute function %s", GetUserNameFromId(owner, false),
 					   handler->name),
-				errhint("GRANT EXECUTE ON FUNCTION %s TO %s.", handler->name,
-						quote_identifier(GetUserNameFromId(owner, false))));
+				rs_errremedy(psprintf("GRANT EXECUTE ON FUNCTION %s TO %s", handler->name,
+									  quote_identifier(GetUserNameFromId(owner, false)))));
 }

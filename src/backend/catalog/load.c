@@ -309,7 +309,7 @@ check_claim_index(const RsSubscription *subscription)
 				errmsg("queue %s has no index that serves its claims",
 					   rs_relation_label(subscription->queue.relid)),
 				errdetail("Without it, each claim would read the whole table."),
-				errhint("Run %s.", (char *) linitial(missing)));
+				rs_errremedy(linitial(missing)));
 }
 
 /* Read the ids of the rows that are set aside. */
@@ -351,8 +351,8 @@ bind_source(const RsRow *row, RsSubscription *subscription)
 		ereport(
 			ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 			errmsg("the table that subscription \"%s\" follows does not exist", subscription->name),
-			errhint("Run SELECT ruststream.unsubscribe(%s).",
-					quote_literal_cstr(subscription->name)));
+			rs_errremedy(psprintf("SELECT ruststream.unsubscribe(%s)",
+								  quote_literal_cstr(subscription->name))));
 	rs_check_superuser(subscription->owner, subscription->source);
 	recorder = palloc(sizeof(RsRecorder));
 	if (!rs_recorder_bind(row, subscription->source, recorder))

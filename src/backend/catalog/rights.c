@@ -120,9 +120,9 @@ rs_check_schema_usage(Oid owner, Oid relid)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not use schema \"%s\"", GetUserNameFromId(owner, false),
 					   get_namespace_name(schema)),
-				errhint("GRANT USAGE ON SCHEMA %s TO %s.",
-						quote_identifier(get_namespace_name(schema)),
-						quote_identifier(GetUserNameFromId(owner, false))));
+				rs_errremedy(psprintf("GRANT USAGE ON SCHEMA %s TO %s",
+									  quote_identifier(get_namespace_name(schema)),
+									  quote_identifier(GetUserNameFromId(owner, false)))));
 }
 
 void
@@ -132,8 +132,8 @@ rs_check_right(Oid owner, Oid relid, AclMode right, const char *word, const char
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" lacks the privilege to %s on table %s",
 					   GetUserNameFromId(owner, false), word, rs_relation_label(relid)),
-				errhint("GRANT %s ON %s TO %s.", needed, rs_relation_label(relid),
-						quote_identifier(GetUserNameFromId(owner, false))));
+				rs_errremedy(psprintf("GRANT %s ON %s TO %s", needed, rs_relation_label(relid),
+									  quote_identifier(GetUserNameFromId(owner, false)))));
 }
 
 void
@@ -158,7 +158,7 @@ rs_check_owner(const RsSubscription *subscription)
 	rs_check_right(owner, relid, ACL_DELETE, "DELETE", needed);
 }
 
-bool
+RsRefusal
 rs_owner_refusal(Oid owner, char *reason, Size size)
 {
 	HeapTuple tuple = SearchSysCache1(AUTHOID, ObjectIdGetDatum(owner));
@@ -168,7 +168,7 @@ rs_owner_refusal(Oid owner, char *reason, Size size)
 	if (!HeapTupleIsValid(tuple))
 	{
 		strlcpy(reason, "the owning role no longer exists", size);
-		return true;
+		return RS_REFUSAL_NO_ROLE;
 	}
 	name = pstrdup(NameStr(((Form_pg_authid) GETSTRUCT(tuple))->rolname));
 	can_login = ((Form_pg_authid) GETSTRUCT(tuple))->rolcanlogin;
@@ -178,12 +178,16 @@ rs_owner_refusal(Oid owner, char *reason, Size size)
 	ReleaseSysCache(tuple);
 
 	if (!can_login)
+	{
 		snprintf(reason, size, "role \"%s\" lacks the LOGIN attribute", name);
-	else if (rs_database_aclcheck(MyDatabaseId, owner, ACL_CONNECT) != ACLCHECK_OK)
+		return RS_REFUSAL_NO_LOGIN;
+	}
+	if (rs_database_aclcheck(MyDatabaseId, owner, ACL_CONNECT) != ACLCHECK_OK)
+	{
 		snprintf(reason, size, "role \"%s\" lacks the CONNECT privilege on this database", name);
-	else
-		return false;
-	return true;
+		return RS_REFUSAL_NO_CONNECT;
+	}
+	return RS_REFUSAL_NONE;
 }
 
 bool
@@ -259,7 +263,7 @@ check_acl(Oid relid, Oid owner, Datum list, AclMode rights)
 				errmsg("table %s has unsafe privileges for %s", rs_relation_label(relid), name),
 				errdetail("A role that can write the tables of ruststream, or attach triggers to "
 						  "them, can run code as other roles."),
-				errhint("REVOKE ALL ON %s FROM %s.", rs_relation_label(relid), name));
+				rs_errremedy(psprintf("REVOKE ALL ON %s FROM %s", rs_relation_label(relid), name)));
 	}
 	pfree(acl);
 }

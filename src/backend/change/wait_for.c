@@ -94,18 +94,24 @@ fail(const char *subscription, int64 timeout)
 	Oid type = TEXTOID;
 	Datum name = CStringGetTextDatum(subscription);
 	const char *state = NULL;
+	const char *explanation = NULL;
 
 	PushActiveSnapshot(GetTransactionSnapshot());
-	if (SPI_execute_with_args("SELECT state FROM ruststream.status"
+	if (SPI_execute_with_args("SELECT state, explanation FROM ruststream.status"
 							  " WHERE subscription OPERATOR(pg_catalog.=) $1",
 							  1, &type, &name, NULL, true, 1) == SPI_OK_SELECT &&
 		SPI_processed > 0)
+	{
 		state = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1);
+		explanation = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 2);
+	}
 	ereport(
 		ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 		errmsg("subscription \"%s\" has not handled all changes within %s", subscription,
 			   rs_interval_text(timeout)),
-		state != NULL ? errdetail("Its state is \"%s\".", state) : 0,
+		explanation != NULL ? errdetail("Its state is \"%s\": %s.", state, explanation)
+		: state != NULL     ? errdetail("Its state is \"%s\".", state)
+							: 0,
 		errhint(
 			"Look for the reason in ruststream.status and ruststream.failure, or wait longer."));
 }

@@ -141,7 +141,7 @@ load_subscription(RsEngine *engine)
 		return true;
 
 	rs_stats_attach(engine->subscription);
-	rs_stats_broken(engine->subscription_id, NULL);
+	rs_stats_broken(engine->subscription_id, "", "");
 	if (engine->session->loaded != NULL)
 		engine->session->loaded(engine->subscription);
 	return true;

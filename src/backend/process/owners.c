@@ -29,8 +29,6 @@
 #define GRACE_USEC INT64CONST(10000)
 #define REST_MSEC 60000
 
-#define WAITING_FOR_SLOT                                                                           \
-	"waiting for a worker slot: raise max_worker_processes or ruststream.max_workers"
 #define WORKER_FAILS "its worker ended as soon as it had started: see the server's log"
 #define WAITING_FOR_PROCESS "waiting for a process for its heartbeat: raise max_worker_processes"
 #define HEARTBEAT_FAILS "its heartbeat ended as soon as it had started: see the server's log"
@@ -499,7 +497,13 @@ rs_owner_problem(Oid role, bool leases)
 		return "";
 	if (leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
 		return owner->heartbeats.failures > 0 ? HEARTBEAT_FAILS : WAITING_FOR_PROCESS;
-	if (owner->starts.failures > 0)
-		return WORKER_FAILS;
-	return owner->lacks_slot ? WAITING_FOR_SLOT : "";
+	return owner->starts.failures > 0 ? WORKER_FAILS : "";
+}
+
+bool
+rs_owner_lacks_slot(Oid role)
+{
+	const Owner *owner = find_owner(role);
+
+	return owner != NULL && owner->lacks_slot;
 }

@@ -251,13 +251,19 @@ static void
 report_problem(RsSupervised *subscription)
 {
 	const char *problem = subscription->problem;
+	bool lacks_slot = false;
 
 	if (problem[0] == '\0' && (subscription->places > 0 || subscription->leases))
+	{
 		problem = rs_owner_problem(subscription->owner, subscription->leases);
-	if (strcmp(problem, subscription->reported) == 0)
+		lacks_slot = problem[0] == '\0' && rs_owner_lacks_slot(subscription->owner);
+	}
+	if (strcmp(problem, subscription->reported) == 0 &&
+		lacks_slot == subscription->reported_no_slot)
 		return;
 	strlcpy(subscription->reported, problem, RS_REASON_BYTES);
-	rs_stats_problem(subscription->id, problem[0] != '\0' ? problem : NULL);
+	subscription->reported_no_slot = lacks_slot;
+	rs_stats_problem(subscription->id, problem, lacks_slot);
 }
 
 /* Tell the workers which subscriptions to serve. */

@@ -44,6 +44,7 @@ typedef struct RsSupervised
 
 	char problem[RS_REASON_BYTES];  /* the reason why it cannot be served, or empty */
 	char reported[RS_REASON_BYTES]; /* the reason that ruststream.status shows */
+	bool reported_no_slot;          /* ruststream.status shows that no process is free */
 } RsSupervised;
 
 /* ----------------------------------------------------------------- child.c */
@@ -89,5 +90,8 @@ extern bool rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *wait
 
 /* Return the reason why subscriptions of this owner are not served, or an empty string. */
 extern const char *rs_owner_problem(Oid owner, bool leases);
+
+/* Return true if this owner needs a worker, but no process is free. */
+extern bool rs_owner_lacks_slot(Oid role);
 
 #endif /* RUSTSTREAM_SUPERVISOR_H */

@@ -29,6 +29,7 @@
 #include "tcop/tcopprot.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
+#include "utils/rls.h"
 #include "utils/portal.h"
 #include "utils/snapmgr.h"
 
@@ -367,6 +368,20 @@ serve(RsEngine *engine)
 	}
 }
 
+/* If a setting of this session explains the error, return the assignment that fixes it, else "". */
+static const char *
+needed_setting(const ErrorData *error)
+{
+	if (error->sqlerrcode == ERRCODE_READ_ONLY_SQL_TRANSACTION && DefaultXactReadOnly)
+		return "default_transaction_read_only = off";
+	if (error->sqlerrcode == ERRCODE_INSUFFICIENT_PRIVILEGE && !row_security)
+		return "row_security = on";
+	if (error->sqlerrcode == ERRCODE_FEATURE_NOT_SUPPORTED &&
+		DefaultXactIsoLevel >= XACT_REPEATABLE_READ)
+		return "default_transaction_isolation = \"read committed\"";
+	return "";
+}
+
 /*
  * Handle an error that ended a turn.
  *
@@ -389,7 +404,7 @@ end_failed_turn(void)
 	if (!cancelled)
 	{
 		if (!is_anothers)
-			rs_stats_broken(current->engine.subscription_id, error->message);
+			rs_stats_broken(current->engine.subscription_id, error->message, needed_setting(error));
 		rs_duty_fail();
 		proc_exit(0);
 	}

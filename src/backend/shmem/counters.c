@@ -87,7 +87,9 @@ get_counters(int32 subscription)
 
 	set_to_zero(counters);
 	counters->broken[0] = '\0';
+	counters->needed_setting[0] = '\0';
 	counters->problem[0] = '\0';
+	counters->lacks_slot = false;
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
 	return counters;
@@ -186,8 +188,8 @@ rs_stats_count(RsCounter counter)
 		count_rate(my_counters);
 }
 
-static void
-set_reason(int32 subscription_id, bool problem, const char *reason)
+void
+rs_stats_broken(int32 subscription_id, const char *reason, const char *needed_setting)
 {
 	RsCounters *counters;
 
@@ -195,24 +197,30 @@ set_reason(int32 subscription_id, bool problem, const char *reason)
 		return;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	counters = reason != NULL ? get_counters(subscription_id)
-							  : find_counters(MyDatabaseId, subscription_id);
+	counters = reason[0] != '\0' ? get_counters(subscription_id)
+								 : find_counters(MyDatabaseId, subscription_id);
 	if (counters != NULL)
-		copy_clipped(problem ? counters->problem : counters->broken, reason != NULL ? reason : "",
-					 RS_REASON_BYTES);
+	{
+		copy_clipped(counters->broken, reason, RS_REASON_BYTES);
+		strlcpy(counters->needed_setting, needed_setting, NAMEDATALEN);
+	}
 	LWLockRelease(rs_shared->lock);
 }
 
 void
-rs_stats_broken(int32 subscription_id, const char *reason)
+rs_stats_problem(int32 subscription_id, const char *problem, bool lacks_slot)
 {
-	set_reason(subscription_id, false, reason);
-}
+	RsCounters *counters;
 
-void
-rs_stats_problem(int32 subscription_id, const char *reason)
-{
-	set_reason(subscription_id, true, reason);
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	counters = problem[0] != '\0' || lacks_slot ? get_counters(subscription_id)
+												: find_counters(MyDatabaseId, subscription_id);
+	if (counters != NULL)
+	{
+		copy_clipped(counters->problem, problem, RS_REASON_BYTES);
+		counters->lacks_slot = lacks_slot;
+	}
+	LWLockRelease(rs_shared->lock);
 }
 
 bool

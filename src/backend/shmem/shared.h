@@ -288,8 +288,10 @@ typedef struct RsCounters
 	Oid database; /* InvalidOid: free */
 	int32 subscription;
 	TimestampTz reset_at;
-	char broken[RS_REASON_BYTES];  /* why a worker cannot deliver; empty: no such error */
-	char problem[RS_REASON_BYTES]; /* why the supervisor cannot start workers */
+	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver; empty: no such error */
+	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
+	char problem[RS_REASON_BYTES];    /* why the supervisor cannot start workers */
+	bool lacks_slot; /* the supervisor has no problem, but no process is free for a worker */
 
 	pg_atomic_uint64 count[RS_COUNTER_COUNT];
 	pg_atomic_uint64 rate[RS_RATE_BUCKETS]; /* bucket number << 32 | deliveries */
@@ -548,8 +550,8 @@ extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 
 /* ----------------------------------------------------------------- counters.c */
 
-/* Store the reason why the supervisor cannot start a subscription's workers.  NULL clears it. */
-extern void rs_stats_problem(int32 subscription_id, const char *reason);
+/* Store why the supervisor cannot start a subscription's workers.  "" and false clear it. */
+extern void rs_stats_problem(int32 subscription_id, const char *problem, bool lacks_slot);
 
 /* Return true if the subscription that this process serves is reported as broken. */
 extern bool rs_stats_is_broken(void);

@@ -69,8 +69,11 @@ extern void rs_stats_delivery_end(void);
 extern void rs_stats_waited(const RsDelivery *delivery, TimestampTz now);
 extern void rs_stats_ran(TimestampTz since);
 
-/* Store the reason why a subscription cannot deliver, for ruststream.status.  NULL clears it. */
-extern void rs_stats_broken(int32 subscription_id, const char *reason);
+/*
+ * Store the reason why a subscription cannot deliver, for ruststream.status, and the assignment
+ * "name = value" that its owner needs, for ruststream.why.  Empty strings clear them.
+ */
+extern void rs_stats_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
 /* Return the hash that identifies a row in shared memory. */
 extern uint64 rs_id_hash(const char *id);

@@ -91,7 +91,7 @@ const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+'
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const plain = name => name.replace(/^public\./, '');
-const kind = row => !row.healthy ? 'ill' : /^(paused|copied|no worker$)/.test(row.state) ? 'idle' : 'well';
+const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
 /* ----------------------------------------------------------------- parts */
 
@@ -145,7 +145,7 @@ const task = id => id !== null && h('button', {class: 'link', 'data-why': id, ti
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, row.state === 'running' ? `running · ${plain(row.queue)}` : row.state)),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · ${row.explanation ?? plain(row.queue)}`)),
 		chart(row), ...figures(row));
 }
 
@@ -250,9 +250,9 @@ function subscriptionPage(name) {
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
-		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state.split(':')[0]),
-			h('div', {class: 'actions'}, /^(paused|copied|rows set aside)/.test(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
-		row.state.includes(':') && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.state),
+		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
+			h('div', {class: 'actions'}, ['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
+		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		h('div', {class: 'figures'}, figures(row), figure('oldest', row.oldest === null ? '–' : duration(row.oldest))),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},

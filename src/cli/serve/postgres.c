@@ -70,8 +70,8 @@ error_of(const postgres *me, const PGresult *result)
 	const char *hint = result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_HINT) : NULL;
 	json_t *error;
 
-	/* Our schema, or one of its views or functions, does not exist. */
-	if (hint == NULL && state != NULL && message != NULL && strstr(message, "ruststream") != NULL &&
+	/* If the error points into our statement, the missing object is one of ours. */
+	if (state != NULL && PQresultErrorField(result, PG_DIAG_STATEMENT_POSITION) != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
 		hint = "Install ruststream 0.3 or later in this database.";
 	error = source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);

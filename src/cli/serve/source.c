@@ -49,19 +49,19 @@ source_open(const request *asked)
 	return result;
 }
 
-/* Return true if a subscription can deliver, judging by the first words of its state. */
+/* Return true if a state needs no operator's attention.  docs/operations.md lists the states. */
 static bool
 is_healthy(const char *state)
 {
-	static const char *const ill[] = {"broken",      "locked",        "rows set aside",
-									  "waiting for", "not preloaded", "workers are off"};
+	static const char *const healthy[] = {"running", "external", "no_workers",
+										  "paused",  "copied",   "standby"};
 
-	for (size_t i = 0; i < sizeof(ill) / sizeof(ill[0]); i++)
+	for (size_t i = 0; i < sizeof(healthy) / sizeof(healthy[0]); i++)
 	{
-		if (strncmp(state, ill[i], strlen(ill[i])) == 0)
-			return false;
+		if (is_equal(state, healthy[i]))
+			return true;
 	}
-	return true;
+	return false;
 }
 
 json_t *

@@ -37,14 +37,15 @@ static void
 add_status(void *arg, const ruststream_status *row)
 {
 	json_array_append_new(
-		arg, json_pack("{s:s, s:s, s:s, s:I, s:I, s:I, s:I, s:o, s:o, s:b, s:s?, s:I, s:I, s:s?}",
-					   "subscription", row->subscription, "queue", row->queue, "state", row->state,
-					   "workers", (json_int_t) row->workers, "workers_wanted",
-					   (json_int_t) row->workers_wanted, "ready", (json_int_t) row->ready,
-					   "waiting", (json_int_t) row->waiting, "running", count_json(row->running),
-					   "dead", count_json(row->dead), "capped", row->capped, "since", row->oldest,
-					   "delivered", (json_int_t) row->delivered, "failed", (json_int_t) row->failed,
-					   "last_error", row->last_error));
+		arg,
+		json_pack("{s:s, s:s, s:s, s:s?, s:I, s:I, s:I, s:I, s:o, s:o, s:b, s:s?, s:I, s:I, s:s?}",
+				  "subscription", row->subscription, "queue", row->queue, "state", row->state,
+				  "explanation", row->explanation, "workers", (json_int_t) row->workers,
+				  "workers_wanted", (json_int_t) row->workers_wanted, "ready",
+				  (json_int_t) row->ready, "waiting", (json_int_t) row->waiting, "running",
+				  count_json(row->running), "dead", count_json(row->dead), "capped", row->capped,
+				  "since", row->oldest, "delivered", (json_int_t) row->delivered, "failed",
+				  (json_int_t) row->failed, "last_error", row->last_error));
 }
 
 #define COUNTERS "subscription,acked,retried,delayed,discarded,dead_lettered,lease_lost,transient"
@@ -245,9 +246,9 @@ static json_t *
 cancel(tables *me, const char *name, const char *id)
 {
 	(void) tables_query(me, "",
-						"UPDATE ruststream_worker SET state = REPLACE(state, 'running task ', "
-						"'cancel task ') WHERE subscription = ? AND state = ?",
-						name, rs_print(&me->arena, "running task %s", id));
+						"UPDATE ruststream_worker SET state = 'cancelling'"
+						" WHERE subscription = ? AND task = ?",
+						name, id);
 	return require_row(me, "no worker reports that it runs this task");
 }
 

@@ -64,8 +64,8 @@ extern rs_plan tables_dead_plan(const rs_plan *plan);
 extern json_t *tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread);
 
 /*
- * Return the live workers of a queue: worker, subscription and state.  If a worker has reported a
- * task, id is that task.
+ * Return the live workers of a queue: worker, subscription, state and explanation.  If a worker has
+ * reported a task, id is that task.
  */
 extern json_t *tables_workers(tables *me, const char *queue);
 

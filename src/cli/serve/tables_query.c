@@ -278,9 +278,8 @@ tables_workers(tables *me, const char *queue)
 {
 	rs_time_text since = me->db->driver->format_time(me->now - WORKER_SILENCE, false);
 
-	return tables_query(me, "worker,subscription,state,id",
-						"SELECT w.id, w.subscription, w.state,"
-						" CASE WHEN w.state LIKE 'running task %' THEN SUBSTR(w.state, 14) END"
+	return tables_query(me, "worker,subscription,state,explanation,id",
+						"SELECT w.id, w.subscription, w.state, w.explanation, w.task"
 						" FROM ruststream_worker AS w JOIN ruststream_subscription AS s"
 						" ON s.name = w.subscription WHERE s.queue = ? AND w.seen_at >= ?",
 						queue, since.text);

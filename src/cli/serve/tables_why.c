@@ -264,12 +264,15 @@ is_paused(inquiry *why)
 static bool
 is_broken(inquiry *why)
 {
-	const char *state = text_of(find_member(why->workers, "subscription", why->name), "state");
+	const json_t *worker = find_member(why->workers, "subscription", why->name);
 	const char *remedy = NULL;
 
 	if (why->problem.code == RUSTSTREAM_OK)
-		return state != NULL && strncmp(state, "broken", 6) == 0 &&
-			   answer(why, PRINT("Subscription %s is %s.", why->name, state), NULL);
+		return is_equal(text_of(worker, "state"), "broken") &&
+			   answer(why,
+					  PRINT("Subscription %s cannot deliver: %s.", why->name,
+							text_of(worker, "explanation")),
+					  NULL);
 	for (int index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
 		remedy = rs_missing_index(why->me->db->session, why->plan, (rs_index) index);
 	return answer(

@@ -72,6 +72,8 @@ print_row(const json_t *row, int width)
 {
 	/* Counting also has a time limit, so it can stop at any number. */
 	bool is_capped = json_is_true(json_object_get(row, "capped"));
+	const char *explanation = text_of(row, "explanation");
+	char state[1024];
 
 	printf("%*s", print_cell(text_of(row, "subscription"), name_width(width)), "");
 	print_figure(json_object_get(row, "rate"), false);
@@ -81,7 +83,9 @@ print_row(const json_t *row, int width)
 	print_figure(json_object_get(row, "dead"), is_capped);
 	print_figure(json_object_get(row, "failed"), false);
 	printf("  ");
-	(void) print_cell(text_of(row, "state"), width - name_width(width) - 6 * FIGURE_WIDTH - 2);
+	(void) snprintf(state, sizeof(state), "%s%s%s", text_of(row, "state"),
+					explanation != NULL ? ": " : "", explanation != NULL ? explanation : "");
+	(void) print_cell(state, width - name_width(width) - 6 * FIGURE_WIDTH - 2);
 	putchar('\n');
 }
 

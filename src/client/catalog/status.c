@@ -49,6 +49,7 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 								.failed = row[6].integer,
 								.last_error = row[7].text,
 								.last_error_at = row[8].text,
+								.explanation = row[9].text,
 								.running = -1,
 								.dead = -1};
 	rs_plan plan = {0};
@@ -56,7 +57,10 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
 		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status))
-		status.state = rs_print(&plan.arena, "broken: %s", session->error->message);
+	{
+		status.state = "broken";
+		status.explanation = rs_print(&plan.arena, "%s", session->error->message);
+	}
 	done = rs_check_memory(session, &plan.arena);
 	if (done)
 		callback(arg, &status);
@@ -70,7 +74,8 @@ ruststream_look(ruststream *handle, const char *name, ruststream_status_callback
 {
 	static const char query[] =
 		"SELECT subscription, queue, state, workers, workers_wanted, delivered, failed, last_error,"
-		" last_error_at FROM ruststream_status WHERE ? IS NULL OR subscription = ? ORDER BY 1";
+		" last_error_at, explanation FROM ruststream_status"
+		" WHERE ? IS NULL OR subscription = ? ORDER BY 1";
 	rs_arena arena = {0};
 	rs_rows rows = {.arena = &arena};
 	bool done = rs_enter(handle, RS_NEEDS_ALL) &&

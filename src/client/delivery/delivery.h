@@ -158,8 +158,8 @@ struct ruststream_worker
 	int64_t counts[RS_COUNTERS]; /* not yet written to our tables */
 	_Atomic int64_t delivered;   /* read by all threads, like the next one */
 	_Atomic int64_t failed;
-	char id[96];     /* host, pid and number */
-	char state[256]; /* "running", or the reason why not */
+	char id[96];       /* host, pid and number */
+	char problem[256]; /* the reason why the worker is broken, or empty */
 	bool is_registered;
 	int64_t next_flush; /* monotonic, like the next two */
 	int64_t next_look;

@@ -130,8 +130,7 @@ report_task(rs_watch *watch)
 	int64_t next = watch->next_report = rs_monotonic() + REPORT_INTERVAL;
 	rs_value worker = rs_text(watch->handle->worker->id);
 	rs_arena arena = {0};
-	rs_value running = rs_text(rs_print(&arena, "running task %s", watch->task));
-	rs_value cancel = rs_text(rs_print(&arena, "cancel task %s", watch->task));
+	rs_value task = rs_text(rs_print(&arena, "%s", watch->task)); /* needed without the mutex */
 	int64_t now = 0;
 	bool has_session = read_clock(watch, &now);
 	rs_time_text seen = watch->handle->driver->format_time(now, false);
@@ -141,11 +140,14 @@ report_task(rs_watch *watch)
 	is_revoked =
 		has_session &&
 		rs_query(watch->own, NULL,
-				 "UPDATE ruststream_worker SET seen_at = ?, state = ? WHERE id = ? AND state <> ?",
-				 RS_VALUES(rs_text(seen.text), running, worker, cancel)) &&
+				 "UPDATE ruststream_worker SET seen_at = ?, state = 'running', explanation = NULL,"
+				 " task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)",
+				 RS_VALUES(rs_text(seen.text), task, worker, task)) &&
 		watch->own->found == 0 &&
-		rs_query(watch->own, NULL, "SELECT 1 FROM ruststream_worker WHERE id = ? AND state = ?",
-				 RS_VALUES(worker, cancel)) &&
+		rs_query(
+			watch->own, NULL,
+			"SELECT 1 FROM ruststream_worker WHERE id = ? AND state = 'cancelling' AND task = ?",
+			RS_VALUES(worker, task)) &&
 		watch->own->found > 0;
 	atomic_store(&watch->has_reported, true);
 	rs_arena_free(&arena);

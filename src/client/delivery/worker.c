@@ -165,20 +165,27 @@ write_state(rs_session *session, void *arg)
 	ruststream_worker *worker = arg;
 	rs_binding with = rs_binding_of(session, &worker->plan);
 	const rs_value *now = &with.value[RS_PARAM_NOW];
-	rs_value state = rs_text(worker->state);
+	bool is_broken = worker->problem[0] != '\0';
+	rs_value state = rs_text(is_broken ? "broken" : "running");
+	rs_value explanation = rs_text(is_broken ? worker->problem : NULL);
 
 	if (!rs_bind_until(&with, -3600 * RS_SECOND) ||
-		!rs_query(session, NULL, "UPDATE ruststream_worker SET seen_at = ?, state = ? WHERE id = ?",
-				  RS_VALUES(*now, state, rs_text(worker->id))))
+		!rs_query(
+			session, NULL,
+			"UPDATE ruststream_worker SET seen_at = ?, state = ?, explanation = ?, task = NULL"
+			" WHERE id = ?",
+			RS_VALUES(*now, state, explanation, rs_text(worker->id))))
 		return false;
 	if (session->found > 0)
 		return true;
 	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
 					&with.value[RS_PARAM_UNTIL], 1) &&
 		   rs_query(session, NULL,
-					"INSERT INTO ruststream_worker (started_at, seen_at, state, subscription, id)"
-					" VALUES (?, ?, ?, ?, ?)",
-					RS_VALUES(*now, *now, state, rs_text(worker->name), rs_text(worker->id)));
+					"INSERT INTO ruststream_worker"
+					" (started_at, seen_at, state, explanation, subscription, id)"
+					" VALUES (?, ?, ?, ?, ?, ?)",
+					RS_VALUES(*now, *now, state, explanation, rs_text(worker->name),
+							  rs_text(worker->id)));
 }
 
 static bool
@@ -208,22 +215,22 @@ report_if_due(ruststream_worker *worker, ruststream_run how)
 	}
 }
 
-/* Set the worker's state to running, or to the handle's error.  Report a change immediately. */
+/* Set the worker's state to running, or to broken by the handle's error.  Report changes now. */
 static void
 set_state(ruststream_worker *worker, bool is_broken)
 {
 	const rs_error *error = &worker->handle->error;
-	char state[sizeof(worker->state)] = "running";
+	char problem[sizeof(worker->problem)] = "";
 
 	if (is_broken)
-		(void) snprintf(state, sizeof(state), "broken: %.240s", error->message);
-	rs_make_utf8(state);
-	if (strcmp(state, worker->state) == 0)
+		(void) snprintf(problem, sizeof(problem), "%.240s", error->message);
+	rs_make_utf8(problem);
+	if (strcmp(problem, worker->problem) == 0)
 		return;
 	if (is_broken)
 		rs_notice(&worker->handle->notices, "subscription \"%s\": %s%s%s", worker->name,
 				  error->message, error->hint[0] != '\0' ? ". " : "", error->hint);
-	memcpy(worker->state, state, sizeof(state));
+	memcpy(worker->problem, problem, sizeof(problem));
 	worker->next_seen = 0;
 }
 
@@ -259,7 +266,6 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%d", host, (long) getpid(),
 					atomic_fetch_add(&number, 1) + 1);
-	set_state(worker, false);
 	if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
 	else if (load(worker))

@@ -18,7 +18,9 @@ CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT transient bigint,
 	OUT lease_lost bigint,
 	OUT rate double precision,
-	OUT broken text,
+	OUT broken text, -- the reason why workers cannot deliver
+	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
+	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10
@@ -53,7 +55,7 @@ LANGUAGE c VOLATILE ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_workers';
 
 -- Count the waiting rows of a subscription, up to 10,000, or return the problem that
--- stops the subscription.
+-- stops the subscription.  blocker describes a lock of another session that delays deliveries.
 CREATE OR REPLACE FUNCTION ruststream.internal_depth(
 	subscription_id integer,
 	OUT ready bigint,
@@ -61,7 +63,8 @@ CREATE OR REPLACE FUNCTION ruststream.internal_depth(
 	OUT dead bigint,
 	OUT capped boolean,
 	OUT oldest interval,
-	OUT problem text)
+	OUT problem text,
+	OUT blocker text)
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';
@@ -72,7 +75,7 @@ RETURNS boolean
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_is_here';
 
--- Return the reason why no workers can run on this server, or NULL if they can.
+-- Return why no workers can run on this server, or NULL if they can: not_preloaded, standby, off, no_supervisor or plain.
 CREATE OR REPLACE FUNCTION ruststream.internal_no_workers()
 RETURNS text
 LANGUAGE c STABLE

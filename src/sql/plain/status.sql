@@ -25,7 +25,7 @@ $$;
  * reading it could run arbitrary code.
  */
 CREATE FUNCTION ruststream.internal_count_rows(id integer, OUT ready bigint, OUT waiting bigint, OUT dead bigint,
-	OUT capped boolean, OUT oldest interval, OUT problem text)
+	OUT capped boolean, OUT oldest interval, OUT problem text, OUT blocker text)
 RETURNS record
 LANGUAGE plpgsql
 SET lock_timeout = '100ms'
@@ -65,7 +65,7 @@ BEGIN
 	capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
 EXCEPTION
 	WHEN lock_not_available THEN
-		problem := 'locked: another session has locked a table of the subscription';
+		blocker := 'another session has locked a table of the subscription';
 END $$;
 
 /*
@@ -201,7 +201,7 @@ CREATE FUNCTION ruststream.internal_no_workers()
 RETURNS text
 LANGUAGE sql
 AS $$
-SELECT 'delivered by ruststream.work or ruststream.claim'::pg_catalog.text;
+SELECT 'plain'::pg_catalog.text;
 $$;
 
 CREATE FUNCTION ruststream.internal_counters(
@@ -219,7 +219,9 @@ CREATE FUNCTION ruststream.internal_counters(
 	OUT transient bigint,
 	OUT lease_lost bigint,
 	OUT rate double precision,
-	OUT broken text,
+	OUT broken text, -- the reason why workers cannot deliver
+	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
+	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE sql
@@ -227,7 +229,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT c.subscription_id, 0, n.ack + n.retry + n.retry_after + n.discard + n.dead_letter, n.ack, n.retry, n.retry_after,
 	n.discard, n.dead_letter, n.error + n.decode_error + n.settle_error, n.decode_error, n.settle_error, n.transient, n.lost,
-	NULL::double precision, NULL::text, c.since
+	NULL::double precision, NULL::text, NULL::text, false, c.since
 FROM ruststream.internal_counts() AS c
 	CROSS JOIN LATERAL (
 		SELECT coalesce(r.ack, 0) + coalesce(r.acked, 0) AS ack, coalesce(r.retry, 0) AS retry, coalesce(r.retry_after, 0) AS retry_after,
@@ -306,7 +308,8 @@ CREATE FUNCTION ruststream.internal_depth(
 	OUT dead bigint,
 	OUT capped boolean,
 	OUT oldest interval,
-	OUT problem text)
+	OUT problem text,
+	OUT blocker text)
 RETURNS record
 LANGUAGE sql STRICT
 AS $$

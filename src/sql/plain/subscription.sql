@@ -273,38 +273,42 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return the privileges that a subscription's owner lacks, each with a message and the GRANT that fixes it.
+CREATE FUNCTION ruststream.internal_missing_privileges(s ruststream.subscription, queue ruststream.queue)
+RETURNS TABLE (problem text, remedy text)
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY SELECT format('role "%s" lacks the privilege to %s on table %s', s.owner_name, v.privilege, v.relation),
+			format('GRANT %s ON %s TO %I', v.privilege, ruststream.internal_label(v.relation), s.owner_name)
+		FROM (VALUES
+			(queue.relation, 'SELECT'), (queue.relation, 'UPDATE'),
+			(CASE WHEN queue.processed_at_column IS NULL THEN queue.relation END, 'DELETE'),
+			(s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
+		-- Skip ruststream.schedule, because every role has the column privileges that a settlement needs on that table.
+		WHERE v.relation <> 'ruststream.schedule'::regclass AND NOT has_table_privilege(s.owner, v.relation, v.privilege);
+	RETURN QUERY SELECT format('role "%s" may not use schema "%s"', s.owner_name, n.nspname),
+			format('GRANT USAGE ON SCHEMA %I TO %I', n.nspname, s.owner_name)
+		FROM pg_namespace AS n WHERE NOT has_schema_privilege(s.owner, n.oid, 'USAGE') AND n.oid IN (
+			(SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = queue.relation),
+			(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid));
+	RETURN QUERY SELECT format('role "%s" may not execute function %s', s.owner_name, s.handler),
+			format('GRANT EXECUTE ON FUNCTION %s TO %I', s.handler, s.owner_name)
+		WHERE NOT has_function_privilege(s.owner, s.handler_oid, 'EXECUTE');
+END $$;
+
 CREATE FUNCTION ruststream.internal_check_privileges(s ruststream.subscription, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	lacking record;
+	missing record;
 BEGIN
-	FOR lacking IN SELECT v.* FROM (VALUES
-			(queue.relation, 'SELECT'), (queue.relation, 'UPDATE'),
-			(CASE WHEN queue.processed_at_column IS NULL THEN queue.relation END, 'DELETE'),
-			(s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
-		-- Skip ruststream.schedule, because every role has the column privileges that a settlement needs on that table.
-		WHERE v.relation <> 'ruststream.schedule'::regclass AND NOT has_table_privilege(s.owner, v.relation, v.privilege)
-	LOOP
-		RAISE insufficient_privilege USING
-			MESSAGE = format('role "%s" lacks the privilege to %s on table %s', s.owner_name, lacking.privilege, lacking.relation),
-			HINT = format('GRANT %s ON %s TO %I.', lacking.privilege, ruststream.internal_label(lacking.relation), s.owner_name);
+	FOR missing IN SELECT * FROM ruststream.internal_missing_privileges(s, queue) LOOP
+		RAISE insufficient_privilege USING MESSAGE = missing.problem, HINT = format('Run %s.', missing.remedy);
 	END LOOP;
-	FOR lacking IN SELECT n.nspname FROM pg_namespace AS n WHERE NOT has_schema_privilege(s.owner, n.oid, 'USAGE') AND n.oid IN (
-		(SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = queue.relation),
-		(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid))
-	LOOP
-		RAISE insufficient_privilege USING
-			MESSAGE = format('role "%s" may not use schema "%s"', s.owner_name, lacking.nspname),
-			HINT = format('GRANT USAGE ON SCHEMA %I TO %I.', lacking.nspname, s.owner_name);
-	END LOOP;
-	IF NOT has_function_privilege(s.owner, s.handler_oid, 'EXECUTE') THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = format('role "%s" may not execute function %s', s.owner_name, s.handler),
-			HINT = format('GRANT EXECUTE ON FUNCTION %s TO %I.', s.handler, s.owner_name);
-	END IF;
 	-- A superuser's subscription needs a table and a handler that superusers own.  Any other owner could run code
 	-- as the superuser.
 	IF (SELECT r.rolsuper FROM pg_roles AS r WHERE r.oid = s.owner) AND EXISTS (

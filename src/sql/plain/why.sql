@@ -92,12 +92,9 @@ BEGIN
 	-- Ignore the dead-letter table, because the plain SQL edition delivers tasks even without privileges on that
 	-- table.
 	s.dead_letter_table := NULL;
-	PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_of(s.queue)) WHERE problem IS NULL;
-EXCEPTION
-	WHEN insufficient_privilege THEN
-		GET STACKED DIAGNOSTICS remedy = PG_EXCEPTION_HINT;
-		remedy := substring(remedy FROM '^(GRANT .*)[.]$');
-		problem := CASE WHEN remedy IS NOT NULL THEN SQLERRM END;
+	IF problem IS NULL THEN
+		SELECT m.problem, m.remedy INTO problem, remedy FROM ruststream.internal_missing_privileges(s, ruststream.internal_queue_of(s.queue)) AS m;
+	END IF;
 END $$;
 
 -- Return an unused subscription name, because subscribe would replace an existing subscription of the same name.

@@ -23,22 +23,11 @@ FROM ruststream.subscription AS s
 		SELECT pg_catalog.pg_has_role(coalesce(r.oid, 0), 'USAGE') AS is_member) AS m
 WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE');
 
--- One row per subscription: its state, and numbers of rows.
+-- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states.
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
-	CASE
-		WHEN s.copied THEN 'copied: resume it to start it here'
-		WHEN s.paused THEN 'paused'
-		WHEN c.broken LIKE 'waiting for a worker slot%' AND d.problem IS NULL AND d.ready IS DISTINCT FROM 0 THEN c.broken
-		WHEN d.problem LIKE 'locked: %' THEN d.problem
-		WHEN d.problem IS NOT NULL OR c.broken NOT LIKE 'waiting for a worker slot%' THEN
-			CASE WHEN s.is_member THEN 'broken: ' || coalesce(d.problem, c.broken) ELSE 'broken' END
-		WHEN s.set_aside > 0 THEN 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)'
-		WHEN s.is_claimed THEN 'served by ruststream.claim'
-		WHEN s.workers = 0 THEN 'no workers: drained by CALL only'
-		WHEN n.no_workers IS NOT NULL THEN n.no_workers
-		ELSE 'running'
-	END AS state,
+	t.answer[1] AS state,
+	t.answer[2] AS explanation,
 	coalesce(c.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END AS ready,
@@ -56,6 +45,26 @@ FROM ruststream.internal_subscription AS s
 	CROSS JOIN (SELECT ruststream.internal_no_workers() AS no_workers) AS n
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream.internal_depth(s.id) AS d
+	CROSS JOIN LATERAL (
+		SELECT CASE
+			WHEN s.copied THEN ARRAY['copied', 'it was made in another database: resume it to start it here']
+			WHEN s.paused THEN ARRAY['paused']
+			WHEN d.blocker IS NOT NULL THEN ARRAY['locked', d.blocker]
+			WHEN d.problem IS NOT NULL OR c.broken IS NOT NULL THEN
+				ARRAY['broken', CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
+			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
+				ARRAY['no_slot', 'no process is free for a worker: raise max_worker_processes or ruststream.max_workers']
+			WHEN s.set_aside > 0 THEN
+				ARRAY['set_aside', 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
+			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
+			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
+			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work or ruststream.claim']
+			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
+			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
+			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
+			WHEN n.no_workers = 'no_supervisor' THEN ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
+			ELSE ARRAY['running']
+		END AS answer) AS t
 	CROSS JOIN LATERAL (
 		SELECT coalesce(sum(i.rows), 0)::bigint AS running
 		FROM ruststream.internal_workers() AS i
@@ -110,7 +119,7 @@ FROM ruststream.queue AS q
 		SELECT v.id, d.ready, d.waiting, d.dead, d.capped, d.oldest, w.running,
 			sum(w.running) OVER (PARTITION BY g.group_name)::bigint AS group_running,
 			row_number() OVER (PARTITION BY g.group_name
-							   ORDER BY d.problem IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
+							   ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
 			row_number() OVER (PARTITION BY v.dead_letter
 							   ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
 		FROM ruststream.internal_subscription AS v

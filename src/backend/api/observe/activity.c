@@ -23,7 +23,7 @@ PG_FUNCTION_INFO_V1(rs_sql_percentiles);
 PG_FUNCTION_INFO_V1(rs_sql_workers);
 PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
 
-#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 3)
+#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 5)
 
 #define PERCENTILES_COLUMNS (1 + 2 * RS_PERCENTILES)
 
@@ -114,13 +114,15 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		RsCounters *counters = &rs_shared->counters[i];
 		Datum values[COUNTERS_COLUMNS];
 		bool nulls[COUNTERS_COLUMNS] = {false};
-		char reason[RS_REASON_BYTES];
+		char reason[RS_REASON_BYTES] = "";
+		char setting[NAMEDATALEN] = "";
 		int column = 0;
 		int32 subscription = 0;
 		int workers = 0;
 		RsVisibility seen;
 		bool present;
 		bool is_broken = false;
+		bool lacks_slot = false;
 
 		/*
 		 * Check without the lock first, because most entries are free or belong to other databases.
@@ -134,7 +136,9 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		if (present)
 		{
 			subscription = counters->subscription;
-			is_broken = counters->problem[0] == '\0' && counters->broken[0] != '\0';
+			lacks_slot = counters->lacks_slot;
+			/* A worker's error may be outdated while no other worker can start. */
+			is_broken = counters->problem[0] == '\0' && !lacks_slot && counters->broken[0] != '\0';
 			for (int j = 0; j < rs_shared->worker_slots; j++)
 			{
 				RsSlot *slot = &rs_shared->slot[j];
@@ -145,8 +149,8 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 					pg_atomic_read_u32(&slot->idle) == 0)
 					workers++;
 			}
-			strlcpy(reason, counters->problem[0] != '\0' ? counters->problem : counters->broken,
-					RS_REASON_BYTES);
+			strlcpy(reason, is_broken ? counters->broken : counters->problem, RS_REASON_BYTES);
+			strlcpy(setting, is_broken ? counters->needed_setting : "", NAMEDATALEN);
 		}
 		LWLockRelease(rs_shared->lock);
 		if (!present)
@@ -169,6 +173,9 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		values[column++] = Float8GetDatum(read_rate(counters, now));
 		nulls[column] = (reason[0] == '\0');
 		values[column++] = CStringGetTextDatum(reason);
+		nulls[column] = (setting[0] == '\0');
+		values[column++] = CStringGetTextDatum(setting);
+		values[column++] = BoolGetDatum(lacks_slot);
 		values[column++] = TimestampTzGetDatum(counters->reset_at);
 		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 	}

@@ -57,9 +57,6 @@ PG_FUNCTION_INFO_V1(rs_sql_depth);
 /* Check the time each time this many blocks of a dead-letter table were read. */
 #define DEPTH_BLOCKS 16
 
-/* The prefix of problems that a lock causes.  The view ruststream.status looks for it. */
-#define LOCKED "locked: "
-
 typedef struct Depth
 {
 	int64 ready;
@@ -305,7 +302,7 @@ look(const RsRow *row, Depth *depth)
 {
 	ErrorData *error = rs_look(row, count_queue, depth, &depth->locked);
 
-	if (error != NULL)
+	if (error != NULL && !OidIsValid(depth->locked))
 		depth->problem = error->message;
 	if (depth->problem != NULL || OidIsValid(depth->locked))
 		depth->live_known = depth->capped = false;
@@ -325,7 +322,7 @@ time_left(FmgrInfo *function)
 
 /*
  * internal_depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
- * problem).  An unknown number is NULL.  capped is true if there may be more rows.
+ * problem, blocker).  An unknown number is NULL.  capped is true if there may be more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -338,6 +335,7 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		CAPPED,
 		OLDEST,
 		PROBLEM,
+		BLOCKER,
 		COLUMNS
 	};
 	int64 *left = time_left(fcinfo->flinfo);
@@ -345,7 +343,6 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
 	RsVisibility seen =
 		row == NULL ? RS_SEES_NOTHING : rs_subscription_visibility(PG_GETARG_INT32(0));
-	const char *problem = NULL;
 	TupleDesc descriptor;
 	Datum values[COLUMNS] = {0};
 	bool nulls[COLUMNS];
@@ -363,15 +360,16 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 	}
 
 	if (OidIsValid(depth.locked))
-		problem = LOCKED "another session holds a lock on the table or one of its indexes";
-	else if (depth.problem != NULL)
-		problem = seen == RS_SEES_ALL ? depth.problem : "not shown";
-	else if (depth.holder != NULL)
-		problem = psprintf(LOCKED "%s", depth.holder);
-	if (problem != NULL)
+		depth.holder = "another session holds a lock on the table or one of its indexes";
+	if (depth.problem != NULL)
 	{
-		values[PROBLEM] = CStringGetTextDatum(problem);
+		values[PROBLEM] = CStringGetTextDatum(seen == RS_SEES_ALL ? depth.problem : "not shown");
 		nulls[PROBLEM] = false;
+	}
+	else if (depth.holder != NULL)
+	{
+		values[BLOCKER] = CStringGetTextDatum(depth.holder);
+		nulls[BLOCKER] = false;
 	}
 	if (depth.live_known || depth.capped)
 	{

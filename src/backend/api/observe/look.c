@@ -49,6 +49,7 @@ rs_try(void (*function)(void *arg), void *arg)
 	ResourceOwner save_owner = CurrentResourceOwner;
 	ErrorData *volatile error = NULL;
 
+	rs_remedy_clear();
 	BeginInternalSubTransaction(NULL);
 	MemoryContextSwitchTo(save_context);
 	PG_TRY();

@@ -33,20 +33,18 @@ rs_sql_is_here(PG_FUNCTION_ARGS)
 				   (uint64) PG_GETARG_INT64(1) == GetSystemIdentifier());
 }
 
-/* internal_no_workers() returns text */
+/* internal_no_workers() returns text: a keyword that the view ruststream.status knows, or NULL */
 Datum
 rs_sql_no_workers(PG_FUNCTION_ARGS)
 {
 	if (!rs_preloaded())
-		PG_RETURN_TEXT_P(
-			cstring_to_text("not preloaded: add ruststream to shared_preload_libraries"));
+		PG_RETURN_TEXT_P(cstring_to_text("not_preloaded"));
 	if (RecoveryInProgress())
-		PG_RETURN_TEXT_P(cstring_to_text("quiet: this server is a standby"));
+		PG_RETURN_TEXT_P(cstring_to_text("standby"));
 	if (!rs_workers_enabled)
-		PG_RETURN_TEXT_P(cstring_to_text("workers are off (ruststream.workers)"));
+		PG_RETURN_TEXT_P(cstring_to_text("off"));
 	if (rs_database_lacks_supervisor())
-		PG_RETURN_TEXT_P(cstring_to_text(
-			"waiting for a process for the supervisor: raise max_worker_processes"));
+		PG_RETURN_TEXT_P(cstring_to_text("no_supervisor"));
 	PG_RETURN_NULL();
 }
 

@@ -69,7 +69,10 @@ choose_subscription(RsWhy *why, const RsRow *row)
 	why->name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
 	why->is_member = has_privs_of_role(GetUserId(), rs_subscription_owner(row));
 	if (!rs_subscription_is_copied(row))
+	{
 		why->problem = rs_look(row, look, why, &why->locked);
+		why->problem_remedy = rs_remedy();
+	}
 	if (why->plans != NULL)
 		rs_plans_free(why->plans);
 }
@@ -159,7 +162,6 @@ Datum
 rs_sql_why(PG_FUNCTION_ARGS)
 {
 	RsWhy why = {.relid = PG_GETARG_OID(0)};
-	const ErrorData *unfit = NULL;
 	Relation relation;
 	TupleDesc descriptor;
 	Datum values[3];
@@ -176,12 +178,13 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	if (relation != NULL)
 	{
 		table_close(relation, NoLock);
-		unfit = rs_try(load_queue, &why);
+		why.problem = rs_try(load_queue, &why);
+		why.problem_remedy = rs_remedy();
 	}
-	if (unfit != NULL)
+	if (why.problem != NULL)
 	{
 		why.word = "broken";
-		(void) rs_why_answer_error(&why, psprintf("Queue %s", why.label), unfit);
+		(void) rs_why_answer_problem(&why, psprintf("Queue %s", why.label));
 	}
 	else if (why.queue != NULL)
 	{

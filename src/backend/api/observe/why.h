@@ -31,8 +31,9 @@ typedef struct RsWhy
 	RsSubscription *subscription;
 	RsPlans *plans;
 	ErrorData *problem;
-	bool is_visible; /* its owner sees the task */
-	Datum first;     /* the task of the same group or partition key that goes first */
+	char *problem_remedy; /* SQL that fixes the problem, or NULL */
+	bool is_visible;      /* its owner sees the task */
+	Datum first;          /* the task of the same group or partition key that goes first */
 	bool has_first;
 
 	/* The answer. */
@@ -64,8 +65,8 @@ extern void rs_why_explain(RsWhy *why);
 /* Return the statement that runs the subscription's due tasks in a session. */
 extern char *rs_why_drain_remedy(const RsWhy *why);
 
-/* Answer with one of our errors.  A hint such as "Run CREATE INDEX ..." becomes the remedy. */
-extern bool rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error);
+/* Answer with the error that loading the queue or the subscription has raised. */
+extern bool rs_why_answer_problem(RsWhy *why, const char *subject);
 
 /* Each of these fills in the answer and returns true if its cause applies. */
 extern bool rs_why_is_copied(RsWhy *why);

@@ -13,6 +13,7 @@
 
 #include "access/xlog.h"
 #include "catalog/pg_authid_d.h"
+#include "commands/dbcommands.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/rls.h"
@@ -43,43 +44,38 @@ rs_why_is_paused(RsWhy *why)
 }
 
 bool
-rs_why_answer_error(RsWhy *why, const char *subject, const ErrorData *error)
+rs_why_answer_problem(RsWhy *why, const char *subject)
 {
-	char *sentence = psprintf("%s cannot deliver: %s.", subject, error->message);
-	const char *hint = error->hint;
+	char *sentence = psprintf("%s cannot deliver: %s.", subject, why->problem->message);
 
-	if (hint == NULL)
-		return answer(why, sentence, NULL);
-	if (strncmp(hint, "Run ", 4) == 0)
-		hint += 4;
-	if (isupper((unsigned char) hint[0]) && isupper((unsigned char) hint[1]))
-		return answer(why, sentence, pnstrdup(hint, strlen(hint) - 1));
-	return answer(why, psprintf("%s %s", sentence, error->hint), NULL);
+	if (why->problem_remedy == NULL && why->problem->hint != NULL)
+		sentence = psprintf("%s %s", sentence, why->problem->hint);
+	return answer(why, sentence, why->problem_remedy);
 }
 
 /*
- * Return the statement that lets workers run as the owner, or NULL.  reason is the message that
- * says why the subscription is broken.  Users' code can forge that message, so check the catalog
- * before offering LOGIN or CONNECT.  The other remedies change only settings that the owner could
- * change anyway.
+ * Return the statement that lets workers run as the owner, or NULL.  "setting" is the assignment
+ * that a failed worker has asked for, or NULL.
  */
 static char *
-owner_remedy(const RsWhy *why, const char *reason)
+owner_remedy(const RsWhy *why, const char *setting)
 {
-	static const char query[] =
-		"SELECT format(CASE"
-		" WHEN $2 ~ 'lacks the LOGIN' AND NOT rolcanlogin THEN 'ALTER ROLE %I LOGIN'"
-		" WHEN NOT has_database_privilege(oid, current_database(), 'CONNECT')"
-		" THEN 'GRANT CONNECT ON DATABASE %2$I TO %1$I'"
-		" ELSE 'ALTER ROLE %I IN DATABASE %I SET ' || CASE"
-		" WHEN $2 ~ 'read-only transaction' THEN 'default_transaction_read_only = off'"
-		" WHEN $2 ~ 'affected by row-level security' THEN 'row_security = on'"
-		" WHEN $2 ~ 'transactionally at' THEN 'default_transaction_isolation = \"read committed\"'"
-		" END END, rolname, current_database()) FROM pg_roles WHERE oid = $1::oid";
-	char *remedy = NULL;
+	Oid owner = rs_subscription_owner(why->row);
+	char reason[RS_REASON_BYTES];
+	RsRefusal refusal = rs_owner_refusal(owner, reason, sizeof(reason));
+	const char *database = quote_identifier(get_database_name(MyDatabaseId));
+	const char *role;
 
-	(void) rs_ask(query, rs_subscription_owner(why->row), reason, &remedy);
-	return remedy;
+	if (refusal == RS_REFUSAL_NO_ROLE)
+		return NULL;
+	role = quote_identifier(GetUserNameFromId(owner, false));
+	if (refusal == RS_REFUSAL_NO_LOGIN)
+		return psprintf("ALTER ROLE %s LOGIN", role);
+	if (refusal == RS_REFUSAL_NO_CONNECT)
+		return psprintf("GRANT CONNECT ON DATABASE %s TO %s", database, role);
+	return setting == NULL
+			   ? NULL
+			   : psprintf("ALTER ROLE %s IN DATABASE %s SET %s", role, database, setting);
 }
 
 bool
@@ -89,10 +85,9 @@ rs_why_is_broken(RsWhy *why)
 	char *answers[RS_MAX_ANSWERS];
 
 	if (problem == NULL &&
-		!rs_ask(
-			"SELECT c.broken FROM ruststream.internal_counters() AS c WHERE c.subscription_id = $1"
-			" AND c.broken NOT LIKE 'waiting for a worker slot%'",
-			DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), NULL, answers))
+		!rs_ask("SELECT c.broken, c.needed_setting FROM ruststream.internal_counters() AS c"
+				" WHERE c.subscription_id = $1 AND c.broken IS NOT NULL",
+				DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), NULL, answers))
 		return false;
 	if (!why->is_member)
 		return answer(
@@ -100,15 +95,15 @@ rs_why_is_broken(RsWhy *why)
 			psprintf("Subscription %s cannot deliver. Its owner can see the reason.", why->name),
 			NULL);
 	/*
-	 * Offer a hint as the remedy only if loading the subscription failed.  Later errors can come
-	 * from users' code, whose hints are untrusted.
+	 * Trust the hint and the remedy only if loading the subscription failed.  Later errors can come
+	 * from users' code, which can also make our functions raise an error with a remedy.
 	 */
 	if (problem != NULL && why->subscription == NULL)
-		return rs_why_answer_error(why, psprintf("Subscription %s", why->name), problem);
+		return rs_why_answer_problem(why, psprintf("Subscription %s", why->name));
 	return answer(why,
 				  psprintf("Subscription %s cannot deliver: %s.", why->name,
 						   problem != NULL ? problem->message : answers[0]),
-				  problem != NULL ? NULL : owner_remedy(why, answers[0]));
+				  problem != NULL ? NULL : owner_remedy(why, answers[1]));
 }
 
 /* Clear is_visible if the policies for UPDATE reject the task.  Unlike a claim, lock no row. */
@@ -239,13 +234,11 @@ rs_why_needs_drain(RsWhy *why)
 bool
 rs_why_waits_for_slot(RsWhy *why)
 {
-	char *answers[RS_MAX_ANSWERS];
-
 	return !is_claimed(why) &&
 		   (rs_database_lacks_supervisor() ||
-			rs_ask("SELECT c.broken FROM ruststream.internal_counters() AS c"
-				   " WHERE c.subscription_id = $1 AND c.broken LIKE 'waiting for a worker slot%'",
-				   why->subscription->id, NULL, answers)) &&
+			rs_ask("SELECT FROM ruststream.internal_counters() AS c"
+				   " WHERE c.subscription_id = $1 AND c.lacks_slot",
+				   why->subscription->id, NULL, NULL)) &&
 		   answer(
 			   why,
 			   psprintf("All worker processes of the server are busy. Raise max_worker_processes "

@@ -110,7 +110,9 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	subscription VARCHAR(190) NOT NULL,
 	started_at DATETIME(6) NOT NULL,
 	seen_at DATETIME(6) NOT NULL,
-	state VARCHAR(1024) NOT NULL COMMENT '"running", or "broken: " and the reason'
+	state VARCHAR(20) NOT NULL COMMENT 'running, broken, or cancelling if a user wants the task to end',
+	explanation TEXT COMMENT 'the reason why it is broken',
+	task TEXT COMMENT 'the id of the task, during a long delivery'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- One row per subscription: its state, its counters and its last error.
@@ -118,10 +120,11 @@ CREATE OR REPLACE SQL SECURITY INVOKER VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN 'paused'
-		WHEN w.broken IS NOT NULL THEN w.broken
+		WHEN w.broken IS NOT NULL THEN 'broken'
 		WHEN w.workers > 0 THEN 'running'
-		ELSE 'no worker'
+		ELSE 'no_workers'
 	END AS state,
+	CASE WHEN s.paused = 0 THEN w.broken END AS explanation,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	COALESCE(c.acked, 0) AS delivered,
@@ -134,7 +137,7 @@ FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, COUNT(*) AS workers,
-			MAX(CASE WHEN state LIKE 'broken%' THEN state END) AS broken
+			MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;

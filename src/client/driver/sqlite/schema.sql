@@ -117,7 +117,9 @@ CREATE TABLE ruststream_worker (
 	subscription TEXT NOT NULL,
 	started_at TEXT NOT NULL,
 	seen_at TEXT NOT NULL,
-	state TEXT NOT NULL           -- 'running', or 'broken: ..'
+	state TEXT NOT NULL,          -- 'running', 'broken', or 'cancelling' if a user wants the task to end
+	explanation TEXT,             -- the reason why it is broken
+	task TEXT                     -- the id of the task, during a long delivery
 );
 
 -- One row per subscription: its state, its counters and its last error.
@@ -125,10 +127,11 @@ CREATE VIEW ruststream_status AS
 SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused THEN 'paused'
-		WHEN w.broken IS NOT NULL THEN w.broken
+		WHEN w.broken IS NOT NULL THEN 'broken'
 		WHEN w.workers > 0 THEN 'running'
-		ELSE 'no worker'
+		ELSE 'no_workers'
 	END AS state,
+	CASE WHEN s.paused = 0 THEN w.broken END AS explanation,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	ifnull(c.acked, 0) AS delivered,
@@ -141,7 +144,7 @@ FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
 		SELECT subscription, count(*) AS workers,
-			max(CASE WHEN state LIKE 'broken%' THEN state END) AS broken
+			max(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '-30 seconds')
 		GROUP BY subscription) AS w ON w.subscription = s.name;
