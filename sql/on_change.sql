@@ -364,7 +364,7 @@ CALL ruststream.wait_for('note', '0 s');
 UPDATE rs_change.note_changes SET transaction_id = '1000000000000';
 CALL ruststream.wait_for('note', '0 s');
 SELECT ready, oldest < '1 hour' AS has_age FROM ruststream.status WHERE subscription = 'note';
-SELECT ruststream.alter_subscription('note', reset => '{coalesce}');
+SELECT ruststream.alter_subscription('note', reset => '{coalescing}');
 INSERT INTO rs_change.note_changes (key) VALUES ('7');
 CALL ruststream.drain('note');
 CALL ruststream.wait_for('note', '0 s');

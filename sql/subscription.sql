@@ -33,7 +33,7 @@ SET search_path = pg_catalog, pg_temp AS $$
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),
           ('max_retry_delay', '01:00:00'), ('poll_interval', '00:00:01'),
-          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalesce', 'false'))
+          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'))
 $$;
 
 SET ROLE sub_owner;

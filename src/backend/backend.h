@@ -109,7 +109,7 @@ typedef struct RsSubscription
 	bool paused;
 	bool copied; /* it was copied from another database, and does not deliver until resumed */
 	int workers;
-	bool coalesce;             /* deliver the due rows of a partition key in one run */
+	bool coalescing;           /* deliver the due rows of a partition key in one run */
 	int batch_size;            /* the largest batch; 0: the handler takes one row */
 	int64 poll_interval;       /* microseconds */
 	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */

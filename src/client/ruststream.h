@@ -234,8 +234,8 @@ typedef struct ruststream_subscription
 	int64_t poll_interval;   /* 1000 by default */
 	int batch_size; /* most rows per call, up to 10000; not transactional.  0: no batches */
 
-	bool coalesce;     /* call the handler once per partition key, with its newest due row */
-	bool create_index; /* create the index that coalesce needs, if it is missing */
+	bool coalescing;   /* call the handler once per partition key, with its newest due row */
+	bool create_index; /* create the index for coalescing, if it is missing */
 	/* A cron expression in UTC, or an interval such as "5 min".  The payload is a run's time. */
 	const char *schedule;
 	bool catch_up; /* make up for all missed runs, not only the latest one */

@@ -25,7 +25,7 @@ typedef struct rs_catalogue_entry
 	unsigned series;   /* the kinds of series for which the operation exists */
 
 	/*
-	 * If true, the operation exists for every table with rs_table.coalesce, whatever its form.
+	 * If true, the operation exists for every table with rs_table.coalescing, whatever its form.
 	 * For other tables, the form's bit must be set in "forms", so a mask of 0 excludes them all.
 	 */
 	bool of_runs;

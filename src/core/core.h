@@ -179,9 +179,9 @@ extern bool rs_mode_find(const char *word, rs_mode *result);
 	  "Put the group's column into the lock key instead.")                                         \
 	X(RS_PROBLEM_FIFO_PARTITION_KEY, "fifo cannot be combined with a partition key",               \
 	  "The rows of a FIFO group are already processed one at a time. Omit one of the two.")        \
-	X(RS_PROBLEM_COALESCE_ADVISORY, "queues of the advisory lock form cannot coalesce",            \
+	X(RS_PROBLEM_COALESCING_ADVISORY, "queues of the advisory lock form cannot coalesce",          \
 	  "Use a queue of the row lock or lease form.")                                                \
-	X(RS_PROBLEM_COALESCE_ROLES, "queue \"%s\" cannot coalesce",                                   \
+	X(RS_PROBLEM_COALESCING_ROLES, "queue \"%s\" cannot coalesce",                                 \
 	  "Attach it with columns for partition_key, retry_after and attempt.")                        \
 	X(RS_PROBLEM_KEY_EMPTY, "the lock key is empty", "Write a template such as 'jobs-{id}'.")      \
 	X(RS_PROBLEM_KEY_UNCLOSED, "the lock key \"%s\" has a \"{\" without its \"}\"",                \
@@ -246,7 +246,7 @@ typedef struct rs_table
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
-	bool coalesce;           /* SQLite, MySQL: one handler call for a partition key's due rows */
+	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
 } rs_table;
 
 /* Return a description's form.  Its lease column and its lock key determine the form. */

@@ -24,7 +24,7 @@ rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *t
 
 	if (table->column[RS_ROLE_ID] == NULL || table->column[entry->needs] == NULL)
 		return 0;
-	if ((entry->of_runs ? !table->coalesce : entry->forms != 0) &&
+	if ((entry->of_runs ? !table->coalescing : entry->forms != 0) &&
 		(entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 && (entry->any_form & series) == 0)
 		return 0;
 	if (entry->series != 0 && (entry->series & series) == 0)
@@ -135,7 +135,7 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 		return false;
 	if (index == RS_INDEX_SERIES)
 		return dialect == RS_DIALECT_POSTGRESQL ? series == RS_SERIES_PARTITION_KEY
-												: table->coalesce;
+												: table->coalescing;
 	/* MySQL counts the leases of a FIFO group while it locks the group's rows. */
 	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL && series == RS_SERIES_GROUP)
 		return false;

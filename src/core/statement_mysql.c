@@ -46,7 +46,7 @@
 
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
- * other rows of its partition key, because the skipped row goes first.  With coalesce, rows that
+ * other rows of its partition key, because the skipped row goes first.  With coalescing, rows that
  * are newer than the skipped row are not excluded.  The driver repeats the SQL between the two
  * "skipped" markers for each skipped row.
  */
@@ -56,7 +56,7 @@
 	" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"        \
 	" FROM {table} AS ruststream_skipped WHERE"                                                    \
 	"[group: ruststream_skipped.{group} = :group AND]"                                             \
-	"[coalesce: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                               \
+	"[coalescing: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                             \
 	"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                                \
 	"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                      \
 	" OR ruststream_skipped.{retry_after} <= :now) AND]"                                           \

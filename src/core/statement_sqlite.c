@@ -98,7 +98,7 @@
 
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
- * other rows of its partition key.  With coalesce, rows that are newer than the skipped row are
+ * other rows of its partition key.  With coalescing, rows that are newer than the skipped row are
  * not excluded.
  */
 #define NOT_SKIPPED                                                                                \
@@ -110,7 +110,7 @@
 		  " SELECT ruststream_skipped.{partition_key}"                                             \
 		  " FROM ruststream_number CROSS JOIN {table} AS ruststream_skipped"                       \
 		  " WHERE ruststream_skipped.{id} = ruststream_skipped_id(ruststream_number.n)"            \
-		  "[coalesce: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                         \
+		  "[coalescing: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                       \
 		  "[group: AND ruststream_skipped.{group} = :group]"                                       \
 		  "[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                          \
 		  "[retry_after: AND (ruststream_skipped.{retry_after} IS NULL"                            \

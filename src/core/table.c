@@ -69,12 +69,12 @@ rs_table_check(const rs_table *table)
 		return (rs_problem){.code = RS_PROBLEM_FIFO_ADVISORY};
 	if (table->fifo && table->column[RS_ROLE_PARTITION_KEY] != NULL)
 		return (rs_problem){.code = RS_PROBLEM_FIFO_PARTITION_KEY};
-	if (table->coalesce && table->lock_key != NULL)
-		return (rs_problem){.code = RS_PROBLEM_COALESCE_ADVISORY};
-	if (table->coalesce &&
+	if (table->coalescing && table->lock_key != NULL)
+		return (rs_problem){.code = RS_PROBLEM_COALESCING_ADVISORY};
+	if (table->coalescing &&
 		(table->column[RS_ROLE_PARTITION_KEY] == NULL ||
 		 table->column[RS_ROLE_RETRY_AFTER] == NULL || table->column[RS_ROLE_ATTEMPT] == NULL))
-		return (rs_problem){.code = RS_PROBLEM_COALESCE_ROLES, .subject = table->name};
+		return (rs_problem){.code = RS_PROBLEM_COALESCING_ROLES, .subject = table->name};
 	if (table->lock_key != NULL)
 		return rs_key_check(table->lock_key);
 	return (rs_problem){.code = RS_OK};

@@ -397,8 +397,8 @@ holds(const rs_table *table, const char *name, size_t length)
 {
 	if (is_word(name, length, "fifo"))
 		return table->fifo;
-	if (is_word(name, length, "coalesce"))
-		return table->coalesce;
+	if (is_word(name, length, "coalescing"))
+		return table->coalescing;
 	return column_of(table, name, length) != NULL ||
 		   (is_word(name, length, "json") && table->headers_are_json) ||
 		   (is_word(name, length, "never_null") && table->never_null) ||

@@ -29,7 +29,7 @@
  *	[row_lock:text]		text, if the table has this claim form
  *	[json:text]			text, if the headers are json
  *	[never_null:text]	text, if this flag of the table is set
- *	[coalesce:text]		text, if the table coalesces
+ *	[coalescing:text]		text, if the table coalesces
  *	[fifo:text]			text, if the table is fifo
  *
  * Conditional texts can be nested.

@@ -99,11 +99,11 @@ sub coalescing
 {
 	my ($form) = @_;
 	my $scenario = { form => $form, roles => [qw(attempt retry_after partition_key)], rows => [] };
-	my @subscribe = ('jobs', 'jobs', '--coalesce', '--handler', $engine->handler($scenario), qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
+	my @subscribe = ('jobs', 'jobs', '--coalescing', '--handler', $engine->handler($scenario), qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
 
 	$engine->setup($scenario);
 	$engine->attach($scenario);
-	like((run('subscribe', $engine->url, @subscribe))[2], qr/no index.*--create-index.*partition_key/s, "$form: coalesce needs an index");
+	like((run('subscribe', $engine->url, @subscribe))[2], qr/no index.*--create-index.*partition_key/s, "$form: coalescing needs an index");
 	command('subscribe', @subscribe, '--create-index');
 	$engine->insert({ payload => $_, partition_key => 'x' }, $scenario) for qw(a error);
 	my @workers = start({}, 'work', $engine->url);

@@ -99,7 +99,7 @@ is(run_as('app', q{SELECT FROM ruststream.create_queue('app.shown', form => 'lea
 run_as('app', <<'SQL');
 SET search_path = app;
 SELECT ruststream.create_queue('changes', partition_key => true);
-SELECT ruststream.subscribe('changes', 'changes', NULL, "coalesce" => true);
+SELECT ruststream.subscribe('changes', 'changes', NULL, coalescing => true);
 SELECT ruststream.publish('changes', to_jsonb(i), partition_key => 'k' || i % 2) FROM generate_series(1, 5) AS i;
 SQL
 is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('changes', 10)}, q{SELECT ruststream.settle('changes', i) FROM unnest('{4,5}'::text[]) AS i}, 'COMMIT',

@@ -11,7 +11,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('coalesce', conf => <<'CONF');
+my $node = new_node('coalescing', conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
 synchronous_commit = off
@@ -42,7 +42,7 @@ CREATE FUNCTION count_items(job row_lock) RETURNS void LANGUAGE sql AS $$
 CREATE FUNCTION count_items(job lease) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO counted SELECT 'lease', job.partition_key::int, count(*) FROM item WHERE category = job.partition_key::int
 	ON CONFLICT (queue, category) DO UPDATE SET items = excluded.items, runs = counted.runs + 1 $$;
-SELECT ruststream.subscribe(q, q::regclass, 'count_items', workers => 2, lease => '1 s', "coalesce" => true)
+SELECT ruststream.subscribe(q, q::regclass, 'count_items', workers => 2, lease => '1 s', coalescing => true)
 FROM unnest('{row_lock,lease}'::text[]) AS q;
 SQL
 
@@ -110,7 +110,7 @@ SQL
 my $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(7)');
 ask("INSERT INTO long (partition_key) SELECT 'a' FROM generate_series(1, 3)");
-ask(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease => '1 hour', "coalesce" => true)});
+ask(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease => '1 hour', coalescing => true)});
 my $running = "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'long'";
 wait_for($node, $running, 'one run has all rows of the key');
 is(ask('SELECT count(*) FROM long WHERE locked_until IS NOT NULL'), '1', 'only one of them is leased');

@@ -12,7 +12,7 @@ use Test::More;
 # For each test, the lines that only the extension prints (<), and the lines that only the plain edition prints (>).
 my %differences = (
 	# A handler's error is recorded without a warning.
-	coalesce => <<'DIFF',
+	coalescing => <<'DIFF',
 < WARNING
 DIFF
 	# attach_queue refuses a description that would break a subscription, so the next drain succeeds.

@@ -152,7 +152,7 @@ INSERT INTO article VALUES (1, 'waits');
 SELECT ruststream.create_queue('keyed', partition_key => true), ruststream.create_queue('outside');
 CREATE TABLE run (id bigint);
 CREATE FUNCTION run(task keyed) RETURNS void LANGUAGE sql AS 'INSERT INTO run VALUES (task.id)';
-SELECT ruststream.subscribe('keyed', 'keyed', 'run', "coalesce" => true), ruststream.subscribe('outside', 'outside', NULL);
+SELECT ruststream.subscribe('keyed', 'keyed', 'run', coalescing => true), ruststream.subscribe('outside', 'outside', NULL);
 INSERT INTO keyed (partition_key) VALUES ('a'), ('a'), ('a');
 INSERT INTO outside (payload) VALUES ('1');
 CREATE TABLE tick (at timestamptz);

@@ -242,10 +242,10 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
 
-	subscription->coalesce = rs_row_isnull(row, RS_SUBSCRIPTION_COALESCE)
-								 ? !rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE)
-								 : DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCE));
-	if (!subscription->coalesce)
+	subscription->coalescing = rs_row_isnull(row, RS_SUBSCRIPTION_COALESCING)
+								   ? !rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE)
+								   : DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCING));
+	if (!subscription->coalescing)
 		return;
 	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -256,7 +256,7 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 		table->column[RS_ROLE_RETRY_AFTER] == NULL || table->column[RS_ROLE_ATTEMPT] == NULL)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("queue %s cannot coalesce", rs_relation_label(subscription->queue.relid)),
-				errdetail("With \"coalesce\", one handler call covers all due rows of a partition "
+				errdetail("With coalescing, one handler call covers all due rows of a partition "
 						  "key, and these rows are retried together."),
 				errhint("Attach the queue with partition_key_column, retry_after_column and "
 						"attempt_column."));

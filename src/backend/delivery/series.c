@@ -201,7 +201,7 @@ try_series(Search *search, NullableDatum series)
 		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
 	RsEngine *engine = search->claim->engine;
 	const RsSubscription *subscription = engine->subscription;
-	int extent = series.isnull ? 0 : subscription->coalesce ? 2 : 1;
+	int extent = series.isnull ? 0 : subscription->coalescing ? 2 : 1;
 	RsDelivery *deliveries = search->deliveries + search->found;
 	RsGuard guard = {0};
 	RsValues values;

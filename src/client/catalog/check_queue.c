@@ -259,7 +259,7 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	const rs_value *column;
 
 	*table = table_of(&plan->queue);
-	table->coalesce = plan->subscription.coalesce;
+	table->coalescing = plan->subscription.coalescing;
 	plan->form = rs_table_form(table);
 	plan->columns = indexes;
 	if (!check_problem(session,

@@ -74,9 +74,9 @@ rs_check_schedule(rs_session *session, const ruststream_subscription *given)
 		return !given->catch_up ||
 			   rs_refuse(session, "Set a schedule, too.", "catch_up needs a schedule");
 	if (given->group_name != NULL || given->dead_letter != NULL || given->batch_size > 0 ||
-		given->coalesce)
+		given->coalescing)
 		return rs_refuse(session, "Omit the setting. Failed runs are in ruststream_failure.",
-						 "a schedule has no group, dead letter, batch_size or coalesce");
+						 "a schedule has no group, dead letter, batch_size or coalescing");
 	return parse(session, given->schedule, &unused);
 }
 

@@ -72,7 +72,7 @@ static const setting of_subscription[MAX_SETTINGS] = {
 	{OF(timeout), TIME_FROM(0)},
 	{OF(poll_interval), TIME_FROM(1), .otherwise.integer = 1000},
 	{OF(batch_size), NUMBER, .most = 10000, .hint = "Use 1 to 10000, or omit it."},
-	{OF(coalesce), FLAG},
+	{OF(coalescing), FLAG},
 	{OF(schedule)},
 	{OF(catch_up), FLAG},
 };

@@ -162,7 +162,7 @@ claim_directly(rs_claim *claim)
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
 		return false;
-	if (found.count > 0 && worker->plan.table.coalesce && !claim_run(&with, &found, &others))
+	if (found.count > 0 && worker->plan.table.coalescing && !claim_run(&with, &found, &others))
 		return false;
 	/* Write the leases, if this database's search has only read the rows. */
 	for (int i = 0; i < found.count; i++)

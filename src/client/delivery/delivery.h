@@ -25,7 +25,7 @@ typedef struct rs_row
 	rs_value id;
 	rs_value payload;
 	int64_t attempt;
-	rs_rows others; /* with coalesce, the ids of the older rows of its run */
+	rs_rows others; /* with coalescing, the ids of the older rows of its run */
 
 	/* Lease form.  The watch's mutex guards these until rs_watch_stop. */
 	rs_time_text token;

@@ -46,7 +46,7 @@ CREATE OR REPLACE FUNCTION ruststream.on_change(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
-	"coalesce" boolean DEFAULT true)
+	coalescing boolean DEFAULT true)
 RETURNS text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_on_change';

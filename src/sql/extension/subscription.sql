@@ -39,9 +39,8 @@
  *	deliveries_per_commit	how many deliveries may share a claim and a commit; row
  *					lock form only
  *	max_commit_wait	how long such a shared commit may be delayed, at most 60 s
- *	coalesce		deliver all due rows of a partition key in one run; the handler gets
- *					the newest row; row lock and lease form only.  SQL needs quotes around the
- *					name: "coalesce" => true
+ *	coalescing		deliver all due rows of a partition key in one run; the handler gets
+ *					the newest row; row lock and lease form only.
  *
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
  * no such function, 42P13 the function does not fit, 42501 the owner lacks a
@@ -70,7 +69,7 @@ CREATE OR REPLACE FUNCTION ruststream.subscribe(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
-	"coalesce" boolean DEFAULT false)
+	coalescing boolean DEFAULT false)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_subscribe';
@@ -99,7 +98,7 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	poll_interval interval DEFAULT NULL,
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
-	"coalesce" boolean DEFAULT NULL,
+	coalescing boolean DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void
 LANGUAGE c

@@ -483,7 +483,7 @@ CREATE FUNCTION ruststream.on_change(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
-	"coalesce" boolean DEFAULT true)
+	coalescing boolean DEFAULT true)
 RETURNS text
 LANGUAGE sql
 AS $$
@@ -493,7 +493,7 @@ SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), 
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce"));
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing));
 $$;
 
 CREATE FUNCTION ruststream.record_change()

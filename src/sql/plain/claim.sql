@@ -107,8 +107,8 @@ BEGIN
 	ELSIF form = 'lease' AND ruststream.internal_coalesces(s) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
-			DETAIL = 'With "coalesce", one handler call covers several rows, and a lease does not show which ones.',
-			HINT = 'Use the row lock form, or subscribe without "coalesce".';
+			DETAIL = 'With coalescing, one handler call covers several rows, and a lease does not show which ones.',
+			HINT = 'Use the row lock form, or subscribe without coalescing.';
 	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation = 'repeatable read' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
@@ -147,7 +147,7 @@ DECLARE
 BEGIN
 	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks);
 	IF max_rows = 0 OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
-		-- With coalesce, claim no more rows, because a later run would include rows of its key that are already claimed.
+		-- With coalescing, claim no more rows, because a later run would include rows of its key that are already claimed.
 		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
 	THEN
 		RETURN;

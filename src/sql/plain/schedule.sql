@@ -377,7 +377,7 @@ SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), r
 	name, schedule, handler, time_zone, catch_up, pg_catalog.jsonb_build_object(
 		'transactional', transactional, 'workers', 1, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error,
 		'retry_delay', retry_delay, 'backoff', backoff, 'max_retry_delay', max_retry_delay, 'lease', '30 s', 'timeout', timeout,
-		'poll_interval', '1 min', 'deliveries_per_commit', 1, 'max_commit_wait', '10 ms', 'coalesce', false));
+		'poll_interval', '1 min', 'deliveries_per_commit', 1, 'max_commit_wait', '10 ms', 'coalescing', false));
 $$;
 
 CREATE FUNCTION ruststream.run_now(name text)

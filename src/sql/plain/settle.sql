@@ -2,7 +2,7 @@
  * Settle a row after any result of its handler other than a simple ack.
  */
 
--- The metadata of a claimed row.  With coalesce, one handler call (a "run") covers several rows.  The handler
+-- The metadata of a claimed row.  With coalescing, one handler call (a "run") covers several rows.  The handler
 -- receives the newest row, and "others" has the ids of the older rows.
 CREATE TYPE ruststream.internal_row AS (
 	id text,

@@ -155,7 +155,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN coalesce(s."coalesce", s.source IS NOT NULL);
+	RETURN coalesce(s.coalescing, s.source IS NOT NULL);
 END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
@@ -482,7 +482,7 @@ DECLARE
 	defaults jsonb := '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
 		"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
 		"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
-		"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 20, "max_commit_wait": "10 ms", "coalesce": null}';
+		"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 20, "max_commit_wait": "10 ms", "coalescing": null}';
 	word text;
 BEGIN
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
@@ -551,7 +551,7 @@ CREATE FUNCTION ruststream.subscribe(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 20, -- 1 in the extension, but a transaction costs more here
 	max_commit_wait interval DEFAULT '10 ms',
-	"coalesce" boolean DEFAULT false)
+	coalescing boolean DEFAULT false)
 RETURNS void
 LANGUAGE sql
 AS $$
@@ -561,7 +561,7 @@ SELECT ruststream.internal_subscribe(pg_catalog.current_setting('search_path'), 
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce"));
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing));
 $$;
 
 CREATE FUNCTION ruststream.alter_subscription(
@@ -583,7 +583,7 @@ CREATE FUNCTION ruststream.alter_subscription(
 	poll_interval interval DEFAULT NULL,
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
-	"coalesce" boolean DEFAULT NULL,
+	coalescing boolean DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void
 LANGUAGE sql
@@ -594,7 +594,7 @@ SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), rust
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalesce', "coalesce")), reset);
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing)), reset);
 $$;
 
 CREATE FUNCTION ruststream.unsubscribe(name text)

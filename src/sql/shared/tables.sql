@@ -63,7 +63,7 @@ CREATE TABLE ruststream.subscription (
 	handler_owner oid, -- the role that may create the handler again after it was dropped
 	search_path text, -- of the session that subscribed, if it had set one
 	set_aside text[], -- ids of rows that no worker claims until ruststream.resume
-	"coalesce" boolean, -- deliver the due rows of a partition key in one run; NULL: true if source is set
+	coalescing boolean, -- deliver the due rows of a partition key in one run; NULL: true if source is set
 	source regclass, -- on_change: the followed table
 	source_key name[],
 	source_key_numbers smallint[], -- the same columns by number, because columns can be renamed

@@ -80,7 +80,7 @@ sub subscribe
 	@options = ('--exec', "'$self->{home}/batch_handler'") if $settings{batch_size};
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
 
-	push @options, '--coalesce', '--create-index' if delete $settings{coalesce};
+	push @options, '--coalescing', '--create-index' if delete $settings{coalescing};
 	$settings{dead_letter} = $settings{dead_letter} eq 'table' ? 'dead' : 'graveyard' if $settings{dead_letter};
 	push @options, '--' . tr/_/-/r, $settings{$_} for sort keys %settings;
 	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', 'jobs', @options);

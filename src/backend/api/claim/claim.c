@@ -123,12 +123,12 @@ check_queue(const RsSubscription *subscription)
 				errdetail("The queue uses advisory locks, which belong to a session. A connection "
 						  "pooler can change the session between two transactions."),
 				errhint("Use the row lock or the lease form."));
-	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalesce)
+	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalescing)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
-				errdetail("With \"coalesce\", one handler call covers several rows, and a lease "
+				errdetail("With \"coalescing\", one handler call covers several rows, and a lease "
 						  "does not show which ones."),
-				errhint("Use the row lock form, or subscribe without \"coalesce\"."));
+				errhint("Use the row lock form, or subscribe without \"coalescing\"."));
 	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
 		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
 		 table->isolation == RS_ISOLATION_SERIALIZABLE))
@@ -264,10 +264,10 @@ claim_rows(RsEngine *engine, int limit)
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
 	/*
-	 * With coalesce, claim nothing if this transaction has claimed rows already.  A new run could
+	 * With coalescing, claim nothing if this transaction has claimed rows already.  A new run could
 	 * include those rows again, because it takes the older rows of its key.
 	 */
-	if (limit <= 0 || (subscription->coalesce && before > 0))
+	if (limit <= 0 || (subscription->coalescing && before > 0))
 		return claim;
 
 	rs_claim_allocate(&claim, limit);

@@ -75,7 +75,7 @@ static const Setting settings[] = {
 	{"poll_interval", RS_SUBSCRIPTION_POLL_INTERVAL, "1 s"},
 	{"deliveries_per_commit", RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT, "1"},
 	{"max_commit_wait", RS_SUBSCRIPTION_MAX_COMMIT_WAIT, "10 ms"},
-	{"coalesce", RS_SUBSCRIPTION_COALESCE, NULL},
+	{"coalescing", RS_SUBSCRIPTION_COALESCING, NULL},
 };
 
 static const Setting *

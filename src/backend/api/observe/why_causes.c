@@ -404,7 +404,7 @@ is_behind(RsWhy *why, rs_series series, const char *what)
 	rs_guard_add_series(&guard, why->queue, why->task.series_text);
 	if (is_name_locked(why, &guard, what))
 		return true;
-	return why->has_first && !why->subscription->coalesce &&
+	return why->has_first && !why->subscription->coalescing &&
 		   strcmp(rs_datum_text(why->first, why->queue->type[RS_ROLE_ID]), why->task.id_text) !=
 			   0 &&
 		   answer_behind(why, why->first, what);

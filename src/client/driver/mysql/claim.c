@@ -149,8 +149,8 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 
 	with->value[RS_PARAM_ID] = candidate[0];
 	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
-	/* With coalesce, all due rows of the key run together, so we need not find the head. */
-	if (candidate[2].kind != RS_NULL && !with->plan->table.coalesce)
+	/* With coalescing, all due rows of the key run together, so we need not find the head. */
+	if (candidate[2].kind != RS_NULL && !with->plan->table.coalescing)
 	{
 		if (!rs_mysql_find_head(with, &head))
 			return false;

@@ -52,7 +52,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	batch_size INT COMMENT 'the maximum number of rows per handler call' CHECK (batch_size BETWEEN 1 AND 10000),
-	`coalesce` TINYINT NOT NULL DEFAULT 0 CHECK (`coalesce` IN (0, 1)),
+	coalescing TINYINT NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
 	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT `a subscription has a handler or a program, not both`

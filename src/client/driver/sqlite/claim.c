@@ -262,7 +262,7 @@ rs_sqlite_register_claims(rs_session *base)
 bool
 rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 {
-	bool leases = with->plan->form == RS_FORM_LEASE && !with->plan->table.coalesce;
+	bool leases = with->plan->form == RS_FORM_LEASE && !with->plan->table.coalescing;
 
 	do
 	{

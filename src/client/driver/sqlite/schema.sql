@@ -56,7 +56,7 @@ CREATE TABLE ruststream_subscription (
 	poll_interval_ms INTEGER NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
 	batch_size INTEGER CHECK (batch_size BETWEEN 1 AND 10000),
-	coalesce INTEGER NOT NULL DEFAULT 0 CHECK (coalesce IN (0, 1)),
+	coalescing INTEGER NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
 	catch_up INTEGER NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT "a subscription has a handler or a program, not both"

@@ -5,8 +5,8 @@ SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
 
-CREATE SCHEMA rs_coalesce;
-SET search_path = rs_coalesce;
+CREATE SCHEMA rs_coalescing;
+SET search_path = rs_coalescing;
 
 SELECT ruststream.create_queue('jobs', partition_key => true);
 CREATE TABLE dead (LIKE jobs);
@@ -27,22 +27,22 @@ BEGIN
 	ELSIF p->>'do' = 'discard' THEN
 		RETURN ruststream.discard();
 	END IF;
-	INSERT INTO rs_coalesce.noted (job) VALUES (concat(p->>'job', '#' || nullif(d.attempt, 1)));
+	INSERT INTO rs_coalescing.noted (job) VALUES (concat(p->>'job', '#' || nullif(d.attempt, 1)));
 	RETURN ruststream.ack();
 END $$;
 CREATE FUNCTION handled() RETURNS text
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM rs_coalesce.noted RETURNING *)
+	WITH gone AS (DELETE FROM rs_coalescing.noted RETURNING *)
 	SELECT string_agg(job, ' ' ORDER BY job) FROM gone $$;
 CREATE FUNCTION add(job text, payload jsonb DEFAULT '{}', delay interval DEFAULT NULL, priority int DEFAULT NULL,
-	queue regclass DEFAULT 'rs_coalesce.jobs') RETURNS void
+	queue regclass DEFAULT 'rs_coalescing.jobs') RETURNS void
 LANGUAGE sql AS $$
 	SELECT ruststream.publish(queue, payload || jsonb_build_object('job', job), NULL, priority, delay, NULL, nullif(left(job, 1), '-')) $$;
 CREATE VIEW left_over AS
 	SELECT payload->>'job' AS job, attempt, retry_after IS NOT NULL AS waits, dense_rank() OVER (ORDER BY retry_after) AS due
 	FROM jobs ORDER BY 1;
 
-SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, dead_letter => 'dead', retry_delay => '1 hour', "coalesce" => true);
+SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, dead_letter => 'dead', retry_delay => '1 hour', coalescing => true);
 
 -- one run per key, with the newest row, regardless of priorities; each row without a key has its
 -- own run
@@ -106,21 +106,21 @@ SELECT handled(), count(*) AS left, (SELECT string_agg(payload->>'job', ' ') FRO
 SELECT ruststream.alter_subscription('jobs', reset => '{max_attempts}');
 
 -- a run ends exactly the rows that its claim returned, not later ones
-SELECT add('a1'), add('a2', jsonb_build_object('sql', $$SELECT rs_coalesce.add('a3')$$));
+SELECT add('a1'), add('a2', jsonb_build_object('sql', $$SELECT rs_coalescing.add('a3')$$));
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
 -- several runs can share a commit, and finished rows can be kept
 SELECT ruststream.create_queue('kept', partition_key => true, keep_processed => true);
-SELECT ruststream.subscribe('kept', 'kept', 'work', workers => 0, deliveries_per_commit => 10, "coalesce" => true);
+SELECT ruststream.subscribe('kept', 'kept', 'work', workers => 0, deliveries_per_commit => 10, coalescing => true);
 SELECT count(add(k || i, queue => 'kept')) FROM generate_series(1, 3) AS i, unnest('{a,b,c}'::text[]) AS k;
 CALL ruststream.drain('kept');
 SELECT handled(), count(*) FILTER (WHERE processed_at IS NULL) AS left, count(*) AS kept FROM kept;
 
 -- a batch has the newest row of each key
 CREATE FUNCTION work_all(jobs[]) RETURNS void
-LANGUAGE sql AS $$ INSERT INTO rs_coalesce.noted (job) SELECT string_agg(payload->>'job', '+' ORDER BY id) FROM unnest($1) $$;
-SELECT ruststream.subscribe('jobs', 'jobs', 'work_all', workers => 0, batch_size => 10, "coalesce" => true);
+LANGUAGE sql AS $$ INSERT INTO rs_coalescing.noted (job) SELECT string_agg(payload->>'job', '+' ORDER BY id) FROM unnest($1) $$;
+SELECT ruststream.subscribe('jobs', 'jobs', 'work_all', workers => 0, batch_size => 10, coalescing => true);
 SELECT add('a1'), add('b1'), add('a2'), add('b2');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
@@ -128,9 +128,9 @@ SELECT handled(), count(*) AS left FROM jobs;
 -- queues and subscriptions that cannot coalesce
 \set VERBOSITY default
 SELECT ruststream.create_queue('keyed', 'advisory_lock', partition_key => true, lock_key => 'job-{id}');
-SELECT ruststream.subscribe('keyed', 'keyed', 'work', workers => 0, "coalesce" => true);
+SELECT ruststream.subscribe('keyed', 'keyed', 'work', workers => 0, coalescing => true);
 SELECT ruststream.create_queue('plain');
-SELECT ruststream.subscribe('plain', 'plain', 'work', workers => 0, "coalesce" => true);
+SELECT ruststream.subscribe('plain', 'plain', 'work', workers => 0, coalescing => true);
 
 SET client_min_messages = error;
-DROP SCHEMA rs_coalesce CASCADE;
+DROP SCHEMA rs_coalescing CASCADE;

@@ -21,7 +21,7 @@ setup
 		INSERT INTO counted VALUES (task.partition_key, number)
 		ON CONFLICT (category) DO UPDATE SET items = number, runs = counted.runs + 1;
 	END $$;
-	SELECT ruststream.subscribe('count', 'q', 'count_items', workers => 0, "coalesce" => true);
+	SELECT ruststream.subscribe('count', 'q', 'count_items', workers => 0, coalescing => true);
 }
 
 teardown
