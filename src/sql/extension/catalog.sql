@@ -111,3 +111,9 @@ CREATE EVENT TRIGGER ruststream_follow_columns ON ddl_command_end
 	WHEN TAG IN ('ALTER TABLE')
 	EXECUTE FUNCTION ruststream.internal_follow_columns();
 ALTER EVENT TRIGGER ruststream_follow_columns ENABLE ALWAYS;
+
+-- Tell the launcher that this database needs a supervisor, after this transaction has committed.
+CREATE OR REPLACE FUNCTION ruststream.internal_announce()
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_announce';
