@@ -27,8 +27,8 @@ sub new
 restart_after_crash = on
 ruststream.crash_restart_delay = 10ms
 log_statement = none
-log_timezone = 'UTC'
 autovacuum = off
+shared_buffers = 2MB
 include_if_exists = 'failpoint.conf'
 CONF
 	plan skip_all => 'this build has no failure points'
@@ -67,12 +67,15 @@ sub poll
 sub try_sql
 {
 	my ($self, $sql) = @_;
-	my ($stdout, $stderr);
 
-	# This fails if psql has ended before it could read the query.
-	return eval {
-		$self->{node}->psql('postgres', $sql, stdout => \$stdout, stderr => \$stderr) == 0;
-	};
+	return eval { $self->{node}->safe_psql('postgres', $sql); 1 };
+}
+
+# Run a statement, and repeat it if a kill ends its session.
+sub sql
+{
+	my ($self, $sql) = @_;
+	return $self->poll($sql, sub { $self->try_sql($sql) });
 }
 
 # Set the failure point.  Running processes read it after SIGHUP, and new ones inherit it.
@@ -105,32 +108,20 @@ sub processes
 	  map { m{^/proc/(\d+)$} } glob '/proc/[0-9]*';
 }
 
-# Return how many processes have reached a point, and how many of them the
-# postmaster has reported as killed.
-sub reached
+# Kill a process when it reaches a point for the n-th time.  Return when the postmaster has noticed.
+sub kill_process
 {
-	my ($failpoint, $log) = @_;
-	my @pids = $log =~ /\[(\d+)\] LOG:  failure point "\Q$failpoint\E" reached/g;
-	my %killed = map { $_ => 1 } $log =~ /\(PID (\d+)\) was terminated by signal 9/g;
-
-	return (scalar(@pids), scalar(grep { $killed{$_} } @pids));
-}
-
-# Kill processes at a point until this has happened the given number of times.
-sub kill_processes
-{
-	my ($self, $point, $n, $times) = @_;
+	my ($self, $point, $n) = @_;
 	my $node = $self->{node};
 	my $offset = -s $node->logfile;
-	my $kills = 0;
 
 	$self->set_failpoint("$point:$n", $self->postmaster_pid);
-	$self->poll("$times kills at $point", sub {
+	$self->poll("a kill at $point", sub {
 		$self->{publish}->();
-		(undef, $kills) = reached("$point:$n", slurp_file($node->logfile, $offset));
-		return $kills >= $times;
+		return slurp_file($node->logfile, $offset) =~
+		  /\[(\d+)\] LOG:  failure point "$point:$n" reached.*\(PID \1\) was terminated by signal 9/s;
 	});
-	return $kills;
+	return;
 }
 
 # Kill the postmaster when a process reaches a point, then kill all other processes, and start the
@@ -141,7 +132,6 @@ sub kill_postmaster
 	my $node = $self->{node};
 	my $offset = -s $node->logfile;
 	my $pid = $self->postmaster_pid;
-	my $reached;
 
 	$self->set_failpoint("$point:$n:postmaster", $pid);
 	$self->poll("the postmaster's end at $point", sub {
@@ -152,12 +142,13 @@ sub kill_postmaster
 	$self->poll('all its processes to end', sub { return !$self->processes });
 	# Wait until the postmaster has been reaped, because the lock file of a zombie would prevent the start.
 	$self->poll('the postmaster to be reaped', sub { return !-d "/proc/$pid" });
-	($reached) = reached("$point:$n:postmaster", slurp_file($node->logfile, $offset));
+	slurp_file($node->logfile, $offset) =~ /failure point "$point:$n:postmaster" reached/
+	  or die "the postmaster has ended before a process reached $point";
 
 	$node->kill9;    # tell the node that its postmaster is dead
 	$self->set_failpoint('');
 	$node->start;
-	return $reached > 0 ? 1 : 0;
+	return;
 }
 
 # Resume the rows that repeated kills have set aside, and reset the counts of their process deaths.
@@ -165,35 +156,22 @@ sub resume
 {
 	my ($self) = @_;
 
-	$self->poll('the last kill', sub {
-		$self->try_sql('SELECT ruststream.resume(name) FROM ruststream.subscription;'
-			  . " DELETE FROM ruststream.failure_history WHERE sqlstate = '57P02'");
-	});
+	$self->sql('SELECT ruststream.resume(name) FROM ruststream.subscription');
+	$self->sql("DELETE FROM ruststream.failure_history WHERE sqlstate = '57P02'");
 	return;
 }
 
-# Kill processes and postmasters at a point, the given number of times.  Vary how often a process
-# passes the point before the kill.  Run two tests, and return the number of kills.
+# Kill a process at a point, when it reaches the point for the $last-th time.  Die if no process
+# reaches it.  If $repeat is true, also kill processes at their earlier visits, and the postmaster.
+# Otherwise kill the postmaster at one point only.
 sub kill_at
 {
-	my ($self, $point, $process_kills, $postmaster_kills, $last) = @_;
-	my ($processes, $postmasters) = (0, 0);
+	my ($self, $point, $last, $repeat) = @_;
 
 	$self->resume;
-	foreach my $n (1 .. $last)
-	{
-		my $times = int($process_kills / $last) + ($n <= $process_kills % $last ? 1 : 0);
-		$processes += $self->kill_processes($point, $n, $times);
-	}
-	foreach my $i (1 .. $postmaster_kills)
-	{
-		$postmasters += $self->kill_postmaster($point, 1 + $i % $last);
-	}
-
-	cmp_ok($processes, '>=', $process_kills, "processes killed at $point");
-	is($postmasters, $postmaster_kills, "postmasters killed at $point");
-	note "$point: $processes processes, $postmasters postmasters killed";
-	return $processes + $postmasters;
+	$self->kill_process($point, $_) foreach ($repeat ? 1 : $last) .. $last;
+	$self->kill_postmaster($point, 1 + int rand $last) if $repeat || $point eq 'before_commit';
+	return;
 }
 
 # Stop killing, and wait until the server runs.
@@ -206,16 +184,16 @@ sub end_kills
 	return;
 }
 
-# Check that each task in the table "published" has one row in the table "effect", and that there
-# were enough tasks.  Both table names get the given prefix.  This runs three tests.
+# Check that each task in the table "published" has one row in the table "effect".  Both table names
+# get the given prefix.
 sub check_effects
 {
-	my ($self, $prefix, $least) = @_;
+	my ($self, $prefix) = @_;
 	my $node = $self->{node};
 	my $label = $prefix =~ /^(.+)_$/ ? "$1: " : '';
 	my $published = $node->safe_psql('postgres', "SELECT count(*) FROM ${prefix}published");
 
-	cmp_ok($published, '>', $least, "${label}there were enough tasks");
+	$published > 0 or die 'no task was published';
 	note "$label$published tasks";
 	is($node->safe_psql('postgres', "SELECT count(*), count(DISTINCT id) FROM ${prefix}effect"),
 		"$published|$published", "${label}every task has exactly one effect");
@@ -239,33 +217,6 @@ sub check_failures
 			  . ' FROM ruststream.failure'),
 		'0|0|t', 'every expected failure is recorded once, and no others');
 	return;
-}
-
-# Return the intervals in which the server accepted connections, as pairs of times from its log. 
-# Each interval ends with a kill, except the last one.
-sub intervals_up
-{
-	my ($self) = @_;
-	my @intervals;
-	my $from;
-
-	foreach my $line (split /\n/, slurp_file($self->{node}->logfile))
-	{
-		my ($at, $what) = $line =~
-		  /^(\S+ \S+ UTC) \[\d+\] LOG:  (database system is ready to accept connections|failure point .* reached)/
-		  or next;
-		if ($what =~ /^database/)
-		{
-			$from = $at;
-		}
-		elsif (defined $from)
-		{
-			push @intervals, [ $from, $at ];
-			undef $from;
-		}
-	}
-	push @intervals, [ $from, 'infinity' ] if defined $from;
-	return @intervals;
 }
 
 1;

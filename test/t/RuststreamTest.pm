@@ -8,20 +8,27 @@ package RuststreamTest;
 use strict;
 use warnings;
 
+use Carp qw(croak);
 use Exporter 'import';
 use File::Basename qw(dirname);
 use Cwd qw(abs_path);
-use PostgreSQL::Test::Cluster;
 use PostgreSQL::Test::Utils;
+use RuststreamNode;
 use Test::More;
 
-our @EXPORT = qw(new_node source_dir wait_for wait_for_empty poll_until backends_of
-  build_handlers schedule_times stop_while_idle);
+our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty
+  poll_until backends_of long_run build_handlers schedule_times stop_while_idle);
 
 # Return the top directory of the source tree.
 sub source_dir
 {
 	return abs_path(dirname(__FILE__) . '/../..');
+}
+
+# Return true in "script/test long".  That run has every file that calls this function.
+sub long_run
+{
+	return !!$ENV{RUSTSTREAM_LONG};
 }
 
 # Compile test/modules/handlers.c, and return the path of the library.
@@ -31,7 +38,7 @@ sub build_handlers
 	my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 
 	chomp(my $include = `$pg_config --includedir-server`);
-	system_or_bail($ENV{CC} // 'gcc', '-shared', '-fPIC', '-O1', "-I$include", '-o', $library,
+	system_or_bail($ENV{CC} // 'gcc', '-shared', '-fPIC', "-I$include", '-o', $library,
 		source_dir() . '/test/modules/handlers.c');
 	return $library;
 }
@@ -43,7 +50,7 @@ sub build_handlers
 sub new_node
 {
 	my ($name, %option) = @_;
-	my $node = PostgreSQL::Test::Cluster->new($name);
+	my $node = RuststreamNode->new($name);
 
 	$node->init(%{ $option{init} // {} });
 	$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\n")
@@ -51,7 +58,7 @@ sub new_node
 	$node->append_conf('postgresql.conf', <<'CONF');
 max_worker_processes = 32
 log_min_messages = info
-autovacuum_naptime = 1s
+shared_buffers = 32MB
 CONF
 	$node->append_conf('postgresql.conf', "$option{conf}\n") if defined $option{conf};
 	return $node unless $option{start} // 1;
@@ -73,20 +80,21 @@ sub wait_for
 	return ok(poll_until($node, $query, $expected, $database), $what);
 }
 
-# Like poll_query_until, but also works while the server is down.  A psql that cannot connect can
-# exit before it has read the query, which causes a broken pipe.
+# Like wait_for, but for the setup of a test.  This is no test.  Die if the value does not come.
+sub wait_until
+{
+	my ($node, $query, $expected, $database) = @_;
+
+	poll_until($node, $query, $expected, $database) or croak 'the setup has failed';
+	return;
+}
+
+# Like wait_for, but only return whether the value came.
 sub poll_until
 {
 	my ($node, $query, $expected, $database) = @_;
 
-	for (1 .. 100)
-	{
-		my $result = eval { $node->poll_query_until($database // 'postgres', $query, $expected // 't') };
-
-		return $result if $@ eq '';
-		die $@ unless $@ =~ /Broken pipe/;
-	}
-	return 0;
+	return $node->poll_query_until($database // 'postgres', $query, $expected);
 }
 
 # Send SIGSTOP to a process while it is idle, so that it holds no locks.  Return true on success.
@@ -106,14 +114,21 @@ sub stop_while_idle
 	return 0;
 }
 
-# Wait until a table is empty.
+# Wait until a table is empty.  This is one test.
 sub wait_for_empty
 {
 	my ($node, $table, $what, $database) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for($node, "SELECT NOT EXISTS (SELECT FROM $table)",
-		$what // "$table drains", 't', $database);
+	return wait_for($node, "SELECT NOT EXISTS (SELECT FROM $table)", $what, 't', $database);
+}
+
+# Like wait_for_empty, but for the setup of a test.
+sub wait_until_empty
+{
+	my ($node, $table, $database) = @_;
+
+	return wait_until($node, "SELECT NOT EXISTS (SELECT FROM $table)", 't', $database);
 }
 
 # Return the pids of our processes of one kind, such as "ruststream worker".

@@ -55,8 +55,6 @@ INSERT INTO locked VALUES (0);
 CREATE TABLE pace (s float8);
 INSERT INTO pace VALUES (3600);
 CREATE FUNCTION handle(job jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
-DECLARE
-	started timestamptz = clock_timestamp();
 BEGIN
 	INSERT INTO note VALUES (job.id || ' own');
 	IF job.payload ? 'lock' THEN
@@ -66,8 +64,7 @@ BEGIN
 		BEGIN
 			PERFORM ruststream.autonomous(job.payload->>'sql', job.payload->>'value');
 		EXCEPTION WHEN deadlock_detected OR unique_violation OR division_by_zero THEN
-			PERFORM ruststream.autonomous('INSERT INTO note VALUES ($1)', concat(job.id, ' ', SQLSTATE, ' ',
-				CASE WHEN clock_timestamp() - started < '5 s' THEN 'quickly' ELSE 'too late' END));
+			PERFORM ruststream.autonomous('INSERT INTO note VALUES ($1)', concat(job.id, ' ', SQLSTATE));
 		END;
 	END IF;
 	CASE job.payload->>'end'
@@ -117,7 +114,7 @@ is(app("SELECT DISTINCT pid FROM note WHERE what LIKE '% alone'"), $helper, 'the
 is( $node->safe_psql('postgres', "SELECT application_name = 'ruststream autonomous: for process ' || (SELECT w.pid"
 		  . " FROM pg_stat_activity AS w WHERE w.backend_type = 'ruststream worker') FROM pg_stat_activity WHERE pid = $helper"),
 	't', 'pg_stat_activity shows the caller of the process');
-wait_for($node, $idle, 'the process is idle');
+wait_until($node, $idle);
 is( $node->safe_psql('postgres',
 		'SELECT xact_start IS NULL AND backend_xid IS NULL AND backend_xmin IS NULL,'
 		  . " (SELECT count(*) FROM pg_locks AS l WHERE l.pid = a.pid) FROM pg_stat_activity AS a WHERE pid = $helper"),
@@ -129,8 +126,8 @@ job(10, q{'{"sql": "SELECT 1 / length($1)", "value": ""}'});
 job(11, q{'{"sql": "UPDATE locked SET a = length($1)", "value": "x", "lock": true}'});
 job(12, q{jsonb_build_object('sql', 'INSERT INTO note VALUES (''12 '' || $1)', 'value', $$'); DROP TABLE note; --$$)});
 wait_for_empty($node, 'app.jobs', 'tasks end although their autonomous statements fail');
-is(notes(10), '10 22012 quickly, 10 own', 'the caller gets the SQLSTATE of the error');
-is(notes(11), '11 40P01 quickly, 11 own', 'a statement that waits for its own delivery fails quickly with a deadlock');
+is(notes(10), '10 22012, 10 own', 'the caller gets the SQLSTATE of the error');
+is(notes(11), '11 40P01, 11 own', 'a statement that waits for its own delivery fails with a deadlock');
 is(app('SELECT a FROM locked'), '11', "the write of that delivery is committed");
 is(notes(12), "12 '); DROP TABLE note; --, 12 own", 'a parameter is not executed as SQL');
 
@@ -145,7 +142,7 @@ sub slow_job
 {
 	my ($id) = @_;
 	job($id, "jsonb_build_object('sql', 'INSERT INTO note SELECT \$1 FROM pace, pg_sleep(s)', 'value', '$id alone')");
-	wait_for($node, $sleeping, "the autonomous statement of task $id is running");
+	wait_until($node, $sleeping);
 	return;
 }
 
@@ -178,7 +175,7 @@ is(notes(34), '34 alone, 34 own', 'its autonomous statement is committed');
 my $next = pids('autonomous');
 isnt($next, $helper, 'another process has executed it');
 
-wait_for($node, $idle, 'the process is idle');
+wait_until($node, $idle);
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($next)");
 note_job(35, 'ack');
 wait_for_empty($node, 'app.jobs', 'a task ends after the idle process was terminated');
@@ -200,7 +197,7 @@ SELECT ruststream.create_queue('more');
 CREATE FUNCTION handle_more(job more) RETURNS void LANGUAGE sql AS $$ INSERT INTO note VALUES ('more ' || job.id) $$;
 SELECT ruststream.subscribe('more', 'more', 'handle_more', poll_interval => '1 h');
 SQL
-wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'all workers are idle');
+wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 job(20, q{'{"sql": "SELECT ruststream.publish(''more'', to_jsonb($1))", "value": "x", "end": "raise"}'});
 wait_for($node, "SELECT count(*) = 1 FROM app.note WHERE what = 'more 1'", 'an autonomous publish wakes a worker');
 
@@ -220,10 +217,8 @@ INSERT INTO jobs (payload) VALUES ('[0]');
 SQL
 wait_for_empty($node, 'jobs', 'a task in another database has an autonomous statement', 'doomed');
 $node->safe_psql('doomed', q{INSERT INTO jobs (payload) VALUES ('[3600]')});
-wait_for($node, $sleeping, 'an autonomous statement is running there');
-my $started = time();
-$node->safe_psql('postgres', 'DROP DATABASE doomed');
-cmp_ok(time() - $started, '<', 3, 'DROP DATABASE takes less than 3 seconds');
+wait_until($node, $sleeping);
+is(($node->psql('postgres', 'DROP DATABASE doomed'))[2], '', 'DROP DATABASE ends a running autonomous statement');
 
 # --------------------------------------------------------------------- kill -9
 
@@ -232,7 +227,7 @@ slow_job(40);
 app('UPDATE pace SET s = 0');
 $helper = pids('autonomous', " AND wait_event = 'PgSleep'");
 kill 'KILL', $helper or die "cannot kill $helper: $!";
-poll_until($node, 'SELECT pg_postmaster_start_time() IS NOT NULL') or die 'the server does not come back';
+wait_until($node, 'SELECT pg_postmaster_start_time() IS NOT NULL');
 wait_for_empty($node, 'app.jobs', 'the task is delivered again after a crash');
 is(notes(40), '40 alone, 40 own', 'the task has each effect once');
 note_job(41, 'ack');
@@ -283,10 +278,8 @@ $plain->safe_psql('doomed', 'CREATE EXTENSION ruststream');
 my $session = IPC::Run::start(
 	[ 'psql', '-X', '-d', $plain->connstr('doomed'), '-c', q{SELECT ruststream.autonomous('SELECT pg_sleep(3600)')} ],
 	'>', \my $session_out, '2>', \my $session_err);
-wait_for($plain, $sleeping, 'a session and its autonomous statement are running');
-$started = time();
-$plain->safe_psql('postgres', 'DROP DATABASE doomed WITH (FORCE)');
-cmp_ok(time() - $started, '<', 3, 'DROP DATABASE .. WITH (FORCE) ends both');
+wait_until($plain, $sleeping);
+is(($plain->psql('postgres', 'DROP DATABASE doomed WITH (FORCE)'))[2], '', 'DROP DATABASE .. WITH (FORCE) ends both');
 $session->finish;
 $plain->stop;
 

@@ -84,7 +84,7 @@ BEGIN
 		PERFORM pg_sleep(0.01);
 	END LOOP;
 END \$\$;
-SELECT ruststream.alter_subscription('$queue', handler => 'slow_$queue', workers => 1);
+SELECT ruststream.alter_subscription('$queue', handler => 'slow_$queue', workers => 1, lease => '1 h');
 SQL
 }
 ask('CREATE TABLE wait (); INSERT INTO wait DEFAULT VALUES');
@@ -96,9 +96,8 @@ sub start_slow
 	ask("TRUNCATE handled, $queue, dead_$queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
 	# The view can still show the previous batch after its commit, so look for a sleeping handler.
-	wait_for($node, 'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
-		  . " WHERE subscription = '$queue' AND wait_event = 'PgSleep'",
-		"$queue: a batch is running");
+	wait_until($node, 'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
+		  . " WHERE subscription = '$queue' AND wait_event = 'PgSleep'");
 	is(ask("SELECT id FROM ruststream.running_delivery WHERE subscription = '$queue'"), '1',
 		"$queue: running_delivery shows its first row");
 	is(ask("SELECT ready, running FROM ruststream.status WHERE subscription = '$queue'"), '0|8',
@@ -116,7 +115,7 @@ foreach my $queue (sort keys %queues)
 	wait_for_empty($node, $queue, "$queue: a batch ends");
 	$pid = start_slow($queue);
 	ask("SELECT pg_terminate_backend($pid, 60000); DELETE FROM wait");
-	wait_for_empty($node, $queue, "$queue: a terminated worker releases all its rows immediately");
+	wait_for_empty($node, $queue, "$queue: a terminated worker releases all its rows");
 	is(ask("SELECT count(*), count(DISTINCT id), min(attempt) FROM handled WHERE queue = '$queue'"),
 		"8|8|$attempt_after{$queue}", "$queue: the writes of its handler are undone");
 }
@@ -129,8 +128,7 @@ foreach my $queue (sort keys %queues)
 	# flushed.  So flush it.
 	ask('CHECKPOINT');
 	kill 'KILL', $pid;
-	wait_for($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
-		'the server runs again');
+	wait_until($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 	if ($queue eq 'leased')
 	{
 		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased'), '8|2|8',
@@ -150,15 +148,14 @@ foreach my $queue (sort keys %queues)
 ask("SELECT ruststream.alter_subscription('leased', batch_size => 100)");
 ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
 ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
-wait_for($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'",
-	'a batch is running');
+wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '41', 'the batch has as many rows as there are leases');
 ask("SELECT ruststream.alter_subscription('leased', workers => 2)");
 wait_for($node, "SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription = 'leased'",
 	'a second worker uses its own lease');
 is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '42', 'the second worker has claimed only one row');
 ask('DELETE FROM wait');
-wait_for_empty($node, 'leased', 'all rows end');
+wait_until_empty($node, 'leased');
 is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '100|100', 'each row was handled once');
 
 # The leases are released after a delivery, and when a worker is terminated or killed.
@@ -166,8 +163,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 {
 	ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
-	wait_for($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE subscription = 'leased'",
-		'a batch is running');
+	wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask("SELECT $how FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask('DELETE FROM wait');
 	wait_for_empty($node, 'leased', "all rows end after $how");
@@ -178,7 +174,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	wait_for($node, 'SELECT count(*) = 40 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
 		  . ' FROM leased WHERE locked_until > now()', 'all leases are available again');
 	ask('DELETE FROM wait');
-	wait_for_empty($node, 'leased', 'all rows end');
+	wait_until_empty($node, 'leased');
 }
 
 # --------------------------------------- more failing rows than a worker can skip

@@ -340,7 +340,7 @@ recovers('app', 'a schema renamed');
 
 as('app', q{SELECT ruststream.pause('app')});
 put('app', '{}');
-wait_for($node, state_of('app'), 'the subscription is paused', 'paused');
+wait_until($node, state_of('app'), 'paused');
 wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'ruststream: app'",
 	'the worker of the paused subscription exits');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs'), '1', 'a new task waits while the subscription is paused');

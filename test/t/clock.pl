@@ -42,19 +42,19 @@ CREATE FUNCTION work(task jobs) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.
 SELECT ruststream.subscribe('work', 'jobs', 'work', workers => 4);
 INSERT INTO jobs (payload) VALUES ('{}');
 SQL
-wait_for_empty($node, 'jobs', 'a task is delivered');
+wait_until_empty($node, 'jobs');
 
 # The worker must find the next rows by polling, because session_replication_role disables the wake-up trigger.
-wait_for($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker}, 'the worker is idle');
+wait_until($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker});
 set_back(3600);
 cmp_ok($node->safe_psql('postgres', 'SELECT extract(epoch FROM clock_timestamp())'), '<', time - 3000, 'the clock is set back');
 $node->safe_psql('postgres', q{SET session_replication_role = replica; INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 200)});
 wait_for($node, 'SELECT count(*) > 1 FROM ruststream.stat_worker', 'the worker finds new tasks, and more workers start');
-wait_for_empty($node, 'jobs');
+wait_until_empty($node, 'jobs');
 
 my $pid = $node->safe_psql('postgres', 'SELECT pid FROM ruststream.stat_worker LIMIT 1');
 kill 'KILL', $pid;
-poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)") or die 'the server does not return';
+wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 set_back(7200);
 $node->safe_psql('postgres', q{INSERT INTO jobs (payload) VALUES ('{}')});
 wait_for_empty($node, 'jobs', 'workers start after a crash, although the clock was set back again');

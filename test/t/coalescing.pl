@@ -96,7 +96,7 @@ foreach my $kill (1 .. 2)
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
 }
-wait_for_empty($node, $_) foreach 'row_lock', 'lease';
+wait_until_empty($node, $_) foreach 'row_lock', 'lease';
 is(ask($wrong), '0', 'after workers were killed, all numbers are correct');
 
 # In the lease form, only the newest row is leased.  This also keeps other workers from claiming the
@@ -118,7 +118,7 @@ ask("SELECT pg_terminate_backend(pid) FROM ruststream.running_delivery WHERE sub
 wait_for($node, "$running AND attempt = 2", 'after its worker was terminated, the run starts again');
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
-wait_for_empty($node, 'long');
+wait_until_empty($node, 'long');
 is(ask('SELECT count(*), max(id) FROM done'), '1|3', 'the handler has run once, with the newest row');
 
 # If the lease ends during a run, another run with a newer row can begin.  The first run must then
@@ -132,17 +132,17 @@ SQL
 $holder = $node->background_psql('postgres', on_error_stop => 1);
 $holder->query_safe('SELECT pg_advisory_lock(i) FROM generate_series(4, 5) AS i');
 ask("INSERT INTO long (partition_key) VALUES ('a')");
-wait_for($node, "$running AND id = '4'", 'a run has begun');
+wait_until($node, "$running AND id = '4'");
 ask("INSERT INTO long (partition_key) VALUES ('a')");
 my $heartbeat = ask("SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'");
 ok(stop_while_idle($node, $heartbeat), 'the heartbeat is stopped');
-wait_for($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE id = '5'", 'another run has begun, with a newer row');
+wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE id = '5'");
 $holder->query_safe('SELECT pg_advisory_unlock(4)');
-wait_for($node, "SELECT count(*) = 0 FROM ruststream.running_delivery WHERE id = '4'", 'the first run ends');
+wait_until($node, "SELECT count(*) = 0 FROM ruststream.running_delivery WHERE id = '4'");
 kill 'CONT', $heartbeat;
 $holder->query_safe('SELECT pg_advisory_unlock(5)');
 $holder->quit;
-wait_for_empty($node, 'long');
+wait_until_empty($node, 'long');
 is(ask('SELECT string_agg(id::text, \',\') FROM done'), '5', 'only the run with the newer row is committed');
 
 done_testing();

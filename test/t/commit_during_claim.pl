@@ -34,8 +34,7 @@ sub start
 		[ 'psql', '-XAtq', '-v', 'VERBOSITY=terse', '-U', 'app', '-d', $node->connstr('postgres'), map { ('-c', $_) } @statements ],
 		'>', \$output, '2>', \$errors);
 
-	wait_for($node, q{SELECT wait_event = 'advisory' FROM pg_stat_activity WHERE application_name = 'claim'},
-		'the session waits at the gate');
+	wait_until($node, q{SELECT wait_event = 'advisory' FROM pg_stat_activity WHERE application_name = 'claim'});
 	return sub { $psql->finish; return join ', ', $errors =~ /NOTICE:  (.*)/g };
 }
 

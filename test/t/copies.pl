@@ -165,7 +165,8 @@ is(sql($node, 'templated', "SELECT count(*) FROM app.done WHERE task = '$last'")
 
 # The copy is on another server, in a database with the same OID.  The system identifier shows the
 # difference.
-my $elsewhere = new_node('elsewhere', extension => 0, conf => 'log_statement = none');
+# Other options for initdb give this server a system identifier of its own (see test/bin/initdb).
+my $elsewhere = new_node('elsewhere', extension => 0, conf => 'log_statement = none', init => { extra => ['--no-clean'] });
 $elsewhere->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my $oid = $node->safe_psql('postgres', "SELECT oid FROM pg_database WHERE datname = 'original'");
 $elsewhere->safe_psql('postgres', "CREATE DATABASE original OWNER app OID $oid");

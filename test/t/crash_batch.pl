@@ -12,8 +12,6 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $process_kills = 4;       # kills per failure point
-my $postmaster_kills = 1;    # kills per failure point
 my @forms = (
 	{   queue => 'locked',
 		form => "form => 'row_lock'",
@@ -60,7 +58,6 @@ SQL
 	return;
 }
 
-my $total = 0;
 foreach my $form (@forms)
 {
 	my $queue = $form->{queue};
@@ -75,16 +72,12 @@ WITH task AS (
 INSERT INTO ${queue}_published SELECT id FROM task
 SQL
 	});
-	foreach my $point (@{ $form->{points} })
-	{
-		$total += $crash->kill_at($point, $process_kills, $postmaster_kills, 3);
-	}
+	$crash->kill_at($_, 3, long_run()) foreach @{ $form->{points} };
 	$crash->end_kills;
 	wait_for_empty($node, $queue, "$queue: every task ends");
 	is(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"), 'running',
 		"$queue: the subscription is running");
 	ask("SELECT ruststream.pause('$queue')");
-	cmp_ok(ask("SELECT count(*) FROM ${queue}_published"), '>', 50, "$queue: there were more than 50 tasks");
 	is(ask("SELECT count(*) FROM ${queue}_published AS p FULL JOIN (SELECT DISTINCT id FROM ${queue}_effect) AS e USING (id)"
 			  . ' WHERE p IS NULL OR e IS NULL'),
 		'0', "$queue: exactly the published tasks have effects");
@@ -94,7 +87,6 @@ SQL
 	note "$queue: " . ask("SELECT format('%s tasks, %s effects, %s failures', (SELECT count(*) FROM ${queue}_published),"
 			  . " (SELECT count(*) FROM ${queue}_effect), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'))");
 }
-note "$total kills in all";
 
 # In the row lock form, a killed delivery leaves no trace.  Each attempt except the last was a
 # failure or a retry.

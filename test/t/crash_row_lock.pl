@@ -1,4 +1,4 @@
-# Kill a worker or the postmaster 200 times, at every failure point of a delivery.  Afterwards,
+# Kill a worker or the postmaster at every failure point of a delivery.  Afterwards,
 # every task must have had exactly one effect, no task may be lost, and no crash may have counted an
 # attempt.
 use strict;
@@ -13,8 +13,6 @@ use Test::More;
 
 my @points = qw(after_begin after_claim after_savepoint after_handler
   after_rollback_to after_settle before_commit after_commit);
-my $worker_kills = 19;        # kills per failure point
-my $postmaster_kills = 6;     # kills per failure point
 
 my $crash = RuststreamCrash->new('crash');
 my $node = $crash->node;
@@ -50,14 +48,7 @@ SQL
 
 # ------------------------------------------------------------------ the kills
 
-# Kill during the first, second and third delivery of a process.
-my $total = 0;
-foreach my $point (@points)
-{
-	$total += $crash->kill_at($point, $worker_kills, $postmaster_kills, 3);
-}
-cmp_ok($total, '>=', 200, 'at least 200 processes were killed');
-note "$total kills in all";
+$crash->kill_at($_, 3, long_run()) foreach (@points) x (long_run() ? 3 : 1);
 
 # ------------------------------------------------------------------- results
 
@@ -65,7 +56,7 @@ note "$total kills in all";
 $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
-$crash->check_effects('', 200);
+$crash->check_effects('');
 is( $node->safe_psql('postgres',
 		'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END'),
 	'0', 'crashes have counted no attempts, and other failures have');

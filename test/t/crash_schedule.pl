@@ -14,7 +14,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $kills = $ENV{SCHEDULE_KILLS} || 6;
+my $kills = $ENV{SCHEDULE_KILLS} || (long_run() ? 6 : 3);
 my $runs = $ENV{SCHEDULE_RUNS} || 1;
 
 my $node = new_node('schedule_crash', conf => <<'CONF');
@@ -42,7 +42,7 @@ sub wait_for_runs
 	my ($count, $what) = @_;
 	my $now;
 
-	poll_until($node, 'SELECT true') or die 'the server does not return';
+	wait_until($node, 'SELECT true');
 	$now = $node->safe_psql('postgres', 'SELECT clock_timestamp()');
 	return wait_for($node, "SELECT count(*) = 10 FROM planned AS p WHERE (SELECT count(*) FROM run AS r"
 		  . " WHERE r.schedule = p.name AND r.at > '$now') >= $count", $what);
@@ -61,7 +61,7 @@ for my $number (1 .. $kills)
 	my $pid = '';
 	$pid = $node->safe_psql('postgres', 'SELECT pid FROM ruststream.running_delivery LIMIT 1') while $pid eq '';
 	kill 'KILL', $pid;
-	poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)") or die "process $pid is still there";
+	wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 }
 wait_for_runs(1, 'every schedule runs after the last kill');
 

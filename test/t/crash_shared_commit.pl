@@ -14,9 +14,7 @@ use Test::More;
 
 my @points = qw(after_begin after_claim after_savepoint after_handler
   after_rollback_to after_settle before_commit after_commit);
-my $worker_kills = 7;         # kills per failure point
-my $postmaster_kills = 2;     # kills per failure point
-my $last = 7;                 # a process reaches the point at most this often before its kill
+my $last = 7;    # a process reaches the point at most this often before its kill
 
 my $crash = RuststreamCrash->new('shared_crash');
 my $node = $crash->node;
@@ -53,12 +51,7 @@ SQL
 
 # ------------------------------------------------------------------ the kills
 
-my $total = 0;
-foreach my $point (@points)
-{
-	$total += $crash->kill_at($point, $worker_kills, $postmaster_kills, $last);
-}
-note "$total kills in all";
+$crash->kill_at($_, $last, long_run()) foreach @points;
 
 # ------------------------------------------------------------------- results
 
@@ -66,7 +59,7 @@ note "$total kills in all";
 $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
-$crash->check_effects('', 200);
+$crash->check_effects('');
 is( $node->safe_psql('postgres',
 		'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 4 IN (1, 2) THEN 2 ELSE 1 END'),
 	'0', 'crashes have counted no attempts, and other failures have');

@@ -60,9 +60,8 @@ wait_for($node, workers_in('postgres', 1), 'after DROP EXTENSION was rolled back
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));
-wait_for($node,
-	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'",
-	'a delivery is running');
+wait_until($node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'");
 $node->safe_psql('postgres', "SET lock_timeout = '4s'; DROP EXTENSION ruststream CASCADE");
 is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'DROP EXTENSION does not wait for a delivery');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done'), '0', 'the interrupted delivery is rolled back');
@@ -144,9 +143,8 @@ wait_for($node, workers_in('one', 1), 'after a failed rename, the workers start 
 
 $node->safe_psql('postgres', 'DROP DATABASE deux');
 $node->safe_psql('one', q(INSERT INTO jobs (payload) VALUES ('{"sleep": 1}')));
-wait_for($node,
-	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'PgSleep'",
-	'a delivery is running');
+wait_until($node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'PgSleep'");
 $node->safe_psql('postgres', 'DROP DATABASE one');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_database WHERE datname IN ('one', 'deux')"), '0',
 	'DROP DATABASE works while workers are idle and while they are busy');

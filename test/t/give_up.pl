@@ -159,7 +159,7 @@ SQL
 	if ($dead)
 	{
 		wait_for($node, "SELECT count(*) = 1 FROM ${name}_dead", "$name: the row is a dead letter");
-		wait_for_empty($node, $name);
+		wait_until_empty($node, $name);
 	}
 	else
 	{
@@ -243,12 +243,12 @@ is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighb
 my $runs = q{SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription LIKE 'neighbour%'};
 foreach (1 .. 4)
 {
-	wait_for($node, $runs, 'the other deliveries are running');
+	wait_until($node, $runs);
 	sql(q{SELECT pg_terminate_backend(pid) FROM ruststream.running_delivery WHERE subscription LIKE 'neighbour%'});
 }
 foreach my $mode (qw(fast immediate))
 {
-	wait_for($node, $runs, 'the other deliveries are running');
+	wait_until($node, $runs);
 	$node->stop($mode);
 	$node->start;
 }
@@ -268,7 +268,7 @@ SELECT ruststream.subscribe('earlier', 'earlier', 'stop_at_exit'),
 INSERT INTO earlier (payload) VALUES ('{}');
 INSERT INTO released (payload) VALUES ('{"end": "fatal"}');
 SQL
-wait_for_empty($node, 'earlier');
+wait_until_empty($node, 'earlier');
 my ($worker) = backends_of($node, 'ruststream worker');
 my $drain = q{CALL ruststream.drain('released')};
 foreach (1 .. 2)
@@ -278,7 +278,7 @@ foreach (1 .. 2)
 	sql('UPDATE released SET locked_until = NULL');
 }
 sql(q{SELECT ruststream.alter_subscription('released', workers => 1)});
-wait_for($node, "SELECT pg_read_file('/proc/$worker/stat') LIKE '%) T %'", 'the worker stops while it exits');
+wait_until($node, "SELECT pg_read_file('/proc/$worker/stat') LIKE '%) T %'");
 is(sql('SELECT locked_until IS NULL FROM released'), 't', 'the worker has released the lease');
 $node->psql('postgres', $drain);
 is(ends('released'), 3, 'the next session already sees the third crash');

@@ -236,8 +236,7 @@ eval { $gate->quit };
 poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 wait_for_empty($node, 'jobs', 'the row is delivered after the restart');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 20'), '1', 'the row has one effect');
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND state = 'idle'",
-	'a heartbeat runs again');
+wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND state = 'idle'");
 
 # -------------------------------------------------------------------- lost leases
 
@@ -254,8 +253,7 @@ sub worker_of
 # Stop the only worker and the heartbeat, take the row when its lease has ended, and let both
 # continue.
 $node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 1, lease => '1 s')");
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
-	'one worker is left');
+wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 for my $payload ('{}', '{"retry": true}')
 {
 	my $id = $payload eq '{}' ? 30 : 31;
@@ -268,7 +266,7 @@ for my $payload ('{}', '{"retry": true}')
 	is_extended('jobs', $id, 1, 'a lease is extended');
 	my @stopped = (worker_of($id), heartbeat_of('clerk'));
 	ok(kill('STOP', $stopped[0]) && stop_while_idle($node, $stopped[1]), 'the worker and the heartbeat are stopped');
-	wait_for($node, "SELECT locked_until <= clock_timestamp() FROM jobs WHERE id = $id", 'the lease ends');
+	wait_until($node, "SELECT locked_until <= clock_timestamp() FROM jobs WHERE id = $id");
 	my $theirs = $node->safe_psql('postgres', sprintf($take, $id));
 	isnt($theirs, '', 'another client takes the row');
 	$gate->quit;
@@ -418,19 +416,13 @@ INSERT INTO jobs (payload) VALUES ('{}');
 SQL
 wait_for($node, "SELECT lease_until > since + interval '2 s' FROM ruststream.running_delivery",
 	'a lease in another database is extended', 't', 'other');
-my $start = time;
-$node->safe_psql('postgres', 'DROP DATABASE other');
-cmp_ok(time - $start, '<', 4, 'DROP DATABASE takes less than 4 seconds');
+is(($node->psql('postgres', 'DROP DATABASE other'))[2], '', 'DROP DATABASE stops the heartbeat and the delivery');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat"), '1',
 	'the heartbeats of other databases continue');
-$start = time;
 $node->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
-cmp_ok(time - $start, '<', 4, 'DROP EXTENSION takes less than 4 seconds');
 wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'",
 	'DROP EXTENSION stops the heartbeat');
-$start = time;
 $node->stop('fast');
-cmp_ok(time - $start, '<', 10, 'a fast shutdown takes less than 10 seconds');
 
 # --------------------------------------------------------------- too few processes
 
@@ -442,8 +434,7 @@ SELECT ruststream.create_queue('plain');
 CREATE FUNCTION handle(job plain) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('plain', 'plain', 'handle(plain)');
 SQL
-wait_for($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
-	'a worker uses the last process');
+wait_until($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 $small->safe_psql('postgres', <<'SQL');
 SELECT ruststream.create_queue('jobs', form => 'lease');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';

@@ -95,7 +95,7 @@ for my $queue ('leased', 'keyed')
 }
 # A session can also drain such a subscription.
 ask("UPDATE leased SET retry_after = NULL; SELECT ruststream.alter_subscription('leased', workers => 0)");
-wait_for($node, "SELECT workers = 0 FROM ruststream.status WHERE subscription = 'leased'", 'no worker serves the subscription');
+wait_until($node, "SELECT workers = 0 FROM ruststream.status WHERE subscription = 'leased'");
 ask("UPDATE leased SET retry_after = NULL");
 $node->safe_psql('postgres', "CALL ruststream.drain('leased')");
 wait_for($node, "SELECT retry_after > now() + '50 min' FROM leased", 'leased: a session has drained the row');
@@ -121,8 +121,7 @@ sub start_slow
 {
 	my ($queue) = @_;
 	ask("DELETE FROM ran; INSERT INTO $queue (payload) VALUES ('1')");
-	wait_for($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = '$queue'",
-		"$queue: a delivery is running");
+	wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = '$queue'");
 	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }
 
@@ -135,7 +134,7 @@ for my $queue ('leased', 'keyed')
 {
 	my $pid = start_slow($queue);
 	ask("SELECT pg_terminate_backend($pid, 60000)");
-	wait_for_empty($node, $queue, "$queue: a terminated worker releases its row immediately");
+	wait_for_empty($node, $queue, "$queue: a terminated worker releases its row");
 	is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"), '2',
 		"$queue: the writes of its handler are undone, and the attempt was counted");
 }
@@ -191,14 +190,14 @@ my $pid = start_slow('keyed');
 # flushed.  So flush it.
 ask('CHECKPOINT');
 kill 'KILL', $pid;
-wait_for($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)", 'the server runs again');
-wait_for_empty($node, 'keyed', 'keyed: the row of a killed worker is available immediately');
+wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
+wait_for_empty($node, 'keyed', 'keyed: the row of a killed worker is available again');
 $pid = start_slow('leased');
 # A claim does not wait until it is flushed to disk, and a crash can undo a claim that was not
 # flushed.  So flush it.
 ask('CHECKPOINT');
 kill 'KILL', $pid;
-wait_for($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)", 'the server runs again');
+wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 is(ask('SELECT attempt, locked_until > now() FROM leased'), '2|t', 'leased: the row of a killed worker is still leased');
 ask('UPDATE leased SET locked_until = now()');
 wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease ends');
@@ -207,7 +206,7 @@ wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease end
 
 ask("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT pg_reload_conf()");
 # When a new session has the setting, the postmaster has also signalled the workers.
-wait_for($node, 'SHOW default_transaction_isolation', 'the default level has changed', 'repeatable read');
+wait_until($node, 'SHOW default_transaction_isolation', 'repeatable read');
 ask("INSERT INTO leased (payload) VALUES ('1')");
 wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'a lease queue cannot be delivered transactionally at repeatable read%'"
 	  . " FROM ruststream.status WHERE subscription = 'leased'", 'leased: the subscription stops at a default level that does not see extended leases');

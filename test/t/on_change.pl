@@ -124,7 +124,7 @@ foreach my $kill (1 .. 2)
 	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
-	poll_until($node, 'SELECT true');
+	wait_until($node, 'SELECT true');
 	wait_for_changes();
 	is(differences(0), '0', "killed $kill: the search table is correct");
 	is(ask($wrong_counts), '0', "killed $kill: the numbers of all categories are correct");

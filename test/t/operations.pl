@@ -66,7 +66,7 @@ for my $queue (@queues)
 
 	wait_for($node,
 		qq{SELECT ruststream.cancel('app.$queue', '$id')}, "$queue: a running delivery can be cancelled");
-	wait_for_empty($node, "app.$queue");
+	wait_until_empty($node, "app.$queue");
 	is(has_failed($queue, 'the delivery was cancelled'), 1, "$queue: the cancelled delivery has failed");
 	is(sql(qq{SELECT string_agg(attempt::text, ' ') FROM app.done WHERE queue = '$queue'}),
 		'2', "$queue: the writes of the cancelled handler are undone");
@@ -79,7 +79,7 @@ for my $queue (@queues)
 
 	sql(qq{SELECT ruststream.alter_subscription('$queue', timeout => '1 s')});
 	sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
-	wait_for_empty($node, "app.$queue");
+	wait_until_empty($node, "app.$queue");
 	is(has_failed($queue, 'the handler was cancelled after its timeout of 1 s'), 1, "$queue: the handler was cancelled after its timeout");
 	is(scalar(grep { $before{$_} } backends_of($node, 'ruststream worker')), scalar(keys %before),
 		"$queue: no worker has exited because of the timeout");
@@ -106,7 +106,7 @@ BEGIN
 END $$;
 SELECT count(*) FROM hit;
 SQL
-wait_for_empty($node, 'app.row_lock');
+wait_until_empty($node, 'app.row_lock');
 # The supervisor prunes the history to 1,000 rows, but only every ten seconds.
 wait_for($node, "SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
 	  . " WHERE message = 'the delivery was cancelled by ruststream.cancel'",
@@ -126,7 +126,7 @@ $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => 
 cmp_ok(sql('SELECT min(deliveries) FROM ruststream.stat_subscription'), '>', 0, 'resetting all counters does not affect those of other owners');
 
 # Reset the counters.  A worker counts a delivery after the commit, but before the delivery ends.
-wait_for_empty($node, 'ruststream.running_delivery', 'no delivery is running');
+wait_until_empty($node, 'ruststream.running_delivery');
 sql(q{SELECT ruststream.reset_stats('row_lock')});
 is(sql(q{SELECT deliveries + acked + failed, stats_reset > now() - interval '1 h' FROM ruststream.stat_subscription
 	WHERE subscription = 'row_lock'}), '0|t', 'reset_stats resets the counters of one subscription');
@@ -135,7 +135,7 @@ cmp_ok(sql(q{SELECT min(deliveries) FROM ruststream.stat_subscription WHERE subs
 $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'member' ]);
 is(sql('SELECT sum(deliveries) FROM ruststream.stat_subscription'), '0', 'reset_stats without an argument resets all counters');
 sql(q{SELECT ruststream.publish('app.row_lock', '{}')});
-wait_for_empty($node, 'app.row_lock');
+wait_until_empty($node, 'app.row_lock');
 wait_for($node, q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'},
 	'the counters continue after the reset', '1|1');
 
@@ -146,10 +146,10 @@ SELECT ruststream.create_queue('app.grouped', groups => true);
 SELECT ruststream.subscribe('grouped', 'app.grouped', 'app.serve', poll_interval => '1 h', dead_letter => 'dead', max_attempts => 1);
 SELECT ruststream.publish('app.grouped', '{"fails": 1}', 'grouped');
 SQL
-wait_for($node, q{SELECT group_name = 'dead' FROM app.grouped}, 'a row has become a dead letter');
-wait_for($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker}, 'the workers are idle');
+wait_until($node, q{SELECT group_name = 'dead' FROM app.grouped});
+wait_until($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker});
 sql(q{UPDATE app.grouped SET payload = '{}'; SELECT ruststream.redrive('dead')});
-wait_for_empty($node, 'app.grouped', 'a redriven row is delivered immediately');
+wait_for_empty($node, 'app.grouped', 'a redriven row is delivered without a poll');
 
 # The lease of a row with a long id is not extended.  Each worker warns only once.
 sql(<<'SQL');
@@ -159,7 +159,7 @@ SELECT ruststream.attach_queue('app.long', 'id', payload_column => 'payload', lo
 SELECT ruststream.subscribe('long', 'app.long', 'app.serve');
 INSERT INTO app.long VALUES (repeat('x', 1023)), (repeat('y', 1024)), (repeat('z', 2000));
 SQL
-wait_for_empty($node, 'app.long');
+wait_until_empty($node, 'app.long');
 my @warned = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /does not extend the leases of rows whose id takes 1024 bytes/g;
 is(scalar(@warned), sql(q{SELECT count(DISTINCT pid) FROM app.done WHERE queue = 'long' AND id ~ '^[yz]'}),
 	'the warning appears once per process');

@@ -59,7 +59,7 @@ foreach my $name (sort keys %queue)
 	sql("INSERT INTO $name (payload, published_at)
 		SELECT '{}', now() - interval '1 h' * width_bucket(n, '{1, 51, 96, 100}'::int[]) FROM generate_series(1, 100) AS n");
 	sql("SELECT ruststream.settle('claimed', id) FROM ruststream.claim('claimed', 25);" x 4) if $name eq 'claimed';
-	wait_for_empty($node, $name);
+	wait_until_empty($node, $name);
 	is(hours($name, 'waiting'), '1|2|3', "$name: the waits");
 	is(hours($name, 'running'), '0|0|0', "$name: the runs");
 }
@@ -71,7 +71,7 @@ sub deliver
 	my ($values) = @_;
 
 	sql("SELECT ruststream.reset_stats('locked'); INSERT INTO locked (payload, published_at, retry_after) VALUES ($values)");
-	poll_until($node, 'SELECT NOT EXISTS (SELECT FROM locked)') or die 'the task is not delivered';
+	wait_until($node, 'SELECT NOT EXISTS (SELECT FROM locked)');
 	return hours('locked', 'waiting');
 }
 

@@ -224,8 +224,8 @@ sql("SELECT ruststream.publish('shared_key', '{}')");
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\nCALL ruststream.drain('shared_key');\n");
 wait_for($node, "SELECT cause = 'lock_key' FROM ruststream.why('shared_key', '2')", 'a task behind its lock key is not running');
 $gate->quit;
-wait_for_empty($node, 'shared_key');
-wait_for_empty($node, 'slow');
+wait_until_empty($node, 'shared_key');
+wait_until_empty($node, 'slow');
 $_->quit for @sessions[ -2, -1 ];    # wait until both drains have ended
 
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");

@@ -52,24 +52,22 @@ CREATE FUNCTION $queue($queue$array) RETURNS void LANGUAGE sql AS '';
 SQL
 	ask("VACUUM (ANALYZE) $queue");
 	ask("SELECT ruststream.subscribe('$queue', '$queue', '$queue'$setting)");
-	wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker",
-		"$queue: the worker has looked for rows");
+	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	# Deliver one row, so that its settlement is planned, too.
 	ask("INSERT INTO $queue (payload) VALUES ('1')");
-	wait_for_empty($node, $queue);
+	wait_until_empty($node, $queue);
 
 	# Flush the statistics, because the session could otherwise report its pages during the measurement.
-	ask("INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 150000) AS i;"
+	ask("INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 20000) AS i;"
 		  . ' SELECT pg_stat_force_next_flush()');
-	wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker",
-		"$queue: the worker has looked for rows again");
+	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	my $before = pages($queue);
 	ask("INSERT INTO $queue (payload) SELECT i FROM generate_series(1, 50) AS i");
 	# Use the counter, because a query of the table would also read pages.
 	wait_for($node, "SELECT acked = 51 FROM ruststream.stat_subscription WHERE subscription = '$queue'",
-		"$queue: 50 rows among 150,000 are delivered");
-	wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'the worker is idle');
-	# A scan of the whole id index would read 400 index pages and 400 table pages.
+		"$queue: 50 rows among 20,000 are delivered");
+	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
+	# A scan of the whole id index would read 50 index pages and 100 table pages per task.
 	my $read = pages($queue) - $before;
 	note "$queue: $read pages";
 	cmp_ok($read, '<', 2500, "$queue: the worker has read only the pages that it needed");
@@ -113,7 +111,7 @@ SQL
 
 	$gate->query_safe('SELECT pg_advisory_lock(36)');
 	ask("SET SESSION AUTHORIZATION held_owner; SELECT ruststream.subscribe('held', 'held.held', 'held.handle')");
-	wait_for($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 'a claim waits at the first row');
+	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
 	ask('DELETE FROM held.held WHERE id <= 900');
 	$gate->query_safe('SELECT pg_advisory_unlock(36)');
 	$gate->quit;

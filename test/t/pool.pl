@@ -30,7 +30,7 @@ BEGIN
 	END IF;
 END $$;
 SQL
-my $count = 200;
+my $count = long_run() ? 200 : 30;
 $node->safe_psql('postgres', <<"SQL");
 DO \$\$
 BEGIN
@@ -52,8 +52,8 @@ BEGIN
 END \$\$;
 SQL
 }
-publish_everywhere(100);
-wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 100);
+publish_everywhere(20);
+wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 20);
 cmp_ok($node->safe_psql('postgres', 'SHOW ruststream.max_workers'), '<', 8, 'fewer than 8 workers have delivered the tasks');
 wait_for($node, "SELECT count(*) $workers", 'one worker remains', '1');
 # While autovacuum truncates a queue, status shows it as locked.
@@ -68,7 +68,7 @@ wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid IN (SELECT pid $workers
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO q1 (payload) VALUES ('{"gate": 1}')));
-wait_for($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'", 'the only worker is busy');
+wait_until($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'");
 $node->safe_psql('postgres', q(INSERT INTO q2 (id, payload) OVERRIDING SYSTEM VALUE VALUES (1000, '{}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q2' AND id = 1000",
 	'another worker serves the other subscriptions', '1');
@@ -76,10 +76,10 @@ wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q2' AND id = 1000",
 # A delayed row is due while all workers are busy.
 my $most = $node->safe_psql('postgres', 'SHOW ruststream.max_workers');
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 3 .. $most;
-wait_for($node, "SELECT count(*) $workers AND wait_event = 'advisory'", 'all but one are busy', $most - 1);
+wait_until($node, "SELECT count(*) $workers AND wait_event = 'advisory'", $most - 1);
 $node->safe_psql('postgres',
-	q(INSERT INTO q150 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1000, '{}', clock_timestamp() + '1 s')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q150' AND id = 1000", 'a delayed row is delivered when it is due', '1');
+	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1000, '{}', clock_timestamp() + '1 s')));
+wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1000", 'a delayed row is delivered when it is due', '1');
 
 # The limit of a subscription applies, regardless of the number of workers.
 $node->safe_psql('postgres', q(INSERT INTO q1 (id, payload) OVERRIDING SYSTEM VALUE SELECT 2000 + i, '{}' FROM generate_series(1, 100) AS i));
@@ -96,7 +96,7 @@ my $locked = join ', ', map { "q$_" } 1 .. $most + 1;
 my $due = $node->safe_psql('postgres', "SELECT clock_timestamp() + '1 s'");
 $gate->query_safe("INSERT INTO q$_ (payload, retry_after) VALUES ('{}', '$due')") for 1 .. $most + 1;
 $gate->query_safe("BEGIN; LOCK TABLE $locked");
-wait_for($node, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'", 'rows of locked tables are overdue');
+wait_until($node, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'");
 $node->safe_psql('postgres', q(INSERT INTO q9 (id, payload) OVERRIDING SYSTEM VALUE VALUES (3000, '{}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q9' AND id = 3000", 'no worker waits for a locked table', '1');
 $gate->query_safe('COMMIT');
@@ -109,15 +109,15 @@ $node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1h');
 $node->reload;
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 1 .. 2;
-wait_for($node, "SELECT count(*) $workers AND wait_event = 'advisory'", 'two workers are busy', '2');
+wait_until($node, "SELECT count(*) $workers AND wait_event = 'advisory'", '2');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_for($node, $idle, 'both workers are idle');
+wait_until($node, $idle);
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres',
-	q(INSERT INTO q150 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1001, '{}', clock_timestamp() + '2 s')));
+	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1001, '{}', clock_timestamp() + '2 s')));
 wait_for($node, $idle, 'both workers wait for the delayed row');
 $node->safe_psql('postgres', q(INSERT INTO q1 (payload) VALUES ('{"gate": 1}')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q150' AND id = 1001", 'the other worker delivers the delayed row', '1');
+wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1001", 'the other worker delivers the delayed row', '1');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 
 # A claim sees only rows of the key that it takes.  Its long delivery must not delay other keys.
@@ -131,7 +131,7 @@ for my $case ([ 'comes due later', 1, "clock_timestamp() + '0.5 s'" ], [ 'stands
 {
 	my ($what, $rows, $retry_after) = @$case;
 
-	wait_for($node, $idle, 'the workers are idle');
+	wait_until($node, $idle);
 	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	$node->safe_psql('postgres', <<"SQL");
 BEGIN;
@@ -142,7 +142,7 @@ SQL
 	wait_for($node, "SELECT count(*) FROM keyed WHERE partition_key = 'quick'",
 		"a key that $what starts during the delivery of another key", '0');
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
-	wait_for_empty($node, 'keyed');
+	wait_until_empty($node, 'keyed');
 }
 
 # The same holds for rows without a partition key in the advisory lock form.
@@ -171,7 +171,7 @@ $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 1 .. 2;
 wait_for($node, "SELECT count(*) $workers AND wait_event = 'advisory'", 'the pool also grows with idle_timeout = 0', '2');
 $gate->quit;
-wait_for_empty($node, "q$_") for 1 .. 2;
+wait_until_empty($node, "q$_") for 1 .. 2;
 $node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1s');
 $node->stop;
 
@@ -181,7 +181,7 @@ $node->append_conf('postgresql.conf', "restart_after_crash = on\nruststream.cras
 $node->start;
 $node->safe_psql('postgres', 'TRUNCATE done');
 publish_everywhere(50);
-for my $kill (1 .. 5)
+for my $kill (1 .. (long_run() ? 5 : 2))
 {
 	my $victim = '';
 	poll_until($node, "SELECT count(*) > 0 OR (SELECT count(*) FROM done) = $count * 50 $workers AND state = 'active'") or last;
@@ -217,13 +217,13 @@ CREATE FUNCTION measure(task jsonb) RETURNS void LANGUAGE sql AS $$
 $$;
 SELECT ruststream.subscribe('g' || i, 'jobs', 'measure', poll_interval => '1 h') FROM generate_series(1, 300) AS i;
 SQL
-for my $round (1 .. 3)
+for my $round (1 .. (long_run() ? 3 : 2))
 {
 	$single->safe_psql('postgres',
 		"SELECT ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 300) AS i");
-	wait_for_empty($single, 'jobs');
+	wait_until_empty($single, 'jobs');
 	$single->safe_psql('postgres', qq(SELECT ruststream.publish('jobs', '{"round": $round}', group_name => 'g1')));
-	wait_for_empty($single, 'jobs');
+	wait_until_empty($single, 'jobs');
 }
 is($single->safe_psql('postgres', 'SELECT max(engines) FROM memory'), '256', 'a worker keeps the plans of 256 subscriptions');
 cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FROM memory'),
@@ -232,10 +232,10 @@ cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FRO
 # The worker learns of a pause before the supervisor does.
 $single->safe_psql('postgres', "SELECT ruststream.unsubscribe('g' || i) FROM generate_series(3, 300) AS i");
 my ($supervisor) = backends_of($single, 'ruststream supervisor');
-poll_until($single, "SELECT state = 'idle' $workers") or die 'the worker is not idle';
+wait_until($single, "SELECT state = 'idle' $workers");
 ok(stop_while_idle($single, $supervisor), 'the supervisor is stopped while it is idle');
 $single->safe_psql('postgres', "SELECT ruststream.pause('g1'), ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 2) AS i");
-wait_for($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $workers", 'the worker has seen the pause');
+wait_until($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $workers");
 kill 'CONT', $supervisor;
 $single->safe_psql('postgres', "SELECT ruststream.resume('g1')");
 wait_for_empty($single, 'jobs', 'it delivers again after resume');
@@ -249,14 +249,14 @@ SELECT ruststream.attach_queue('parted', id_column => 'id', payload_column => 'p
 SELECT ruststream.subscribe('parted', 'parted', 'measure', poll_interval => '1 h');
 INSERT INTO parted VALUES (2, '{}');
 SQL
-wait_for_empty($single, 'parted');
+wait_until_empty($single, 'parted');
 $gate = $single->background_psql('postgres');
 $gate->query_safe('BEGIN; LOCK TABLE part1');
 $single->safe_psql('postgres', "INSERT INTO parted VALUES (2, '{}')");
 $single->safe_psql('postgres', "SELECT ruststream.publish('jobs', '{}', group_name => 'g1')");
 wait_for_empty($single, 'jobs', 'the only worker does not wait for a locked partition');
 $gate->quit;
-wait_for_empty($single, 'parted');
+wait_until_empty($single, 'parted');
 
 # A session has locked an index of a queue, but not the table.
 $gate = $single->background_psql('postgres');
@@ -310,7 +310,7 @@ my $roles = new_node('roles', conf => 'ruststream.max_workers = 4');
 
 # One worker's claim fails in a policy.  The other worker has already loaded the subscription.
 new_role($roles, 'shaky', 'SELECT pg_advisory_xact_lock_shared(1)');
-wait_for_empty($roles, 'shaky.jobs');
+wait_until_empty($roles, 'shaky.jobs');
 $gate = $roles->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $roles->safe_psql('postgres', <<'SQL');
@@ -323,17 +323,18 @@ INSERT INTO shaky.jobs (payload) VALUES ('{}'), ('{}');
 SQL
 wait_for($roles, "SELECT count(*) $workers AND wait_event = 'advisory'", 'two workers serve a subscription', '2');
 $gate->quit;
-wait_for_empty($roles, 'shaky.jobs');
+wait_until_empty($roles, 'shaky.jobs');
 $roles->safe_psql('postgres', "SELECT setval('shaky.divisor', 0, false); INSERT INTO shaky.jobs (payload) VALUES ('{}')");
 $roles->wait_for_log(qr/ERROR:  division by zero/);
 wait_for_empty($roles, 'shaky.jobs', 'a task is delivered after a failed claim');
 $roles->safe_psql('postgres', "INSERT INTO shaky.jobs (payload) VALUES ('{}')");
-wait_for_empty($roles, 'shaky.jobs');
+wait_until_empty($roles, 'shaky.jobs');
 is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running', 'the subscription is no longer shown as broken');
 $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
-new_role($roles, "r$_", 'SELECT') for 1 .. 100;
-wait_for($roles, 'SELECT sum(delivered) FROM ruststream.status', 'a hundred roles share four workers', '100');
+my $many = long_run() ? 100 : 12;
+new_role($roles, "r$_", 'SELECT') for 1 .. $many;
+wait_for($roles, 'SELECT sum(delivered) FROM ruststream.status', "$many roles share four workers", $many);
 wait_for($roles, q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),
 	'status shows no role that waits for a slot without a task', '0');
 $roles->safe_psql('postgres', "INSERT INTO r7.jobs (payload) VALUES ('{}')");

@@ -33,24 +33,23 @@ END $$;
 SELECT ruststream.subscribe('audited', 'audited', 'audit', workers => 3, poll_interval => '1 h');
 INSERT INTO audited (payload) SELECT '{}' FROM generate_series(1, 60);
 SQL
-wait_for($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", 'three workers are busy', '3');
+wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_for_empty($node, 'audited');
+wait_until_empty($node, 'audited');
 is(ask('SELECT count(*), (SELECT count(*) FROM ruststream.failure) FROM audit'), '60|0',
 	'each autonomous call has found a process');
 
 # The only free process runs a statement that does not end.
 $gate->query_safe('SELECT pg_advisory_lock(1); BEGIN; LOCK TABLE audit');
 ask("INSERT INTO audited (payload) SELECT '{}' FROM generate_series(1, 3)");
-wait_for($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", 'three workers are busy again', '3');
+wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous' AND wait_event = 'relation'",
-	'an autonomous statement waits for a lock');
+wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous' AND wait_event = 'relation'");
 my $autonomous = q{SELECT ruststream.autonomous('SELECT')};
 like(($node->psql('postgres', "SET statement_timeout = '100 ms'; $autonomous"))[2], qr/statement timeout/, 'the wait for a process can be cancelled');
 like(($node->psql('postgres', $autonomous))[2], qr/no process is available/, 'the wait for a process ends');
 $gate->query_safe('COMMIT');
-wait_for_empty($node, 'audited');
+wait_until_empty($node, 'audited');
 ask("SELECT ruststream.unsubscribe('audited')");
 
 # ---------------------------------------------------------------------- heartbeats

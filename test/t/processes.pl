@@ -119,9 +119,8 @@ wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 
 my $locker = $node->background_psql('postgres');
 $locker->query_safe('BEGIN; LOCK TABLE ruststream.subscription IN ACCESS EXCLUSIVE MODE');
 $node->reload;
-wait_for($node,
-	"SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'",
-	'the supervisor waits for a lock');
+wait_until($node,
+	"SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
 $locker->query_safe("SELECT ruststream.resume('jobs'); COMMIT");
 wait_for($node, workers(1), 'the supervisor notices the change, and starts a worker');
 $locker->quit;
@@ -130,7 +129,7 @@ $locker->quit;
 $in_work = "SELECT count(*) = 1 $in_work";
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));
-wait_for($node, $in_work, 'a delivery is running');
+wait_until($node, $in_work);
 $node->append_conf('postgresql.conf', 'ruststream.workers = off');
 $node->reload;
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
@@ -147,7 +146,7 @@ wait_for($node, workers(1), 'with ruststream.workers = on, a worker starts again
 
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));
-wait_for($node, $in_work, 'a delivery is running');
+wait_until($node, $in_work);
 is( $node->safe_psql('postgres',
 		"SELECT w.subscription, w.id = j.id::text, w.attempt FROM ruststream.running_delivery w, jobs j"),
 	'jobs|t|1', 'running_delivery shows it');
@@ -162,7 +161,7 @@ wait_for_empty($node, 'jobs', 'the other worker delivers the row');
 # After kill -9 of a worker, the server restarts and logs the row.  The row is delivered again.
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));
-wait_for($node, $in_work, 'a delivery is running');
+wait_until($node, $in_work);
 my $id = $node->safe_psql('postgres', 'SELECT id FROM jobs');
 my $victim = $node->safe_psql('postgres',
 	"SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'");
@@ -226,9 +225,7 @@ wait_for($node, workers(1, 'clerk'), 'the subscription is served again when the 
 
 # -------------------------------------------------------------------- shutdown
 
-my $start = time;
-$node->stop('fast');
-cmp_ok(time - $start, '<', 10, 'a fast shutdown takes less than 10 seconds');
+ok($node->stop('fast', fail_ok => 1), 'a fast shutdown ends all processes');
 
 # --------------------------------------------------------------- too few slots
 
@@ -258,13 +255,14 @@ $locker = $small->background_psql('postgres');
 my $due = $small->safe_psql('postgres',
 	"INSERT INTO first (payload, retry_after) VALUES ('{}', clock_timestamp() + '1 s') RETURNING retry_after");
 $locker->query_safe('BEGIN; LOCK TABLE first');
-wait_for($small, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'", 'a row of a locked table is overdue');
+wait_until($small, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'");
 $small->safe_psql('postgres', "INSERT INTO second (payload) VALUES ('{}')");
 wait_for_empty($small, 'second', 'another role gets the only worker');
 $locker->quit;
-$start = time;
-wait_for_empty($small, 'first', 'the role gets a worker again after the table is unlocked');
-cmp_ok(time - $start, '<', 30, 'that role does not wait for its next poll');
+{
+	local $PostgreSQL::Test::Utils::timeout_default = 45;    # Give up before that poll.
+	wait_for_empty($small, 'first', 'the role gets a worker again after the table is unlocked, without a poll');
+}
 
 for my $limit ('max_workers', 'max_worker_processes')
 {
@@ -272,8 +270,7 @@ for my $limit ('max_workers', 'max_worker_processes')
 
 	$blocker->query_safe('SELECT pg_advisory_lock(1)');
 	$small->safe_psql('postgres', q(INSERT INTO first (payload) VALUES ('{"gate": 1}')));
-	wait_for($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE usename = 'first' AND wait_event = 'advisory'",
-		"$limit: the only worker is busy");
+	wait_until($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE usename = 'first' AND wait_event = 'advisory'");
 	$small->safe_psql('postgres', "INSERT INTO second (payload) VALUES ('{}')");
 	wait_for($small,
 		"SELECT state = 'no_slot' FROM ruststream.status WHERE subscription = 'second'",

@@ -37,7 +37,7 @@ sub idle_worker
 {
 	my $idle = "FROM ruststream.stat_worker WHERE state = 'idle'";
 
-	poll_until($node, "SELECT count(*) = 1 $idle") or die "no worker is idle";
+	wait_until($node, "SELECT count(*) = 1 $idle");
 	return $node->safe_psql('postgres', "SELECT pid $idle");
 }
 
@@ -144,7 +144,7 @@ ALTER TABLE $form ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE FUNCTION handle_$form(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('$form', '$form', 'handle_$form');
 SQL
-	wait_for($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'", "$form: a claim is running");
+	wait_until($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'");
 	$node->safe_psql('postgres', "SELECT ruststream.pause('$form')");
 	$gate->quit;
 	wait_for($node, "SELECT count(*) = 0 $workers", "$form: the worker exits after a pause");
@@ -178,7 +178,7 @@ SQL
 		return 33 == grep { is_stopped($_) } @pids;
 	});
 	kill 'CONT', @pids;
-	wait_for($node, 'SELECT count(*) FROM ruststream.running_delivery', '32 of 33 sessions drain', '32');
+	wait_until($node, 'SELECT count(*) FROM ruststream.running_delivery', '32');
 	$node->wait_for_log(qr/32 sessions are draining already/);
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	$drains->finish;

@@ -42,7 +42,7 @@ SQL
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 sql("SELECT ruststream.run_now('first'), ruststream.run_now('second')");
-wait_for($node, "SELECT count(*) FROM ruststream.schedules WHERE result = 'running'", 'two runs have begun', '2');
+wait_until($node, "SELECT count(*) FROM ruststream.schedules WHERE result = 'running'", '2');
 poll_until($node, "SELECT count(*) = 2 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
   or die 'the runs do not reach the gate';
 
@@ -61,7 +61,7 @@ is(sql('SELECT name, to_char(next_time AT TIME ZONE \'Asia/Tokyo\', \'MM-DD HH24
 # Commit a change of the schedule while the run's own UPDATE waits for it.
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 sql("SELECT ruststream.schedule('contested', '1 s', 'pass_gate')");
-wait_for($node, "SELECT result FROM ruststream.schedules WHERE name = 'contested'", 'a run begins', 'running');
+wait_until($node, "SELECT result FROM ruststream.schedules WHERE name = 'contested'", 'running');
 my $editor = $node->background_psql('postgres');
 $editor->query_safe('BEGIN');
 $editor->query_safe("SELECT ruststream.schedule('contested', '\@yearly', 'pass_gate')");
@@ -79,7 +79,7 @@ sql("SELECT ruststream.unschedule('contested')");
 # A schedule that is changed during its own run.
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 sql("SELECT ruststream.schedule('every second', '1 s', 'pass_gate')");
-wait_for($node, "SELECT result FROM ruststream.schedules WHERE name = 'every second'", 'a run begins', 'running');
+wait_until($node, "SELECT result FROM ruststream.schedules WHERE name = 'every second'", 'running');
 sql("SELECT ruststream.schedule('every second', '\@yearly', 'pass_gate')");
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, "SELECT result FROM ruststream.schedules WHERE name = 'every second'", 'the run succeeds', 'succeeded');

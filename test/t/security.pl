@@ -110,7 +110,7 @@ is(sql('SELECT DISTINCT who FROM root_done'), 'root root', 'the handler runs as 
 
 # The owner changes while a worker is idle.  The supervisor is stopped, so it cannot tell the
 # worker to exit.
-wait_for($node, worker_of('jobs'), 'a worker is idle', '1');
+wait_until($node, worker_of('jobs'), '1');
 my ($supervisor) = backends_of($node, 'ruststream supervisor');
 ok(stop_while_idle($node, $supervisor), 'the supervisor is stopped');
 sql('REVOKE bob FROM dora; GRANT dora TO bob');
@@ -135,7 +135,7 @@ wait_for_empty($node, 'work.jobs', 'the task is delivered when the owner is no l
 
 # A running drain also ends when the owner changes.
 sql(q{SELECT ruststream.alter_subscription('jobs', workers => 0)});
-wait_for($node, worker_of('jobs'), 'no worker is running', '0');
+wait_until($node, worker_of('jobs'), '0');
 sql('TRUNCATE work.done; REVOKE dora FROM bob; GRANT bob TO dora');
 my ($in, $out) = ("SELECT pg_advisory_lock(4711);\n\\echo held\n", '');
 my $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
@@ -144,7 +144,7 @@ sql(q{INSERT INTO work.jobs (payload) VALUES ('{"lock": true}'), ('{}')}, 'bob')
 my ($drain_out, $drain_err) = ('', '');
 my $drain = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres'), '-U', 'bob', '-c',
 	q{CALL ruststream.drain('jobs')} ], '>', \$drain_out, '2>', \$drain_err);
-wait_for($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted}, 'a drain is running');
+wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
 sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle', workers => 0)}, 'dora');
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);
@@ -210,12 +210,12 @@ wait_for_empty($node, 'parts', 'the task is delivered when that privilege was re
 # Create a running delivery, a failed one, and a broken subscription.
 sql(q{SELECT ruststream.alter_subscription('jobs', workers => 1, on_error => 'discard')}, 'dora');
 sql(q{INSERT INTO work.jobs (payload) VALUES ('{"fail": true}')}, 'dora');
-wait_for($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE message = 'a secret'}, 'a delivery has failed');
+wait_until($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE message = 'a secret'});
 ($in, $out) = ("SELECT pg_advisory_lock(4711);\n\\echo held\n", '');
 $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
 IPC::Run::pump($holder) until $out =~ /held/;
 sql(q{INSERT INTO work.jobs (id, payload) VALUES (900, '{"lock": true}'), (901, '{}')}, 'dora');
-wait_for($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker WHERE delivery = '900'}, 'a delivery is running');
+wait_until($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker WHERE delivery = '900'});
 sql(<<'SQL', 'dora');
 SELECT ruststream.create_queue('work.broken');
 CREATE FUNCTION work.broken_handler(job work.broken) RETURNS void LANGUAGE sql AS '';
@@ -223,8 +223,7 @@ SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
 sql('DROP FUNCTION work.broken_handler', 'dora');
 put('work.broken', q{(payload) VALUES ('{}')}, 'dora');
-wait_for($node, q{SELECT count(*) > 0 FROM ruststream.internal_counters() AS c WHERE c.broken LIKE '%broken_handler%'},
-	'a subscription is broken');
+wait_until($node, q{SELECT count(*) > 0 FROM ruststream.internal_counters() AS c WHERE c.broken LIKE '%broken_handler%'});
 
 my %number = map { $_ => sql("SELECT id FROM ruststream.subscription WHERE name = '$_'") } 'jobs', 'broken';
 my $numbers = join ', ', values %number;

@@ -30,6 +30,7 @@ sub ask
 my @fifo = ('fifo', 'fifo_leased', 'fifo_strict');
 my @keys = ('keys', 'keys_leased', 'keys_locked', 'keys_strict');
 my @all = (@fifo, @keys);
+my $tasks = long_run() ? 60 : 15;    # per publisher and phase
 
 ask(<<'SQL');
 SELECT ruststream.create_queue('fifo', groups => true, fifo => true);
@@ -77,7 +78,7 @@ ask("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', workers 
 ask("SELECT ruststream.subscribe('$_', '$_', 'work', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'keys_leased' ? '1 s' : '1 day') . "')")
   foreach @keys;
-wait_for($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker", 'all workers are idle');
+wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 
 # Each client has its own groups and keys, so that the order of the ids is that of the commits.
 sub start_publishers
@@ -112,20 +113,20 @@ sub check
 
 # ------------------------------------ many groups and keys, and a single one
 
-start_publishers('many', 60)->finish;
-ask("SELECT publish('alone') FROM generate_series(1, 100)");
+start_publishers('many', $tasks)->finish;
+ask("SELECT publish('alone') FROM generate_series(1, $tasks)");
 check('while clients publish');
 is(ask("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"), '0',
 	'no snapshot is older than the guard of its claim');
 cmp_ok(ask("SELECT count(*) FROM done WHERE attempt = 2"), '>', 0, 'some tasks were retried');
 
 # Publish the next task of a group or key while the one before it is running.
-ask("SELECT publish('trickle')"), wait_for_empty($node, 'fifo', 'a single task is delivered') foreach 1 .. 20;
+ask("SELECT publish('trickle')"), wait_until_empty($node, 'fifo') foreach 1 .. $tasks / 3;
 check('while single tasks are published');
 
 # ------------------------------------------------ terminated and killed workers
 
-my $run = start_publishers('going', 60);
+my $run = start_publishers('going', $tasks);
 foreach my $workers (1, 3, 2, 3)
 {
 	ask("SELECT ruststream.alter_subscription(subscription, workers => $workers) FROM ruststream.status");
@@ -134,15 +135,13 @@ foreach my $workers (1, 3, 2, 3)
 $run->finish;
 check('while workers are terminated');
 
-foreach my $kill (1 .. 2)
+foreach my $kill (1 .. (long_run() ? 2 : 1))
 {
-	$run = start_publishers("killing$kill", 40);
+	$run = start_publishers("killing$kill", $tasks);
 	my $offset = -s $node->logfile;
 
 	# Publish with each poll, because the other publishers may have finished already.
-	poll_until($node, "DO 'BEGIN PERFORM publish(''polling''); END';"
-		  . " SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'", "DO\nt")
-	  or die 'no worker delivers';
+	wait_until($node, "SELECT publish('polling'); COMMIT; SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'");
 	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
@@ -179,9 +178,9 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 		ask("SELECT ruststream.subscribe('$queue', '$queue', 'nothing', workers => 0)");
 	}
 	# Make the plans while the queues are empty, and do not analyze the queues afterwards.
-	ask("INSERT INTO ${form}_ten (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 50000) AS i");
-	ask("INSERT INTO ${form}_many (partition_key, payload) SELECT i, '1' FROM generate_series(1, 50000) AS i");
-	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT 'busy', '1' FROM generate_series(1, 100000) AS i");
+	ask("INSERT INTO ${form}_ten (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 5000) AS i");
+	ask("INSERT INTO ${form}_many (partition_key, payload) SELECT i, '1' FROM generate_series(1, 5000) AS i");
+	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT 'busy', '1' FROM generate_series(1, 10000) AS i");
 	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 2000) AS i");
 
 	# Another session holds the guard of the key with almost all rows.
@@ -203,11 +202,11 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 		last if $many <= 2 * $ten && $busy <= 2 * $ten;
 	}
 
-	note "$form: blocks per delivery: ten keys $ten, 50,000 keys $many, 100,000 rows behind a busy key $busy";
+	note "$form: blocks per delivery: ten keys $ten, 5,000 keys $many, 10,000 rows behind a busy key $busy";
 	cmp_ok($many, '<=', 2 * $ten, "$form: a claim from many keys reads at most twice as much as one from ten keys");
 	cmp_ok($busy, '<=', 2 * $ten, "$form: a claim with many rows behind a busy key reads at most twice as much");
 	is(ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy"),
-		"100000|$left", "$form: the rows of the other keys are delivered");
+		"10000|$left", "$form: the rows of the other keys are delivered");
 	$in .= "\\q\n";
 	$holder->finish;
 }

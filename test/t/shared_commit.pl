@@ -113,7 +113,7 @@ my $at_gate = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'r
 
 close_gate(3);
 begin_with(join ', ', map { "($_, '{}')" } 1 .. 5);
-wait_for($node, $at_gate, 'the handler of the third of five tasks is running');
+wait_until($node, $at_gate);
 is(sql('SELECT id FROM ruststream.running_delivery'), '3', 'running_delivery shows the third row only');
 is(sql('SELECT count(*) FROM effect'), '0', 'the first two deliveries are not committed yet');
 is(counters(), $counted, 'the first two deliveries are not counted yet');
@@ -131,7 +131,7 @@ open_gate();
 
 close_gate(2);
 begin_with(join ', ', map { "($_, '{}')" } 1 .. 5);
-wait_for($node, $at_gate, 'the handler of the second of five tasks is running');
+wait_until($node, $at_gate);
 sql("SELECT ruststream.pause('work')");
 open_gate();
 wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
@@ -196,7 +196,7 @@ SQL
 # Block the handlers, because the first worker could deliver all tasks before the others have started.
 $gate->query_safe('BEGIN; SELECT FROM sum FOR UPDATE');
 sql("SELECT ruststream.subscribe('add', 'sums', 'add', workers => 3, deliveries_per_commit => 10, retry_delay => '1 ms')");
-wait_for($node, 'SELECT count(*) = 3 FROM ruststream.running_delivery', 'three deliveries are running');
+wait_until($node, 'SELECT count(*) = 3 FROM ruststream.running_delivery');
 open_gate();
 $gate->quit;
 wait_for_empty($node, 'sums', 'all tasks of three conflicting workers end');

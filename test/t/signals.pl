@@ -47,7 +47,7 @@ sub publish
 
 # The handler ignores the cancel, but its delivery must fail.
 my $id = publish(0, @signals);
-wait_for($node, $handler_runs, 'a handler ignores signals');
+wait_until($node, $handler_runs);
 is(sql("SELECT ruststream.cancel('deaf', '$id')"), 't', 'the delivery is cancelled');
 sql('DELETE FROM hold');
 wait_for_empty($node, 'deaf', 'the cancelled delivery ends');
@@ -57,9 +57,9 @@ is(sql('SELECT sqlstate, message FROM ruststream.failure'),
 # The same process delivers the next task, and a cancel interrupts that.
 my $pid = worker();
 $id = publish(3600);
-wait_for($node, $handler_runs, 'the next handler runs');
+wait_until($node, $handler_runs);
 is(sql("SELECT ruststream.cancel('deaf', '$id')"), 't', 'the next delivery is cancelled');
-wait_for_empty($node, 'deaf', 'the next delivery ends immediately');
+wait_for_empty($node, 'deaf', 'the cancel interrupts the next delivery');
 is(worker(), $pid, 'the same process has made both deliveries');
 
 # SIGALRM ends a handler after its timeout.
@@ -70,16 +70,16 @@ sql(q{SELECT ruststream.alter_subscription('deaf', reset => '{timeout}')});
 
 # SIGTERM ends an idle worker.
 publish(0, @signals);
-wait_for_empty($node, 'deaf');
-wait_for($node, q{SELECT state = 'idle' FROM ruststream.stat_worker}, 'the worker is idle');
+wait_until_empty($node, 'deaf');
+wait_until($node, q{SELECT state = 'idle' FROM ruststream.stat_worker});
 $pid = worker();
 sql("SELECT pg_terminate_backend($pid)");
 wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE pid = $pid", 'a terminated worker exits');
 
 # Shut down the server while a handler ignores the signal.
-wait_for($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker}, 'a new worker has started');
+wait_until($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker});
 publish(5, @signals);
-wait_for($node, $handler_runs, 'a handler ignores signals');
+wait_until($node, $handler_runs);
 $node->stop('fast');
 ok(1, 'the server stops');
 

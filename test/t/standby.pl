@@ -6,7 +6,6 @@ use warnings;
 use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
-use PostgreSQL::Test::Cluster;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
@@ -21,7 +20,7 @@ SQL
 wait_for_empty($primary, 'jobs', 'the primary delivers');
 
 $primary->backup('backup');
-my $standby = PostgreSQL::Test::Cluster->new('standby');
+my $standby = RuststreamNode->new('standby');
 $standby->init_from_backup($primary, 'backup', has_streaming => 1);
 $standby->start;
 $primary->wait_for_catchup($standby);
@@ -83,10 +82,10 @@ INSERT INTO leased (payload) VALUES ('{}');
 INSERT INTO batches (payload) VALUES ('{}'), ('{}'), ('{}');
 INSERT INTO keyed (payload) VALUES ('{}');
 SQL
-wait_for($standby, 'SELECT count(*) = 3 FROM ruststream.running_delivery', 'deliveries are running');
+wait_until($standby, 'SELECT count(*) = 3 FROM ruststream.running_delivery');
 $standby->append_conf('postgresql.conf', "synchronous_standby_names = 'gone'\n");
 $standby->reload;
-wait_for($standby, 'SHOW synchronous_standby_names', 'the synchronous standby is missing', 'gone');
+wait_until($standby, 'SHOW synchronous_standby_names', 'gone');
 $standby->stop('fast');
 $standby->append_conf('postgresql.conf', "synchronous_standby_names = ''\nruststream.workers = off\n");
 $standby->start;

@@ -32,7 +32,7 @@ SELECT ruststream.subscribe(name, name, 'handle', poll_interval => '1 h') FROM u
 INSERT INTO slow (id, priority, payload) OVERRIDING SYSTEM VALUE
 	SELECT i, 5, '{"sleep": 0.05}' FROM generate_series(1001, 3000) AS i;
 SQL
-wait_for($node, 'SELECT count(*) > 2 FROM done', 'the worker is busy');
+wait_until($node, 'SELECT count(*) > 2 FROM done');
 
 # Run SQL, and return the number of slow deliveries from then until a condition on "done" holds.
 sub slow_deliveries_until
@@ -40,7 +40,7 @@ sub slow_deliveries_until
 	my ($sql, $condition) = @_;
 	my $from = ask("$sql; SELECT max(number) FROM done");
 
-	poll_until($node, "SELECT count(*) > 0 FROM done WHERE $condition") or die "not delivered: $condition";
+	wait_until($node, "SELECT count(*) > 0 FROM done WHERE $condition");
 	return ask("SELECT count(*) FROM done WHERE subscription = 'slow' AND number > $from"
 		  . " AND number < (SELECT number FROM done WHERE $condition)");
 }
@@ -50,11 +50,11 @@ sub slow_deliveries_until
 my $insert = 'INSERT INTO slow (id, priority, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES';
 ask("$insert (2, 5, '{}', 'infinity')");
 cmp_ok(slow_deliveries_until("$insert (1, 5, '{}', NULL)", 'id = 1'),
-	'<', 10, 'a task with a smaller id starts within half a second');
+	'<', 10, 'a task with a smaller id waits for fewer than ten deliveries');
 cmp_ok(slow_deliveries_until('UPDATE slow SET retry_after = NULL WHERE id = 2', 'id = 2'),
-	'<', 10, 'a task that another session releases starts within half a second');
+	'<', 10, 'a task that another session releases waits for fewer than ten deliveries');
 cmp_ok(slow_deliveries_until("$insert (5000, 1, '{}', NULL)", 'id = 5000'),
-	'<', 10, 'a more urgent task starts within half a second');
+	'<', 10, 'a more urgent task waits for fewer than ten deliveries');
 
 # ------------------------------------------------------------------ turns by time
 
@@ -91,7 +91,7 @@ SQL
 	for my $case ([ 'f', 'does not wait for the flush of a claim' ], [ 't', 'flushes each claim with max_attempts' ])
 	{
 		ask("DELETE FROM claims; INSERT INTO $queue (payload) SELECT '{}' FROM generate_series(1, 20)");
-		wait_for_empty($node, $queue);
+		wait_until_empty($node, $queue);
 		is(ask('SELECT bool_and(is_flushed) FROM claims'), $case->[0], "$queue: the worker $case->[1]");
 		ask("SELECT ruststream.alter_subscription('$queue', max_attempts => 5)");
 	}
@@ -99,7 +99,9 @@ SQL
 
 # ------------------------------------------------------- a role without a worker
 
-# No publisher announces a prepared row, and its role has given up its worker.
+# No publisher announces a prepared row, and its role has given up its worker.  Such a role polls
+# once per minute.
+local $PostgreSQL::Test::Utils::timeout_default = 180;
 ask(<<'SQL');
 CREATE ROLE clerk LOGIN;
 CREATE SCHEMA clerk AUTHORIZATION clerk;
@@ -109,7 +111,7 @@ CREATE FUNCTION clerk.nothing(task jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('clerk', 'clerk.jobs', 'clerk.nothing', poll_interval => '1 s');
 INSERT INTO clerk.jobs (payload) VALUES ('{}');
 SQL
-wait_for_empty($node, 'clerk.jobs');
+wait_until_empty($node, 'clerk.jobs');
 ask("$publish(8000, 8000) AS i");
 wait_for_empty($node, 'quick', 'another role takes the only worker');
 ask("BEGIN; INSERT INTO clerk.jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'; COMMIT PREPARED 'p'");

@@ -35,7 +35,7 @@ my $idle = "SELECT bool_and(state = 'idle' AND since < clock_timestamp() - inter
   . " WHERE a.backend_type = 'ruststream worker' AND a.state IS DISTINCT FROM 'idle')"
   . " FROM ruststream.stat_worker";
 
-wait_for($node, $idle, 'the workers are idle');
+wait_until($node, $idle);
 
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'an INSERT wakes a worker');
@@ -43,17 +43,17 @@ wait_for_empty($node, 'jobs', 'an INSERT wakes a worker');
 $node->safe_psql('postgres', "SELECT ruststream.publish('jobs', '{}')");
 wait_for_empty($node, 'jobs', 'publish wakes a worker');
 
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 $node->safe_psql('postgres', "COPY jobs (payload) FROM PROGRAM 'echo {}; echo {}; echo {}'");
 wait_for_empty($node, 'jobs', 'COPY wakes a worker');
 
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 $node->safe_psql('postgres',
 	"BEGIN; SAVEPOINT s; INSERT INTO jobs (payload) VALUES ('{}'); RELEASE s; COMMIT");
 wait_for_empty($node, 'jobs', 'an INSERT in a savepoint wakes a worker');
 
 # No worker is woken before the commit, or after a rollback.
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 my $since = "SELECT string_agg(since::text, ' ' ORDER BY pid) FROM ruststream.stat_worker";
 my $before = $node->safe_psql('postgres', $since);
 $node->safe_psql('postgres', "BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); ROLLBACK");
@@ -70,7 +70,7 @@ wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which also delive
 # One commit with several rows wakes several workers.
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 $node->safe_psql('postgres',
 	q(INSERT INTO jobs (payload) SELECT '{"gate": 1}' FROM generate_series(1, 3)));
 wait_for($node, "SELECT count(*) = 3 FROM ruststream.running_delivery",
@@ -91,7 +91,7 @@ AS 'INSERT INTO done (queue, id) VALUES (job.group_name, job.id)';
 SELECT ruststream.subscribe('red', 'grouped', 'grouped_handler', poll_interval => '1 h');
 SELECT ruststream.subscribe('blue', 'grouped', 'grouped_handler', poll_interval => '1 h');
 SQL
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 for my $group ('red', 'blue')
 {
 	$node->safe_psql('postgres', "INSERT INTO grouped (group_name, payload) VALUES ('$group', '{}')");
@@ -107,7 +107,7 @@ CREATE FUNCTION parted_handler(job parted) RETURNS void LANGUAGE sql
 AS 'INSERT INTO done (queue, id) VALUES (''parted'', job.id)';
 SELECT ruststream.subscribe('parted', 'parted', 'parted_handler', poll_interval => '1 h');
 SQL
-wait_for($node, $idle, 'all are idle again');
+wait_until($node, $idle);
 $node->safe_psql('postgres', "INSERT INTO parted VALUES (1, '{}')");
 wait_for_empty($node, 'parted', 'an INSERT into a partitioned queue wakes a worker');
 

@@ -327,8 +327,8 @@ sub set_workers
 {
 	my ($value) = @_;
 	as('postgres', "ALTER SYSTEM SET ruststream.workers = $value; SELECT pg_reload_conf()");
-	wait_for($node, "SELECT current_setting('ruststream.workers') = '$value'", "the workers are $value");
-	wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", 'the workers have exited') if $value eq 'off';
+	wait_until($node, "SELECT current_setting('ruststream.workers') = '$value'");
+	wait_until($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'") if $value eq 'off';
 	return;
 }
 
@@ -428,7 +428,7 @@ CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_ad
 CREATE TRIGGER stall AFTER UPDATE ON taking FOR EACH ROW EXECUTE FUNCTION stall();
 INSERT INTO taking (payload) VALUES ('{}'), ('{}');
 SQL
-wait_for($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 'the worker stops in its claim');
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
 is(is_cause('taking', 2, 'lock_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'no remedy ends a worker that is claiming');
 open_gate();
 has_started('taking', 2);
@@ -461,7 +461,7 @@ foreach my $form (qw(row_lock lease))
 	make($fifo, "form => '$form', groups => true, fifo => true", "group_name => '*', retry_delay => '1 h'");
 	sql("INSERT INTO broken VALUES ('$fifo')");
 	publish($fifo, "group_name => 'a', priority => 1");
-	wait_for($node, "SELECT retry_after IS NOT NULL FROM $fifo", "$fifo: the first task fails");
+	wait_until($node, "SELECT retry_after IS NOT NULL FROM $fifo");
 	sql('DELETE FROM broken');
 	publish($fifo, "group_name => 'a', priority => 2");
 	is_cured($fifo, 2, 'group', like => qr/^Task 2 waits for task 1,.*Task 1 is not due until .*the handler is broken/);

@@ -32,7 +32,7 @@ my $workers = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker'";
 sub idle_pid
 {
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	wait_for($node, "SELECT count(*) = 1 AND bool_and(state = 'idle') $workers", 'one idle worker is left');
+	wait_until($node, "SELECT count(*) = 1 AND bool_and(state = 'idle') $workers");
 	return $node->safe_psql('postgres', "SELECT pid $workers");
 }
 
@@ -127,7 +127,7 @@ my $in_work = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'r
 # A cancelled delivery counts as failed.
 app(q{INSERT INTO blocked VALUES (101);
 	INSERT INTO jobs (id, payload) OVERRIDING SYSTEM VALUE VALUES (101, '{}')});
-wait_for($node, $in_work, 'a delivery is running');
+wait_until($node, $in_work);
 app('DELETE FROM blocked');
 $node->safe_psql('postgres', "SELECT pg_cancel_backend($pid)");
 wait_for_empty($node, 'app.jobs', 'a cancelled delivery is tried again');
@@ -138,7 +138,7 @@ is($node->safe_psql('postgres', "SELECT attempt, sqlstate FROM ruststream.failur
 # The delivery of a terminated worker does not count.
 app(q{INSERT INTO blocked VALUES (102);
 	INSERT INTO jobs (id, payload) OVERRIDING SYSTEM VALUE VALUES (102, '{}')});
-wait_for($node, $in_work, 'a delivery is running');
+wait_until($node, $in_work);
 app('DELETE FROM blocked');
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($pid)");
 wait_for_empty($node, 'app.jobs', 'another worker delivers the row of a terminated worker');
@@ -221,15 +221,15 @@ BEGIN
 	UPDATE app.sum_$name SET n = n + job.id;
 	INSERT INTO app.added_$name VALUES (job.id);
 END \$\$;
-INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 1000);
+INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 200);
 SELECT ruststream.subscribe('$name', '$name', 'add_$name', workers => 3, retry_delay => '10 ms');
 SQL
 	wait_for($node, "SELECT count(*) >= 2 $workers AND wait_event = 'advisory'", "deliveries at $level run in parallel");
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($node, "app.$name", "conflicting deliveries at $level end");
-	is(app("SELECT n, (SELECT count(*) FROM added_$name) FROM sum_$name"), '500500|1000',
+	is(app("SELECT n, (SELECT count(*) FROM added_$name) FROM sum_$name"), '20100|200',
 		'each delivery has exactly one effect');
-	wait_for($node, "SELECT transient > 0 AND acked = 1000 FROM ruststream.stat_subscription"
+	wait_for($node, "SELECT transient > 0 AND acked = 200 FROM ruststream.stat_subscription"
 		  . " WHERE subscription = '$name'", 'the counters show transient failures');
 	note(app("SELECT transient, failed FROM ruststream.stat_subscription WHERE subscription = '$name'"));
 	app("SELECT ruststream.unsubscribe('$name')");
@@ -256,7 +256,7 @@ ALTER TABLE many SET (autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_scal
 SELECT ruststream.subscribe('many', 'many', 'count', on_error => 'discard');
 SQL
 # Use a single worker, so that it makes all deliveries.
-$node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
+$node->append_conf('postgresql.conf', "ruststream.max_workers = 1\nautovacuum_naptime = 1s");
 $node->restart;
 $pid = idle_pid();
 
@@ -267,21 +267,20 @@ sub memory
 	return $anonymous;
 }
 
+my $tenth = long_run() ? 10_000 : 1200;    # a tenth of all deliveries
 my $deliveries = "SELECT deliveries FROM ruststream.stat_subscription WHERE subscription = 'many'";
-app(q{INSERT INTO many (payload) SELECT '{}' FROM generate_series(1, 10000)});
-wait_for_empty($node, 'app.many', '10,000 deliveries');
-wait_for($node, $deliveries, 'the counters show 10,000 deliveries', '10000');
+app("INSERT INTO many (payload) SELECT '{}' FROM generate_series(1, $tenth)");
+wait_until($node, $deliveries, $tenth);
 my $before = memory();
-app(q{INSERT INTO many (payload) SELECT '{}' FROM generate_series(1, 90000)});
-wait_for_empty($node, 'app.many', '100,000 deliveries');
-wait_for($node, $deliveries, 'the counters show 100,000 deliveries', '100000');
+app("INSERT INTO many (payload) SELECT '{}' FROM generate_series(1, 9 * $tenth)");
+wait_for($node, $deliveries, 'the counters show all deliveries', 10 * $tenth);
 my $after = memory();
 
 is($node->safe_psql('postgres', "SELECT pid $workers"), $pid, 'one worker has made all deliveries');
 wait_for($node, "SELECT acked, discarded, failed FROM ruststream.stat_subscription WHERE subscription = 'many'",
-	'one delivery in ten has failed', '90000|10000|10000');
+	'one delivery in ten has failed', 9 * $tenth . "|$tenth|$tenth");
 cmp_ok($after - $before, '<', 1024, "the worker grew by less than 1 MB ($before kB to $after kB)");
-is(app('SELECT n FROM tally'), '90000', 'every ack has one effect');
+is(app('SELECT n FROM tally'), 9 * $tenth, 'every ack has one effect');
 wait_for($node, 'SELECT count(*) <= 1000 FROM ruststream.failure_history'
 	  . " WHERE subscription = 'many'", 'old failures are deleted');
 

@@ -1,0 +1,74 @@
+# A PostgreSQL::Test::Cluster that runs single statements without starting psql, which would take
+# most of a test's time.  As in the base class, each call has a session of its own.
+package RuststreamNode;
+
+use strict;
+use warnings;
+
+use parent 'PostgreSQL::Test::Cluster';
+
+use Carp qw(croak);
+use DBI;
+use List::Util qw(min);
+use PostgreSQL::Test::Utils ();
+use Test::More ();
+use Time::HiRes qw(sleep time);
+
+# Return a new session of a role, by default the superuser.  Die if the connection fails.
+sub open_session
+{
+	my ($self, $database, $role) = @_;
+
+	return DBI->connect('dbi:Pg:' . $self->connstr($database), $role, undef,
+		{ RaiseError => 1, PrintError => 0, ShowErrorStatement => 1, pg_bool_tf => 1, pg_expand_array => 0, pg_enable_utf8 => 0 });
+}
+
+# Return the rows of the last statement as "psql -At" prints them.  Die if a statement fails.
+sub rows_of
+{
+	my ($session, $sql) = @_;
+	local $SIG{__WARN__} = sub { print @_ };    # Notices belong in the log.
+	my $statement = $session->prepare($sql, { pg_direct => 1, pg_server_prepare => 0 });
+
+	$statement->execute;
+	return '' unless $statement->{NUM_OF_FIELDS};
+	return join "\n", map { join '|', map { $_ // '' } @$_ } @{ $statement->fetchall_arrayref };
+}
+
+# Return true if the text certainly has only one statement, and nothing that only psql understands.
+sub is_one_statement
+{
+	my ($sql) = @_;
+	return $sql !~ /;\s*\S|\\|^\s*COPY/i;
+}
+
+sub safe_psql
+{
+	my ($self, $database, $sql, %option) = @_;
+	my ($flag, $role, @more) = @{ $option{extra_params} // [] };
+
+	return $self->SUPER::safe_psql($database, $sql, %option)
+	  if !is_one_statement($sql) || @more || ($flag // '-U') ne '-U' || grep { $_ ne 'extra_params' } keys %option;
+	return eval { rows_of($self->open_session($database, $role), $sql) } // croak $@;
+}
+
+# Repeat a query until it returns the expected text, by default 't'.  The server may be down
+# meanwhile.  After the default timeout, show the last result and return false.
+sub poll_query_until
+{
+	my ($self, $database, $query, $expected) = @_;
+	my $deadline = time + $PostgreSQL::Test::Utils::timeout_default;
+	my ($session, $result);
+
+	$expected //= 't';
+	for (my $pause = 0.01; time < $deadline; $pause = min(0.1, 1.5 * $pause))
+	{
+		$result = eval { rows_of($session //= $self->open_session($database), $query) } // do { undef $session; $@ };
+		return 1 if $result eq $expected;
+		sleep $pause;
+	}
+	Test::More::diag("timed out waiting for \"$expected\" from:\n$query\nThe last result was:\n$result");
+	return 0;
+}
+
+1;
