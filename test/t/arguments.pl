@@ -48,7 +48,7 @@ CREATE FOREIGN TABLE odd.elsewhere (id bigint) SERVER itself OPTIONS (table_name
 SQL
 
 # ruststream.wait would otherwise wait for its whole timeout.
-sql(q{ALTER ROLE somebody SET statement_timeout = '1 s'});
+sql(q{ALTER ROLE somebody SET statement_timeout = '200 ms'});
 
 # Execute lines of statements in one session of this role.  Return how many lines have raised an
 # error.

@@ -82,8 +82,9 @@ CREATE FUNCTION end_process(text) RETURNS void LANGUAGE c AS '$library';
 CREATE FUNCTION crash() RETURNS void LANGUAGE sql AS 'SELECT end_process(''kill'')';
 SELECT ruststream.schedule('crash', '\@yearly', 'crash');
 SQL
-# Ignore the exit status, because the crash may end this session before it reports its commit.
-$node->psql('postgres', "UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now()");
+# An UPDATE wakes no worker, but resume does.  Ignore the exit status, because the crash may end this
+# session before it reports its commit.
+$node->psql('postgres', "UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now(); SELECT ruststream.resume('crash')");
 wait_for($node, "SELECT result = 'failed' AND next_time > now() FROM ruststream.schedules", 'a run that keeps crashing fails');
 is($node->safe_psql('postgres', "SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules"),
 	't', 'the next run is planned');

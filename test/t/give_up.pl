@@ -131,6 +131,8 @@ my @cases = (
 		settings => "max_attempts => 2, dead_letter => 'committed_dead'", ends => 3 },
 );
 
+@cases = grep { $_->{name} =~ /^(row_lock|lease|keyed|aside|fifo|parallel)$/ } @cases unless long_run();
+
 foreach my $case (@cases)
 {
 	my ($name, $queue, $settings) = ($case->{name}, $case->{queue} // '', $case->{settings} // '');
@@ -174,7 +176,7 @@ SQL
 }
 
 my $killed = qr/background worker "parallel worker[^"]*" \(PID \d+\) was terminated by signal 9/;
-is(scalar(() = slurp_file($node->logfile) =~ /$killed/g), 5, 'five of the processes were parallel workers');
+is(scalar(() = slurp_file($node->logfile) =~ /$killed/g), long_run() ? 5 : 2, 'the parallel workers were killed');
 
 # resume makes the row available, and it gets as many deliveries as a new one.
 sql(q{SELECT ruststream.resume('aside')});
@@ -274,7 +276,7 @@ my $drain = q{CALL ruststream.drain('released')};
 foreach (1 .. 2)
 {
 	$node->psql('postgres', $drain);
-	wait_for_empty($node, 'ruststream.running_delivery', 'a draining session has exited');
+	wait_until_empty($node, 'ruststream.running_delivery');
 	sql('UPDATE released SET locked_until = NULL');
 }
 sql(q{SELECT ruststream.alter_subscription('released', workers => 1)});
