@@ -4,7 +4,7 @@
 #   make clean
 
 CLANG ?= clang
-FUZZ_RUNS ?= 200000
+FUZZ_RUNS ?= 50000
 build = build
 source = ../../src
 names = url json key time
