@@ -26,7 +26,7 @@ BEGIN
         FROM embed(texts) WHERE document_id = ids[place];
 END $$;
 
-SELECT ruststream.subscribe('embed', 'embedding', 'embed_documents', batch_size => 100);
+SELECT ruststream.subscribe('embed', 'embedding', 'embed_documents', batch_size => 100, transactional => false);
 
 INSERT INTO document VALUES (1, 'A queue is a table'), (2, 'One delivery is one transaction');
 SELECT ruststream.publish('embedding', jsonb_build_object('document', document_id)) FROM document;

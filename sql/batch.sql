@@ -49,32 +49,37 @@ LANGUAGE sql AS $$ SELECT rs_batch.answer('ruststream.subscribe(''x'', ''jobs'',
 SELECT arguments || ': ' || subscribing(arguments) FROM unnest(ARRAY[
 	$$'many'$$,
 	$$'each'$$,
-	$$'one', batch_size => 10$$,
-	$$'payloads', batch_size => 10$$,
-	$$'texts', batch_size => 10$$,
-	$$'second', batch_size => 10$$,
+	$$'one', batch_size => 10, transactional => false$$,
+	$$'payloads', batch_size => 10, transactional => false$$,
+	$$'texts', batch_size => 10, transactional => false$$,
+	$$'second', batch_size => 10, transactional => false$$,
 	$$'single_of_many'$$,
-	$$'proc', batch_size => 10$$,
+	$$'proc', batch_size => 10, transactional => false$$,
 	$$'many', batch_size => 0$$,
 	$$'many', batch_size => 10001$$,
+	$$'many', batch_size => 10$$,
 	$$'many', batch_size => 10, transactional => true$$,
-	$$'many', batch_size => 10, deliveries_per_commit => 5$$,
+	$$'many', batch_size => 10, transactional => false, deliveries_per_commit => 5$$,
 	-- these handlers and settings are accepted
 	$$'many', batch_size => 10, transactional => false$$,
-	$$'told', batch_size => 1$$,
+	$$'told', batch_size => 1, transactional => false$$,
 	$$'either'$$,
-	$$'either', batch_size => 10000$$]) AS arguments;
+	$$'either', batch_size => 10000, transactional => false$$]) AS arguments;
 -- alter_subscription also checks that the settings and the handler fit together
 SELECT call || ': ' || answer('ruststream.alter_subscription(''x'', ' || call || ')') FROM unnest(ARRAY[
 	$$transactional => true$$,
+	$$reset => '{transactional}'$$,
 	$$deliveries_per_commit => 2$$,
 	$$reset => '{batch_size}'$$,
 	$$handler => 'one'$$,
 	$$handler => 'one', reset => '{batch_size}'$$,
 	$$batch_size => 10$$,
-	$$transactional => true$$,
-	$$handler => 'many', batch_size => 10$$,
-	$$handler => 'many', batch_size => 10, reset => '{transactional}'$$]) AS call;
+	$$reset => '{transactional}'$$,
+	$$handler => 'many', batch_size => 10$$]) AS call;
+-- The view shows the values that apply, also for settings that were not given.
+SELECT transactional, coalescing FROM ruststream.subscriptions WHERE name = 'x';
+SELECT ruststream.alter_subscription('x', handler => 'many', batch_size => 10, transactional => false);
+SELECT transactional FROM ruststream.subscriptions WHERE name = 'x';
 \pset format aligned
 \pset tuples_only off
 SELECT ruststream.unsubscribe('x');
@@ -113,7 +118,7 @@ BEGIN
 	RETURN answers;
 END $$;
 CREATE TABLE deferred (i int UNIQUE, other int DEFAULT 7 REFERENCES deferred (i) DEFERRABLE INITIALLY DEFERRED);
-SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, max_attempts => 5, dead_letter => 'dead', retry_delay => '1 hour');
+SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead', retry_delay => '1 hour');
 
 CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS delayed, payload FROM jobs
 	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, payload FROM dead ORDER BY 1 DESC, 2;
@@ -319,7 +324,7 @@ CREATE TABLE told (id bigint PRIMARY KEY, headers json, attempt int);
 SELECT ruststream.attach_queue('told', 'id', headers_column => 'headers', attempt_column => 'attempt', delete_finished => true);
 CREATE FUNCTION headers(jobs told[], d ruststream.delivery[]) RETURNS void
 LANGUAGE sql AS $$ INSERT INTO rs_batch.effect (did) SELECT format('%s %s', t.id, t.headers) FROM unnest(d) AS t $$;
-SELECT ruststream.subscribe('t', 'told', 'headers', workers => 0, batch_size => 3, on_decode_error => 'discard');
+SELECT ruststream.subscribe('t', 'told', 'headers', workers => 0, batch_size => 3, transactional => false, on_decode_error => 'discard');
 INSERT INTO told (id, headers) VALUES (1, '{"a": "\u0000"}'), (2, '{"a": "2"}'), (3, '{"a": "\u0000"}'), (4, NULL), (5, '{"a": "\u0000"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('t');
@@ -341,7 +346,7 @@ BEGIN
 	RETURN (SELECT array_agg(CASE WHEN j.payload IS NULL THEN ruststream.retry() ELSE ruststream.ack() END ORDER BY ordinality)
 		FROM unnest(jobs) WITH ORDINALITY AS j);
 END $$;
-SELECT ruststream.subscribe('a', 'grouped', 'of_group', workers => 0, batch_size => 3, max_attempts => 2, dead_letter => 'b');
+SELECT ruststream.subscribe('a', 'grouped', 'of_group', workers => 0, batch_size => 3, transactional => false, max_attempts => 2, dead_letter => 'b');
 INSERT INTO grouped (id, grp, payload) VALUES (1, 'b', NULL), (2, 'a', NULL), (3, 'c', NULL), (4, 'a', '{}'), (5, 'a', NULL), (6, 'a', '{}');
 CALL ruststream.drain('a');
 SELECT id, grp, attempt FROM grouped ORDER BY id;
@@ -356,7 +361,7 @@ BEGIN
 	INSERT INTO rs_batch.effect (did) SELECT j.id FROM unnest(jobs) AS j;
 	PERFORM 1 / j.payload FROM unnest(jobs) AS j;
 END $$;
-SELECT ruststream.subscribe('b', 'bare', 'fussy', workers => 0, batch_size => 100, retry_delay => '1 hour');
+SELECT ruststream.subscribe('b', 'bare', 'fussy', workers => 0, batch_size => 100, transactional => false, retry_delay => '1 hour');
 INSERT INTO bare SELECT i, CASE WHEN i > 100 THEN 1 ELSE 0 END FROM generate_series(1, 150) AS i;
 -- the rows behind them are delivered
 SET client_min_messages = error;

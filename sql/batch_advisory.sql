@@ -36,7 +36,7 @@ BEGIN
 	PERFORM rs_batch_advisory.perform(j.payload->>'sql') FROM unnest(jobs) AS j WHERE j.payload ? 'sql';
 	RETURN rs_batch_advisory.answers(jobs);
 END $$;
-SELECT ruststream.subscribe('ba', 'jobs', 'handle', workers => 0, batch_size => 3, max_attempts => 5, dead_letter => 'dead');
+SELECT ruststream.subscribe('ba', 'jobs', 'handle', workers => 0, batch_size => 3, transactional => false, max_attempts => 5, dead_letter => 'dead');
 CREATE VIEW state AS SELECT 'jobs' AS t, id, account, attempt, retry_after IS NOT NULL AS delayed FROM jobs
 	UNION ALL SELECT 'dead', id, account, attempt, retry_after IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)

@@ -37,7 +37,7 @@ BEGIN
 	RETURN rs_batch_lease.answers(jobs);
 END $$;
 CREATE FUNCTION perform(command text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; END $$;
-SELECT ruststream.subscribe('bl', 'jobs', 'handle', workers => 0, batch_size => 4, max_attempts => 5, dead_letter => 'dead');
+SELECT ruststream.subscribe('bl', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead');
 CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS delayed, locked_until IS NOT NULL AS leased FROM jobs
 	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, locked_until IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
@@ -185,7 +185,7 @@ CREATE FUNCTION in_order(jobs texts[]) RETURNS void
 LANGUAGE sql AS $$ INSERT INTO rs_batch_lease.effect (did)
 	SELECT format('%s rows, in order: %s', cardinality(jobs), array_agg(id ORDER BY ordinality) = array_agg(id ORDER BY id COLLATE "C"))
 	FROM unnest(jobs) WITH ORDINALITY AS j $$;
-SELECT ruststream.subscribe('tl', 'texts', 'in_order', workers => 0, batch_size => 500);
+SELECT ruststream.subscribe('tl', 'texts', 'in_order', workers => 0, batch_size => 500, transactional => false);
 INSERT INTO texts SELECT (i * 7919 % 1000)::text FROM generate_series(0, 999) AS i;
 CALL ruststream.drain('tl');
 SELECT did FROM effect ORDER BY n;

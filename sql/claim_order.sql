@@ -270,7 +270,7 @@ SELECT id, attempt, payload FROM twins_dead ORDER BY id;
 -- the same for a row of a batch that a foreign key keeps in its queue
 CREATE TABLE keeps (id int REFERENCES twins);
 CREATE FUNCTION fail_all(twins[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
-SELECT ruststream.alter_subscription('twins', handler => 'fail_all', batch_size => 3, max_attempts => 1);
+SELECT ruststream.alter_subscription('twins', handler => 'fail_all', batch_size => 3, transactional => false, max_attempts => 1);
 INSERT INTO twins VALUES (3), (4), (5);
 INSERT INTO keeps VALUES (4);
 CALL ruststream.drain('twins');

@@ -120,7 +120,7 @@ SELECT handled(), count(*) FILTER (WHERE processed_at IS NULL) AS left, count(*)
 -- a batch has the newest row of each key
 CREATE FUNCTION work_all(jobs[]) RETURNS void
 LANGUAGE sql AS $$ INSERT INTO rs_coalescing.noted (job) SELECT string_agg(payload->>'job', '+' ORDER BY id) FROM unnest($1) $$;
-SELECT ruststream.subscribe('jobs', 'jobs', 'work_all', workers => 0, batch_size => 10, coalescing => true);
+SELECT ruststream.subscribe('jobs', 'jobs', 'work_all', workers => 0, batch_size => 10, transactional => false, coalescing => true);
 SELECT add('a1'), add('b1'), add('a2'), add('b2');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;

@@ -43,7 +43,7 @@ SELECT id, attempt, processed_at FROM orders ORDER BY id;
 
 -- A batch with one row.
 CREATE FUNCTION ship_all(tasks orders[]) RETURNS void LANGUAGE sql AS 'INSERT INTO moved SELECT ''book'' FROM unnest(tasks)';
-SELECT ruststream.subscribe('all', 'orders', 'ship_all', workers => 0, batch_size => 10);
+SELECT ruststream.subscribe('all', 'orders', 'ship_all', workers => 0, batch_size => 10, transactional => false);
 SELECT outcome, changes FROM ruststream.rehearse('all', '1');
 
 -- errors

@@ -44,7 +44,7 @@ BEGIN
 	RETURN ARRAY(SELECT CASE WHEN j.partition_key = 'a' AND j.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END
 		FROM unnest(jobs) WITH ORDINALITY AS j ORDER BY j.ordinality);
 END $$;
-SELECT ruststream.subscribe('keys', 'keys', 'once', workers => 0, batch_size => 10);
+SELECT ruststream.subscribe('keys', 'keys', 'once', workers => 0, batch_size => 10, transactional => false);
 SELECT fill('keys');
 CALL ruststream.drain('keys');
 SELECT * FROM taken();
@@ -75,7 +75,7 @@ DECLARE
 BEGIN
 	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
-SELECT ruststream.subscribe('keys_locked', 'keys_locked', 'batch_locked', workers => 0, batch_size => 10);
+SELECT ruststream.subscribe('keys_locked', 'keys_locked', 'batch_locked', workers => 0, batch_size => 10, transactional => false);
 SELECT fill('keys_locked');
 CALL ruststream.drain('keys_locked');
 SELECT * FROM taken();
@@ -94,12 +94,12 @@ DECLARE
 BEGIN
 	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
-SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, group_name => '*');
+SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false, group_name => '*');
 SELECT fill('groups');
 CALL ruststream.drain('groups');
 SELECT * FROM taken();
 -- one FIFO group: one row at a time
-SELECT ruststream.subscribe('a', 'groups', 'batch_groups', workers => 0, batch_size => 10);
+SELECT ruststream.subscribe('a', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false);
 SELECT fill('groups');
 CALL ruststream.drain('a');
 SELECT * FROM taken();
@@ -175,7 +175,7 @@ SELECT fill_hopeless();
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
 CALL ruststream.drain('groups');
-SELECT ruststream.subscribe('groups', 'groups', 'hopeless_batch', workers => 0, group_name => '*', on_error => 'discard', batch_size => 5);
+SELECT ruststream.subscribe('groups', 'groups', 'hopeless_batch', workers => 0, group_name => '*', on_error => 'discard', batch_size => 5, transactional => false);
 SELECT fill_hopeless();
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;

@@ -219,7 +219,7 @@ typedef struct ruststream_subscription
 	const char *handler;    /* SQL text, or the name of a stored procedure */
 	const char *program;    /* or a command for /bin/sh, or an HTTP URL; neither for a callback */
 	const char *group_name; /* the group to read; by default the subscription's name */
-	const char *transactional; /* "on" or "off"; NULL: off for programs and batches, on otherwise */
+	const char *transactional; /* "on" or "off"; NULL: on.  Programs and URLs are always off */
 	int workers;               /* number of threads of the command line; 1 by default */
 	int max_attempts;          /* needs dead_letter and the queue's attempt_column */
 	const char *dead_letter;   /* a group, or a table if the queue has no groups */
@@ -232,7 +232,7 @@ typedef struct ruststream_subscription
 	int64_t lease;           /* 30000 by default; rounded up to whole seconds */
 	int64_t timeout;         /* of a handler; none by default */
 	int64_t poll_interval;   /* 1000 by default */
-	int batch_size; /* most rows per call, up to 10000; not transactional.  0: no batches */
+	int batch_size; /* most rows per call, up to 10000; 0: no batches.  Needs transactional off */
 
 	bool coalescing;   /* call the handler once per partition key, with its newest due row */
 	bool create_index; /* create the index for coalescing, if it is missing */

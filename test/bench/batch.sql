@@ -6,5 +6,5 @@ BEGIN
 	INSERT INTO result (task, amount) SELECT t.id, (t.payload ->> 'amount')::int FROM unnest(tasks) AS t;
 END $$;
 
-SELECT ruststream.subscribe('batch', 'task', 'work_batch', batch_size => 1);
+SELECT ruststream.subscribe('batch', 'task', 'work_batch', batch_size => 1, transactional => false);
 SELECT ruststream.pause('batch');

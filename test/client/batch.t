@@ -30,7 +30,7 @@ sub fresh
 	die $refusal if $refusal;
 	$engine->sql('CREATE TABLE noted (' . $engine->columns({ form => '', roles => [] }) . ')');
 	run('attach', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index)) unless @$how;
-	my ($code, undef, $err) = run('subscribe', $engine->url, 'jobs', 'jobs', @$how, '--batch-size', $settings{batch_size} // 10,
+	my ($code, undef, $err) = run('subscribe', $engine->url, 'jobs', 'jobs', @$how, qw(--transactional off --batch-size), $settings{batch_size} // 10,
 		'--dead-letter', 'dead', '--lease', $settings{lease} // '30s', '--retry-delay', $settings{retry_delay} // '1h', '--poll-interval', '50ms',
 		$settings{max_attempts} ? ('--max-attempts', $settings{max_attempts}) : (),
 		$settings{timeout} ? ('--timeout', $settings{timeout}) : ());

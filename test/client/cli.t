@@ -148,6 +148,9 @@ for my $case (
 	[['--handler', 'SELECT 1', '--backoff', 'random'], 'backoff cannot be'],
 	[['--handler', 'SELECT 1', '--decode', 'xml'], 'decode cannot be'],
 	[['--handler', 'SELECT 1', '--transactional', 'maybe'], 'transactional cannot be'],
+	[['--handler', 'SELECT 1', '--batch-size', 2], 'a batch subscription cannot be transactional'],
+	[[qw(--exec true --transactional on)], 'a program or URL cannot be transactional'],
+	[[qw(--url http://localhost/ --transactional on)], 'a program or URL cannot be transactional'],
 	[['--handler', 'SELECT 1', '--max-attempts', '3'], 'max_attempts needs a dead_letter'],
 	[['--handler', 'SELECT 1', '--dead-letter', 'leased'], 'cannot go into the same table'],
 	[['--handler', 'SELECT 1', '--dead-letter', 'keyed'], 'has no column "retry_after"'])
@@ -571,7 +574,7 @@ my @fast = ('attach', $url, qw(fast --id id --delete-finished --locked-until));
 like((run(@fast, 'always'))[2], qr/NOT NULL column "always" cannot be the queue's locked_until/, 'a lease needs a column that allows NULL');
 like((run(@fast, qw(until --attempt made)))[2], qr/generated column "made" cannot be the queue's attempt/, 'an attempt needs one that can be written');
 run(@fast, 'until');
-run('subscribe', $url, qw(fast fast --batch-size 2000 --handler), 'UPDATE longest SET seconds = (SELECT (julianday(max(until)) - julianday()) * 86400 FROM fast)');
+run('subscribe', $url, qw(fast fast --batch-size 2000 --transactional off --handler), 'UPDATE longest SET seconds = (SELECT (julianday(max(until)) - julianday()) * 86400 FROM fast)');
 run('work', $url, 'fast', '--drain');
 is(sql('SELECT seconds <> 0 AND seconds < 30.1 FROM longest'), 1, 'no lease is longer than its setting, however many rows are claimed');
 

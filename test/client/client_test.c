@@ -1249,19 +1249,17 @@ test_batch_refusals(void)
 	ruststream_subscription subscription = {.name = "b", .queue = "leased", .batch_size = 10};
 	bool delivered = false;
 
-	subscription.transactional = "on";
 	ok(ruststream_subscribe(db, &subscription) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_message(db), "cannot be transactional") != NULL &&
 		   strstr(ruststream_hint(db), "omit batch_size") != NULL,
-	   "a batch subscription is not transactional, and the hint says what to do");
-	subscription.transactional = NULL;
+	   "batch_size needs transactional off, and the hint says what to do");
+	subscription.transactional = "off";
 	subscription.batch_size = 10001;
 	ok(ruststream_subscribe(db, &subscription) == RUSTSTREAM_REFUSED, "the batch size is limited");
 	subscription.batch_size = 10;
 	must(db, ruststream_subscribe(db, &subscription));
-	(void) sql("UPDATE ruststream_subscription SET transactional = 'on'");
-	is(sql("SELECT transactional FROM ruststream_subscription"), "NULL",
-	   "SQL cannot set it either");
+	(void) sql("UPDATE ruststream_subscription SET transactional = NULL");
+	is(sql("SELECT transactional FROM ruststream_subscription"), "off", "SQL cannot reset it");
 
 	ok(ruststream_worker_open(db, "b", ack_one, NULL, &worker) == RUSTSTREAM_REFUSED &&
 		   strstr(ruststream_hint(db), "ruststream_worker_open_batch") != NULL,
@@ -1314,7 +1312,7 @@ test_batch_memory(void)
 {
 	ruststream *db = begin();
 	const ruststream_subscription subscription = {
-		.name = "b", .queue = "leased", .batch_size = 20, .retry_delay = 1};
+		.name = "b", .queue = "leased", .batch_size = 20, .transactional = "off", .retry_delay = 1};
 	ruststream_worker *worker;
 	size_t before = 0;
 	size_t after;

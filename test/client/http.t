@@ -198,7 +198,7 @@ sub refusals
 		run('unsubscribe', $engine->{url}, 's');
 		run('attach', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
 	}
-	like((run(@command, '--url', $target, $name eq 'sqlite' ? qw(--transactional on) : ()))[2], qr/in an open transaction/, 'so is an open transaction');
+	like((run(@command, '--url', $target))[2], qr/in an open transaction/, 'so is the row lock form') if $name ne 'sqlite';
 	if ($name eq 'postgres')
 	{
 		ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, locked_until_column => 'locked_until')",

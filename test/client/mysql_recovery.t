@@ -54,7 +54,7 @@ sql('SET GLOBAL innodb_lock_wait_timeout = 50');
 
 # InnoDB rolls back the whole transaction after a deadlock.  If a handler ignores the error, its later writes must not be
 # committed without the earlier ones.
-for my $case (['row_lock'], ['lease'], ['advisory_lock'], ['row_lock', '--batch-size', 2])
+for my $case (['row_lock'], ['lease'], ['advisory_lock'], [qw(row_lock --batch-size 2 --transactional off)])
 {
 	my ($form, @options) = @$case;
 	new_queue($form);
@@ -141,7 +141,7 @@ sub start_program
 
 for my $form (sort keys %FORM)
 {
-	for my $options ([], [qw(--transactional on)], [qw(--batch-size 5)])
+	for my $options ([], [qw(--batch-size 5)])
 	{
 		$worker = start_program($form, @$options);
 		# Wait only for these connections, because the worker opens a new one to report a long task.

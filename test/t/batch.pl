@@ -45,7 +45,7 @@ BEGIN
 			ELSE ruststream.dead_letter() END ORDER BY ordinality)
 		FROM unnest(jobs) WITH ORDINALITY AS j JOIN unnest(d) WITH ORDINALITY AS t USING (ordinality));
 END \$\$;
-SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 3, batch_size => 17, dead_letter => 'dead_$queue',
+SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 3, batch_size => 17, transactional => false, dead_letter => 'dead_$queue',
 	poll_interval => '100 ms', retry_delay => '10 ms');
 SQL
 }
@@ -189,7 +189,7 @@ BEGIN
 	RAISE 'no good';
 END $$;
 INSERT INTO bare SELECT i FROM generate_series(1, 1500) AS i;
-SELECT ruststream.subscribe('bare', 'bare', 'fail', batch_size => 1500, retry_delay => '1 h', poll_interval => '10 ms');
+SELECT ruststream.subscribe('bare', 'bare', 'fail', batch_size => 1500, transactional => false, retry_delay => '1 h', poll_interval => '10 ms');
 SQL
 my $skipping = "SELECT count(*) > 0 FROM ruststream.stat_worker AS w JOIN pg_stat_activity AS a USING (pid)"
   . " WHERE w.subscription = 'bare' AND w.state = 'skipping'";
@@ -208,7 +208,7 @@ SELECT ruststream.create_queue('twins');
 INSERT INTO twins (id, payload) OVERRIDING SYSTEM VALUE
 SELECT i, '{}' FROM generate_series(1, 100000) AS i WHERE hashtextextended(i::text, 0) % 1000 = 1 LIMIT 2;
 CREATE FUNCTION conflict(tasks twins[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE serialization_failure; END $$;
-SELECT ruststream.subscribe('twins', 'twins', 'conflict', batch_size => 2, on_error => 'discard');
+SELECT ruststream.subscribe('twins', 'twins', 'conflict', batch_size => 2, transactional => false, on_error => 'discard');
 SQL
 wait_for_empty($node, 'twins', 'the tenth transient failure of such a batch counts as a failure');
 

@@ -52,7 +52,7 @@ BEGIN
 	RETURN (SELECT array_agg(CASE WHEN t.attempt = 1 AND t.id::bigint % 3 = 1 THEN ruststream.retry_after('1 ms')
 		ELSE ruststream.ack() END ORDER BY ordinality) FROM unnest(d) WITH ORDINALITY AS t);
 END \$\$;
-SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 2, batch_size => 5, lease => '1 s',
+SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 2, batch_size => 5, transactional => false, lease => '1 s',
 	poll_interval => '100 ms', retry_delay => '1 ms');
 SQL
 	return;

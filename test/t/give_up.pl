@@ -202,7 +202,7 @@ BEGIN
 		PERFORM handle(jobs[i].payload, d[i]);
 	END LOOP;
 END $$;
-SELECT ruststream.subscribe('batch', 'batch', 'handle_rows', batch_size => 20);
+SELECT ruststream.subscribe('batch', 'batch', 'handle_rows', batch_size => 20, transactional => false);
 SQL
 publish('batch', <<'SQL');
 INSERT INTO batch (payload)

@@ -243,7 +243,7 @@ ask(<<'SQL');
 SELECT ruststream.subscribe('long_key', 'long_key', 'toasted'),
 	ruststream.subscribe('long_lock_key', 'long_lock_key', 'toasted'),
 	ruststream.subscribe('long_group', 'long_group', 'toasted', group_name => '*'),
-	ruststream.subscribe('long_headers', 'long_headers', 'toasted_batch', batch_size => 2);
+	ruststream.subscribe('long_headers', 'long_headers', 'toasted_batch', batch_size => 2, transactional => false);
 SQL
 wait_for($node, 'SELECT count(*) FROM toasted', 'tasks with long keys, groups and headers are delivered', '160');
 unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or delivery fails to read a long value');

@@ -48,7 +48,7 @@ sub hours
 
 my %queue = (locked => "'row_lock'", leased => "'lease'", keyed => "'advisory_lock', lock_key => 'k{id}'",
 	batched => "'row_lock'", claimed => "'row_lock'");
-my %handler = (batched => "'work_batch', batch_size => 30", claimed => 'NULL');
+my %handler = (batched => "'work_batch', batch_size => 30, transactional => false", claimed => 'NULL');
 sql("SELECT ruststream.create_queue('$_', form => $queue{$_})") foreach keys %queue;
 sql("CREATE FUNCTION work_batch(tasks batched[]) RETURNS void LANGUAGE sql AS ''");
 

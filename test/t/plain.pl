@@ -196,7 +196,7 @@ CREATE FUNCTION pass(contended[]) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('contended', 'contended', 'pass');
 CALL ruststream.drain('contended', 1);
 ALTER SEQUENCE claims RESTART;
-SELECT ruststream.subscribe('contended', 'contended', 'pass', batch_size => 2);
+SELECT ruststream.subscribe('contended', 'contended', 'pass', batch_size => 2, transactional => false);
 CALL ruststream.drain('contended', 1);
 SELECT count(*) FROM contended
 SQL

@@ -39,7 +39,7 @@ my %queues = (
 foreach my $queue (sort keys %queues)
 {
 	my $array = $queues{$queue}{batch} ? '[]' : '';
-	my $setting = $queues{$queue}{batch} ? ', batch_size => 5' : '';
+	my $setting = $queues{$queue}{batch} ? ', batch_size => 5, transactional => false' : '';
 
 	ask(<<"SQL");
 CREATE TABLE $queue (id bigint NOT NULL GENERATED ALWAYS AS IDENTITY, priority integer, retry_after timestamptz,

@@ -76,7 +76,7 @@ SELECT ruststream.create_queue('batches', form => 'lease');
 CREATE FUNCTION take_rows(jobs batches[]) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(3600)';
 SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'keyed-{id}');
 SELECT ruststream.subscribe('leased', 'leased', 'take_long', lease => '1 h'),
-	ruststream.subscribe('batches', 'batches', 'take_rows', lease => '1 h', batch_size => 10),
+	ruststream.subscribe('batches', 'batches', 'take_rows', lease => '1 h', batch_size => 10, transactional => false),
 	ruststream.subscribe('keyed', 'keyed', 'take_long');
 INSERT INTO leased (payload) VALUES ('{}');
 INSERT INTO batches (payload) VALUES ('{}'), ('{}'), ('{}');

@@ -411,7 +411,7 @@ sql(<<'SQL');
 SELECT ruststream.create_queue('batched', form => 'lease');
 CREATE FUNCTION batch(tasks batched[]) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(1)';
 INSERT INTO batched (payload) VALUES ('{}'), ('{}');
-SELECT ruststream.subscribe('batched', 'batched', 'batch', batch_size => 2);
+SELECT ruststream.subscribe('batched', 'batched', 'batch', batch_size => 2, transactional => false);
 SQL
 is_cause('batched', 2, 'running', qr/^Process \d+ has claimed task 2, maybe together with others/);
 open_gate();

@@ -12,7 +12,7 @@ QUEUES = {
 	'row lock': ('', ''),
 	'row lock, dead letters': ('', "dead_letter => 'dead_rows'"),
 	'row lock, shared commits': ('', 'deliveries_per_commit => 20'),
-	'row lock, batches': ('', 'batch_size => 10'),
+	'row lock, batches': ('', 'batch_size => 10, transactional => false'),
 	'row lock, FIFO groups': ('groups => true, fifo => true', "group_name => '*', on_error => 'retry'"),
 	'row lock, partition keys': ('partition_key => true', ''),
 	'lease': ("form => 'lease'", "lease => '1 s'"),

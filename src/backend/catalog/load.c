@@ -209,12 +209,15 @@ bind_group(const RsRow *row, RsSubscription *subscription)
 }
 
 /*
- * Read and check batch_size.  A batch is one claim, one call of its handler and, in the row lock
- * form, one commit.
+ * Read and check transactional and batch_size.  A batch is one claim, one call of its handler and,
+ * in the row lock form, one commit.
  */
 static void
 bind_batch(const RsRow *row, RsSubscription *subscription)
 {
+	subscription->policy.transactional =
+		rs_row_isnull(row, RS_SUBSCRIPTION_TRANSACTIONAL) ||
+		DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_TRANSACTIONAL));
 	subscription->batch_size =
 		integer_setting(row, RS_SUBSCRIPTION_BATCH_SIZE, "batch_size", 1, RS_MAX_BATCH, 0);
 	if (subscription->batch_size == 0)
@@ -223,15 +226,13 @@ bind_batch(const RsRow *row, RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a function that is called after a change cannot take batches"),
 				errhint("Leave out batch_size."));
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_TRANSACTIONAL) &&
-		DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_TRANSACTIONAL)))
-		ereport(
-			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-			errmsg("a batch subscription cannot be transactional"),
-			errdetail("One call handles several rows with different outcomes. Its writes cannot "
-					  "be rolled back for only some of them."),
-			errhint("Leave out transactional, or leave out batch_size and take one row at a "
-					"time."));
+	if (subscription->policy.transactional)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a batch subscription cannot be transactional"),
+				errdetail("The writes of one call cannot be rolled back for only some of its rows, "
+						  "so a task's writes can be committed twice."),
+				errhint("Set transactional => false, or leave out batch_size and use "
+						"deliveries_per_commit."));
 }
 
 /*
@@ -269,9 +270,6 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 	rs_policy *policy = &subscription->policy;
 	char *backoff = text_setting(row, RS_SUBSCRIPTION_BACKOFF);
 
-	policy->transactional = rs_row_isnull(row, RS_SUBSCRIPTION_TRANSACTIONAL)
-								? subscription->batch_size == 0
-								: DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_TRANSACTIONAL));
 	policy->max_attempts =
 		integer_setting(row, RS_SUBSCRIPTION_MAX_ATTEMPTS, "max_attempts", 1, PG_INT32_MAX, 0);
 	if (policy->max_attempts > 0 && !policy->has_dead_letter)

@@ -85,7 +85,9 @@ answer_overview(tables *me)
 /* Do not show a handler's URL, which may contain a password or a token. */
 static const char settings_query[] =
 	"SELECT name, queue, handler, CASE WHEN program LIKE 'http://%' OR program LIKE 'https://%' "
-	"THEN 'an HTTP URL' ELSE program END, group_name, transactional, workers, batch_size, "
+	"THEN 'an HTTP URL' ELSE program END, group_name, "
+	"COALESCE(transactional, CASE WHEN program IS NULL THEN 'on' ELSE 'off' END), workers, "
+	"batch_size, "
 	"max_attempts, dead_letter, on_error, on_decode_error, decode, backoff, "
 	"retry_delay_ms / 1e3, max_retry_delay_ms / 1e3, lease_ms / 1e3, timeout_ms / 1e3, "
 	"poll_interval_ms / 1e3, NULLIF(coalescing, 0), schedule, NULLIF(catch_up, 0) FROM "

@@ -30,16 +30,19 @@ bind_handler(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
-	/* A program cannot write through the delivery's transaction, so none is open while it runs. */
 	plan->policy.transactional = from->transactional != NULL
 									 ? strcmp(from->transactional, "on") == 0
-									 : from->program == NULL && from->batch_size == 0;
+									 : from->program == NULL;
 	if (from->handler != NULL && from->program != NULL)
 		return rs_refuse(session, "Give one of them.",
 						 "a subscription has a handler or a program, not both");
-	if (rs_is_http(from->program) && (plan->policy.transactional || plan->form == RS_FORM_ROW_LOCK))
+	if (from->program != NULL && plan->policy.transactional)
 		return rs_refuse(session,
-						 "Use a queue with leases or advisory locks, and omit transactional.",
+						 "Omit transactional. Only an SQL handler or a callback can write in the "
+						 "delivery's transaction.",
+						 "a program or URL cannot be transactional");
+	if (rs_is_http(from->program) && plan->form == RS_FORM_ROW_LOCK)
+		return rs_refuse(session, "Use a queue with leases or advisory locks.",
 						 RS_HTTP_NEEDS_NO_TRANSACTION);
 	if (rs_is_http(from->program) && plan->queue.retry_after_column == NULL)
 		return rs_refuse(session, "Attach the queue with a column for retry_after.",
@@ -47,7 +50,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 	if (rs_is_http(from->program) && !rs_http_check(from->program, false, session->error))
 		return false;
 	if (from->batch_size > 0 && plan->policy.transactional)
-		return rs_refuse(session, "Omit transactional, or omit batch_size.",
+		return rs_refuse(session, "Set transactional to off, or omit batch_size.",
 						 "a batch subscription cannot be transactional");
 	if (from->batch_size > 0 && rs_table_series(&plan->table) != RS_SERIES_NONE)
 		return rs_refuse(

@@ -17,12 +17,11 @@
  *	group_name		the group that it reads; NULL: the subscription's name; '*': every
  *					group of a fifo queue
  *	transactional	true: the handler's writes and the end of the task are one commit;
- *					false: the writes stay, whatever the outcome is; NULL: true, but
- *					false for batches
+ *					false: the writes stay, whatever the outcome is; NULL: true
  *	workers			how many workers may serve it in parallel; 0: none, so that only CALL
  *					ruststream.drain delivers
  *	batch_size		pass up to this many rows to the handler per call, as an array; NULL:
- *					pass one row, not in an array.  Batches are never transactional
+ *					pass one row, not in an array.  Needs transactional => false
  *	max_attempts	move a row to dead_letter after this many failed attempts; needs
  *					dead_letter and an attempt column
  *	dead_letter		a group, or a table if the queue has no groups

@@ -88,7 +88,7 @@ CREATE PROCEDURE ruststream.internal_run_apart(INOUT state ruststream.internal_s
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	transactional boolean := COALESCE(s.transactional, s.batch_size IS NULL);
+	transactional boolean := COALESCE(s.transactional, true);
 	claim text := ruststream.internal_claiming(s);
 	handle text := pg_catalog.format('SELECT * FROM ruststream.internal_handle_%s($1, $2)', s.id);
 	rows ruststream.internal_row[];

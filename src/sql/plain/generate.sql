@@ -79,7 +79,7 @@ BEGIN
 		'search_path', quote_nullable(s.search_path),
 		'take_error', 'GET STACKED DIAGNOSTICS report.state = RETURNED_SQLSTATE, report.message = MESSAGE_TEXT,
 			report.detail = PG_EXCEPTION_DETAIL, report.hint = PG_EXCEPTION_HINT, report.context = PG_EXCEPTION_CONTEXT;',
-		'transactional', coalesce(s.transactional, s.batch_size IS NULL),
+		'transactional', coalesce(s.transactional, true),
 		'input_type', CASE WHEN key_size IS NOT NULL THEN 'pg_catalog.record'
 			ELSE coalesce(handler.proargtypes[0]::regtype, ruststream.internal_column_type(queue.relation, queue.payload_column))::text END,
 		'input', ruststream.internal_handler_input(s, queue),

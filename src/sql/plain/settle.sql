@@ -195,7 +195,7 @@ BEGIN
 		report.message := NULL;
 	END IF;
 	RETURN ROW(outcome, ruststream.internal_settling(s, queue, report, outcome, until),
-		coalesce(s.transactional, s.batch_size IS NULL) AND outcome <> 'ack',
+		coalesce(s.transactional, true) AND outcome <> 'ack',
 		concat(format('SELECT FROM %s AS q WHERE q.%I OPERATOR(pg_catalog.=) %L', ruststream.internal_label(queue.relation),
 			queue.id_column, report.id), ' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL'),
 		ruststream.internal_settling_others(queue, report, outcome, until), report, s.search_path);

@@ -228,9 +228,9 @@ BEGIN
 	ELSIF s.batch_size IS NOT NULL AND s.source IS NOT NULL THEN
 		problem := 'a function that is called after a change cannot take batches';
 		hint := 'Leave out batch_size.';
-	ELSIF s.batch_size IS NOT NULL AND s.transactional THEN
+	ELSIF s.batch_size IS NOT NULL AND coalesce(s.transactional, true) THEN
 		problem := 'a batch subscription cannot be transactional';
-		hint := 'Leave out transactional, or leave out batch_size and take one row at a time.';
+		hint := 'Set transactional => false, or leave out batch_size and use deliveries_per_commit.';
 	ELSIF ruststream.internal_coalesces(s) AND form = 'advisory_lock' THEN
 		problem := 'queues of the advisory lock form cannot coalesce';
 		hint := 'Use a queue of the row lock or lease form.';
@@ -251,7 +251,7 @@ BEGIN
 		RAISE feature_not_supported USING
 			MESSAGE = format('queue %s cannot be served at %s, the default of this session', label, level),
 			HINT = 'Attach the queue with isolation => ''read committed''.';
-	ELSIF form = 'lease' AND level = 'repeatable read' AND coalesce(s.transactional, s.batch_size IS NULL) THEN
+	ELSIF form = 'lease' AND level = 'repeatable read' AND coalesce(s.transactional, true) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'a lease queue cannot be delivered transactionally at repeatable read',
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';

@@ -27,8 +27,8 @@ setup
 
 	SELECT ruststream.attach_queue('q', 'id', payload_column => 'payload', delete_finished => true);
 	SELECT ruststream.attach_queue('k', 'id', payload_column => 'payload', lock_key => U&'batch-\007Bid\007D', delete_finished => true);
-	SELECT ruststream.subscribe('rows', 'q', 'work', workers => 0, batch_size => 2);
-	SELECT ruststream.subscribe('keys', 'k', 'work', workers => 0, batch_size => 2);
+	SELECT ruststream.subscribe('rows', 'q', 'work', workers => 0, batch_size => 2, transactional => false);
+	SELECT ruststream.subscribe('keys', 'k', 'work', workers => 0, batch_size => 2, transactional => false);
 	INSERT INTO q SELECT i FROM generate_series(1, 6) AS i;
 	INSERT INTO k SELECT i FROM generate_series(1, 6) AS i;
 }

@@ -57,8 +57,10 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	catch_up TINYINT NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT `a subscription has a handler or a program, not both`
 		CHECK (handler IS NULL OR program IS NULL),
-	CONSTRAINT `batch_size cannot be combined with transactional = on`
-		CHECK (batch_size IS NULL OR transactional IS NULL OR transactional <> 'on'),
+	CONSTRAINT `a program or URL cannot be transactional`
+		CHECK (program IS NULL OR COALESCE(transactional, 'off') = 'off'),
+	CONSTRAINT `batch_size needs transactional = off`
+		CHECK (batch_size IS NULL OR program IS NOT NULL OR COALESCE(transactional, 'on') = 'off'),
 	FOREIGN KEY (queue) REFERENCES ruststream_queue (name)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

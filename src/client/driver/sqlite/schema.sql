@@ -61,8 +61,10 @@ CREATE TABLE ruststream_subscription (
 	catch_up INTEGER NOT NULL DEFAULT 0 CHECK (catch_up IN (0, 1)),
 	CONSTRAINT "a subscription has a handler or a program, not both"
 		CHECK (handler IS NULL OR program IS NULL),
-	CONSTRAINT "batch_size cannot be combined with transactional = on"
-		CHECK (batch_size IS NULL OR transactional IS NOT 'on')
+	CONSTRAINT "a program or URL cannot be transactional"
+		CHECK (program IS NULL OR transactional IS NOT 'on'),
+	CONSTRAINT "batch_size needs transactional = off"
+		CHECK (batch_size IS NULL OR program IS NOT NULL OR transactional IS 'off')
 );
 
 CREATE INDEX ruststream_subscription_queue ON ruststream_subscription (queue);
