@@ -18,6 +18,7 @@
 #include "utils/guc.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/statement.h"
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/process/process.h"
@@ -84,6 +85,7 @@ _PG_init(void)
 	MarkGUCPrefixReserved("ruststream");
 
 	rs_catalog_init();
+	rs_statement_init();
 	rs_planner_init();
 	rs_wake_init();
 

@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/statement.h"
 #include "backend/change/change.h"
 
 #include "catalog/pg_class.h"
@@ -110,10 +111,9 @@ rs_backfill(const RsSubscription *subscription, const RsDelivery *delivery)
 		values = rs_key_values(before, recorder.key_type, recorder.key_count);
 
 	SPI_connect();
-	if (SPI_execute_with_args(select_sql(subscription->source, &recorder, before == NULL),
-							  before == NULL ? 0 : recorder.key_count, recorder.key_type, values,
-							  NULL, true, 0) != SPI_OK_SELECT)
-		elog(ERROR, "could not read the keys of table %s", rs_relation_label(subscription->source));
+	rs_select(&(RsOwnStatement){.text = select_sql(subscription->source, &recorder, before == NULL),
+								.table = subscription->source},
+			  before == NULL ? 0 : recorder.key_count, recorder.key_type, values);
 	if (SPI_processed > 0)
 	{
 		bool is_last = SPI_processed < PORTION;

@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/distrust.h"
 #include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
@@ -146,7 +147,8 @@ insert(Relation queue, TupleTableSlot *slot)
 	RsIdentity writer;
 
 	rs_become(queue->rd_rel->relowner, &writer);
-	rs_ignore_search_path();
+	if (rs_update_runs_code(queue, ""))
+		rs_distrust_caller(NULL);
 	InitResultRelInfo(result, queue, 0, NULL, 0);
 	ExecOpenIndices(result, false);
 	if (queue->rd_att->constr != NULL)

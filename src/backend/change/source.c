@@ -13,6 +13,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/statement.h"
 #include "backend/change/change.h"
 #include "backend/shmem/shmem.h"
 
@@ -152,7 +153,8 @@ rs_source_attach(const RsRow *row)
 				"CREATE TRIGGER %s %s EXECUTE FUNCTION ruststream.record_change(%s)",
 				quote_identifier(name), psprintf(triggers[i].events, rs_relation_label(source)),
 				quote_literal_cstr(subscription)));
-		ObjectAddressSet(of_trigger, TriggerRelationId, get_trigger_oid(source, name, false));
+		ObjectAddressSet(of_trigger, TriggerRelationId, get_trigger_oid(source, name, true));
+		rs_require_same(OidIsValid(of_trigger.objectId), rs_relation_label(source));
 		(void) deleteDependencyRecordsForSpecific(TriggerRelationId, of_trigger.objectId,
 												  DEPENDENCY_AUTO, RelationRelationId,
 												  of_queue.objectId);
@@ -180,7 +182,10 @@ rs_source_detach(const RsRow *row)
 		if (OidIsValid(get_trigger_oid(source, name, true)))
 			rs_execute_as_caller(psprintf("DROP TRIGGER %s ON %s", quote_identifier(name),
 										  rs_relation_label(source)));
+		rs_require_same(!OidIsValid(get_trigger_oid(source, name, true)),
+						rs_relation_label(source));
 	}
 	if (get_rel_name(queue) != NULL)
 		rs_execute_as_caller(psprintf("DROP TABLE %s", rs_relation_label(queue)));
+	rs_require_same(get_rel_name(queue) == NULL, rs_relation_label(queue));
 }

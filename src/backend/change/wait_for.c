@@ -19,47 +19,59 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/distrust.h"
+#include "backend/catalog/statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
+#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
+#include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_wait_for);
 
 typedef struct Wait
 {
-	Oid owner;         /* the owner of the change queue, who reads it */
-	const char *queue; /* its schema and name */
-	Datum snapshot;    /* the snapshot of the beginning */
-	bool has_last;     /* last is set */
-	int64 last;        /* the largest id at the beginning, or after the backfill */
-	int64 found;       /* all changes before this id are handled */
+	Oid queue;      /* the change queue */
+	Datum snapshot; /* the snapshot of the beginning */
+	bool has_last;  /* last is set */
+	int64 last;     /* the largest id at the beginning, or after the backfill */
+	int64 found;    /* all changes before this id are handled */
 } Wait;
 
-/* Run a query on the queue that returns a bigint.  Return false if there is no row, or a NULL. */
+/*
+ * Run a query on the queue as its owner.  The query returns a bigint.  Return false if there is no
+ * row, or a NULL.
+ */
 static bool
 ask(const Wait *wait, const char *format, int count, Oid *types, Datum *values, int64 *result)
 {
-	char *sql = psprintf(format, wait->queue);
+	MemoryContext save_context = MemoryContextSwitchTo(CurTransactionContext);
+	RsOwnStatement query = {.table = wait->queue};
 	RsIdentity caller;
 	bool isnull = true;
 
-	rs_become(wait->owner, &caller);
-	rs_ignore_search_path();
+	LockRelationOid(wait->queue, AccessShareLock);
+	if (!OidIsValid(rs_relation_owner(wait->queue)))
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
+				errmsg("the change queue of the subscription was dropped"),
+				errhint("Call ruststream.on_change again."));
+	query.text = psprintf(format, rs_relation_label(wait->queue));
+	rs_become(rs_relation_owner(wait->queue), &caller);
+	rs_distrust_caller(NULL);
 	PushActiveSnapshot(GetTransactionSnapshot());
-	if (SPI_execute_with_args(sql, count, types, values, NULL, true, 1) != SPI_OK_SELECT)
-		elog(ERROR, "could not read change queue %s", wait->queue);
+	rs_select(&query, count, types, values);
 	if (SPI_processed > 0)
 		*result =
 			DatumGetInt64(SPI_getbinval(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1, &isnull));
 	PopActiveSnapshot();
 	rs_become_again(&caller);
 	SPI_freetuptable(SPI_tuptable);
-	pfree(sql);
+	MemoryContextSwitchTo(save_context);
 	return !isnull;
 }
 
@@ -72,18 +84,21 @@ is_handled(Wait *wait)
 	int64 ignored;
 
 	/* A row without a key is a backfill task: it has more existing rows to record. */
-	if (ask(wait, "SELECT id FROM %s WHERE key IS NULL LIMIT 1", 0, NULL, NULL, &ignored))
+	if (ask(wait, "SELECT id::pg_catalog.int8 FROM %s WHERE key IS NULL LIMIT 1", 0, NULL, NULL,
+			&ignored))
 		return false;
-	if (!wait->has_last &&
-		!ask(wait, "SELECT pg_catalog.max(id) FROM %s", 0, NULL, NULL, &wait->last))
+	if (!wait->has_last && !ask(wait, "SELECT pg_catalog.max(id)::pg_catalog.int8 FROM %s", 0, NULL,
+								NULL, &wait->last))
 		return true;
 	wait->has_last = true;
 	values[1] = Int64GetDatum(wait->last);
 	return !ask(wait,
-				"SELECT id FROM %s WHERE id BETWEEN $1 AND $2"
-				" AND (pg_catalog.pg_visible_in_snapshot(transaction_id, $3) OR transaction_id >="
+				"SELECT q.id::pg_catalog.int8 FROM %s AS q"
+				" WHERE id OPERATOR(pg_catalog.>=) $1 AND id OPERATOR(pg_catalog.<=) $2"
+				" AND (pg_catalog.pg_visible_in_snapshot(transaction_id, $3)"
+				" OR transaction_id OPERATOR(pg_catalog.>=)"
 				" pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()))"
-				" ORDER BY id LIMIT 1",
+				" ORDER BY q.id LIMIT 1",
 				lengthof(values), types, values, &wait->found);
 }
 
@@ -121,7 +136,6 @@ static void
 begin(Wait *wait, const char *subscription)
 {
 	RsRow *row = rs_subscription_row(subscription);
-	Oid queue;
 
 	if (row == NULL)
 		(void) rs_subscription_id(subscription, false); /* raises the error */
@@ -129,16 +143,15 @@ begin(Wait *wait, const char *subscription)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("subscription \"%s\" does not follow the changes of a table", subscription),
 				errhint("Name a subscription that ruststream.on_change has created."));
-	queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-	wait->owner = rs_relation_owner(queue);
-	wait->queue = rs_relation_label(queue);
+	wait->queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
 	wait->snapshot = OidFunctionCall0(F_PG_CURRENT_SNAPSHOT);
 }
 
 /*
  * ruststream.wait_for(subscription, timeout): return when all changes that were committed before
  * have been handled.  Errors: 25001 inside a transaction block, 42704 no such subscription, 42809
- * the subscription does not follow a table, 55000 the timeout has passed.
+ * the subscription does not follow a table, 42P01 its queue was dropped, 55000 the timeout has
+ * passed.
  */
 Datum
 rs_sql_wait_for(PG_FUNCTION_ARGS)

@@ -21,6 +21,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/statement.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/nbtree.h"
@@ -160,7 +161,7 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	 * Only our own statements skip pages.  A serializable transaction must read each page to take
 	 * its predicate lock.  A scan for several values (an array) chooses its next page itself.
 	 */
-	if (rs_planner_own_text == NULL || !ScanDirectionIsForward(direction) ||
+	if (rs_own_statement == NULL || !ScanDirectionIsForward(direction) ||
 		IsolationIsSerializable() || state->numArrayKeys != 0 ||
 		!RelationNeedsWAL(scan->indexRelation))
 		return btgettuple(scan, direction);

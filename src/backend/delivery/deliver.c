@@ -326,8 +326,8 @@ error_being_settled(const RsClaim *claim)
 	return claim->is_batch ? claim->call.error : claim->current->error;
 }
 
-RsDelivered
-rs_deliver(RsEngine *engine, int64 max_rows)
+static RsDelivered
+deliver_or_recover(RsEngine *engine, int64 max_rows)
 {
 	RsClaim state = {.engine = engine, .outlook.may_be_more = true};
 	RsClaim *const claim = &state;
@@ -376,5 +376,25 @@ rs_deliver(RsEngine *engine, int64 max_rows)
 	else
 		rs_signals_restore();
 	MemoryContextSwitchTo(engine->context);
+	return result;
+}
+
+bool rs_is_delivering = false;
+
+RsDelivered
+rs_deliver(RsEngine *engine, int64 max_rows)
+{
+	RsDelivered result = {0};
+
+	rs_is_delivering = true;
+	PG_TRY();
+	{
+		result = deliver_or_recover(engine, max_rows);
+	}
+	PG_FINALLY();
+	{
+		rs_is_delivering = false;
+	}
+	PG_END_TRY();
 	return result;
 }

@@ -119,6 +119,14 @@ extern void rs_committed_finish(RsClaim *claim);
 extern int rs_find_rows(RsClaim *claim, int limit);
 extern int rs_claim_unlocked(RsClaim *claim, int limit);
 
+/* --------------------------------------------------------------- deliver.c */
+
+/*
+ * True during a delivery or a rehearsal.  A session has only one of them at a time, but user code
+ * runs in all of their steps: in policies, domains and deferred triggers as well as in the handler.
+ */
+extern bool rs_is_delivering;
+
 /* ---------------------------------------------------------------- engine.c */
 
 /* Give the engine a loaded subscription, or free the subscription so that it is loaded again. */

@@ -110,7 +110,9 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	if (engine->id_type.oid != id_type)
 		engine->skipped.count = 0;
 	engine->id_type.oid = id_type;
-	engine->plans = rs_plans_create(queue, &subscription->destination, engine->context);
+	engine->plans = rs_plans_create(queue, engine->context);
+	rs_plans_set_destination(engine->plans, subscription->dead_letter_table,
+							 &subscription->destination);
 }
 
 /* Load the subscription in a separate transaction.  Return false if one of its tables is locked. */

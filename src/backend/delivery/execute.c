@@ -1,16 +1,20 @@
 /*-------------------------------------------------------------------------
  *
  * execute.c
- *	  Prepare, keep and execute the statements of the core's catalogue.  planner.c learns from this
- *	  file which statement is being executed.
+ *	  Prepare, keep and execute the statements of the core's catalogue.  The hooks of statement.c
+ *	  and planner.c learn from this file which statement is being executed.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
+#include "backend/catalog/statement.h"
 #include "backend/delivery/execute.h"
 
 #include "catalog/pg_type_d.h"
+#include "utils/builtins.h"
+#include "utils/inval.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/plancache.h"
@@ -21,8 +25,9 @@
 
 typedef struct RsPlan
 {
-	SPIPlanPtr plan;  /* NULL: not prepared yet */
-	const char *text; /* as the plan source holds it, for the planner hook */
+	SPIPlanPtr plan; /* NULL: not prepared yet */
+	RsOwnStatement own;
+	int uses; /* the running executions: a trigger can execute the statement again */
 	rs_statement statement;
 } RsPlan;
 
@@ -31,22 +36,29 @@ struct RsPlans
 	MemoryContext context;
 	const RsQueue *queue;
 	const rs_destination *destination;
+	Oid destination_relid;
 	int count[RS_OPERATION_COUNT]; /* statements of each operation; -1: not counted yet */
 	RsPlan plan[RS_OPERATION_COUNT][RS_MAX_STATEMENTS];
 };
 
 RsPlans *
-rs_plans_create(const RsQueue *queue, const rs_destination *destination, MemoryContext parent)
+rs_plans_create(const RsQueue *queue, MemoryContext parent)
 {
 	MemoryContext context = AllocSetContextCreate(parent, "ruststream plans", ALLOCSET_SMALL_SIZES);
 	RsPlans *plans = MemoryContextAllocZero(context, sizeof(RsPlans));
 
 	plans->context = context;
 	plans->queue = queue;
-	plans->destination = destination;
 	for (int i = 0; i < RS_OPERATION_COUNT; i++)
 		plans->count[i] = -1;
 	return plans;
+}
+
+void
+rs_plans_set_destination(RsPlans *plans, Oid relid, const rs_destination *destination)
+{
+	plans->destination = destination;
+	plans->destination_relid = relid;
 }
 
 void
@@ -120,41 +132,69 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 	return InvalidOid;
 }
 
-/* Prepare one statement of the catalogue and keep it. */
+/* Replace the names of a table by its current ones, unless it was dropped. */
+static void
+update_names(Oid relid, const char **schema, const char **name)
+{
+	const char *current_schema = get_namespace_name(get_rel_namespace(relid));
+	const char *current_name = get_rel_name(relid);
+
+	if (current_schema == NULL || current_name == NULL)
+		return;
+	*schema = current_schema;
+	*name = current_name;
+}
+
+/* Prepare one statement of the catalogue and keep it.  Sets rs_own_statement. */
 static void
 prepare(RsPlans *plans, rs_operation operation, int index)
 {
+	MemoryContext scratch =
+		AllocSetContextCreate(CurTransactionContext, "ruststream statement", ALLOCSET_SMALL_SIZES);
+	MemoryContext save_context = MemoryContextSwitchTo(scratch);
 	RsPlan *plan = &plans->plan[operation][index];
+	rs_table table = plans->queue->table;
+	rs_destination destination = {0};
 	Oid types[RS_MAX_PARAMETERS];
-	size_t size = 1024;
-	char *text = MemoryContextAlloc(plans->context, size);
+	size_t size;
+	char *text;
 	SPIPlanPtr prepared;
 	CachedPlanSource *source;
 
-	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index,
-										  &plans->queue->table, plans->destination, text, size);
-	if (plan->statement.length >= size)
+	update_names(plans->queue->relid, &table.schema, &table.name);
+	if (OidIsValid(plans->destination_relid))
 	{
-		size = plan->statement.length + 1;
-		text = repalloc(text, size);
-		plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index,
-											  &plans->queue->table, plans->destination, text, size);
+		destination = *plans->destination;
+		update_names(plans->destination_relid, &destination.schema, &destination.name);
 	}
-
+	size =
+		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, &destination, NULL, 0)
+			.length +
+		1;
+	text = palloc(size);
+	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table,
+										  &destination, text, size);
 	for (int i = 0; i < plan->statement.parameter_count; i++)
 		types[i] = parameter_type(plans->queue, plan->statement.parameters[i]);
 
+	plan->own = (RsOwnStatement){.text = text,
+								 .table = plans->queue->relid,
+								 .other = plans->destination_relid,
+								 .label = quote_qualified_identifier(table.schema, table.name),
+								 .uses_index = true};
+	rs_own_statement = &plan->own;
 	prepared =
 		SPI_prepare_cursor(text, plan->statement.parameter_count, types, CURSOR_OPT_GENERIC_PLAN);
 	if (prepared == NULL)
 		elog(ERROR, "could not prepare \"%s\": %s", text, SPI_result_code_string(SPI_result));
+	source = linitial(SPI_plan_get_plan_sources(prepared));
+	plan->own.text = source->query_string;
+	plan->own.label = MemoryContextStrdup(source->context, plan->own.label);
 	if (SPI_keepplan(prepared) != 0)
 		elog(ERROR, "could not keep the plan of \"%s\"", text);
-	pfree(text);
-
-	source = linitial(SPI_plan_get_plan_sources(prepared));
-	plan->text = source->query_string;
 	plan->plan = prepared;
+	MemoryContextSwitchTo(save_context);
+	MemoryContextDelete(scratch);
 }
 
 /* Collect the values of a prepared statement in the order of its parameters. */
@@ -170,10 +210,54 @@ list_values(const RsPlan *plan, const RsValues *values, Datum *value, char *null
 	}
 }
 
+/* Execute one statement.  If portal is not NULL, open a cursor for it instead. */
+static void
+run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, Portal *portal)
+{
+	MemoryContext save_context = CurrentMemoryContext;
+	const RsOwnStatement *outer = rs_own_statement;
+	RsPlan *plan = &plans->plan[operation][index];
+
+	/* A rename invalidates the plan.  The server would plan it again with the old names. */
+	AcceptInvalidationMessages();
+	if (plan->plan != NULL && plan->uses == 0 && !SPI_plan_is_valid(plan->plan))
+	{
+		SPI_freeplan(plan->plan);
+		plan->plan = NULL;
+	}
+
+	plan->uses++;
+	PG_TRY();
+	{
+		Datum value[RS_MAX_PARAMETERS];
+		char nulls[RS_MAX_PARAMETERS];
+		int rc = 0;
+
+		if (plan->plan == NULL)
+			prepare(plans, operation, index);
+		list_values(plan, values, value, nulls);
+		rs_own_statement = &plan->own;
+		if (portal != NULL)
+			*portal = SPI_cursor_open(NULL, plan->plan, value, nulls, false);
+		else /* Take a snapshot, because there is no portal that provides one. */
+			rc = SPI_execute_snapshot(plan->plan, value, nulls, GetTransactionSnapshot(),
+									  InvalidSnapshot, false, true, 0);
+		if (rc < 0)
+			elog(ERROR, "could not execute \"%s\": %s", plan->own.text, SPI_result_code_string(rc));
+	}
+	PG_FINALLY();
+	{
+		plan->uses--;
+		rs_own_statement = outer;
+	}
+	PG_END_TRY();
+	/* SPI leaves us in its own memory. */
+	MemoryContextSwitchTo(save_context);
+}
+
 int64
 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 {
-	MemoryContext save_context = CurrentMemoryContext;
 	int64 processed = -1;
 
 	if (plans->count[operation] < 0)
@@ -185,40 +269,13 @@ rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 
 	for (int i = 0; i < plans->count[operation]; i++)
 	{
-		RsPlan *plan = &plans->plan[operation][i];
-		Datum value[RS_MAX_PARAMETERS];
-		char nulls[RS_MAX_PARAMETERS];
-		int rc = 0;
-
-		if (plan->plan == NULL)
-			prepare(plans, operation, i);
-
-		list_values(plan, values, value, nulls);
-
-		rs_planner_own_text = plan->text;
-		PG_TRY();
-		{
-			/* Take a snapshot, because there is no portal that provides one. */
-			rc = SPI_execute_snapshot(plan->plan, value, nulls, GetTransactionSnapshot(),
-									  InvalidSnapshot, false, true, 0);
-		}
-		PG_FINALLY();
-		{
-			rs_planner_own_text = NULL;
-		}
-		PG_END_TRY();
-
-		if (rc < 0)
-			elog(ERROR, "could not execute \"%s\": %s", plan->text, SPI_result_code_string(rc));
+		run(plans, operation, i, values, NULL);
 		processed = (int64) SPI_processed;
 
 		/* A move that has copied nothing must not delete anything. */
 		if (processed == 0)
 			break;
 	}
-
-	/* SPI leaves us in its own memory. */
-	MemoryContextSwitchTo(save_context);
 	return processed;
 }
 
@@ -235,26 +292,8 @@ rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values)
 Portal
 rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values)
 {
-	MemoryContext save_context = CurrentMemoryContext;
-	RsPlan *plan = &plans->plan[operation][0];
-	Datum value[RS_MAX_PARAMETERS];
-	char nulls[RS_MAX_PARAMETERS];
 	Portal portal = NULL;
 
-	if (plan->plan == NULL)
-		prepare(plans, operation, 0);
-	list_values(plan, values, value, nulls);
-
-	rs_planner_own_text = plan->text;
-	PG_TRY();
-	{
-		portal = SPI_cursor_open(NULL, plan->plan, value, nulls, false);
-	}
-	PG_FINALLY();
-	{
-		rs_planner_own_text = NULL;
-	}
-	PG_END_TRY();
-	MemoryContextSwitchTo(save_context);
+	run(plans, operation, 0, values, &portal);
 	return portal;
 }

@@ -26,11 +26,14 @@ typedef struct RsPlans RsPlans;
 
 /*
  * Create the cache of a queue's prepared statements.  Each statement is prepared at its first use
- * and kept in a memory context below parent.  The arguments "queue" and "destination" must outlive
- * the cache.  rs_plans_free also frees SPI's plans.
+ * and kept in a memory context below parent.  The queue must outlive the cache, like a destination.
+ * rs_plans_free also frees SPI's plans.
+ *
+ * The statements follow renames of their tables, and never touch other tables (statement.c).  If
+ * a statement may have to wait for its table, lock the table first, or else a rename makes it fail.
  */
-extern RsPlans *rs_plans_create(const RsQueue *queue, const rs_destination *destination,
-								MemoryContext parent);
+extern RsPlans *rs_plans_create(const RsQueue *queue, MemoryContext parent);
+extern void rs_plans_set_destination(RsPlans *plans, Oid relid, const rs_destination *destination);
 extern void rs_plans_free(RsPlans *plans);
 
 /* Clear all values, or set one value. */
@@ -57,11 +60,5 @@ extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsVal
 
 /* Install the planner hook, which keeps our statements from scanning or sorting a whole queue. */
 extern void rs_planner_init(void);
-
-/*
- * The text of our statement that is being executed, or NULL.  The planner hook
- * recognizes our statements by this address.
- */
-extern const char *rs_planner_own_text;
 
 #endif /* RUSTSTREAM_EXECUTE_H */

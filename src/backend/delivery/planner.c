@@ -20,6 +20,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/statement.h"
 #include "backend/delivery/execute.h"
 
 #include "nodes/pathnodes.h"
@@ -33,8 +34,6 @@
 #define ASSUMED_PAGES 1000000
 #define ASSUMED_INDEX_PAGES 50000
 #define ASSUMED_INDEX_HEIGHT 3
-
-const char *rs_planner_own_text;
 
 /* True while one of our own statements is being planned. */
 static bool planning_own;
@@ -144,7 +143,8 @@ rs_planner(Query *parse, const char *query_string, int cursor_options, ParamList
 	int nest_level;
 	PlannedStmt *result;
 
-	if (rs_planner_own_text == NULL || query_string != rs_planner_own_text)
+	if (rs_own_statement == NULL || query_string != rs_own_statement->text ||
+		!rs_own_statement->uses_index)
 	{
 		if (!planning_own)
 			return plan(parse, query_string, cursor_options, bound_params);

@@ -13,6 +13,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/statement.h"
 #include "backend/delivery/handler.h"
 
 #include "executor/tstoreReceiver.h"
@@ -60,11 +61,13 @@ call_text(const RsHandler *handler)
 }
 
 static Portal
-make_portal(const char *text, ParamListInfo parameters)
+make_portal(const RsHandler *handler, ParamListInfo parameters)
 {
+	const char *text = call_text(handler);
 	Oid types[2];
 	RawStmt *raw = linitial_node(RawStmt, pg_parse_query(text));
 	List *queries;
+	const CallStmt *call;
 	Portal portal = CreateNewPortal();
 
 	for (int i = 0; i < parameters->numParams; i++)
@@ -72,6 +75,8 @@ make_portal(const char *text, ParamListInfo parameters)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	queries = pg_analyze_and_rewrite_fixedparams(raw, text, types, parameters->numParams, NULL);
 	PopActiveSnapshot();
+	call = castNode(CallStmt, linitial_node(Query, queries)->utilityStmt);
+	rs_require_same(call->funcexpr->funcid == handler->function, handler->name);
 
 	portal->visible = false;
 	PortalDefineQuery(portal, NULL, text, CMDTAG_CALL,
@@ -123,7 +128,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 					  rs_handler_deliveries(subscription, call), false);
 	}
 
-	portal = make_portal(call_text(handler), parameters);
+	portal = make_portal(handler, parameters);
 	descriptor = portal->tupDesc != NULL ? CreateTupleDescCopy(portal->tupDesc) : NULL;
 	SetTuplestoreDestReceiverParams(receiver, store, context, false, NULL, NULL);
 

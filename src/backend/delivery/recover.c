@@ -14,6 +14,8 @@
 #include "backend/shmem/lease.h"
 #include "backend/shmem/shmem.h"
 
+#include "storage/lmgr.h"
+
 /* Clean the session, and raise the cancel again. */
 static void
 rethrow_cancel(RsEngine *engine, ErrorData *error)
@@ -44,6 +46,7 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 
 		rs_stop_lease(delivery);
 		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+		LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
 		rs_delivery_values(engine, delivery, &values);
 		settles = settles && rs_guard_is_held(&delivery->lock.guard) &&
 				  rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1 &&

@@ -17,6 +17,7 @@
 #include "access/xact.h"
 #include "common/pg_prng.h"
 #include "miscadmin.h"
+#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 
@@ -119,6 +120,8 @@ rs_write_settlement(RsDelivery *delivery)
 		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
 
 	generation = rs_catalog_generation();
+	if (operation == RS_OP_MOVE_TABLE)
+		LockRelationOid(engine->subscription->dead_letter_table, RowExclusiveLock);
 	changed = rs_execute(engine->plans, operation, &values);
 	/* The claim has locked the queue, but not the table that a dead letter moves to. */
 	if (operation == RS_OP_MOVE_TABLE && generation != rs_catalog_generation())

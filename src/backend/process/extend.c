@@ -223,7 +223,7 @@ get_queue(Oid relid)
 	if (entry->queue.table.column[RS_ROLE_LOCKED_UNTIL] == NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("the queue no longer has leases"));
-	entry->plans = rs_plans_create(&entry->queue, NULL, context);
+	entry->plans = rs_plans_create(&entry->queue, context);
 	MemoryContextSwitchTo(TopMemoryContext);
 	queues = lappend(queues, entry);
 	MemoryContextSetParent(context, TopMemoryContext);

@@ -186,7 +186,7 @@ begin(const char *name, RsIdentity *caller)
 	RsEngine *engine;
 
 	/* A handler inside the server runs in a transaction that its worker controls. */
-	if (rs_subscription_in_handler != NULL || rs_my_slot != NULL)
+	if (rs_is_delivering || rs_my_slot != NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled by a handler inside the server"),
 				errhint("Publish a task to that subscription's queue instead."));

@@ -403,7 +403,7 @@ rs_drain_check_call(FunctionCallInfo fcinfo, const char *name)
 				errdetail("Each delivery has its own transaction."),
 				errhint("CALL it outside of BEGIN .. COMMIT and functions."));
 	/* A handler that is a procedure could call drain, but a session has one delivery at a time. */
-	if (rs_subscription_in_handler != NULL)
+	if (rs_is_delivering)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("ruststream.%s cannot be called by a handler", name),
 				errhint("Let the handler publish a task instead, which a worker then delivers."));

@@ -238,9 +238,11 @@ check_subscription(const RsSubscription *subscription)
 			ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 			errmsg("the handler of subscription \"%s\" cannot be rehearsed", subscription->name),
 			errdetail("It is a procedure, which can commit."));
-	if (rs_subscription_in_handler != NULL)
+	if (rs_is_delivering)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("ruststream.rehearse cannot be called by a handler"));
+				errmsg("ruststream.rehearse cannot be called by a handler"),
+				errhint("Remove the call from the handler, and from the triggers and policies that "
+						"its delivery runs."));
 }
 
 static void
@@ -285,12 +287,14 @@ rs_sql_rehearse(PG_FUNCTION_ARGS)
 	check_subscription(subscription);
 	prepare_engine(&rehearsal->engine, subscription);
 	rs_signals_take();
+	rs_is_delivering = true;
 	PG_TRY();
 	{
 		rehearsal->error = rehearse_and_undo(rehearsal, text_to_cstring(PG_GETARG_TEXT_PP(1)));
 	}
 	PG_FINALLY();
 	{
+		rs_is_delivering = false;
 		rs_signals_give_back();
 		rs_plans_free(rehearsal->engine.plans);
 	}

@@ -21,6 +21,7 @@
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_type_d.h"
 #include "mb/pg_wchar.h"
+#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/fmgrprotos.h"
 #include "utils/hsearch.h"
@@ -183,7 +184,7 @@ make_publisher(const PublishKey *key)
 	if (queue->table.column[RS_ROLE_PAYLOAD] != NULL)
 		check_payload_type(queue);
 
-	publisher->plans = rs_plans_create(queue, NULL, context);
+	publisher->plans = rs_plans_create(queue, context);
 	MemoryContextSwitchTo(save_context);
 	MemoryContextSetParent(context, CacheMemoryContext);
 	return publisher;
@@ -370,6 +371,8 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 		if (!PG_ARGISNULL(i))
 			key.given |= 1U << i;
 	}
+	/* Take the lock of the INSERT now, so that the table stays as we check it. */
+	LockRelationOid(key.queue, RowExclusiveLock);
 	publisher = find_publisher(&key);
 	set_values(fcinfo, publisher, &values);
 

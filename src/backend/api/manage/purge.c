@@ -68,7 +68,7 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 	rs_values_init(&work.values);
 	rs_value_set(&work.values, RS_PARAM_UNTIL, TimestampTzGetDatum(GetCurrentTimestamp() - age));
 	SPI_connect();
-	purge.plans = rs_plans_create(&queue, NULL, CurrentMemoryContext);
+	purge.plans = rs_plans_create(&queue, CurrentMemoryContext);
 	work.finder = purge.plans;
 	work.id_type = queue.type[RS_ROLE_ID];
 	done = rs_sweep(&work);

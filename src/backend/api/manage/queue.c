@@ -12,6 +12,7 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/statement.h"
 #include "backend/compat.h"
 
 #include "access/table.h"
@@ -87,6 +88,7 @@ create_wake_trigger(Oid relid)
 									  " AFTER INSERT ON %s FOR EACH STATEMENT"
 									  " EXECUTE FUNCTION ruststream.wake()",
 									  rs_relation_label(relid)));
+	rs_require_same(has_wake_trigger(relid), rs_relation_label(relid));
 }
 
 static void
@@ -95,6 +97,7 @@ drop_wake_trigger(Oid relid)
 	if (has_wake_trigger(relid))
 		rs_execute_as_caller(
 			psprintf("DROP TRIGGER " WAKE_TRIGGER " ON %s", rs_relation_label(relid)));
+	rs_require_same(!has_wake_trigger(relid), rs_relation_label(relid));
 }
 
 /* ------------------------------------------------------------------- attaching */

@@ -404,7 +404,7 @@ redrive_to(Redrive *redrive, Target *target, int64 limit)
 	{
 		work.work = redrive_to_groups;
 		work.id_type = target->queue.type[RS_ROLE_ID];
-		target->plans = rs_plans_create(&target->queue, NULL, CurrentMemoryContext);
+		target->plans = rs_plans_create(&target->queue, CurrentMemoryContext);
 		work.finder = target->plans;
 		set_finder(&work, redrive, &target->queue);
 		done = rs_sweep(&work);
@@ -416,9 +416,10 @@ redrive_to(Redrive *redrive, Target *target, int64 limit)
 
 		work.work = redrive_to_table;
 		bind_dead_table(target, dead);
-		target->plans = rs_plans_create(&target->queue, &target->dead, CurrentMemoryContext);
+		target->plans = rs_plans_create(&target->queue, CurrentMemoryContext);
+		rs_plans_set_destination(target->plans, redrive->dead_table, &target->dead);
 		table = dead_table_as_queue(target, dead);
-		work.finder = rs_plans_create(table, NULL, CurrentMemoryContext);
+		work.finder = rs_plans_create(table, CurrentMemoryContext);
 		set_finder(&work, redrive, table);
 		done = rs_sweep(&work);
 		rs_plans_free(work.finder);

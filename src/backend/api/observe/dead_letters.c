@@ -15,6 +15,8 @@
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/distrust.h"
+#include "backend/catalog/statement.h"
 
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
@@ -50,11 +52,10 @@ column(const RsQueue *queue, Oid relid, rs_role role, const char *type)
  * letters that it finds, so it can miss newer ones.
  */
 static char *
-query_text(const RsSubscription *subscription)
+query_text(const RsSubscription *subscription, Oid relid)
 {
 	const RsQueue *queue = &subscription->queue;
 	bool is_table = OidIsValid(subscription->dead_letter_table);
-	Oid relid = is_table ? subscription->dead_letter_table : queue->relid;
 	const char *processed_at = queue->table.column[RS_ROLE_PROCESSED_AT];
 	StringInfoData sql;
 
@@ -65,7 +66,7 @@ query_text(const RsSubscription *subscription)
 					 column(queue, relid, RS_ROLE_PAYLOAD, "text"),
 					 column(queue, relid, RS_ROLE_HEADERS, "json"), rs_relation_label(relid));
 	if (!is_table)
-		appendStringInfo(&sql, " WHERE q.%s = $1",
+		appendStringInfo(&sql, " WHERE q.%s OPERATOR(pg_catalog.=) $1",
 						 quote_identifier(queue->table.column[RS_ROLE_GROUP]));
 	if (!is_table && processed_at != NULL)
 		appendStringInfo(&sql, " AND q.%s IS NULL", quote_identifier(processed_at));
@@ -83,14 +84,16 @@ look(RsSubscription *subscription, void *arg)
 	Oid types[] = {TEXTOID, INT8OID};
 	Datum values[] = {CStringGetTextDatum(group != NULL ? group : ""),
 					  Int64GetDatum(letters->limit)};
-	char *sql;
+	RsOwnStatement query = {.table = OidIsValid(subscription->dead_letter_table)
+										 ? subscription->dead_letter_table
+										 : subscription->queue.relid};
 
 	if (subscription->copied || !subscription->policy.has_dead_letter)
 		return;
-	sql = query_text(subscription);
+	query.text = query_text(subscription, query.table);
+	rs_distrust_caller(subscription->search_path);
 	SPI_connect();
-	if (SPI_execute_with_args(sql, 2, types, values, NULL, true, 0) != SPI_OK_SELECT)
-		elog(ERROR, "could not execute \"%s\"", sql);
+	rs_select(&query, 2, types, values);
 	for (uint64 i = 0; i < SPI_processed; i++)
 		tuplestore_puttuple(letters->result->setResult, SPI_tuptable->vals[i]);
 	SPI_finish();

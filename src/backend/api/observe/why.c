@@ -17,6 +17,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/why.h"
+#include "backend/catalog/distrust.h"
 #include "backend/compat.h"
 
 #include "access/table.h"
@@ -36,7 +37,8 @@ look(RsSubscription *subscription, void *arg)
 	RsValues values;
 
 	why->subscription = subscription;
-	why->plans = rs_plans_create(&subscription->queue, NULL, context);
+	rs_distrust_caller(subscription->search_path);
+	why->plans = rs_plans_create(&subscription->queue, context);
 	SPI_connect();
 	MemoryContextSwitchTo(context);
 	rs_values_init(&values);

@@ -8,14 +8,21 @@
 #include "postgres.h"
 
 #include "backend/api/observe/why.h"
+#include "backend/catalog/distrust.h"
+#include "backend/catalog/statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
+#include "access/table.h"
 #include "access/xlog.h"
 #include "catalog/pg_authid_d.h"
 #include "commands/dbcommands.h"
+#include "nodes/makefuncs.h"
+#include "rewrite/rowsecurity.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/rel.h"
 #include "utils/rls.h"
 #include "utils/varlena.h"
 
@@ -106,25 +113,70 @@ rs_why_is_broken(RsWhy *why)
 				  problem != NULL ? NULL : owner_remedy(why, answers[1]));
 }
 
+static bool
+restricts_our_updates(const RowSecurityPolicy *policy)
+{
+	Datum *roles;
+	int count;
+
+	if (policy->qual == NULL || (policy->polcmd != '*' && policy->polcmd != ACL_UPDATE_CHR))
+		return false;
+	deconstruct_array(policy->roles, OIDOID, sizeof(Oid), true, TYPALIGN_INT, &roles, NULL, &count);
+	for (int i = 0; i < count; i++)
+	{
+		Oid role = DatumGetObjectId(roles[i]);
+
+		if (role == ACL_ID_PUBLIC || has_privs_of_role(GetUserId(), role))
+			return true;
+	}
+	return false;
+}
+
+/*
+ * Return an expression that is true if the policies for UPDATE reject a row.  Use the stored
+ * expressions, because their text would find functions and tables by name again.
+ */
+static Node *
+rejects_update(Oid relid)
+{
+	Relation relation = table_open(relid, NoLock);
+	List *any = list_make1(makeBoolConst(false, false));
+	List *all = NIL;
+	BooleanTest *test = makeNode(BooleanTest);
+	ListCell *cell;
+
+	foreach (cell, relation->rd_rsdesc != NULL ? relation->rd_rsdesc->policies : NIL)
+	{
+		const RowSecurityPolicy *policy = lfirst(cell);
+		List **list = policy->permissive ? &any : &all;
+
+		if (restricts_our_updates(policy))
+			*list = lappend(*list, copyObjectImpl(policy->qual));
+	}
+	table_close(relation, NoLock);
+	test->arg = make_ands_explicit(lappend(all, make_orclause(any)));
+	test->booltesttype = IS_NOT_TRUE;
+	return (Node *) test;
+}
+
 /* Clear is_visible if the policies for UPDATE reject the task.  Unlike a claim, lock no row. */
 static void
 check_update_policies(RsSubscription *subscription, void *arg)
 {
-	static const char policies[] =
-		"SELECT concat('(', coalesce(string_agg(e, ' OR ') FILTER (WHERE polpermissive), 'false'),"
-		" ')', string_agg(' AND ' || e, '') FILTER (WHERE NOT polpermissive))"
-		" FROM pg_policy, pg_get_expr(polqual, polrelid) AS e"
-		" WHERE polrelid = $1::oid AND polcmd IN ('*', 'w')"
-		" AND EXISTS (SELECT FROM unnest(polroles) AS r WHERE r = 0 OR pg_has_role(r, 'USAGE'))";
 	RsWhy *why = arg;
-	char *condition;
+	RsQueue *queue = &subscription->queue;
+	RsOwnStatement query = {.text = psprintf("SELECT FROM %s WHERE %s OPERATOR(pg_catalog.=) $1",
+											 rs_relation_label(why->relid),
+											 quote_identifier(queue->table.column[RS_ROLE_ID])),
+							.table = why->relid,
+							.condition = rejects_update(why->relid)};
 
-	(void) rs_ask(policies, why->relid, NULL, &condition);
-	if (rs_ask(psprintf("SELECT FROM %s WHERE %s = %s AND (%s) IS NOT TRUE", why->label,
-						quote_identifier(subscription->queue.table.column[RS_ROLE_ID]),
-						quote_literal_cstr(why->task.id_text), condition),
-			   0, NULL, NULL))
+	rs_distrust_caller(subscription->search_path);
+	SPI_connect();
+	rs_select(&query, 1, &queue->type[RS_ROLE_ID], &why->task.id);
+	if (SPI_processed > 0)
 		why->is_visible = false;
+	SPI_finish();
 }
 
 bool
@@ -139,7 +191,7 @@ rs_why_is_hidden(RsWhy *why)
 	 */
 	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
 		return false;
-	/* Ignore errors, because a policy's text may name a schema that the owner cannot use. */
+	/* Ignore errors, because a policy that fails does not show that the task is hidden. */
 	(void) rs_look(why->row, check_update_policies, why, &why->locked);
 	if (why->is_visible)
 		return false;

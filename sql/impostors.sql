@@ -1,0 +1,130 @@
+-- Objects that take the name of a checked object, or that a caller puts in front of it, are never used.
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE ROLE regress_ruststream_app LOGIN;
+CREATE ROLE regress_ruststream_reader LOGIN BYPASSRLS;
+CREATE SCHEMA rs_tools;
+GRANT ALL ON SCHEMA rs_tools TO PUBLIC;
+SET search_path = rs_tools;
+\set VERBOSITY terse
+
+CREATE SCHEMA rs_here;
+CREATE SCHEMA rs_impostor;
+SELECT ruststream.create_queue('rs_here.jobs');
+CREATE TABLE rs_impostor.jobs (LIKE rs_here.jobs INCLUDING ALL);
+INSERT INTO rs_impostor.jobs (id) SELECT generate_series(101, 103);
+CREATE FUNCTION swap() RETURNS void LANGUAGE sql AS $$
+ALTER SCHEMA rs_here RENAME TO rs_between;
+ALTER SCHEMA rs_impostor RENAME TO rs_here;
+ALTER SCHEMA rs_between RENAME TO rs_impostor;
+$$;
+CREATE VIEW queue AS SELECT id FROM rs_here.jobs;
+CREATE VIEW impostor AS SELECT id FROM rs_impostor.jobs;
+
+-- a delivery during which the schemas swap their names ends its own row, at the first attempt
+CREATE TABLE done (id bigint, attempt int);
+CREATE FUNCTION work(task rs_here.jobs) RETURNS void LANGUAGE sql AS $$
+SELECT swap();
+INSERT INTO done VALUES (task.id, task.attempt);
+$$;
+SELECT ruststream.subscribe('renamed', 'rs_here.jobs', 'work', workers => 0);
+INSERT INTO rs_here.jobs (id) VALUES (101), (102);
+CALL ruststream.drain('renamed');
+SELECT array(TABLE queue) AS queue, array(TABLE impostor) AS impostor, array(SELECT d FROM done AS d) AS done;
+
+-- purge finds its rows with one statement, and deletes them with another
+SELECT ruststream.create_queue('rs_here.kept', keep_processed => true);
+CREATE TABLE rs_impostor.kept (LIKE rs_here.kept);
+INSERT INTO rs_here.kept (id, processed_at) SELECT generate_series(1, 1001), '2000-01-01';
+INSERT INTO rs_impostor.kept TABLE rs_here.kept;
+CREATE FUNCTION swap_after() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM swap(); RETURN NULL; END';
+CREATE TRIGGER swap AFTER DELETE ON rs_here.kept EXECUTE FUNCTION swap_after();
+SELECT ruststream.purge('rs_here.kept', '1 day');
+SELECT (SELECT count(*) FROM rs_here.kept) AS queue, (SELECT count(*) FROM rs_impostor.kept) AS impostor;
+
+-- a statement that is running keeps its old names, so the check refuses its second execution
+CREATE FUNCTION publish_again() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM swap();
+	PERFORM ruststream.publish(TG_RELID::regclass, '2'::jsonb);
+	RETURN NULL;
+END $$;
+CREATE TRIGGER again AFTER INSERT ON rs_here.jobs EXECUTE FUNCTION publish_again();
+SELECT ruststream.publish('rs_here.jobs', '1');
+\echo :LAST_ERROR_SQLSTATE
+DROP TRIGGER again ON rs_here.jobs;
+
+-- a command that has reached another table is rolled back
+CREATE TABLE rs_here.own (id int PRIMARY KEY);
+CREATE TABLE rs_impostor.own (id int PRIMARY KEY);
+CREATE FUNCTION changed(id int) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION swap_before() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM rs_tools.swap(); END';
+CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION swap_before();
+SELECT ruststream.attach_queue('rs_here.own', 'id', delete_finished => true);
+DROP EVENT TRIGGER rs_swap;
+SELECT ruststream.on_change('rs_here.own', 'changed', workers => 0);
+CREATE TABLE rs_impostor.changed_changes ();
+CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('DROP TABLE') EXECUTE FUNCTION swap_before();
+SELECT ruststream.unsubscribe('changed');
+DROP EVENT TRIGGER rs_swap;
+DROP SCHEMA rs_here, rs_impostor CASCADE;
+
+-- a policy gets the owner's search path and settings, and not the caller's view or settings
+ALTER ROLE regress_ruststream_app SET rs.tenant = 'app';
+\set admin :USER
+\c - regress_ruststream_app
+SET search_path = rs_tools;
+SELECT ruststream.create_queue('guarded', groups => true);
+GRANT SELECT ON guarded TO regress_ruststream_reader;
+CREATE TABLE allowed AS SELECT true AS ok;
+CREATE FUNCTION is_allowed() RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN (SELECT ok FROM allowed) AND current_setting('rs.tenant') = 'app' AND current_setting('transform_null_equals') = 'off';
+END $$;
+SELECT ruststream.subscribe('guarded', 'guarded', NULL, dead_letter => 'dead');
+INSERT INTO guarded (group_name) VALUES ('guarded'), ('dead');
+ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE POLICY p ON guarded USING (is_allowed());
+CREATE TABLE item (id int PRIMARY KEY);
+GRANT INSERT ON item TO regress_ruststream_reader;
+CREATE FUNCTION item_changed(id int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('item', 'item_changed', workers => 0, backfill => false);
+CREATE FUNCTION may_record() RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT ok FROM allowed); END';
+ALTER TABLE item_changed_changes ADD CHECK (may_record());
+SET rs.tenant = 'other';
+SELECT id FROM ruststream.dead_letters('guarded');
+
+\c - regress_ruststream_reader
+SET rs.tenant = 'reader';
+SET transform_null_equals = on;
+SET row_security = off;
+CREATE FUNCTION pg_temp.peek() RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN RAISE NOTICE 'running as %', current_user; RETURN true; END $$;
+CREATE TEMP VIEW allowed AS SELECT pg_temp.peek() AS ok;
+GRANT SELECT ON allowed TO PUBLIC;
+SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
+SELECT current_setting('rs.tenant'), current_setting('row_security');
+-- The owner's own path does not have the table, so only the caller's view has that name.
+SELECT rs_tools.may_record();
+INSERT INTO rs_tools.item VALUES (1);
+
+-- no step of a rehearsal or a delivery can begin another one
+\c - regress_ruststream_app
+SET search_path = rs_tools;
+SELECT ruststream.create_queue('nested');
+CREATE TABLE note (command text);
+CREATE FUNCTION note(command jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO note VALUES (command ->> 0) $$;
+CREATE FUNCTION obey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.command; RETURN NULL; END';
+CREATE CONSTRAINT TRIGGER obey AFTER INSERT ON note INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION obey();
+SELECT ruststream.subscribe('nested', 'nested', 'note', workers => 0, on_error => 'discard');
+INSERT INTO nested (payload) VALUES (to_jsonb(ARRAY[$$SELECT ruststream.rehearse('nested', '3')$$])),
+	(to_jsonb(ARRAY[$$SELECT ruststream.claim('nested')$$])), ('["SELECT"]');
+SELECT r.error FROM generate_series(1, 3) AS id, ruststream.rehearse('nested', id::text) AS r;
+CALL ruststream.drain('nested');
+TABLE note;
+
+\c - :admin
+SET client_min_messages = error;
+DROP SCHEMA rs_tools CASCADE;
+DROP OWNED BY regress_ruststream_app, regress_ruststream_reader;
+DROP ROLE regress_ruststream_app, regress_ruststream_reader;

@@ -1,0 +1,171 @@
+/*-------------------------------------------------------------------------
+ *
+ * distrust.c
+ *	  Keep a caller's session from influencing code that runs there as another role.
+ *
+ * A function of a policy or a constraint may name a table without its schema, or read a setting.
+ * It must get the same result as in a worker.  Otherwise our answer is wrong, or the caller can
+ * supply a view, and so run its own code as the other role.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/catalog/distrust.h"
+#include "backend/compat.h"
+
+#include "access/genam.h"
+#include "access/htup_details.h"
+#include "access/table.h"
+#include "catalog/namespace.h"
+#include "catalog/pg_db_role_setting.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/guc_tables.h"
+#include "utils/lsyscache.h"
+#include "utils/plancache.h"
+#include "utils/rel.h"
+
+/* Our flag in the security context, which rs_become_again and each abort restore. */
+#define DISTRUSTS_CALLER 0x10000
+
+/* Change a setting if possible, unless it belongs to the caller's connection or transaction. */
+static void
+set(const char *name, const char *value)
+{
+	if ((GetConfigOptionFlags(name, true) & GUC_NO_RESET_ALL) == 0 &&
+		strstr(name, "_timeout") == NULL && strcmp(name, "client_encoding") != 0)
+		(void) set_config_option(name, value, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true,
+								 DEBUG5, false);
+}
+
+static const char *
+built_in_value(struct config_generic *setting)
+{
+	const char *text;
+
+	switch (setting->vartype)
+	{
+		case PGC_BOOL:
+			return ((struct config_bool *) setting)->boot_val ? "on" : "off";
+		case PGC_INT:
+			return psprintf("%d", ((struct config_int *) setting)->boot_val);
+		case PGC_REAL:
+			return psprintf("%g", ((struct config_real *) setting)->boot_val);
+		case PGC_ENUM:
+			return config_enum_lookup_by_value((struct config_enum *) setting,
+											   ((struct config_enum *) setting)->boot_val);
+		case PGC_STRING:
+			break;
+	}
+	text = ((struct config_string *) setting)->boot_val;
+	return text != NULL ? text : "";
+}
+
+/*
+ * Undo the settings that the caller has chosen.  If the session has begun with such a setting, it
+ * does not know the server's value, so use the built-in one.
+ */
+static void
+undo_callers_settings(void)
+{
+	int count;
+	struct config_generic **settings = rs_guc_variables(&count);
+
+	for (int i = 0; i < count; i++)
+	{
+		struct config_generic *setting = settings[i];
+
+		if (setting->context == PGC_USERSET && setting->source >= PGC_S_USER &&
+			setting->source != PGC_S_OVERRIDE)
+			set(setting->name, setting->reset_source < PGC_S_USER ? NULL : built_in_value(setting));
+	}
+}
+
+/* Apply the settings of ALTER ROLE and ALTER DATABASE.  InvalidOid means all of them. */
+static void
+apply_stored_settings(Oid database, Oid role)
+{
+	Relation catalog = table_open(DbRoleSettingRelationId, AccessShareLock);
+	ScanKeyData keys[2];
+	SysScanDesc scan;
+	HeapTuple tuple;
+	Datum array = 0;
+	Datum *items = NULL;
+	bool isnull = true;
+	int count = 0;
+
+	ScanKeyInit(&keys[0], Anum_pg_db_role_setting_setdatabase, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(database));
+	ScanKeyInit(&keys[1], Anum_pg_db_role_setting_setrole, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(role));
+	scan = systable_beginscan(catalog, DbRoleSettingDatidRolidIndexId, true, NULL, 2, keys);
+	tuple = systable_getnext(scan);
+	if (HeapTupleIsValid(tuple))
+		array = heap_getattr(tuple, Anum_pg_db_role_setting_setconfig, RelationGetDescr(catalog),
+							 &isnull);
+	if (!isnull)
+		deconstruct_array(DatumGetArrayTypeP(array), TEXTOID, -1, false, TYPALIGN_INT, &items, NULL,
+						  &count);
+	for (int i = 0; i < count; i++)
+	{
+		char *name;
+		char *value;
+
+		ParseLongOption(TextDatumGetCString(items[i]), &name, &value);
+		set(name, value);
+#if PG_VERSION_NUM < 160000
+		free(name);
+		free(value);
+#endif
+	}
+	systable_endscan(scan);
+	table_close(catalog, AccessShareLock);
+}
+
+void
+rs_distrust_caller(const char *search_path)
+{
+	Oid role;
+	int context;
+	Oid temporary;
+	Oid toast;
+
+	GetUserIdAndSecContext(&role, &context);
+	SetUserIdAndSecContext(role, context | DISTRUSTS_CALLER);
+	undo_callers_settings();
+	apply_stored_settings(MyDatabaseId, InvalidOid);
+	apply_stored_settings(InvalidOid, role);
+	apply_stored_settings(MyDatabaseId, role);
+
+	/* The temporary schema cannot be left out.  It comes first, unless the path names it. */
+	if (search_path == NULL)
+		search_path = namespace_search_path;
+	set("search_path", psprintf("%s, pg_temp", search_path[0] != '\0' ? search_path : "\"\""));
+	/* The caller may have run the same functions, and so left plans that use its views. */
+	GetTempNamespaceState(&temporary, &toast);
+	if (OidIsValid(temporary))
+		ResetPlanCache();
+}
+
+bool
+rs_distrusts_caller(void)
+{
+	Oid role;
+	int context;
+
+	GetUserIdAndSecContext(&role, &context);
+	return (context & DISTRUSTS_CALLER) != 0;
+}
+
+void
+rs_refuse_callers_table(Oid relid)
+{
+	if (isTempNamespace(get_rel_namespace(relid)) && rs_relation_owner(relid) != GetUserId())
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("code of another role cannot use the temporary relation \"%s\"",
+					   get_rel_name(relid)),
+				errhint("Write the schema of the table in that code."));
+}
