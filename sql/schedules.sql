@@ -187,6 +187,24 @@ SELECT make_due();
 CALL ruststream.drain('yearly');
 SELECT count(*) FROM planned;
 
+-- The end of an old run does not settle a new schedule that has the same name.
+CREATE FUNCTION replace_it(at timestamptz) RETURNS ruststream.outcome LANGUAGE plpgsql SET search_path = rs_schedule AS $$
+BEGIN
+	PERFORM ruststream.autonomous($q$SELECT ruststream.unschedule('yearly'), rs_schedule.plan('yearly', '@yearly', 'rs_schedule.note')$q$);
+	RETURN (SELECT outcome FROM answer);
+END $$;
+UPDATE answer SET outcome = ruststream.ack();
+SELECT plan('yearly', '@yearly', 'replace_it');
+SELECT make_due();
+CALL ruststream.drain('yearly');
+SELECT * FROM planned;
+UPDATE answer SET outcome = ruststream.retry_after('1 s');
+SELECT plan('yearly', '@yearly', 'replace_it');
+SELECT make_due();
+CALL ruststream.drain('yearly');
+SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' AS keeps_its_time FROM ruststream.schedules;
+SELECT ruststream.unschedule('yearly');
+
 -- Runs that fall into a pause are skipped.  A run that was due before the pause still happens.
 SELECT plan('paused', '0 0 1 jan *', 'note', catch_up => true);
 SELECT ruststream.pause('paused');
@@ -200,22 +218,49 @@ CALL ruststream.drain('paused');
 SELECT * FROM runs();
 SELECT * FROM planned;
 
--- Other roles can neither see nor change the schedule.
+-- Other roles can neither see nor change the schedule.  The table needs no policy for that, which
+-- would make pg_dump fail.
+SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND relrowsecurity;
+SELECT ruststream.run_now('paused');
+SELECT count(*) FROM ruststream.dead_letters('paused');
+UPDATE ruststream.schedule SET due = now();
+\c - :superuser
+SELECT id AS single_run FROM ruststream.schedule WHERE schedule IS NULL \gset
+INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, sqlstate, message)
+	SELECT '2000-01-01', id, name, queue, 'P0001', 'secret' FROM ruststream.subscription;
 \c - regress_rs_schedule_other
 SELECT count(*) FROM ruststream.schedules;
-SELECT count(*) FROM ruststream.schedule;
-UPDATE ruststream.schedule SET due = '-infinity';
-UPDATE ruststream.schedule SET schedule = '1 s';
-INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due) VALUES ('x', 'paused', false, now(), now());
-DELETE FROM ruststream.schedule;
+EXPLAIN SELECT FROM ruststream.schedule;
 SELECT ruststream.run_now('paused');
 SELECT ruststream.unschedule('paused');
 SELECT ruststream.schedule('paused', '1 s', 'rs_schedule.note');
+SELECT ruststream.schedule(:'single_run', '1 s', 'rs_schedule.note');
+SELECT ruststream.subscribe('thief', 'ruststream.schedule', 'rs_schedule.note', group_name => 'paused', dead_letter => '');
+SET search_path = rs_schedule;
+SELECT plan('thief', '@yearly', 'note');
+SELECT ruststream.alter_subscription('thief', group_name => 'paused');
+SELECT ruststream.alter_subscription('thief', dead_letter => 'paused');
+SELECT id, cause FROM unnest('{thief, paused, unknown}'::text[]) AS id, ruststream.why('ruststream.schedule', id);
+
+-- EXPLAIN ANALYZE counts the same rows for a right and a wrong guess.
+CREATE FUNCTION pg_temp.counts(query text) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+	plan jsonb;
+BEGIN
+	EXECUTE 'EXPLAIN (ANALYZE, FORMAT JSON) ' || query INTO plan;
+	RETURN jsonb_path_query_array(plan, 'strict $.**.Plans[*]."Actual Rows"') || jsonb_path_query_array(plan, 'strict $.**."Rows Removed by Filter"');
+END $$;
+SELECT view, col, pg_temp.counts(query || quote_literal(hidden)) = pg_temp.counts(query || quote_literal(hidden || '?')) AS is_hidden
+FROM (VALUES ('schedules', 'name', 'paused'), ('schedules', 'schedule', '0 0 1 jan *'), ('subscriptions', 'name', 'paused'),
+		('status', 'subscription', 'paused'), ('failure', 'message', 'secret')) AS guess (view, col, hidden),
+	format('SELECT FROM ruststream.%I WHERE %I = ', view, col) AS query;
+SELECT ruststream.unschedule('thief');
+
+-- A role that may write all tables cannot write this one.
+\c - :superuser
+SET ROLE pg_write_all_data;
+UPDATE ruststream.schedule SET due = 'infinity';
 \c - regress_rs_schedule
--- the owner can change only the columns that a settlement writes
-UPDATE ruststream.schedule SET run_at = now();
-UPDATE ruststream.schedule SET name = 'other', processed_at = now();
-SELECT name, processed_at FROM ruststream.schedule;
 
 -- A schedule and a subscription cannot have the same name.
 SET search_path = rs_schedule;

@@ -58,6 +58,7 @@ typedef struct RsQueue
 	Oid row_type;
 	TupleDesc shape; /* the table's columns when the queue was loaded */
 	bool wake;       /* a trigger wakes workers after inserts */
+	int32 schedule;  /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
 } RsQueue;
 
 /* The first argument of a handler. */

@@ -87,6 +87,26 @@ is(sql("SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year',
 		  . " FROM ruststream.schedules AS s WHERE name = 'every second'"),
 	't|1', 'the end of the run does not overwrite the new times');
 
+# A schedule that is deleted and created again waits for the old run, unless that run belongs to another role.
+sql('CREATE ROLE other LOGIN; GRANT INSERT ON run TO other; TRUNCATE run');
+$gate->query_safe('SELECT pg_advisory_lock(1)');
+my $again = "SELECT ruststream.schedule('again', '\@yearly', 'pass_gate'), ruststream.run_now('again')";
+my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+sql("SET ROLE other; $again");
+wait_until($node, $at_gate, '1');
+sql("SELECT ruststream.unschedule('again'); $again");
+wait_for($node, $at_gate, 'the run of another role does not delay a new schedule of the same name', '2');
+sql("SELECT ruststream.unschedule('again'); $again; CALL ruststream.drain('again')");
+is(sql($at_gate), '2', 'a schedule that was created again waits for its old run');
+$gate->query_safe('SELECT pg_advisory_unlock(1)');
+wait_for($node, 'SELECT count(*) FROM run', '.. and runs after it', '3');
+
+# No advisory lock of a user stops a schedule.
+$gate->query_safe("SELECT pg_advisory_lock(hashtextextended(replace(lock_key, '{name}', 'again'), 0)) FROM ruststream.queue");
+sql("SELECT ruststream.run_now('again')");
+wait_for($node, 'SELECT count(*) FROM run', 'a schedule runs while a session holds the lock of its name', '4');
+sql("SELECT ruststream.unschedule('again')");
+
 # ----------------------------------------------------------------- copies
 
 sql("SELECT ruststream.schedule('copied', '1 s', 'pass_gate', catch_up => true)");

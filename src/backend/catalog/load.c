@@ -209,6 +209,26 @@ bind_group(const RsRow *row, RsSubscription *subscription)
 }
 
 /*
+ * Confine a subscription of ruststream.schedule to the rows that have its name.  Its statements run
+ * as the extension's owner (delivery/execute.c), so this check keeps the roles apart.
+ */
+static void
+bind_schedule(const RsRow *row, RsSubscription *subscription)
+{
+	const char *dead_letter = text_setting(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
+
+	if (subscription->queue.relid != rs_objects(false)->schedule)
+		return;
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_GROUP_NAME) || dead_letter == NULL ||
+		dead_letter[0] != '\0' || text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] == '\0')
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a schedule needs a handler, and has no group_name or dead_letter"),
+				errhint("Create the schedule with ruststream.schedule, and do not change these "
+						"settings."));
+	subscription->queue.schedule = subscription->id;
+}
+
+/*
  * Read and check transactional and batch_size.  A batch is one claim, one call of its handler and,
  * in the row lock form, one commit.
  */
@@ -384,6 +404,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 
 	rs_queue_load(subscription->queue.relid, &subscription->queue);
 	rs_check_owner(subscription);
+	bind_schedule(row, subscription);
 	bind_group(row, subscription);
 	bind_commit(row, subscription);
 	bind_batch(row, subscription);

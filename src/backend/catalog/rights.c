@@ -149,7 +149,7 @@ rs_check_owner(const RsSubscription *subscription)
 			errmsg("the owner of subscription \"%s\" does not exist any more", subscription->name),
 			errhint("Subscribe again as another role, or unsubscribe."));
 	rs_check_superuser(owner, relid);
-	/* The queue of schedules needs no check, because every role may settle its own schedules. */
+	/* The statements of a schedule run as the extension's owner. */
 	if (relid == rs_objects(false)->schedule)
 		return;
 	rs_check_schema_usage(owner, relid);
@@ -307,6 +307,5 @@ rs_catalog_check(void)
 	check_grants(objects->queue, WRITING | ATTACHING);
 	check_grants(objects->subscription, WRITING | ATTACHING);
 	check_grants(objects->failure_history, ATTACHING);
-	if (OidIsValid(objects->schedule))
-		check_grants(objects->schedule, ATTACHING);
+	check_grants(objects->schedule, WRITING | ATTACHING);
 }

@@ -272,6 +272,9 @@ extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, cons
 extern void rs_guard_add(RsGuard *guard, const char *name);
 extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
 
+/* Add the locks that a run of this schedule holds instead of a lock key. */
+extern void rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription);
+
 /* Acquire all locks of an RsGuard or none, without waiting, for the transaction or session. */
 extern bool rs_guard_try(const RsGuard *guard, bool for_session);
 extern bool rs_guard_is_held(const RsGuard *guard);

@@ -210,6 +210,26 @@ list_values(const RsPlan *plan, const RsValues *values, Datum *value, char *null
 	}
 }
 
+/*
+ * Execute a prepared statement, and return SPI's result code.
+ *
+ * If the statement belongs to a schedule that no longer exists, it affects no row.  The rows with
+ * that name may belong to a new schedule, even of another role.  Check this after taking the
+ * snapshot, so that the snapshot cannot show the rows of a later schedule.
+ */
+static int
+execute_plan(const RsQueue *queue, SPIPlanPtr plan, Datum *value, const char *nulls)
+{
+	/* Take a snapshot, because there is no portal that provides one. */
+	Snapshot snapshot = GetTransactionSnapshot();
+
+	if (queue->schedule == 0 || rs_subscription_row_by_id(queue->schedule) != NULL)
+		return SPI_execute_snapshot(plan, value, nulls, snapshot, InvalidSnapshot, false, true, 0);
+	SPI_processed = 0;
+	SPI_tuptable = NULL;
+	return 0;
+}
+
 /* Execute one statement.  If portal is not NULL, open a cursor for it instead. */
 static void
 run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, Portal *portal)
@@ -239,9 +259,8 @@ run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, P
 		rs_own_statement = &plan->own;
 		if (portal != NULL)
 			*portal = SPI_cursor_open(NULL, plan->plan, value, nulls, false);
-		else /* Take a snapshot, because there is no portal that provides one. */
-			rc = SPI_execute_snapshot(plan->plan, value, nulls, GetTransactionSnapshot(),
-									  InvalidSnapshot, false, true, 0);
+		else
+			rc = execute_plan(plans->queue, plan->plan, value, nulls);
 		if (rc < 0)
 			elog(ERROR, "could not execute \"%s\": %s", plan->own.text, SPI_result_code_string(rc));
 	}
@@ -253,6 +272,18 @@ run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, P
 	PG_END_TRY();
 	/* SPI leaves us in its own memory. */
 	MemoryContextSwitchTo(save_context);
+}
+
+/* Execute one statement on ruststream.schedule.  Users cannot attach code to that table. */
+static void
+run_as_extension_owner(RsPlans *plans, rs_operation operation, int index, const RsValues *values)
+{
+	RsIdentity caller;
+
+	rs_become(rs_objects(false)->owner, &caller);
+	rs_ignore_search_path();
+	run(plans, operation, index, values, NULL);
+	rs_become_again(&caller);
 }
 
 int64
@@ -269,7 +300,10 @@ rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 
 	for (int i = 0; i < plans->count[operation]; i++)
 	{
-		run(plans, operation, i, values, NULL);
+		if (plans->queue->schedule != 0)
+			run_as_extension_owner(plans, operation, i, values);
+		else
+			run(plans, operation, i, values, NULL);
 		processed = (int64) SPI_processed;
 
 		/* A move that has copied nothing must not delete anything. */

@@ -45,7 +45,8 @@ extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
  * own planner settings.  Needs a connection to SPI.  Each statement sees the
  * effects of the earlier ones.  Stop after a statement that affects no row.
  * Return the number of rows that the last statement affected, or -1 if the
- * operation has no statement for this table.
+ * operation has no statement for this table.  The statements of a schedule run as
+ * the extension's owner.
  *
  * rs_query leaves the last result in SPI_tuptable.  The caller must free it,
  * because in drain SPI keeps its memory until the CALL ends.

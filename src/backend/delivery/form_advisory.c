@@ -87,7 +87,8 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 				deliveries[locked++].engine = engine;
 			}
 			else
-				claim->outlook.was_blocked |= candidate->row.has_series;
+				claim->outlook.was_blocked |=
+					candidate->row.has_series || engine->subscription->queue.schedule != 0;
 		}
 		if (locked > 0)
 			taken = take_rows(engine, deliveries, locked);

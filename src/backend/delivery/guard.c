@@ -47,6 +47,25 @@ rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name)
 	pfree(text);
 }
 
+/*
+ * SQL can take only advisory locks of the kinds 1 and 2, so no role can stop a schedule with one.
+ *
+ * The first lock keeps the runs of a schedule from overlapping, even if its owner changes.  The
+ * second makes a schedule that was deleted and created again wait for the old run.  It includes the
+ * owner, so that a run of another role cannot delay the schedule.
+ */
+void
+rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription)
+{
+	const char *name = subscription->name;
+
+	Assert(guard->count == 0);
+	SET_LOCKTAG_ADVISORY(guard->tags[0], MyDatabaseId, InvalidOid, subscription->id, 4);
+	SET_LOCKTAG_ADVISORY(guard->tags[1], MyDatabaseId, subscription->owner,
+						 hash_bytes((const unsigned char *) name, strlen(name)), 4);
+	guard->count = 2;
+}
+
 bool
 rs_is_repeated(const RsDelivery *deliveries, int number)
 {

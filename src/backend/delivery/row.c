@@ -187,7 +187,10 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	if (!isnull)
 	{
 		candidate->lock.key = TextDatumGetCString(key);
-		rs_guard_add(&candidate->lock.guard, candidate->lock.key);
+		if (queue->schedule != 0)
+			rs_guard_add_schedule(&candidate->lock.guard, engine->subscription);
+		else
+			rs_guard_add(&candidate->lock.guard, candidate->lock.key);
 	}
 	if (rs_table_series(&queue->table) != RS_SERIES_PARTITION_KEY)
 		return;

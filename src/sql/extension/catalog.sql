@@ -15,6 +15,10 @@ CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststrea
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
 CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.subscription
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+-- This one fires before the statement, because only then does a cascading DELETE run as the table's owner.
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.schedule
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+ALTER TABLE ruststream.schedule ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream.queue ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream.subscription ENABLE ALWAYS TRIGGER changed;
 

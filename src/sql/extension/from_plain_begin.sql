@@ -8,8 +8,11 @@
 
 \echo Use "ALTER EXTENSION ruststream UPDATE" to load this file. \quit
 
--- ../shared/schedule.sql creates these again.
+-- The extension needs no policy, because it gives users no privileges on this table.
 DROP POLICY own_schedules ON ruststream.schedule;
+ALTER TABLE ruststream.schedule DISABLE ROW LEVEL SECURITY;
+
+-- ../shared/schedule.sql creates this trigger again.
 DROP TRIGGER settle ON ruststream.schedule;
 
 DO $$

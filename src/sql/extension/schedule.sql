@@ -49,11 +49,6 @@ RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_unschedule';
 
-CREATE OR REPLACE FUNCTION ruststream.internal_owns_schedule(name text)
-RETURNS boolean
-LANGUAGE c STABLE STRICT
-AS 'MODULE_PATHNAME', 'rs_sql_owns_schedule';
-
 CREATE OR REPLACE FUNCTION ruststream.internal_settle_schedule()
 RETURNS trigger
 LANGUAGE c

@@ -229,7 +229,7 @@ BEGIN
 	PERFORM ruststream.internal_schedule_found(name, caller);
 	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
 	INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due)
-		VALUES (concat($1, ' at ', now AT TIME ZONE 'UTC'), $1, false, now, now);
+		VALUES (ruststream.internal_single_run_id($1, now), $1, false, now, now);
 END $$;
 
 CREATE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)

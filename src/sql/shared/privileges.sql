@@ -38,5 +38,3 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
 	ruststream.transaction_plan TO PUBLIC;
--- Settlements write these columns.  The trigger sets the others.
-GRANT SELECT, UPDATE (name, due, attempt, processed_at) ON ruststream.schedule TO PUBLIC;

@@ -74,7 +74,7 @@ CREATE INDEX subscription_queue ON ruststream.subscription (queue);
 
 /*
  * The schedules.  This table is itself a queue.  When a run ends, a trigger sets the schedule's next
- * time.  Each role sees and settles only its own schedules.
+ * time.
  *
  * src/backend/api/manage/schedule.c numbers the columns, so keep their order.
  */

@@ -1,5 +1,8 @@
 /*
  * The views.  Each edition defines the functions that they call in its status.sql.
+ *
+ * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN ANALYZE
+ * counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
  */
 
 /*
@@ -21,7 +24,8 @@ FROM ruststream.subscription AS s
 		ON CASE WHEN h.is_here THEN r.oid = s.owner ELSE r.rolname = s.owner_name END
 	CROSS JOIN LATERAL (
 		SELECT pg_catalog.pg_has_role(coalesce(r.oid, 0), 'USAGE') AS is_member) AS m
-WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE');
+WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
+OFFSET 0;
 
 -- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states.
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
@@ -159,9 +163,8 @@ WHERE s.is_member AND w.delivery_since IS NOT NULL;
 CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
 SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
 	f.sqlstate, f.message, f.detail, f.hint, f.context
-FROM ruststream.failure_history AS f
-	JOIN ruststream.internal_subscription AS s ON s.id = f.subscription_id
-WHERE s.is_member
+FROM ruststream.internal_subscription AS s
+	CROSS JOIN LATERAL (SELECT * FROM ruststream.failure_history AS h WHERE h.subscription_id = s.id AND s.is_member OFFSET 0) AS f
 ORDER BY f.id;
 
 -- One row per subscription: its settings.
@@ -173,7 +176,8 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	coalesce(u.coalescing, u.source IS NOT NULL) AS coalescing, u.source, u.source_key, u.source_columns,
 	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column
 FROM ruststream.internal_subscription AS s
-	JOIN ruststream.subscription AS u ON u.id = s.id;
+	JOIN ruststream.subscription AS u ON u.id = s.id
+OFFSET 0;
 
 -- One row per schedule.  The last run may be one that run_now has added.
 CREATE OR REPLACE VIEW ruststream.schedules WITH (security_barrier) AS
@@ -202,7 +206,8 @@ FROM ruststream.internal_subscription AS s
 		FROM ruststream.failure_history AS h
 		WHERE h.subscription_id = s.id
 		ORDER BY h.id DESC
-		LIMIT 1) AS f ON f.at >= l.started_at;
+		LIMIT 1) AS f ON f.at >= l.started_at
+OFFSET 0;
 
 -- The steps of a delivery for each form, mode and outcome.  The workers execute these same steps.
 CREATE OR REPLACE VIEW ruststream.transaction_plan AS

@@ -6,14 +6,14 @@
  * A schedule has two parts: a row of ruststream.schedule, and a subscription to that table.  The
  * table is a queue of the advisory lock form, with one group per schedule.  So the engine delivers
  * a schedule like any other task: it finds the handler, retries errors, records failures, pauses
- * and resumes.  The key of the lock is the name, so runs of one schedule never overlap.
+ * and resumes.  A run holds locks that users cannot take (guard.c), so runs never overlap.
  *
  * Only one thing is different: when the task would end, a trigger sets its next time instead.  The
  * trigger runs within the UPDATE that settles the delivery, in one commit with the handler's
  * writes.  It sees the current row, so it also uses times that schedule() has set during the run.
  *
- * A role can update the columns that settlements write, in the rows of its own schedules.  The
- * functions below write everything else, as the owner of the extension.
+ * Users have no privileges on the table.  The functions below and the engine (execute.c) use it as
+ * the owner of the extension, and only for the rows that have the name of the caller's schedule.
  *
  *-------------------------------------------------------------------------
  */
@@ -35,7 +35,6 @@
 PG_FUNCTION_INFO_V1(rs_sql_schedule);
 PG_FUNCTION_INFO_V1(rs_sql_run_now);
 PG_FUNCTION_INFO_V1(rs_sql_unschedule);
-PG_FUNCTION_INFO_V1(rs_sql_owns_schedule);
 PG_FUNCTION_INFO_V1(rs_sql_next_time);
 PG_FUNCTION_INFO_V1(rs_sql_settle_schedule);
 
@@ -481,45 +480,20 @@ rs_sql_schedule(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/*
- * Return true if the caller is a member of the schedule's owner.  *owner is InvalidOid if there is
- * no such schedule.
- */
-static bool
-owns_schedule(const char *name, Oid *owner)
-{
-	RsRow *row = rs_subscription_row(name);
-
-	*owner = InvalidOid;
-	if (row == NULL ||
-		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) != rs_objects(false)->schedule)
-		return false;
-	*owner = rs_subscription_owner(row);
-	return has_privs_of_role(GetUserId(), *owner);
-}
-
-/* internal_owns_schedule: the condition of the table's row-level security policy. */
-Datum
-rs_sql_owns_schedule(PG_FUNCTION_ARGS)
-{
-	Oid owner;
-
-	PG_RETURN_BOOL(owns_schedule(text_to_cstring(PG_GETARG_TEXT_PP(0)), &owner));
-}
-
+/* Raise an error unless the schedule exists and the caller is a member of its owner. */
 static void
 check_schedule(const char *name)
 {
-	Oid owner;
+	RsRow *row = rs_subscription_row(name);
 
-	if (owns_schedule(name, &owner))
-		return;
-	if (!OidIsValid(owner))
+	if (row == NULL ||
+		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) != rs_objects(false)->schedule)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("schedule \"%s\" does not exist", name),
 				errhint("Look up the name in the view ruststream.schedules."));
-	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-			errmsg("must be a member of the owner of schedule \"%s\"", name));
+	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be a member of the owner of schedule \"%s\"", name));
 }
 
 /* ruststream.run_now: add a single run.  Also delete earlier single runs that have ended. */
@@ -535,7 +509,7 @@ rs_sql_run_now(PG_FUNCTION_ARGS)
 		values, NULL);
 	(void) rs_catalog_execute(
 		"INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due) "
-		"VALUES (concat($1, ' at ', $2 AT TIME ZONE 'UTC'), $1, false, $2, $2)",
+		"VALUES (ruststream.internal_single_run_id($1, $2), $1, false, $2, $2)",
 		lengthof(types), types, values, NULL);
 	wake_schedule(PG_GETARG_DATUM(0));
 	PG_RETURN_VOID();

@@ -27,7 +27,7 @@ PG_FUNCTION_INFO_V1(rs_sql_announce);
  * these rows.
  *
  * Only the owner may write the tables.  Refuse other roles that have the privilege, such as members
- * of pg_write_all_data.
+ * of pg_write_all_data.  ruststream.schedule has the trigger only for this check.
  */
 Datum
 rs_sql_changed(PG_FUNCTION_ARGS)
@@ -43,6 +43,8 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 				errmsg("only its owner can write table %s",
 					   rs_relation_label(RelationGetRelid(relation))),
 				errhint("Use the functions of ruststream."));
+	if (strcmp(RelationGetRelationName(relation), "schedule") == 0)
+		PG_RETURN_POINTER(NULL);
 	CacheInvalidateRelcache(relation);
 	rs_wake_supervisor_at_commit();
 	PG_RETURN_POINTER(NULL);

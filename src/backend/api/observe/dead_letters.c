@@ -88,7 +88,8 @@ look(RsSubscription *subscription, void *arg)
 										 ? subscription->dead_letter_table
 										 : subscription->queue.relid};
 
-	if (subscription->copied || !subscription->policy.has_dead_letter)
+	if (subscription->copied || !subscription->policy.has_dead_letter ||
+		subscription->queue.schedule != 0)
 		return;
 	query.text = query_text(subscription, query.table);
 	rs_distrust_caller(subscription->search_path);

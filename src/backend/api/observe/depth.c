@@ -238,14 +238,12 @@ read_relation(Rows *rows, Oid relid, Oid index, Depth *depth)
 /*
  * Count the rows.  Return false if their number is unknown.
  *
- * Rows are not counted if row-level security applies to the subscription's owner.  The
- * schedules are an exception, because their policy is our own and shows these rows.
+ * Rows are not counted if row-level security applies to the subscription's owner.
  */
 static bool
 count(Rows *rows, const RsSubscription *subscription, Depth *depth)
 {
-	if (rows->table != rs_objects(false)->schedule &&
-		check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
+	if (check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
 		rows->partial = true;
 	else
 		read_relation(rows, rows->table, rows->index, depth);
@@ -269,7 +267,8 @@ count_queue(RsSubscription *subscription, void *arg)
 				 .group = subscription->dead_letter_group,
 				 .strategy = BTEqualStrategyNumber};
 
-	if (rs_table_series(&queue->table) != RS_SERIES_NONE || queue->table.lock_key != NULL)
+	if (queue->schedule == 0 &&
+		(rs_table_series(&queue->table) != RS_SERIES_NONE || queue->table.lock_key != NULL))
 		depth->locks = rs_held_locks();
 
 	/* Count all groups except the dead-letter group: first those before it, then those after it. */

@@ -141,8 +141,12 @@ find_cause(RsWhy *why)
 		if (each.cause > why->cause)
 			*why = each;
 	}
-	if (why->cause < 0)
-		rs_why_explain(why);
+	if (why->cause >= 0)
+		return;
+	/* Answer for another role's schedule as if it did not exist. */
+	if (why->relid == rs_objects(false)->schedule && !why->sees_all)
+		why->task = (RsTask){.id = task.task.id, .id_text = task.task.id_text};
+	rs_why_explain(why);
 }
 
 static void

@@ -427,7 +427,7 @@ is_key_locked(RsWhy *why)
 {
 	RsGuard guard = {0};
 
-	if (why->is_first || why->task.lock_key == NULL)
+	if (why->is_first || why->task.lock_key == NULL || why->relid == rs_objects(false)->schedule)
 		return false;
 	rs_guard_add(&guard, why->task.lock_key);
 	return is_name_locked(why, &guard, "lock key");
