@@ -12,7 +12,6 @@ use Test::More;
 my $node = new_node('turns', conf => <<'CONF');
 ruststream.max_workers = 1
 wal_writer_delay = 10s
-max_prepared_transactions = 1
 CONF
 
 sub ask
@@ -99,7 +98,7 @@ SQL
 
 # ------------------------------------------------------- a role without a worker
 
-# No publisher announces a prepared row, and its role has given up its worker.  Such a role polls
+# No publisher announces a replicated row, and its role has given up its worker.  Such a role polls
 # once per minute.
 local $PostgreSQL::Test::Utils::timeout_default = 180;
 ask(<<'SQL');
@@ -114,7 +113,7 @@ SQL
 wait_until_empty($node, 'clerk.jobs');
 ask("$publish(8000, 8000) AS i");
 wait_for_empty($node, 'quick', 'another role takes the only worker');
-ask("BEGIN; INSERT INTO clerk.jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'; COMMIT PREPARED 'p'");
+ask("SET session_replication_role = replica; INSERT INTO clerk.jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'clerk.jobs', 'a role without a worker finds a row that was not announced');
 $node->stop;
 

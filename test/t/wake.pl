@@ -63,9 +63,13 @@ $node->safe_psql('postgres',
 	"BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'");
 is($node->safe_psql('postgres', $since), $before, 'PREPARE TRANSACTION wakes no worker');
 $node->safe_psql('postgres', "COMMIT PREPARED 'p'");
-is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'COMMIT PREPARED wakes no worker');
+wait_for_empty($node, 'jobs', 'COMMIT PREPARED in another session wakes a worker');
+
+wait_until($node, $idle);
+$node->safe_psql('postgres', "SET session_replication_role = replica; INSERT INTO jobs (payload) VALUES ('{}')");
+is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'an INSERT that fires no trigger wakes no worker');
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
-wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which also delivers the prepared row');
+wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which delivers both rows');
 
 # One commit with several rows wakes several workers.
 my $gate = $node->background_psql('postgres');

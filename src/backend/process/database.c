@@ -10,9 +10,9 @@
  * closing and terminates its supervisor, workers and heartbeats.  None of them starts again
  * until the command's transaction has committed or rolled back.
  *
- * The hook also handles some other commands.  After COMMIT PREPARED and ALTER DATABASE ..
- * ALLOW_CONNECTIONS, a supervisor looks for new subscriptions.  REASSIGN OWNED also gives
- * subscriptions to the new owner.
+ * The hook also handles some other commands.  COMMIT PREPARED wakes workers.  After that command
+ * and ALTER DATABASE .. ALLOW_CONNECTIONS, a supervisor looks for new subscriptions.  REASSIGN
+ * OWNED also gives subscriptions to the new owner.
  *
  * The hook does not check commands itself.  If a command is not allowed or cannot work, the
  * standard code raises the error, and the workers continue.
@@ -332,12 +332,9 @@ make_room(Node *command, bool toplevel)
 		close_database(dboid, forget);
 }
 
-/*
- * After COMMIT PREPARED, let the supervisor look for changed subscriptions, because it is
- * unknown what the transaction has changed.  Skip databases without the extension.
- */
-static void
-look_again(void)
+/* Return true if this database has the extension. */
+static bool
+has_extension(void)
 {
 	RsDatabase *database;
 	bool served;
@@ -346,8 +343,7 @@ look_again(void)
 	database = rs_database_find(MyDatabaseId);
 	served = (database != NULL && database->cookie != 0);
 	LWLockRelease(rs_shared->lock);
-	if (served || rs_objects(true) != NULL)
-		rs_wake_supervisor_at_commit();
+	return served || rs_objects(true) != NULL;
 }
 
 /* Return the database that a command opens for connections, or InvalidOid. */
@@ -458,6 +454,9 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	if (!XactReadOnly)
 		make_room(command, context == PROCESS_UTILITY_TOPLEVEL);
 
+	if (prepared && has_extension())
+		rs_wake_prepared_at_commit();
+
 	if (previous_process_utility != NULL)
 		previous_process_utility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
 								 qc);
@@ -465,8 +464,9 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
 								qc);
 
-	if (prepared)
-		look_again();
+	/* The prepared transaction may have changed subscriptions, or created the extension. */
+	if (prepared && has_extension())
+		rs_wake_supervisor_at_commit();
 	if (OidIsValid(opened))
 		rs_announce_at_commit(opened);
 	if (owners != NIL)

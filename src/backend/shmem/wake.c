@@ -66,6 +66,27 @@ rs_wake_subscription_at_commit(Oid queue, int32 subscription)
 		marked_all = true;
 }
 
+/*
+ * The marks of a prepared transaction are lost, because any session can commit it, even after a
+ * restart.  But its locks show the tables that it has written.  Mark those of all prepared
+ * transactions, because a needless wake-up is harmless.
+ */
+void
+rs_wake_prepared_at_commit(void)
+{
+	const LockData *data = GetLockStatusData();
+
+	for (int i = 0; i < data->nelements; i++)
+	{
+		const LockInstanceData *lock = &data->locks[i];
+
+		if (lock->pid == 0 && lock->locktag.locktag_type == LOCKTAG_RELATION &&
+			lock->locktag.locktag_field1 == MyDatabaseId &&
+			(lock->holdMask & LOCKBIT_ON(RowExclusiveLock)) != 0)
+			rs_wake_at_commit(lock->locktag.locktag_field2);
+	}
+}
+
 bool
 rs_wake_is_marked(Oid queue)
 {
@@ -231,7 +252,7 @@ resource_release(ResourceReleasePhase phase, bool isCommit, bool isTopLevel, voi
 
 /*
  * PREPARE TRANSACTION releases its resources like a commit, but other sessions do not see its rows
- * yet.  So wake no worker.
+ * yet.  So wake no worker until COMMIT PREPARED.
  */
 static void
 xact_callback(XactEvent event, void *arg)
