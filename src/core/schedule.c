@@ -342,6 +342,7 @@ rs_schedule_parse(const char *text, rs_schedule *schedule, rs_schedule_problem *
 	schedule->days = (uint32_t) bits[DAYS];
 	schedule->months = (uint32_t) bits[3];
 	schedule->weekdays = (uint32_t) (bits[4] | bits[4] >> 7);
+	/* As in Vixie cron, only the first character counts, even if a step follows the star. */
 	schedule->either_day = !is_star[DAYS] && !is_star[4];
 	if (!find_match(schedule, 0, &ignored))
 		return refuse(problem, whole, "No month has such a day.");
