@@ -218,6 +218,22 @@ CALL ruststream.drain('paused');
 SELECT * FROM runs();
 SELECT * FROM planned;
 
+-- A schedule that is behind remembers all its pauses.  The first one is moved back by three years.
+SELECT plan('twice', '@yearly', 'note', catch_up => true);
+SELECT ruststream.pause('twice');
+\c - :superuser
+UPDATE ruststream.schedule SET run_at = run_at - interval '7 years', due = due - interval '7 years', paused_at = paused_at - interval '2 years' WHERE id = 'twice';
+SELECT ruststream.resume('twice');
+UPDATE ruststream.schedule SET pauses = multirange(tstzrange(lower(pauses) - interval '3 years', upper(pauses) - interval '3 years', '(]')) WHERE id = 'twice';
+SELECT ruststream.pause('twice');
+UPDATE ruststream.schedule SET paused_at = paused_at - interval '1 year' WHERE id = 'twice';
+\c - regress_rs_schedule
+SET search_path = rs_schedule;
+SELECT ruststream.resume('twice');
+CALL ruststream.drain('twice');
+SELECT * FROM runs();
+SELECT ruststream.unschedule('twice');
+
 -- Other roles can neither see nor change the schedule.  The table needs no policy for that, which
 -- would make pg_dump fail.
 SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND relrowsecurity;

@@ -6,6 +6,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run start finish eventually program);
 use Test::More;
+use Time::Local qw(timegm);
 
 $ENV{RUSTSTREAM} = program();
 my $engine;
@@ -54,6 +55,16 @@ sub changes
 	command('work', '--drain');
 	is(effects(), '-3 1, -2 1', 'after resume, only the times before the pause run');
 
+	# The first pause is moved back, so that it covers only the run of three years ago.
+	fresh(4, 'ack', '--catch-up');
+	command($_, 'jobs') for qw(pause resume);
+	$engine->sql("UPDATE ruststream_schedule SET pauses = '" . join(' ', map { timegm(0, 0, 0, 1, 6, $engine->year - $_) } 4, 3) . "'");
+	command('pause', 'jobs');
+	$engine->sql('UPDATE ruststream_schedule SET paused_at = ' . year(-1));
+	command('resume', 'jobs');
+	command('work', '--drain');
+	is(effects(), '-4 1, -2 1, -1 1', 'a schedule that is behind skips the times of all its pauses');
+
 	$engine->since($engine->year + 5);
 	schedule('@yearly', 'ack');
 	is(one('SELECT run_at = ' . year(5) . ' FROM ruststream_schedule'), 1, 'subscribing again keeps the next time');
@@ -67,6 +78,14 @@ sub changes
 	fresh(0, 'ack');
 	during_run(sub { command('unsubscribe', 'jobs'); });
 	is(effects() . ' / ' . one('SELECT COUNT(*) FROM ruststream_schedule'), '0 1 / 0', 'after unsubscribe, the run commits and the schedule is gone');
+
+	for my $word (qw(ack error))
+	{
+		fresh(2, $word, '--catch-up');
+		during_run(sub { command('unsubscribe', 'jobs'); schedule('@yearly', 'ack', '--catch-up'); });
+		is(one('SELECT attempt, run_at = ' . year(1) . ', due = run_at FROM ruststream_schedule') . ' / ' . effects(), '1 1 1 / ' . ($word eq 'ack' ? '-2 1' : ''),
+			"a schedule that is created again starts afresh, although the old run ends with $word");
+	}
 	return;
 }
 

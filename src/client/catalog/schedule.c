@@ -12,6 +12,8 @@
  */
 #include "client/catalog/catalog.h"
 
+#include <stdlib.h>
+
 const ruststream_queue rs_schedule_queue = {.table = "ruststream_schedule",
 											.id_column = "id",
 											.group_column = "name",
@@ -25,19 +27,19 @@ enum
 {
 	RUN_AT,    /* the scheduled time of the current run, or of the next one */
 	DUE,       /* the same, or the time of the run's next attempt */
-	PAUSED_AT, /* runs scheduled between this and RESUMED_AT are skipped */
-	RESUMED_AT,
+	PAUSED_AT, /* the start of the current pause; NULL: the schedule is not paused */
 	LOCKED_UNTIL,
+	PAUSES, /* the earlier pauses that end after RUN_AT, in order: " start end" in Unix seconds */
 	ATTEMPT,
 	MISSED,
-	PLANNED_BY, /* the schedule from which RUN_AT was computed */
+	PLANNED_BY, /* the schedule from which RUN_AT was computed; empty: it was deleted */
 	SCHEDULE,
 	CATCH_UP,
 	PAUSED
 };
 
 static const char query[] =
-	"SELECT run_at, due, paused_at, resumed_at, locked_until, attempt, missed, planned_by,"
+	"SELECT run_at, due, paused_at, locked_until, pauses, attempt, missed, planned_by,"
 	" schedule, catch_up, paused FROM ruststream_subscription AS s"
 	" LEFT JOIN ruststream_schedule ON id = s.name WHERE s.name = ? AND schedule IS NOT NULL";
 
@@ -45,6 +47,7 @@ typedef struct timetable
 {
 	rs_schedule schedule;
 	int64_t time[LOCKED_UNTIL + 1]; /* 0: NULL */
+	const char *pauses;
 	int64_t attempt;
 	int64_t missed;
 } timetable;
@@ -87,14 +90,48 @@ utc_identity(const rs_zone *zone, int64_t time)
 	return time;
 }
 
+/* Read the first pause of a list.  Return the remaining pauses, or NULL if there is none. */
+static const char *
+read_pause(const char *pauses, int64_t *start, int64_t *end)
+{
+	char *rest;
+
+	*start = strtoll(pauses, &rest, 10);
+	*end = strtoll(rest, &rest, 10);
+	return *end != 0 ? rest : NULL;
+}
+
 static int64_t
 next_time(const timetable *of, int64_t after)
 {
 	static const rs_zone utc = {utc_identity, utc_identity};
-	int64_t next = rs_schedule_next(&of->schedule, &utc, after / RS_SECOND) * RS_SECOND;
-	bool was_paused = next > of->time[PAUSED_AT] && next <= of->time[RESUMED_AT];
+	int64_t next = rs_schedule_next(&of->schedule, &utc, after / RS_SECOND);
+	int64_t start;
+	int64_t end;
 
-	return was_paused ? next_time(of, of->time[RESUMED_AT]) : next;
+	for (const char *rest = of->pauses; (rest = read_pause(rest, &start, &end)) != NULL;)
+	{
+		if (next > start && next <= end)
+			next = rs_schedule_next(&of->schedule, &utc, end);
+	}
+	return next * RS_SECOND;
+}
+
+/* Add the current pause to the earlier ones, and drop those that the schedule has passed. */
+static void
+end_pause(timetable *of, rs_arena *arena, int64_t now)
+{
+	const char *rest;
+	int64_t start;
+	int64_t end;
+
+	while ((rest = read_pause(of->pauses, &start, &end)) != NULL &&
+		   end * RS_SECOND <= of->time[RUN_AT])
+		of->pauses = rest;
+	of->pauses =
+		rs_print(arena, "%s %lld %lld", of->pauses, (long long) (of->time[PAUSED_AT] / RS_SECOND),
+				 (long long) (now / RS_SECOND));
+	of->time[PAUSED_AT] = 0;
 }
 
 static void
@@ -105,24 +142,28 @@ plan_run(timetable *of, int64_t after)
 }
 
 static void
-apply_event(timetable *of, const rs_value *row, rs_schedule_event event, int64_t now)
+apply_event(timetable *of, rs_arena *arena, const rs_value *row, rs_schedule_event event,
+			int64_t now)
 {
 	int64_t *time = of->time;
-	bool was_paused = time[PAUSED_AT] != 0 && time[RESUMED_AT] == 0;
+	bool was_paused = time[PAUSED_AT] != 0;
 	/* A run that was due before a change or a pause still runs. */
 	bool is_void = time[RUN_AT] > now && !rs_value_equal(&row[PLANNED_BY], &row[SCHEDULE]);
 
 	if (was_paused && row[PAUSED].integer == 0)
 	{
-		time[RESUMED_AT] = now;
 		is_void |= time[RUN_AT] > time[PAUSED_AT];
+		end_pause(of, arena, now);
 	}
 	else if (!was_paused && row[PAUSED].integer != 0)
-	{
 		time[PAUSED_AT] = now;
-		time[RESUMED_AT] = 0;
-	}
-	if (event == RS_RUN_ENDED)
+	/*
+	 * A claim counts an attempt.  So at attempt 1, the run at RUN_AT has not begun, and a
+	 * settlement belongs to the run of a deleted schedule.  It must neither end nor delay this one.
+	 */
+	if (of->attempt == 1)
+		time[DUE] = time[RUN_AT];
+	if (event == RS_RUN_ENDED && of->attempt > 1)
 		plan_run(of, time[RUN_AT]);
 	else if (time[RUN_AT] == 0 || (is_void && time[LOCKED_UNTIL] <= now))
 		plan_run(of, now);
@@ -139,20 +180,37 @@ apply_event(timetable *of, const rs_value *row, rs_schedule_event event, int64_t
 		time[DUE] = next_time(of, time[RUN_AT]);
 }
 
+static void
+read_row(const rs_value *row, timetable *of)
+{
+	of->pauses = row[PAUSES].text;
+	of->attempt = row[ATTEMPT].integer;
+	of->missed = row[MISSED].integer;
+	for (int i = 0; i <= LOCKED_UNTIL; i++)
+	{
+		if (row[i].text != NULL)
+			(void) rs_time_parse(row[i].text, row[i].length, &of->time[i]);
+	}
+}
+
 static bool
 write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value name)
 {
 	static const char update[] =
-		"UPDATE ruststream_schedule SET run_at = ?, due = ?, paused_at = ?, resumed_at = ?,"
+		"UPDATE ruststream_schedule SET run_at = ?, due = ?, paused_at = ?, pauses = ?,"
 		" attempt = ?, missed = ?, planned_by = ?, name = ? WHERE id = ?";
 	static const char insert[] =
-		"INSERT INTO ruststream_schedule (run_at, due, paused_at, resumed_at, attempt, missed,"
+		"INSERT INTO ruststream_schedule (run_at, due, paused_at, pauses, attempt, missed,"
 		" planned_by, name, id) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)";
-	rs_value values[] = {
-		[RESUMED_AT + 1] = rs_integer(of->attempt), rs_integer(of->missed), schedule, name, name};
-	rs_time_text texts[RESUMED_AT + 1];
+	rs_value values[] = {[PAUSED_AT + 1] = rs_text(of->pauses),
+						 rs_integer(of->attempt),
+						 rs_integer(of->missed),
+						 schedule,
+						 name,
+						 name};
+	rs_time_text texts[PAUSED_AT + 1];
 
-	for (int i = 0; i <= RESUMED_AT; i++)
+	for (int i = 0; i <= PAUSED_AT; i++)
 	{
 		texts[i] = session->driver->format_time(of->time[i], false);
 		values[i] = rs_text(of->time[i] != 0 ? texts[i].text : NULL);
@@ -166,29 +224,28 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	/* The row of a deleted schedule stays during a run, so that the run can commit. */
 	static const char delete[] =
 		"DELETE FROM ruststream_schedule WHERE id = ? AND (locked_until > ?) IS NOT TRUE";
+	static const char mark[] = "UPDATE ruststream_schedule SET planned_by = '' WHERE id = ?";
 	static const char lock[] = "UPDATE ruststream_schedule SET missed = missed WHERE id = ?";
 	rs_binding with = rs_binding_of(session, plan);
 	rs_value name = rs_text(plan->subscription.name);
 	rs_rows rows = {.arena = arena};
 	const rs_value *row;
-	timetable of;
+	timetable of = {.pauses = ""};
 
 	/* Read the current settings, because they may have changed during a run. */
 	if (!rs_execute(session, NULL, lock, &name, 1) ||
 		!rs_execute(session, &rows, query, &name, 1) || !rs_bind_now(&with))
 		return false;
 	if (rows.count == 0)
-		return rs_query(session, NULL, delete, RS_VALUES(name, with.value[RS_PARAM_NOW]));
+		return rs_execute(session, NULL, mark, &name, 1) &&
+			   rs_query(session, NULL, delete, RS_VALUES(name, with.value[RS_PARAM_NOW]));
 	row = rows.row[0];
-	of = (timetable){.attempt = row[ATTEMPT].integer, .missed = row[MISSED].integer};
-	for (int i = 0; i <= LOCKED_UNTIL; i++)
-	{
-		if (row[i].text != NULL)
-			(void) rs_time_parse(row[i].text, row[i].length, &of.time[i]);
-	}
+	/* A new schedule keeps only the lease of a deleted one, so that their runs do not overlap. */
+	if (row[PLANNED_BY].length > 0)
+		read_row(row, &of);
 	if (!parse(session, row[SCHEDULE].text, &of.schedule))
 		return false;
-	apply_event(&of, row, event, with.now);
+	apply_event(&of, arena, row, event, with.now);
 	return write_row(session, &of, row[SCHEDULE], name);
 }
 

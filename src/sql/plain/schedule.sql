@@ -90,7 +90,7 @@ BEGIN
 	RETURN result;
 END $$;
 
--- Return the next time of a schedule.  Skip the times between its pause and its resumption.
+-- Return the next time of a schedule.  Skip the times within its earlier pauses.
 CREATE FUNCTION ruststream.internal_next_run(row_of ruststream.schedule, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE
@@ -99,9 +99,9 @@ AS $$
 DECLARE
 	result timestamptz := ruststream.internal_next_time(row_of.schedule, row_of.time_zone, after);
 BEGIN
-	IF result > row_of.paused_at AND result <= row_of.resumed_at THEN
-		RETURN ruststream.internal_next_time(row_of.schedule, row_of.time_zone, row_of.resumed_at);
-	END IF;
+	WHILE row_of.pauses @> result LOOP
+		result := ruststream.internal_next_time(row_of.schedule, row_of.time_zone, upper(p)) FROM unnest(row_of.pauses) AS p WHERE p @> result;
+	END LOOP;
 	RETURN result;
 END $$;
 
@@ -199,13 +199,8 @@ DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_of(name, caller);
 	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.system_identifier);
 BEGIN
-	IF s.paused = pause AND NOT is_copied THEN
-		RETURN;
-	ELSIF pause THEN
-		UPDATE ruststream.schedule AS r SET paused_at = clock_timestamp() WHERE r.name = s.name;
-	ELSE
-		UPDATE ruststream.schedule AS r SET resumed_at = clock_timestamp(),
-			paused_at = CASE WHEN is_copied THEN '-infinity' ELSE r.paused_at END WHERE r.name = s.name;
+	IF s.paused <> pause OR is_copied THEN
+		PERFORM ruststream.internal_pause_schedule(s.name, pause, is_copied);
 	END IF;
 END $$;
 
@@ -330,7 +325,7 @@ BEGIN
 		new.processed_at := CASE WHEN is_single THEN now END;
 		IF NOT is_single THEN
 			new.run_at := ruststream.internal_next_run(new, new.run_at);
-			new := ruststream.internal_newest_run(new, now);
+			new := ruststream.internal_newest_run(new, least(now, new.paused_at));
 			new.due := new.run_at;
 			new.attempt := 1;
 		END IF;
@@ -342,7 +337,7 @@ BEGIN
 		END IF;
 	ELSIF is_single THEN
 		RETURN new;
-	ELSIF new.resumed_at IS DISTINCT FROM old.resumed_at AND new.run_at > new.paused_at
+	ELSIF new.paused_at IS NULL AND new.run_at > old.paused_at
 		OR (new.schedule, new.time_zone) <> (old.schedule, old.time_zone) AND new.run_at > now
 	THEN
 		-- The schedule was resumed or changed, so compute its next run.  The condition above keeps a run that

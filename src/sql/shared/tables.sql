@@ -91,7 +91,7 @@ CREATE TABLE ruststream.schedule (
 	started_at timestamptz,
 	ended_at timestamptz,
 	paused_at timestamptz,
-	resumed_at timestamptz,
+	pauses tstzmultirange NOT NULL DEFAULT '{}',
 	missed bigint NOT NULL DEFAULT 0
 );
 CREATE INDEX schedule_due ON ruststream.schedule (name, due NULLS FIRST, id) WHERE processed_at IS NULL;

@@ -30,7 +30,9 @@
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/datetime.h"
+#include "utils/multirangetypes.h"
 #include "utils/rel.h"
+#include "utils/typcache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_schedule);
 PG_FUNCTION_INFO_V1(rs_sql_run_now);
@@ -52,8 +54,8 @@ enum
 	PROCESSED_AT, /* the end of a single run */
 	STARTED_AT,
 	ENDED_AT,
-	PAUSED_AT, /* times between this and resumed_at never run */
-	RESUMED_AT,
+	PAUSED_AT, /* the start of the current pause; NULL: the schedule is not paused */
+	PAUSES,    /* the earlier pauses that end after run_at; their times never run */
 	MISSED,
 	COLUMNS = MISSED
 };
@@ -85,13 +87,12 @@ to_utc(const rs_zone *zone, int64 local)
 	return local + DetermineTimeZoneOffset(&tm, ((const Zone *) zone)->tz);
 }
 
-/* A parsed schedule with its time zone and its last pause. */
+/* A parsed schedule with its time zone and its earlier pauses. */
 typedef struct Timetable
 {
 	rs_schedule schedule;
 	Zone zone;
-	TimestampTz paused_at;
-	TimestampTz resumed_at;
+	const MultirangeType *pauses; /* or NULL */
 } Timetable;
 
 /*
@@ -145,18 +146,34 @@ read_timetable(const char *schedule, const char *time_zone, bool is_new, Timetab
 /* The server counts time from 2000-01-01, the core from 1970-01-01.  This is the difference. */
 #define UNIX_SECONDS ((POSTGRES_EPOCH_JDATE - UNIX_EPOCH_JDATE) * INT64CONST(86400))
 
+/* Return the first time after the given one, without regard to pauses. */
 static TimestampTz
-next_time(const Timetable *timetable, TimestampTz after)
+next_match(const Timetable *timetable, TimestampTz after)
 {
 	/* All times are whole seconds, so the fraction of a second does not matter. */
 	int64 seconds = after / USECS_PER_SEC - (after % USECS_PER_SEC < 0);
-	TimestampTz next =
-		(rs_schedule_next(&timetable->schedule, &timetable->zone.zone, seconds + UNIX_SECONDS) -
-		 UNIX_SECONDS) *
-		USECS_PER_SEC;
 
-	if (next > timetable->paused_at && next <= timetable->resumed_at)
-		return next_time(timetable, timetable->resumed_at);
+	return (rs_schedule_next(&timetable->schedule, &timetable->zone.zone, seconds + UNIX_SECONDS) -
+			UNIX_SECONDS) *
+		   USECS_PER_SEC;
+}
+
+/* Return the first time after the given one that is not in a pause.  The pauses are sorted. */
+static TimestampTz
+next_time(const Timetable *timetable, TimestampTz after)
+{
+	TimestampTz next = next_match(timetable, after);
+
+	for (uint32 i = 0; timetable->pauses != NULL && i < timetable->pauses->rangeCount; i++)
+	{
+		RangeBound paused;
+		RangeBound resumed;
+
+		multirange_get_bounds(lookup_type_cache(TSTZRANGEOID, TYPECACHE_RANGE_INFO),
+							  timetable->pauses, i, &paused, &resumed);
+		if (next > DatumGetTimestampTz(paused.val) && next <= DatumGetTimestampTz(resumed.val))
+			next = next_match(timetable, DatumGetTimestampTz(resumed.val));
+	}
 	return next;
 }
 
@@ -203,8 +220,7 @@ load_timetable(const RsRow *row, Timetable *timetable)
 {
 	read_timetable(TextDatumGetCString(rs_row_get(row, SCHEDULE)),
 				   TextDatumGetCString(rs_row_get(row, TIME_ZONE)), false, timetable);
-	timetable->paused_at = time_of(row, PAUSED_AT);
-	timetable->resumed_at = time_of(row, RESUMED_AT);
+	timetable->pauses = DatumGetMultirangeTypeP(rs_row_get(row, PAUSES));
 }
 
 /* Set the time of the next run, and its attempt to 1. */
@@ -266,6 +282,9 @@ end_run(RsRow *row, TimestampTz now)
 	rs_row_set_null(row, PROCESSED_AT);
 	load_timetable(row, &timetable);
 	next = next_time(&timetable, time_of(row, RUN_AT));
+	/* A time within the current pause neither replaces an earlier one nor counts as missed. */
+	if (!rs_row_isnull(row, PAUSED_AT))
+		now = Min(now, time_of(row, PAUSED_AT));
 	if (!DatumGetBool(rs_row_get(row, CATCH_UP)) && next <= now)
 		next = newest_time(&timetable, next, now, &missed);
 	plan_run(row, next);
@@ -295,15 +314,13 @@ delay_run(RsRow *row)
  * still runs.
  */
 static void
-resume_runs(RsRow *row)
+resume_runs(RsRow *row, TimestampTz paused_at, TimestampTz now)
 {
 	Timetable timetable;
 
-	if (rs_row_isnull(row, SCHEDULE))
-		return;
 	load_timetable(row, &timetable);
-	if (time_of(row, RUN_AT) > timetable.paused_at)
-		plan_run(row, next_time(&timetable, timetable.resumed_at));
+	if (time_of(row, RUN_AT) > paused_at)
+		plan_run(row, next_time(&timetable, now));
 }
 
 /*
@@ -378,8 +395,8 @@ rs_sql_settle_schedule(PG_FUNCTION_ARGS)
 	}
 	else if (is_other_time(&old, &new, DUE))
 		delay_run(&new);
-	else if (is_other_time(&old, &new, RESUMED_AT))
-		resume_runs(&new);
+	else if (!rs_row_isnull(&old, PAUSED_AT) && rs_row_isnull(&new, PAUSED_AT))
+		resume_runs(&new, time_of(&old, PAUSED_AT), now);
 	else if (is_other_text(&old, &new, SCHEDULE) || is_other_text(&old, &new, TIME_ZONE))
 		change_times(&new, now);
 	return PointerGetDatum(heap_form_tuple(descriptor, new.values, new.nulls));

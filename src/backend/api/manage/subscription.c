@@ -413,17 +413,15 @@ bring_back(RsRow *row)
 static void
 note_pause(const RsRow *row, bool pauses)
 {
-	static Oid types[] = {TEXTOID, BOOLOID};
+	static Oid types[] = {TEXTOID, BOOLOID, BOOLOID};
 	bool is_copied = rs_subscription_is_copied(row);
-	Datum values[] = {rs_row_get(row, RS_SUBSCRIPTION_NAME), BoolGetDatum(is_copied)};
+	Datum values[] = {rs_row_get(row, RS_SUBSCRIPTION_NAME), BoolGetDatum(pauses),
+					  BoolGetDatum(is_copied)};
 
 	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) == pauses && !is_copied)
 		return;
-	(void) rs_catalog_execute(
-		pauses ? "UPDATE ruststream.schedule SET paused_at = clock_timestamp() WHERE name = $1"
-			   : "UPDATE ruststream.schedule SET resumed_at = clock_timestamp(), "
-				 "paused_at = CASE WHEN $2 THEN '-infinity' ELSE paused_at END WHERE name = $1",
-		lengthof(types), types, values, NULL);
+	(void) rs_catalog_execute("SELECT ruststream.internal_pause_schedule($1, $2, $3)",
+							  lengthof(types), types, values, NULL);
 }
 
 /* ---------------------------------------------------------------- the functions */

@@ -75,7 +75,7 @@ CREATE TABLE IF NOT EXISTS ruststream_schedule (
 	missed BIGINT NOT NULL,
 	locked_until DATETIME,
 	paused_at DATETIME(6),
-	resumed_at DATETIME(6),
+	pauses MEDIUMTEXT NOT NULL,
 	KEY ruststream_schedule_due (name, due, id)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 

@@ -80,7 +80,7 @@ CREATE TABLE ruststream_schedule (
 	missed INTEGER NOT NULL,
 	locked_until TEXT,
 	paused_at TEXT,
-	resumed_at TEXT
+	pauses TEXT NOT NULL
 );
 
 CREATE INDEX ruststream_schedule_due ON ruststream_schedule (name, due, id);
