@@ -107,6 +107,14 @@ sql("SELECT ruststream.run_now('again')");
 wait_for($node, 'SELECT count(*) FROM run', 'a schedule runs while a session holds the lock of its name', '4');
 sql("SELECT ruststream.unschedule('again')");
 
+# A deployment repeats a definition, and keeps its transaction open.
+my $repeated = "SELECT ruststream.schedule('repeated', '1 s', 'pass_gate')";
+sql($repeated);
+$gate->query_safe("BEGIN; $repeated");
+my $deployed = sql('SELECT clock_timestamp()');
+wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'repeated' AND at > '$deployed')", 'a call of schedule that changes nothing delays no run');
+$gate->query_safe("COMMIT; SELECT ruststream.unschedule('repeated')");
+
 # ----------------------------------------------------------------- copies
 
 sql("SELECT ruststream.schedule('copied', '1 s', 'pass_gate', catch_up => true)");

@@ -147,8 +147,9 @@ DECLARE
 	next_time timestamptz := ruststream.internal_next_time(schedule, time_zone, clock_timestamp());
 BEGIN
 	PERFORM ruststream.internal_schedule_found(name, caller);
-	EXECUTE 'INSERT INTO ruststream.schedule (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)
-		ON CONFLICT (id) DO UPDATE SET schedule = $2, time_zone = $3, catch_up = $4'
+	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
+		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
+		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
 		USING name, schedule, time_zone, catch_up, next_time;
 END $$;
 

@@ -425,6 +425,8 @@ wake_schedule(Datum name)
 static void
 attach_table(void)
 {
+	if (rs_queue_row(rs_objects(false)->schedule) != NULL)
+		return;
 	(void) rs_catalog_execute(
 		"INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, "
 		"retry_after_column, attempt_column, processed_at_column, payload_column, lock_key, "
@@ -488,10 +490,13 @@ rs_sql_schedule(PG_FUNCTION_ARGS)
 	values[2] = PG_GETARG_DATUM(3);
 	values[3] = PG_GETARG_DATUM(4);
 	values[4] = TimestampTzGetDatum(next_time(&timetable, GetCurrentTimestamp()));
+	/* ON CONFLICT would also lock an unchanged row, so that no run could start or end. */
 	(void) rs_catalog_execute(
-		"INSERT INTO ruststream.schedule (id, name, schedule, time_zone, catch_up, run_at, due) "
-		"VALUES ($1, $1, $2, $3, $4, $5, $5) "
-		"ON CONFLICT (id) DO UPDATE SET schedule = $2, time_zone = $3, catch_up = $4",
+		"MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1 "
+		"WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN "
+		"UPDATE SET schedule = $2, time_zone = $3, catch_up = $4 "
+		"WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) "
+		"VALUES ($1, $1, $2, $3, $4, $5, $5)",
 		lengthof(types), types, values, NULL);
 	wake_schedule(PG_GETARG_DATUM(0));
 	PG_RETURN_VOID();
