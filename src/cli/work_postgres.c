@@ -476,7 +476,7 @@ settle(worker *me, task *one)
 	bool is_settled = write_answer(me, one);
 
 	/* If the server refuses the settlement (say, because of a foreign key), fail this task. */
-	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE)
+	if (!is_settled && me->error.code == RUSTSTREAM_DATABASE && !has_state(me, RS_STATE_LEASE_LOST))
 	{
 		one->answer = (rs_answer){.failed = true};
 		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));

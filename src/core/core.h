@@ -427,6 +427,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_END_OTHERS, "end_others")     /* end all rows of a run except the newest */            \
 	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
 	X(RS_OP_EXTEND, "extend")             /* extend a lease that is still held */                  \
+	X(RS_OP_EXPIRED, "expired") /* find the leases of a series that a claim must revoke */         \
+	X(RS_OP_REVOKE, "revoke")   /* .. and clear them */                                            \
 	X(RS_OP_PUBLISH, "publish")                                                                    \
 	X(RS_OP_FIND_DEAD, "find_dead")             /* dead letters: id, origin, ctid, tableoid */     \
 	X(RS_OP_FIND_DEAD_ROW, "find_dead_row")     /* the same for one id */                          \
@@ -460,6 +462,9 @@ typedef enum rs_operation
 } rs_operation;
 
 #define RS_MAX_STATEMENTS 2
+
+/* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
+#define RS_STATE_LEASE_LOST "55R01"
 
 extern const char *rs_operation_word(rs_operation operation);
 

@@ -547,6 +547,24 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 					  .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
+	 * List the rows of row :id's series that have the lease of another claim.  It had expired when
+	 * this claim chose its row, but an extension may have been committed since.
+	 */
+	[RS_OP_EXPIRED] =
+		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"
+						" STRAIGHT_JOIN {table} AS ruststream_row" WHERE
+						" ruststream_chosen.{id} = :id" UNPROCESSED
+						" AND ruststream_row.{locked_until} <> :token[fifo:" READ_GROUP "]"
+						"[!fifo: AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"
+						" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)]"},
+		 .needs = RS_ROLE_LOCKED_UNTIL,
+		 .series = RS_WITH_SERIES(RS_SERIES_GROUP) | RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW},
+					  .needs = RS_ROLE_LOCKED_UNTIL,
+					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) |
+								RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+
+	/*
 	 * INSERT INTO `db`.`table`
 	 *     (`group`, `priority`, `retry_after`, `partition_key`, `headers`, `payload`)
 	 * VALUES (:group, COALESCE(:priority, DEFAULT(`priority`)), :until, :partition_key, :headers,

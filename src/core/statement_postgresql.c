@@ -462,6 +462,33 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 							WHERE " ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token"},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
+/*
+ * SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
+ * WHERE .. the row is of the series, and unprocessed ..
+ *     AND ruststream_row."locked_until" OPERATOR(pg_catalog.<=) :now
+ * ORDER BY ruststream_row."locked_until"
+ */
+#define EXPIRED                                                                                    \
+	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}[fifo:" READ_GROUP                 \
+	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
+	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now ORDER BY "                        \
+	"ruststream_row.{locked_until}"
+	[RS_OP_EXPIRED] = {.statements = {EXPIRED},
+					   .needs = RS_ROLE_LOCKED_UNTIL,
+					   .series = FIFO | KEYS},
+
+	/*
+	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = NULL
+	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(.. RS_OP_EXPIRED ..
+	 *     FOR UPDATE SKIP LOCKED))
+	 */
+	[RS_OP_REVOKE] =
+		{.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE WHERE
+						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED
+						" FOR UPDATE SKIP LOCKED))"},
+		 .needs = RS_ROLE_LOCKED_UNTIL,
+		 .series = FIFO | KEYS},
+
 	/*
 	 * INSERT INTO "schema"."table" AS ruststream_row
 	 *     ("group", "priority", "retry_after", "partition_key", "headers", "payload")

@@ -430,6 +430,22 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW GUARD},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
+	/* List the rows of row :id's series whose leases have expired.  The + selects the lease index.
+	 */
+	[RS_OP_EXPIRED] =
+		{.statements =
+			 {"SELECT ruststream_leased.{id} FROM {table} AS ruststream_row"
+			  " CROSS JOIN {table} AS ruststream_leased" THIS_ROW
+			  " AND ruststream_leased.{locked_until} <= :now"
+			  "[fifo: AND +ruststream_leased.{group} = ruststream_row.{group}]"
+			  "[!fifo: AND +ruststream_leased.{partition_key} = ruststream_row.{partition_key}]"},
+		 .needs = RS_ROLE_LOCKED_UNTIL,
+		 .series = RS_WITH_SERIES(RS_SERIES_GROUP) | RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW},
+					  .needs = RS_ROLE_LOCKED_UNTIL,
+					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) |
+								RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+
 	/*
 	 * INSERT INTO "main"."table"
 	 *     ("group", "priority", "retry_after", "partition_key", "headers", "payload")

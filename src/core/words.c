@@ -151,11 +151,11 @@ ascii_lower(char c)
 	return c >= 'A' && c <= 'Z' ? (char) (c - 'A' + 'a') : c;
 }
 
-/* Return true if text is the given lower-case word, in any case. */
+/* Return true if text is the given lower-case word, in any case, and with "_" or " " in it. */
 static bool
 is_word_in_any_case(const char *text, const char *word)
 {
-	while (*word != '\0' && ascii_lower(*text) == *word)
+	while (*word != '\0' && (ascii_lower(*text) == *word || (*text == '_' && *word == ' ')))
 	{
 		text++;
 		word++;

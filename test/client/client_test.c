@@ -378,7 +378,7 @@ test_lost_lease(const char *payload)
 	is(sql("SELECT locked_until || '/' || attempt FROM leased"), "2999-01-01T00:00:00+00:00/2",
 	   "its former holder changes nothing");
 	is(sql("SELECT sqlstate || message FROM ruststream_failure"),
-	   "55000the lease was lost before the delivery was settled", "and it is recorded");
+	   "55R01the lease was lost before the delivery was settled", "and it is recorded");
 	ruststream_close(db);
 }
 

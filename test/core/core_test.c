@@ -578,6 +578,8 @@ test_isolation(void)
 		"read committed",
 		"READ COMMITTED",
 		"Repeatable Read",
+		"read_committed",
+		"repeatable_read",
 		"serializable",
 		"read uncommitted",
 		"READ UNCOMMITTED",

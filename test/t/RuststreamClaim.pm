@@ -66,6 +66,7 @@ SQL
 	is($error, '', 'the row can be settled with its extended lease');
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
+	test_revoked_leases($run);
 	test_refusals($run);
 	test_bad_rows($run);
 	test_sessions($run);
@@ -78,6 +79,37 @@ sub queue
 	my ($name, $options, $settings) = map { $_ // '' } @_[ 0 .. 2 ];
 	return ('SET search_path = app', "DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
 		  . " INSERT INTO $name (payload) VALUES ('1'), ('2'); END\$\$");
+}
+
+# An expired lease ends when a more urgent row of its series is claimed, even if that row is settled already.
+sub test_revoked_leases
+{
+	my ($run) = @_;
+	my %lease;
+
+	$run->('app', 'SET search_path = app', <<'SQL');
+SELECT ruststream.create_queue('by_key', 'lease', groups => true, partition_key => true, isolation => 'read_committed'),
+	ruststream.create_queue('by_group', 'lease', groups => true, fifo => true);
+SELECT ruststream.subscribe('by_key', 'by_key', NULL, lease => '1 s', group_name => 'a'),
+	ruststream.subscribe('by_group', 'by_group', NULL, lease => '1 s', group_name => '*');
+INSERT INTO by_key (id, group_name, partition_key, priority) VALUES (1, 'a', 'a', 5), (2, 'a', 'b', 5);
+INSERT INTO by_group (id, group_name, priority) VALUES (1, 'a', 5), (2, 'b', 5);
+SQL
+	$lease{$_} = [ split /\n/, $run->('app', "SELECT lease FROM ruststream.claim('$_', 2) ORDER BY id") ] for qw(by_key by_group);
+	$run->('app', 'SELECT pg_sleep_until(max(locked_until)) FROM app.by_group',
+		q{INSERT INTO app.by_key (id, group_name, partition_key, priority) VALUES (3, 'a', 'a', 1)},
+		q{INSERT INTO app.by_group (id, group_name, priority) VALUES (3, 'a', 1)});
+	foreach my $name (qw(by_key by_group))
+	{
+		my ($lost, $kept) = @{ $lease{$name} };
+
+		is($run->('app', "SELECT ruststream.extend('$name', '2', '$kept') IS NOT NULL", "UPDATE app.$name SET locked_until = 'infinity' WHERE id = 2",
+			"SELECT id, ruststream.settle('$name', id, lease => lease) FROM (SELECT * FROM ruststream.claim('$name', 2)) AS c"),
+			"t\n3|", "$name: an expired lease can be extended until a row of its series is claimed");
+		is($run->('app', "SELECT ruststream.extend('$name', '1', '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: no extension revives the lease");
+		is($run->('app', "SELECT ruststream.settle('$name', '1', lease => '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: its row cannot be settled");
+	}
+	return;
 }
 
 sub test_refusals
@@ -95,7 +127,7 @@ sub test_refusals
 		[ 'dead-letter table .*rounded.* type', 'CREATE TABLE app.rounded (LIKE app.outside)', 'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
 			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')} ],
 		[ 'strict_keys cannot be claimed', queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'}), q{SELECT ruststream.claim('strict_keys')} ],
-		[ 'must be claimed at repeatable read', queue('steady', q{, isolation => 'repeatable read'}), q{SELECT ruststream.claim('steady')} ])
+		[ 'must be claimed at repeatable read', queue('steady', q{, isolation => 'repeatable_read'}), q{SELECT ruststream.claim('steady')} ])
 	{
 		my ($message, @statements) = @$case;
 		like(($run->('app', @statements))[1], qr/ERROR: .*$message/, "refused: $message");

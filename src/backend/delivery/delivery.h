@@ -259,7 +259,7 @@ extern bool rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate);
 
 /*
  * Return true if our lease has expired and another session has claimed, or is claiming, any row of
- * the same series.  This can be true even if our own row is unchanged.
+ * the same series.  Our own claims revoke such a lease, but those of other libraries do not.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
 
@@ -412,6 +412,8 @@ extern void rs_conclude(RsDelivery *delivery);
 
 /* Release a row unchanged, for any session to claim. */
 extern void rs_release_row(RsDelivery *delivery);
+
+#define RS_ERRCODE_LEASE_LOST MAKE_SQLSTATE('5', '5', 'R', '0', '1') /* RS_STATE_LEASE_LOST */
 
 /* Record that the delivery has lost its lease or its key.  The caller must have rolled back. */
 extern void rs_lose(RsDelivery *delivery);

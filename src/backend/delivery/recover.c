@@ -135,7 +135,7 @@ loss(const RsDelivery *delivery)
 {
 	const char *key = delivery->lock.key;
 	ErrorData *error = rs_make_error(
-		delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+		delivery->engine, RS_ERRCODE_LEASE_LOST,
 		key == NULL
 			? "the lease was lost before the delivery was settled"
 			: psprintf("the lock on key \"%s\" was lost before the delivery was settled", key),

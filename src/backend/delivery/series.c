@@ -176,6 +176,20 @@ rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *
 	return !rs_guard_try(&guard, false) || note_waits(engine, values, &unused);
 }
 
+/*
+ * Clear the expired leases of a series whose guard we hold.  Their deliveries may still run, and
+ * must not extend or settle after ours has begun.  Return false if such a row is locked, because
+ * its extension or settlement may commit at any time.
+ */
+static bool
+revoke_leases(RsEngine *engine, const RsValues *values)
+{
+	if (rs_execute(engine->plans, RS_OP_EXPIRED, values) <= 0)
+		return true;
+	(void) rs_execute(engine->plans, RS_OP_REVOKE, values);
+	return rs_execute(engine->plans, RS_OP_EXPIRED, values) == 0;
+}
+
 /* A search for rows to claim, or for a candidate of the advisory lock form. */
 typedef struct Search
 {
@@ -220,6 +234,12 @@ try_series(Search *search, NullableDatum series)
 	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
 	if (!series.isnull)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
+	if (!series.isnull && !revoke_leases(engine, &values))
+	{
+		rs_guard_release(&guard, false);
+		search->claim->outlook.was_blocked = true;
+		return true;
+	}
 	found = rs_find(engine, operations[extent], search->candidates, &values, deliveries);
 	search->found += found;
 	if (found == 0 || search->candidates)

@@ -80,8 +80,12 @@ attach(ruststream *handle, rs_plan *plan)
 
 	if (plan->queue.table == NULL || plan->queue.table[0] == '\0')
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the description has no table name");
-	return rs_bind_queue(session, plan) && rs_check_writable(session, plan) &&
-		   check_finished_rows(session, &plan->queue) &&
+	if (!rs_bind_queue(session, plan))
+		return false;
+	/* Store the level in the spelling of the core. */
+	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
+		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
+	return rs_check_writable(session, plan) && check_finished_rows(session, &plan->queue) &&
 		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&
 		   check_ids(session, plan, session->found > 0) &&
 		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&

@@ -145,6 +145,24 @@ claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
 	return rs_run(with, RS_OP_CLAIM_RUN_ROW, found);
 }
 
+/*
+ * Clear the expired leases in the series of a claimed row.  Their deliveries may still run, and
+ * must not extend or settle after ours has begun.
+ */
+static bool
+revoke_leases(rs_binding with, rs_arena *arena)
+{
+	rs_rows expired = {.arena = arena};
+	bool done = rs_run(&with, RS_OP_EXPIRED, &expired);
+
+	for (int i = 0; done && i < expired.count; i++)
+	{
+		with.value[RS_PARAM_ID] = expired.row[i][0];
+		done = rs_run(&with, RS_OP_REVOKE, NULL);
+	}
+	return done;
+}
+
 /* Claim rows in the row lock or lease form. */
 static bool
 claim_directly(rs_claim *claim)
@@ -168,7 +186,7 @@ claim_directly(rs_claim *claim)
 	for (int i = 0; i < found.count; i++)
 	{
 		with.value[RS_PARAM_ID] = found.row[i][0];
-		if (!rs_run(&with, RS_OP_STAMP, NULL))
+		if (!rs_run(&with, RS_OP_STAMP, NULL) || !revoke_leases(with, &worker->arena))
 			return false;
 	}
 	if (found.count > 0 && worker->plan.subscription.schedule != NULL &&

@@ -180,22 +180,23 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 
 	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
 	if (claim->worker->plan.form == RS_FORM_LEASE)
-		rs_fail_row(row, "55000",
+		rs_fail_row(row, RS_STATE_LEASE_LOST,
 					"Another claim took the row after its lease had ended, or the handler changed "
 					"the lease.",
 					"the lease was lost before the delivery was settled%s%s", because, before);
 	else if (claim->one_transaction)
-		rs_fail_row(row, "55000",
+		rs_fail_row(row, RS_STATE_LEASE_LOST,
 					"The row was free after the connection was lost, and another claim took it.",
 					"the row's lock was lost before the delivery was settled%s%s", because, before);
 	else if (rs_holds_keys(row))
-		rs_fail_row(
-			row, "55000", "Sessions that do not lock the queue's keys must not change its rows.",
-			"another session ended the row, though key \"%.200s\" was locked", row->keys[0]);
-	else
-		rs_fail_row(row, "55000", "A handler must not release keys that it has not taken.",
-					"the lock on key \"%.200s\" was lost before the delivery was settled",
+		rs_fail_row(row, RS_STATE_LEASE_LOST,
+					"Sessions that do not lock the queue's keys must not change its rows.",
+					"another session ended the row, though key \"%.200s\" was locked",
 					row->keys[0]);
+	else
+		rs_fail_row(
+			row, RS_STATE_LEASE_LOST, "A handler must not release keys that it has not taken.",
+			"the lock on key \"%.200s\" was lost before the delivery was settled", row->keys[0]);
 	claim->worker->counts[RS_COUNT_LEASE_LOST]++;
 	/* If the keys can be locked again, apply the policy, so that max_attempts takes effect. */
 	if (rs_lock_again(row))

@@ -24,8 +24,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_claim';
 /*
  * settle: end the delivery of a claimed row, in this transaction.  In the lease form, pass the lease that
  * claim or extend returned.  If another worker has claimed the row since, the call fails, so that the
- * handler's writes are undone.  Errors: those of claim, 55000 this worker does not hold the row, 22023 the
- * lease is missing, or the queue has no leases.
+ * handler's writes are undone.  Errors: those of claim, 55000 this transaction has not claimed the row,
+ * 55R01 the lease is lost, 22023 the lease is missing, or the queue has no leases.
  */
 CREATE OR REPLACE FUNCTION ruststream.settle(
 	subscription text,

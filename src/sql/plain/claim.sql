@@ -267,7 +267,7 @@ BEGIN
 		WHERE q.%I OPERATOR(pg_catalog.=) %L AND q.%2$I OPERATOR(pg_catalog.=) ruststream.internal_lease_of(%6$L)',
 		ruststream.internal_label(queue.relation), queue.locked_until_column, ruststream.internal_lease_text(extended), queue.id_column, id, lease));
 	IF found_rows = 0 THEN
-		RAISE object_not_in_prerequisite_state USING
+		RAISE SQLSTATE '55R01' USING
 			MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
 	END IF;
 	PERFORM ruststream.internal_flush_commit();
@@ -317,9 +317,9 @@ BEGIN
 		PERFORM ruststream.internal_note_returned(s, report);
 	END IF;
 	IF report.outcome OPERATOR(pg_catalog.=) 'lost' THEN
-		RAISE object_not_in_prerequisite_state USING
+		RAISE SQLSTATE '55R01' USING
 			MESSAGE = pg_catalog.format('the lease of row %s is lost', id),
-			DETAIL = 'Another worker has claimed the row, or its lease was changed.',
+			DETAIL = 'Another worker has claimed the row or a row of its group or key, or its lease was changed.',
 			HINT = 'Roll back, and claim again.';
 	END IF;
 	-- The queue's triggers have run with the subscription's search path.

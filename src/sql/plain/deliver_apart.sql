@@ -33,11 +33,17 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT format('UPDATE %s AS q SET %s WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[])', ruststream.internal_label(q.relation),
+	-- Revoke the expired leases of the same FIFO groups or partition keys, so that their deliveries cannot go on.
+	RETURN (SELECT CASE WHEN q.locked_until_column IS NULL OR series IS NULL THEN '' ELSE format(
+			'WITH revoked AS (UPDATE %1$s AS q SET %2$I = NULL WHERE q.%2$I IS NOT NULL AND q.%3$I OPERATOR(pg_catalog.<>) ALL ($1::%4$s[])
+			AND q.%5$I OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT c.%5$I FROM %1$s AS c WHERE c.%3$I OPERATOR(pg_catalog.=) ANY ($1::%4$s[])))%6$s) ',
+			ruststream.internal_label(q.relation), q.locked_until_column, q.id_column, ruststream.internal_type_name(q, q.id_column), series,
+			' AND q.' || quote_ident(q.processed_at_column) || ' IS NULL') END
+		|| format('UPDATE %s AS q SET %s WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[])', ruststream.internal_label(q.relation),
 			nullif(concat_ws(', ', quote_ident(q.locked_until_column) || ' = $2',
 				quote_ident(q.attempt_column) || ' = GREATEST(q.' || quote_ident(q.attempt_column) || ', 1) OPERATOR(pg_catalog.+) 1'), ''),
 			q.id_column, ruststream.internal_type_name(q, q.id_column))
-		FROM ruststream.internal_queue_of(s.queue) AS q
+		FROM ruststream.internal_queue_of(s.queue) AS q, coalesce(CASE WHEN q.fifo THEN q.group_column END, q.partition_key_column) AS series
 		WHERE q.locked_until_column IS NOT NULL OR q.attempt_column IS NOT NULL);
 END $$;
 
@@ -236,7 +242,7 @@ BEGIN
 					trace := trace AND ruststream.internal_trace('LOCK');
 					report.status := 'delivered';
 					report.cause := 'error';
-					report.state := '55000';
+					report.state := '55R01';
 					report.message := pg_catalog.format('the handler unlocked the key of row %s', report.id);
 				END IF;
 			END IF;

@@ -310,7 +310,7 @@ BEGIN
 	queue.locked_until_column := CASE WHEN form = 'lease' THEN 'locked_until' END;
 	queue.fifo := fifo;
 	queue.lock_key := lock_key;
-	queue.isolation := lower(isolation);
+	queue.isolation := translate(lower(isolation), '_', ' ');
 	RETURN ruststream.internal_attach_new(queue);
 END $$;
 
@@ -411,7 +411,7 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-		headers_column, payload_column, lock_key, lower(isolation), coalesce(wake, true), published_at_column));
+		headers_column, payload_column, lock_key, translate(lower(isolation), '_', ' '), coalesce(wake, true), published_at_column));
 END $$;
 
 CREATE FUNCTION ruststream.detach_queue(queue regclass)

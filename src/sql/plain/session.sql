@@ -190,7 +190,7 @@ AS $$
 BEGIN
 	IF report.outcome = 'lost' THEN
 		report.cause := 'lease_lost';
-		report.state := '55000';
+		report.state := '55R01';
 		report.message := format('the claim on row %s was lost before the delivery was settled', report.id);
 		report.detail := 'Another session had claimed the row, or the handler changed its lease. Nothing of this delivery is kept.';
 		report.hint := 'Give the subscription a longer lease, because this edition does not extend it while a handler runs.';

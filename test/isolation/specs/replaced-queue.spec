@@ -29,7 +29,7 @@ step commit { COMMIT; }
 
 session caller
 step wait_for { CALL ruststream.wait_for('follow'); }
-step publish { SELECT ruststream.publish('rs_replaced.jobs', '{}'); }
+step publish { SELECT ruststream.publish('rs_replaced.jobs', '1'); }
 step count { SELECT count(*) FROM rs_replaced.old_jobs; }
 
 permutation drop view wait_for commit

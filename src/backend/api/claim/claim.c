@@ -338,9 +338,9 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 static void
 raise_lost(const char *id)
 {
-	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("the lease of row %s is lost", id),
-			errdetail("Another worker has claimed the row, or its lease was changed."),
+	ereport(ERROR, errcode(RS_ERRCODE_LEASE_LOST), errmsg("the lease of row %s is lost", id),
+			errdetail("Another worker has claimed the row or a row of its group or key, "
+					  "or its lease was changed."),
 			errhint("Roll back, and claim again."));
 }
 
@@ -410,8 +410,8 @@ check_lease(const RsEngine *engine, bool is_given)
 
 /*
  * ruststream.settle(subscription text, id text, outcome ruststream.outcome, lease text).  Errors:
- * those of claim, 55000 the row is not claimed by this transaction or its lease is lost, 22023 the
- * lease is missing, or the queue has no leases.
+ * those of claim, 55000 the row is not claimed by this transaction, 55R01 its lease is lost, 22023
+ * the lease is missing, or the queue has no leases.
  */
 Datum
 rs_sql_settle(PG_FUNCTION_ARGS)
