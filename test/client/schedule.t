@@ -82,7 +82,7 @@ sub changes
 	for my $word (qw(ack error))
 	{
 		fresh(2, $word, '--catch-up');
-		during_run(sub { command('unsubscribe', 'jobs'); schedule('@yearly', 'ack', '--catch-up'); });
+		during_run(sub { command('unsubscribe', 'jobs'); schedule($_, 'ack', '--catch-up') for '7 3 1 6 *', '@yearly'; });
 		is(one('SELECT attempt, run_at = ' . year(1) . ', due = run_at FROM ruststream_schedule') . ' / ' . effects(), '1 1 1 / ' . ($word eq 'ack' ? '-2 1' : ''),
 			"a schedule that is created again starts afresh, although the old run ends with $word");
 	}

@@ -128,9 +128,9 @@ end_pause(timetable *of, rs_arena *arena, int64_t now)
 	while ((rest = read_pause(of->pauses, &start, &end)) != NULL &&
 		   end * RS_SECOND <= of->time[RUN_AT])
 		of->pauses = rest;
-	of->pauses =
-		rs_print(arena, "%s %lld %lld", of->pauses, (long long) (of->time[PAUSED_AT] / RS_SECOND),
-				 (long long) (now / RS_SECOND));
+	rest = rs_print(arena, "%s %lld %lld", of->pauses,
+					(long long) (of->time[PAUSED_AT] / RS_SECOND), (long long) (now / RS_SECOND));
+	of->pauses = rest != NULL ? rest : ""; /* rs_move_schedule reports the lack of memory */
 	of->time[PAUSED_AT] = 0;
 }
 
@@ -165,7 +165,7 @@ apply_event(timetable *of, rs_arena *arena, const rs_value *row, rs_schedule_eve
 		time[DUE] = time[RUN_AT];
 	if (event == RS_RUN_ENDED && of->attempt > 1)
 		plan_run(of, time[RUN_AT]);
-	else if (time[RUN_AT] == 0 || (is_void && time[LOCKED_UNTIL] <= now))
+	else if (time[RUN_AT] == 0 || (is_void && (of->attempt == 1 || time[LOCKED_UNTIL] <= now)))
 		plan_run(of, now);
 	if (row[CATCH_UP].integer != 0)
 		return;
@@ -246,7 +246,7 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	if (!parse(session, row[SCHEDULE].text, &of.schedule))
 		return false;
 	apply_event(&of, arena, row, event, with.now);
-	return write_row(session, &of, row[SCHEDULE], name);
+	return rs_check_memory(session, arena) && write_row(session, &of, row[SCHEDULE], name);
 }
 
 bool
