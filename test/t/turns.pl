@@ -11,6 +11,7 @@ use Test::More;
 
 my $node = new_node('turns', conf => <<'CONF');
 ruststream.max_workers = 1
+ruststream.idle_timeout = 100ms
 wal_writer_delay = 10s
 CONF
 
@@ -99,8 +100,7 @@ SQL
 # ------------------------------------------------------- a role without a worker
 
 # No publisher announces a replicated row, and its role has given up its worker.  Such a role polls
-# once per minute.
-local $PostgreSQL::Test::Utils::timeout_default = 180;
+# once per second with this idle_timeout.
 ask(<<'SQL');
 CREATE ROLE clerk LOGIN;
 CREATE SCHEMA clerk AUTHORIZATION clerk;

@@ -10,7 +10,7 @@
  *
  * If there are not enough slots for all roles, workers exit so that a waiting role gets
  * a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
- * one when a row is due, or after REST_MSEC, because some rows may not have been
+ * one when a row is due, or after a rest, because some rows may not have been
  * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
  * the heartbeats of idle roles could otherwise take all processes.
  *
@@ -27,11 +27,22 @@
 #include "backend/shmem/shared.h"
 
 #define GRACE_USEC INT64CONST(10000)
-#define REST_MSEC 60000
 
 #define WORKER_FAILS "its worker ended as soon as it had started: see the server's log"
 #define WAITING_FOR_PROCESS "waiting for a process for its heartbeat: raise max_worker_processes"
 #define HEARTBEAT_FAILS "its heartbeat ended as soon as it had started: see the server's log"
+
+/*
+ * Return the time at which a role without a worker looks for rows that were not announced.  Each
+ * look starts a process, so the rest depends on how soon idle processes should exit.
+ */
+static TimestampTz
+end_of_rest(TimestampTz now)
+{
+	int64 rest = 6 * (int64) rs_idle_timeout;
+
+	return TimestampTzPlusMilliseconds(now, Min(Max(rest, 1000), 60000));
+}
 
 /* The number of consecutive failed starts of one kind of process, and the time of the next try. */
 typedef struct Starts
@@ -175,8 +186,7 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->rests_until =
-			slot->gave_way == worker->cookie ? TimestampTzPlusMilliseconds(now, REST_MSEC) : 0;
+		owner->rests_until = slot->gave_way == worker->cookie ? end_of_rest(now) : 0;
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -385,7 +395,7 @@ start_workers(bool further, TimestampTz now, TimestampTz *until, RsWaiting *wait
 		if (owner->waits_since == DT_NOEND)
 		{
 			/* The role needs no worker until a row is due. */
-			owner->rests_until = TimestampTzPlusMilliseconds(now, REST_MSEC);
+			owner->rests_until = end_of_rest(now);
 			continue;
 		}
 		owner->lacks_slot = !further;
