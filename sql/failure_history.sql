@@ -207,7 +207,7 @@ DELETE FROM waits;
 SELECT ruststream.alter_subscription('waits', handler => 'fail', retry_delay => '100 ms');
 INSERT INTO waits VALUES (1, NULL, 2147483647);
 CALL ruststream.drain('waits', 1);
-SELECT id, attempt, retry_after FROM waits;
+SELECT id, attempt, retry_after IS NOT NULL AS waits FROM waits;
 
 DROP SCHEMA rs_failure CASCADE;
 DROP SCHEMA rs_failure_owned CASCADE;

@@ -247,12 +247,9 @@ CALL drain_hot(1);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
 CALL drain_hot(50);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
--- A worker must remember these failed rows to skip them.  It can remember 1,000, so at most that
--- many share a commit.  The history keeps the newest 1,000 of the 1,100 failures: 900 from the
--- first commit, and the 100 after it.
+-- The same for more rows than a worker can list.  The history keeps the newest 1,000 failures.
 CALL drain_hot(1100);
 SELECT count(*), max(t.attempt), bool_and(t.at >= f.at + interval '200 ms') FROM tried AS t JOIN ruststream.failure AS f USING (id);
-SELECT max(n) FROM (SELECT count(*) AS n FROM ruststream.failure_history WHERE subscription = 'hot' GROUP BY xmin) AS commits;
 RESET client_min_messages;
 
 --

@@ -123,7 +123,7 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
     ($$'a', 'jobs', 'note', workers => -1$$),
     ($$'a', 'jobs', 'note', max_attempts => 3$$),
     ($$'a', 'jobs', 'note', max_attempts => 0, dead_letter => 'dead_jobs'$$),
-    ($$'a', 'bare', 'on_bare', max_attempts => 1, dead_letter => 'dead_bare'$$),
+    ($$'a', 'bare', 'on_bare', dead_letter => 'dead_bare'$$),
     ($$'a', 'bare', 'on_bare', dead_letter => 'dead_other'$$),
     ($$'a', 'bare', 'on_bare', dead_letter => 'dead_temp'$$),
     ($$'a', 'bare', 'on_bare', dead_letter => 'bare'$$),

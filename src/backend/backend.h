@@ -59,6 +59,7 @@ typedef struct RsQueue
 	TupleDesc shape; /* the table's columns when the queue was loaded */
 	bool wake;       /* a trigger wakes workers after inserts */
 	int32 schedule;  /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
+	bool may_undo;   /* a trigger or a rule may undo a settlement */
 } RsQueue;
 
 /* The first argument of a handler. */
@@ -160,6 +161,7 @@ typedef struct RsClaimedRow
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	Oid place_table;          /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
+	bool is_of_walk; /* its series had its turn, so it may not have been next in claim order */
 	bool has_series;
 	Datum series; /* the row's FIFO group or partition key */
 	bool has_others;

@@ -243,11 +243,15 @@ typedef struct rs_table
 	bool only;                         /* a plain table, read without its inheritance children */
 	bool never_null;      /* PostgreSQL: priority and retry_after are NOT NULL; omit NULLS FIRST */
 	const char *lock_key; /* key template of the advisory lock form, or NULL */
+	int64_t attempt_max;  /* the largest value of the attempt column; 0: that of 64 bits */
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
 	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
 } rs_table;
+
+/* Return an attempt after it was counted.  The count stops at the column's largest value. */
+extern int64_t rs_next_attempt(const rs_table *table, int64_t attempt);
 
 /* Return a description's form.  Its lease column and its lock key determine the form. */
 extern rs_form rs_table_form(const rs_table *table);
@@ -414,6 +418,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
 	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
 	X(RS_OP_UNSETTLED, "unsettled") /* test whether a row can still be claimed */                  \
+	X(RS_OP_CLAIMABLE, "claimable") /* test whether a settlement has left a row due */             \
+	X(RS_OP_LAST, "last")           /* the last row in claim order: id, priority, retry_after */   \
 	X(RS_OP_VISIBLE, "visible")     /* test whether the current user sees a row */                 \
 	X(RS_OP_READ_ROW, "read_row")   /* lock a row by id, and return it like a claim */             \
 	X(RS_OP_READ_PAYLOAD, "read_payload")                                                          \
@@ -480,12 +486,16 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_TOKEN, "token")           /* the lease token that is held, timestamptz */           \
 	X(RS_PARAM_DEAD_GROUP, "dead_group") /* the group dead letters go to, text */                  \
 	X(RS_PARAM_SKIPPED, "skipped") /* rows that this worker skips, an array of the id's type */    \
-	X(RS_PARAM_ASIDE, "aside")     /* the ids of rows that were set aside, or NULL */              \
-	X(RS_PARAM_ATTEMPT, "attempt") /* the current attempt of the row, bigint */                    \
-	X(RS_PARAM_LIMIT, "limit")     /* how many rows at most, bigint */                             \
-	X(RS_PARAM_ANNOUNCED, "announced")           /* new token of a lease being extended */         \
-	X(RS_PARAM_KEY, "key")                       /* the advisory key, text */                      \
-	X(RS_PARAM_PRIORITY, "priority")             /* bigint */                                      \
+	X(RS_PARAM_FLOOR, "floor")     /* this worker skips all rows up to this id in claim order */   \
+	X(RS_PARAM_FLOOR_PRIORITY, "floor_priority") /* .. its priority, bigint */                     \
+	X(RS_PARAM_FLOOR_DUE, "floor_due")           /* .. its retry_after, timestamptz */             \
+	X(RS_PARAM_PARKED, "parked")       /* the due time for the older rows of a failed run */       \
+	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
+	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \
+	X(RS_PARAM_LIMIT, "limit")         /* how many rows at most, bigint */                         \
+	X(RS_PARAM_ANNOUNCED, "announced") /* new token of a lease being extended */                   \
+	X(RS_PARAM_KEY, "key")             /* the advisory key, text */                                \
+	X(RS_PARAM_PRIORITY, "priority")   /* bigint */                                                \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers of a dead letter, an object as text */ \
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \

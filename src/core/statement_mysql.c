@@ -45,23 +45,45 @@
 	" OR ruststream_row.{locked_until} <= :now)]"
 
 /*
+ * Exclude the rows up to the floor in claim order, and the other rows of their partition keys.  If
+ * the floor's row is gone, exclude nothing.  See client/delivery/skip.c.
+ */
+#define POSITION(row)                                                                              \
+	"[priority:IFNULL(" row ".{priority}, -9223372036854775808), ][retry_after:IFNULL(" row        \
+	".{retry_after}, '1000-01-01'), ]" row ".{id}"
+#define BELOW_FLOOR(row)                                                                           \
+	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
+		"ruststream_floor") " FROM {table} AS ruststream_floor WHERE ruststream_floor.{id} = "     \
+							":floor)"
+#define ABOVE_FLOOR                                                                                \
+	WHERE " (:floor IS NULL OR ((" BELOW_FLOOR(                                                    \
+		"ruststream_row") ") IS NOT TRUE"                                                          \
+						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
+						  "ruststream_below.{partition_key}"                                       \
+						  " FROM {table} AS ruststream_below WHERE[group: "                        \
+						  "ruststream_below.{group} = :group AND]"                                 \
+						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
+						  "[retry_after: IFNULL(ruststream_below.{retry_after} <= :now, 1) "       \
+						  "AND] " BELOW_FLOOR("ruststream_below") ")) IS NOT TRUE]))"
+
+/*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key, because the skipped row goes first.  With coalescing, rows that
  * are newer than the skipped row are not excluded.  The driver repeats the SQL between the two
  * "skipped" markers for each skipped row.
  */
 #define NOT_SKIPPED                                                                                \
-	WHERE                                                                                          \
-	" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                          \
-	" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"        \
-	" FROM {table} AS ruststream_skipped WHERE"                                                    \
-	"[group: ruststream_skipped.{group} = :group AND]"                                             \
-	"[coalescing: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                             \
-	"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                                \
-	"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                      \
-	" OR ruststream_skipped.{retry_after} <= :now) AND]"                                           \
-	" ruststream_skipped.{id} = :skipped), FALSE)]"                                                \
-	"/*skipped*/)"
+	ABOVE_FLOOR WHERE                                                                              \
+		" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                      \
+		" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"    \
+		" FROM {table} AS ruststream_skipped WHERE"                                                \
+		"[group: ruststream_skipped.{group} = :group AND]"                                         \
+		"[coalescing: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                         \
+		"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                            \
+		"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                  \
+		" OR ruststream_skipped.{retry_after} <= :now) AND]"                                       \
+		" ruststream_skipped.{id} = :skipped), FALSE)]"                                            \
+		"/*skipped*/)"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */
@@ -113,7 +135,7 @@
 
 /* NULL and 0 count as the first attempt. */
 #define ATTEMPT "GREATEST(IFNULL({attempt}, 1), 1)"
-#define COUNT_ATTEMPT "{attempt} = " ATTEMPT " + 1"
+#define COUNT_ATTEMPT "{attempt} = LEAST(" ATTEMPT ", {last_counted}) + 1"
 #define CLAIMED                                                                                    \
 	"ruststream_row.{id}, [attempt:" ATTEMPT "][!attempt:1],"                                      \
 	" [headers:ruststream_row.{headers}][!headers:NULL],"                                          \
@@ -353,9 +375,11 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 			  "]]"
 			  "[!processed_at:DELETE FROM {table}]" OTHER_ROW},
 		 .of_runs = true},
-	[RS_OP_DELAY_OTHERS] = {.statements = {"UPDATE {table} SET {retry_after} = :until,"
-										   " {attempt} = :attempt[row_lock: + 1]" OTHER_ROW},
-							.of_runs = true},
+	[RS_OP_DELAY_OTHERS] =
+		{.statements = {"UPDATE {table} SET {retry_after} = :parked,"
+						" {attempt} = [!row_lock::attempt][row_lock:LEAST(:attempt, "
+						"{last_counted}) + 1]" OTHER_ROW " AND IFNULL({retry_after} <= :until, 1)"},
+		 .of_runs = true},
 
 	/*
 	 * UPDATE `db`.`table`
@@ -428,6 +452,10 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * waiting for the delivery's transaction.
 	 */
 	[RS_OP_UNSETTLED] = {.statements = {UNSETTLED " FOR UPDATE", UNSETTLED}},
+
+	/* SELECT 1 FROM .. WHERE `id` = :id AND .. it is in the group, unprocessed and due .. */
+	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW DUE
+										" FOR UPDATE"}},
 
 	/*
 	 * UPDATE `db`.`table` SET `processed_at` = :now, `locked_until` = NULL

@@ -20,16 +20,29 @@
 /*
  * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
  * newest is returned.  MATERIALIZED keeps the planner from looking for it in the id's index.
+ *
+ * A new row does not start a run if a failure has recently parked rows of its key, at a time
+ * between :until and :parked.  Waiting rows are not locked, because each lock would write WAL.
  */
+#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_ASIDE
+#define RETRIED "[attempt:" WHERE " ruststream_row.{attempt} OPERATOR(pg_catalog.>) 1]"
+#define DUE_AFTER(time)                                                                            \
+	"[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) " time "]"
+#define DUE_BY(time)                                                                               \
+	"[retry_after:" WHERE " (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) " time            \
+	") IS NOT TRUE]"
+#define JUST_PARKED "SELECT" OF_RUN RETRIED DUE_AFTER(":until") DUE_BY(":parked")
+#define DUE_OF_RUN                                                                                 \
+	"SELECT ruststream_row.{id} AS id" OF_RUN DUE " AND (NOT EXISTS (" JUST_PARKED                 \
+	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " SERIES_LEASE                  \
+	" IS NULL] FOR UPDATE SKIP LOCKED"
+#define WAITING_OF_RUN                                                                             \
+	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(                 \
+		":now") " AND EXISTS (SELECT FROM ruststream_due)]"
 #define CLAIM_RUN(carried)                                                                         \
-	"WITH ruststream_run AS MATERIALIZED (SELECT ruststream_row.{id} AS id"                        \
-	" FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_ASIDE                  \
-	"[retry_after:" WHERE " (ruststream_row.{retry_after} IS NULL OR"                              \
-	" ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now"                                   \
-	"[attempt: OR ruststream_row.{attempt} OPERATOR(pg_catalog.>) 1])" WHERE                       \
-	" EXISTS (SELECT FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_ASIDE   \
-		DUE ")][locked_until:" WHERE " " SERIES_LEASE                                              \
-	" IS NULL] FOR UPDATE SKIP LOCKED) SELECT " CLAIMED(carried) PLACE                             \
+	"WITH ruststream_due AS MATERIALIZED (" DUE_OF_RUN "), ruststream_run AS MATERIALIZED ("       \
+	"SELECT ruststream_due.id FROM ruststream_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried)     \
+		PLACE                                                                                      \
 		", ARRAY(SELECT ruststream_run.id FROM ruststream_run WHERE"                               \
 		" ruststream_run.id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                          \
 		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
@@ -43,9 +56,9 @@
 #define OF_THESE WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:ids)"
 
 /* The other rows of a run, except those that another session has taken in the meantime. */
-#define OTHERS_OF_RUN                                                                              \
+#define OTHERS_OF_RUN(which)                                                                       \
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT ruststream_row.{id}"      \
-		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED                        \
+		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which                  \
 		  " FOR UPDATE SKIP LOCKED))"
 
 #define NEXT_GROUP(behind)                                                                         \
@@ -190,15 +203,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * All rows of a partition key in one claim:
 	 *
-	 * WITH ruststream_run AS MATERIALIZED (
+	 * WITH ruststream_due AS MATERIALIZED (
 	 *     SELECT ruststream_row."id" AS id FROM "schema"."table" AS ruststream_row
 	 *     WHERE ruststream_row."partition_key" OPERATOR(pg_catalog.=) :partition_key
 	 *         AND .. as above ..
-	 *         AND (ruststream_row."retry_after" IS NULL
-	 *              OR ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now
-	 *              OR ruststream_row."attempt" OPERATOR(pg_catalog.>) 1)
-	 *         AND EXISTS (.. a row of the key that is due ..)
-	 *     FOR UPDATE SKIP LOCKED)
+	 *         AND (NOT EXISTS (.. a row that was just parked ..) OR EXISTS (.. a due retry ..))
+	 *     FOR UPDATE SKIP LOCKED),
+	 * ruststream_run AS MATERIALIZED (.. these rows, and those that wait for a retry ..)
 	 * SELECT .. as a claim does .., ARRAY(.. the ids of the others ..)
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the run ..)
@@ -281,7 +292,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *         AND the key OPERATOR(pg_catalog.=) :key
 	 *     FOR UPDATE SKIP LOCKED)
 	 * UPDATE "schema"."table" AS ruststream_row
-	 * SET "attempt" = GREATEST(ruststream_row."attempt", 1) OPERATOR(pg_catalog.+) 1
+	 * SET "attempt" = .. the next attempt ..
 	 * FROM ruststream_found
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ruststream_found.id
 	 * RETURNING ruststream_found.*
@@ -344,6 +355,25 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED GUARD}},
 
+	/* SELECT 1 .. WHERE .. it is the row or one of its run, and is unprocessed and due .. */
+	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" WHERE
+										" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY "
+										"(pg_catalog.array_append(:ids, :id))" READ_GROUP
+											UNPROCESSED DUE " LIMIT 1"}},
+
+	/* SELECT .. its position .. ORDER BY .. the reverse of the claim order .. LIMIT 1 */
+	[RS_OP_LAST] =
+		{.statements =
+			 {"SELECT ruststream_row.{id},"
+			  " [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8,"
+			  " [retry_after:ruststream_row.{retry_after}][!retry_after:NULL]::pg_catalog."
+			  "timestamptz"
+			  " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED " ORDER BY"
+			  "[priority: ruststream_row.{priority} DESC[!never_null: NULLS LAST],]"
+			  "[retry_after: ruststream_row.{retry_after} DESC[!never_null: NULLS LAST],]"
+			  " ruststream_row.{id} DESC LIMIT 1"},
+		 .series = NO_SERIES | KEYS},
+
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
 	[RS_OP_READ_ROW] = {.statements = {READ("ruststream_row")}},
 	[RS_OP_READ_PAYLOAD] = {.statements = {READ("ruststream_row.{payload}")},
@@ -370,7 +400,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row
-	 * SET "attempt" = GREATEST(ruststream_row."attempt", 1) OPERATOR(pg_catalog.+) 1
+	 * SET "attempt" = .. the next attempt ..
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 */
 	[RS_OP_RETRY] = {.statements = {"UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT THIS_ROW},
@@ -388,7 +418,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row
 	 * SET "retry_after" = :until,
-	 *     "attempt" = GREATEST(ruststream_row."attempt", 1) OPERATOR(pg_catalog.+) 1
+	 *     "attempt" = .. the next attempt ..
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 *
 	 * In the other forms, the claim has counted the attempt.
@@ -432,7 +462,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  They get the
 	 * attempt of the newest row.  In the lease form they are not leased, because the newest
-	 * row's lease protects the whole key.
+	 * row's lease protects the whole key.  A row that is parked until after :until stays unchanged.
 	 *
 	 * .. WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(
 	 *     SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
@@ -441,13 +471,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_END_OTHERS] =
 		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now]"
-						"[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHERS_OF_RUN},
+						"[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHERS_OF_RUN("")},
 		 .forms = CLAIMING,
 		 .series = KEYS},
 	[RS_OP_DELAY_OTHERS] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
-						"[attempt:, {attempt} = :attempt"
-						"[row_lock: OPERATOR(pg_catalog.+) 1]]" OTHERS_OF_RUN},
+		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :parked"
+						"[attempt:, {attempt} = [!row_lock::attempt][row_lock:" NEXT_ATTEMPT(
+							":attempt") "]]" OTHERS_OF_RUN(DUE_BY(":until"))},
 		 .needs = RS_ROLE_RETRY_AFTER,
 		 .forms = CLAIMING,
 		 .series = KEYS},
@@ -601,7 +631,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
  * WITH ruststream_found (id, attempt, headers, input, priority, retry_after) AS MATERIALIZED (..)
  * UPDATE "schema"."table" AS ruststream_row
  * SET "locked_until" = :token,
- *     "attempt" = GREATEST(ruststream_row."attempt", 1) OPERATOR(pg_catalog.+) 1
+ *     "attempt" = .. the next attempt ..
  * FROM ruststream_found
  * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ruststream_found.id
  * RETURNING ruststream_found.*

@@ -79,7 +79,7 @@
 	" ruststream_row.{id}"
 
 /* NULL and 0 count as the first attempt. */
-#define COUNT_ATTEMPT "{attempt} = max(ifnull({attempt}, 1), 1) + 1"
+#define COUNT_ATTEMPT "{attempt} = min(max(ifnull({attempt}, 1), 1), {last_counted}) + 1"
 #define CLAIMED                                                                                    \
 	"{id}, [attempt:{attempt} - 1][!attempt:1], [headers:{headers}][!headers:NULL],"               \
 	" [payload:{payload}][!payload:NULL]"
@@ -97,25 +97,48 @@
 	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
 /*
+ * Exclude the rows up to the floor in claim order, and the other rows of their partition keys.  If
+ * the floor's row is gone, exclude nothing.  See client/delivery/skip.c.
+ */
+#define POSITION(row)                                                                              \
+	"[priority:IFNULL(" row ".{priority}, -9e999), ][retry_after:IFNULL(" row                      \
+	".{retry_after}, ''), ]" row ".{id}"
+#define BELOW_FLOOR(row)                                                                           \
+	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
+		"ruststream_floor") " FROM {table} AS ruststream_floor WHERE ruststream_floor.{id} = "     \
+							":floor)"
+#define ABOVE_FLOOR                                                                                \
+	WHERE " (:floor IS NULL OR ((" BELOW_FLOOR(                                                    \
+		"ruststream_row") ") IS NOT TRUE"                                                          \
+						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
+						  "ruststream_below.{partition_key}"                                       \
+						  " FROM {table} AS ruststream_below WHERE[group: "                        \
+						  "ruststream_below.{group} = :group AND]"                                 \
+						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
+						  "[retry_after: IFNULL(ruststream_below.{retry_after} <= :now, 1) "       \
+						  "AND] " BELOW_FLOOR("ruststream_below") ")) IS NOT TRUE]))"
+
+/*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key.  With coalescing, rows that are newer than the skipped row are
  * not excluded.
  */
 #define NOT_SKIPPED                                                                                \
-	WHERE " NOT ruststream_is_skipped(ruststream_row.{id})"                                        \
-		  "[partition_key: AND (ruststream_row.{partition_key} IS NULL"                            \
-		  " OR ruststream_row.{partition_key} NOT IN ("                                            \
-		  "WITH RECURSIVE ruststream_number (n) AS (SELECT 0 UNION ALL"                            \
-		  " SELECT n + 1 FROM ruststream_number WHERE ruststream_skipped_id(n + 1) IS NOT NULL)"   \
-		  " SELECT ruststream_skipped.{partition_key}"                                             \
-		  " FROM ruststream_number CROSS JOIN {table} AS ruststream_skipped"                       \
-		  " WHERE ruststream_skipped.{id} = ruststream_skipped_id(ruststream_number.n)"            \
-		  "[coalescing: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                       \
-		  "[group: AND ruststream_skipped.{group} = :group]"                                       \
-		  "[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                          \
-		  "[retry_after: AND (ruststream_skipped.{retry_after} IS NULL"                            \
-		  " OR ruststream_skipped.{retry_after} <= :now)]"                                         \
-		  " AND ruststream_skipped.{partition_key} IS NOT NULL))]"
+	ABOVE_FLOOR WHERE                                                                              \
+		" NOT ruststream_is_skipped(ruststream_row.{id})"                                          \
+		"[partition_key: AND (ruststream_row.{partition_key} IS NULL"                              \
+		" OR ruststream_row.{partition_key} NOT IN ("                                              \
+		"WITH RECURSIVE ruststream_number (n) AS (SELECT 0 UNION ALL"                              \
+		" SELECT n + 1 FROM ruststream_number WHERE ruststream_skipped_id(n + 1) IS NOT NULL)"     \
+		" SELECT ruststream_skipped.{partition_key}"                                               \
+		" FROM ruststream_number CROSS JOIN {table} AS ruststream_skipped"                         \
+		" WHERE ruststream_skipped.{id} = ruststream_skipped_id(ruststream_number.n)"              \
+		"[coalescing: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                         \
+		"[group: AND ruststream_skipped.{group} = :group]"                                         \
+		"[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                            \
+		"[retry_after: AND (ruststream_skipped.{retry_after} IS NULL"                              \
+		" OR ruststream_skipped.{retry_after} <= :now)]"                                           \
+		" AND ruststream_skipped.{partition_key} IS NOT NULL))]"
 
 /* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
@@ -264,7 +287,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 		 .of_runs = true},
 	[RS_OP_DELAY_OTHERS] =
 		{.statements = {"UPDATE {table} AS ruststream_row"
-						" SET {retry_after} = :until, {attempt} = :attempt" OTHER_ROW},
+						" SET {retry_after} = :parked, {attempt} = :attempt" OTHER_ROW
+						" AND ifnull(ruststream_row.{retry_after} <= :until, 1)"},
 		 .of_runs = true},
 
 	/*
@@ -321,6 +345,9 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
 										  UNPROCESSED GUARD "[!locked_until:[attempt:" WHERE
 									  " max(ifnull(ruststream_row.{attempt}, 1), 1) = :attempt]]"}},
+	[RS_OP_CLAIMABLE] =
+		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
+						"[retry_after: AND ifnull(ruststream_row.{retry_after} <= :now, 1)]"}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED GUARD}},
 
@@ -534,14 +561,17 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
  *     FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL AND found IS NOT NULL
  *     LIMIT 1))
  */
-static const char *const sqlite_find_by_delay[] = {
-	"[fifo:" FIND_HEAD "]", "[!fifo:coalesce(" FIND(UNDELAYED) ", " FIND(COME_DUE) ")]", NULL};
+static const char *const sqlite_find_by_delay[] = {"[fifo:" FIND_HEAD "]",
+												   "[!fifo:coalesce(" FIND(UNDELAYED) ",]",
+												   "[!fifo: " FIND(COME_DUE) ")]", NULL};
 
 static const char *const sqlite_find_by_level[] = {
 	"[fifo:" FIND_HEAD "]",
-	"[!fifo:coalesce(" FIND(OF_NO_PRIORITY UNDELAYED) ", " FIND(OF_NO_PRIORITY COME_DUE) ",]",
+	"[!fifo:coalesce(" FIND(OF_NO_PRIORITY UNDELAYED) ",]",
+	"[!fifo: " FIND(OF_NO_PRIORITY COME_DUE) ",]",
 	"[!fifo: (" LEVELS "]",
-	"[!fifo: SELECT coalesce(" FIND(OF_LEVEL UNDELAYED) ", " FIND(OF_LEVEL COME_DUE) ") AS found]",
+	"[!fifo: SELECT coalesce(" FIND(OF_LEVEL UNDELAYED) ",]",
+	"[!fifo: " FIND(OF_LEVEL COME_DUE) ") AS found]",
 	"[!fifo: FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL"
 	" AND found IS NOT NULL LIMIT 1))]",
 	NULL};

@@ -92,3 +92,11 @@ rs_table_check_dialect(rs_dialect dialect, const rs_table *table)
 		return (rs_problem){.code = RS_PROBLEM_MYSQL_FIFO_SERIALIZABLE};
 	return (rs_problem){.code = RS_OK};
 }
+
+int64_t
+rs_next_attempt(const rs_table *table, int64_t attempt)
+{
+	int64_t most = table->attempt_max > 0 ? table->attempt_max : INT64_MAX;
+
+	return attempt < most ? attempt + 1 : most;
+}

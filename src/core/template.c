@@ -228,18 +228,17 @@ put_partition(rendering *out)
 	put_text(out, ")");
 }
 
-/* Write a number from 1 to RS_MAX_PARAMETERS, which has at most two digits. */
+/* Write a number that is not negative. */
 static void
-put_parameter_number(rendering *out, int number)
+put_number(rendering *out, int64_t number)
 {
-	char sign = out->dialect == RS_DIALECT_SQLITE ? '?' : '$';
-	char digits[] = {sign, (char) ('0' + number / 10), (char) ('0' + number % 10)};
+	char digits[20];
+	size_t first = sizeof(digits);
 
-	put(out, digits, 1);
-	if (number < 10)
-		put(out, digits + 2, 1);
-	else
-		put(out, digits + 1, 2);
+	do
+		digits[--first] = (char) ('0' + number % 10);
+	while ((number /= 10) > 0);
+	put(out, digits + first, sizeof(digits) - first);
 }
 
 static void
@@ -258,7 +257,8 @@ put_parameter(rendering *out, rs_parameter parameter)
 		i++;
 	if (i == statement->parameter_count)
 		statement->parameters[statement->parameter_count++] = parameter;
-	put_parameter_number(out, i + 1);
+	put_text(out, out->dialect == RS_DIALECT_SQLITE ? "?" : "$");
+	put_number(out, i + 1);
 }
 
 /* Write a placeholder {first|next}.  bar points to its "|". */
@@ -360,6 +360,8 @@ put_hole(rendering *out, const char *hole)
 		put_name(out, table->claim_index);
 		put_text(out, ")");
 	}
+	else if (is_word(hole, length, "last_counted"))
+		put_number(out, rs_next_attempt(table, INT64_MAX) - 1);
 	else if (is_word(hole, length, "bare"))
 		put_name(out, table->name);
 	else if (is_word(hole, length, "claim_index"))

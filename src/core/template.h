@@ -17,6 +17,7 @@
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
+ *	{last_counted}		the largest attempt to which its column can add 1
  *	{a|b}				the separator of a list with optional items: a before the first
  *						item, b before the others
  *	{}					nothing; the next {a|b} starts a new list

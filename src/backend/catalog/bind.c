@@ -23,8 +23,11 @@
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_index.h"
+#include "catalog/pg_inherits.h"
+#include "catalog/pg_trigger.h"
 #include "catalog/pg_type.h"
 #include "commands/defrem.h"
+#include "commands/trigger.h"
 #include "nodes/primnodes.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
@@ -477,6 +480,51 @@ check_series_column(Relation relation, const RsQueue *queue)
 			errhint("Give the column a deterministic collation."));
 }
 
+/* Return true if a partition has triggers.  This locks no partition. */
+static bool
+has_partition_triggers(Oid relid)
+{
+	ListCell *cell;
+
+	foreach (cell, find_all_inheritors(relid, NoLock, NULL))
+	{
+		HeapTuple tuple;
+		bool has_triggers;
+
+		rs_watch_relation(lfirst_oid(cell));
+		tuple = SearchSysCache1(RELOID, ObjectIdGetDatum(lfirst_oid(cell)));
+		if (!HeapTupleIsValid(tuple))
+			continue;
+		has_triggers =
+			lfirst_oid(cell) != relid && ((Form_pg_class) GETSTRUCT(tuple))->relhastriggers;
+		ReleaseSysCache(tuple);
+		if (has_triggers)
+			return true;
+	}
+	return false;
+}
+
+/* Return true if an UPDATE or DELETE of the table may run a user's trigger or rule. */
+static bool
+may_undo(Relation relation)
+{
+	const TriggerDesc *triggers = relation->trigdesc;
+
+	/* The ack of a schedule leaves its row in the table, and the next run may be due. */
+	if (RelationGetRelid(relation) == rs_objects(false)->schedule)
+		return false;
+	for (int i = 0; triggers != NULL && i < triggers->numtriggers; i++)
+	{
+		const Trigger *trigger = &triggers->triggers[i];
+
+		if ((TRIGGER_FOR_UPDATE(trigger->tgtype) || TRIGGER_FOR_DELETE(trigger->tgtype)) &&
+			RI_FKey_trigger_type(trigger->tgfoid) != RI_TRIGGER_FK)
+			return true;
+	}
+	return relation->rd_rules != NULL || (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE &&
+										  has_partition_triggers(RelationGetRelid(relation)));
+}
+
 void
 rs_queue_bind(const RsRow *row, RsQueue *queue)
 {
@@ -522,6 +570,10 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 		queue->type[role] = attribute->atttypid;
 	}
 	queue->table.headers_are_json = queue->type[RS_ROLE_HEADERS] == JSONOID;
+	queue->table.attempt_max = queue->type[RS_ROLE_ATTEMPT] == INT2OID   ? PG_INT16_MAX
+							   : queue->type[RS_ROLE_ATTEMPT] == INT4OID ? PG_INT32_MAX
+																		 : PG_INT64_MAX;
+	queue->may_undo = may_undo(relation);
 	queue->table.never_null = uses_plain_indexes(relation, queue);
 	check_series_column(relation, queue);
 	if (queue->table.lock_key != NULL)

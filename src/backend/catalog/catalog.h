@@ -308,6 +308,12 @@ extern char *rs_handler_name(const char *text);
  */
 extern void rs_bind_dead_letter_table(RsSubscription *subscription);
 
+/*
+ * Raise an error if the columns of dead_letter_table do not fit those of the queue.  A load does
+ * not check this, because a migration of the queue must not stop the rows that need no move.
+ */
+extern void rs_check_dead_letter_columns(const RsSubscription *subscription);
+
 /* Lock a subscription's dead-letter table, if any, for a load.  Return false instead of waiting. */
 extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 

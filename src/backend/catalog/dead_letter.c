@@ -89,12 +89,28 @@ check_own_column(Form_pg_attribute attribute, TupleDesc source, Relation destina
 								  quote_identifier(NameStr(attribute->attname)))));
 }
 
+void
+rs_check_dead_letter_columns(const RsSubscription *subscription)
+{
+	TupleDesc from = subscription->queue.shape;
+	Relation destination = relation_open(subscription->dead_letter_table, AccessShareLock);
+	TupleDesc to = RelationGetDescr(destination);
+
+	for (int i = 0; i < from->natts; i++)
+	{
+		if (is_moved(TupleDescAttr(from, i)))
+			check_moved_column(TupleDescAttr(from, i), destination);
+	}
+	for (int i = 0; i < to->natts; i++)
+		check_own_column(TupleDescAttr(to, i), from, destination);
+	relation_close(destination, NoLock);
+}
+
 /* List the columns that a move into the destination copies: all that are not generated. */
 static void
 list_moved_columns(Relation source, Relation destination, RsSubscription *subscription)
 {
 	TupleDesc from = RelationGetDescr(source);
-	TupleDesc to = RelationGetDescr(destination);
 	const char **columns = palloc(sizeof(char *) * from->natts);
 	int count = 0;
 
@@ -102,14 +118,9 @@ list_moved_columns(Relation source, Relation destination, RsSubscription *subscr
 	{
 		Form_pg_attribute attribute = TupleDescAttr(from, i);
 
-		if (!is_moved(attribute))
-			continue;
-		check_moved_column(attribute, destination);
-		columns[count++] = pstrdup(NameStr(attribute->attname));
+		if (is_moved(attribute))
+			columns[count++] = pstrdup(NameStr(attribute->attname));
 	}
-	for (int i = 0; i < to->natts; i++)
-		check_own_column(TupleDescAttr(to, i), from, destination);
-
 	subscription->destination = (rs_destination){
 		.schema = get_namespace_name(RelationGetNamespace(destination)),
 		.name = pstrdup(RelationGetRelationName(destination)),

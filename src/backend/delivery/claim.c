@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.c
- *	  How many rows a claim takes, which rows it skips because they have just failed,
- *	  and the search for the first rows that are due.
+ *	  How many rows a claim takes, and the search for the first rows that are due.
  *
  * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
  * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
@@ -76,48 +75,6 @@ rs_adapt_limit(const RsClaim *claim)
 	engine->limit.estimate = Max((int) limit, 1);
 }
 
-/* -------------------------------------------------------------- skipped rows */
-
-void
-rs_skip_row(RsEngine *engine, const RsDelivery *delivery)
-{
-	TimestampTz until = rs_steady_now() + engine->subscription->policy.retry_delay;
-	MemoryContext save;
-
-	if (engine->skipped.count == RS_MAX_SKIPPED)
-	{
-		engine->skipped.all_until = until;
-		return;
-	}
-	save = MemoryContextSwitchTo(engine->context);
-	engine->skipped.rows[engine->skipped.count++] = (RsSkipped){
-		.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length),
-		.until = until};
-	MemoryContextSwitchTo(save);
-}
-
-TimestampTz
-rs_skipped_until(RsEngine *engine)
-{
-	TimestampTz now = rs_steady_now();
-	TimestampTz first = engine->skipped.all_until > now ? engine->skipped.all_until : 0;
-
-	for (int i = engine->skipped.count - 1; i >= 0; i--)
-	{
-		RsSkipped *row = &engine->skipped.rows[i];
-
-		if (row->until > now)
-		{
-			first = first == 0 ? row->until : Min(first, row->until);
-			continue;
-		}
-		if (!engine->id_type.byval)
-			pfree(DatumGetPointer(row->id));
-		*row = engine->skipped.rows[--engine->skipped.count];
-	}
-	return first;
-}
-
 /* -------------------------------------------------------- transient failures */
 
 int
@@ -142,9 +99,9 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * that ended last, which is called the mark.  A row can later appear in front of the mark.  These
  * rules ensure that claims do not miss it:
  *
- * - Only an ended row becomes a mark.  After any other outcome, and after a
- *	 delivery that has, or may have, inserted into the queue, the next claim starts
- *	 at the beginning.
+ * - Only an ended row, or one of many skipped rows, becomes a mark.  After any other outcome, and
+ *after a delivery that has, or may have, inserted into the queue, the next claim starts at the
+ *beginning.
  * - A mark lasts 20 times as long as the last claim from the beginning took: usually
  *	 a few milliseconds, and never more than a quarter of a second.  This limits the wait
  *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from

@@ -53,10 +53,12 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	int limit = rs_claim_limit(engine);
 
 	rs_claim_allocate(claim, (int) Min(limit, max_rows));
+	rs_skip_before_claim(engine);
 	claim->count = engine->form->claim(claim);
 	if (claim->count == 0)
 		return false;
 	rs_engine_check_enabled(engine);
+	rs_skip_after_claim(claim);
 
 	claim->is_batch = engine->subscription->batch_size > 0;
 	claim->current = claim->deliveries;
@@ -192,17 +194,11 @@ has_room_for_next(const RsClaim *claim)
 {
 	const RsEngine *engine = claim->engine;
 	const RsDelivery *last = claim->current;
-	int skipped = engine->skipped.count;
 	int used_subxids = MyProc->subxidStatus.count;
 
 	/* A row that is retried immediately is next in claim order, so commit and claim it again. */
 	if (claim->done == claim->count ||
 		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
-		return false;
-	/* The list of skipped rows must have room for each failed row of this transaction. */
-	for (int i = 0; i < claim->done; i++)
-		skipped += claim->deliveries[i].settlement.outcome == RS_OUTCOME_RETRY;
-	if (skipped >= RS_MAX_SKIPPED)
 		return false;
 	/* If the subtransactions overflowed the cache in MyProc, all sessions would slow down. */
 	if (used_subxids >= RS_MAX_SUBTRANSACTIONS || MyProc->subxidStatus.overflowed ||
@@ -333,11 +329,12 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	RsClaim *const claim = &state;
 	volatile RsProgress progress = RS_PROGRESS_QUIET;
 	RsDelivered result;
+	TimestampTz began = rs_steady_now();
 	/* Check this before the claim, because a skipped row may come due during the search. */
 	bool skips = rs_skipped_until(engine) != 0;
 
 	/* Claim nothing while backing off after a full disk or repeated failures. */
-	if (engine->skipped.all_until > rs_steady_now() || engine->skipped.count == RS_MAX_SKIPPED)
+	if (engine->skipped.all_until > began)
 		return (RsDelivered){.progress = RS_PROGRESS_SKIPPED};
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
@@ -346,6 +343,8 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	PG_TRY();
 	{
 		progress = deliver(claim, max_rows);
+		if (progress == RS_PROGRESS_NOTHING && rs_end_round(engine, began))
+			progress = deliver(claim, max_rows);
 	}
 	PG_CATCH();
 	{

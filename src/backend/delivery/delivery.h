@@ -192,6 +192,12 @@ extern void rs_delivery_values(const RsEngine *engine, const RsDelivery *deliver
 							   RsValues *values);
 extern void rs_claim_values(RsEngine *engine, int limit, RsValues *values);
 
+/*
+ * Set the parameters for the older rows of a coalesced run that is tried again at "due".  They are
+ * parked: they get a due time far ahead, so that later failures need not write them again.
+ */
+extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values);
+
 /* Check the type of a result's column, and copy its value, even from a TOAST table. */
 extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 
@@ -226,13 +232,6 @@ extern void rs_adapt_limit(const RsClaim *claim);
 /* Limits the subtransaction ids of a shared commit, because PostgreSQL caches only 64. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
-/*
- * rs_skip_row makes this worker skip a row for retry_delay.  rs_skipped_until returns the earliest
- * time at which the worker may claim a skipped row again, or 0 if it skips none.
- */
-extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery);
-extern TimestampTz rs_skipped_until(RsEngine *engine);
-
 /* Increment or reset the number of a row's consecutive transient failures, and return it. */
 extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
 
@@ -243,6 +242,29 @@ extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
 extern void rs_look_ahead(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
 extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_due earlier */
+
+/* ------------------------------------------------------------------ skip.c */
+
+/* Return a row's position, or compare two positions in claim order, inside a transaction. */
+extern RsPosition rs_position_of(const RsClaimedRow *row);
+extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
+
+/*
+ * rs_skip_row makes this worker skip a row for retry_delay, and until the round ends.
+ * rs_skipped_until returns the earliest end of such a delay, or 0 if the worker skips no row.
+ */
+extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery);
+extern TimestampTz rs_skipped_until(RsEngine *engine);
+
+/* Call these in a claim's transaction: before its search, and after it has found rows. */
+extern void rs_skip_before_claim(RsEngine *engine);
+extern void rs_skip_after_claim(const RsClaim *claim);
+
+/* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
+extern bool rs_end_round(RsEngine *engine, TimestampTz time);
+
+/* Return true if rows wait for the end of the round, and a row has failed since the given time. */
+extern bool rs_is_in_round(const RsEngine *engine, TimestampTz since);
 
 /* ------------------------------------------------------------ dead_pages.c */
 
@@ -390,7 +412,8 @@ extern bool rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end);
 
 /*
  * Execute the statements of a settlement.  If the lease is lost, change nothing and return false.
- * Raise 55000 if the statements change nothing although the row is still in the queue.
+ * Raise 55000 if the statements change nothing although the row is still in the queue, or if a
+ * trigger or a rule undoes them.
  */
 extern bool rs_write_settlement(RsDelivery *delivery);
 

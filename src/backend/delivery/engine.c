@@ -104,11 +104,11 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->subscription = subscription;
 	engine->form = forms[rs_table_form(&queue->table)];
 	engine->form->prepare(engine);
-	get_typlenbyvalalign(id_type, &engine->id_type.length, &engine->id_type.byval,
-						 &engine->id_type.align);
 	/* Skipped rows are known by their ids, also after a reload. */
 	if (engine->id_type.oid != id_type)
-		engine->skipped.count = 0;
+		(void) rs_end_round(engine, DT_NOEND);
+	get_typlenbyvalalign(id_type, &engine->id_type.length, &engine->id_type.byval,
+						 &engine->id_type.align);
 	engine->id_type.oid = id_type;
 	engine->plans = rs_plans_create(queue, engine->context);
 	rs_plans_set_destination(engine->plans, subscription->dead_letter_table,

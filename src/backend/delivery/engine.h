@@ -66,21 +66,30 @@ typedef struct RsLimit
 	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
 } RsLimit;
 
-/* An engine skips at most this many failed rows.  At this limit, it pauses its claims. */
-#define RS_MAX_SKIPPED 1000
+/* A row's position in claim order.  The smallest value of a type stands for NULL. */
+typedef struct RsPosition
+{
+	int64 priority;
+	TimestampTz due;
+	Datum id;
+} RsPosition;
 
 typedef struct RsSkipped
 {
-	Datum id; /* a copy in the engine's context */
+	RsPosition position; /* its id is a copy in the engine's context */
 	TimestampTz until;
+	bool waits_for_round; /* skip it also after that time, until the round ends */
 } RsSkipped;
 
 /* Rows that have failed and are due again immediately.  The engine skips them for a while. */
 typedef struct RsSkipList
 {
-	int count;
-	RsSkipped rows[RS_MAX_SKIPPED];
-	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
+	List *rows;             /* of RsSkipped, in the order of their failures */
+	RsSkipped *floor;       /* skip all rows up to this one as well; may be NULL */
+	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
+	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
+	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
+	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
 } RsSkipList;
 
 /* The number of rows whose consecutive transient failures an engine can count. */
@@ -138,7 +147,7 @@ typedef struct RsEngine
 
 	/* These carry knowledge from one claim to the next. */
 	RsLimit limit;          /* claim.c */
-	RsSkipList skipped;     /* claim.c */
+	RsSkipList skipped;     /* skip.c */
 	RsTransients transient; /* claim.c */
 	RsMark mark;            /* claim.c */
 	RsTurns series;         /* series.c */

@@ -17,28 +17,13 @@
 #include "backend/delivery/delivery.h"
 
 #include "access/xact.h"
-#include "utils/typcache.h"
 
 /* Compare two rows in claim order. */
 static int
 compare_rows(const void *a, const void *b, void *arg)
 {
-	const RsDelivery *left = a;
-	const RsDelivery *right = b;
-	const RsQueue *queue = arg;
-	AttrNumber id = queue->attnum[RS_ROLE_ID];
-
-	if (left->row.priority_isnull != right->row.priority_isnull)
-		return left->row.priority_isnull ? -1 : 1;
-	if (left->row.priority != right->row.priority)
-		return left->row.priority < right->row.priority ? -1 : 1;
-	if (left->row.was_delayed != right->row.was_delayed)
-		return right->row.was_delayed ? -1 : 1;
-	if (left->row.due != right->row.due)
-		return left->row.due < right->row.due ? -1 : 1;
-	return DatumGetInt32(FunctionCall2Coll(
-		&lookup_type_cache(queue->type[RS_ROLE_ID], TYPECACHE_CMP_PROC_FINFO)->cmp_proc_finfo,
-		TupleDescAttr(queue->shape, id - 1)->attcollation, left->row.id, right->row.id));
+	return rs_compare_positions(arg, rs_position_of(&((const RsDelivery *) a)->row),
+								rs_position_of(&((const RsDelivery *) b)->row));
 }
 
 int

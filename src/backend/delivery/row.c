@@ -37,7 +37,9 @@ void
 rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
-	int64 attempt = delivery->row.attempt + engine->form->counted_attempts;
+	int64 attempt = engine->form->counted_attempts > 0
+						? rs_next_attempt(&subscription->queue.table, delivery->row.attempt)
+						: delivery->row.attempt;
 
 	set_common_values(subscription, values);
 	if (delivery->row.has_series)
@@ -57,16 +59,34 @@ static Datum
 skipped_ids(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
-	Datum *ids = palloc(sizeof(Datum) * (engine->skipped.count + subscription->set_aside_count));
+	const RsSkipList *skipped = &engine->skipped;
+	Datum *ids =
+		palloc(sizeof(Datum) * (list_length(skipped->rows) + list_length(skipped->claimed) +
+								subscription->set_aside_count));
 	int count = 0;
+	ListCell *cell;
 
-	for (int i = 0; i < engine->skipped.count; i++)
-		ids[count++] = engine->skipped.rows[i].id;
+	foreach (cell, skipped->rows)
+		ids[count++] = ((RsSkipped *) lfirst(cell))->position.id;
+	foreach (cell, skipped->claimed)
+		ids[count++] = ((RsDelivery *) lfirst(cell))->row.id;
 	for (int i = 0; i < subscription->set_aside_count; i++)
 		ids[count++] = subscription->set_aside[i];
 	return PointerGetDatum(construct_array(ids, count, subscription->queue.type[RS_ROLE_ID],
 										   engine->id_type.length, engine->id_type.byval,
 										   engine->id_type.align));
+}
+
+void
+rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values)
+{
+	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+	TimestampTz latest_retry = now + Max(policy->retry_delay, policy->max_retry_delay);
+
+	/* The time is finite, so that the rows still run if the user deletes the newest one. */
+	rs_value_set(values, RS_PARAM_PARKED,
+				 TimestampTzGetDatum(Max(due, latest_retry + USECS_PER_DAY)));
+	rs_value_set(values, RS_PARAM_UNTIL, TimestampTzGetDatum(Max(due, latest_retry)));
 }
 
 void
@@ -77,6 +97,23 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 	set_common_values(subscription, values);
 	rs_value_set(values, RS_PARAM_LIMIT, Int64GetDatum(limit));
 	rs_value_set(values, RS_PARAM_SKIPPED, skipped_ids(engine));
+	if (engine->skipped.floor != NULL)
+	{
+		RsPosition floor = engine->skipped.floor->position;
+
+		rs_value_set(values, RS_PARAM_FLOOR, floor.id);
+		rs_value_set(values, RS_PARAM_FLOOR_PRIORITY, Int64GetDatum(floor.priority));
+		rs_value_set(values, RS_PARAM_FLOOR_DUE, TimestampTzGetDatum(floor.due));
+	}
+	/* A parked row shows all workers when its key has failed, and so whether retry_delay is over.
+	 */
+	if (subscription->coalescing)
+	{
+		rs_parking_values(&subscription->policy, DT_NOBEGIN, values);
+		rs_value_set(values, RS_PARAM_UNTIL,
+					 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_PARKED]) -
+										 subscription->policy.retry_delay));
+	}
 	rs_value_set(values, RS_PARAM_TOKEN,
 				 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_NOW]) +
 									 subscription->lease));

@@ -343,14 +343,16 @@ static void
 search_series(Search *search)
 {
 	RsSeriesList *list = list_of(search->claim->engine);
-	bool has_begun = false; /* the walk has passed the first series */
+	int before = search->found;
+	/* The walk has passed the first series, or must not return to it yet (skip.c). */
+	bool has_begun = search->claim->engine->skipped.walk_until > rs_steady_now();
 
 	if (search->claim->engine->series.repeats && list->count > 0)
 	{
 		list->next = (list->next + list->count - list->tried) % list->count;
 		list->turns += list->tried;
 	}
-	if (list->turns > 0)
+	if (list->turns > 0 || has_begun)
 		try_list(search);
 	while (search->found == 0 && (list->has_cursor || !has_begun))
 	{
@@ -359,6 +361,8 @@ search_series(Search *search)
 		walk_on(search->claim);
 		try_list(search);
 	}
+	for (int i = before; i < search->found; i++)
+		search->deliveries[i].row.is_of_walk = true;
 }
 
 bool

@@ -65,6 +65,28 @@ is_gone(const RsDelivery *delivery, const RsValues *values)
 	return may_be_gone && rs_execute(delivery->engine->plans, RS_OP_UNSETTLED, values) == 0;
 }
 
+/*
+ * Raise an error if a trigger or a rule has left a row due that the settlement should have ended,
+ * moved or delayed.  The handler would otherwise run again and again, without any failure.
+ */
+static void
+check_not_undone(const RsDelivery *delivery, RsValues *values)
+{
+	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+
+	rs_fire_deferred_constraints();
+	/* A trigger may delay an ended row to repeat it later.  A short backoff may be over by now. */
+	if (delivery->settlement.outcome != RS_OUTCOME_RETRY_AFTER)
+		now = Max(GetCurrentTimestamp(), delivery->row.due);
+	rs_value_set(values, RS_PARAM_NOW, TimestampTzGetDatum(now));
+	if (rs_execute(delivery->engine->plans, RS_OP_CLAIMABLE, values) > 0)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("the settlement of row %s was undone", delivery->row.id_text),
+				errdetail("The row is still due after the outcome \"%s\".",
+						  rs_outcome_word(delivery->settlement.outcome)),
+				errhint("Change the trigger or rule of the queue that keeps the row."));
+}
+
 /* Return the delay before the next attempt: the handler's, or the backoff's. */
 static int64
 delay_of(const RsDelivery *delivery)
@@ -83,10 +105,9 @@ rs_write_settlement(RsDelivery *delivery)
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
 	rs_operation operation = delivery->settlement.operation;
-	/* The other rows of a run end with the newest one, or are delayed with it. */
-	rs_operation others = RS_OP_END_OTHERS;
 	uint64 generation;
 	TimestampTz now;
+	TimestampTz due = DT_NOEND; /* when the row is due again */
 	RsValues values;
 	int64 changed;
 
@@ -104,24 +125,26 @@ rs_write_settlement(RsDelivery *delivery)
 	if (outcome == RS_OUTCOME_RETRY_AFTER)
 	{
 		/* Limit the delay, so that the time stays within the range of timestamptz. */
-		int64 delay = Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
-
-		others = RS_OP_DELAY_OTHERS;
-		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(now + delay));
+		due = now + Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
 	}
-	else if (outcome == RS_OUTCOME_RETRY && delivery->row.has_others)
+	else if (outcome == RS_OUTCOME_RETRY)
 	{
-		/* Make the whole run due now, because its newest row may still have a delay. */
-		operation = RS_OP_RETRY_AFTER;
-		others = RS_OP_DELAY_OTHERS;
-		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(now));
+		due = now;
+		/* The newest row of a run may still have a delay. */
+		if (delivery->row.has_others)
+			operation = RS_OP_RETRY_AFTER;
 	}
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due));
 	if (outcome == RS_OUTCOME_DEAD_LETTER)
 		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
 
 	generation = rs_catalog_generation();
 	if (operation == RS_OP_MOVE_TABLE)
+	{
 		LockRelationOid(engine->subscription->dead_letter_table, RowExclusiveLock);
+		if (generation == rs_catalog_generation())
+			rs_check_dead_letter_columns(engine->subscription);
+	}
 	changed = rs_execute(engine->plans, operation, &values);
 	/* The claim has locked the queue, but not the table that a dead letter moves to. */
 	if (operation == RS_OP_MOVE_TABLE && generation != rs_catalog_generation())
@@ -139,8 +162,16 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lease.token != 0)
 			return false;
 	}
+	/* The other rows of a run end with the newest one, or wait for its retry. */
 	if (delivery->row.has_others)
-		(void) rs_execute(engine->plans, others, &values);
+	{
+		if (due != DT_NOEND)
+			rs_parking_values(&engine->subscription->policy, due, &values);
+		(void) rs_execute(engine->plans, due != DT_NOEND ? RS_OP_DELAY_OTHERS : RS_OP_END_OTHERS,
+						  &values);
+	}
+	if (engine->subscription->queue.may_undo && due > now)
+		check_not_undone(delivery, &values);
 	RS_FAILPOINT("after_settle");
 	return true;
 }

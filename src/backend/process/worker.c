@@ -426,7 +426,7 @@ wait_until(TimestampTz until)
 	pg_memory_barrier();
 	if (timeout > 0 && !rs_wake_pending())
 	{
-		bool skips = current != NULL && rs_skipped_until(&current->engine) != 0;
+		bool skips = current != NULL && rs_skipped_until(&current->engine) > rs_steady_now();
 
 		rs_stats_state(skips ? RS_WORKER_SKIPPING : RS_WORKER_IDLE);
 		pgstat_report_activity(STATE_IDLE, NULL);
@@ -436,6 +436,19 @@ wait_until(TimestampTz until)
 		pgstat_report_activity(STATE_RUNNING, activity);
 	}
 	ResetLatch(MyLatch);
+}
+
+/* Return true if a new worker would return to failed rows before it has tried the others. */
+static bool
+is_in_round(TimestampTz now)
+{
+	for (int i = 0; i < engine_count; i++)
+	{
+		if (rs_is_in_round(&engines[i]->engine,
+						   TimestampTzPlusMilliseconds(now, -WORKER_LIFE_MSEC)))
+			return true;
+	}
+	return false;
 }
 
 /* Serve all duties in turn, until this worker is told to exit or is no longer needed. */
@@ -454,6 +467,8 @@ work(void)
 
 		rs_process_interrupts();
 		now = rs_steady_now();
+		if (now >= replaced_at && is_in_round(now))
+			replaced_at = TimestampTzPlusMilliseconds(now, 100);
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
 		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
 			proc_exit(0);

@@ -27,6 +27,7 @@ extern bool rs_same_settings(const rs_plan *a, const rs_plan *b);
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
 extern bool rs_bind_dead_table(rs_session *session, rs_plan *plan);
+extern bool rs_check_dead_columns(rs_session *session, const rs_plan *plan);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
 

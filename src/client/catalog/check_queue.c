@@ -19,6 +19,7 @@ enum
 	COLUMN_IS_NULLABLE,
 	COLUMN_IS_GENERATED,
 	COLUMN_REUSES_VALUES,
+	COLUMN_MAX, /* MySQL only: the largest value, if the column is an integer */
 	INDEX_NAME = 0,
 	INDEX_IS_UNIQUE,
 	INDEX_COLUMN,
@@ -274,6 +275,9 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	column = find_column(&plan->columns, plan->queue.payload_column);
 	plan->payload_is_bytes =
 		column != NULL && rs_type_stores_bytes(dialect, column[COLUMN_TYPE].text);
+	column = find_column(&plan->columns, plan->queue.attempt_column);
+	if (column != NULL && dialect == RS_DIALECT_MYSQL)
+		table->attempt_max = column[COLUMN_MAX].integer;
 	column = find_column(&plan->columns, plan->queue.id_column);
 	plan->reuses_ids = column[COLUMN_REUSES_VALUES].integer != 0;
 	return column[COLUMN_IS_NULLABLE].integer == 0 ||
@@ -283,7 +287,7 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 					 table->name);
 }
 
-/* Check that the dead-letter table has all columns that a move copies. */
+/* Describe the dead-letter table.  A column that it lacks stops only the moves, not the worker. */
 bool
 rs_bind_dead_table(rs_session *session, rs_plan *plan)
 {
@@ -306,11 +310,19 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 		if (plan->columns.row[i][COLUMN_IS_GENERATED].integer != 0)
 			continue;
 		if (to == NULL || to[COLUMN_IS_GENERATED].integer != 0)
-			return rs_refuse(session, "Give the dead-letter table every column of its queue.",
-							 "dead-letter table \"%s\" has no column \"%s\" to write", dead->name,
-							 name);
+			plan->unmovable = name;
 		names[dead->column_count++] = name;
 	}
 	plan->policy.dead_letter_is_table = true;
 	return true;
+}
+
+/* Check that the dead-letter table, if any, has all columns that a move copies. */
+bool
+rs_check_dead_columns(rs_session *session, const rs_plan *plan)
+{
+	return plan->unmovable == NULL ||
+		   rs_refuse(session, "Give the dead-letter table every column of its queue.",
+					 "dead-letter table \"%s\" has no column \"%s\" to write",
+					 plan->destination.name, plan->unmovable);
 }

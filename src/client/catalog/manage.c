@@ -168,7 +168,7 @@ subscribe(ruststream *handle, rs_plan *plan)
 		(given->create_index &&
 		 !(rs_bind_queue(session, plan) && create_or_suggest_indexes(handle, plan, true))))
 		return false;
-	return rs_bind_subscription(session, plan) &&
+	return rs_bind_subscription(session, plan) && rs_check_dead_columns(session, plan) &&
 		   check_ids(session, plan, given->dead_letter != NULL) &&
 		   rs_transact(session, RS_TRIES, write_subscription, plan);
 }

@@ -63,6 +63,7 @@ ruststream_redrive(ruststream *handle, const char *subscription, const char *id,
 	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
 				rs_load_subscription(handle->session, &work.plan, subscription) &&
 				rs_bind_subscription(handle->session, &work.plan) &&
+				rs_check_dead_columns(handle->session, &work.plan) &&
 				rs_transact(handle->session, RS_TRIES, move_back, &work);
 
 	if (done && moved != NULL)

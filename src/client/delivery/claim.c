@@ -35,6 +35,7 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->table = &worker->plan.table;
 	session->skipped = &worker->skipped;
 	session->passed = *found;
+	with->value[RS_PARAM_FLOOR] = worker->skipped.floor;
 	done = session->driver->search(with, limit, found);
 	session->table = NULL;
 	session->skipped = NULL;
@@ -54,8 +55,9 @@ rs_binding_of_row(rs_row *row)
 	rs_watch_stop(&worker->watch, row);
 	with.value[RS_PARAM_ID] = row->id;
 	/* Except in the row lock form, the claim has counted the attempt. */
-	with.value[RS_PARAM_ATTEMPT] =
-		rs_integer(row->attempt + (worker->plan.form != RS_FORM_ROW_LOCK));
+	with.value[RS_PARAM_ATTEMPT] = rs_integer(
+		worker->plan.form == RS_FORM_ROW_LOCK ? row->attempt
+											  : rs_next_attempt(&worker->plan.table, row->attempt));
 	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
 	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
 	return with;

@@ -216,7 +216,6 @@ extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
-extern int64_t rs_expire_skipped(rs_skip_list *skipped, int64_t now);
 
 /* recover.c */
 extern rs_progress rs_recover(rs_claim *claim);
@@ -230,5 +229,11 @@ extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeo
 							 const char *task);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
+
+/* skip.c */
+extern void rs_skip_row(const rs_row *row);
+extern int64_t rs_skipped_until(const rs_skip_list *skipped);
+extern bool rs_end_round(rs_skip_list *skipped, int64_t time);
+extern void rs_end_long_round(ruststream_worker *worker, int64_t now);
 
 #endif /* RUSTSTREAM_DELIVERY_H */

@@ -9,6 +9,9 @@
 
 #include <jansson.h>
 
+/* How long after the latest possible retry a parked row comes due. */
+#define PARKING (24 * 3600 * RS_SECOND)
+
 /* Mark a row as failed, and return the error for the caller to set. */
 rs_error *
 rs_error_of(rs_row *row)
@@ -107,6 +110,24 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 	return !row->is_lost;
 }
 
+/* Fail if a trigger has left a row due that the settlement should have ended or moved. */
+static bool
+check_not_undone(const rs_row *row, rs_binding *with)
+{
+	rs_operation operation = row->settlement.operation;
+	bool deletes = operation == RS_OP_MOVE_TABLE ||
+				   (operation == RS_OP_ACK && with->plan->queue.processed_at_column == NULL);
+
+	/* A trigger of MySQL can neither skip a DELETE silently nor write to its own table. */
+	if (deletes && with->session->driver->dialect == RS_DIALECT_MYSQL)
+		return true;
+	return rs_run(with, RS_OP_CLAIMABLE, NULL) &&
+		   (with->session->found == 0 ||
+			rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
+					 "Change the trigger of the queue that keeps the row.",
+					 "the settlement of row %s was undone", row->delivery.id));
+}
+
 /* Return the delay of the row in microseconds. */
 static int64_t
 delay_of(const rs_row *row)
@@ -119,10 +140,26 @@ delay_of(const rs_row *row)
 							row->attempt, rs_random());
 }
 
-/* Finish the older rows of a coalesced run, or give them the newest row's delay and attempt. */
+/*
+ * Finish the older rows of a coalesced run, or park them: give them a due time far ahead, so that
+ * later failures need not write them again.  They join the retry of the newest row.
+ */
 static bool
-settle_others(const rs_row *row, rs_binding *with, bool ends)
+settle_others(const rs_row *row, rs_binding *with, bool ends, int64_t delay)
 {
+	const rs_policy *policy = &with->plan->policy;
+	rs_time_text parked;
+
+	if (row->others.count > 0 && !ends)
+	{
+		int64_t longest = delay > policy->max_retry_delay ? delay : policy->max_retry_delay;
+
+		if (!rs_bind_until(with, longest < INT64_MAX - PARKING ? longest + PARKING : longest))
+			return false;
+		parked = with->until_text;
+		with->value[RS_PARAM_PARKED] = rs_text(parked.text);
+		(void) rs_bind_until(with, longest);
+	}
 	for (int i = 0; i < row->others.count; i++)
 	{
 		with->value[RS_PARAM_ID] = row->others.row[i][0];
@@ -140,6 +177,7 @@ rs_write_settlement(rs_row *row)
 	rs_operation operation = row->settlement.operation;
 	rs_binding with = rs_binding_of_row(row);
 	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
+	int64_t delay = outcome == RS_OUTCOME_RETRY_AFTER ? delay_of(row) : 0;
 	bool is_schedule = with.plan->subscription.schedule != NULL;
 
 	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
@@ -149,8 +187,7 @@ rs_write_settlement(rs_row *row)
 	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
 	if (row->others.count > 0 && !ends)
 		operation = RS_OP_RETRY_AFTER;
-	if (operation == RS_OP_RETRY_AFTER &&
-		!rs_bind_until(&with, outcome == RS_OUTCOME_RETRY ? 0 : delay_of(row)))
+	if (operation == RS_OP_RETRY_AFTER && !rs_bind_until(&with, delay))
 		return false;
 	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL &&
 		!bind_origin(row, &with))
@@ -163,7 +200,7 @@ rs_write_settlement(rs_row *row)
 	if (is_schedule)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
 								ends ? RS_RUN_ENDED : RS_SCHEDULE_CHANGED);
-	return settle_others(row, &with, ends);
+	return (!ends || check_not_undone(row, &with)) && settle_others(row, &with, ends, delay);
 }
 
 /* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
@@ -186,50 +223,6 @@ rs_record_failure(const rs_row *row)
 						 rs_integer(row->attempt), rs_text(error != NULL ? error->state : "00000"),
 						 rs_text(error != NULL ? error->message : row->answer.reason),
 						 rs_text(error != NULL && error->hint[0] != '\0' ? error->hint : NULL)));
-}
-
-/* ----------------------------------------------------------- skipped rows */
-
-/* Stop skipping the rows whose delay has expired.  Return the next expiry, or INT64_MAX. */
-int64_t
-rs_expire_skipped(rs_skip_list *skipped, int64_t now)
-{
-	int64_t next = INT64_MAX;
-	int count = skipped->count;
-
-	skipped->count = 0;
-	for (int n = 0; n < count; n++)
-	{
-		if (skipped->until[n] <= now)
-		{
-			free((char *) skipped->ids[n].text);
-			continue;
-		}
-		next = skipped->until[n] < next ? skipped->until[n] : next;
-		skipped->ids[skipped->count] = skipped->ids[n];
-		skipped->until[skipped->count++] = skipped->until[n];
-	}
-	return next;
-}
-
-/*
- * Make this worker skip a failed row for the retry delay, although the row is due.  Other workers
- * may take it.  If there are too many such rows, stop skipping the oldest one.
- */
-static void
-skip_row(const rs_row *row)
-{
-	rs_skip_list *skipped = &row->worker->skipped;
-	char *text = malloc(row->id.length + 1);
-
-	if (text == NULL)
-		return;
-	if (skipped->count == RS_MAX_SKIPPED)
-		(void) rs_expire_skipped(skipped, skipped->until[0]);
-	skipped->ids[skipped->count] = row->id;
-	memcpy(text, row->id.text, row->id.length + 1);
-	skipped->ids[skipped->count].text = text;
-	skipped->until[skipped->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
 }
 
 /* -------------------------------------------------------------- reporting */
@@ -257,6 +250,7 @@ rs_conclude(rs_row *row, bool is_settled)
 	rs_unlock_keys(row);
 	row->is_over = true;
 	worker->delivered++;
+	worker->skipped.deliveries += worker->skipped.count > 0;
 	worker->transient_count = 0;
 	worker->counts[row->settlement.outcome] += is_settled;
 	if (is_settled && row->settlement.lacks_retry_after)
@@ -273,5 +267,5 @@ rs_conclude(rs_row *row, bool is_settled)
 				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY)
-		skip_row(row);
+		rs_skip_row(row);
 }

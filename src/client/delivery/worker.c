@@ -308,7 +308,7 @@ ruststream_worker_close(ruststream_worker *worker)
 		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
-	(void) rs_expire_skipped(&worker->skipped, INT64_MAX);
+	(void) rs_end_round(&worker->skipped, INT64_MAX);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);
 	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
@@ -373,7 +373,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	int64_t time = most;
 
 	if (progress == RS_PROGRESS_SKIPPED)
-		time = rs_expire_skipped(&worker->skipped, 0) - rs_monotonic();
+		time = rs_skipped_until(&worker->skipped) - rs_monotonic();
 	else if (progress == RS_PROGRESS_NOTHING)
 		time = time_until_due(worker);
 	else if (time > 60 * RS_SECOND)
@@ -392,9 +392,13 @@ step(ruststream_worker *worker)
 	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	(void) rs_expire_skipped(&worker->skipped, now);
 	if ((worker->is_loaded && is_current) || load(worker))
+	{
+		rs_end_long_round(worker, now);
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
+	}
+	if (progress == RS_PROGRESS_SKIPPED && rs_end_round(&worker->skipped, now))
+		progress = rs_deliver(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;

@@ -47,6 +47,11 @@ typedef struct rs_skip_list
 	int count;
 	rs_value ids[RS_MAX_SKIPPED];  /* the worker owns their text */
 	int64_t until[RS_MAX_SKIPPED]; /* on the monotonic clock, microseconds */
+	rs_value floor;                /* skip all rows up to this id in claim order as well; or NULL */
+	int64_t floor_until;
+	int64_t deliveries;   /* in this round (delivery/skip.c) */
+	int64_t round_length; /* the number of deliveries that ends the round; 0: not counted yet */
+	int64_t counted_at;
 } rs_skip_list;
 
 /* A statement that a session keeps prepared. */
@@ -283,6 +288,7 @@ typedef struct rs_plan
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
 	rs_destination destination;
+	const char *unmovable; /* a column that the destination cannot store, or NULL */
 
 	/* The subscription (check_subscription.c). */
 	const char *group;

@@ -231,21 +231,30 @@ is_quiet(const char *name)
 
 /* ---------------------------------------------------------------------- claiming */
 
+/* The most rows of a subscription that one transaction claims.  Later claims skip them by id. */
+#define MAX_CLAIMED 999
+
 static int
 find_unclaimed(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
-	const int skipped = engine->skipped.count;
+	TimestampTz began = rs_steady_now();
 	volatile int count = 0;
 
-	rs_claimed_skip(engine);
+	rs_skip_before_claim(engine);
+	/* SKIP LOCKED does not skip the rows of this transaction. */
+	engine->skipped.claimed = rs_claimed_deliveries(engine);
 	PG_TRY();
 	{
 		count = rs_find_rows(claim, claim->capacity);
+		if (count == 0 && rs_end_round(engine, began))
+			count = rs_find_rows(claim, claim->capacity);
+		if (count > 0)
+			rs_skip_after_claim(claim);
 	}
 	PG_FINALLY();
 	{
-		engine->skipped.count = skipped;
+		engine->skipped.claimed = NIL;
 	}
 	PG_END_TRY();
 	return count;
@@ -259,8 +268,7 @@ claim_rows(RsEngine *engine, int limit)
 	int before = rs_claimed_count(engine);
 	RsClaim claim = {.engine = engine};
 
-	(void) rs_skipped_until(engine); /* removes rows that are no longer skipped */
-	limit = Min(limit, RS_MAX_SKIPPED - 1 - engine->skipped.count - before);
+	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
 	/*

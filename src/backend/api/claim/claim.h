@@ -49,8 +49,8 @@ extern int rs_claimed_count(const RsEngine *engine);
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */
 extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 
-/* Let the next claim skip the rows of this transaction, because SKIP LOCKED does not skip them. */
-extern void rs_claimed_skip(RsEngine *engine);
+/* Return the deliveries that this transaction has claimed from the engine. */
+extern List *rs_claimed_deliveries(const RsEngine *engine);
 
 /* ------------------------------------------------------------- claim_row.c */
 

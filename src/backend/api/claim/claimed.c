@@ -52,19 +52,20 @@ rs_claimed_count(const RsEngine *engine)
 	return count;
 }
 
-void
-rs_claimed_skip(RsEngine *engine)
+List *
+rs_claimed_deliveries(const RsEngine *engine)
 {
+	List *deliveries = NIL;
 	ListCell *cell;
 
 	foreach (cell, claimed)
 	{
-		const RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
+		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
 
 		if (delivery->engine == engine)
-			engine->skipped.rows[engine->skipped.count++] =
-				(RsSkipped){.id = delivery->row.id, .until = DT_NOEND};
+			deliveries = lappend(deliveries, delivery);
 	}
+	return deliveries;
 }
 
 RsClaimed *

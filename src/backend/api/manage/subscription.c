@@ -346,6 +346,8 @@ check(RsRow *row)
 
 	if (subscription->copied)
 		return;
+	if (subscription->policy.dead_letter_is_table)
+		rs_check_dead_letter_columns(subscription);
 	rs_subscription_check_level(subscription);
 	if (subscription->workers > 0)
 		check_can_connect(subscription->owner);

@@ -442,8 +442,13 @@ is_not_due(RsWhy *why)
 
 	return why->task.retry_after > GetCurrentTimestamp() &&
 		   answer(why,
-				  psprintf("Task %s is not due until %s.%s", why->task.id_text,
-						   time_text(why->task.retry_after), last_failure(why)),
+				  psprintf(
+					  "Task %s is not due until %s.%s%s", why->task.id_text,
+					  time_text(why->task.retry_after),
+					  why->subscription->coalescing
+						  ? " If it waits for a retry, it joins the next run of its partition key."
+						  : "",
+					  last_failure(why)),
 				  is_schedule
 					  ? psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name))
 					  : set_column(why, RS_ROLE_RETRY_AFTER, "now()"));
@@ -459,9 +464,32 @@ has_failed(RsWhy *why)
 	return failure[0] != '\0' &&
 		   answer(why,
 				  psprintf("Its worker tries task %s again after the retry delay of "
-						   "subscription %s.%s",
+						   "subscription %s, when it has tried the other due tasks.%s",
 						   why->task.id_text, why->name, failure),
 				  rs_why_drain_remedy(why));
+}
+
+/* More workers would not help, because each of them would try the failing tasks first. */
+static bool
+is_behind_failed(RsWhy *why)
+{
+	char *answers[RS_MAX_ANSWERS];
+	RsTask failed;
+
+	if (why->queue->table.column[RS_ROLE_RETRY_AFTER] != NULL || !why->sees_all ||
+		!rs_ask("SELECT f.id, f.message FROM ruststream.failure AS f"
+				" WHERE f.queue = $1::oid AND f.subscription = $2 ORDER BY f.at DESC LIMIT 1",
+				why->relid, why->name, answers) ||
+		!rs_why_has_busy_workers(why))
+		return false;
+	rs_task_find(why->queue, rs_task_id(why->queue, answers[0]), &failed, &why->locked);
+	return failed.found && failed.processed_at == 0 &&
+		   answer(why,
+				  psprintf("Task %s waits for its turn. Its queue has no retry_after column, so "
+						   "failing tasks keep their place and are tried once per round. Fix "
+						   "them first. Task %s failed last: %s",
+						   why->task.id_text, answers[0], answers[1]),
+				  NULL);
 }
 
 /* ---------------------------------------------------------------------- the list */
@@ -495,6 +523,7 @@ static const struct
 	{"no_workers", rs_why_needs_drain},
 	{"failed", has_failed},
 	{"no_slot", rs_why_waits_for_slot},
+	{"busy", is_behind_failed},
 	{"busy", rs_why_has_busy_workers},
 	{"ready", rs_why_is_ready},
 };

@@ -1,0 +1,87 @@
+# On every engine, failing rows neither starve the other rows nor repeat their effects.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use MysqlServer;
+use Test::More;
+
+my $drivers = `@{[program()]} --version`;
+my $BAD = long_run() ? 1000 : 70;    # more than a worker can list
+
+my %ENGINE = (
+	sqlite => {
+		start => sub { new_database(); return (url(), \&sql) },
+		time => 'TEXT', text => 'TEXT', most => '9223372036854775807',
+		undo => 'AFTER UPDATE OF done ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL WHERE id = 1; END',
+	},
+	mysql => {
+		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
+		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767,
+		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done)',
+	},
+);
+
+for my $name (sort keys %ENGINE)
+{
+	my $engine = $ENGINE{$name};
+	SKIP:
+	{
+		skip "this build does not support $name", 1 if $drivers !~ /\b$name\b/;
+		my ($url, $sql, $server) = $engine->{start}->();
+		skip "there is no server for $name", 1 if !$url;
+		my $columns = "id BIGINT NOT NULL PRIMARY KEY, payload TEXT, attempt SMALLINT, urgency INT, part $engine->{text},"
+		  . " lease $engine->{time}, due $engine->{time}, done $engine->{time}";
+
+		# Attach the queue again with these roles.  The handler fails for a row without a payload.
+		my $prepare = sub {
+			my ($roles, @settings) = @_;
+			$sql->('DELETE FROM jobs; DELETE FROM seen; DELETE FROM ruststream_failure');
+			must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --locked-until lease --processed-at done --create-index), @$roles);
+			must('subscribe', $url, 's', 'jobs', '--handler', 'INSERT INTO seen VALUES (:id, :payload)', '--create-index', @settings);
+		};
+		# Run a worker until the condition is true.
+		my $works_until = sub {
+			my ($condition, $what) = @_;
+			my $worker = start({}, 'work', $url);
+			ok(eventually(sub { $sql->("SELECT $condition") eq '1' }), "$name: $what");
+			kill 'TERM', $worker->{pid};
+			finish($worker);
+		};
+
+		must('install', $url);
+		$sql->("CREATE TABLE jobs ($columns); CREATE TABLE graves ($columns); CREATE TABLE seen (id INT, payload TEXT NOT NULL)");
+
+		for my $roles ([], [qw(--priority urgency --partition-key part)])
+		{
+			$prepare->($roles, qw(--retry-delay 1ms));
+			$sql->('INSERT INTO jobs (id, payload, urgency, part) VALUES ' . join(', ', map { "($_, NULL, -$_, 'k$_')" } 1 .. $BAD)
+				  . ", (5000, 'x', 1, 'k$BAD'), (5001, 'x', 1, 'good')");
+			$works_until->('EXISTS (SELECT 1 FROM seen WHERE id = 5001)', "a good row passes $BAD bad rows (@$roles)");
+		}
+		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: a row waits behind the failing row of its key");
+
+		$prepare->([], qw(--retry-delay 1ms));
+		$sql->("INSERT INTO jobs (id, payload, attempt) VALUES (1, NULL, $engine->{most}), (2, 'x', $engine->{most})");
+		$works_until->('EXISTS (SELECT 1 FROM seen)', 'rows with the largest attempt are delivered');
+		is($sql->('SELECT attempt FROM jobs WHERE id = 1'), $engine->{most}, "$name: the attempt stays there");
+
+		$prepare->([qw(--partition-key part --retry-after due)], qw(--retry-delay 1h --coalescing));
+		$sql->("INSERT INTO jobs (id, part) VALUES (1, 'a'), (2, 'a')");
+		run('work', $url, '--drain');
+		$sql->('UPDATE jobs SET due = NULL WHERE id = 2');
+		run('work', $url, '--drain');
+		is($sql->('SELECT GROUP_CONCAT(attempt) FROM (SELECT attempt FROM jobs ORDER BY id) AS j'), '2,3', "$name: a second failure of a run writes only its newest row");
+
+		$prepare->([], qw(--retry-delay 1h --dead-letter graves));
+		$sql->('ALTER TABLE jobs ADD note TEXT');
+		$sql->("CREATE TRIGGER keep $engine->{undo}");
+		$sql->("INSERT INTO jobs (id, payload) VALUES (1, 'x'), (2, 'x')");
+		$works_until->('EXISTS (SELECT 1 FROM seen WHERE id = 2)', 'a dead-letter table that lacks a column stops no healthy row');
+		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: an ack that a trigger undoes has no effect");
+		is($sql->('SELECT message FROM ruststream_failure'), 'the settlement of row 1 was undone', "$name: .. and is a failure");
+	}
+}
+
+done_testing();

@@ -1,0 +1,71 @@
+# Workers deliver a good row behind many failing rows, in a queue without retry_after.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use RuststreamTest;
+use Test::More;
+
+my $node = new_node('failing', conf => "synchronous_commit = off\nlog_min_messages = fatal");
+
+$node->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION work(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	IF payload = '"wait"' THEN
+		PERFORM pg_advisory_xact_lock_shared(1);
+	ELSIF payload <> '"good"' THEN
+		PERFORM pg_sleep(payload::float);
+		RAISE 'bad';
+	END IF;
+END $$;
+SQL
+
+# Create a queue whose failed rows are due again after 10 ms.
+sub make
+{
+	my ($name, $roles, $settings, $rows) = @_;
+
+	$node->safe_psql('postgres', <<"SQL");
+CREATE TABLE $name (id int PRIMARY KEY, payload jsonb, key text, lease timestamptz);
+CREATE INDEX ON $name (key, id);
+INSERT INTO $name $rows;
+SELECT ruststream.attach_queue('$name', 'id', payload_column => 'payload', delete_finished => true $roles);
+SELECT ruststream.subscribe('$name', '$name', 'work', retry_delay => '10 ms' $settings);
+SQL
+}
+
+my %kinds = (
+	row_lock => [ '', '' ],
+	shared => [ '', ', deliveries_per_commit => 50' ],
+	lease => [ ", locked_until_column => 'lease'", '' ],
+	advisory => [ ", lock_key => 'k{id}'", '' ],
+	keys => [ ", partition_key_column => 'key'", '' ],
+	groups => [ ", group_column => 'key', fifo => true", ", group_name => '*'" ]);
+foreach my $kind (sort keys %kinds)
+{
+	foreach my $case ([ 12, 0.02 ], long_run() ? [ 20000, 0 ] : ())
+	{
+		my ($bad, $seconds) = @$case;
+		my $name = "${kind}_$bad";
+
+		# The last row waits behind the first one, if the queue has series.
+		make($name, $kinds{$kind}[0], "$kinds{$kind}[1], workers => 2",
+			qq{SELECT i, CASE WHEN i <= $bad THEN '$seconds' ELSE '"good"' END::jsonb, 100000 + i % ($bad + 1)
+			FROM generate_series(1, $bad + 2) AS i});
+		wait_for($node, "SELECT NOT EXISTS (SELECT FROM $name WHERE id = $bad + 1)", "$kind: a good row passes $bad bad rows");
+		is($node->safe_psql('postgres', "SELECT count(*) FROM $name WHERE id = $bad + 2"), 1, "$kind: the order is kept")
+		  if $kind =~ /keys|groups/;
+		$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$name')");
+	}
+}
+
+my $holder = $node->background_psql('postgres');
+$holder->query_safe('SELECT pg_advisory_lock(1)');
+make('asked', '', '', q{VALUES (1, '0'), (2, '"wait"'), (3, '"good"')});
+wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '2'");
+like($node->safe_psql('postgres', "SELECT explanation, remedy FROM ruststream.why('asked', '3')"),
+	qr/Task 1 failed last: bad\|$/, 'why names the failing row, and does not ask for more workers');
+$holder->quit;
+
+done_testing();
