@@ -46,7 +46,7 @@ extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
  * effects of the earlier ones.  Stop after a statement that affects no row.
  * Return the number of rows that the last statement affected, or -1 if the
  * operation has no statement for this table.  The statements of a schedule run as
- * the extension's owner.
+ * the extension's owner, so check that an id from a user belongs to that schedule.
  *
  * rs_query leaves the last result in SPI_tuptable.  The caller must free it,
  * because in drain SPI keeps its memory until the CALL ends.

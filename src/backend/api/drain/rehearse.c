@@ -109,16 +109,20 @@ read_row(Rehearsal *rehearsal, char *id)
 	Oid locked = InvalidOid;
 	RsTask task;
 	RsValues values;
+	bool is_hidden;
 
 	rs_task_find(queue, rs_task_id(queue, id), &task, &locked);
+	/* The statement would run as the extension's owner, and could lock any role's schedule. */
+	is_hidden =
+		queue->schedule != 0 && (!task.found || strcmp(task.group, subscription->name) != 0);
 	SPI_connect();
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_ID, task.id);
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
-	if (rs_query(engine->plans,
-				 subscription->handler.input == RS_INPUT_PAYLOAD ? RS_OP_READ_PAYLOAD
-																 : RS_OP_READ_ROW,
-				 &values) == 0)
+	if (is_hidden || rs_query(engine->plans,
+							  subscription->handler.input == RS_INPUT_PAYLOAD ? RS_OP_READ_PAYLOAD
+																			  : RS_OP_READ_ROW,
+							  &values) == 0)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("task %s does not exist, or another session has locked it", task.id_text),
 				errhint("Run SELECT * FROM ruststream.why(%s, %s).",
