@@ -104,7 +104,7 @@ CREATE TEMP VIEW allowed AS SELECT pg_temp.peek() AS ok;
 GRANT SELECT ON allowed TO PUBLIC;
 SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
 SELECT current_setting('rs.tenant'), current_setting('row_security');
--- The owner's own path does not have the table, so only the caller's view has that name.
+-- The path of a recording does not have the table, so only the caller's view has that name.
 SELECT rs_tools.may_record();
 INSERT INTO rs_tools.item VALUES (1);
 

@@ -18,7 +18,7 @@
 #include "utils/guc.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/process/process.h"

@@ -58,7 +58,7 @@ search_of(const rs_table *table)
 	return table->column[RS_ROLE_PRIORITY] == NULL ? RS_SEARCH_BY_DELAY : RS_SEARCH_BY_LEVEL;
 }
 
-/* Return the statement that replaces an operation's usual one for this table, or NULL. */
+/* Return the template that replaces an operation's usual one for this table, or NULL. */
 static const char *const *
 variant_for(const rs_catalogue *from, rs_operation operation, const rs_table *table)
 {

@@ -269,7 +269,7 @@ my $checks_snapshot = $server->checks_snapshot;
 # The conformance suite has the other levels.  InnoDB refreshes INNODB_TRX only if it was not read for 0.1 s.
 for my $form (sort keys %FORM)
 {
-	new_queue($form, '--isolation', 'read uncommitted');
+	new_queue($form, '--isolation', 'read_uncommitted');
 	sql("INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 	subscribe('UPDATE other SET n = n + 1 WHERE id = 1; DO SLEEP(0.11); INSERT INTO effect (id) SELECT :id FROM information_schema.INNODB_TRX'
 		  . " WHERE trx_mysql_thread_id = CONNECTION_ID() AND trx_isolation_level = 'READ UNCOMMITTED'");

@@ -166,11 +166,13 @@ for my $form (qw(row_lock lease))
 
 fresh('lease', 'NULL');
 publish(1);
-$worker = start({}, 'work', $url, 's', '--drain', '--exec', $WAITS);
+$worker = start({}, 'work', $url, 's', '--drain', '--trace', '--exec', $WAITS);
 appears("$place/1");
 app("UPDATE jobs SET locked_until = now() + '1 day'", "SELECT pg_terminate_backend(pid, 60000) $OURS");
 let_finish();
-like((finish($worker))[2], qr/lease of row 1 is lost/, 'a settlement connects again, and reports a lost lease');
+my (undef, $statements, $reported) = finish($worker);
+like($reported, qr/lease of row 1 is lost/, 'a settlement connects again, and reports a lost lease');
+unlike($statements, qr/ruststream\.settle.*ruststream\.settle/s, '.. which is no failure of the task');
 is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
 
 fresh('row_lock', 'NULL');

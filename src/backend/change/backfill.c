@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/change/change.h"
 
 #include "catalog/pg_class.h"

@@ -148,7 +148,7 @@ insert(Relation queue, TupleTableSlot *slot)
 
 	rs_become(queue->rd_rel->relowner, &writer);
 	if (rs_update_runs_code(queue, ""))
-		rs_distrust_caller(NULL);
+		rs_distrust_caller("pg_catalog");
 	InitResultRelInfo(result, queue, 0, NULL, 0);
 	ExecOpenIndices(result, false);
 	if (queue->rd_att->constr != NULL)

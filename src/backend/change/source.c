@@ -13,7 +13,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/change/change.h"
 #include "backend/shmem/shmem.h"
 

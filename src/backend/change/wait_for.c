@@ -20,7 +20,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/distrust.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 

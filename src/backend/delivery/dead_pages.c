@@ -21,7 +21,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/nbtree.h"

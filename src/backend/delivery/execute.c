@@ -1,15 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * execute.c
- *	  Prepare, keep and execute the statements of the core's catalogue.  The hooks of statement.c
- *	  and planner.c learn from this file which statement is being executed.
+ *	  Prepare, keep and execute the statements of the core's catalogue.  This file tells the hooks
+ *	  of own_statement.c and planner.c which statement is being executed.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/delivery/execute.h"
 
 #include "catalog/pg_type_d.h"

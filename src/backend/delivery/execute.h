@@ -29,8 +29,8 @@ typedef struct RsPlans RsPlans;
  * and kept in a memory context below parent.  The queue must outlive the cache, like a destination.
  * rs_plans_free also frees SPI's plans.
  *
- * The statements follow renames of their tables, and never touch other tables (statement.c).  If
- * a statement may have to wait for its table, lock the table first, or else a rename makes it fail.
+ * The statements follow renames of their tables, and never touch others (own_statement.c).  If a
+ * statement may have to wait for its table, lock the table first, or else a rename makes it fail.
  */
 extern RsPlans *rs_plans_create(const RsQueue *queue, MemoryContext parent);
 extern void rs_plans_set_destination(RsPlans *plans, Oid relid, const rs_destination *destination);

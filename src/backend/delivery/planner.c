@@ -20,7 +20,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/delivery/execute.h"
 
 #include "nodes/pathnodes.h"

@@ -12,7 +12,7 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 
 #include "access/table.h"

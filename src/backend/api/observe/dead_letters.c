@@ -16,7 +16,7 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/distrust.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"

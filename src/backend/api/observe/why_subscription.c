@@ -9,7 +9,7 @@
 
 #include "backend/api/observe/why.h"
 #include "backend/catalog/distrust.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 

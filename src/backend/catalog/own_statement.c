@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * statement.c
+ * own_statement.c
  *	  Keep a statement that names a user's table from touching another table.
  *
  * We check and lock a table by its OID, but SQL can only name it.  No lock keeps that name, because
@@ -20,7 +20,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/distrust.h"
-#include "backend/catalog/statement.h"
+#include "backend/catalog/own_statement.h"
 
 #include "access/transam.h"
 #include "nodes/nodeFuncs.h"

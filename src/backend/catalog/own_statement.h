@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * statement.h
+ * own_statement.h
  *	  Keep a statement that names a user's table from touching another table.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_STATEMENT_H
-#define RUSTSTREAM_STATEMENT_H
+#ifndef RUSTSTREAM_OWN_STATEMENT_H
+#define RUSTSTREAM_OWN_STATEMENT_H
 
 #include "backend/backend.h"
 
@@ -39,4 +39,4 @@ extern void rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Da
  */
 extern void rs_require_same(bool is_same, const char *name);
 
-#endif /* RUSTSTREAM_STATEMENT_H */
+#endif /* RUSTSTREAM_OWN_STATEMENT_H */
