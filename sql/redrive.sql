@@ -59,7 +59,7 @@ CALL ruststream.drain('mail');
 CALL ruststream.drain('fax "machine"');
 SELECT count(*) FROM jobs;
 
--- Headers of type json remain unchanged, even if jsonb would refuse them.
+-- Headers of type json keep their values, even if jsonb would refuse them.
 CREATE TABLE texts (id int PRIMARY KEY, grp varchar NOT NULL, note json, payload jsonb DEFAULT '{}');
 CREATE INDEX ON texts (grp, id);
 SELECT ruststream.attach_queue('texts', 'id', group_column => 'grp', headers_column => 'note', payload_column => 'payload', delete_finished => true);
@@ -72,7 +72,6 @@ CALL ruststream.drain('texts');
 RESET client_min_messages;
 SELECT id, grp, regexp_replace(note::text, '\d{4}-\d\d-\d\dT[0-9:.]+\+00:00', 'now') AS note FROM texts ORDER BY id;
 SELECT id, shown(note::jsonb) FROM texts WHERE id IN (3, 7) ORDER BY id;
-DELETE FROM texts WHERE id = 4;
 SELECT ruststream.redrive('dead texts');
 SELECT * FROM texts ORDER BY id;
 

@@ -82,9 +82,7 @@
 	"[headers: CROSS JOIN LATERAL (SELECT " headers ") AS ruststream_headers (ruststream_made)]"
 
 #define FIND_DEAD(which)                                                                           \
-	"SELECT ruststream_row.{id}, [headers:" HEADERS                                                \
-	" OPERATOR(pg_catalog.->>) '[group:ruststream-origin-group]"                                   \
-	"[!group:ruststream-origin-queue]'][!headers:NULL::pg_catalog.text]"                           \
+	"SELECT ruststream_row.{id}, [headers:" ORIGIN_IN_HEADERS "][!headers:NULL::pg_catalog.text]"  \
 	", ruststream_row.ctid, ruststream_row.tableoid FROM {table} AS ruststream_row"                \
 	"[group:" WHERE                                                                                \
 	" ruststream_row.{group} OPERATOR(pg_catalog.=) :dead_group]" which UNPROCESSED UNLEASED       \

@@ -69,6 +69,15 @@ for my $name (sort keys %ENGINE)
 				like($of{3}{'ruststream-reason'}, qr/null/i, '.. and its message');
 				is($headers->(4), '["none"]', "$label: headers that are not an object stay unchanged");
 				is($headers->(5), 'no JSON', '.. and so do headers that are not JSON') if $json eq 'TEXT';
+
+				my @odd = ('{"a": "\u0000"}', '{"\u0000": 1}', '"\u0000"', '5', $json eq 'TEXT' ? ('{"a": "\ud800"}', '{"a": 1e999999}', '', '{"a":' x 200 . 1 . '}' x 200) : ());
+				$sql->("DELETE FROM $_") for qw(jobs graves);
+				$sql->('INSERT INTO jobs (id, kind, headers, payload) VALUES '
+					  . join ', ', map { "(1$_, 'jobs', '" . ($name eq 'mysql' ? $odd[$_] =~ s/\\/\\\\/gr : $odd[$_]) . "', 'dead')" } keys @odd);
+				must('work', $url, '--drain');
+				is($sql->("SELECT COUNT(*) FROM $table WHERE kind <> 'jobs' OR '$table' = 'graves'"), @odd, "$label: rows with odd headers become dead letters");
+				must('redrive', $url, 's');
+				is($sql->("SELECT COUNT(*) FROM jobs WHERE kind = 'jobs'"), @odd, '.. and move back');
 			}
 		}
 

@@ -11,6 +11,7 @@ use Test::More;
 
 # For each test, the lines that only the extension prints (<), and the lines that only the plain edition prints (>).
 my %differences = (
+	odd_rows => '',
 	# A handler's error is recorded without a warning.
 	coalescing => <<'DIFF',
 < WARNING

@@ -104,9 +104,13 @@ RETURNS name
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT min(c.name) FROM ruststream.internal_roles() AS r CROSS JOIN LATERAL ruststream.internal_role(queue, r.name) AS c (name)
-	CROSS JOIN LATERAL ruststream.internal_column_type(queue.relation, c.name) AS t (type)
-WHERE c.name IS NOT NULL AND (t.type IS NULL OR t.type <> ALL (r.types));
+SELECT min(u.name) FROM (
+	SELECT c.name FROM ruststream.internal_roles() AS r CROSS JOIN LATERAL ruststream.internal_role(queue, r.name) AS c (name)
+		CROSS JOIN LATERAL ruststream.internal_column_type(queue.relation, c.name) AS t (type)
+	WHERE c.name IS NOT NULL AND (t.type IS NULL OR t.type <> ALL (r.types))
+	UNION ALL
+	SELECT m[1]::name FROM regexp_matches(queue.lock_key, '\{\{|\}\}|\{([^{}]+)\}', 'g') AS m
+	WHERE ruststream.internal_column_type(queue.relation, m[1]::name) IS NULL) AS u;
 $$;
 
 -- Refuse a description that contradicts itself or its table.

@@ -23,10 +23,9 @@ SELECT coalesce(jsonb_object_agg(v.column_name, v.value) FILTER (WHERE v.column_
 FROM (VALUES
 		(queue.attempt_column, '1'), (queue.retry_after_column, 'DEFAULT'), (queue.published_at_column, 'DEFAULT'),
 		(queue.locked_until_column, 'NULL'),
-		(queue.headers_column, format('CASE WHEN pg_catalog.jsonb_typeof(%1$s) OPERATOR(pg_catalog.=) ''object'' THEN (%1$s OPERATOR(pg_catalog.-)
-			''{ruststream-origin-queue,ruststream-origin-group,ruststream-origin-subscription,ruststream-reason,ruststream-sqlstate,ruststream-dead-lettered-at}''::pg_catalog.text[])::%2$s
-			ELSE q.%3$I END', 'q.' || quote_ident(queue.headers_column) || '::pg_catalog.jsonb',
-			ruststream.internal_type_name(queue, queue.headers_column), coalesce(queue.headers_column, ''))))
+		(queue.headers_column, format('ruststream.internal_change_headers(q.%s::pg_catalog.json,
+			''{ruststream-origin-queue,ruststream-origin-group,ruststream-origin-subscription,ruststream-reason,ruststream-sqlstate,ruststream-dead-lettered-at}'', NULL)::%s',
+			quote_ident(queue.headers_column), ruststream.internal_type_name(queue, queue.headers_column))))
 	AS v (column_name, value);
 $$;
 
@@ -69,7 +68,7 @@ BEGIN
 			FROM ruststream.internal_of_dead_letter(source, NULL) AS s
 			WHERE s.queue = origin.relation AND s.name = coalesce(subscription, s.name);
 		FOR dead IN EXECUTE format('SELECT q.%I::text AS id, coalesce(%s, %L) AS origin FROM %s AS q WHERE q.%I = %L%s ORDER BY %s LIMIT %L FOR UPDATE SKIP LOCKED',
-			origin.id_column, coalesce('q.' || quote_ident(origin.headers_column) || ' ->> ''ruststream-origin-group''', 'NULL'), target,
+			origin.id_column, coalesce('ruststream.internal_header(q.' || quote_ident(origin.headers_column) || '::json, ''ruststream-origin-group'')', 'NULL'), target,
 			ruststream.internal_label(origin.relation), origin.group_column, source,
 			coalesce(' AND q.' || quote_ident(origin.processed_at_column) || ' IS NULL', '')
 				|| CASE WHEN id IS NULL THEN '' ELSE format(' AND q.%I = %L', origin.id_column, id) END,
@@ -90,7 +89,7 @@ BEGIN
 	origin := ruststream.internal_queue_found(origins[1]);
 	FOR dead IN EXECUTE format('SELECT q.ctid AS place, q.tableoid AS relation, q.%I::text AS id, coalesce(%s, %L) AS origin FROM %s AS q%s
 			ORDER BY %s LIMIT %L FOR UPDATE SKIP LOCKED',
-		origin.id_column, coalesce('q.' || quote_ident(origin.headers_column) || ' ->> ''ruststream-origin-queue''', 'NULL'), target,
+		origin.id_column, coalesce('ruststream.internal_header(q.' || quote_ident(origin.headers_column) || '::json, ''ruststream-origin-queue'')', 'NULL'), target,
 		ruststream.internal_label(source_table), CASE WHEN id IS NOT NULL THEN format(' WHERE q.%I = %L', origin.id_column, id) END,
 		ruststream.internal_claim_order(origin), max_rows - moved)
 	LOOP

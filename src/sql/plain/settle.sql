@@ -281,11 +281,10 @@ RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('CASE WHEN COALESCE(pg_catalog.jsonb_typeof(%1$s), ''object'') OPERATOR(pg_catalog.=) ''object'''
-	' THEN (COALESCE(%1$s, ''{}'')%2$s OPERATOR(pg_catalog.||) %3$L)::%4$s ELSE q.%5$I END',
-	'q.' || quote_ident(queue.headers_column) || '::pg_catalog.jsonb',
+SELECT format('ruststream.internal_change_headers(q.%I::pg_catalog.json, NULL, (%L::pg_catalog.jsonb%s)::pg_catalog.json)::%s',
+	queue.headers_column, origin,
 	' OPERATOR(pg_catalog.||) pg_catalog.jsonb_build_object(''ruststream-origin-group'', q.' || quote_ident(queue.group_column) || ')',
-	origin, ruststream.internal_type_name(queue, queue.headers_column), queue.headers_column)
+	ruststream.internal_type_name(queue, queue.headers_column))
 WHERE queue.headers_column IS NOT NULL;
 $$;
 

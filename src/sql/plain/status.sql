@@ -48,7 +48,7 @@ BEGIN
 		RETURN;
 	END IF;
 	EXECUTE format('SELECT count(*) FILTER (WHERE c.due IS NULL OR c.due <= $1), count(*) FILTER (WHERE c.due > $1),
-			min(c.since) FILTER (WHERE c.since <= $1)
+			min(c.since) FILTER (WHERE c.since <= $1 AND isfinite(c.since))
 		FROM (SELECT %1$s AS due, coalesce(%1$s, %2$s) AS since FROM %3$s AS q WHERE %4$s LIMIT 10000) AS c',
 		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::timestamptz'), coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::timestamptz'),
 		ruststream.internal_label(queue.relation), ruststream.internal_own_rows(s, queue))
@@ -66,6 +66,8 @@ BEGIN
 EXCEPTION
 	WHEN lock_not_available THEN
 		blocker := 'another session has locked a table of the subscription';
+	WHEN OTHERS THEN
+		problem := coalesce(problem, SQLERRM);
 END $$;
 
 /*
@@ -295,8 +297,8 @@ BEGIN
 					LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
 				WHERE l.pid IS NOT NULL OR q.locked_until > clock_timestamp()$template$, ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
 		EXCEPTION
-			WHEN lock_not_available THEN
-				NULL;
+			WHEN OTHERS THEN
+				NULL; -- a locked or altered table must not hide the other subscriptions
 		END;
 	END LOOP;
 END $$;

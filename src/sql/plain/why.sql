@@ -17,7 +17,7 @@ CREATE TYPE ruststream.internal_task AS (
 	retry_after timestamptz,
 	processed_at timestamptz,
 	locked_until timestamptz,
-	headers jsonb,
+	headers json,
 	holder integer,
 	series_holder integer,
 	key_holder integer
@@ -222,8 +222,8 @@ BEGIN
 		SELECT * INTO dead FROM ruststream.internal_find_dead_letter(queue, task);
 		RETURN CASE
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
-				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || (dead.headers ->> 'ruststream-dead-lettered-at')
-						|| concat(': ' || (dead.headers ->> 'ruststream-reason'), '.'),
+				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || ruststream.internal_header(dead.headers, 'ruststream-dead-lettered-at')
+						|| concat(': ' || ruststream.internal_header(dead.headers, 'ruststream-reason'), '.'),
 					format('Task %s is a dead letter in %s.%s', task.id, dead.place, ruststream.internal_last_failure(queue.relation, task.id))),
 				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)', dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
@@ -305,7 +305,7 @@ $$;
 
 -- Find the task among the dead letters that the caller may read.
 CREATE FUNCTION ruststream.internal_find_dead_letter(
-	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers jsonb, OUT unread text,
+	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers json, OUT unread text,
 	OUT subscription text)
 RETURNS record
 LANGUAGE plpgsql
@@ -333,7 +333,7 @@ BEGIN
 			END IF;
 			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
 			-- If the named table does not exist, accept the row, because this queue may have been renamed.
-			EXECUTE format($query$SELECT %L, %s FROM %1$s AS q, json_extract_path_text(%2$s::json, 'ruststream-origin-queue') AS o (origin)
+			EXECUTE format($query$SELECT %L, %s FROM %1$s AS q, ruststream.internal_header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
 				WHERE q.%3$I = %4$L AND (o.origin <> $1
 					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
 				ruststream.internal_label(s.dead_letter_table), ruststream.internal_as_text(s.dead_letter_table, queue.headers_column),
@@ -342,7 +342,7 @@ BEGIN
 		END IF;
 		CONTINUE WHEN source IS NULL;
 		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream.internal_subscriptions_to(queue.relation) AS o
-			WHERE o.name = coalesce(headers ->> 'ruststream-origin-subscription',
+			WHERE o.name = coalesce(ruststream.internal_header(headers, 'ruststream-origin-subscription'),
 				(SELECT f.subscription FROM ruststream.failure AS f
 				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
 		RETURN;

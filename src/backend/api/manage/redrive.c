@@ -229,8 +229,10 @@ redrive_to_groups(void *arg, RsFound *found, int count)
 
 	for (int i = 0; i < count; i++)
 	{
-		char *group = found[i].origin != NULL ? found[i].origin : target->group;
+		char *group = found[i].origin;
 
+		if (group == NULL || strcmp(group, redrive->dead_group) == 0)
+			group = target->group;
 		if (group == NULL || strcmp(group, redrive->dead_group) == 0)
 			refuse_row(redrive, NULL);
 		groups[i] = CStringGetTextDatum(group);
@@ -371,6 +373,7 @@ dead_table_as_queue(const Target *target, Relation dead)
 	queue->table.column[RS_ROLE_GROUP] = NULL;
 	queue->table.column[RS_ROLE_ID] = target->queue.table.column[RS_ROLE_ID];
 	queue->table.column[RS_ROLE_HEADERS] = target->queue.table.column[RS_ROLE_HEADERS];
+	queue->table.headers_are_json = target->queue.table.headers_are_json;
 	return queue;
 }
 

@@ -137,7 +137,9 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 		depth->holder = rs_row_holder(depth->locks, rows->queue, slot);
 	if (!has_time)
 		has_time = read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &since);
-	if (has_time && since <= depth->now && (depth->oldest == 0 || since < depth->oldest))
+	/* A row that is due since -infinity has no age. */
+	if (has_time && !TIMESTAMP_NOT_FINITE(since) && since <= depth->now &&
+		(depth->oldest == 0 || since < depth->oldest))
 		depth->oldest = since;
 }
 

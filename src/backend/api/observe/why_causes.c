@@ -131,12 +131,13 @@ answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *
 				  " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
 				  why->relid, id, &name);
 	if (why->task.headers != NULL)
-		(void) rs_ask("SELECT (h ->> 'ruststream-dead-lettered-at')"
-					  " || concat(': ' || (h ->> 'ruststream-reason')),"
-					  " (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
-					  " AND s.name = h ->> 'ruststream-origin-subscription')"
-					  " FROM CAST($2 AS json) AS h",
-					  why->relid, why->task.headers, answers);
+		(void) rs_ask(
+			"SELECT ruststream.internal_header(h, 'ruststream-dead-lettered-at')"
+			" || concat(': ' || ruststream.internal_header(h, 'ruststream-reason')),"
+			" (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
+			" AND s.name = ruststream.internal_header(h, 'ruststream-origin-subscription'))"
+			" FROM CAST($2 AS json) AS h",
+			why->relid, why->task.headers, answers);
 	/*
 	 * Name the subscription in the remedy.  Otherwise redrive would move the row with this id in
 	 * every queue that has this group.

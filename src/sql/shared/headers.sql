@@ -1,0 +1,38 @@
+/*
+ * Read and change the headers of dead letters, whatever a user has stored in them.
+ *
+ * The type json accepts escapes that have no text, such as \u0000 or half of a surrogate pair.  Its
+ * operators fail if such an escape is anywhere in the value.  So these functions replace each \u by
+ * another escape, and put it back afterwards.
+ */
+
+-- Return a header as text, or NULL if it is missing or has no text.
+CREATE OR REPLACE FUNCTION ruststream.internal_header(headers json, name text)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN replace((replace(headers::text, E'\\u', E'\\bruststream')::json -> name)::text, E'\\bruststream', E'\\u')::json #>> '{}';
+EXCEPTION
+	WHEN data_exception THEN
+		RETURN NULL;
+END $$;
+
+/*
+ * Return the headers without those that "removed" names, and with the members of the object "added".
+ * Either argument may be NULL.  Headers that are not an object remain unchanged.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_change_headers(headers json, removed text[], added json)
+RETURNS json
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF json_typeof(headers) <> 'object' OR num_nulls(headers, added) = 2 THEN
+		RETURN headers;
+	END IF;
+	RETURN (SELECT replace(coalesce(json_object_agg(h.key, h.value)::text, '{}'), E'\\bruststream', E'\\u')
+		FROM (SELECT * FROM json_each(replace(headers::text, E'\\u', E'\\bruststream')::json) AS o WHERE o.key <> ALL (coalesce(removed, '{}'))
+			  UNION ALL SELECT * FROM json_each(added)) AS h);
+END $$;
