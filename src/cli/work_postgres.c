@@ -14,6 +14,7 @@
 #include "cli/cli.h"
 #include "client/handler/handler.h"
 
+#include <jansson.h>
 #include <libpq-fe.h>
 #include <poll.h>
 #include <unistd.h>
@@ -30,7 +31,8 @@ typedef struct task
 {
 	ruststream_delivery delivery;
 	rs_answer answer;
-	char lease[64]; /* the lease's token; empty in the row lock form */
+	char lease[64];    /* the lease's token; empty in the row lock form */
+	bool is_whole_row; /* it has no payload, so the handler gets the row */
 } task;
 
 typedef struct worker
@@ -54,6 +56,7 @@ typedef struct worker
 	int64_t lease;
 	int64_t timeout;
 	int64_t poll_interval;
+	int64_t max_retry_delay;
 
 	/* The current claim. */
 	rs_arena arena;
@@ -155,11 +158,17 @@ print_notice(void *arg, const PGresult *notice)
 PGconn *
 connect_postgres(const request *asked)
 {
-	/* Later values override earlier ones.  libpq ignores NULL values. */
-	return PQconnectdbParams(
-		PARAMETERS("fallback_application_name", "connect_timeout", "password", "dbname",
-				   "client_encoding"),
-		PARAMETERS("ruststream", "10", getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"), 1);
+	/*
+	 * Later values override earlier ones.  libpq ignores NULL values.  The TCP settings detect an
+	 * unreachable server within a minute.
+	 */
+	return PQconnectdbParams(PARAMETERS("keepalives_idle", "keepalives_interval",
+										"keepalives_count", "tcp_user_timeout",
+										"fallback_application_name", "connect_timeout", "password",
+										"dbname", "client_encoding"),
+							 PARAMETERS("30", "10", "3", "60000", "ruststream", "10",
+										getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"),
+							 1);
 }
 
 static bool
@@ -192,7 +201,8 @@ load(worker *me, const char *name)
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), extract(epoch FROM timeout),"
-			 " extract(epoch FROM poll_interval), retry_after_column"
+			 " extract(epoch FROM poll_interval), retry_after_column,"
+			 " extract(epoch FROM max_retry_delay)"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
 			 PARAMETERS(name)))
 		return false;
@@ -219,6 +229,7 @@ load(worker *me, const char *name)
 	me->timeout =
 		me->timeout_option > 0 ? me->timeout_option * RS_MILLISECOND : time_setting(me, 5);
 	me->poll_interval = time_setting(me, 6);
+	me->max_retry_delay = time_setting(me, 8);
 	return me->program == NULL || rs_program_check(me->program, &me->error);
 }
 
@@ -333,10 +344,11 @@ claim(worker *me)
 
 	(void) snprintf(limit, sizeof(limit), "%d", me->batch_size > 0 ? (int) me->batch_size : 1);
 	me->count = 0;
-	if (!begin(me) || !run(me,
-						   "SELECT id, attempt, coalesce(payload, \"row\"),"
-						   " coalesce(headers, '{}'), lease FROM ruststream.claim($1, $2)",
-						   PARAMETERS(me->thread->name, limit)))
+	if (!begin(me) ||
+		!run(me,
+			 "SELECT id, attempt, coalesce(payload, \"row\"), coalesce(headers, '{}'),"
+			 " lease, payload IS NULL FROM ruststream.claim($1, $2)",
+			 PARAMETERS(me->thread->name, limit)))
 		return false;
 	me->claimed_at = me->extended_at = rs_monotonic();
 	me->count = PQntuples(me->result);
@@ -356,6 +368,7 @@ claim(worker *me)
 			.headers = rs_copy(&me->arena, PQgetvalue(me->result, i, 3)),
 		};
 		(void) snprintf(one->lease, sizeof(one->lease), "%s", PQgetvalue(me->result, i, 4));
+		one->is_whole_row = PQgetvalue(me->result, i, 5)[0] == 't';
 	}
 	if (me->tasks == NULL || me->arena.is_exhausted)
 		return rs_out_of_memory(&me->error);
@@ -506,18 +519,57 @@ release(worker *me, task *one)
 	report(me, one, "was released", "the worker stops");
 }
 
-/* Call the handler, and give each task its answer.  Return false if memory is exhausted. */
+/*
+ * Return true if a claimed value is a string that stands for JSON which jsonb cannot hold, such as
+ * \u0000.  The server decides that, so me->error has the reason.
+ */
+static bool
+is_refused_json(worker *me, const task *one, const char *value)
+{
+	json_t *string = value[0] == '"' ? json_loads(value, JSON_DECODE_ANY, NULL) : NULL;
+	const char *text = json_string_value(string);
+	size_t ignored;
+	/* Unlike rs_is_json, the type json accepts half of a surrogate pair. */
+	bool result = text != NULL &&
+				  (rs_is_json(text, strlen(text), &ignored) || strcasestr(text, "\\ud") != NULL) &&
+				  run_for_task(me, one, "SELECT $1::pg_catalog.json", PARAMETERS(text)) &&
+				  !run_for_task(me, one, "SELECT $1::pg_catalog.jsonb", PARAMETERS(text));
+
+	json_decref(string);
+	return result;
+}
+
+/* Return true if the handler would get the task as it was stored.  Otherwise make it undecodable.
+ */
+static bool
+decode(worker *me, task *one)
+{
+	const char *reason = NULL;
+
+	if (one->is_whole_row && *(const char *) one->delivery.payload == '"')
+		reason = "a column of the row";
+	else if (is_refused_json(me, one, one->delivery.payload) ||
+			 is_refused_json(me, one, one->delivery.headers))
+		reason = me->error.message;
+	one->answer = (rs_answer){.failed = reason != NULL, .undecodable = reason != NULL};
+	if (reason != NULL)
+		(void) snprintf(one->answer.reason, sizeof(one->answer.reason),
+						"jsonb cannot hold the task: %.200s", reason);
+	return reason == NULL;
+}
+
+/* Call the handler, and give each task its answer.  Return false if the session cannot continue. */
 static bool
 call_handler(worker *me)
 {
-	const rs_call call = {
+	rs_call call = {
 		.program = me->program,
 		.tasks = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
 		.answers = rs_alloc(&me->arena, (size_t) me->count * sizeof(void *)),
-		.count = me->count,
 		.is_batch = me->batch_size > 0,
 		.has_json = true,
 		.timeout = me->timeout / RS_MILLISECOND,
+		.max_delay = me->max_retry_delay,
 		.is_cancelled = watch_handler,
 		.arg = me,
 	};
@@ -527,9 +579,18 @@ call_handler(worker *me)
 		return rs_out_of_memory(&me->error);
 	for (int i = 0; i < me->count; i++)
 	{
-		call.tasks[i] = &me->tasks[i].delivery;
-		call.answers[i] = &me->tasks[i].answer;
+		bool is_decoded = decode(me, &me->tasks[i]);
+
+		/* Do not blame a task for a lost connection. */
+		if (PQstatus(me->connection) != CONNECTION_OK)
+			return false;
+		if (!is_decoded)
+			continue;
+		call.tasks[call.count] = &me->tasks[i].delivery;
+		call.answers[call.count++] = &me->tasks[i].answer;
 	}
+	if (call.count == 0)
+		return true;
 	if (rs_is_http(me->program))
 		rs_http_send(&call, &me->connections);
 	else if (!rs_program_run(&call, &error))
@@ -538,7 +599,7 @@ call_handler(worker *me)
 			rs_error_set(&error, RUSTSTREAM_DATABASE, "", NULL,
 						 "the handler was cancelled after its timeout of %lld ms",
 						 (long long) call.timeout);
-		for (int i = 0; i < me->count; i++)
+		for (int i = 0; i < call.count; i++)
 		{
 			call.answers[i]->failed = true;
 			call.answers[i]->is_cancelled = stage == STAGE_INTERRUPTED;
@@ -552,18 +613,16 @@ call_handler(worker *me)
 static bool
 deliver(worker *me)
 {
-	bool must_undo;
+	bool must_undo = false; /* only the row lock form uses it */
 
 	if (!call_handler(me))
 		return false;
-	/* Only the row lock form uses must_undo.  In that form, the handler is always a program. */
-	/* A program's tasks are all cancelled together, so checking the first is enough. */
-	must_undo = me->tasks[0].answer.is_cancelled;
 	for (int i = 0; i < me->count; i++)
 	{
 		task *one = &me->tasks[i];
 
 		extend_leases(me, i);
+		must_undo |= one->answer.is_cancelled;
 		if (one->answer.is_cancelled)
 			release(me, one);
 		else if (!settle(me, one))

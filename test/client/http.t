@@ -65,11 +65,11 @@ sub work
 	unshift @options, '--url', $target;
 	if ($name eq 'postgres')
 	{
-		ask("SELECT ruststream.subscribe('s', 'jobs', NULL, retry_delay => '1 h', lease => '$lease s')");
+		ask("SELECT ruststream.subscribe('s', 'jobs', NULL, retry_delay => '1 h', max_retry_delay => '5 h', lease => '$lease s')");
 	}
 	else
 	{
-		my ($code, undef, $err) = run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --lease), $lease, splice @options);
+		my ($code, undef, $err) = run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --max-retry-delay 5h --lease), $lease, splice @options);
 		die $err if $code != 0;
 	}
 	return start({}, 'work', $engine->{url}, qw(s --drain), @options);
@@ -116,13 +116,23 @@ sub responses
 	close $request{reset}{socket};
 	like((finish($worker))[2], qr/delivered 10, of which 5 failed/, 'each request has its own outcome');
 	is(ask('SELECT id FROM jobs WHERE retry_after IS NOT NULL ORDER BY id'), 'busy,date,error,missing,redirect,reset,seconds,truncated', '.. and only 2xx and 410 end a task');
-	# Newer versions of libcurl limit Retry-After to six hours.  The backoff is about one hour.
-	my $later = POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + 5 * 3600));
-	is(ask("SELECT id FROM jobs WHERE retry_after > '$later' ORDER BY id"), 'date,seconds', '429 and 503 obey Retry-After');
+	# The backoff is about one hour, and max_retry_delay is five.
+	my ($early, $late) = map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
+	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"), 'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
 	is(ask('SELECT discarded FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter')), 1, '410 discards');
 	is(failure('error'), 'HTTP status 500: out of ?ink', 'an error is recorded with its body');
 	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
 	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);
+
+	if ($name eq 'sqlite')
+	{
+		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"\\u0000": "\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 1e999}')});
+		$worker = start({}, 'work', $engine->{url}, qw(s --drain));
+		my $odd = receive();
+		is($odd->{'Ruststream-Headers'}, '{"\u0000":"\" \u00E9\uD83D\uDE00","n":1e999}', 'a request has any valid headers, in ASCII');
+		answer($odd, 200);
+		finish($worker);
+	}
 
 	finish(work(['slow'], 3600, '--timeout', '200ms', '--url', 'http://127.0.0.1:' . (my $silent = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1'))->sockport));
 	like(failure('slow'), qr/timed out|timeout/i, 'a request ends after its timeout');

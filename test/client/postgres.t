@@ -129,6 +129,14 @@ for my $form (qw(row_lock lease))
 	publish(1);
 	exits(0, qr/cancelled after its timeout of 50 ms/, 'work', $url, 's', '--drain', '--exec', $WAITS, '--timeout', '50ms');
 
+	fresh($form, 'NULL');
+	my $type = $form eq 'lease' ? 'json' : 'text';
+	app(map { "ALTER TABLE $_ ALTER payload DROP DEFAULT, ALTER payload DROP NOT NULL, ALTER payload TYPE $type, ALTER headers TYPE json" } qw(jobs dead));
+	app(q{INSERT INTO jobs (payload, headers) VALUES ('{"a": "\u0000"}', '{}'), ('[1e999999]', '{}'), ('1', '{"a": "\ud800"}'), (NULL, '["\u0000"]'), ('"[1]"', '{}')});
+	exits(0, qr/delivered 5, of which 4 failed/, 'work', $url, qw(s --drain --batch-size 3 --exec), "cat >>$place/seen");
+	like(`cat $place/seen`, qr/\A.*"payload":"\[1\]"\}\n\z/, "$type that jsonb refuses does not arrive as a string");
+	is(app('SELECT count(*) FROM dead'), 4, '.. but is undecodable');
+
 	fresh($form, 'NULL', "lease => '1 s'");
 	publish(1 .. 4);
 	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--workers', 3);

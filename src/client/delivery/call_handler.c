@@ -193,6 +193,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 		.is_scheduled = worker->plan.subscription.schedule != NULL,
 		.has_json = strcmp(worker->plan.subscription.decode, "json") == 0,
 		.timeout = worker->plan.subscription.timeout,
+		.max_delay = worker->plan.policy.max_retry_delay,
 		.is_cancelled = is_cancelled,
 		.arg = &worker->watch,
 	};

@@ -25,6 +25,7 @@ typedef struct rs_call
 	bool is_scheduled; /* the task is a run of a schedule */
 	bool has_json;     /* all payloads are JSON */
 	int64_t timeout;   /* of a request, in milliseconds; 0: the default */
+	int64_t max_delay; /* the limit for Retry-After, in microseconds */
 	bool (*is_cancelled)(void *arg);
 	void *arg;
 } rs_call;

@@ -11,7 +11,6 @@
 #include "client/handler/handler.h"
 
 #include <curl/curl.h>
-#include <jansson.h>
 #include <openssl/hmac.h>
 #include <time.h>
 
@@ -19,8 +18,6 @@
 #define ENCODED_PREFIX "whsec_"
 #define MAX_SECRET 512
 #define DEFAULT_TIMEOUT_MS 30000
-/* A hundred years, the same limit as for a delay that a program requests. */
-#define MAX_DELAY_SECONDS INT64_C(3200000000)
 
 typedef struct transfer
 {
@@ -102,6 +99,45 @@ escape(const transfer *one, rs_arena *arena, const char *text)
 	return result;
 }
 
+/*
+ * Return JSON in ASCII and without white space, or "{}" if the text is not JSON.  This builds no
+ * values, because libraries refuse some valid JSON, such as \u0000 or large numbers.
+ */
+static const char *
+ascii_json(rs_arena *arena, const char *text)
+{
+	bool is_in_string = false;
+	size_t ignored;
+	char *result;
+	char *end;
+
+	if (text == NULL || !rs_is_json(text, strlen(text), &ignored))
+		return "{}";
+	end = result = rs_alloc(arena, 6 * strlen(text) + 1);
+	if (result == NULL)
+		return NULL;
+	for (const unsigned char *at = (const unsigned char *) text; *at != '\0'; at++)
+	{
+		/* The first byte of a character gives the number of further bytes, with six bits each. */
+		int more = (*at >= 0xC0) + (*at >= 0xE0) + (*at >= 0xF0);
+		unsigned code = more > 0 ? *at & (0x3FU >> more) : *at;
+
+		for (; more > 0; more--)
+			code = code << 6 | (*++at & 0x3FU);
+		is_in_string ^= code == '"';
+		if (code > 0xFFFF)
+			end += sprintf(end, "\\u%04X\\u%04X", 0xD7C0 + (code >> 10), 0xDC00 + (code & 0x3FF));
+		else if (code >= 0x7F)
+			end += sprintf(end, "\\u%04X", code);
+		else if (code == '\\')
+			end += sprintf(end, "\\%c", *++at);
+		else if (is_in_string || code > ' ')
+			*end++ = (char) code;
+	}
+	*end = '\0';
+	return result;
+}
+
 /* Return the signature of "id.time.body", or NULL. */
 static const char *
 sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t length)
@@ -134,8 +170,6 @@ add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task,
 	const char *id = escape(
 		one, &arena, call->is_scheduled ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
 	const char *now = rs_print(&arena, "%lld", (long long) time(NULL));
-	json_t *parsed = json_loads(task->headers, 0, NULL);
-	char *headers = json_dumps(parsed, JSON_COMPACT | JSON_ENSURE_ASCII);
 	size_t ignored;
 
 	add_header(one, &arena, "Content-Type",
@@ -145,14 +179,12 @@ add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task,
 	add_header(one, &arena, "Ruststream-Subscription", escape(one, &arena, task->subscription));
 	add_header(one, &arena, "Ruststream-Attempt",
 			   rs_print(&arena, "%lld", (long long) task->attempt));
-	add_header(one, &arena, "Ruststream-Headers", headers != NULL ? headers : "{}");
+	add_header(one, &arena, "Ruststream-Headers", ascii_json(&arena, task->headers));
 	add_header(one, &arena, "Webhook-Id", id);
 	add_header(one, &arena, "Webhook-Timestamp", now);
 	add_header(one, &arena, "Webhook-Signature", sign(&arena, id, now, body, task->payload_length));
 	/* Otherwise libcurl waits for the receiver's permission to send a large body. */
 	add_header(one, &arena, "Expect", "");
-	free(headers);
-	json_decref(parsed);
 	rs_arena_free(&arena);
 }
 
@@ -194,7 +226,7 @@ start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_d
 /* ----------------------------------------------------------- the response */
 
 static void
-read_response(CURL *easy, CURLcode result)
+read_response(const rs_call *call, CURL *easy, CURLcode result)
 {
 	char *private = NULL;
 	transfer *one;
@@ -218,8 +250,10 @@ read_response(CURL *easy, CURLcode result)
 	if (status == 429 || status == 503)
 	{
 		answer->outcome = RS_OUTCOME_RETRY_AFTER;
-		answer->has_delay = seconds > 0 && seconds < MAX_DELAY_SECONDS;
-		answer->delay = answer->has_delay ? seconds * RS_SECOND : 0;
+		answer->has_delay = seconds > 0;
+		if (answer->has_delay)
+			answer->delay =
+				seconds <= call->max_delay / RS_SECOND ? seconds * RS_SECOND : call->max_delay;
 	}
 	else if (status == 410)
 		answer->outcome = RS_OUTCOME_DISCARD;
@@ -265,7 +299,7 @@ rs_http_send(const rs_call *call, void **connections)
 		   !call->is_cancelled(call->arg))
 		(void) curl_multi_poll(*connections, NULL, 0, RS_CANCEL_INTERVAL_MS, NULL);
 	while ((ended = curl_multi_info_read(*connections, &left)) != NULL)
-		read_response(ended->easy_handle, ended->data.result);
+		read_response(call, ended->easy_handle, ended->data.result);
 	for (int i = 0; transfers != NULL && i < call->count; i++)
 	{
 		(void) curl_multi_remove_handle(*connections, transfers[i].easy);
