@@ -40,11 +40,12 @@ sub server { return $server; }
 # Execute statements as the role app, which owns its schema, and return their output.
 sub app { return join "\n", $server->sql('dbname=postgres user=app', @_); }
 
-# Start the program for a role, and return it with the URL that it has printed.
+# Start the program for "ROLE" or "ROLE?PARAMETER", and return it with the URL that it has printed.
 sub serve
 {
 	my ($environment, $role, @arguments) = @_;
-	my $child = start($environment, 'serve', $server->url =~ s{postgres\@}{$role\@}r, '--port', '0', @arguments);
+	my $parameter = $role =~ s/\?(.*)// ? "&$1" : '';
+	my $child = start($environment, 'serve', $server->url =~ s{postgres\@}{$role\@}r . $parameter, '--port', '0', @arguments);
 	my $until = time() + 60;
 	@running{ 'owner', $child->{pid} } = ($$, 1);
 	while (time() < $until)

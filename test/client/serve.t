@@ -3,7 +3,8 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run start finish);
+use ClientTest qw(run start finish eventually);
+use IO::Select;
 use IO::Socket::INET;
 use JSON::PP;
 use MIME::Base64;
@@ -151,7 +152,44 @@ $place =~ s{//}{//anyone:${token}x@};
 is(status('GET', "${place}api/overview"), 401, '.. or with a wrong one');
 $place =~ s{x@}{@};
 is(status('GET', "${place}api/overview", Host => 'queues.example'), 200, 'the right token works with any Host');
+my @idle = map { IO::Socket::INET->new(PeerAddr => $place =~ m{\@([^/]+)}, Timeout => 30) or die "connect: $!\n" } 1 .. 200;
+is(status('GET', "${place}metrics"), 200, '.. also beside many idle connections');
+ok(IO::Select->new($idle[0])->can_read(30) && eof($idle[0]), '.. whose oldest are closed');
 stop($child);
+
+# ----------------------------------------------------- subscriptions that wait
+
+server->sql('postgres', q{UPDATE ruststream.subscription SET database = 1 WHERE name = 'jobs'});
+($child, $place) = serve({}, 'app');
+like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="jobs".*\} 0$/m, 'a copied subscription is not healthy');
+stop($child);
+
+# ---------------------------------------------------------- a silent database
+
+my @silent;
+END { kill 'CONT', @silent; }
+
+# Stop the server process that the program is connected to.
+sub silence
+{
+	my $sessions = q{SELECT pid FROM pg_stat_activity WHERE application_name = 'ruststream' AND pid NOT IN (} . join(',', 0, @silent) . ')';
+	eventually { join("\n", server->sql('postgres', $sessions)) =~ /\A(\d+)\z/ && push @silent, $1 };
+	kill 'STOP', $silent[-1];
+	return;
+}
+
+($child, $place) = serve({}, 'app?connect_timeout=2');
+silence();
+is(status('GET', "${place}metrics"), 200, 'a connection that stops answering is replaced');
+stop($child);
+
+($child, $place) = serve({}, 'app?connect_timeout=0');
+silence();
+my $waiting = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
+print $waiting "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+is(status('GET', $place), 200, 'the page is served while a request waits for the database');
+is(stop($child), 0, '.. and SIGTERM ends the program');
+kill 'CONT', splice @silent;
 
 ($result, undef, $error) = run('serve', server->url('template1'), '--port', '0');
 ok($result == 5 && $error =~ /Install ruststream/, 'a database without ruststream is reported at startup');

@@ -4,7 +4,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use Browser;
-use ClientTest qw(run start finish program new_database url sql);
+use ClientTest qw(run start finish eventually program new_database url sql);
 use HTTP::Tiny;
 use JSON::PP;
 use MysqlServer;
@@ -100,6 +100,8 @@ sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, atte
 	CREATE TABLE note (text TEXT CHECK (length(text) < 5))");
 sql('DELETE FROM ruststream_queue');
 check('SQLite', url(), \&sql);
+sql(q{INSERT INTO task (retry_after) VALUES (CAST(x'31ff' AS TEXT))});
+is(decode_json((run('top', url(), '--json'))[1])->{subscriptions}[0]{subscription}, 'mailer', 'a time that is not UTF-8 does not hide its subscription');
 
 SKIP:
 {
@@ -109,6 +111,16 @@ SKIP:
 	$server->sql("CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
 		  . 'CREATE TABLE note (text TEXT CHECK (length(text) < 5))');
 	check($server->{kind}, $server->url, sub { $server->sql(@_) });
+
+	my ($socket, $forwarder) = $server->forward;
+	my $child = $running{server} = start({}, 'serve', "mysql://root\@/app?socket=$socket&connect_timeout=1", qw(--port 0));
+	my $place;
+	eventually { ($place) = `cat $child->{files}.out 2>&1` =~ /^(http:\S+)\n/ };
+	kill 'STOP', $forwarder;
+	is($http->get("${place}metrics")->{status}, 503, 'a silent server is reported');
+	kill 'CONT', $forwarder;
+	is($http->get("${place}metrics")->{status}, 200, '.. until it answers again');
+	kill 'KILL', $forwarder;
 }
 
 done_testing();

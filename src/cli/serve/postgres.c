@@ -7,6 +7,9 @@
  * editions have them.  Each question is a transaction of its own, and leaves no settings in the
  * session, which may belong to a pooler.
  *
+ * A server can stop answering without closing the connection, for example in a failover.  So each
+ * statement has a time limit on this side, too.
+ *
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/serve.h"
@@ -17,17 +20,24 @@
 #include "cli/serve/postgres_subscription.sql.h"
 
 #include <libpq-fe.h>
+#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 
 /* The OID of the type text. */
 #define TEXTOID 25
+
+/* The statement_timeout of a question, in seconds. */
+#define STATEMENT_SECONDS 10
 
 typedef struct postgres
 {
 	source base;
 	PGconn *connection;
+	int timeout;    /* connect_timeout, in seconds; 0: none */
+	bool is_silent; /* the server did not answer in time */
 } postgres;
 
 /* Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id. */
@@ -49,11 +59,40 @@ static const char *const statements[QUESTION_COUNT] = {
 		" FROM ruststream.subscriptions AS s WHERE s.name = $1",
 };
 
+/*
+ * Return the result of the statement that was sent, which may take the given seconds.  If the
+ * server is silent for connect_timeout longer, shut the connection down, so that the statement
+ * fails.
+ */
+static PGresult *
+await_result(postgres *me, int seconds)
+{
+	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
+	PGresult *result = NULL;
+
+	for (;;)
+	{
+		PGresult *next;
+
+		while (PQisBusy(me->connection))
+		{
+			if (poll(&server, 1, me->timeout > 0 ? (me->timeout + seconds) * 1000 : -1) == 0)
+				me->is_silent = shutdown(server.fd, SHUT_RDWR) == 0;
+			if (!PQconsumeInput(me->connection))
+				break;
+		}
+		if ((next = PQgetResult(me->connection)) == NULL)
+			return result;
+		PQclear(result);
+		result = next;
+	}
+}
+
 /* Execute a statement.  Return false if it fails; the connection has the error. */
 static bool
-run(const postgres *me, const char *sql)
+run(postgres *me, const char *sql, int seconds)
 {
-	PGresult *result = PQexec(me->connection, sql);
+	PGresult *result = PQsendQuery(me->connection, sql) ? await_result(me, seconds) : NULL;
 	ExecStatusType status = PQresultStatus(result);
 
 	PQclear(result);
@@ -70,6 +109,8 @@ error_of(const postgres *me, const PGresult *result)
 	const char *hint = result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_HINT) : NULL;
 	json_t *error;
 
+	if (me->is_silent)
+		return source_error("the database does not answer", NULL);
 	/* If the error points into our statement, the missing object is one of ours. */
 	if (state != NULL && PQresultErrorField(result, PG_DIAG_STATEMENT_POSITION) != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
@@ -95,45 +136,65 @@ answer_of(const postgres *me, const PGresult *result, const char *name)
 
 /* Begin a transaction, on a new connection if the old one is lost.  Only actions may write. */
 static bool
-begin(const postgres *me, bool is_action)
+begin(postgres *me, question asked)
 {
-	const char *statement = is_action ? "BEGIN" : "BEGIN READ ONLY";
+	char sql[128];
 
-	if (run(me, statement))
+	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s",
+					asked >= DO_PAUSE ? "" : " READ ONLY", STATEMENT_SECONDS,
+					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
+	if (run(me, sql, 0))
 		return true;
 	PQreset(me->connection);
-	return run(me, statement);
+	me->is_silent = false;
+	return run(me, sql, 0);
 }
 
 static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
-	const postgres *me = (const postgres *) base;
+	postgres *me = (postgres *) base;
 	const Oid types[] = {TEXTOID, TEXTOID};
 	const char *const values[] = {name, id};
-	PGresult *result;
+	PGresult *result = NULL;
 	json_t *answer;
 
-	if (!begin(me, asked >= DO_PAUSE) ||
-		(asked != ASK_WHY && !run(me, "SET LOCAL search_path = pg_catalog, pg_temp")) ||
-		!run(me, "SET LOCAL statement_timeout = '10s'"))
+	if (!begin(me, asked))
 		return error_of(me, NULL);
-	result = PQexecParams(me->connection, statements[asked], 2, types, values, NULL, NULL, 0);
+	if (PQsendQueryParams(me->connection, statements[asked], 2, types, values, NULL, NULL, 0))
+		result = await_result(me, STATEMENT_SECONDS);
 	answer = answer_of(me, result, name);
 	PQclear(result);
 	/* The table's triggers may need the role's search_path. */
 	if (text_of(answer, "execute") != NULL &&
-		!(run(me, "SET LOCAL search_path TO DEFAULT") && run(me, text_of(answer, "execute"))))
+		!(run(me, "SET LOCAL search_path TO DEFAULT", 0) &&
+		  run(me, text_of(answer, "execute"), STATEMENT_SECONDS)))
 	{
 		json_decref(answer);
 		answer = error_of(me, NULL);
 	}
-	if (!run(me, "COMMIT"))
+	if (!run(me, "COMMIT", STATEMENT_SECONDS))
 	{
 		json_decref(answer);
 		answer = error_of(me, NULL);
 	}
 	return answer;
+}
+
+/* Return the connection's connect_timeout, in seconds.  A value above an hour counts as an hour. */
+static int
+connect_timeout(PGconn *connection)
+{
+	PQconninfoOption *options = PQconninfo(connection);
+	int result = 0;
+
+	for (const PQconninfoOption *one = options; one != NULL && one->keyword != NULL; one++)
+	{
+		if (is_equal(one->keyword, "connect_timeout") && one->val != NULL)
+			result = atoi(one->val);
+	}
+	PQconninfoFree(options);
+	return result < 3600 ? result : 3600;
 }
 
 static void
@@ -162,6 +223,7 @@ source_open_postgres(const request *asked)
 	me->connection = connect_postgres(asked);
 	if (PQstatus(me->connection) == CONNECTION_OK)
 	{
+		me->timeout = connect_timeout(me->connection);
 		(void) PQsetNoticeReceiver(me->connection, ignore_notice, NULL);
 		return &me->base;
 	}

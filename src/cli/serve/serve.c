@@ -4,8 +4,11 @@
  *	  ruststream serve: a page that shows and operates subscriptions, and their figures for
  *	  monitoring.
  *
- * One thread answers all requests in sequence.  The data comes from untrusted tasks, and other
- * sites can make a browser send requests to this server.  So:
+ * Each connection has a thread, so a silent database delays only the requests that need it.  These
+ * requests take turns, because there is one connection to the database.
+ *
+ * The data comes from untrusted tasks, and other sites can make a browser send requests to this
+ * server.  So:
  *
  * - Other machines need a token, which browsers ask for and send with each request.
  * - Without a token, the Host header must name this machine.  Otherwise another site could resolve
@@ -13,6 +16,7 @@
  * - An action needs a custom header, which browsers do not allow other sites to send.
  * - The page may run only the program's own script, which never turns data into markup.  Other
  *	 pages may not embed it.
+ * - Connections that have sent no allowed request must make room for newer ones.
  *
  *-------------------------------------------------------------------------
  */
@@ -31,6 +35,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #define DEFAULT_PORT 7070
 #define SHORTEST_TOKEN 16
@@ -38,12 +43,28 @@
 /* The longest interval between two samples of the counters, for the chart. */
 #define SAMPLE_SECONDS 15
 
+/* The longest time that a request waits for its turn to ask the database. */
+#define TURN_SECONDS 15
+
+/* After a signal, the time for requests to finish. */
+#define LEAVE_SECONDS 1
+
+/* A connection must send an allowed request before this many newer connections have arrived. */
+#define MAX_STRANGERS 128
+
 typedef struct server
 {
-	source *source;
-	history *history;
 	const char *token; /* NULL: none is needed */
 	bool allows_actions;
+
+	pthread_mutex_t turn; /* guards the next two */
+	source *source;
+	history *history;
+
+	pthread_mutex_t strangers_mutex; /* guards the next two */
+	/* The newest connections.  NULL: it has sent an allowed request, or was closed. */
+	struct MHD_Connection *strangers[MAX_STRANGERS];
+	int oldest_stranger;
 } server;
 
 /* The static files of the page. */
@@ -62,11 +83,14 @@ static const struct
 
 static volatile sig_atomic_t is_stopped;
 
+/* Stop the server.  If it is still waiting for the database after LEAVE_SECONDS, exit. */
 static void
 stop(int signal_number)
 {
-	(void) signal_number;
+	if (signal_number == SIGALRM)
+		_exit(EXIT_DONE);
 	is_stopped = 1;
+	(void) alarm(LEAVE_SECONDS);
 }
 
 /* ------------------------------------------------------------- access control */
@@ -136,7 +160,62 @@ reason_to_refuse(const server *me, struct MHD_Connection *connection, const char
 	return NULL;
 }
 
+static void
+remove_stranger(server *me, const struct MHD_Connection *connection)
+{
+	pthread_mutex_lock(&me->strangers_mutex);
+	for (int i = 0; i < MAX_STRANGERS; i++)
+	{
+		if (me->strangers[i] == connection)
+			me->strangers[i] = NULL;
+	}
+	pthread_mutex_unlock(&me->strangers_mutex);
+}
+
+/*
+ * Let a new connection replace the oldest stranger.  A limit per address would not help behind a
+ * proxy.  The library reports the end of a connection before it closes the socket.
+ */
+static void
+track_connection(void *arg, struct MHD_Connection *connection, void **state,
+				 enum MHD_ConnectionNotificationCode event)
+{
+	server *me = arg;
+	struct MHD_Connection *oldest;
+
+	(void) state;
+	if (event == MHD_CONNECTION_NOTIFY_CLOSED)
+	{
+		remove_stranger(me, connection);
+		return;
+	}
+	pthread_mutex_lock(&me->strangers_mutex);
+	oldest = me->strangers[me->oldest_stranger];
+	if (oldest != NULL)
+		(void) shutdown(
+			MHD_get_connection_info(oldest, MHD_CONNECTION_INFO_CONNECTION_FD)->connect_fd,
+			SHUT_RDWR);
+	me->strangers[me->oldest_stranger] = connection;
+	me->oldest_stranger = (me->oldest_stranger + 1) % MAX_STRANGERS;
+	pthread_mutex_unlock(&me->strangers_mutex);
+}
+
 /* -------------------------------------------------------------------- answers */
+
+/* Wait for this thread's turn, and ask the database.  Return its answer, or an error answer. */
+static json_t *
+ask(server *me, question asked, const char *name, const char *id)
+{
+	const struct timespec until = {.tv_sec = time(NULL) + TURN_SECONDS};
+	json_t *answer;
+
+	if (pthread_mutex_timedlock(&me->turn, &until) != 0)
+		return source_error("the database does not answer", NULL);
+	answer = asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
+								   : me->source->ask(me->source, asked, name, id);
+	pthread_mutex_unlock(&me->turn);
+	return answer;
+}
 
 static enum MHD_Result
 send_response(struct MHD_Connection *connection, unsigned int status, const char *type,
@@ -187,8 +266,7 @@ send_json(struct MHD_Connection *connection, unsigned int status, json_t *answer
 }
 
 static enum MHD_Result
-answer_question(const server *me, struct MHD_Connection *connection, const char *word,
-				bool is_action)
+answer_question(server *me, struct MHD_Connection *connection, const char *word, bool is_action)
 {
 	static const char *const words[QUESTION_COUNT] = {[ASK_OVERVIEW] = "overview",
 													  [ASK_SUBSCRIPTION] = "subscription",
@@ -214,8 +292,7 @@ answer_question(const server *me, struct MHD_Connection *connection, const char 
 		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,
 						 source_error("the name or the id is missing", NULL));
-	answer = asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
-								   : me->source->ask(me->source, asked, name, id);
+	answer = ask(me, asked, name, id);
 	if (json_object_get(answer, "error") != NULL)
 		return send_json(connection, MHD_HTTP_CONFLICT, answer);
 	json_object_set_new(answer, "allows_actions", json_boolean(me->allows_actions));
@@ -223,9 +300,9 @@ answer_question(const server *me, struct MHD_Connection *connection, const char 
 }
 
 static enum MHD_Result
-answer_metrics(const server *me, struct MHD_Connection *connection)
+answer_metrics(server *me, struct MHD_Connection *connection)
 {
-	json_t *overview = source_overview(me->source, me->history);
+	json_t *overview = ask(me, ASK_OVERVIEW, NULL, NULL);
 	char *text;
 
 	if (json_object_get(overview, "error") != NULL)
@@ -240,7 +317,7 @@ static enum MHD_Result
 answer(void *arg, struct MHD_Connection *connection, const char *url, const char *method,
 	   const char *version, const char *upload, size_t *upload_size, void **state)
 {
-	const server *me = arg;
+	server *me = arg;
 	bool is_action = strcmp(method, MHD_HTTP_METHOD_POST) == 0;
 	const char *why;
 	unsigned int status;
@@ -257,6 +334,7 @@ answer(void *arg, struct MHD_Connection *connection, const char *url, const char
 	why = reason_to_refuse(me, connection, url, is_action, &status);
 	if (why != NULL)
 		return send_json(connection, status, source_error(why, NULL));
+	remove_stranger(me, connection);
 	if (!is_action && strcmp(method, MHD_HTTP_METHOD_GET) != 0)
 		return send_json(connection, MHD_HTTP_METHOD_NOT_ALLOWED,
 						 source_error("only GET and POST are allowed", NULL));
@@ -305,25 +383,26 @@ find_address(const request *asked, const char *host, const char *token)
 	return found;
 }
 
-/* Answer requests until a signal stops the program. */
+/* Sample the counters until a signal stops the program. */
 static void
-run(const server *me, struct MHD_Daemon *web)
+sample_until_stopped(server *me)
 {
 	const struct sigaction action = {.sa_handler = stop};
 	time_t sampled = 0;
 
 	(void) sigaction(SIGTERM, &action, NULL);
 	(void) sigaction(SIGINT, &action, NULL);
-	(void) signal(SIGPIPE, SIG_IGN);
+	(void) sigaction(SIGALRM, &action, NULL);
 	while (!is_stopped)
 	{
 		/* Test for inequality, because the clock may have been set back. */
 		if (time(NULL) / SAMPLE_SECONDS != sampled)
 		{
-			json_decref(source_overview(me->source, me->history));
+			json_decref(ask(me, ASK_OVERVIEW, NULL, NULL));
 			sampled = time(NULL) / SAMPLE_SECONDS;
 		}
-		(void) MHD_run_wait(web, 1000);
+		else
+			(void) sleep(1);
 	}
 }
 
@@ -333,17 +412,21 @@ listen_at(const request *asked, server *me, const struct addrinfo *address)
 {
 	const char *host = option_value(asked, "address");
 	bool is_ipv6 = address->ai_family == AF_INET6;
-	struct MHD_Daemon *web = MHD_start_daemon(is_ipv6 ? MHD_USE_IPv6 : MHD_NO_FLAG, 0, NULL, NULL,
-											  answer, me, MHD_OPTION_SOCK_ADDR, address->ai_addr,
-											  MHD_OPTION_CONNECTION_TIMEOUT, 60U, MHD_OPTION_END);
+	struct MHD_Daemon *web;
 
+	(void) signal(SIGPIPE, SIG_IGN);
+	web = MHD_start_daemon(MHD_USE_THREAD_PER_CONNECTION | MHD_USE_POLL_INTERNAL_THREAD |
+							   MHD_USE_ITC | (is_ipv6 ? MHD_USE_IPv6 : MHD_NO_FLAG),
+						   0, NULL, NULL, answer, me, MHD_OPTION_SOCK_ADDR, address->ai_addr,
+						   MHD_OPTION_CONNECTION_TIMEOUT, 60U, MHD_OPTION_NOTIFY_CONNECTION,
+						   track_connection, me, MHD_OPTION_END);
 	if (web == NULL)
 		return fail_with(asked, EXIT_FAILED, "cannot listen on this address and port: %s",
 						 strerror(errno));
 	printf(is_ipv6 ? "http://[%s]:%d/\n" : "http://%s:%d/\n", host != NULL ? host : "127.0.0.1",
 		   MHD_get_daemon_info(web, MHD_DAEMON_INFO_BIND_PORT)->port);
 	(void) fflush(stdout);
-	run(me, web);
+	sample_until_stopped(me);
 	MHD_stop_daemon(web);
 	return EXIT_DONE;
 }
@@ -353,7 +436,9 @@ run_serve(const request *asked, ruststream *db)
 {
 	const char *host = option_value(asked, "address");
 	server me = {.token = getenv("RUSTSTREAM_TOKEN"),
-				 .allows_actions = option_flag(asked, "allow-actions")};
+				 .allows_actions = option_flag(asked, "allow-actions"),
+				 .turn = PTHREAD_MUTEX_INITIALIZER,
+				 .strangers_mutex = PTHREAD_MUTEX_INITIALIZER};
 	struct addrinfo *address = find_address(asked, host != NULL ? host : "127.0.0.1", me.token);
 	int result = EXIT_NO_DATABASE;
 

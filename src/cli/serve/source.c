@@ -53,8 +53,7 @@ source_open(const request *asked)
 static bool
 is_healthy(const char *state)
 {
-	static const char *const healthy[] = {"running", "external", "no_workers",
-										  "paused",  "copied",   "standby"};
+	static const char *const healthy[] = {"running", "external", "no_workers", "paused", "standby"};
 
 	for (size_t i = 0; i < sizeof(healthy) / sizeof(healthy[0]); i++)
 	{

@@ -33,19 +33,20 @@ count_json(int64_t count)
 	return count >= 0 ? json_integer(count) : json_null();
 }
 
+/* The texts that come from rows may not be UTF-8.  They then become null. */
 static void
 add_status(void *arg, const ruststream_status *row)
 {
 	json_array_append_new(
 		arg,
-		json_pack("{s:s, s:s, s:s, s:s?, s:I, s:I, s:I, s:I, s:o, s:o, s:b, s:s?, s:I, s:I, s:s?}",
+		json_pack("{s:s, s:s, s:s, s:o?, s:I, s:I, s:I, s:I, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
 				  "subscription", row->subscription, "queue", row->queue, "state", row->state,
-				  "explanation", row->explanation, "workers", (json_int_t) row->workers,
-				  "workers_wanted", (json_int_t) row->workers_wanted, "ready",
-				  (json_int_t) row->ready, "waiting", (json_int_t) row->waiting, "running",
+				  "explanation", json_string(row->explanation), "workers",
+				  (json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted,
+				  "ready", (json_int_t) row->ready, "waiting", (json_int_t) row->waiting, "running",
 				  count_json(row->running), "dead", count_json(row->dead), "capped", row->capped,
-				  "since", row->oldest, "delivered", (json_int_t) row->delivered, "failed",
-				  (json_int_t) row->failed, "last_error", row->last_error));
+				  "since", json_string(row->oldest), "delivered", (json_int_t) row->delivered,
+				  "failed", (json_int_t) row->failed, "last_error", json_string(row->last_error)));
 }
 
 #define COUNTERS "subscription,acked,retried,delayed,discarded,dead_lettered,lease_lost,transient"
@@ -366,7 +367,7 @@ source_open_tables(const request *asked)
 	if (me == NULL)
 		return NULL;
 	*me = (tables){.base = {ask, close_source}, .url = asked->url, .files = {-1, -1}};
-	if (ruststream_open(asked->url, &me->db) == RUSTSTREAM_OK)
+	if (rs_open(asked->url, true, &me->db) == RUSTSTREAM_OK)
 		return &me->base;
 	(void) show_error(asked, me->db);
 	close_source(&me->base);

@@ -22,13 +22,25 @@
 #define REFRESH_MS 2000
 #define FIGURE_WIDTH 8
 
-static volatile sig_atomic_t is_stopped;
+static struct termios terminal; /* its settings before the start */
 
+/* Restore the terminal.  A signal handler calls this, too. */
+static void
+restore_terminal(void)
+{
+	static const char main_screen[] = "\033[?1049l";
+
+	(void) !write(STDOUT_FILENO, main_screen, sizeof(main_screen) - 1);
+	(void) tcsetattr(STDIN_FILENO, TCSANOW, &terminal);
+}
+
+/* Exit from the signal handler, because the program may be waiting for a silent database. */
 static void
 stop(int signal_number)
 {
 	(void) signal_number;
-	is_stopped = 1;
+	restore_terminal();
+	_exit(EXIT_DONE);
 }
 
 /* Print at most width characters of a text, and return the unused width. */
@@ -124,7 +136,7 @@ wait_for_key(void)
 	char key = '\0';
 
 	if (poll(&input, 1, REFRESH_MS) <= 0)
-		return !is_stopped;
+		return true;
 	return read(STDIN_FILENO, &key, 1) == 1 && key != 'q';
 }
 
@@ -134,13 +146,12 @@ refresh_until_stopped(source *from, history *all)
 {
 	const struct sigaction action = {.sa_handler = stop};
 	struct winsize size;
-	struct termios before;
 	struct termios raw;
 
+	(void) tcgetattr(STDIN_FILENO, &terminal);
 	(void) sigaction(SIGTERM, &action, NULL);
 	(void) sigaction(SIGINT, &action, NULL);
-	(void) tcgetattr(STDIN_FILENO, &before);
-	raw = before;
+	raw = terminal;
 	raw.c_lflag &= ~(tcflag_t) (ICANON | ECHO);
 	(void) tcsetattr(STDIN_FILENO, TCSANOW, &raw);
 	printf("\033[?1049h");
@@ -155,8 +166,7 @@ refresh_until_stopped(source *from, history *all)
 		(void) fflush(stdout);
 		json_decref(overview);
 	} while (wait_for_key());
-	printf("\033[?1049l");
-	(void) tcsetattr(STDIN_FILENO, TCSANOW, &before);
+	restore_terminal();
 }
 
 int

@@ -102,7 +102,8 @@ bool
 rs_connect(ruststream *handle)
 {
 	rs_session_close(handle->session);
-	handle->session = rs_session_open(handle->driver, &handle->url, false, &handle->error);
+	handle->session =
+		rs_session_open(handle->driver, &handle->url, handle->is_brief, &handle->error);
 	return handle->session != NULL;
 }
 
@@ -127,11 +128,19 @@ open_handle(ruststream *handle, const char *text)
 }
 
 ruststream_code
-ruststream_open(const char *url, ruststream **handle)
+rs_open(const char *url, bool is_brief, ruststream **handle)
 {
 	*handle = calloc(1, sizeof(ruststream));
-	return *handle != NULL ? rs_leave(*handle, NULL, open_handle(*handle, url))
-						   : RUSTSTREAM_NO_MEMORY;
+	if (*handle == NULL)
+		return RUSTSTREAM_NO_MEMORY;
+	(*handle)->is_brief = is_brief;
+	return rs_leave(*handle, NULL, open_handle(*handle, url));
+}
+
+ruststream_code
+ruststream_open(const char *url, ruststream **handle)
+{
+	return rs_open(url, false, handle);
 }
 
 void

@@ -125,8 +125,9 @@ typedef struct rs_driver
 	const char *url_hint; /* names these parameters */
 
 	/*
-	 * Connect.  A brief session is a worker's second connection.  Its short statements time
-	 * out early, because they might be waiting for a lock of the worker's own transaction.
+	 * Connect.  A brief session runs only short statements, so it gives up early if a lock is held
+	 * or the server does not answer.  A worker's second connection is brief, because it might wait
+	 * for the worker's own transaction.  So are the sessions of serve, top and why.
 	 */
 	bool (*open)(rs_session *session, bool is_brief);
 	void (*close)(rs_session *session); /* also called after open has failed */
@@ -331,6 +332,7 @@ struct ruststream
 	rs_url url;
 	const rs_driver *driver;
 	rs_session *session; /* NULL after a connection has failed */
+	bool is_brief;       /* see rs_driver.open */
 	rs_error error;      /* shared with the session */
 	rs_listener notices;
 	ruststream_notice_callback trace;
@@ -351,6 +353,8 @@ extern bool rs_enter(ruststream *handle, int needs);
 extern ruststream_code rs_leave(ruststream *handle, rs_arena *arena, bool succeeded);
 /* Return true if a handler runs in the handle's session. */
 extern bool rs_in_handler(const ruststream *handle);
+/* Like ruststream_open, but the handle's sessions can be brief. */
+extern ruststream_code rs_open(const char *url, bool is_brief, ruststream **handle);
 /* Replace the handle's session by a new one. */
 extern bool rs_connect(ruststream *handle);
 
