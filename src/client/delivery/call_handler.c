@@ -202,7 +202,13 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	bool done;
 
 	if (worker->program != NULL)
-		return call_program_or_url(worker, &call, session->error, answer);
+	{
+		int64_t start = rs_monotonic();
+
+		done = call_program_or_url(worker, &call, session->error, answer);
+		worker->busy_time -= rs_monotonic() - start;
+		return done;
+	}
 	if (worker->sql == NULL)
 		return call_callback(claim, session, answer);
 	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)

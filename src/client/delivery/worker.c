@@ -383,6 +383,21 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 
 /* ---------------------------------------------------------------- running */
 
+/* Let other writers go first if it is their turn, and deliver one claim. */
+static rs_progress
+deliver_in_turn(ruststream_worker *worker)
+{
+	rs_progress progress;
+	int64_t start;
+
+	rs_pause_for_writers(worker);
+	start = rs_monotonic();
+	progress = rs_deliver(worker);
+	worker->delivered_at = rs_monotonic();
+	worker->busy_time += worker->delivered_at - start;
+	return progress;
+}
+
 /* Deliver one claim, if the subscription allows it.  Wait after a transient failure. */
 static rs_progress
 step(ruststream_worker *worker)
@@ -395,10 +410,10 @@ step(ruststream_worker *worker)
 	if ((worker->is_loaded && is_current) || load(worker))
 	{
 		rs_end_long_round(worker, now);
-		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : rs_deliver(worker);
+		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);
 	}
 	if (progress == RS_PROGRESS_SKIPPED && rs_end_round(&worker->skipped, now))
-		progress = rs_deliver(worker);
+		progress = deliver_in_turn(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;

@@ -31,7 +31,7 @@ run_script(rs_session *base, const char *text)
 
 /*
  * Wait for a short random time, so that waiting connections do not all return at once.  The time
- * grows with the number of failed attempts.
+ * grows with the number of failed attempts.  A worker does not return during a pause.
  */
 static int
 on_busy(void *arg, int times)
@@ -39,12 +39,13 @@ on_busy(void *arg, int times)
 	rs_sqlite_session *session = arg;
 	int64_t now = rs_monotonic();
 	int64_t most = RS_MILLISECOND << (times < 5 ? times : 5);
+	int64_t next = now + 100 + rs_random() % (uint32_t) most;
 
 	if (times == 0)
 		session->busy_until = now + session->busy_limit;
 	if (now >= session->busy_until)
 		return 0;
-	(void) usleep(100 + rs_random() % (uint32_t) most);
+	(void) usleep((useconds_t) ((session->base.pauses ? rs_after_pause(next) : next) - now));
 	return 1;
 }
 
@@ -279,6 +280,7 @@ install(ruststream *handle, bool with_wal)
 const rs_driver rs_sqlite_driver = {
 	.dialect = RS_DIALECT_SQLITE,
 	.session_size = sizeof(rs_sqlite_session),
+	.has_one_writer = true,
 	.url_rules = {{"mode", .words = "ro rw rwc"},
 				  {"busy_timeout", .most = INT_MAX},
 				  {"foreign_keys", .words = "on off"}},

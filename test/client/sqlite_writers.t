@@ -1,0 +1,30 @@
+# Workers with a backlog must let other programs write.  test/bench/sqlite measures how long these wait.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use Test::More;
+
+# Each delivery adds a task, and then keeps the write lock for some milliseconds.
+my $HANDLER = q{INSERT INTO leased (payload) VALUES ('next'); INSERT INTO effect (id) VALUES (:id);
+	WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) SELECT count(*) FROM n};
+
+for my $case (['a worker', 1], ['several workers', 4], ['a worker with batches', 1, qw(--batch-size 2 --transactional off)])
+{
+	my ($what, $workers, @options) = @$case;
+	next if @options && !long_run();
+	new_database();
+	must('subscribe', url(), qw(s leased --workers), $workers, '--handler', $HANDLER, @options);
+	sql('INSERT INTO leased (payload) VALUES (1), (2), (3), (4)');
+	my $worker = start({}, 'work', url());
+	my $failed = grep {
+		wait_for('SELECT id IS NOT NULL FROM effect ORDER BY number DESC LIMIT 1', 1);
+		system(qw(sqlite3 -batch -cmd), '.timeout 5000', url() =~ s/^sqlite://r, 'INSERT INTO effect (id) VALUES (NULL)') != 0;
+	} 1 .. 5;
+	is($failed, 0, "beside $what, a writer with a busy timeout never fails");
+	kill 'TERM', $worker->{pid};
+	like((finish($worker))[2], qr/of which 0 failed/, '.. and no delivery fails');
+}
+
+done_testing();
