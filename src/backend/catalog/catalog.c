@@ -25,6 +25,7 @@
 #include "catalog/namespace.h"
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
+#include "catalog/pg_extension.h"
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
 #include "commands/extension.h"
@@ -183,6 +184,28 @@ read_row(HeapTuple tuple, TupleDesc descriptor)
 	return row;
 }
 
+/* Return the version of the extension in this database. */
+static char *
+installed_version(void)
+{
+	Relation relation = table_open(ExtensionRelationId, AccessShareLock);
+	char *version = "none";
+	ScanKeyData key;
+	SysScanDesc scan;
+	HeapTuple tuple;
+	bool isnull;
+
+	ScanKeyInit(&key, Anum_pg_extension_extname, BTEqualStrategyNumber, F_NAMEEQ,
+				CStringGetDatum("ruststream"));
+	scan = systable_beginscan(relation, ExtensionNameIndexId, true, NULL, 1, &key);
+	if (HeapTupleIsValid(tuple = systable_getnext(scan)))
+		version = TextDatumGetCString(
+			heap_getattr(tuple, Anum_pg_extension_extversion, RelationGetDescr(relation), &isnull));
+	systable_endscan(scan);
+	table_close(relation, AccessShareLock);
+	return version;
+}
+
 static void
 refuse_other_version(void)
 {
@@ -190,8 +213,10 @@ refuse_other_version(void)
 		ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 		errmsg(
 			"extension \"ruststream\" in this database does not match the version of its library"),
-		errdetail("The library has version %s.", RUSTSTREAM_VERSION),
-		errhint("Run ALTER EXTENSION ruststream UPDATE."));
+		errdetail("The extension has version %s. The library has version %s.", installed_version(),
+				  RUSTSTREAM_VERSION),
+		errhint("Run ALTER EXTENSION ruststream UPDATE. To replace a preview, follow the steps in "
+				"CHANGELOG.md."));
 }
 
 /* Find rows.  natts is the required number of columns; 0: the table may be of another version. */
@@ -219,8 +244,12 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 List *
 rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 {
+	static uint64 checked_generation = 0;
 	bool is_queue = catalog == rs_objects(false)->queue;
 
+	if (checked_generation != generation && strcmp(installed_version(), RUSTSTREAM_VERSION) != 0)
+		refuse_other_version();
+	checked_generation = generation;
 	return find_rows(catalog, is_queue ? RS_QUEUE_NATTS : RS_SUBSCRIPTION_NATTS, column, equal,
 					 key);
 }
