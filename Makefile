@@ -14,7 +14,7 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,outcomes remedy headers)
-SQL_AFTER = $(call sql_files,shared,publish schedule views comments dump privileges)
+SQL_AFTER = $(call sql_files,shared,publish schedule views dump comments privileges)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
 	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/extension/end.sql
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,catalog queue subscription change generate generate_claim \

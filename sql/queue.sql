@@ -85,7 +85,7 @@ SELECT roles('keyed');
 SELECT ruststream.create_queue('"' || repeat('X', 63) || '"');
 SELECT ruststream.create_queue('"with ""quotes"" and.dots"');
 
-SELECT refused($$SELECT ruststream.create_queue('plain')$$);
+SELECT refused($$SELECT ruststream.create_queue('plain', groups => true)$$);
 SELECT refused($$SELECT ruststream.create_queue(NULL)$$);
 SELECT refused($$SELECT ruststream.create_queue('nowhere.at_all')$$);
 SELECT refused($$SELECT ruststream.create_queue('fifo_only', fifo => true)$$);

@@ -28,7 +28,7 @@ CREATE FUNCTION settings(subscription text) RETURNS text LANGUAGE sql SECURITY D
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(s.key || '=' || s.value, ' ' ORDER BY s.key)
     FROM ruststream.subscription AS r,
-        jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,database,system_identifier,search_path}'::text[]) AS s
+        jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,database,catalog,system_identifier,search_path}'::text[]) AS s
     WHERE r.name = subscription AND s.value IS NOT NULL
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),

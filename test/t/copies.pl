@@ -94,7 +94,7 @@ sub resume_all
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	$on->psql($database, "CALL ruststream.drain('jobs')", extra_params => [ '-U', 'app' ], stderr => \$drain_error);
-	like($drain_error, qr/was made in another database/, "$what: drain is refused");
+	like($drain_error, qr/waits for resume/, "$what: drain is refused");
 
 	sql($on, $database, "SELECT ruststream.resume('jobs')");
 	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'jobs' AND task = '$task'",

@@ -274,11 +274,19 @@ rs_subscription_row(const char *name)
 									CStringGetTextDatum(name)));
 }
 
+/* Return the table of subscriptions, or InvalidOid.  The extension may have another version. */
+static Oid
+subscription_table(void)
+{
+	Oid schema = get_namespace_oid("ruststream", true);
+
+	return OidIsValid(schema) ? get_relname_relid("subscription", schema) : InvalidOid;
+}
+
 RsRow *
 rs_subscription_row_for_writer(const char *name)
 {
-	Oid schema = get_namespace_oid("ruststream", true);
-	Oid catalog = OidIsValid(schema) ? get_relname_relid("subscription", schema) : InvalidOid;
+	Oid catalog = subscription_table();
 
 	if (!OidIsValid(catalog))
 		return NULL;
@@ -312,8 +320,18 @@ bool
 rs_subscription_is_copied(const RsRow *row)
 {
 	return DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DATABASE)) != MyDatabaseId ||
+		   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_CATALOG)) != subscription_table() ||
 		   (uint64) DatumGetInt64(rs_row_get(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER)) !=
 			   GetSystemIdentifier();
+}
+
+void
+rs_refuse_copied(const char *name)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("subscription \"%s\" waits for resume", name),
+			errdetail("It was made in another database, of which this is a copy."),
+			errhint("Run SELECT ruststream.resume() to start all your copied subscriptions here."));
 }
 
 Oid

@@ -83,7 +83,9 @@ enum
 	RS_SUBSCRIPTION_SOURCE_KEY_NUMBERS,
 	RS_SUBSCRIPTION_SOURCE_COLUMNS,
 	RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS,
-	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS
+	RS_SUBSCRIPTION_SOURCE_BACKFILL,
+	RS_SUBSCRIPTION_CATALOG,
+	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_CATALOG
 };
 
 #define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
@@ -181,8 +183,14 @@ extern RsRow *rs_subscription_row_by_id(int32 id);
  */
 extern RsRow *rs_subscription_row_for_writer(const char *name);
 
-/* Return true if this subscription was made in another database or on another server. */
+/*
+ * Return true if this subscription was made in another database or on another server, or was
+ * restored from a dump.  The OIDs and column numbers in its row are then not valid.
+ */
 extern bool rs_subscription_is_copied(const RsRow *row);
+
+/* Raise the error 55000 for a copied subscription that is asked to deliver. */
+extern void rs_refuse_copied(const char *name);
 
 /*
  * Return the owner.  If the subscription was copied, this is the role with the stored name.  Return

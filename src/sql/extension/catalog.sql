@@ -103,12 +103,12 @@ BEGIN
 		source_key[array_position(s.source_key_numbers, a.attnum)] = a.attname
 	FROM pg_event_trigger_ddl_commands() AS c JOIN pg_attribute AS a ON a.attrelid = c.objid AND a.attnum = c.objsubid
 	WHERE c.classid = 'pg_class'::regclass AND s.source = c.objid AND a.attnum = ANY (s.source_key_numbers)
-		AND ruststream.internal_is_here(s.database, s.system_identifier);
+		AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 	UPDATE ruststream.subscription AS s SET
 		source_columns[array_position(s.source_column_numbers, a.attnum)] = a.attname
 	FROM pg_event_trigger_ddl_commands() AS c JOIN pg_attribute AS a ON a.attrelid = c.objid AND a.attnum = c.objsubid
 	WHERE c.classid = 'pg_class'::regclass AND s.source = c.objid AND a.attnum = ANY (s.source_column_numbers)
-		AND ruststream.internal_is_here(s.database, s.system_identifier);
+		AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_columns ON ddl_command_end

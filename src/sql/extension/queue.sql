@@ -20,6 +20,9 @@
  * The table always has the columns id, priority, retry_after, attempt,
  * published_at, headers and payload, and the indexes that claims need.  Runs
  * with the caller's privileges, so the caller owns the table.
+ *
+ * If the table exists and has the columns that the arguments ask for, the call attaches it.
+ * Errors: those of attach_queue, and 42P07 the table exists with other columns.
  */
 CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	name text,

@@ -70,7 +70,7 @@ LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';
 
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, system_identifier bigint)
+CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_is_here';

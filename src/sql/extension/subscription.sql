@@ -7,7 +7,8 @@
  * subscription: claims, handlers and settlements run as that role.
  *
  * If a subscription with this name and queue exists, the call replaces it.  The caller must be a
- * member of its owner.  Settings that are not given then return to their defaults.
+ * member of its owner.  Settings that are not given then return to their defaults.  A paused
+ * subscription stays paused, and rows that are set aside stay so.
  *
  *	name			the name of the subscription, up to 63 bytes
  *	queue			an attached queue

@@ -158,9 +158,9 @@ AS $$
 BEGIN
 	RETURN coalesce(pg_has_role(caller, coalesce(
 		(SELECT r.oid FROM pg_roles AS r WHERE r.oid = subscription.owner
-			AND (r.rolname = subscription.owner_name OR ruststream.internal_is_here(subscription.database, subscription.system_identifier))),
+			AND (r.rolname = subscription.owner_name OR ruststream.internal_is_here(subscription.database, subscription.catalog, subscription.system_identifier))),
 		(SELECT r.oid FROM pg_roles AS r WHERE r.rolname = subscription.owner_name
-			AND NOT ruststream.internal_is_here(subscription.database, subscription.system_identifier)),
+			AND NOT ruststream.internal_is_here(subscription.database, subscription.catalog, subscription.system_identifier)),
 		(SELECT c.relowner FROM pg_class AS c WHERE c.oid = subscription.queue),
 		0), 'USAGE'), false);
 END $$;
@@ -264,8 +264,8 @@ BEGIN
 	-- Any role can call this function with a forged row, so check both the OID and the name of the row's owner.
 	-- The original database identifies the owner by OID, and a copy of the database identifies it by name.
 	IF existing.id IS NOT NULL AND NOT ruststream.internal_may_manage(existing, caller)
-		OR (subscription.owner, subscription.owner_name, subscription.database, subscription.system_identifier)
-			IS DISTINCT FROM (existing.owner, existing.owner_name, existing.database, existing.system_identifier)
+		OR (subscription.owner, subscription.owner_name, subscription.database, subscription.catalog, subscription.system_identifier)
+			IS DISTINCT FROM (existing.owner, existing.owner_name, existing.database, existing.catalog, existing.system_identifier)
 		AND NOT EXISTS (SELECT FROM pg_roles AS r
 			WHERE r.oid = subscription.owner AND r.rolname = subscription.owner_name AND pg_has_role(caller, r.oid, 'USAGE'))
 	THEN

@@ -146,7 +146,12 @@ DECLARE
 	next_priority bigint;
 BEGIN
 	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks);
-	IF max_rows = 0 OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier)
+	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" waits for resume', subscription),
+			DETAIL = 'It was made in another database, of which this is a copy.',
+			HINT = 'Run SELECT ruststream.resume() to start all your copied subscriptions here.';
+	ELSIF max_rows = 0 OR s.paused
 		-- With coalescing, claim no more rows, because a later run would include rows of its key that are already claimed.
 		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
 	THEN

@@ -219,7 +219,7 @@ DECLARE
 BEGIN
 	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() AS k
 		WHERE k.owner = ruststream.internal_caller() AND k.workers > 0 AND k.handler_oid <> 0 AND NOT k.paused
-			AND ruststream.internal_is_here(k.database, k.system_identifier) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = k.queue)
+			AND ruststream.internal_is_here(k.database, k.catalog, k.system_identifier) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = k.queue)
 		ORDER BY k.name
 	LOOP
 		PERFORM ruststream.internal_require_session(s, true);

@@ -198,7 +198,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_of(name, caller);
-	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.system_identifier);
+	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 BEGIN
 	IF s.paused <> pause OR is_copied THEN
 		PERFORM ruststream.internal_pause_schedule(s.name, pause, is_copied);

@@ -85,7 +85,7 @@ BEGIN
 		state.acked := 0;
 		state.words := '{}';
 	END IF;
-	state.is_over := coalesce(state.remaining <= 0, false) OR s.paused OR NOT ruststream.internal_is_here(s.database, s.system_identifier);
+	state.is_over := coalesce(state.remaining <= 0, false) OR s.paused OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 	IF NOT state.is_over THEN
 		PERFORM ruststream.internal_refresh(subscription);
 		IF s.source IS NOT NULL THEN

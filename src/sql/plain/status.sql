@@ -189,14 +189,14 @@ BEGIN
 	INSERT INTO ruststream.internal_counter SELECT DISTINCT g.subscription_id, '{}'::jsonb, clock_timestamp() FROM gone AS g;
 END $$;
 
-CREATE FUNCTION ruststream.internal_is_here(database oid, system_identifier bigint)
+CREATE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean
 LANGUAGE plpgsql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
-		AND system_identifier = ruststream.internal_system_identifier();
+		AND catalog = 'ruststream.subscription'::regclass AND system_identifier = ruststream.internal_system_identifier();
 END $$;
 
 CREATE FUNCTION ruststream.internal_no_workers()

@@ -436,13 +436,17 @@ RETURNS ruststream.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	existing ruststream.subscription;
 BEGIN
 	IF s.name = '' OR octet_length(s.name) > 63 THEN
 		RAISE invalid_name USING MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
 	ELSIF (ruststream.internal_subscription_of(s.name)).id IS NOT NULL THEN
-		PERFORM ruststream.internal_note_pause(s.name, false);
+		existing := ruststream.internal_subscription_locked(s.name);
+		PERFORM ruststream.internal_note_pause(s.name, false) WHERE NOT existing.paused;
 	END IF;
-	s.paused := false;
+	s.paused := coalesce(existing.paused, false);
+	s.set_aside := existing.set_aside;
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
@@ -459,6 +463,7 @@ BEGIN
 	s.owner := quote_ident(owner)::regrole;
 	s.owner_name := owner;
 	s.database := (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database());
+	s.catalog := 'ruststream.subscription'::regclass;
 	s.system_identifier := ruststream.internal_system_identifier();
 	RETURN s;
 END $$;
@@ -509,7 +514,7 @@ DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_locked(name);
 	is_copied boolean := false;
 BEGIN
-	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
+	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		-- In a copy, the stored OID and column numbers may belong to other objects.
 		s.handler_oid := CASE WHEN s.handler = '' THEN 0 ELSE s.handler::regprocedure END;
 		s.handler_owner := (SELECT p.proowner FROM pg_proc AS p WHERE p.oid = s.handler_oid);

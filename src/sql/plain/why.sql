@@ -171,7 +171,7 @@ DECLARE
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
 	broken record := ruststream.internal_diagnose(s);
 BEGIN
-	IF NOT ruststream.internal_is_here(s.database, s.system_identifier) THEN
+	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
 	ELSIF s.paused THEN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];

@@ -1,8 +1,15 @@
 /*
- * Make pg_dump include the rows of these tables.  The plain edition needs this only if pg_tle installs it as an
- * extension.  Otherwise the calls raise feature_not_supported.
+ * Dumps and copies of a database: include our rows in a dump, define the same objects without these rows, and
+ * start copied subscriptions.
  */
 
+/*
+ * Make pg_dump include the rows of these tables.  The plain edition needs this only if pg_tle installs it as an
+ * extension.  Otherwise the calls raise feature_not_supported.
+ *
+ * The owner of the database may read these tables (privileges.sql).  They must not have row-level security, because
+ * pg_dump would fail for that role.
+ */
 DO $$
 BEGIN
 	PERFORM pg_extension_config_dump('ruststream.queue', '');
@@ -12,4 +19,99 @@ BEGIN
 EXCEPTION
 	WHEN feature_not_supported THEN
 		NULL;
+END $$;
+
+-- Return a call of one of our functions.  arguments is an object.  Its null values are left out, except for a handler.
+CREATE OR REPLACE FUNCTION ruststream.internal_call(function text, arguments json)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('ruststream.%s(%s)', function, string_agg(a.key || ' => '
+	|| CASE WHEN json_typeof(a.value) IN ('boolean', 'number') THEN a.value::text ELSE quote_nullable(a.value #>> '{}') END, ', ' ORDER BY a.n))
+FROM json_each(arguments) WITH ORDINALITY AS a (key, value, n)
+WHERE json_typeof(a.value) <> 'null' OR a.key = 'handler';
+$$;
+
+/*
+ * The statements that definitions() returns.  This is a view, because the caller may not read the tables.
+ *
+ * A subscription belongs to the role that runs its statement.  So a role does not get the subscriptions of the roles
+ * of which it is a member.  Each subscription has a single SELECT, so that no worker delivers before its pause.
+ */
+CREATE OR REPLACE VIEW ruststream.internal_definition WITH (security_barrier) AS
+SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue', json_build_object(
+	'queue', q.relation, 'id_column', q.id_column, 'group_column', q.group_column, 'fifo', q.fifo,
+	'priority_column', q.priority_column, 'partition_key_column', q.partition_key_column,
+	'retry_after_column', q.retry_after_column, 'attempt_column', q.attempt_column,
+	'processed_at_column', q.processed_at_column, 'locked_until_column', q.locked_until_column,
+	'headers_column', q.headers_column, 'payload_column', q.payload_column, 'lock_key', q.lock_key,
+	'isolation', q.isolation, 'wake', q.wake, 'published_at_column', q.published_at_column,
+	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement
+FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
+WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
+	AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = q.relation AND s.source IS NOT NULL)
+UNION ALL
+SELECT s.id, concat(
+	'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n',
+	'SELECT ', CASE
+		WHEN r.name IS NOT NULL THEN concat_ws(', ',
+			ruststream.internal_call('schedule', json_build_object(
+				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone, 'catch_up', r.catch_up,
+				'transactional', s.transactional, 'max_attempts', s.max_attempts, 'on_error', s.on_error, 'retry_delay', s.retry_delay,
+				'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay, 'timeout', s.timeout)),
+			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') THEN
+				ruststream.internal_call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval))
+			END)
+		ELSE ruststream.internal_call(CASE WHEN s.source IS NULL THEN 'subscribe' ELSE 'on_change' END, json_build_object(
+			'name', s.name, 'queue', CASE WHEN s.source IS NULL THEN s.queue END, 'source', s.source, 'handler', h.handler,
+			'key', s.source_key::text, 'columns', s.source_columns::text, 'backfill', s.source_backfill,
+			'group_name', s.group_name, 'transactional', coalesce(s.transactional, true), 'workers', s.workers,
+			'batch_size', s.batch_size, 'max_attempts', s.max_attempts, 'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
+			'on_error', s.on_error, 'on_decode_error', s.on_decode_error, 'retry_delay', s.retry_delay, 'backoff', s.backoff,
+			'max_retry_delay', s.max_retry_delay, 'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
+			'deliveries_per_commit', s.deliveries_per_commit, 'max_commit_wait', s.max_commit_wait,
+			'coalescing', coalesce(s.coalescing, s.source IS NOT NULL)))
+	END,
+	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
+	CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END)
+FROM ruststream.subscription AS s
+	JOIN ruststream.internal_subscription AS v ON v.id = s.id
+	JOIN pg_class AS c ON c.oid = s.queue
+	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
+	-- The handler may have been renamed since it was stored.
+	LEFT JOIN pg_proc AS p ON p.oid = s.handler_oid AND NOT v.copied
+	CROSS JOIN coalesce(p.oid::regprocedure::text, nullif(s.handler, '')) AS h (handler)
+WHERE v.owner = current_user
+OFFSET 0;
+
+/*
+ * definitions: return the statements that define the caller's queues, subscriptions and schedules, in the order in
+ * which they must run.  All names are qualified.  Running them again changes nothing.
+ */
+CREATE OR REPLACE FUNCTION ruststream.definitions()
+RETURNS SETOF text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+SET IntervalStyle = postgres
+AS $$
+SELECT d.statement FROM ruststream.internal_definition AS d ORDER BY d.subscription_id, d.statement COLLATE "C";
+$$;
+
+/*
+ * resume: start all copied subscriptions of whose owner the caller is a member.  A subscription that was paused in the
+ * original database stays paused.  Errors: those of resume(name).
+ */
+CREATE OR REPLACE FUNCTION ruststream.resume()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s record;
+BEGIN
+	FOR s IN SELECT v.name, v.paused FROM ruststream.internal_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
+		PERFORM ruststream.resume(s.name);
+		PERFORM ruststream.pause(s.name) WHERE s.paused;
+	END LOOP;
 END $$;

@@ -68,7 +68,9 @@ CREATE TABLE ruststream.subscription (
 	source_key name[],
 	source_key_numbers smallint[], -- the same columns by number, because columns can be renamed
 	source_columns name[], -- NULL: every column
-	source_column_numbers smallint[]
+	source_column_numbers smallint[],
+	source_backfill boolean,
+	catalog oid NOT NULL -- the OID of this table, which changes if a dump is restored into the same database
 );
 CREATE INDEX subscription_queue ON ruststream.subscription (queue);
 

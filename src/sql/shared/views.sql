@@ -19,7 +19,7 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	s.handler = '' AS is_claimed
 FROM ruststream.subscription AS s
 	CROSS JOIN LATERAL (
-		SELECT ruststream.internal_is_here(s.database, s.system_identifier) AS is_here) AS h
+		SELECT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS is_here) AS h
 	LEFT JOIN pg_catalog.pg_roles AS r
 		ON CASE WHEN h.is_here THEN r.oid = s.owner ELSE r.rolname = s.owner_name END
 	CROSS JOIN LATERAL (

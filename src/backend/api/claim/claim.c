@@ -171,6 +171,8 @@ find_subscription(const char *name, int32 id)
 				errmsg("must be a member of the owner of subscription \"%s\"", name),
 				errhint("Use a role that is a member of %s.",
 						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+	if (rs_subscription_is_copied(row))
+		rs_refuse_copied(name);
 	return row;
 }
 
@@ -190,11 +192,6 @@ begin(const char *name, RsIdentity *caller)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled by a handler inside the server"),
 				errhint("Publish a task to that subscription's queue instead."));
-	if (rs_subscription_is_copied(row))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" was made in another database", name),
-				errhint("Run SELECT ruststream.resume(%s) to start it here.",
-						quote_literal_cstr(name)));
 	rs_claimed_enter();
 	engine = get_engine(id);
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
@@ -218,15 +215,13 @@ end(const RsIdentity *caller)
 	rs_claimed_leave();
 }
 
-/*
- * Return true if the subscription is paused or was made in another database.  Then no row is due.
- */
+/* Return true if the subscription is paused.  Then no row is due. */
 static bool
-is_quiet(const char *name)
+is_paused(const char *name)
 {
 	const RsRow *row = find_subscription(name, rs_subscription_id(name, false));
 
-	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) || rs_subscription_is_copied(row);
+	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 }
 
 /* ---------------------------------------------------------------------- claiming */
@@ -309,7 +304,7 @@ text_argument(FunctionCallInfo fcinfo, int number, const char *name)
 /*
  * ruststream.claim(subscription text, max_rows int) returns setof (id, attempt, payload, headers,
  * row, lease).  Errors: 42704 no such subscription, 42501 not a member of its owner, 0A000 the
- * queue or the isolation level does not allow claims.
+ * queue or the isolation level does not allow claims, 55000 the subscription is copied.
  */
 Datum
 rs_sql_claim(PG_FUNCTION_ARGS)
@@ -323,7 +318,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_rows must not be null or negative"));
 	InitMaterializedSRF(fcinfo, 0);
-	if (is_quiet(name))
+	if (is_paused(name))
 		return (Datum) 0;
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
@@ -504,7 +499,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	RsEngine *engine;
 	RsClaim claim;
 
-	if (is_quiet(name))
+	if (is_paused(name))
 	{
 		*until = Min(*until, now + USECS_PER_SEC);
 		return false;

@@ -362,11 +362,11 @@ check_caller(const RsSubscription *subscription)
 {
 	require_owner(subscription);
 	rs_require_handler(subscription);
-	if (subscription->paused || subscription->copied)
+	if (subscription->copied)
+		rs_refuse_copied(subscription->name);
+	if (subscription->paused)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				subscription->paused ? errmsg("subscription \"%s\" is paused", subscription->name)
-									 : errmsg("subscription \"%s\" was made in another database",
-											  subscription->name),
+				errmsg("subscription \"%s\" is paused", subscription->name),
 				errhint("Run SELECT ruststream.resume(%s) first.",
 						quote_literal_cstr(subscription->name)));
 }

@@ -232,10 +232,7 @@ static void
 check_subscription(const RsSubscription *subscription)
 {
 	if (subscription->copied)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" was made in another database", subscription->name),
-				errhint("Run SELECT ruststream.resume(%s) to start it here.",
-						quote_literal_cstr(subscription->name)));
+		rs_refuse_copied(subscription->name);
 	rs_require_handler(subscription);
 	if (subscription->handler.is_procedure)
 		ereport(

@@ -22,8 +22,14 @@
  */
 extern void rs_refuse_inheritance(Oid relid);
 
-/* Create a queue for the keys of changed rows.  name is qualified and quoted. */
-extern Oid rs_create_change_queue(const char *name);
+/*
+ * Create the queue for the changed keys of a new subscription, in the schema of its source.  If a
+ * restore has left that table without its subscription, attach it with the changes that it has.
+ */
+extern Oid rs_create_change_queue(Oid source, const char *subscription);
+
+/* Return true if two rows have the same value in a column.  length is that of the column's type. */
+extern bool rs_is_same(const RsRow *row, const RsRow *other, AttrNumber column, int length);
 
 /* ----------------------------------------------------------- subscription.c */
 

@@ -20,11 +20,9 @@
 #include "catalog/catalog.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_type_d.h"
-#include "commands/defrem.h"
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
-#include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 
@@ -108,21 +106,30 @@ check_existing(const RsRow *existing, const RsRow *row)
 						   DatumGetObjectId(rs_row_get(existing, RS_SUBSCRIPTION_QUEUE)))),
 				errhint("Choose another name: name => .."));
 	if (!rs_subscription_is_copied(existing) &&
-		!datum_image_eq(rs_row_get(existing, RS_SUBSCRIPTION_SOURCE_KEY_NUMBERS),
-						rs_row_get(row, RS_SUBSCRIPTION_SOURCE_KEY_NUMBERS), false, -1))
+		!rs_is_same(existing, row, RS_SUBSCRIPTION_SOURCE_KEY_NUMBERS, -1))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("subscription \"%s\" already exists with another key", name),
 				errdetail("The queue may have changes with the old key."),
 				errhint("Choose another name, or run ruststream.unsubscribe first."));
 }
 
-static Oid
-make_queue(Oid source, const char *subscription)
+/*
+ * Lock the subscription and return its row, or NULL if it is new.
+ *
+ * Unless the same columns are recorded already, also take the lock of CREATE TRIGGER on the source.
+ * All earlier changes are then committed, and all later ones are recorded.
+ */
+static RsRow *
+lock_subscription(const char *name, const RsRow *row)
 {
-	Oid schema = get_rel_namespace(source);
-	char *name = ChooseRelationName(subscription, NULL, "changes", schema, false);
+	RsRow *existing = rs_own_subscription(name);
 
-	return rs_create_change_queue(quote_qualified_identifier(get_namespace_name(schema), name));
+	if (existing != NULL && rs_is_same(existing, row, RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS, -1))
+		return existing;
+	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_SOURCE)),
+					ShareRowExclusiveLock);
+	/* Another session may have created the subscription while this one waited. */
+	return rs_own_subscription(name);
 }
 
 /* Add the task that records the existing rows. */
@@ -144,6 +151,7 @@ start_backfill(const RsRow *row)
 Datum
 rs_sql_on_change(PG_FUNCTION_ARGS)
 {
+	bool backfill = !PG_ARGISNULL(BACKFILL) && PG_GETARG_BOOL(BACKFILL);
 	Relation relation;
 	RsRow *existing;
 	RsRow row;
@@ -158,36 +166,32 @@ rs_sql_on_change(PG_FUNCTION_ARGS)
 	name = PG_ARGISNULL(NAME) ? rs_handler_name(text_to_cstring(PG_GETARG_TEXT_PP(HANDLER)))
 							  : text_to_cstring(PG_GETARG_TEXT_PP(NAME));
 
-	/*
-	 * Take the same lock as CREATE TRIGGER.  All earlier changes are then committed, and all later
-	 * ones are recorded.
-	 */
 	relation = try_relation_open(source, AccessShareLock);
 	if (relation == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("table with OID %u does not exist", source));
 	check_source(relation);
-	LockRelationOid(source, ShareRowExclusiveLock);
 
 	rs_row_set(&row, RS_SUBSCRIPTION_NAME, CStringGetTextDatum(name));
 	rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(HANDLER));
 	rs_row_set(&row, RS_SUBSCRIPTION_SOURCE, ObjectIdGetDatum(source));
 	rs_row_set(&row, RS_SUBSCRIPTION_SOURCE_KEY,
 			   PG_ARGISNULL(KEY) ? primary_key(relation) : PG_GETARG_DATUM(KEY));
+	rs_row_set(&row, RS_SUBSCRIPTION_SOURCE_BACKFILL, BoolGetDatum(backfill));
 	rs_row_set_null(&row, RS_SUBSCRIPTION_SOURCE_COLUMNS);
 	if (!PG_ARGISNULL(COLUMNS))
 		rs_row_set(&row, RS_SUBSCRIPTION_SOURCE_COLUMNS, PG_GETARG_DATUM(COLUMNS));
 	rs_source_find_columns(&row);
 
-	existing = rs_own_subscription(name);
+	existing = lock_subscription(name, &row);
 	if (existing != NULL)
 		check_existing(existing, &row);
 	rs_row_set(&row, RS_SUBSCRIPTION_QUEUE,
 			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_QUEUE)
-								: ObjectIdGetDatum(make_queue(source, name)));
+								: ObjectIdGetDatum(rs_create_change_queue(source, name)));
 	rs_subscribe(fcinfo, FIRST_SETTING, existing, &row);
 	rs_source_attach(&row);
-	if (existing == NULL && !PG_ARGISNULL(BACKFILL) && PG_GETARG_BOOL(BACKFILL))
+	if (existing == NULL && backfill)
 		start_backfill(&row);
 
 	if (PG_ARGISNULL(COLUMNS) && relation->trigdesc != NULL &&

@@ -19,13 +19,14 @@
 #include "catalog/namespace.h"
 #include "catalog/objectaddress.h"
 #include "catalog/pg_class.h"
-#include "catalog/pg_collation_d.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "commands/dbcommands.h"
+#include "commands/defrem.h"
 #include "parser/parse_func.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
+#include "utils/datum.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -116,15 +117,30 @@ rs_refuse_inheritance(Oid relid)
 				errhint("Use a partitioned table, or use each child table separately."));
 }
 
-/* Return true if two descriptions have the same value in a column.  Its type is text or name. */
-static bool
-is_same(const RsRow *row, const RsRow *other, AttrNumber column, bool is_text)
+bool
+rs_is_same(const RsRow *row, const RsRow *other, AttrNumber column, int length)
 {
 	if (rs_row_isnull(row, column) || rs_row_isnull(other, column))
 		return rs_row_isnull(row, column) == rs_row_isnull(other, column);
-	return DatumGetBool(DirectFunctionCall2Coll(is_text ? texteq : nameeq, C_COLLATION_OID,
-												rs_row_get(row, column),
-												rs_row_get(other, column)));
+	return datum_image_eq(rs_row_get(row, column), rs_row_get(other, column),
+						  length > 0 && length <= (int) sizeof(int32), length);
+}
+
+/* Return true if the table is attached with exactly this description. */
+static bool
+is_attached_as(Oid relid, const RsRow *row)
+{
+	const RsRow *old = rs_queue_row(relid);
+
+	if (old == NULL)
+		return false;
+	for (AttrNumber column = 1; column <= RS_QUEUE_NATTS; column++)
+	{
+		if (!rs_is_same(old, row, column,
+						get_typlen(get_atttype(rs_objects(false)->queue, column))))
+			return false;
+	}
+	return has_wake_trigger(relid) == DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE));
 }
 
 static List *
@@ -142,9 +158,11 @@ subscriptions_of(Oid relid)
 static void
 check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 {
-	if (is_same(old, new, RS_QUEUE_ID_COLUMN, false) &&
-		is_same(old, new, RS_QUEUE_LOCKED_UNTIL_COLUMN, false) &&
-		is_same(old, new, RS_QUEUE_LOCK_KEY, true))
+	if (old == NULL)
+		return;
+	if (rs_is_same(old, new, RS_QUEUE_ID_COLUMN, NAMEDATALEN) &&
+		rs_is_same(old, new, RS_QUEUE_LOCKED_UNTIL_COLUMN, NAMEDATALEN) &&
+		rs_is_same(old, new, RS_QUEUE_LOCK_KEY, -1))
 		return;
 	if (subscriptions_of(relid) != NIL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_IN_USE),
@@ -154,47 +172,65 @@ check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 				errhint("Detach the queue first.  That deletes its subscriptions."));
 }
 
+/* Give the isolation level the spelling of the core.  rs_queue_bind refuses an invalid level. */
+static void
+spell_isolation(RsRow *row)
+{
+	rs_isolation level;
+
+	if (rs_row_isnull(row, RS_QUEUE_ISOLATION) ||
+		rs_isolation_declare(RS_DIALECT_POSTGRESQL,
+							 TextDatumGetCString(rs_row_get(row, RS_QUEUE_ISOLATION)), &level)
+				.code != RS_OK)
+		return;
+	if (level == RS_ISOLATION_DEFAULT)
+		rs_row_set_null(row, RS_QUEUE_ISOLATION);
+	else
+		rs_row_set(row, RS_QUEUE_ISOLATION, CStringGetTextDatum(rs_isolation_word(level)));
+}
+
+/* Store a description that was checked, and create or drop the trigger. */
+static void
+store_description(Oid relid, const RsRow *row)
+{
+	if (DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE)))
+		create_wake_trigger(relid);
+	else
+		drop_wake_trigger(relid);
+	if (rs_queue_row(relid) == NULL)
+		rs_catalog_insert(rs_objects(false)->queue, row);
+	else
+		rs_catalog_update(rs_objects(false)->queue, row);
+}
+
 /*
  * Check the description in row, and attach its table.  If that is a queue already, replace its
- * description.
+ * description.  A call that changes nothing takes no lock that blocks writers.
  */
 static void
 attach(RsRow *row)
 {
 	Oid relid = DatumGetObjectId(rs_row_get(row, RS_QUEUE_RELATION));
 	bool wake = DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE));
-	const RsRow *old;
+	bool changes;
 	RsQueue queue;
 	List *missing;
 	ListCell *cell;
 
 	require_owner(relid);
-	/* Sessions that attach the same table wait for each other. */
-	LockRelationOid(relid, wake ? ShareRowExclusiveLock : ShareUpdateExclusiveLock);
-	require_owner(relid);
-
-	old = rs_queue_row(relid);
-	if (old != NULL)
-		check_new_description(relid, old, row);
-
+	spell_isolation(row);
+	changes = !is_attached_as(relid, row);
+	if (changes)
+	{
+		/* Sessions that attach the same table wait for each other. */
+		LockRelationOid(relid, wake ? ShareRowExclusiveLock : ShareUpdateExclusiveLock);
+		require_owner(relid);
+		check_new_description(relid, rs_queue_row(relid), row);
+	}
 	rs_queue_bind(row, &queue);
 	rs_refuse_inheritance(relid);
-
-	/* Store the level in the spelling of the core. */
-	if (queue.table.isolation == RS_ISOLATION_DEFAULT)
-		rs_row_set_null(row, RS_QUEUE_ISOLATION);
-	else
-		rs_row_set(row, RS_QUEUE_ISOLATION,
-				   CStringGetTextDatum(rs_isolation_word(queue.table.isolation)));
-
-	if (wake)
-		create_wake_trigger(relid);
-	else
-		drop_wake_trigger(relid);
-	if (old == NULL)
-		rs_catalog_insert(rs_objects(false)->queue, row);
-	else
-		rs_catalog_update(rs_objects(false)->queue, row);
+	if (changes)
+		store_description(relid, row);
 
 	missing = rs_queue_missing_indexes(&queue);
 	foreach (cell, missing)
@@ -283,57 +319,87 @@ check_switches(const NewQueue *new_queue)
 				errhint("Name the type of the payload, for example 'jsonb'."));
 }
 
-/* Return the table's name, qualified and quoted. */
-static char *
-qualified_name(text *name)
+/* A column that a new queue can have. */
+typedef struct NewColumn
 {
-	RangeVar *relation = makeRangeVarFromNameList(textToQualifiedNameList(name));
-	Oid schema;
+	bool is_wanted;
+	const char *name;
+	Oid type;
+	const char *options; /* the rest of its definition */
+} NewColumn;
 
-	if (relation->catalogname != NULL &&
-		strcmp(relation->catalogname, get_database_name(MyDatabaseId)) != 0)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("a queue cannot be created in another database"));
-	schema = RangeVarGetCreationNamespace(relation);
-	return quote_qualified_identifier(get_namespace_name(schema), relation->relname);
+#define NEW_COLUMNS 13
+
+typedef struct Shape
+{
+	NewColumn column[NEW_COLUMNS];
+} Shape;
+
+static Shape
+shape_of(const NewQueue *new_queue)
+{
+	bool of_changes = new_queue->of_changes;
+
+	return (Shape){{
+		{true, "id", INT8OID, "GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY"},
+		{new_queue->groups, "group_name", TEXTOID, "NOT NULL"},
+		{new_queue->partition_key, "partition_key", TEXTOID, ""},
+		{of_changes, "key", TEXTOID, "COLLATE pg_catalog.\"C\""},
+		{!of_changes, "priority", INT4OID, ""},
+		{true, "retry_after", TIMESTAMPTZOID, ""},
+		{true, "attempt", INT4OID, "NOT NULL DEFAULT 1"},
+		{new_queue->form == RS_FORM_LEASE, "locked_until", TIMESTAMPTZOID, ""},
+		{new_queue->keep_processed, "processed_at", TIMESTAMPTZOID, ""},
+		{true, "published_at", TIMESTAMPTZOID, "DEFAULT pg_catalog.clock_timestamp()"},
+		{of_changes, "transaction_id", XID8OID, "DEFAULT pg_catalog.pg_current_xact_id()"},
+		{true, "headers", JSONBOID, of_changes ? "" : "NOT NULL DEFAULT '{}'"},
+		{!of_changes, "payload", new_queue->payload_type, ""},
+	}};
 }
 
-static char *
-create_table_sql(const char *name, const NewQueue *new_queue)
+static Oid
+create_table(Oid schema, const char *name, const NewQueue *new_queue)
 {
-	StringInfoData sql;
+	Shape shape = shape_of(new_queue);
+	StringInfoData columns;
 
-	if (new_queue->of_changes)
-		return psprintf("CREATE TABLE %s (id pg_catalog.int8 GENERATED BY DEFAULT AS IDENTITY "
-						"PRIMARY KEY, key pg_catalog.text COLLATE pg_catalog.\"C\""
-						", retry_after pg_catalog.timestamptz"
-						", attempt pg_catalog.int4 NOT NULL DEFAULT 1, published_at "
-						"pg_catalog.timestamptz DEFAULT pg_catalog.clock_timestamp()"
-						", transaction_id pg_catalog.xid8 DEFAULT pg_catalog.pg_current_xact_id()"
-						", headers pg_catalog.jsonb)",
-						name);
-	initStringInfo(&sql);
-	appendStringInfo(&sql,
-					 "CREATE TABLE %s (id pg_catalog.int8 GENERATED BY DEFAULT AS IDENTITY "
-					 "PRIMARY KEY",
-					 name);
-	if (new_queue->groups)
-		appendStringInfoString(&sql, ", group_name pg_catalog.text NOT NULL");
-	if (new_queue->partition_key)
-		appendStringInfoString(&sql, ", partition_key pg_catalog.text");
-	appendStringInfoString(&sql, ", priority pg_catalog.int4"
-								 ", retry_after pg_catalog.timestamptz"
-								 ", attempt pg_catalog.int4 NOT NULL DEFAULT 1");
-	if (new_queue->form == RS_FORM_LEASE)
-		appendStringInfoString(&sql, ", locked_until pg_catalog.timestamptz");
-	if (new_queue->keep_processed)
-		appendStringInfoString(&sql, ", processed_at pg_catalog.timestamptz");
-	appendStringInfo(&sql,
-					 ", published_at pg_catalog.timestamptz DEFAULT pg_catalog.clock_timestamp()"
-					 ", headers pg_catalog.jsonb NOT NULL DEFAULT '{}'"
-					 ", payload %s)",
-					 format_type_be_qualified(new_queue->payload_type));
-	return sql.data;
+	initStringInfo(&columns);
+	for (const NewColumn *column = shape.column; column < shape.column + NEW_COLUMNS; column++)
+	{
+		if (column->is_wanted)
+			appendStringInfo(&columns, "%s%s %s %s", columns.len > 0 ? ", " : "", column->name,
+							 format_type_be_qualified(column->type), column->options);
+	}
+	rs_execute_as_caller(psprintf("CREATE TABLE %s (%s)",
+								  quote_qualified_identifier(get_namespace_name(schema), name),
+								  columns.data));
+	return get_relname_relid(name, schema);
+}
+
+/*
+ * Return how a table differs from the one that create_table would make, or NULL if it fits.
+ *
+ * A table may have further columns, but none that another argument of create_queue would add.  For
+ * example, a queue that ignored its column processed_at would deliver its finished rows again.
+ */
+static char *
+shape_difference(Oid relid, const NewQueue *new_queue)
+{
+	Shape shape = shape_of(new_queue);
+
+	for (const NewColumn *column = shape.column; column < shape.column + NEW_COLUMNS; column++)
+	{
+		AttrNumber number = get_attnum(relid, column->name);
+		bool is_for_changes =
+			strcmp(column->name, "key") == 0 || strcmp(column->name, "transaction_id") == 0;
+
+		if (column->is_wanted && get_atttype(relid, number) != column->type)
+			return psprintf("no column \"%s\" of type %s", column->name,
+							format_type_be(column->type));
+		if (!column->is_wanted && !is_for_changes && number != InvalidAttrNumber)
+			return psprintf("a column \"%s\" that the arguments do not ask for", column->name);
+	}
+	return NULL;
 }
 
 static void
@@ -362,7 +428,7 @@ describe_new_queue(Oid relid, const NewQueue *new_queue, RsRow *row)
 	}
 	if (new_queue->groups)
 		set_column(row, RS_QUEUE_GROUP_COLUMN, "group_name");
-	if (new_queue->partition_key)
+	if (new_queue->partition_key || new_queue->of_changes)
 		set_column(row, RS_QUEUE_PARTITION_KEY_COLUMN,
 				   new_queue->of_changes ? "key" : "partition_key");
 	if (new_queue->keep_processed)
@@ -387,18 +453,14 @@ form_argument(Datum value)
 	return form;
 }
 
-/* Create the table with the indexes that its claims need, and attach it. */
+/* Attach a table that has the shape of a new queue, and create the indexes that its claims lack. */
 static Oid
-create_queue(const char *name, const NewQueue *new_queue)
+attach_new_queue(Oid relid, const NewQueue *new_queue)
 {
 	RsQueue queue;
 	RsRow row;
 	List *missing;
 	ListCell *cell;
-	Oid relid;
-
-	rs_execute_as_caller(create_table_sql(name, new_queue));
-	relid = DatumGetObjectId(DirectFunctionCall1(regclassin, CStringGetDatum(name)));
 
 	describe_new_queue(relid, new_queue, &row);
 	rs_queue_bind(&row, &queue);
@@ -410,14 +472,53 @@ create_queue(const char *name, const NewQueue *new_queue)
 }
 
 Oid
-rs_create_change_queue(const char *name)
+rs_create_change_queue(Oid source, const char *subscription)
 {
 	NewQueue new_queue = {.form = RS_FORM_ROW_LOCK,
-						  .partition_key = true,
 						  .of_changes = true,
 						  .isolation = cstring_to_text("read committed")};
+	Oid schema = get_rel_namespace(source);
 
-	return create_queue(name, &new_queue);
+	for (int number = 0;; number++)
+	{
+		char *name = makeObjectName(subscription, NULL,
+									number == 0 ? "changes" : psprintf("changes%d", number));
+		Oid relid = get_relname_relid(name, schema);
+
+		if (!OidIsValid(relid))
+			return attach_new_queue(create_table(schema, name, &new_queue), &new_queue);
+		if (get_rel_relkind(relid) == RELKIND_RELATION && rs_relation_owner(relid) == GetUserId() &&
+			rs_queue_row(relid) == NULL && shape_difference(relid, &new_queue) == NULL)
+			return attach_new_queue(relid, &new_queue);
+	}
+}
+
+/* Return the table with this name, which is written as in SQL.  Create it if it does not exist. */
+static Oid
+find_or_create_table(text *name, const NewQueue *new_queue)
+{
+	RangeVar *relation = makeRangeVarFromNameList(textToQualifiedNameList(name));
+	const char *difference;
+	Oid schema;
+	Oid relid;
+
+	if (relation->catalogname != NULL &&
+		strcmp(relation->catalogname, get_database_name(MyDatabaseId)) != 0)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("a queue cannot be created in another database"));
+	schema = RangeVarGetCreationNamespace(relation);
+	relid = get_relname_relid(relation->relname, schema);
+	if (!OidIsValid(relid))
+		return create_table(schema, relation->relname, new_queue);
+	require_owner(relid);
+	difference = shape_difference(relid, new_queue);
+	if (difference != NULL)
+		ereport(
+			ERROR, errcode(ERRCODE_DUPLICATE_TABLE),
+			errmsg("table %s already exists with other columns", rs_relation_label(relid)),
+			errdetail("It has %s.", difference),
+			errhint("Pass the arguments that created the table, or use ruststream.attach_queue."));
+	return relid;
 }
 
 Datum
@@ -439,7 +540,8 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 	new_queue.isolation = PG_ARGISNULL(8) ? NULL : PG_GETARG_TEXT_PP(8);
 	check_switches(&new_queue);
 
-	PG_RETURN_OID(create_queue(qualified_name(PG_GETARG_TEXT_PP(0)), &new_queue));
+	PG_RETURN_OID(
+		attach_new_queue(find_or_create_table(PG_GETARG_TEXT_PP(0), &new_queue), &new_queue));
 }
 
 /* -------------------------------------------------------------------- detaching */

@@ -295,6 +295,7 @@ set_owner(RsRow *row, Oid owner)
 	rs_row_set(row, RS_SUBSCRIPTION_OWNER, ObjectIdGetDatum(owner));
 	rs_row_set(row, RS_SUBSCRIPTION_OWNER_NAME, NameGetDatum(name));
 	rs_row_set(row, RS_SUBSCRIPTION_DATABASE, ObjectIdGetDatum(MyDatabaseId));
+	rs_row_set(row, RS_SUBSCRIPTION_CATALOG, ObjectIdGetDatum(rs_objects(false)->subscription));
 	rs_row_set(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
 			   Int64GetDatum((int64) GetSystemIdentifier()));
 }
@@ -438,7 +439,6 @@ rs_subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *r
 	set_handler(row, rs_row_isnull(row, RS_SUBSCRIPTION_HANDLER)
 						 ? NULL
 						 : TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_HANDLER)));
-	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
 	set_owner(row, GetUserId());
 
 	relation = table_open(catalog, AccessShareLock);
@@ -453,11 +453,22 @@ rs_subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *r
 				   ? rs_row_get(existing, RS_SUBSCRIPTION_ID)
 				   : Int32GetDatum((int32) nextval_internal(
 						 get_relname_relid("subscription_id", rs_objects(false)->schema), false)));
-	bring_back(row);
+	/* Each deployment repeats the call, so it must not undo a pause or bring back bad rows. */
+	rs_row_set(row, RS_SUBSCRIPTION_PAUSED,
+			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_PAUSED)
+								: BoolGetDatum(false));
+	if (existing == NULL)
+		bring_back(row);
+	else if (rs_row_isnull(existing, RS_SUBSCRIPTION_SET_ASIDE))
+		rs_row_set_null(row, RS_SUBSCRIPTION_SET_ASIDE);
+	else
+		rs_row_set(row, RS_SUBSCRIPTION_SET_ASIDE, rs_row_get(existing, RS_SUBSCRIPTION_SET_ASIDE));
 	check(row);
 	if (existing != NULL)
 	{
-		note_pause(existing, false);
+		/* The call starts a copied subscription. */
+		if (!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
+			note_pause(existing, false);
 		rs_catalog_update(catalog, row);
 	}
 	else
@@ -492,7 +503,7 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	rs_row_set_null(&row, RS_SUBSCRIPTION_HANDLER);
 	if (!PG_ARGISNULL(2))
 		rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(2));
-	for (AttrNumber i = RS_SUBSCRIPTION_SOURCE; i <= RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS; i++)
+	for (AttrNumber i = RS_SUBSCRIPTION_SOURCE; i <= RS_SUBSCRIPTION_SOURCE_BACKFILL; i++)
 		rs_row_set_null(&row, i);
 	rs_subscribe(fcinfo, first_setting, existing, &row);
 	PG_RETURN_VOID();
@@ -531,10 +542,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	RsRow *row = existing_subscription(fcinfo);
 
 	if (rs_subscription_is_copied(row))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" was made in another database, of which this is a copy",
-					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
-				errhint("Start it here first, with ruststream.resume."));
+		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 
 	if (!PG_ARGISNULL(reset))
 		reset_settings(PG_GETARG_ARRAYTYPE_P(reset), row);

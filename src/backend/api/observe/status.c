@@ -25,12 +25,13 @@ PG_FUNCTION_INFO_V1(rs_sql_transaction_plan);
 
 /* ------------------------------------------------------------------ this server */
 
-/* internal_is_here(database oid, system_identifier bigint) returns boolean */
+/* internal_is_here(database oid, catalog oid, system_identifier bigint) returns boolean */
 Datum
 rs_sql_is_here(PG_FUNCTION_ARGS)
 {
 	PG_RETURN_BOOL(PG_GETARG_OID(0) == MyDatabaseId &&
-				   (uint64) PG_GETARG_INT64(1) == GetSystemIdentifier());
+				   PG_GETARG_OID(1) == rs_objects(false)->subscription &&
+				   (uint64) PG_GETARG_INT64(2) == GetSystemIdentifier());
 }
 
 /* internal_no_workers() returns text: a keyword that the view ruststream.status knows, or NULL */

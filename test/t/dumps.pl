@@ -1,0 +1,210 @@
+# Dumps, restores and repeated deployments by roles that are not superusers.  The commands come from
+# docs/operations.md.  copies.pl checks that copies do not deliver.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('dumps', extension => 0, conf => "log_statement = none\nruststream.workers = off");
+my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~ /^```sh\n(.*?)^```/msg;
+my $directory = PostgreSQL::Test::Utils::tempdir();
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+my $claim = q{SELECT payload FROM ruststream.claim('outside') AS c, ruststream.settle('outside', c.id)};
+
+sub sql
+{
+	my ($role, $database, $sql) = @_;
+	return RuststreamNode::rows_of($node->open_session($database, $role), $sql);
+}
+
+sub error_of { return eval { sql(@_); 'no error' } // $@; }
+
+sub shell
+{
+	my ($role, $commands, $what) = @_;
+
+	local $Test::Builder::Level = $Test::Builder::Level + 1;
+	local $ENV{PGUSER} = $role;
+	return $node->command_ok([ 'sh', '-ec', "cd '$directory'\n$commands" ], $what);
+}
+
+sub create_database
+{
+	my ($name, $owner) = @_;
+
+	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner");
+	sql($superuser, $name, 'CREATE EXTENSION ruststream');
+	return;
+}
+
+# Return all stored definitions, without the values that belong to one database or role.
+sub stored
+{
+	return sql($superuser, $_[0], <<'SQL');
+SELECT to_jsonb(q)::text FROM ruststream.queue AS q
+UNION ALL
+SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, owner_name, database, catalog, system_identifier, source_key_numbers,
+		source_column_numbers}'::text[] || jsonb_build_object('handler', handler_oid::regprocedure,
+		'transactional', transactional IS NOT FALSE, 'coalescing', coalescing IS TRUE))::text
+FROM ruststream.subscription AS s
+UNION ALL
+SELECT concat_ws(' ', name, schedule, time_zone, catch_up) FROM ruststream.schedule WHERE schedule IS NOT NULL
+UNION ALL
+SELECT oid::regclass::text FROM pg_class WHERE relnamespace = '"My shop"'::regnamespace
+UNION ALL
+SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE NOT tgisinternal
+ORDER BY 1
+SQL
+}
+
+sql($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN; CREATE ROLE other LOGIN');
+create_database('shop', 'app');
+sql('app', 'shop', <<'SQL');
+CREATE SCHEMA "My shop";
+CREATE TABLE "My shop".item (gone int, id int PRIMARY KEY, stock int, "it's" text);
+ALTER TABLE "My shop".item DROP gone;
+INSERT INTO "My shop".item VALUES (1, 500, 'old');
+CREATE TABLE "My shop".mail (key uuid PRIMARY KEY, body text, sent timestamptz);
+CREATE FUNCTION "My shop".handle(jsonb) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION "My shop".old_name(int) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION "My shop".tick() RETURNS void LANGUAGE sql AS '';
+SQL
+my $create_queues = <<'SQL';
+SELECT ruststream.create_queue('"My shop".jobs', partition_key => true, isolation => 'READ COMMITTED');
+SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo => true, keep_processed => true, payload_type => 'text');
+SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 'it''s\{id}');
+SQL
+sql('app', 'shop', $create_queues . <<'SQL');
+SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent', wake => false);
+CREATE TABLE "My shop".dead (LIKE "My shop".jobs);
+SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
+SELECT ruststream.subscribe('batch', '"My shop".leased', NULL, '*', batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
+SELECT ruststream.on_change('"My shop".item', '"My shop".old_name', name => 'index', columns => '{it''s}', backfill => false, timeout => '1 day');
+ALTER FUNCTION "My shop".old_name RENAME TO reindex;
+SELECT ruststream.alter_subscription('index', workers => 2);
+SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
+SELECT ruststream.alter_subscription('nightly', workers => 0), ruststream.run_now('nightly');
+SET search_path = "My shop";
+SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_attempts => 4, dead_letter => 'dead', on_error => 'retry',
+	on_decode_error => 'discard', retry_delay => '1.5 s', backoff => 'constant', max_retry_delay => '1 mon', timeout => '9 s',
+	poll_interval => '20 ms', deliveries_per_commit => 5, max_commit_wait => '3 ms', coalescing => true);
+SELECT ruststream.pause('it''s paused');
+RESET search_path;
+SELECT ruststream.schedule('resting', '@yearly', '"My shop".tick'), ruststream.pause('resting');
+SELECT ruststream.publish('"My shop".jobs', '1');
+UPDATE "My shop".item SET "it's" = 'new';
+SQL
+my $original = stored('shop');
+
+# ------------------------------------------------------------------------ dumps
+
+shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
+is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
+	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '4|0', 'the owner may read all dumped tables, and none has row-level security');
+is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
+SELECT relname FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND CASE relkind
+	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
+		OR has_any_column_privilege(oid, 'INSERT, UPDATE, REFERENCES, SELECT WITH GRANT OPTION')
+	WHEN 'S' THEN has_sequence_privilege(oid, 'USAGE, UPDATE') END
+SQL
+like(error_of('other', 'shop', 'TABLE ruststream.subscription'), qr/permission denied/, 'other roles cannot read them');
+is(sql('other', 'shop', 'SELECT ruststream.definitions()'), '', 'a role gets no definitions of another role');
+unlike(sql($superuser, 'shop', 'SELECT ruststream.definitions()'), qr/subscribe|on_change|schedule/,
+	'a superuser gets no statement that would take over a subscription');
+
+# --------------------------------------------------------------------- restores
+
+create_database('new_shop', 'heir');
+shell('heir', $restore, 'another role restores the dump, and runs the definitions');
+is(stored('new_shop'), $original, 'the restored database has the same definitions');
+is(sql('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
+is(sql('heir', 'new_shop', q{INSERT INTO "My shop".item VALUES (2); SELECT key FROM "My shop".index_changes ORDER BY id}), "1\n2",
+	'the restored change waits together with a new one');
+
+create_database('empty_shop', 'app');
+shell('app', "pg_dump --schema-only --format=custom --file=schema.dump shop\n" . $restore =~ s/shop\.dump/schema.dump/gr =~ s/new_shop/empty_shop/gr =~ s/^psql.*//mr,
+	'the owner dumps and restores only the schema');
+like(sql('app', 'empty_shop', $create_queues . q{SELECT ruststream.publish('"My shop".jobs', '1')}), qr/^\d+$/, 'create_queue attaches the restored tables');
+my $definitions = slurp_file("$directory/definitions.sql");
+sql('app', 'empty_shop', $definitions);
+is(stored('empty_shop'), $original, 'the definitions complete the restored schema');
+
+foreach my $arguments ("'lease', groups => true, payload_type => 'text'", "groups => true, keep_processed => true, payload_type => 'text'",
+	"'lease', groups => true, keep_processed => true")
+{
+	like(error_of('app', 'shop', qq{SELECT ruststream.create_queue('"My shop".leased', $arguments)}), qr/already exists with other columns/,
+		"create_queue refuses a table that does not fit $arguments");
+}
+
+# ------------------------------------------------------------------ deployments
+
+sql($superuser, 'shop', q{UPDATE ruststream.subscription SET set_aside = '{99}' WHERE name = 'outside'});
+my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
+my @before = (stored('shop'), sql('app', 'shop', $times));
+my $writer = $node->open_session('shop', 'app');
+$writer->do(q{BEGIN; LOCK "My shop".item, "My shop".index_changes, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
+	"My shop".dead IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')});
+is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"), 'no error', 'repeated definitions do not conflict with an open writer');
+is_deeply([ stored('shop'), sql('app', 'shop', $times) ], \@before, 'they change nothing');
+like(error_of('app', 'shop', q{SET lock_timeout = 1; SELECT ruststream.on_change('"My shop".item', '"My shop".reindex', name => 'index')}),
+	qr/lock timeout/, 'a call that follows other columns waits for the writer');
+$writer->disconnect;
+
+# ----------------------------------------------------------------------- copies
+
+my $stopped = q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
+
+sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app');
+like(error_of('app', 'clone', $_), qr/"outside" waits for resume/, "in a copy, $_ asks for resume")
+  foreach q{SELECT ruststream.claim('outside')}, q{CALL ruststream.wait('outside', '1 s')};
+sql('other', 'clone', 'SELECT ruststream.resume()');
+is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'resume() starts no subscription of another role');
+is(sql('app', 'clone', "SELECT ruststream.resume(); $stopped"), "it's paused paused, resting paused", 'resume() starts all copies, and keeps pauses');
+is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
+
+# The restored table numbers its columns differently, because one was dropped.
+shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.dump', 'a superuser restores the dump into the same database');
+is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
+sql('app', 'shop', 'SELECT ruststream.resume()');
+is(stored('shop'), $original, 'they have the same definitions');
+is(sql('app', 'shop', q{INSERT INTO "My shop".item VALUES (2, 600); SELECT key FROM "My shop".index_changes ORDER BY id}), "1\n2",
+	'changes are recorded with the right column');
+
+shell('app', $restore =~ s/new_shop/shop/gr =~ s/--no-owner/--clean/r, 'the owner restores the dump into the same database');
+is(stored('shop'), $original, 'the database again has the same definitions');
+
+# ------------------------------------------------------------ the plain edition
+
+system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
+sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app") foreach qw(plain empty_plain);
+sql('app', 'plain', slurp_file("$directory/ruststream.sql"));
+# The subscription "handle" gets another id when the definitions run.
+sql('app', 'plain', <<'SQL');
+CREATE TABLE item (id int PRIMARY KEY);
+CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.create_queue('jobs');
+SELECT ruststream.subscribe('gone', 'jobs', NULL), ruststream.unsubscribe('gone');
+SELECT ruststream.on_change('item', 'handle', backfill => false), ruststream.subscribe('outside', 'jobs', NULL), ruststream.pause('outside');
+SQL
+$definitions = sql('app', 'plain', 'SELECT ruststream.definitions()');
+shell('app', 'pg_dump --schema-only plain | psql -Xq -v ON_ERROR_STOP=1 empty_plain', 'plain: the owner dumps and restores the schema');
+is(sql('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"), $definitions, 'plain: the definitions complete it');
+$writer = $node->open_session('empty_plain', 'app');
+$writer->do(q{BEGIN; INSERT INTO item VALUES (1); SELECT ruststream.publish('jobs', '1')});
+is(sql('app', 'empty_plain', "SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"),
+	'outside paused', 'plain: a repeated call keeps the pause');
+is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"), 'no error', 'plain: repeated definitions do not conflict with an open writer');
+$writer->do('COMMIT');
+is(sql('app', 'empty_plain', 'SELECT queue, ready FROM ruststream.status WHERE subscription = $$handle$$'), 'handle_changes|1', 'plain: changes are recorded');
+like(error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}), qr/already exists with other columns/,
+	'plain: create_queue refuses a table that does not fit');
+sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain');
+like(error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}), qr/waits for resume/, 'plain: in a copy, claim asks for resume');
+is(sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"), 'outside paused', 'plain: resume() starts all copies, and keeps pauses');
+$writer->disconnect;
+
+done_testing();
