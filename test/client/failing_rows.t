@@ -14,12 +14,12 @@ my %ENGINE = (
 	sqlite => {
 		start => sub { new_database(); return (url(), \&sql) },
 		time => 'TEXT', text => 'TEXT', most => '9223372036854775807',
-		undo => 'AFTER UPDATE OF done ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL WHERE id = 1; END',
+		undo => 'AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = NULL WHERE id = 1; END',
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
 		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767,
-		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done)',
+		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = NULL',
 	},
 );
 
@@ -74,7 +74,8 @@ for my $name (sort keys %ENGINE)
 		run('work', $url, '--drain');
 		is($sql->('SELECT GROUP_CONCAT(attempt) FROM (SELECT attempt FROM jobs ORDER BY id) AS j'), '2,3', "$name: a second failure of a run writes only its newest row");
 
-		$prepare->([], qw(--retry-delay 1h --dead-letter graves));
+		# The trigger also undoes the backoff of row 1.
+		$prepare->([qw(--retry-after due)], qw(--retry-delay 1h --dead-letter graves));
 		$sql->('ALTER TABLE jobs ADD note TEXT');
 		$sql->("CREATE TRIGGER keep $engine->{undo}");
 		$sql->("INSERT INTO jobs (id, payload) VALUES (1, 'x'), (2, 'x')");

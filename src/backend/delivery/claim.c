@@ -99,9 +99,9 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * that ended last, which is called the mark.  A row can later appear in front of the mark.  These
  * rules ensure that claims do not miss it:
  *
- * - Only an ended row, or one of many skipped rows, becomes a mark.  After any other outcome, and
- *after a delivery that has, or may have, inserted into the queue, the next claim starts at the
- *beginning.
+ * - Only an ended row becomes a mark, or one of many skipped rows (skip.c).  After any other
+ *	 outcome, and after a delivery that has, or may have, inserted into the queue, the next claim
+ *	 starts at the beginning.
  * - A mark lasts 20 times as long as the last claim from the beginning took: usually
  *	 a few milliseconds, and never more than a quarter of a second.  This limits the wait
  *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from

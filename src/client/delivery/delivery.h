@@ -40,10 +40,11 @@ typedef struct rs_row
 	bool is_refused;  /* it did not decode, so the handler does not get it */
 	bool is_released; /* its HTTP request was interrupted: retry it, ignoring max_attempts */
 	bool has_error;
-	bool is_told;   /* the error was already reported for the whole batch */
-	bool is_lost;   /* its settlement found that this delivery no longer owns the row */
-	bool is_over;   /* its delivery has ended */
-	rs_error error; /* of the handler, or of the settlement */
+	bool is_told;      /* the error was already reported for the whole batch */
+	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */
+	bool is_lost;      /* its settlement found that this delivery no longer owns the row */
+	bool is_over;      /* its delivery has ended */
+	rs_error error;    /* of the handler, or of the settlement */
 	rs_settlement settlement;
 } rs_row;
 

@@ -200,6 +200,12 @@ rs_write_settlement(rs_row *row)
 	if (is_schedule)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
 								ends ? RS_RUN_ENDED : RS_SCHEDULE_CHANGED);
+	if (outcome == RS_OUTCOME_RETRY_AFTER && row->has_error)
+	{
+		if (!rs_run(&with, RS_OP_CLAIMABLE, NULL))
+			return false;
+		row->is_still_due = with.session->found > 0;
+	}
 	return (!ends || check_not_undone(row, &with)) && settle_others(row, &with, ends, delay);
 }
 
@@ -266,6 +272,6 @@ rs_conclude(rs_row *row, bool is_settled)
 				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
 				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
-	if (row->settlement.outcome == RS_OUTCOME_RETRY)
+	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
 		rs_skip_row(row);
 }
