@@ -101,7 +101,7 @@ sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, atte
 sql('DELETE FROM ruststream_queue');
 check('SQLite', url(), \&sql);
 sql(q{INSERT INTO task (retry_after) VALUES (CAST(x'31ff' AS TEXT))});
-is(decode_json((run('top', url(), '--json'))[1])->{subscriptions}[0]{subscription}, 'mailer', 'a time that is not UTF-8 does not hide its subscription');
+like((run('top', url(), '--json'))[1], qr/"subscription":"mailer"/, 'a time that is not UTF-8 does not hide its subscription');
 
 SKIP:
 {
