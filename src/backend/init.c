@@ -71,6 +71,12 @@ define_settings(void)
 		"The last worker of a role stays, unless another role needs its slot.", &rs_idle_timeout,
 		10000, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MS, NULL, NULL, NULL);
 
+	DefineCustomBoolVariable("ruststream.skip_dead_pages",
+							 "Lets claims skip index pages that contain only ended rows.",
+							 "If off, claims use only the B-tree scan of PostgreSQL, and an old "
+							 "snapshot slows them down.",
+							 &rs_skips_dead_pages, true, PGC_SUSET, 0, NULL, NULL, NULL);
+
 	DefineCustomBoolVariable(
 		"ruststream.trace", "Reports each step of each delivery.",
 		"ruststream.drain sends the steps as notices. A worker writes them to the server's log.",

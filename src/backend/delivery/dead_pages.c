@@ -17,6 +17,8 @@
  * that function, but skips pages only in our own statements.  Other scans get every entry, because
  * their snapshots may still see the ended rows.
  *
+ * This depends on the internals of B-trees, so ruststream.skip_dead_pages can turn it off.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -50,6 +52,8 @@ typedef struct DeadPage
 	BlockNumber next; /* its right neighbour */
 	XLogRecPtr lsn;   /* the page's LSN when it was found dead */
 } DeadPage;
+
+bool rs_skips_dead_pages = true;
 
 static HTAB *dead_pages;
 
@@ -161,7 +165,7 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	 * Only our own statements skip pages.  A serializable transaction must read each page to take
 	 * its predicate lock.  A scan for several values (an array) chooses its next page itself.
 	 */
-	if (rs_own_statement == NULL || !ScanDirectionIsForward(direction) ||
+	if (!rs_skips_dead_pages || rs_own_statement == NULL || !ScanDirectionIsForward(direction) ||
 		IsolationIsSerializable() || state->numArrayKeys != 0 ||
 		!RelationNeedsWAL(scan->indexRelation))
 		return btgettuple(scan, direction);
@@ -195,7 +199,7 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 void
 rs_skip_dead_pages(Oid table)
 {
-	Relation relation = RelationIdGetRelation(table);
+	Relation relation = rs_skips_dead_pages ? RelationIdGetRelation(table) : NULL;
 	ListCell *cell;
 
 	if (relation == NULL)

@@ -44,6 +44,7 @@ session delivery
 setup			{ SET application_name = 'delivery'; }
 step end		{ DELETE FROM q WHERE id > 1000 AND id <> 3000; }
 step drain		{ CALL ruststream.drain('work'); }
+step off		{ SET ruststream.skip_dead_pages = off; }
 
 # The number of index entries that a search reads.
 step flush		{ SELECT FROM pg_stat_force_next_flush(); }
@@ -76,3 +77,6 @@ permutation old begin end drain drain late commit drain show
 permutation old end drain drain urgent drain show
 permutation old hold failing fail end drain drain release drain show
 permutation old begin late commit begin delete end drain drain rollback drain show
+
+# The setting also applies to a session that already knows the pages.
+permutation old end drain drain off drain flush reads
