@@ -34,15 +34,12 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
-#include "access/table.h"
-#include "access/tableam.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_constraint.h"
 #include "miscadmin.h"
 #include "storage/proc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
-#include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
 /* Claim rows, and prepare the first call.  If there are none, commit and return false. */
@@ -174,20 +171,6 @@ has_failed_after_others(const RsClaim *claim)
 	return claim->done > 0 && claim->call.error != NULL;
 }
 
-/* Return true if no earlier delivery of this transaction has changed the claimed row. */
-static bool
-is_as_claimed(const RsDelivery *delivery)
-{
-	ItemPointerData place = delivery->row.place;
-	Relation relation = table_open(delivery->row.place_table, NoLock);
-	TupleTableSlot *slot = table_slot_create(relation, NULL);
-	bool found = table_tuple_fetch_row_version(relation, &place, SnapshotSelf, slot);
-
-	ExecDropSingleTupleTableSlot(slot);
-	table_close(relation, NoLock);
-	return found;
-}
-
 /* Return true if a claimed row is left, and the transaction's limits allow to deliver it. */
 static bool
 has_room_for_next(const RsClaim *claim)
@@ -220,7 +203,8 @@ try_to_advance(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	RsDelivery *next = &claim->deliveries[claim->done];
 
-	if (!engine->session->clean_within() || rs_engine_is_outdated(engine) || !is_as_claimed(next))
+	if (!engine->session->clean_within() || rs_engine_is_outdated(engine) ||
+		!rs_is_as_claimed(next))
 		return false;
 	MemoryContextReset(engine->delivery_context);
 	claim->current = next;

@@ -266,6 +266,14 @@ extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 /* Return true if rows wait for the end of the round, and a row has failed since the given time. */
 extern bool rs_is_in_round(const RsEngine *engine, TimestampTz since);
 
+/* ----------------------------------------------------------------- place.c */
+
+/* Row lock form: return true if the transaction has not changed the row since it claimed it. */
+extern bool rs_is_as_claimed(const RsDelivery *delivery);
+
+/* Ack a locked row without a statement.  Return false, and do nothing, if it needs a statement. */
+extern bool rs_ack_in_place(const RsDelivery *delivery);
+
 /* ------------------------------------------------------------ dead_pages.c */
 
 /* Make our scans of this table's indexes skip pages that contain only ended rows. */

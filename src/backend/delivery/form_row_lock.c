@@ -93,6 +93,10 @@ begin_call(RsClaim *claim)
 static bool
 settle(RsClaim *claim, RsDelivery *delivery)
 {
+	/* An ack has no failure to record, and no savepoint to roll back to. */
+	if (delivery->cause == RS_CAUSE_ANSWER && delivery->answer.outcome == RS_OUTCOME_ACK &&
+		!delivery->is_given_up && rs_ack_in_place(delivery))
+		return true;
 	return rs_take_steps(claim, delivery, RS_STEP_COMMIT);
 }
 
