@@ -399,6 +399,9 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Claim the head of a series: the row that must be delivered next. */                         \
 	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
 	X(RS_OP_CLAIM_SERIES_PAYLOAD, "claim_series_payload")                                          \
+	/* Claim each row of :ids that is the first of all rows of its key in :partition_keys. */      \
+	X(RS_OP_CLAIM_HEADS_ROW, "claim_heads_row")                                                    \
+	X(RS_OP_CLAIM_HEADS_PAYLOAD, "claim_heads_payload")                                            \
 	/* Claim a run: return its newest row, and the ids of its other rows. */                       \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
@@ -501,6 +504,7 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
 	X(RS_PARAM_GROUPS, "groups")                 /* the group for each id in :ids, text[] */       \
+	X(RS_PARAM_PARTITION_KEYS, "partition_keys") /* the key for each id in :ids, an array */       \
 	X(RS_PARAM_TIDS, "tids")       /* rows of a dead-letter table: their ctids, tid[] */           \
 	X(RS_PARAM_TABLES, "tables")   /* .. and their partitions, oid[] */                            \
 	X(RS_PARAM_HEADERS, "headers") /* in the column's own type */                                  \

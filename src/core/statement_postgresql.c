@@ -17,6 +17,20 @@
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED NOT_ASIDE \
 		CLAIM_ORDER " LIMIT 1" SERIES_END
 
+/* The given row, if it is the first of the given key, and is due. */
+#define OF_GIVEN_KEY                                                                               \
+	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) "                                \
+		  "ruststream_given.key" UNPROCESSED
+#define EACH_GIVEN                                                                                 \
+	"SELECT ruststream_head.* FROM ROWS FROM (pg_catalog.unnest(:ids),"                            \
+	" pg_catalog.unnest(:partition_keys)) AS ruststream_given (id, key) CROSS JOIN LATERAL ("
+#define GIVEN_IF_FIRST                                                                             \
+	"SELECT ruststream_first.id FROM (SELECT ruststream_row.{id} AS id"                            \
+	" FROM {table} AS ruststream_row{}" READ_GROUP OF_GIVEN_KEY CLAIM_ORDER " LIMIT 1)"            \
+	" AS ruststream_first WHERE ruststream_first.id OPERATOR(pg_catalog.=) ruststream_given.id"
+#define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE " FOR UPDATE SKIP LOCKED) AS ruststream_head"
+#define CLAIM_HEADS(carried) EACH_GIVEN SERIES_HEAD(CLAIMED(carried) PLACE) GIVEN_IF_FIRST END_GIVEN
+
 /*
  * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
  * newest is returned.  MATERIALIZED keeps the planner from looking for it in the id's index.
@@ -197,6 +211,29 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 									.needs = RS_ROLE_PAYLOAD,
 									.forms = CLAIMING,
 									.series = FIFO | KEYS},
+
+	/*
+	 * The heads of several partition keys, whose guards the session holds.  A due row that is the
+	 * first of all rows of its key is the head, and one descent of the index shows that.  The
+	 * statement does not find a head that follows a row which is not due.
+	 *
+	 * SELECT ruststream_head.*
+	 * FROM ROWS FROM (pg_catalog.unnest(:ids), pg_catalog.unnest(:partition_keys))
+	 *     AS ruststream_given (id, key)
+	 * CROSS JOIN LATERAL (
+	 *     SELECT .. as a claim does .. FROM "schema"."table" AS ruststream_row
+	 *     WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (
+	 *             .. the first id of the given key, if that is the given id ..)
+	 *         AND .. the row is due ..
+	 *     FOR UPDATE SKIP LOCKED) AS ruststream_head
+	 */
+	[RS_OP_CLAIM_HEADS_ROW] = {.statements = {CLAIM_HEADS("ruststream_row")},
+							   .forms = RS_IN_FORM(RS_FORM_ROW_LOCK),
+							   .series = KEYS},
+	[RS_OP_CLAIM_HEADS_PAYLOAD] = {.statements = {CLAIM_HEADS("ruststream_row.{payload}")},
+								   .needs = RS_ROLE_PAYLOAD,
+								   .forms = RS_IN_FORM(RS_FORM_ROW_LOCK),
+								   .series = KEYS},
 
 	/*
 	 * All rows of a partition key in one claim:

@@ -48,6 +48,10 @@ typedef struct RsClaim
 	RsStage stage;
 	ErrorData *error; /* the error that aborted the current transaction */
 
+	/* ruststream.claim sets these. */
+	bool is_requested; /* a caller has asked for "capacity" rows */
+	List *unsettled;   /* the deliveries of earlier claims in this transaction */
+
 	/* The search sets these. */
 	RsDelivery *deliveries; /* in claim order, in the claim's memory */
 	int capacity;           /* the length of that array */

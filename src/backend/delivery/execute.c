@@ -105,6 +105,8 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 			return queue->type[RS_ROLE_PAYLOAD];
 		case RS_PARAM_PARTITION_KEY:
 			return queue->type[RS_ROLE_PARTITION_KEY];
+		case RS_PARAM_PARTITION_KEYS:
+			return get_array_type(queue->type[RS_ROLE_PARTITION_KEY]);
 		case RS_PARAM_GROUP:
 		case RS_PARAM_DEAD_GROUP:
 		case RS_PARAM_KEY:

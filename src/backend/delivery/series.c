@@ -23,8 +23,12 @@
  * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
  * the walk continues until it finds one, or has seen all series.
  *
+ * A claim for several rows also walks on to get all of them.  But the queue may have only a few
+ * series with due rows, and a million that wait.  So a claim that has a row gives up after some
+ * portions in vain.  If it ends short of rows, the next claims do not walk for more than one row.
+ *
  * With partition keys, a claim tries the first due rows before the list, because they are next in
- * claim order.  The list is used if the keys of all these rows are busy.
+ * claim order.  The list is used if these rows have too few keys that are not busy.
  *
  * If a claim is rolled back, the next claim returns to the same series.  recover.c finds the
  * responsible row by claiming fewer rows, which works only if they are the same rows.
@@ -33,6 +37,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/xact.h"
@@ -49,7 +54,14 @@
 /* If a portion has no due row, the walk pauses for this many turns. */
 #define REST 8
 
-#define MAX_KNOWN (2 * PORTION)
+/* A claim that has a row ends the walk after this many portions without a due row. */
+#define MAX_IN_VAIN 8
+
+/* After a claim has ended short of rows: the number of claims that rest, per portion in vain. */
+#define RESTING_CLAIMS 64
+
+/* The list has room for all series of a claim, because the next claim may return to them. */
+#define MAX_KNOWN (RS_MAX_GUARDS + 2 * PORTION)
 
 typedef struct RsSeriesList
 {
@@ -62,6 +74,7 @@ typedef struct RsSeriesList
 	int next;  /* the index of the series that is tried next */
 	int tried; /* the number of series before "next" that the last claim tried */
 	int turns; /* the number of turns until the walk continues */
+	int rest;  /* for this many claims, one row is enough to end the walk */
 
 	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
 	Datum cursor;
@@ -198,11 +211,47 @@ typedef struct Search
 	RsDelivery *deliveries;
 	int limit;
 	int found;
+	bool has_loose; /* the search has taken rows that belong to no series */
+	bool rests;     /* see RsSeriesList.rest */
 } Search;
+
+static bool
+is_of_series(const RsSeriesList *list, const RsDelivery *delivery, Datum name)
+{
+	return delivery->row.has_series &&
+		   datum_image_eq(delivery->row.series, name, list->byval, list->length);
+}
+
+/* Return true if this transaction has claimed a row of the series, and has not settled it. */
+static bool
+is_running(const Search *search, Datum name)
+{
+	const RsSeriesList *list = list_of(search->claim->engine);
+	ListCell *cell;
+
+	for (int i = 0; i < search->found; i++)
+	{
+		if (is_of_series(list, &search->deliveries[i], name))
+			return true;
+	}
+	foreach (cell, search->claim->unsettled)
+	{
+		if (is_of_series(list, lfirst(cell), name))
+			return true;
+	}
+	return false;
+}
+
+static void
+set_series(RsEngine *engine, RsDelivery *delivery, Datum name)
+{
+	delivery->row.has_series = true;
+	delivery->row.series = copy_name(list_of(engine), engine->claim_context, name);
+}
 
 /*
  * Take the first row of a series, or the first rows that belong to no series.  Return false if no
- * such row can be taken, but true if the guard is busy.  The guard of a claimed row stays locked.
+ * such row can be taken, but true if the series is busy.  The guard of a claimed row stays locked.
  * The guard of a candidate is released, because the session locks it again before it takes the row.
  */
 static bool
@@ -221,6 +270,8 @@ try_series(Search *search, NullableDatum series)
 	RsValues values;
 	int found;
 
+	if (series.isnull ? search->has_loose : is_running(search, series.value))
+		return true;
 	if (!series.isnull)
 		guard = guard_of(engine, series.value);
 	/* Take the snapshot after locking the guard. */
@@ -242,14 +293,11 @@ try_series(Search *search, NullableDatum series)
 	}
 	found = rs_find(engine, operations[extent], search->candidates, &values, deliveries);
 	search->found += found;
+	search->has_loose |= series.isnull && found > 0;
 	if (found == 0 || search->candidates)
 		rs_guard_release(&guard, false);
 	if (found > 0 && !series.isnull && !search->candidates)
-	{
-		deliveries->row.has_series = true;
-		deliveries->row.series =
-			copy_name(engine->series.list, engine->claim_context, series.value);
-	}
+		set_series(engine, deliveries, series.value);
 	else if (found == 0 && !series.isnull)
 		(void) note_waits(engine, &values, &search->claim->outlook);
 	return found > 0;
@@ -257,14 +305,13 @@ try_series(Search *search, NullableDatum series)
 
 /* -------------------------------------------------------------------- the list */
 
-/* Try each series in the list once, until there are enough rows. */
+/* Try the next "count" series in the list, until there are enough rows. */
 static void
-try_list(Search *search)
+try_list(Search *search, int count)
 {
 	RsSeriesList *list = search->claim->engine->series.list;
 
-	list->tried = 0;
-	for (int left = list->count; left > 0 && search->found < search->limit; left--)
+	for (int left = count; left > 0 && search->found < search->limit; left--)
 	{
 		NullableDatum *series = &list->series[list->next %= list->count];
 
@@ -291,23 +338,26 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 		   strcmp(TextDatumGetCString(group), subscription->dead_letter_group) == 0;
 }
 
-/* Read the next portion, and add those of its series that may have a row to take. */
-static void
-walk_on(RsClaim *claim)
+/*
+ * Read the next portion, and return the number of its series that may have a row to take.  Those
+ * that the list lacks become its next series, and *added is their number.
+ */
+static int
+walk_on(RsClaim *claim, int *added)
 {
 	RsEngine *engine = claim->engine;
 	RsSeriesList *list = engine->series.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
-	int added = 0;
 	RsValues values;
 	int found;
 
+	*added = 0;
 	rs_claim_values(engine, PORTION, &values);
 	if (list->has_cursor)
 		rs_value_set(&values, rs_series_parameter(table), list->cursor);
 	else if (rs_table_series(table) == RS_SERIES_PARTITION_KEY)
-		added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
+		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
 
 	found = (int) rs_query(engine->plans, list->has_cursor ? RS_OP_SERIES_BEHIND : RS_OP_SERIES,
 						   &values);
@@ -325,7 +375,7 @@ walk_on(RsClaim *claim)
 		else if (!is_of_dead_letters(engine->subscription, series.value))
 		{
 			due++;
-			added += add_series(engine, added, series);
+			*added += add_series(engine, *added, series);
 		}
 		if (i == PORTION - 1)
 		{
@@ -336,33 +386,56 @@ walk_on(RsClaim *claim)
 	}
 	SPI_freetuptable(SPI_tuptable);
 	list->turns = due > 0 ? due : REST;
+	return due;
 }
 
-/* Try the list.  If it yields no row, continue the walk until it finds a row or ends. */
+/* Return true if the search should read another portion, after some without a due row. */
+static bool
+wants_more(const Search *search, int in_vain)
+{
+	return search->found == 0 ||
+		   (search->found < search->limit && !search->rests && in_vain < MAX_IN_VAIN);
+}
+
+/* Try the list, and continue the walk while the search wants more rows. */
 static void
 search_series(Search *search)
 {
-	RsSeriesList *list = list_of(search->claim->engine);
+	RsEngine *engine = search->claim->engine;
+	RsSeriesList *list = list_of(engine);
 	int before = search->found;
 	/* The walk has passed the first series, or must not return to it yet (skip.c). */
-	bool has_begun = search->claim->engine->skipped.walk_until > rs_steady_now();
+	bool has_begun = engine->skipped.walk_until > rs_steady_now();
+	bool has_tried_all;
+	int in_vain = 0;
 
-	if (search->claim->engine->series.repeats && list->count > 0)
+	if (engine->series.repeats && list->count > 0)
 	{
-		list->next = (list->next + list->count - list->tried) % list->count;
+		list->next = (list->next + list->count - Min(list->tried, list->count)) % list->count;
 		list->turns += list->tried;
 	}
-	if (list->turns > 0 || has_begun)
-		try_list(search);
-	while (search->found == 0 && (list->has_cursor || !has_begun))
+	list->tried = 0;
+	has_tried_all = list->turns > 0 || has_begun;
+	if (has_tried_all)
+		try_list(search, list->count);
+	while (wants_more(search, in_vain) && (list->has_cursor || !has_begun))
 	{
+		int added;
+		int due;
+
 		CHECK_FOR_INTERRUPTS();
 		has_begun |= !list->has_cursor;
-		walk_on(search->claim);
-		try_list(search);
+		due = walk_on(search->claim, &added);
+		in_vain += search->found > 0 && due == 0;
+		try_list(search, has_tried_all ? added : list->count);
+		has_tried_all = true;
 	}
 	for (int i = before; i < search->found; i++)
 		search->deliveries[i].row.is_of_walk = true;
+	/* A caller who asks for a number of rows gets them, unless the walk has become expensive. */
+	if (search->found > 0 && search->found < search->limit && !search->rests &&
+		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
+		list->rest = RESTING_CLAIMS * Max(in_vain, 1);
 }
 
 bool
@@ -376,32 +449,121 @@ rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate)
 
 /* -------------------------------------------------------------------- the claim */
 
+/*
+ * Take the candidates that are the heads of their keys, with one statement for all.  Leave room for
+ * the candidates without a key.  try_series finds the heads that this statement misses.
+ */
+static void
+take_heads(Search *search, const RsDelivery *const *candidates, int count)
+{
+	static const rs_operation operations[3] = {RS_OP_CLAIM_HEADS_ROW, RS_OP_CLAIM_HEADS_PAYLOAD};
+	RsEngine *engine = search->claim->engine;
+	const RsQueue *queue = &engine->subscription->queue;
+	RsDelivery *deliveries = search->deliveries + search->found;
+	const RsDelivery *locked[RS_MAX_GUARDS];
+	Datum ids[RS_MAX_GUARDS];
+	Datum keys[RS_MAX_GUARDS];
+	int room = search->limit - search->found;
+	int guards = 0;
+	RsValues values;
+	int found;
+
+	Assert(room <= RS_MAX_GUARDS);
+	for (int i = 0; i < count && guards < room; i++)
+	{
+		const RsDelivery *candidate = candidates[i];
+
+		if (!candidate->row.has_series)
+			room -= !search->has_loose;
+		else if (!is_running(search, candidate->row.series) &&
+				 rs_guard_try(&candidate->lock.guard, false))
+		{
+			ids[guards] = candidate->row.id;
+			keys[guards] = candidate->row.series;
+			locked[guards++] = candidate;
+		}
+	}
+	if (guards == 0)
+		return;
+
+	rs_claim_values(engine, guards, &values);
+	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, guards));
+	rs_value_set(&values, RS_PARAM_PARTITION_KEYS,
+				 rs_array(queue->type[RS_ROLE_PARTITION_KEY], keys, guards));
+	found = rs_find(engine, operations, false, &values, deliveries);
+	search->found += found;
+
+	/* Give each row its key, and release the guards of the other keys. */
+	for (int i = 0; i < guards; i++)
+	{
+		int row = 0;
+
+		while (row < found && (deliveries[row].row.has_series ||
+							   !datum_image_eq(deliveries[row].row.id, ids[i],
+											   engine->id_type.byval, engine->id_type.length)))
+			row++;
+		if (row < found)
+			set_series(engine, &deliveries[row], keys[i]);
+		else
+			rs_guard_release(&locked[i]->lock.guard, false);
+	}
+}
+
+/* Find up to "sought" due rows, and return their number.  Try their keys, and rows without one. */
+static int
+try_first_rows(Search *search, int sought)
+{
+	RsClaim *claim = search->claim;
+	RsDelivery *rows = palloc0(sizeof(RsDelivery) * sought);
+	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * sought);
+	int due = rs_find_first(claim, true, rows, sought);
+	bool has_tried_loose = false;
+	int count = 0;
+
+	for (int i = 0; i < due; i++)
+	{
+		if (!rows[i].row.has_series || !rs_is_repeated(rows, i))
+			candidates[count++] = &rows[i];
+	}
+	/* Another worker can take a row of another key. */
+	claim->outlook.may_be_more = count > 1;
+
+	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
+	if (count > 1 && search->limit > 1 && !claim->engine->subscription->coalescing &&
+		claim->engine->form->locks_rows)
+		take_heads(search, candidates, count);
+	for (int i = 0; i < count && search->found < search->limit; i++)
+	{
+		const RsClaimedRow *row = &candidates[i]->row;
+
+		if (row->has_series || !has_tried_loose)
+			(void) try_series(search,
+							  (NullableDatum){.value = row->series, .isnull = !row->has_series});
+		has_tried_loose |= !row->has_series;
+	}
+	return due;
+}
+
 static void
 search_keys(Search *search)
 {
 	RsClaim *claim = search->claim;
 	TimestampTz began = GetCurrentTimestamp();
-	RsDelivery candidates[RS_MAX_CANDIDATES] = {0};
-	int count = rs_find_first(claim, true, candidates, RS_MAX_CANDIDATES);
-	bool has_loose = false;
+	int sought = search->rests ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
+	bool may_miss_rows = claim->is_requested && claim->engine->mark.is_set;
+	int count = try_first_rows(search, sought);
 
-	/* Try the keys of the first due rows, and the rows without a key. */
-	claim->outlook.may_be_more = false;
-	for (int i = 0; i < count; i++)
+	/*
+	 * If keys repeat or are busy, look a little further, because the walk ignores claim order.
+	 * This search starts at the beginning, so it also finds the rows in front of a mark.
+	 */
+	if ((count == sought || may_miss_rows) && search->found < search->limit && search->limit > 1 &&
+		!search->rests)
 	{
-		const RsDelivery *candidate = &candidates[i];
-		bool is_loose = !candidate->row.has_series;
-		bool is_repeated = is_loose ? has_loose : rs_is_repeated(candidates, i);
-
-		has_loose |= is_loose;
-		if (!is_repeated && search->found < search->limit)
-			(void) try_series(search,
-							  (NullableDatum){.value = candidate->row.series, .isnull = is_loose});
-		/* Another worker can take a row of another key. */
-		if (i > 0 && (!is_repeated || is_loose))
-			claim->outlook.may_be_more = true;
+		sought *= 4;
+		count = try_first_rows(search, sought);
 	}
-	if (count > 0 && search->found == 0)
+	if (count > 0 && (search->found == 0 || (count == sought && wants_more(search, 0))))
 		search_series(search);
 	if (count == 0 || search->found > 0)
 		return;
@@ -412,13 +574,15 @@ search_keys(Search *search)
 int
 rs_claim_series(RsClaim *claim, int limit)
 {
-	const RsEngine *engine = claim->engine;
+	RsEngine *engine = claim->engine;
 	const RsSubscription *subscription = engine->subscription;
 	/* A new snapshot needs a new transaction, which would release the rows claimed before. */
 	Search search = {.claim = claim,
 					 .deliveries = claim->deliveries,
-					 .limit = IsolationUsesXactSnapshot() ? 1 : limit};
+					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
+					 .rests = list_of(engine)->rest > 0};
 
+	engine->series.list->rest -= search.rests;
 	if (rs_table_series(&subscription->queue.table) == RS_SERIES_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)

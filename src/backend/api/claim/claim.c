@@ -238,7 +238,9 @@ find_unclaimed(RsClaim *claim)
 
 	rs_skip_before_claim(engine);
 	/* SKIP LOCKED does not skip the rows of this transaction. */
-	engine->skipped.claimed = rs_claimed_deliveries(engine);
+	engine->skipped.claimed = rs_claimed_deliveries(engine, /* with_settled */ true);
+	/* A session can lock its own guards again, so they do not protect the series of these rows. */
+	claim->unsettled = rs_claimed_deliveries(engine, /* with_settled */ false);
 	PG_TRY();
 	{
 		count = rs_find_rows(claim, claim->capacity);
@@ -261,16 +263,12 @@ claim_rows(RsEngine *engine, int limit)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = rs_claimed_count(engine);
-	RsClaim claim = {.engine = engine};
+	RsClaim claim = {.engine = engine, .is_requested = true};
 
 	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
-	/*
-	 * With coalescing, claim nothing if this transaction has claimed rows already.  A new run could
-	 * include those rows again, because it takes the older rows of its key.
-	 */
-	if (limit <= 0 || (subscription->coalescing && before > 0))
+	if (limit <= 0)
 		return claim;
 
 	rs_claim_allocate(&claim, limit);

@@ -50,7 +50,7 @@ extern int rs_claimed_count(const RsEngine *engine);
 extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 
 /* Return the deliveries that this transaction has claimed from the engine. */
-extern List *rs_claimed_deliveries(const RsEngine *engine);
+extern List *rs_claimed_deliveries(const RsEngine *engine, bool with_settled);
 
 /* ------------------------------------------------------------- claim_row.c */
 

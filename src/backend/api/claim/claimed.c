@@ -53,17 +53,18 @@ rs_claimed_count(const RsEngine *engine)
 }
 
 List *
-rs_claimed_deliveries(const RsEngine *engine)
+rs_claimed_deliveries(const RsEngine *engine, bool with_settled)
 {
 	List *deliveries = NIL;
 	ListCell *cell;
 
 	foreach (cell, claimed)
 	{
-		RsDelivery *delivery = &((RsClaimed *) lfirst(cell))->delivery;
+		RsClaimed *entry = lfirst(cell);
 
-		if (delivery->engine == engine)
-			deliveries = lappend(deliveries, delivery);
+		if (entry->delivery.engine == engine &&
+			(with_settled || entry->settled_by == InvalidSubTransactionId))
+			deliveries = lappend(deliveries, &entry->delivery);
 	}
 	return deliveries;
 }
