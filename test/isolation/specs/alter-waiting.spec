@@ -6,7 +6,6 @@
 setup
 {
 	SET client_min_messages = warning;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE jobs (id int PRIMARY KEY, payload jsonb);
 	CREATE TABLE dead (id int PRIMARY KEY, payload jsonb, extra int);
 	CREATE TABLE done (id int, payload text);
@@ -24,7 +23,6 @@ teardown
 {
 	SET client_min_messages = warning;
 	DROP TABLE jobs, dead, done CASCADE;
-	DROP EXTENSION ruststream CASCADE;
 }
 
 session worker

@@ -6,7 +6,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, payload text);
 	CREATE TABLE k (id integer PRIMARY KEY, payload text);
 	CREATE TABLE done (queue text, tasks text, session name DEFAULT current_setting('application_name'));
@@ -36,7 +35,6 @@ setup
 teardown
 {
 	DROP TABLE q, k, done CASCADE;
-	DROP EXTENSION ruststream CASCADE;
 }
 
 session first

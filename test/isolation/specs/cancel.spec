@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE ROLE regress_ruststream_stranger;
 	CREATE TABLE q (id text PRIMARY KEY, payload text, attempt integer DEFAULT 1);
 	CREATE TABLE other_q (id text PRIMARY KEY, payload text);
@@ -88,7 +87,6 @@ teardown
 	DROP TABLE q, other_q, keyed, leased, done;
 	DROP FUNCTION work, stubborn, wait, waiter, await_cancel;
 	DROP PROCEDURE steps;
-	DROP EXTENSION ruststream;
 	DROP ROLE regress_ruststream_stranger;
 }
 

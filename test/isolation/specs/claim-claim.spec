@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, payload text);
 	CREATE TABLE done (task text, session name DEFAULT current_setting('application_name'));
 
@@ -28,7 +27,6 @@ teardown
 {
 	DROP TABLE q, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session first

@@ -6,7 +6,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE item (category text);
 	CREATE TABLE counted (category text PRIMARY KEY, items bigint, runs int DEFAULT 1);
 	SELECT ruststream.create_queue('q', partition_key => true);
@@ -28,7 +27,6 @@ teardown
 {
 	DROP FUNCTION count_items;
 	DROP TABLE q, item, counted;
-	DROP EXTENSION ruststream;
 }
 
 session gate

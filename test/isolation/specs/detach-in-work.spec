@@ -5,7 +5,6 @@
 setup
 {
 	SET client_min_messages = warning;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE jobs (id int PRIMARY KEY, payload jsonb, attempt int);
 	CREATE TABLE done (attempt int);
 	CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
@@ -21,7 +20,6 @@ teardown
 	SET client_min_messages = warning;
 	DROP TABLE jobs, done CASCADE;
 	DROP FUNCTION handle;
-	DROP EXTENSION ruststream CASCADE;
 }
 
 session worker

@@ -8,7 +8,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer, payload text, attempt integer DEFAULT 1, locked_until timestamptz);
 	CREATE INDEX ON q (grp, priority NULLS FIRST, id);
 	CREATE INDEX ON q (grp, locked_until) WHERE locked_until IS NOT NULL;
@@ -33,7 +32,6 @@ teardown
 {
 	DROP TABLE q, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session first

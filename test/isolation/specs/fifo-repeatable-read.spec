@@ -9,7 +9,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer, payload text);
 	CREATE INDEX ON q (grp, priority NULLS FIRST, id);
 	CREATE TABLE done (task text, session name DEFAULT current_setting('application_name'));
@@ -33,7 +32,6 @@ teardown
 {
 	DROP TABLE q, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session first

@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, priority integer, attempt integer NOT NULL DEFAULT 1);
 	CREATE TABLE done (id integer, session name DEFAULT current_setting('application_name'));
 	CREATE INDEX q_claims ON q (priority NULLS FIRST, id);
@@ -33,7 +32,6 @@ teardown
 {
 	DROP FUNCTION work;
 	DROP TABLE q, done;
-	DROP EXTENSION ruststream;
 }
 
 session old

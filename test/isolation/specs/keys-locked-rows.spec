@@ -4,7 +4,6 @@
 setup
 {
 	SET client_min_messages = warning;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE jobs (id int PRIMARY KEY, account int, payload jsonb);
 	CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql AS '';
 	INSERT INTO jobs SELECT i, CASE WHEN i <= 20 THEN 0 ELSE i END, '1' FROM generate_series(1, 50) AS i;
@@ -15,7 +14,6 @@ teardown
 	SET client_min_messages = warning;
 	DROP TABLE jobs CASCADE;
 	DROP FUNCTION handle;
-	DROP EXTENSION ruststream CASCADE;
 }
 
 session worker

@@ -6,7 +6,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE account (id integer PRIMARY KEY, balance integer);
 	INSERT INTO account VALUES (7, 100), (8, 100);
 	CREATE TABLE deposit (id integer PRIMARY KEY, account integer, attempt integer DEFAULT 1);
@@ -42,7 +41,6 @@ teardown
 {
 	DROP FUNCTION work, put, take;
 	DROP TABLE deposit, withdrawal, account, done;
-	DROP EXTENSION ruststream;
 }
 
 session first

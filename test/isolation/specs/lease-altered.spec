@@ -12,7 +12,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, payload text, attempt integer DEFAULT 1, locked_until timestamptz);
 	CREATE TABLE done (task text, attempt integer);
 
@@ -38,7 +37,6 @@ teardown
 	DROP SCHEMA IF EXISTS lease_altered;
 	DROP TABLE q, done;
 	DROP FUNCTION work, gate;
-	DROP EXTENSION ruststream;
 }
 
 session drains

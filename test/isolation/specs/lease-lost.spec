@@ -8,7 +8,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, payload text, attempt integer DEFAULT 1, locked_until timestamptz,
 		processed_at timestamptz);
 	CREATE INDEX ON q (id) WHERE processed_at IS NULL;
@@ -37,7 +36,6 @@ teardown
 {
 	DROP TABLE q, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session first

@@ -6,7 +6,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, grp text NOT NULL, payload text, headers jsonb DEFAULT jsonb_build_object('ruststream-origin-group', 'live'),
 		processed_at timestamptz);
 	CREATE INDEX ON q (grp, id) WHERE processed_at IS NULL;
@@ -48,7 +47,6 @@ teardown
 {
 	DROP TABLE q, keyed, leased, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session drains

@@ -8,7 +8,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, key text, priority integer, payload text);
 	CREATE INDEX ON q (priority NULLS FIRST, id);
 	CREATE INDEX ON q (key, priority NULLS FIRST, id);
@@ -31,7 +30,6 @@ teardown
 {
 	DROP TABLE q, done;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 session first

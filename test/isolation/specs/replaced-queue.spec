@@ -4,7 +4,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION IF NOT EXISTS ruststream;
 	CREATE SCHEMA rs_replaced;
 	CREATE TABLE rs_replaced.item (id int PRIMARY KEY);
 	CREATE FUNCTION rs_replaced.follow(id int) RETURNS void LANGUAGE sql AS '';

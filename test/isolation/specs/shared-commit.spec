@@ -4,7 +4,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE q (id integer PRIMARY KEY, attempt integer NOT NULL DEFAULT 1, payload text);
 	CREATE TABLE done (task text, session name DEFAULT current_setting('application_name'));
 	CREATE TABLE gate (id integer PRIMARY KEY);
@@ -40,7 +39,6 @@ teardown
 {
 	DROP TABLE q, done, gate;
 	DROP FUNCTION work, cancel_and_wait;
-	DROP EXTENSION ruststream;
 }
 
 session first

@@ -8,7 +8,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v text);
 	INSERT INTO t VALUES (1, 'old'), (2, 'old');
 	CREATE TABLE seen (reading integer, rows text);
@@ -36,7 +35,6 @@ teardown
 {
 	DROP TABLE q_rc, q_rr, t, seen;
 	DROP FUNCTION reads;
-	DROP EXTENSION ruststream;
 }
 
 session writer

@@ -8,7 +8,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v integer);
 	INSERT INTO t VALUES (1, 0), (2, 0);
 	CREATE SEQUENCE run;
@@ -52,7 +51,6 @@ teardown
 	DROP TABLE q_rr, q_rc, t, seen;
 	DROP SEQUENCE run;
 	DROP FUNCTION work;
-	DROP EXTENSION ruststream;
 }
 
 # A short deadlock_timeout, so that PostgreSQL cancels this session.

@@ -10,7 +10,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v text);
 	INSERT INTO t VALUES (1, 'old'), (2, 'old');
 	CREATE TABLE writer (xid xid8);
@@ -43,7 +42,6 @@ teardown
 {
 	DROP TABLE q_rc, q_rr, q_ser, t, writer, seen;
 	DROP FUNCTION reads;
-	DROP EXTENSION ruststream;
 }
 
 session writer

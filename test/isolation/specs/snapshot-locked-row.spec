@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v text);
 	INSERT INTO t VALUES (1, 'old');
 	CREATE TABLE seen (reading integer, rows text, own text);
@@ -37,7 +36,6 @@ teardown
 {
 	DROP TABLE q_rc, q_rr, t, seen;
 	DROP FUNCTION reads;
-	DROP EXTENSION ruststream;
 }
 
 session one

@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v text);
 	CREATE TABLE q_rc (id integer PRIMARY KEY, payload text, attempt integer NOT NULL DEFAULT 1);
 	CREATE TABLE q_rr (LIKE q_rc INCLUDING ALL);
@@ -49,7 +48,6 @@ teardown
 	DROP TABLE q_rc, q_rr, q_ser, t;
 	DROP FUNCTION writes;
 	DROP FUNCTION settles;
-	DROP EXTENSION ruststream;
 }
 
 session delivery

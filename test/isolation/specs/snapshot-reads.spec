@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v text);
 	INSERT INTO t VALUES (1, 'old');
 	CREATE TABLE seen (subscription text, reading integer, level text DEFAULT current_setting('transaction_isolation'), v text);
@@ -42,7 +41,6 @@ teardown
 {
 	DROP TABLE q_rc, q_rr, q_ser, q_none, t, seen;
 	DROP FUNCTION reads;
-	DROP EXTENSION ruststream;
 }
 
 session delivery

@@ -10,7 +10,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE t (k integer PRIMARY KEY, v integer);
 	INSERT INTO t VALUES (1, 0);
 	CREATE TABLE q_rc (id integer PRIMARY KEY, payload text, attempt integer NOT NULL DEFAULT 1);
@@ -41,7 +40,6 @@ teardown
 {
 	DROP TABLE q_rc, q_rr, q_ser, t;
 	DROP FUNCTION adds;
-	DROP EXTENSION ruststream;
 }
 
 session delivery

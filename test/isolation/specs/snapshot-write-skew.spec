@@ -7,7 +7,6 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE EXTENSION ruststream;
 	CREATE TABLE doctor (k integer PRIMARY KEY, on_call boolean DEFAULT true);
 	INSERT INTO doctor VALUES (1), (2);
 	CREATE TABLE effect (task text PRIMARY KEY, what text);
@@ -42,7 +41,6 @@ teardown
 {
 	DROP TABLE q_rr, q_ser, doctor, effect;
 	DROP FUNCTION leaves;
-	DROP EXTENSION ruststream;
 }
 
 session one
