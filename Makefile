@@ -144,7 +144,7 @@ cppcheck:
 # headers.
 clang-check:
 	rm -rf src/client/build-clang
-	$(MAKE) -s -C src/client BUILD=build-clang CC=$(CLANG) CLIENT_CFLAGS=-Werror all
+	$(MAKE) -s -C src/client BUILD=build-clang CC=$(CLANG) CFLAGS=-O0 CLIENT_CFLAGS=-Werror all
 	rm -rf src/client/build-clang
 	for file in $(CORE_SOURCES) $(BACKEND_SOURCES); do \
 		$(CLANG) -fsyntax-only -std=gnu11 $(RUSTSTREAM_WARNINGS) -Werror \

@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish eventually said appears sql refuses wait_for url program documented long_run);
+our @EXPORT = qw(new_database run must start finish has_ended eventually said appears sql refuses wait_for url program documented long_run);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -83,6 +83,13 @@ sub finish
 	delete $running{ $child->{pid} };
 	my $code = $? & 127 ? -($? & 127) : $? >> 8;
 	return ($code, map { contents("$child->{files}.$_") } qw(out err));
+}
+
+# Return true if a process of start has ended, so that finish does not wait.
+sub has_ended
+{
+	my ($child) = @_;
+	return contents("/proc/$child->{pid}/stat") =~ /\) Z /;
 }
 
 # Poll until a function returns true, and then return true.  Die after a minute.  So a wait for a setup needs no check,

@@ -160,14 +160,16 @@ wait_ms(int ms)
 	(void) nanosleep(&time, NULL);
 }
 
-static void
+static bool
 write_effect(ruststream_delivery *delivery)
 {
 	char *text = sqlite3_mprintf("INSERT INTO effect (what) VALUES (%Q)", delivery->payload);
+	bool is_written = sqlite3_exec(delivery->connection, text, NULL, NULL, NULL) == SQLITE_OK;
 
-	if (sqlite3_exec(delivery->connection, text, NULL, NULL, NULL) != SQLITE_OK)
+	if (!is_written)
 		printf("# %s\n", sqlite3_errmsg(delivery->connection));
 	sqlite3_free(text);
+	return is_written;
 }
 
 /* ----------------------------------------------------------------- callbacks */
@@ -178,7 +180,9 @@ by_payload(ruststream_delivery *delivery, void *arg)
 	const char *payload = delivery->payload;
 
 	(void) arg;
-	write_effect(delivery);
+	/* On a slow machine, other workers can keep the database busy until the timeout. */
+	if (!write_effect(delivery))
+		return RUSTSTREAM_RETRY;
 	if (strcmp(payload, "discard") == 0)
 		return RUSTSTREAM_DISCARD;
 	if (strcmp(payload, "later") == 0)

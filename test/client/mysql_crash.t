@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(start finish long_run);
+use ClientTest qw(start finish has_ended eventually long_run);
 use MysqlTest;
 use POSIX ();
 use Test::More;
@@ -56,17 +56,18 @@ for my $form (long_run() ? sort keys %POINTS : ())
 {
 	my $rows = 0;
 	new_queue($form);
-	subscribe($EFFECT, qw(--lease 1s --workers 2));
+	subscribe($EFFECT, qw(--lease 1s --workers 2 --poll-interval 50ms));
 	my @workers = map { start({}, 'work', $url) } 1 .. 2;
 	for my $point (@{ $POINTS{$form} })
 	{
-		my $code = 0;
-		while ($code == 0) # the others may have been quicker
-		{
-			sql('INSERT INTO jobs (payload) SELECT seq FROM seq_1_to_100');
-			$rows += 100;
-			($code) = finish(start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url, '--drain'));
-		}
+		my $victim = start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url);
+
+		# Keep publishing, because the others also take rows.
+		eventually {
+			$rows += 10, sql('INSERT INTO jobs (payload) SELECT seq FROM seq_1_to_10') if sql('SELECT COUNT(*) FROM jobs') < 30;
+			has_ended($victim);
+		};
+		my ($code) = finish($victim);
 		is($code, -9, "$form, with other workers: killed $point");
 	}
 	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), "$form: several processes empty a queue, though others are killed");
