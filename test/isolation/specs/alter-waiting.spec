@@ -23,6 +23,7 @@ teardown
 {
 	SET client_min_messages = warning;
 	DROP TABLE jobs, dead, done CASCADE;
+	DROP FUNCTION handle;
 }
 
 session worker
