@@ -226,6 +226,8 @@ bind_schedule(const RsRow *row, RsSubscription *subscription)
 				errhint("Create the schedule with ruststream.schedule, and do not change these "
 						"settings."));
 	subscription->queue.schedule = subscription->id;
+	/* Our own trigger keeps the row, and a schedule that is behind is due again immediately. */
+	subscription->queue.may_undo = false;
 }
 
 /*
