@@ -51,7 +51,7 @@ foreach my $kind (sort keys %kinds)
 
 		# The last row waits behind the first one, if the queue has series.
 		make($name, $kinds{$kind}[0], "$kinds{$kind}[1], workers => 2",
-			qq{SELECT i, CASE WHEN i <= $bad THEN '$seconds' ELSE '"good"' END::jsonb, 100000 + i % ($bad + 1)
+			qq{SELECT i, CASE WHEN i <= $bad THEN '$seconds' ELSE '"good"' END::jsonb, 100000 + (i - 1) % ($bad + 1)
 			FROM generate_series(1, $bad + 2) AS i});
 		wait_for($node, "SELECT NOT EXISTS (SELECT FROM $name WHERE id = $bad + 1)", "$kind: a good row passes $bad bad rows");
 		is($node->safe_psql('postgres', "SELECT count(*) FROM $name WHERE id = $bad + 2"), 1, "$kind: the order is kept")
