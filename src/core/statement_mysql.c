@@ -282,15 +282,17 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * The second statement adds FOR UPDATE SKIP LOCKED, and also counts the leased rows.  If both
 	 * statements find the same number of rows and none is leased, no row of the group is being
-	 * processed, and all of them are locked now.
+	 * processed, and all of them are locked now.  Its third count includes expired leases.
 	 */
-	[RS_OP_COUNT_GROUP] = {.statements = {"SELECT COUNT(*)" ROWS READ_GROUP UNPROCESSED,
-										  "SELECT COUNT(*), [locked_until:COUNT(CASE WHEN"
-										  " ruststream_row.{locked_until} > :now THEN 1 END)]"
-										  "[!locked_until:0]" ROWS READ_GROUP UNPROCESSED
-										  " FOR UPDATE SKIP LOCKED"},
-						   .needs = RS_ROLE_GROUP,
-						   .forms = UNKEYED},
+	[RS_OP_COUNT_GROUP] =
+		{.statements = {"SELECT COUNT(*)" ROWS READ_GROUP UNPROCESSED,
+						"SELECT COUNT(*), [locked_until:COUNT(CASE WHEN"
+						" ruststream_row.{locked_until} > :now THEN 1 END)]"
+						"[!locked_until:0], "
+						"[locked_until:COUNT(ruststream_row.{locked_until})][!locked_until:0]" ROWS
+							READ_GROUP UNPROCESSED " FOR UPDATE SKIP LOCKED"},
+		 .needs = RS_ROLE_GROUP,
+		 .forms = UNKEYED},
 
 	/*
 	 * SELECT ruststream_row.`id`, the key, CONCAT(ruststream_row.`partition_key`) FROM .. WHERE ..
@@ -575,22 +577,25 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 					  .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
-	 * List the rows of row :id's series that have the lease of another claim.  It had expired when
-	 * this claim chose its row, but an extension may have been committed since.
+	 * List the rows of row :id's partition key that have the lease of another claim.  It had
+	 * expired when this claim chose its row, but an extension may have been committed since.
 	 */
 	[RS_OP_EXPIRED] =
 		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"
 						" STRAIGHT_JOIN {table} AS ruststream_row" WHERE
 						" ruststream_chosen.{id} = :id" UNPROCESSED
-						" AND ruststream_row.{locked_until} <> :token[fifo:" READ_GROUP "]"
-						"[!fifo: AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"
-						" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)]"},
+						" AND ruststream_row.{locked_until} <> :token"
+						" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"
+						" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
-		 .series = RS_WITH_SERIES(RS_SERIES_GROUP) | RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
-	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW},
+		 .series = KEYS},
+
+	/* Clear the lease of such a row, or all leases of a FIFO group whose rows the claim has locked.
+	 */
+	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} AS ruststream_row[fifo:{index}] SET " END_LEASE
+									 "[!fifo:" THIS_ROW "][fifo:" READ_GROUP UNPROCESSED "]"},
 					  .needs = RS_ROLE_LOCKED_UNTIL,
-					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) |
-								RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) | KEYS},
 
 	/*
 	 * INSERT INTO `db`.`table`

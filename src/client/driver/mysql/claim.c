@@ -251,7 +251,7 @@ static bool
 claim_fifo_head(rs_binding *with, rs_rows *rows)
 {
 	rs_session *base = with->session;
-	rs_rows counts = {.arena = rows->arena}; /* unlocked rows, and the leased ones among them */
+	rs_rows counts = {.arena = rows->arena}; /* unlocked rows, live leases, all leases */
 	int64_t all;
 
 	/* If the second count is lower, a row is locked.  If it is higher, a row was inserted. */
@@ -273,7 +273,9 @@ claim_fifo_head(rs_binding *with, rs_rows *rows)
 	/* If the head is not due, or if this worker skips it, the rows behind it wait. */
 	if (rows->count > 0 && (rows->row[0][4].integer == 0 || rs_is_skipped(base, &rows->row[0][0])))
 		rows->count = 0;
-	return true;
+	/* The delivery of an expired lease may still run.  It must not go on after ours has begun. */
+	return rows->count == 0 || counts.row[counts.count - 1][2].integer == 0 ||
+		   rs_run(with, RS_OP_REVOKE, NULL);
 }
 
 /* ------------------------------------------------------------- all tables */
