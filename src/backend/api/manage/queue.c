@@ -373,6 +373,7 @@ create_table(Oid schema, const char *name, const NewQueue *new_queue)
 	rs_execute_as_caller(psprintf("CREATE TABLE %s (%s)",
 								  quote_qualified_identifier(get_namespace_name(schema), name),
 								  columns.data));
+	rs_require_same(OidIsValid(get_relname_relid(name, schema)), name);
 	return get_relname_relid(name, schema);
 }
 
@@ -467,6 +468,7 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	missing = rs_queue_missing_indexes(&queue);
 	foreach (cell, missing)
 		rs_execute_as_caller(lfirst(cell));
+	rs_require_same(rs_queue_missing_indexes(&queue) == NIL, rs_relation_label(relid));
 	attach(&row);
 	return relid;
 }
