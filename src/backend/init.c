@@ -47,8 +47,8 @@ define_settings(void)
 	DefineCustomIntVariable(
 		"ruststream.max_workers",
 		"Sets how many workers may run at the same time in all databases together.",
-		"The default is half of max_worker_processes, minus one.", &rs_max_workers,
-		Max(max_worker_processes / 2 - 1, 1), 0, 1024,
+		"The default is half of max_worker_processes. One role may have three quarters of them.",
+		&rs_max_workers, Max(max_worker_processes / 2, 1), 0, 1024,
 		process_shared_preload_libraries_in_progress ? PGC_POSTMASTER : PGC_SIGHUP, 0, NULL, NULL,
 		NULL);
 

@@ -220,13 +220,13 @@ wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND 
 is_extended('jobs', 20, 6, 'the new heartbeat extends the lease');
 is(begun(20), '1', 'the row was not delivered a second time');
 
-# A new supervisor finds the heartbeat that it did not start.
+# A new launcher finds the heartbeat that it did not start.
 $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres',
-	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
+	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'");
 wait_for($node,
-	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND state = 'idle'",
-	'a terminated supervisor is started again');
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream launcher' AND state = 'idle'",
+	'a terminated launcher is started again');
 is(heartbeat_of('clerk'), $pid, 'the heartbeat was not replaced');
 is_extended('jobs', 20, 7, 'the heartbeat still extends the lease');
 
@@ -426,9 +426,8 @@ $node->stop('fast');
 
 # --------------------------------------------------------------- too few processes
 
-# max_worker_processes allows our launcher, the logical replication launcher, a supervisor, and
-# one more process.
-my $small = new_node('few', conf => 'max_worker_processes = 4');
+# max_worker_processes allows our launcher, the logical replication launcher, and one more process.
+my $small = new_node('few', conf => 'max_worker_processes = 3');
 $small->safe_psql('postgres', <<'SQL');
 SELECT ruststream.create_queue('plain');
 CREATE FUNCTION handle(job plain) RETURNS void LANGUAGE sql AS '';
@@ -446,14 +445,6 @@ wait_for($small,
 	'status shows that there is no process for the heartbeat');
 $small->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($small, 'jobs', 'the tasks of that subscription are delivered anyway');
-$small->append_conf('postgresql.conf', 'ruststream.workers = off');
-$small->reload;
-wait_for($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'",
-	'the heartbeat starts when the worker has exited');
-$small->append_conf('postgresql.conf', 'ruststream.workers = on');
-$small->reload;
-$small->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
-wait_for_empty($small, 'jobs', 'the heartbeat leaves the last process to a worker');
 $small->stop;
 
 done_testing();

@@ -74,7 +74,7 @@ wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q2' AND id = 1000",
 	'another worker serves the other subscriptions', '1');
 
 # A delayed row is due while all workers are busy.
-my $most = $node->safe_psql('postgres', 'SHOW ruststream.max_workers');
+my $most = 3;    # one role's share of the four workers
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 3 .. $most;
 wait_until($node, "SELECT count(*) $workers AND wait_event = 'advisory'", $most - 1);
 $node->safe_psql('postgres',

@@ -98,7 +98,7 @@ SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'),
 SQL
 wait_for($full, "SELECT state = 'no_slot' AND explanation LIKE '%supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
 wait_for($full, "SELECT cause FROM ruststream.why('jobs', '1')", 'why says that no process is free', 'no_slot');
-$full->append_conf('postgresql.conf', "max_worker_processes = 4\nruststream.max_workers = 1");
+$full->append_conf('postgresql.conf', "max_worker_processes = 3\nruststream.max_workers = 1");
 $full->restart;
 wait_for_empty($full, 'jobs', 'the task is delivered after max_worker_processes was raised');
 

@@ -93,7 +93,7 @@ for my $kind ('worker', 'supervisor', 'launcher')
 	wait_for_empty($node, 'jobs', "rows are delivered after the $kind was terminated");
 }
 
-# A new supervisor finds the workers that it did not start, and knows that they are busy.
+# A new launcher finds the workers that it did not start, and knows that they are busy.
 $node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 2)");
 my $gate = $node->background_psql('postgres');
 my $in_work = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'";
@@ -101,9 +101,9 @@ $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) SELECT '{"gate": 1}' FROM generate_series(1, 3)));
 wait_for($node, "SELECT count(*) = 2 $in_work", 'a second worker starts when the first is busy, up to the limit of the subscription');
 $node->safe_psql('postgres',
-	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
+	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'");
 $node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 3)");
-wait_for($node, "SELECT count(*) = 3 $in_work", 'a new supervisor starts a third worker');
+wait_for($node, "SELECT count(*) = 3 $in_work", 'a new launcher starts a third worker');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for_empty($node, 'jobs', 'all rows are delivered');
 wait_for($node, workers(1), 'afterwards, all workers except one exit');
@@ -230,8 +230,8 @@ ok($node->stop('fast', fail_ok => 1), 'a fast shutdown ends all processes');
 # --------------------------------------------------------------- too few slots
 
 # There are two roles, but only one worker can run.  First ruststream.max_workers is the limit, and
-# then max_worker_processes.  (The launcher, the launcher of logical replication, a supervisor and a
-# worker use four processes.)
+# then max_worker_processes.  (The launcher, the launcher of logical replication, and a worker or a
+# supervisor use three processes.)
 my $small = new_node('small', conf => "ruststream.max_workers = 1");
 $small->safe_psql('postgres', <<'SQL');
 CREATE ROLE first LOGIN;
@@ -283,7 +283,7 @@ for my $limit ('max_workers', 'max_worker_processes')
 		"$limit: status shows no waiting subscription any more");
 	$blocker->quit;
 	$small->stop;
-	$small->append_conf('postgresql.conf', "ruststream.max_workers = 8\nmax_worker_processes = 4");
+	$small->append_conf('postgresql.conf', "ruststream.max_workers = 8\nmax_worker_processes = 3");
 	$small->start;
 }
 $small->stop;
@@ -304,7 +304,7 @@ is($plain->safe_psql('postgres', 'SELECT count(*) FROM done'), '2',
 is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0',
 	'without preloading, stat_worker shows no workers');
 is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'workers_off', 'without preloading, status says so');
-is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"), '15',
+is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"), '16',
 	'without preloading, the settings exist');
 $plain->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
 $plain->stop;

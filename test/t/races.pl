@@ -68,9 +68,9 @@ SQL
 	$before = $watcher->query_safe('SELECT clock_timestamp()');
 	kill 'STOP', $postmaster;
 	kill 'TERM', $worker;
-	$crash->poll('the supervisor to give the slot to the next worker', sub {
+	$crash->poll('the launcher to give the slot to the next worker', sub {
 		return $watcher->query_safe("SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker) AND state = 'idle'"
-			  . " AND state_change > '$before' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'") eq 't';
+			  . " AND state_change > '$before' FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'") eq 't';
 	});
 	kill 'CONT', $publisher_pid;
 	$answer = eval { $publisher->query_safe('SELECT 1') };
@@ -171,18 +171,18 @@ SQL
 	append_to_file($script, "CALL ruststream.drain('leased');\n");
 	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	stop_at('drain_checked:1:stop');
-	$drains = IPC::Run::start([ 'pgbench', '-n', '-c', 33, '-t', 1, '-f', $script, '-h', $node->host, '-p', $node->port, 'postgres' ],
+	$drains = IPC::Run::start([ 'pgbench', '-n', '-c', 25, '-t', 1, '-f', $script, '-h', $node->host, '-p', $node->port, 'postgres' ],
 		'>&', \$output);
 	$crash->poll('all sessions to be about to drain', sub {
 		@pids = split /\n/, $node->safe_psql('postgres', "SELECT pid FROM pg_stat_activity WHERE query LIKE 'CALL%' AND state = 'active'");
-		return 33 == grep { is_stopped($_) } @pids;
+		return 25 == grep { is_stopped($_) } @pids;
 	});
 	kill 'CONT', @pids;
-	wait_until($node, 'SELECT count(*) FROM ruststream.running_delivery', '32');
-	$node->wait_for_log(qr/32 sessions are draining already/);
+	wait_until($node, 'SELECT count(*) FROM ruststream.running_delivery', '24');
+	$node->wait_for_log(qr/too many sessions are draining/);
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	$drains->finish;
-	is(() = $output =~ /32 sessions are draining already/g, 1, 'the last session is refused');
+	is(() = $output =~ /too many sessions are draining/g, 1, 'the last session is refused');
 	wait_for_empty($node, 'leased', 'every task is delivered');
 	$gate->quit;
 	$crash->end_kills;

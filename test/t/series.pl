@@ -15,7 +15,7 @@ use Test::More;
 my $node = new_node('series', conf => <<'CONF');
 max_worker_processes = 40
 max_connections = 60
-ruststream.max_workers = 24
+ruststream.max_workers = 32
 restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
 synchronous_commit = off

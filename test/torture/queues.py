@@ -173,7 +173,7 @@ class Extension(Queues):
 	worker = 'ruststream worker'
 	server_settings = """
 shared_preload_libraries = 'ruststream'
-ruststream.max_workers = 4
+ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"

@@ -143,7 +143,7 @@ load_subscription(RsEngine *engine)
 		return true;
 
 	rs_stats_attach(engine->subscription);
-	rs_stats_broken(engine->subscription_id, "", "");
+	rs_duty_broken(engine->subscription_id, "", "");
 	if (engine->session->loaded != NULL)
 		engine->session->loaded(engine->subscription);
 	return true;

@@ -10,7 +10,7 @@
  * with the number of rows or the error.
  *
  * Between calls, the helper waits on its latch, outside any transaction.  It exits when its
- * caller has exited, after some time without a call, or if another caller finds no free process.
+ * caller has exited, after some time without a call, or if its process is needed.
  *
  *-------------------------------------------------------------------------
  */
@@ -260,16 +260,20 @@ retire(uint64 answered)
 }
 
 /*
- * Return true if this idle helper should exit, because another caller needs its process. Otherwise,
- * the next such caller sets our latch.
+ * Return true if this idle helper should exit, because another caller or the launcher needs its
+ * process.  Otherwise, the next such request sets our latch.
  */
 static bool
 gives_way(void)
 {
+	uint32 role;
+
 	if (rs_shared == NULL)
 		return false;
 	ConditionVariablePrepareToSleep(&rs_shared->helper_wanted);
-	return pg_atomic_exchange_u32(&rs_shared->lacks_helper, 0) != 0;
+	role = pg_atomic_read_u32(&rs_shared->lacks_helper);
+	return (role == RS_ANY_ROLE || role == shared->user) &&
+		   pg_atomic_compare_exchange_u32(&rs_shared->lacks_helper, &role, InvalidOid);
 }
 
 /* Wait for a request.  Exit if no more requests can come. */
@@ -311,6 +315,31 @@ receive(RsReader *reader, uint64 answered)
 
 /* ------------------------------------------------------------------------ main */
 
+static void
+leave_entry(int code, Datum arg)
+{
+	RsEntry *entry = (RsEntry *) DatumGetPointer(arg);
+
+	rs_entry_leave(entry, entry->cookie);
+}
+
+/* Attach to the entry that counts this process.  Return false if the caller has freed it. */
+static bool
+attach_entry(void)
+{
+	RsEntry *entry = &rs_shared->autonomous[shared->entry];
+	bool attached;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	attached = shared->cookie != 0 && entry->cookie == shared->cookie;
+	if (attached)
+		rs_entry_attach(entry);
+	LWLockRelease(rs_shared->lock);
+	if (attached)
+		on_shmem_exit(leave_entry, PointerGetDatum(entry));
+	return attached;
+}
+
 /* Attach to the queues.  Return false if the caller has exited. */
 static bool
 attach(dsm_handle handle)
@@ -321,6 +350,8 @@ attach(dsm_handle handle)
 	if (segment == NULL)
 		return false;
 	shared = dsm_segment_address(segment);
+	if (rs_shared != NULL && !attach_entry())
+		return false;
 	rs_autonomous_depth = shared->depth;
 	before_shmem_exit(say_goodbye, (Datum) 0);
 	SpinLockAcquire(&shared->mutex);

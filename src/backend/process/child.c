@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * child.c
- *	  Register, watch and stop the processes of a supervisor: workers and
- *	  heartbeats.
+ *	  Register, watch and stop workers and heartbeats.
  *
  *-------------------------------------------------------------------------
  */
@@ -14,7 +13,7 @@
 #include "postmaster/bgworker.h"
 #include "utils/memutils.h"
 
-#include "backend/process/supervisor.h"
+#include "backend/process/launcher.h"
 #include "backend/shmem/shared.h"
 
 bool
@@ -22,7 +21,7 @@ rs_child_adopt(RsChild *child, RsEntry *entry)
 {
 	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
 
-	if (entry->cookie == 0 || entry->database != MyDatabaseId)
+	if (entry->cookie == 0)
 		return false;
 	/* The process has not started.  Without its handle, we cannot know whether it ever will. */
 	if (entry->pid == 0)
@@ -32,6 +31,7 @@ rs_child_adopt(RsChild *child, RsEntry *entry)
 	}
 	*child = (RsChild){.entry = entry,
 					   .cookie = entry->cookie,
+					   .database = entry->database,
 					   .owner = entry->owner,
 					   .started_at = entry->attached_at,
 					   .attached = true,
@@ -41,7 +41,7 @@ rs_child_adopt(RsChild *child, RsEntry *entry)
 }
 
 bool
-rs_child_register(RsChild *child, RsEntry *entry, uint64 cookie, Oid owner,
+rs_child_register(RsChild *child, RsEntry *entry, uint64 cookie, Oid database, Oid owner,
 				  BackgroundWorker *process)
 {
 	BackgroundWorkerHandle *handle;
@@ -61,6 +61,7 @@ rs_child_register(RsChild *child, RsEntry *entry, uint64 cookie, Oid owner,
 	{
 		*child = (RsChild){.entry = entry,
 						   .cookie = cookie,
+						   .database = database,
 						   .owner = owner,
 						   .handle = handle,
 						   .started_at = rs_steady_now()};

@@ -124,7 +124,7 @@ close_database(Oid dboid, bool forget)
 		closed[i].forget = false;
 		nclosed++;
 		database->closing++;
-		if (database->cookie != 0)
+		if (database->cookie != 0 || database->has_duties)
 			database->wanted = true;
 	}
 	closed[i].forget |= forget;

@@ -1,21 +1,24 @@
 /*-------------------------------------------------------------------------
  *
  * launcher.c
- *	  The launcher, one per server: starts a supervisor in each database that has
- *	  the extension.
+ *	  The launcher, one per server: starts the supervisors, and through owners.c the workers and
+ *	  heartbeats of all databases.
  *
  * It is not connected to a database, so it cannot know which databases have the
  * extension.  When it starts, it starts a supervisor in each database, one after
  * another.  A supervisor exits immediately if its database does not have the
  * extension.
  *
- * Afterwards the launcher sleeps until its latch is set: by a transaction that has
- * installed the extension or changed a subscription, by a supervisor that exits, or
- * after a command that needed a database without sessions.  It never polls.
+ * Afterwards the launcher sleeps until a row of a role without an idle worker is due, or until its
+ * latch is set: by a transaction that has changed a subscription or found no idle worker, by a
+ * process that exits, or after a command that needed a database without sessions.
+ *
+ * If no process is free, the launcher asks idle supervisors and autonomous sessions to exit, and
+ * lets a worker give way.
  *
  * The postmaster starts the launcher only after recovery, so there are no workers on
  * a standby until it is promoted.  It also restarts the launcher whenever it ends.
- * Supervisors continue without a launcher, and a new one finds them in shared memory.
+ * The other processes continue without a launcher, and a new one finds them in shared memory.
  *
  *-------------------------------------------------------------------------
  */
@@ -37,6 +40,7 @@
 #include "utils/snapmgr.h"
 
 #include "backend/compat.h"
+#include "backend/process/launcher.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
 
@@ -45,6 +49,9 @@
 
 /* The shortest interval between two log messages about missing worker processes. */
 #define COMPLAIN_MSEC 60000
+
+/* Try again after this time if a process was missing, or earlier if one of ours exits. */
+#define RETRY_MSEC 1000
 
 /*
  * A supervisor that this launcher has registered, and that has not attached yet.  The
@@ -184,17 +191,16 @@ check_registrations(void)
 }
 
 /*
- * Return the database that should get a supervisor now, or InvalidOid.  *until is the
- * latest time at which to look again.
+ * Return the database that should get a supervisor now, or InvalidOid.  Lower *until to the time at
+ * which to look again.
  */
 static Oid
-choose_database(TimestampTz *until)
+choose_database(TimestampTz now, TimestampTz *until)
 {
-	TimestampTz now = rs_steady_now();
 	Oid chosen = InvalidOid;
+	TimestampTz oldest = DT_NOEND;
 	bool unsettled = false;
 
-	*until = DT_NOEND;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	for (int i = 0; i < RS_MAX_DATABASES; i++)
 	{
@@ -215,10 +221,13 @@ choose_database(TimestampTz *until)
 		}
 		else if (database->wanted && database->closing == 0)
 		{
-			if (database->next_start <= now)
-				chosen = database->dboid;
-			else
+			if (database->next_start > now)
 				*until = Min(*until, database->next_start);
+			else if (database->started_at < oldest)
+			{
+				chosen = database->dboid;
+				oldest = database->started_at;
+			}
 		}
 	}
 
@@ -257,23 +266,8 @@ forget_database(Oid dboid)
 	LWLockRelease(rs_shared->lock);
 }
 
-static void
-complain(void)
-{
-	TimestampTz now = rs_steady_now();
-
-	if (!TimestampDifferenceExceeds(last_complaint, now, COMPLAIN_MSEC))
-		return;
-	last_complaint = now;
-	ereport(
-		LOG,
-		(errmsg("ruststream cannot start a supervisor: all worker processes are in use"),
-		 errhint("Raise max_worker_processes. ruststream needs one process for its launcher, one "
-				 "for each database that uses it, one for each worker, and one for each role "
-				 "that owns subscriptions to queues of the lease form.")));
-}
-
-static void
+/* Return false if no process is free. */
+static bool
 start_supervisor(Oid dboid)
 {
 	BackgroundWorker worker = {0};
@@ -288,14 +282,14 @@ start_supervisor(Oid dboid)
 	if (database == NULL || !database->wanted || database->cookie != 0 || database->closing > 0)
 	{
 		LWLockRelease(rs_shared->lock);
-		return;
+		return true;
 	}
 	args.database = dboid;
 	args.cookie = ++rs_shared->last_cookie;
 	database->cookie = args.cookie;
 	database->pid = 0;
 	database->settled = false;
-	database->lacks_process = false;
+	database->yields = false;
 	database->started_at = rs_steady_now();
 	LWLockRelease(rs_shared->lock);
 
@@ -322,17 +316,150 @@ start_supervisor(Oid dboid)
 			pfree(mine->handle);
 		mine->handle = handle;
 		mine->cookie = args.cookie;
-		return;
+		return true;
 	}
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	if (database->dboid == dboid && database->cookie == args.cookie)
+		database->cookie = 0;
+	LWLockRelease(rs_shared->lock);
+	return false;
+}
+
+/* Start the next supervisor, if one is needed.  Return false if no process is free for it. */
+static bool
+serve_databases(RsLook *look)
+{
+	Oid dboid = choose_database(look->now, &look->until);
+
+	if (!OidIsValid(dboid))
+		return true;
+	if (!can_connect(dboid))
+		forget_database(dboid);
+	else if (start_supervisor(dboid))
+		look->has_started = true;
+	else
 	{
-		start_failed(database);
-		database->lacks_process = true;
+		look->lacks_process = true;
+		look->waiting = (RsWaiting){.database = dboid, .since = look->now};
+		return false;
+	}
+	/* Look again immediately, because waiting for a lock may have reset our latch. */
+	look->until = look->now;
+	return true;
+}
+
+/* Let all databases set their duties again, including those without a supervisor. */
+static void
+want_all_databases(void)
+{
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	for (int i = 0; i < RS_MAX_DATABASES; i++)
+	{
+		RsDatabase *database = &rs_shared->database[i];
+
+		if (OidIsValid(database->dboid) && database->has_duties)
+			rs_database_want(database);
 	}
 	LWLockRelease(rs_shared->lock);
-	complain();
+}
+
+/* ---------------------------------------------------------------- shortages */
+
+/* Log that a process is missing, at most once a minute. */
+static void
+complain(TimestampTz now)
+{
+	if (!TimestampDifferenceExceeds(last_complaint, now, COMPLAIN_MSEC))
+		return;
+	last_complaint = now;
+	ereport(LOG, errmsg("ruststream has waited more than a second for a free process"),
+			errhint("Raise max_worker_processes or ruststream.max_workers."));
+}
+
+/* Ask an idle autonomous session of this role to exit.  InvalidOid withdraws the last request. */
+static void
+dismiss_helper(Oid role)
+{
+	static Oid asked = InvalidOid;
+
+	if (OidIsValid(role))
+	{
+		pg_atomic_write_u32(&rs_shared->lacks_helper, role);
+		ConditionVariableBroadcast(&rs_shared->helper_wanted);
+	}
+	else if (OidIsValid(asked))
+		(void) pg_atomic_compare_exchange_u32(&rs_shared->lacks_helper, &asked, InvalidOid);
+	asked = role;
+}
+
+/* Ask other processes to exit for the one that is missing, or withdraw the requests. */
+static void
+make_room(RsLook *look, bool lacks_supervisor)
+{
+	const RsWaiting *waiting = &look->waiting;
+	bool caller_waits;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	rs_shared->lacks_supervisor = lacks_supervisor;
+	caller_waits = rs_shared->caller_waits_until > look->now;
+	if (caller_waits)
+		look->until = Min(look->until, rs_shared->caller_waits_until);
+	for (int i = 0; i < RS_MAX_DATABASES && (look->lacks_process || caller_waits); i++)
+	{
+		RsDatabase *database = &rs_shared->database[i];
+
+		if (database->pid == 0)
+			continue;
+		database->yields = true;
+		SetLatch(database->latch);
+	}
+	LWLockRelease(rs_shared->lock);
+
+	if (look->lacks_process)
+		dismiss_helper(RS_ANY_ROLE);
+	else
+		dismiss_helper(waiting->is_at_share ? waiting->owner : InvalidOid);
+
+	/* Only idle workers give way to an autonomous session. */
+	if (caller_waits && (waiting->since == 0 || waiting->is_at_share))
+		look->waiting = (RsWaiting){.workers = PG_INT32_MAX, .since = look->now};
+	rs_slots_missing(waiting, look->has_started);
+	if (waiting->since == 0)
+		return;
+	look->until = Min(look->until, TimestampTzPlusMilliseconds(look->now, RETRY_MSEC));
+	/* Do not complain if the role has workers and only waits for a further one. */
+	if (waiting->workers == 0 && look->now - waiting->since > USECS_PER_SEC)
+		complain(look->now);
+}
+
+/* Start and stop processes.  Return the time at which to look again. */
+static TimestampTz
+look_around(void)
+{
+	/* If processes are scarce, supervisors take turns with workers, so that neither starves. */
+	static bool is_turn_of_workers = false;
+	RsLook look = {.now = rs_steady_now(), .until = DT_NOEND};
+	bool lacks_supervisor = false;
+	bool has_new_supervisor;
+
+	check_registrations();
+	if (!is_turn_of_workers)
+		lacks_supervisor = !serve_databases(&look);
+	has_new_supervisor = look.has_started;
+	look.has_started = false;
+
+	rs_owners_serve(&look);
+	if (has_new_supervisor)
+		is_turn_of_workers = true;
+	else if (is_turn_of_workers && (look.has_started || !look.lacks_process))
+	{
+		is_turn_of_workers = false;
+		look.until = look.now;
+	}
+	look.has_started |= has_new_supervisor;
+	make_room(&look, lacks_supervisor || (is_turn_of_workers && look.lacks_process));
+	return look.until;
 }
 
 /* -------------------------------------------------------------------- main */
@@ -424,20 +551,15 @@ rs_launcher_main(Datum arg)
 	launcher_attach();
 	recover_from_crash();
 	unseen = list_databases(InvalidOid);
+	rs_owners_adopt();
 
 	for (;;)
 	{
-		TimestampTz until;
-		Oid dboid;
+		bool had_workers = rs_workers_enabled;
 
 		rs_process_interrupts_or_exit(1);
-		check_registrations();
-		dboid = choose_database(&until);
-		if (!OidIsValid(dboid))
-			rs_process_wait(until);
-		else if (can_connect(dboid))
-			start_supervisor(dboid);
-		else
-			forget_database(dboid);
+		if (rs_workers_enabled != had_workers)
+			want_all_databases();
+		rs_process_wait(look_around());
 	}
 }

@@ -1,15 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * owners.c
- *	  Start and stop workers for the roles that own subscriptions, and a heartbeat for
- *	  those with leases.
+ *	  In the launcher: start and stop workers for the roles that own subscriptions, and a heartbeat
+ *	  for those with leases.  A role counts separately in each database, except for its share.
  *
  * Normally each role has at least one worker.  If all workers of a role have been busy
- * for GRACE_USEC and there may be more to do, the supervisor starts another one.  Idle workers exit
+ * for GRACE_USEC and there may be more to do, the launcher starts another one.  Idle workers exit
  * automatically.
  *
- * If there are not enough slots for all roles, workers exit so that a waiting role gets
- * a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
+ * If there are not enough slots, or a role has used up its share, workers exit so that a waiting
+ * role gets a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
  * one when a row is due, or after a rest, because some rows may not have been
  * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
  * the heartbeats of idle roles could otherwise take all processes.
@@ -23,14 +23,16 @@
 #include "utils/memutils.h"
 
 #include "backend/compat.h"
-#include "backend/process/supervisor.h"
+#include "backend/process/launcher.h"
 #include "backend/shmem/shared.h"
 
 #define GRACE_USEC INT64CONST(10000)
 
-#define WORKER_FAILS "its worker ended as soon as it had started: see the server's log"
-#define WAITING_FOR_PROCESS "waiting for a process for its heartbeat: raise max_worker_processes"
-#define HEARTBEAT_FAILS "its heartbeat ended as soon as it had started: see the server's log"
+/* The shortest interval between two checks for roles whose workers are all busy. */
+#define WATCH_USEC INT64CONST(10000)
+
+/* If each worker of a role has been in one delivery for this long, its other duties lack a slot. */
+#define STUCK_USEC USECS_PER_SEC
 
 /*
  * Return the time at which a role without a worker looks for rows that were not announced.  Each
@@ -53,6 +55,7 @@ typedef struct Starts
 
 typedef struct Owner
 {
+	Oid database;
 	Oid role;
 
 	bool has_leases;      /* it owns an enabled subscription of a lease queue */
@@ -65,14 +68,14 @@ typedef struct Owner
 	Starts starts;
 	TimestampTz waits_since; /* when it began to wait for a free worker, or DT_NOEND */
 	TimestampTz rests_until; /* until then, it needs a worker only if a row is due */
-	bool lacks_slot;         /* rows may be due, but there is no slot for its first worker */
+	bool lacks_slot;         /* rows may be due, but no worker can take them */
 } Owner;
 
 /* In TopMemoryContext. */
 static List *owners = NIL;
 
 static Owner *
-find_owner(Oid role)
+find_owner(Oid database, Oid role)
 {
 	ListCell *cell;
 
@@ -80,22 +83,23 @@ find_owner(Oid role)
 	{
 		Owner *owner = lfirst(cell);
 
-		if (owner->role == role)
+		if (owner->database == database && owner->role == role)
 			return owner;
 	}
 	return NULL;
 }
 
 static Owner *
-get_owner(Oid role)
+get_owner(Oid database, Oid role)
 {
-	Owner *owner = find_owner(role);
+	Owner *owner = find_owner(database, role);
 	MemoryContext save;
 
 	if (owner != NULL)
 		return owner;
 	save = MemoryContextSwitchTo(TopMemoryContext);
 	owner = palloc0(sizeof(Owner));
+	owner->database = database;
 	owner->role = role;
 	owner->waits_since = DT_NOEND;
 	owners = lappend(owners, owner);
@@ -135,12 +139,12 @@ rs_owners_adopt(void)
 	for (int i = 0; i < RS_MAX_HEARTBEATS; i++)
 	{
 		if (adopt(&found, &rs_shared->heartbeat[i].entry))
-			get_owner(found.owner)->heartbeat = found;
+			get_owner(found.database, found.owner)->heartbeat = found;
 	}
 	for (int i = 0; i < rs_shared->worker_slots; i++)
 	{
 		if (adopt(&found, &rs_shared->slot[i].entry))
-			add_worker(get_owner(found.owner), &found);
+			add_worker(get_owner(found.database, found.owner), &found);
 	}
 }
 
@@ -194,25 +198,21 @@ reap_workers(Owner *owner, TimestampTz now)
 	return failed;
 }
 
-bool
-rs_owners_reap(void)
+/* Remove the records of an owner's processes that have exited. */
+static void
+reap(Owner *owner, TimestampTz now)
 {
-	TimestampTz now = rs_steady_now();
-	bool failed = false;
-	ListCell *cell;
+	bool failed = reap_workers(owner, now);
 
-	foreach (cell, owners)
+	if (owner->heartbeat.entry != NULL && rs_child_is_gone(&owner->heartbeat))
 	{
-		Owner *owner = lfirst(cell);
-
-		failed |= reap_workers(owner, now);
-		if (owner->heartbeat.entry == NULL || !rs_child_is_gone(&owner->heartbeat))
-			continue;
 		failed |= note_end(&owner->heartbeats, &owner->heartbeat,
 						   now - owner->heartbeat.started_at >= USECS_PER_SEC, now);
 		rs_child_forget(&owner->heartbeat);
 	}
-	return failed;
+	/* Let the supervisor check the owner again, because a privilege may have been revoked. */
+	if (failed)
+		rs_wake_supervisor(owner->database);
 }
 
 static void
@@ -221,11 +221,35 @@ stop_workers(Owner *owner)
 	ListCell *cell;
 
 	foreach (cell, owner->workers)
-		rs_child_tell(lfirst(cell), true);
+	{
+		RsChild *worker = lfirst(cell);
+
+		if (!worker->stopping)
+			rs_child_tell(worker, true);
+	}
 }
 
-void
-rs_owners_want(List *subscriptions)
+static bool
+is_closing(Oid dboid)
+{
+	const RsDatabase *database;
+	bool closing;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	database = rs_database_find(dboid);
+	closing = database == NULL || database->closing > 0;
+	LWLockRelease(rs_shared->lock);
+	return closing;
+}
+
+/*
+ * Find out which owners need workers or have leases, and tell the other workers to exit.
+ *
+ * This reads the duties without the lock.  If it meets one that is being changed, the supervisor
+ * wakes the launcher again afterwards.
+ */
+static void
+read_duties(TimestampTz now)
 {
 	ListCell *cell;
 
@@ -236,22 +260,29 @@ rs_owners_want(List *subscriptions)
 		owner->has_leases = false;
 		owner->needs_workers = false;
 	}
-	foreach (cell, subscriptions)
+	for (int i = 0; i < rs_shared->duties; i++)
 	{
-		RsSupervised *subscription = lfirst(cell);
+		const RsDuty *duty = &rs_shared->duty[i];
+		Oid database = duty->database;
+		Oid role = duty->owner;
+		Owner *owner;
 
-		if (subscription->leases)
-			get_owner(subscription->owner)->has_leases = true;
-		if (subscription->places > 0)
-			get_owner(subscription->owner)->needs_workers = true;
+		if (!OidIsValid(database) || !OidIsValid(role) || (duty->places == 0 && !duty->leases))
+			continue;
+		owner = get_owner(database, role);
+		owner->has_leases |= duty->leases;
+		owner->needs_workers |= duty->places > 0;
 	}
 
 	foreach (cell, owners)
 	{
 		Owner *owner = lfirst(cell);
 
+		if (is_closing(owner->database))
+			owner->has_leases = owner->needs_workers = false;
 		if (!owner->needs_workers)
 			stop_workers(owner);
+		reap(owner, now);
 		if (!owner->has_leases && !owner->needs_workers && owner->heartbeat.entry == NULL &&
 			owner->workers == NIL)
 		{
@@ -268,46 +299,71 @@ rs_owners_want(List *subscriptions)
  * process is available.
  */
 static bool
-start_child(Oid role, const char *kind, int number, RsEntry *entry, uint64 cookie, RsChild *child)
+start_child(const Owner *owner, const char *kind, int number, RsEntry *entry, uint64 cookie,
+			RsChild *child, RsLook *look)
 {
 	BackgroundWorker process = {0};
 	RsChildArgs args = {
-		.database = MyDatabaseId, .owner = role, .number = number, .cookie = cookie};
+		.database = owner->database, .owner = owner->role, .number = number, .cookie = cookie};
+	bool registered;
 
-	snprintf(process.bgw_name, BGW_MAXLEN, "ruststream %s of role %u", kind, role);
+	snprintf(process.bgw_name, BGW_MAXLEN, "ruststream %s of role %u", kind, owner->role);
 	snprintf(process.bgw_type, BGW_MAXLEN, "ruststream %s", kind);
 	/* rs_worker_main, rs_heartbeat_main */
 	snprintf(process.bgw_function_name, BGW_MAXLEN, "rs_%s_main", kind);
 	StaticAssertStmt(sizeof(args) <= BGW_EXTRALEN, "arguments must fit");
 	memcpy(process.bgw_extra, &args, sizeof(args));
-	return rs_child_register(child, entry, cookie, role, &process);
+	registered = rs_child_register(child, entry, cookie, owner->database, owner->role, &process);
+	look->has_started |= registered;
+	look->lacks_process |= !registered;
+	return registered;
 }
 
 /* Start a heartbeat.  Return false if there is no process for it. */
 static bool
-start_heartbeat(Owner *owner)
+start_heartbeat(Owner *owner, RsLook *look)
 {
 	uint64 cookie;
-	RsHeartbeat *heartbeat = rs_heartbeat_allocate(MyDatabaseId, owner->role, &cookie);
+	RsHeartbeat *heartbeat = rs_heartbeat_allocate(owner->database, owner->role, &cookie);
 
-	return heartbeat != NULL &&
-		   start_child(owner->role, "heartbeat", heartbeat - rs_shared->heartbeat,
-					   &heartbeat->entry, cookie, &owner->heartbeat);
+	return heartbeat != NULL && start_child(owner, "heartbeat", heartbeat - rs_shared->heartbeat,
+											&heartbeat->entry, cookie, &owner->heartbeat, look);
 }
 
 /* Start a worker.  Return false if there is no slot or no process for it. */
 static bool
-start_worker(Owner *owner)
+start_worker(Owner *owner, RsLook *look)
 {
 	uint64 cookie;
-	RsSlot *slot = rs_slot_allocate(MyDatabaseId, owner->role, &cookie);
+	RsSlot *slot = rs_slot_allocate(owner->database, owner->role, &cookie);
 	RsChild worker;
 
 	if (slot == NULL ||
-		!start_child(owner->role, "worker", slot - rs_shared->slot, &slot->entry, cookie, &worker))
+		!start_child(owner, "worker", slot - rs_shared->slot, &slot->entry, cookie, &worker, look))
 		return false;
 	add_worker(owner, &worker);
 	return true;
+}
+
+/*
+ * Note that a role has got no process.  The role with the fewest workers is the waiting one.  Among
+ * equals, a role that has used up its share comes last, because fewer workers can give way to it.
+ */
+static void
+note_waiting(const Owner *owner, RsKind kind, TimestampTz since, RsLook *look)
+{
+	const RsWaiting *first = &look->waiting;
+	RsWaiting waiting = {.database = owner->database,
+						 .owner = owner->role,
+						 .workers = list_length(owner->workers),
+						 .since = since};
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	waiting.is_at_share = !rs_share_allows(owner->role, kind);
+	LWLockRelease(rs_shared->lock);
+	if (first->since == 0 || waiting.workers < first->workers ||
+		(waiting.workers == first->workers && first->is_at_share && !waiting.is_at_share))
+		look->waiting = waiting;
 }
 
 /*
@@ -324,9 +380,10 @@ look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 	 * If a worker is idle, starting, or between two deliveries, the role does not wait.  When that
 	 * worker is busy, it sets our latch.
 	 */
-	if (!owner->needs_workers || rs_duty_places_taken(owner->role) < list_length(owner->workers))
+	if (!owner->needs_workers ||
+		rs_duty_places_taken(owner->database, owner->role) < list_length(owner->workers))
 		owner->waits_since = DT_NOEND;
-	else if (rs_duty_is_waiting(owner->role, !rests, now, &next))
+	else if (rs_duty_is_waiting(owner->database, owner->role, !rests, now, &next))
 		owner->waits_since = Min(owner->waits_since, now);
 	else
 	{
@@ -368,45 +425,44 @@ needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
 	return false;
 }
 
-/*
- * Start a worker for each role that has none.  If "further" is true, start additional workers for
- * the other roles instead.  Return false if a role has rows to deliver, but there was no slot.
- */
+/* Return true if each worker of the role is in a long delivery, or if the role has no worker. */
 static bool
-start_workers(bool further, TimestampTz now, TimestampTz *until, RsWaiting *waiting)
+is_stuck(const Owner *owner)
 {
-	bool found_slots = true;
+	TimestampTz now = GetCurrentTimestamp();
 	ListCell *cell;
 
-	foreach (cell, owners)
+	foreach (cell, owner->workers)
 	{
-		Owner *owner = lfirst(cell);
+		/* Read without the change count, because the next look corrects a wrong answer. */
+		const RsSlot *slot = (const RsSlot *) ((const RsChild *) lfirst(cell))->entry;
 
-		if ((owner->workers != NIL) != further)
-			continue;
-		owner->lacks_slot = false;
-		if (!needs_worker(owner, now, until))
-			continue;
-		if (found_slots && start_worker(owner))
-		{
-			owner->waits_since = DT_NOEND;
-			continue;
-		}
-		if (owner->waits_since == DT_NOEND)
-		{
-			/* The role needs no worker until a row is due. */
-			owner->rests_until = end_of_rest(now);
-			continue;
-		}
-		owner->lacks_slot = !further;
-		found_slots = false;
-		if (waiting->since == 0)
-			*waiting = (RsWaiting){.database = MyDatabaseId,
-								   .owner = owner->role,
-								   .workers = list_length(owner->workers),
-								   .since = owner->waits_since};
+		if (!slot->delivering || now - slot->delivery_since < STUCK_USEC)
+			return false;
 	}
-	return found_slots;
+	return true;
+}
+
+/* Start a worker for a role, if it needs one. */
+static void
+adjust_workers(Owner *owner, RsLook *look)
+{
+	owner->lacks_slot = false;
+	if (!needs_worker(owner, look->now, &look->until))
+		return;
+	if (start_worker(owner, look))
+		owner->waits_since = DT_NOEND;
+	else if (owner->waits_since == DT_NOEND)
+	{
+		/* The role needs no worker until a row is due. */
+		owner->rests_until = end_of_rest(look->now);
+		look->until = Min(look->until, owner->rests_until);
+	}
+	else
+	{
+		owner->lacks_slot = is_stuck(owner);
+		note_waiting(owner, RS_KIND_WORKER, owner->waits_since, look);
+	}
 }
 
 /*
@@ -418,102 +474,82 @@ is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
 {
 	TimestampTz wanted_until;
 
-	if (owner->workers != NIL || rs_slot_is_draining(owner->role))
+	if (owner->workers != NIL || rs_slot_is_draining(owner->database, owner->role))
 		return true;
-	wanted_until = rs_duty_heartbeat_wanted_until(owner->role);
+	wanted_until = rs_duty_heartbeat_wanted_until(owner->database, owner->role);
 	if (wanted_until <= now)
 		return false;
 	*until = Min(*until, wanted_until);
 	return true;
 }
 
-/* Start the missing heartbeats of roles whose workers or drains may take leases right now. */
+/* Start a role's heartbeat if the role may take leases now, and stop it otherwise. */
 static void
-start_urgent_heartbeats(TimestampTz now, TimestampTz *until)
+adjust_heartbeat(Owner *owner, RsLook *look)
 {
-	ListCell *cell;
-
-	foreach (cell, owners)
-	{
-		Owner *owner = lfirst(cell);
-
-		if (owner->has_leases && owner->heartbeat.entry == NULL && owner->heartbeats.next <= now &&
-			is_served(owner, now, until))
-			(void) start_heartbeat(owner);
-	}
+	owner->needs_heartbeat = owner->has_leases && is_served(owner, look->now, &look->until);
+	/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
+	if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
+		rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
+	if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
+		return;
+	if (owner->heartbeats.next > look->now)
+		look->until = Min(look->until, owner->heartbeats.next);
+	else if (!start_heartbeat(owner, look))
+		note_waiting(owner, RS_KIND_HEARTBEAT, look->now, look);
 }
 
-/* Start missing heartbeats and stop unneeded ones.  Return false if one of them got no process. */
-static bool
-adjust_heartbeats(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
+static RsHindrance
+hindrance_of(const RsDuty *duty)
 {
-	bool found_slots = true;
-	ListCell *cell;
-
-	foreach (cell, owners)
-	{
-		Owner *owner = lfirst(cell);
-		bool may_lease = owner->has_leases && is_served(owner, now, until);
-
-		owner->needs_heartbeat = may_lease || (owner->has_leases && !owner->needs_workers);
-		/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
-		if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
-			rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
-		if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
-			continue;
-		if (owner->heartbeats.next > now)
-			*until = Min(*until, owner->heartbeats.next);
-		else if (!start_heartbeat(owner))
-		{
-			found_slots = false;
-			/* Let a worker of another role give way, as it would for a worker. */
-			if (may_lease && waiting->since == 0)
-				*waiting = (RsWaiting){.database = MyDatabaseId,
-									   .owner = owner->role,
-									   .workers = list_length(owner->workers),
-									   .since = now};
-		}
-	}
-	return found_slots;
-}
-
-bool
-rs_owners_start(TimestampTz now, TimestampTz *until, RsWaiting *waiting)
-{
-	bool found_slots;
-	ListCell *cell;
-
-	foreach (cell, owners)
-		look_at_owner(lfirst(cell), now, until);
-	list_sort(owners, compare_owners);
-
-	/*
-	 * A worker may have exited to free a process for an urgent heartbeat, so its role must not take
-	 * that process back.  Other heartbeats come after the first workers, because they have no work.
-	 */
-	start_urgent_heartbeats(now, until);
-	found_slots = start_workers(false, now, until, waiting);
-	found_slots &= adjust_heartbeats(now, until, waiting);
-	found_slots &= start_workers(true, now, until, waiting);
-	return found_slots;
-}
-
-const char *
-rs_owner_problem(Oid role, bool leases)
-{
-	const Owner *owner = find_owner(role);
+	const Owner *owner =
+		duty->places > 0 || duty->leases ? find_owner(duty->database, duty->owner) : NULL;
 
 	if (owner == NULL)
-		return "";
-	if (leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
-		return owner->heartbeats.failures > 0 ? HEARTBEAT_FAILS : WAITING_FOR_PROCESS;
-	return owner->starts.failures > 0 ? WORKER_FAILS : "";
+		return RS_HINDRANCE_NONE;
+	if (duty->leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
+		return owner->heartbeats.failures > 0 ? RS_HINDRANCE_HEARTBEAT_FAILS
+											  : RS_HINDRANCE_NO_HEARTBEAT;
+	if (owner->starts.failures > 0)
+		return RS_HINDRANCE_WORKER_FAILS;
+	return owner->lacks_slot && duty->places > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
 }
 
-bool
-rs_owner_lacks_slot(Oid role)
+void
+rs_owners_serve(RsLook *look)
 {
-	const Owner *owner = find_owner(role);
+	static TimestampTz watched_at = 0;
+	ListCell *cell;
 
-	return owner != NULL && owner->lacks_slot;
+	/* Let busy workers set our latch again, but at most once per WATCH_USEC. */
+	if (look->now - watched_at < WATCH_USEC)
+		look->until = Min(look->until, watched_at + WATCH_USEC);
+	else
+	{
+		rs_duty_watch();
+		watched_at = look->now;
+	}
+	read_duties(look->now);
+	foreach (cell, owners)
+		look_at_owner(lfirst(cell), look->now, &look->until);
+	list_sort(owners, compare_owners);
+
+	/* Heartbeats come first, because a worker may have exited to free a process for one. */
+	foreach (cell, owners)
+		adjust_heartbeat(lfirst(cell), look);
+	foreach (cell, owners)
+	{
+		adjust_workers(lfirst(cell), look);
+		adjust_heartbeat(lfirst(cell), look);
+	}
+
+	for (int i = 0; i < rs_shared->duties; i++)
+	{
+		RsDuty *duty = &rs_shared->duty[i];
+		RsHindrance hindrance = hindrance_of(duty);
+
+		/* Avoid needless writes, because publishers read the same cache line. */
+		if (pg_atomic_read_u32(&duty->hindrance) != hindrance)
+			pg_atomic_write_u32(&duty->hindrance, hindrance);
+	}
 }

@@ -4,15 +4,15 @@
  *	  The directory process/: our background processes.
  *
  * postmaster
- *   |-- launcher		one per server; not connected to a database; registers the supervisors
- *   |-- supervisor	one per database with the extension; registers its workers and heartbeats
+ *   |-- launcher		one per server; not connected to a database; registers the other three
+ *   |-- supervisor	copies the subscriptions of a database to shared memory, as duties
  *   |-- worker		started on demand; connected as a role; serves the subscriptions of that role
- *   |-- heartbeat		one per owner of lease subscriptions; extends the leases of that role
+ *   |-- heartbeat		extends the leases of a role, while the role has workers or a session drains
  *
- * The launcher and the supervisors find the processes that they have registered through shared
- *memory and the catalogs.  So each of them may exit at any time, and its successor continues.
+ * The launcher starts workers from the duties alone, so a database needs no process while nothing
+ * is due.  All lasting state is in shared memory and the catalogs.  So the launcher and the
+ * supervisors may exit at any time, and their successors continue.
  *
- * A role with lease subscriptions gets a heartbeat even if it delivers only through drain.
  * Heartbeats count towards max_worker_processes, but not towards ruststream.max_workers.
  *
  * autonomous_session.c is the helper of ruststream.autonomous.  database.c stops our processes

@@ -1,16 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * supervisor.c
- *	  The supervisor, one per database: reads the subscriptions, and starts and
- *	  stops workers and heartbeats for their owners.
+ *	  The supervisor of a database: copies the subscriptions to shared memory, as duties, and
+ *	  deletes old failures.
  *
- * Its latch is set when a subscription has changed, a worker has exited, the
- * configuration was reloaded, or a failure was recorded.  The supervisor then reads
- * the subscriptions in a short transaction, and starts missing processes and stops
- * unneeded ones.
+ * Its latch is set when a subscription has changed, the configuration was reloaded, or a failure
+ * was recorded.  The supervisor then reads the subscriptions in a short transaction.
  *
- * An error may safely end the supervisor at any time, because only its counts of failed starts are
- * lost.  The launcher then starts a new supervisor, which finds the processes in shared memory.
+ * Deliveries do not need the supervisor.  So an idle supervisor exits if its process is needed, or
+ * after ruststream.idle_timeout unless it is the server's last one.  An error may also end it at
+ * any time.  The launcher starts a new supervisor when there is work for one.
  *
  * It is connected as the bootstrap superuser.  So it reads only our own catalogs, and
  * never a user's table.
@@ -39,34 +38,33 @@
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
-#include "backend/process/supervisor.h"
 #include "backend/shmem/shared.h"
-
-/* The shortest interval between two deletions of old failures. */
-#define PRUNE_MSEC 10000
-
-#define COMPLAIN_MSEC 60000
 
 /* Check a subscription with a problem again after this time. */
 #define PROBLEM_MSEC 5000
 
-/* The shortest interval between two checks for roles whose workers are all busy. */
-#define WATCH_USEC INT64CONST(10000)
+typedef struct RsSupervised
+{
+	int32 id;
+	Oid owner;
+	Oid queue;
+	TransactionId version; /* xmin of its row, which shows changes */
+	bool is_new;           /* the row has changed since the last look */
+	bool listed;           /* the row exists */
+	int places;            /* how many workers may serve it in parallel */
+	bool leases;           /* its deliveries hold leases, so the owner needs a heartbeat */
 
-/* Try again after this time if there was no slot for a process, or earlier if a worker exits. */
-#define SLOT_RETRY_MSEC 1000
+	char problem[RS_REASON_BYTES]; /* the reason why it cannot be served, or empty */
+} RsSupervised;
 
-/* All in TopMemoryContext. */
+/* In TopMemoryContext. */
 static List *subscriptions = NIL;
-static bool adopted = false;
 
-static TimestampTz last_complaint = 0;
-static TimestampTz watched_at = 0;
+/* True if the duties may include subscriptions that do not exist any more. */
+static bool must_forget = true;
+
 static TimestampTz read_again_at = 0;
-
 static TimestampTz last_prune = 0;
-
-static char database_name[NAMEDATALEN];
 
 /* ------------------------------------------------------- reading subscriptions */
 
@@ -128,8 +126,6 @@ get_subscription(int32 id)
 	save = MemoryContextSwitchTo(TopMemoryContext);
 	subscription = palloc0(sizeof(RsSupervised));
 	subscription->id = id;
-	/* Start with "?", so that our first report always replaces that of an earlier supervisor. */
-	strlcpy(subscription->reported, "?", RS_REASON_BYTES);
 	subscriptions = lappend(subscriptions, subscription);
 	MemoryContextSwitchTo(save);
 	return subscription;
@@ -233,103 +229,44 @@ forget_the_others(void)
 	pfree(keep);
 }
 
-/* ------------------------------------------------------------------- processes */
-
-/* Log that processes could not be started, at most once a minute. */
-static void
-complain(TimestampTz now)
-{
-	if (!TimestampDifferenceExceeds(last_complaint, now, COMPLAIN_MSEC))
-		return;
-	last_complaint = now;
-	ereport(LOG, (errmsg("ruststream cannot start all processes of database \"%s\"", database_name),
-				  errhint("Raise max_worker_processes or ruststream.max_workers.")));
-}
-
-/* Let ruststream.status show why a subscription is not served. */
-static void
-report_problem(RsSupervised *subscription)
-{
-	const char *problem = subscription->problem;
-	bool lacks_slot = false;
-
-	if (problem[0] == '\0' && (subscription->places > 0 || subscription->leases))
-	{
-		problem = rs_owner_problem(subscription->owner, subscription->leases);
-		lacks_slot = problem[0] == '\0' && rs_owner_lacks_slot(subscription->owner);
-	}
-	if (strcmp(problem, subscription->reported) == 0 &&
-		lacks_slot == subscription->reported_no_slot)
-		return;
-	strlcpy(subscription->reported, problem, RS_REASON_BYTES);
-	subscription->reported_no_slot = lacks_slot;
-	rs_stats_problem(subscription->id, problem, lacks_slot);
-}
-
-/* Tell the workers which subscriptions to serve. */
+/* Tell the launcher and the workers which subscriptions to serve. */
 static void
 set_duties(void)
 {
-	bool forget = !adopted;
+	bool lacks_duties = false;
+	bool has_problems = false;
 	ListCell *cell;
 
 	foreach (cell, subscriptions)
 	{
 		RsSupervised *subscription = lfirst(cell);
 
-		if (!subscription->listed)
-		{
-			pfree(subscription);
-			subscriptions = foreach_delete_current(subscriptions, cell);
-			forget = true;
-		}
-		else if (!rs_duty_set(subscription->id, subscription->owner, subscription->queue,
-							  subscription->places, subscription->is_new))
-			strlcpy(subscription->problem, "the server has too many subscriptions already",
-					RS_REASON_BYTES);
+		if (subscription->listed)
+			continue;
+		pfree(subscription);
+		subscriptions = foreach_delete_current(subscriptions, cell);
+		must_forget = true;
 	}
-	if (forget)
+	if (must_forget)
 		forget_the_others();
-}
-
-/* Start missing processes and stop unneeded ones.  Return the time at which to look again. */
-static TimestampTz
-reconcile(void)
-{
-	TimestampTz now = rs_steady_now();
-	TimestampTz until = DT_NOEND;
-	RsWaiting waiting = {0};
-	bool starving;
-	ListCell *cell;
-
-	/* Let busy workers set our latch again, but at most once per WATCH_USEC. */
-	if (now - watched_at < WATCH_USEC)
-		until = watched_at + WATCH_USEC;
-	else
-	{
-		rs_duty_watch();
-		watched_at = now;
-	}
-	if (rs_owners_reap())
-		read_again_at = now;
-	starving = !rs_owners_start(now, &until, &waiting);
-	rs_slots_missing(starving, &waiting);
-	if (starving)
-		until = Min(until, TimestampTzPlusMilliseconds(now, SLOT_RETRY_MSEC));
-	/* Do not complain if the role has workers and only waits for a further one. */
-	if (starving && waiting.workers == 0)
-		complain(now);
+	must_forget = false;
 
 	foreach (cell, subscriptions)
 	{
-		RsSupervised *subscription = lfirst(cell);
+		const RsSupervised *subscription = lfirst(cell);
 
-		report_problem(subscription);
-		/* Our latch is not set when the problem is fixed, so check again later. */
-		if (subscription->problem[0] != '\0' && read_again_at == DT_NOEND)
-			read_again_at = TimestampTzPlusMilliseconds(now, PROBLEM_MSEC);
+		lacks_duties |= !rs_duty_set(subscription->id, subscription->owner, subscription->queue,
+									 subscription->places, subscription->leases,
+									 subscription->problem, subscription->is_new);
+		has_problems |= subscription->problem[0] != '\0';
 	}
-	return Min(until, read_again_at);
+	/* Our latch is not set when a problem is fixed or a duty is freed, so check again later. */
+	if (has_problems || lacks_duties)
+		read_again_at = TimestampTzPlusMilliseconds(rs_steady_now(), PROBLEM_MSEC);
+	rs_supervisor_settled(subscriptions != NIL, lacks_duties);
+
+	/* A session that is about to drain can ask for a heartbeat only after its duty exists. */
+	ConditionVariableBroadcast(&rs_shared->started);
 }
 
 /* -------------------------------------------------------------------- failures */
@@ -342,7 +279,7 @@ static TimestampTz
 prune_failures(void)
 {
 	TimestampTz now = rs_steady_now();
-	TimestampTz due = TimestampTzPlusMilliseconds(last_prune, PRUNE_MSEC);
+	TimestampTz due = TimestampTzPlusMilliseconds(last_prune, RS_PRUNE_MSEC);
 	RsDatabase *database;
 	uint32 failures = 0;
 
@@ -357,7 +294,12 @@ prune_failures(void)
 	LWLockRelease(rs_shared->lock);
 
 	if (failures == 0)
+	{
+		/* Prune at the start only if failures were recorded while there was no supervisor. */
+		if (last_prune == 0)
+			last_prune = now;
 		return DT_NOEND;
+	}
 	if (due > now)
 		return due;
 
@@ -402,10 +344,8 @@ name_process(void)
 
 	StartTransactionCommand();
 	database = get_database_name(MyDatabaseId);
-	strlcpy(database_name, database != NULL ? database : "?", NAMEDATALEN);
+	snprintf(name, sizeof(name), "ruststream supervisor: %s", database != NULL ? database : "?");
 	CommitTransactionCommand();
-
-	snprintf(name, sizeof(name), "ruststream supervisor: %s", database_name);
 	rs_process_name(name);
 }
 
@@ -413,6 +353,7 @@ void
 rs_supervisor_main(Datum arg)
 {
 	RsSupervisorArgs args;
+	TimestampTz leaves_at = 0;
 
 	memcpy(&args, MyBgworkerEntry->bgw_extra, sizeof(args));
 	rs_process_signals(SIG_IGN);
@@ -423,19 +364,19 @@ rs_supervisor_main(Datum arg)
 	BackgroundWorkerInitializeConnectionByOid(args.database, InvalidOid, 0);
 	own_settings();
 	name_process();
-	last_prune = rs_steady_now();
 
 	for (;;)
 	{
 		TimestampTz until;
-		TimestampTz prune;
+		bool is_wanted;
 		bool must_read;
 
 		/* A setting may have changed, too. */
 		if (ConfigReloadPending)
 			read_again_at = 0;
 		rs_process_interrupts_or_exit(0);
-		must_read = rs_supervisor_wanted() || read_again_at <= rs_steady_now();
+		is_wanted = rs_supervisor_wanted();
+		must_read = is_wanted || read_again_at <= rs_steady_now();
 		if (must_read && !read_subscriptions())
 		{
 			/* Without the extension, workers cannot settle and heartbeats cannot extend leases. */
@@ -446,19 +387,16 @@ rs_supervisor_main(Datum arg)
 			rs_supervisor_absent();
 			proc_exit(0);
 		}
-		rs_supervisor_settled();
 		if (must_read)
-		{
 			set_duties();
-			if (!adopted)
-				rs_owners_adopt();
-			adopted = true;
-			rs_owners_want(subscriptions);
-		}
-		until = reconcile();
-		prune = prune_failures();
+		if (is_wanted)
+			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
+		until = prune_failures();
+		until = Min(until, read_again_at);
 		pgstat_report_stat(true);
+		if (rs_supervisor_leaves(leaves_at <= rs_steady_now(), until))
+			proc_exit(0);
 		if (!rs_supervisor_wanted())
-			rs_process_wait(Min(until, prune));
+			rs_process_wait(leaves_at > rs_steady_now() ? Min(until, leaves_at) : until);
 	}
 }

@@ -298,7 +298,7 @@ turn_to(const RsDuty *duty)
 		show_subscription(next->engine.subscription);
 	}
 	/* If another worker has failed, load the subscription again.  That clears its broken state. */
-	if (next->engine.subscription != NULL && rs_stats_is_broken())
+	if (next->engine.subscription != NULL && rs_duty_is_broken())
 		rs_engine_forget_subscription(&next->engine);
 	current = next;
 }
@@ -404,7 +404,7 @@ end_failed_turn(void)
 	if (!cancelled)
 	{
 		if (!is_anothers)
-			rs_stats_broken(current->engine.subscription_id, error->message, needed_setting(error));
+			rs_duty_broken(current->engine.subscription_id, error->message, needed_setting(error));
 		rs_duty_fail();
 		proc_exit(0);
 	}
@@ -481,7 +481,7 @@ work(void)
 			 * take no duty while marked as idle, because that could swallow a wake-up.
 			 */
 			rs_wake_idle(true);
-			if (!rs_duty_is_waiting(GetSessionUserId(), true, now, &until))
+			if (!rs_duty_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
 			{
 				if (rs_slot_gives_way(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
 					proc_exit(0);

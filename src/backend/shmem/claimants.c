@@ -8,7 +8,8 @@
  * locked row lasts until its transaction ends.  The entry of a leased row lasts until the
  * settlement or the end of the lease, even if the worker crashes or rolls back its claim.
  *
- * The entries are a cache of a fixed size, and no delivery depends on them.
+ * The entries are a cache of a fixed size, and no delivery depends on them.  If a set is full, the
+ * role with the most entries loses one, so one role cannot displace the claims of all others.
  *
  *-------------------------------------------------------------------------
  */
@@ -42,6 +43,31 @@ choose_entry(RsClaimantSet *set, uint64 row)
 	return chosen;
 }
 
+/* Return the entry for a new claim. */
+static RsClaimant *
+make_room(RsClaimantSet *set, const RsClaimant *claimant)
+{
+	RsClaimant *chosen = choose_entry(set, claimant->row);
+	int most = 0;
+
+	if (chosen->row == claimant->row || chosen->until <= claimant->since)
+		return chosen;
+	for (int i = 0; i < RS_CLAIMANTS_PER_SET; i++)
+	{
+		RsClaimant *entry = &set->entry[i];
+		int count = 0;
+
+		for (int j = 0; j < RS_CLAIMANTS_PER_SET; j++)
+			count += set->entry[j].role == entry->role;
+		if (count > most || (count == most && entry->until < chosen->until))
+		{
+			chosen = entry;
+			most = count;
+		}
+	}
+	return chosen;
+}
+
 void
 rs_claimant_add(const RsSubscription *subscription, const RsDelivery *delivery)
 {
@@ -62,7 +88,7 @@ rs_claimant_add(const RsSubscription *subscription, const RsDelivery *delivery)
 	namestrcpy(&claimant.application, application_name);
 	set = &rs_shared->claimants[claimant.row % RS_CLAIMANT_SETS];
 	SpinLockAcquire(&set->mutex);
-	*choose_entry(set, claimant.row) = claimant;
+	*make_room(set, &claimant) = claimant;
 	SpinLockRelease(&set->mutex);
 }
 

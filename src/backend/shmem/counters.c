@@ -13,7 +13,6 @@
 #include "postgres.h"
 
 #include "fmgr.h"
-#include "mb/pg_wchar.h"
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
@@ -23,16 +22,6 @@
 /* The counters of the subscription that this process works for, or NULL. */
 static RsCounters *my_counters = NULL;
 static int32 my_subscription = 0;
-
-/* Copy a text into a fixed array, clipped at a character's boundary. */
-static void
-copy_clipped(char *target, const char *source, int size)
-{
-	int length = pg_mbcliplen(source, strlen(source), size - 1);
-
-	memcpy(target, source, length);
-	target[length] = '\0';
-}
 
 /* ---------------------------------------------------------------- counters */
 
@@ -63,7 +52,17 @@ set_to_zero(RsCounters *counters)
 	counters->reset_at = GetCurrentTimestamp();
 }
 
-/* Return the counters of a subscription in this database, or NULL if no entry is free. */
+static bool
+has_used_share(Oid role)
+{
+	int count = 0;
+
+	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+		count += OidIsValid(rs_shared->counters[i].database) && rs_shared->counters[i].role == role;
+	return count >= rs_share_of(RS_MAX_SUBSCRIPTIONS);
+}
+
+/* Return the counters of a subscription in this database, or NULL if this role gets no entry. */
 static RsCounters *
 get_counters(int32 subscription)
 {
@@ -74,22 +73,19 @@ get_counters(int32 subscription)
 	if (counters != NULL)
 		return counters;
 	counters = find_counters(InvalidOid, 0);
-	if (counters == NULL)
+	if (counters == NULL || has_used_share(GetSessionUserId()))
 	{
 		if (!rs_shared->subscriptions_full_logged)
-			ereport(LOG,
-					(errmsg("ruststream keeps counters for at most %d subscriptions per server",
-							RS_MAX_SUBSCRIPTIONS),
-					 errdetail("Further subscriptions work, but show no counters.")));
+			ereport(LOG, (errmsg("ruststream keeps counters for at most %d subscriptions per "
+								 "server, and %d per role",
+								 RS_MAX_SUBSCRIPTIONS, rs_share_of(RS_MAX_SUBSCRIPTIONS)),
+						  errdetail("Further subscriptions work, but show no counters.")));
 		rs_shared->subscriptions_full_logged = true;
 		return NULL;
 	}
 
 	set_to_zero(counters);
-	counters->broken[0] = '\0';
-	counters->needed_setting[0] = '\0';
-	counters->problem[0] = '\0';
-	counters->lacks_slot = false;
+	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
 	return counters;
@@ -120,7 +116,12 @@ is_listed(int32 subscription, const int32 *list, int length)
 void
 rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 {
+	RsDatabase *database;
+
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	database = rs_database_find(dboid);
+	if (database != NULL && nkeep == 0)
+		database->has_duties = false;
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
@@ -140,6 +141,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 		duty->places = 0;
 		duty->database = InvalidOid;
 	}
+	rs_wake_launcher();
 	LWLockRelease(rs_shared->lock);
 }
 
@@ -188,48 +190,6 @@ rs_stats_count(RsCounter counter)
 		count_rate(my_counters);
 }
 
-void
-rs_stats_broken(int32 subscription_id, const char *reason, const char *needed_setting)
-{
-	RsCounters *counters;
-
-	if (rs_shared == NULL)
-		return;
-
-	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	counters = reason[0] != '\0' ? get_counters(subscription_id)
-								 : find_counters(MyDatabaseId, subscription_id);
-	if (counters != NULL)
-	{
-		copy_clipped(counters->broken, reason, RS_REASON_BYTES);
-		strlcpy(counters->needed_setting, needed_setting, NAMEDATALEN);
-	}
-	LWLockRelease(rs_shared->lock);
-}
-
-void
-rs_stats_problem(int32 subscription_id, const char *problem, bool lacks_slot)
-{
-	RsCounters *counters;
-
-	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	counters = problem[0] != '\0' || lacks_slot ? get_counters(subscription_id)
-												: find_counters(MyDatabaseId, subscription_id);
-	if (counters != NULL)
-	{
-		copy_clipped(counters->problem, problem, RS_REASON_BYTES);
-		counters->lacks_slot = lacks_slot;
-	}
-	LWLockRelease(rs_shared->lock);
-}
-
-bool
-rs_stats_is_broken(void)
-{
-	/* This needs no lock.  If it misses a new reason, the next call sees it. */
-	return has_counters() && my_counters->broken[0] != '\0';
-}
-
 /* ------------------------------------------------------------------- slots */
 
 void
@@ -255,7 +215,7 @@ rs_stats_attach(const RsSubscription *subscription)
 		if (!rs_slot_is_worker(rs_my_slot))
 			rs_my_slot->entry.owner = subscription->owner;
 		rs_my_slot->queue = subscription->queue.relid;
-		copy_clipped(rs_my_slot->subscription_name, subscription->name, NAMEDATALEN);
+		rs_copy_clipped(rs_my_slot->subscription_name, subscription->name, NAMEDATALEN);
 		strlcpy(rs_my_slot->queue_name, queue_name, RS_QUEUE_NAME_BYTES);
 	}
 	LWLockRelease(rs_shared->lock);
@@ -307,7 +267,7 @@ rs_stats_delivery_begin(const RsDelivery *first, int count)
 	if (rs_my_slot == NULL)
 		return;
 	begin_change(rs_my_slot);
-	copy_clipped(rs_my_slot->id, first->row.id_text, RS_ID_BYTES);
+	rs_copy_clipped(rs_my_slot->id, first->row.id_text, RS_ID_BYTES);
 	rs_my_slot->id_hash = rs_id_hash(first->row.id_text);
 	rs_my_slot->attempt = first->row.attempt;
 	rs_my_slot->rows = count;

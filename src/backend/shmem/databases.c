@@ -18,7 +18,10 @@
 /* The entry of this process, if it is a supervisor. */
 static Oid my_database = InvalidOid;
 static uint64 my_database_cookie = 0;
-static bool my_database_absent = false;
+
+/* True if this supervisor exits on purpose, and the time at which the next one is needed. */
+static bool has_finished = false;
+static TimestampTz next_needed_at = DT_NOEND;
 
 int64
 rs_restart_delay(int failures)
@@ -68,15 +71,15 @@ rs_database_get(Oid dboid)
 	database->dboid = dboid;
 	database->wanted = false;
 	database->closing = 0;
-	database->lacks_process = false;
+	database->has_duties = false;
+	database->lacks_duties = false;
+	database->started_at = 0;
 	database->cookie = 0;
 	database->pid = 0;
 	database->latch = NULL;
 	database->settled = false;
 	database->restarts = 0;
 	database->next_start = 0;
-	database->starving = false;
-	database->waiting = (RsWaiting){0};
 	pg_atomic_write_u32(&database->failures, 0);
 	return database;
 }
@@ -96,32 +99,23 @@ rs_database_want(RsDatabase *database)
 }
 
 void
+rs_database_want_by(RsDatabase *database, TimestampTz time)
+{
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
+
+	database->next_start = database->wanted ? Min(database->next_start, time) : time;
+	database->wanted = true;
+	rs_wake_launcher();
+}
+
+void
 rs_database_release(RsDatabase *database)
 {
 	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
 
-	if (!database->wanted && database->closing == 0 && database->cookie == 0)
+	if (!database->wanted && database->closing == 0 && database->cookie == 0 &&
+		!database->has_duties)
 		database->dboid = InvalidOid;
-}
-
-void
-rs_database_choose_waiting(void)
-{
-	const RsWaiting *chosen = NULL;
-
-	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
-
-	for (int i = 0; i < RS_MAX_DATABASES; i++)
-	{
-		const RsWaiting *waiting = &rs_shared->database[i].waiting;
-
-		if (!OidIsValid(rs_shared->database[i].dboid) || waiting->since == 0)
-			continue;
-		if (chosen == NULL || waiting->workers < chosen->workers ||
-			(waiting->workers == chosen->workers && waiting->since < chosen->since))
-			chosen = waiting;
-	}
-	rs_shared->waiting = chosen != NULL ? *chosen : (RsWaiting){0};
 }
 
 /* ------------------------------------------------------------- supervisors */
@@ -141,15 +135,19 @@ supervisor_exit(int code, Datum arg)
 		database->cookie = 0;
 		database->pid = 0;
 		database->latch = NULL;
-		database->waiting = (RsWaiting){0};
-		rs_database_choose_waiting();
+		database->settled = false;
+
+		/* A failure may have been recorded since this supervisor last looked. */
+		if (pg_atomic_read_u32(&database->failures) != 0 && database->has_duties)
+			next_needed_at = Min(next_needed_at, TimestampTzPlusMilliseconds(now, RS_PRUNE_MSEC));
+		if (has_finished && next_needed_at != DT_NOEND)
+			rs_database_want_by(database, next_needed_at);
 
 		/*
-		 * Start a supervisor again, unless the extension does not exist.  If this one
-		 * has run for a while, it was probably terminated, so start immediately.  If it
-		 * keeps failing, wait longer each time.
+		 * Replace a supervisor that has not finished.  If it has run for a while, it was probably
+		 * terminated, so start immediately.  If it keeps failing, wait longer each time.
 		 */
-		if (!my_database_absent)
+		if (!has_finished)
 		{
 			database->wanted = true;
 			if (now - database->started_at > USECS_PER_SEC)
@@ -159,8 +157,7 @@ supervisor_exit(int code, Datum arg)
 			database->next_start = now + rs_restart_delay(database->restarts) * 1000;
 		}
 		rs_database_release(database);
-		if (rs_shared->launcher != NULL)
-			SetLatch(rs_shared->launcher);
+		rs_wake_launcher();
 	}
 	LWLockRelease(rs_shared->lock);
 	ConditionVariableBroadcast(&rs_shared->left);
@@ -192,7 +189,7 @@ rs_supervisor_attach(Oid dboid, uint64 cookie)
 void
 rs_supervisor_absent(void)
 {
-	my_database_absent = true;
+	has_finished = true;
 }
 
 void
@@ -221,32 +218,57 @@ rs_supervisor_wanted(void)
 }
 
 void
-rs_supervisor_settled(void)
+rs_supervisor_settled(bool has_duties, bool lacks_duties)
 {
 	RsDatabase *database;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	database = rs_database_find(my_database);
-	if (database != NULL && database->cookie == my_database_cookie && !database->settled)
+	if (database != NULL && database->cookie == my_database_cookie)
 	{
+		database->has_duties = has_duties;
+		database->lacks_duties = lacks_duties;
 		database->settled = true;
-		if (rs_shared->launcher != NULL)
-			SetLatch(rs_shared->launcher);
+		rs_wake_launcher();
 	}
 	LWLockRelease(rs_shared->lock);
 }
 
 bool
-rs_database_lacks_supervisor(void)
+rs_supervisor_leaves(bool idle_for_long, TimestampTz returns_at)
+{
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	for (int i = 0; i < RS_MAX_DATABASES; i++)
+	{
+		const RsDatabase *database = &rs_shared->database[i];
+
+		if (database->pid != 0)
+			has_finished |=
+				database->pid == MyProcPid ? database->yields : idle_for_long && database->settled;
+	}
+	LWLockRelease(rs_shared->lock);
+	if (has_finished)
+		next_needed_at = returns_at;
+	return has_finished;
+}
+
+const char *
+rs_database_obstacle(int32 subscription)
 {
 	const RsDatabase *database;
-	bool result;
+	const RsDuty *duty;
+	const char *obstacle = NULL;
 
 	if (rs_shared == NULL)
-		return false;
+		return NULL;
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	database = rs_database_find(MyDatabaseId);
-	result = database != NULL && database->lacks_process && database->pid == 0;
+	duty = rs_duty_find(subscription);
+	if (duty == NULL &&
+		(database != NULL ? database->lacks_duties : rs_shared->databases_full_logged))
+		obstacle = "too_many";
+	else if ((duty == NULL || duty->places == 0) && rs_shared->lacks_supervisor)
+		obstacle = "no_supervisor";
 	LWLockRelease(rs_shared->lock);
-	return result;
+	return obstacle;
 }

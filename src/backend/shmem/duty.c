@@ -8,7 +8,7 @@
  * one delivery after another.  No row is missed, because each side writes before it reads:
  *
  * - A publisher commits, sets "announced", and then looks for an idle worker.  If there is
- *	 none, it wakes the supervisor, which may start one.
+ *	 none, it wakes the launcher, which may start one.
  * - A worker clears "announced" before it takes the snapshot of its claim.  Before it sleeps,
  *	 it marks itself as idle, and then checks all duties once more.
  * - A worker that has claimed a row makes the duty due again, because there may be more rows.
@@ -17,7 +17,7 @@
  * all places are taken, a publisher wakes no worker.  The worker that releases a place checks all
  * duties afterwards.  If it exits instead, it wakes another worker.
  *
- * When a worker begins a delivery, it makes sure that an idle worker or the supervisor knows the
+ * When a worker begins a delivery, it makes sure that an idle worker or the launcher knows the
  * time at which the next duty is due.
  *
  * Turns are measured in time.  After a delivery, each other waiting duty may use as much time as
@@ -79,20 +79,20 @@ looks_at(RsDuty *duty, bool polls)
 }
 
 static bool
-is_of(const RsDuty *duty, Oid owner)
+is_of(const RsDuty *duty, Oid database, Oid owner)
 {
-	return duty->database == MyDatabaseId && duty->owner == owner;
+	return duty->database == database && duty->owner == owner;
 }
 
 bool
-rs_duty_is_waiting(Oid owner, bool polls, TimestampTz now, TimestampTz *until)
+rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, TimestampTz *until)
 {
 	for (int i = 0; i < rs_shared->duties; i++)
 	{
 		RsDuty *duty = &rs_shared->duty[i];
 		TimestampTz at;
 
-		if (!is_of(duty, owner) || !has_place(duty))
+		if (!is_of(duty, database, owner) || !has_place(duty))
 			continue;
 		at = looks_at(duty, polls);
 		if (at <= now)
@@ -103,13 +103,13 @@ rs_duty_is_waiting(Oid owner, bool polls, TimestampTz now, TimestampTz *until)
 }
 
 int
-rs_duty_places_taken(Oid owner)
+rs_duty_places_taken(Oid database, Oid owner)
 {
 	int taken = 0;
 
 	for (int i = 0; i < rs_shared->duties; i++)
 	{
-		if (is_of(&rs_shared->duty[i], owner))
+		if (is_of(&rs_shared->duty[i], database, owner))
 			taken += (int) pg_atomic_read_u32(&rs_shared->duty[i].taken);
 	}
 	return taken;
@@ -165,23 +165,20 @@ wake_worker(Oid owner)
 }
 
 /*
- * Tell the supervisor that all workers of the duty's owner are busy.
+ * Tell the launcher that all workers of the duty's owner are busy.
  *
- * The supervisor then starts another worker if they stay busy, and watches the times at which rows
- * are due.  One call is enough until the supervisor has checked the duties (rs_duty_watch).
+ * The launcher then starts another worker if they stay busy, and watches the times at which rows
+ * are due.  One call is enough until the launcher has checked the duties (rs_duty_watch).
  */
 static void
-call_supervisor(RsDuty *duty)
+call_launcher(RsDuty *duty)
 {
 	uint32 called = 0;
-	RsDatabase *database;
 
 	if (!pg_atomic_compare_exchange_u32(&duty->called, &called, 1))
 		return;
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	database = rs_database_find(MyDatabaseId);
-	if (database != NULL && database->pid != 0)
-		SetLatch(database->latch);
+	rs_wake_launcher();
 	LWLockRelease(rs_shared->lock);
 }
 
@@ -192,7 +189,7 @@ announce(RsDuty *duty)
 	/* Look for a worker only after the flag was written. */
 	pg_memory_barrier();
 	if (has_place(duty) && !wake_worker(duty->owner))
-		call_supervisor(duty);
+		call_launcher(duty);
 }
 
 void
@@ -229,13 +226,13 @@ rs_wake_neighbour(void)
 {
 	if (my_duty != NULL && !is_watched(my_duty->owner, others_waiting > 0 ? 0 : next_at) &&
 		!wake_worker(my_duty->owner))
-		call_supervisor(my_duty);
+		call_launcher(my_duty);
 }
 
-/* ---------------------------------------------------- called by the supervisor */
+/* ---------------------------------------------------- supervisor and launcher */
 
-static RsDuty *
-find_duty(int32 subscription)
+RsDuty *
+rs_duty_find(int32 subscription)
 {
 	for (int i = 0; i < rs_shared->duties; i++)
 	{
@@ -245,6 +242,25 @@ find_duty(int32 subscription)
 			return duty;
 	}
 	return NULL;
+}
+
+static RsTrouble *
+trouble_of(const RsDuty *duty)
+{
+	return &rs_shared->trouble[duty - rs_shared->duty];
+}
+
+static bool
+has_used_share(Oid owner)
+{
+	int share = rs_share_of(RS_MAX_DUTIES);
+	int count = 0;
+
+	if (rs_shared->duties < share)
+		return false;
+	for (int i = 0; i < rs_shared->duties; i++)
+		count += rs_shared->duty[i].owner == owner;
+	return count >= share;
 }
 
 /* Return a free entry.  Skip entries in which a worker still serves an earlier subscription. */
@@ -257,6 +273,8 @@ free_duty(void)
 
 		if (OidIsValid(duty->database) || pg_atomic_read_u32(&duty->taken) != 0)
 			continue;
+		memset(trouble_of(duty), 0, sizeof(RsTrouble));
+		pg_atomic_write_u32(&duty->hindrance, RS_HINDRANCE_NONE);
 		rs_shared->duties = Max(rs_shared->duties, i + 1);
 		return duty;
 	}
@@ -264,14 +282,15 @@ free_duty(void)
 }
 
 bool
-rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool is_new)
+rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, const char *problem,
+			bool is_new)
 {
 	RsDuty *duty;
 	bool has_more;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	duty = find_duty(subscription);
-	if (duty == NULL)
+	duty = rs_duty_find(subscription);
+	if (duty == NULL && !has_used_share(owner))
 		duty = free_duty();
 	if (duty == NULL)
 	{
@@ -290,6 +309,8 @@ rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool is_new)
 	duty->owner = owner;
 	duty->queue = queue;
 	duty->places = places;
+	duty->leases = leases;
+	rs_copy_clipped(trouble_of(duty)->problem, problem, RS_REASON_BYTES);
 	LWLockRelease(rs_shared->lock);
 	if (is_new || has_more)
 		announce(duty);
@@ -300,10 +321,7 @@ void
 rs_duty_watch(void)
 {
 	for (int i = 0; i < rs_shared->duties; i++)
-	{
-		if (rs_shared->duty[i].database == MyDatabaseId)
-			pg_atomic_write_u32(&rs_shared->duty[i].called, 0);
-	}
+		pg_atomic_write_u32(&rs_shared->duty[i].called, 0);
 	pg_memory_barrier();
 }
 
@@ -312,28 +330,53 @@ rs_duty_watch(void)
 void
 rs_duty_want_heartbeat(int32 subscription, TimestampTz until)
 {
-	RsDuty *duty = find_duty(subscription);
+	RsDuty *duty = rs_duty_find(subscription);
 
 	if (duty == NULL)
 		return;
 	pg_atomic_write_u64(&duty->drains_until, (uint64) until);
-	call_supervisor(duty);
+	call_launcher(duty);
 }
 
 TimestampTz
-rs_duty_heartbeat_wanted_until(Oid owner)
+rs_duty_heartbeat_wanted_until(Oid database, Oid owner)
 {
 	TimestampTz until = 0;
 
 	for (int i = 0; i < rs_shared->duties; i++)
 	{
-		if (is_of(&rs_shared->duty[i], owner))
+		if (is_of(&rs_shared->duty[i], database, owner))
 			until = Max(until, (TimestampTz) pg_atomic_read_u64(&rs_shared->duty[i].drains_until));
 	}
 	return until;
 }
 
 /* -------------------------------------------------------- called by workers */
+
+void
+rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting)
+{
+	const RsDuty *duty;
+
+	if (rs_shared == NULL)
+		return;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	duty = rs_duty_find(subscription_id);
+	if (duty != NULL)
+	{
+		rs_copy_clipped(trouble_of(duty)->broken, reason, RS_REASON_BYTES);
+		strlcpy(trouble_of(duty)->needed_setting, needed_setting, NAMEDATALEN);
+	}
+	LWLockRelease(rs_shared->lock);
+}
+
+bool
+rs_duty_is_broken(void)
+{
+	/* This needs no lock.  If it misses a new reason, the next call sees it. */
+	return trouble_of(my_duty)->broken[0] != '\0';
+}
 
 static bool
 take_place(RsDuty *duty)
@@ -387,7 +430,7 @@ choose_duty(TimestampTz now, TimestampTz *until)
 		RsDuty *duty = &rs_shared->duty[i];
 		TimestampTz at;
 
-		if (!is_of(duty, owner))
+		if (!is_of(duty, MyDatabaseId, owner))
 			continue;
 		at = looks_at(duty, true);
 		if (at > now)
@@ -422,7 +465,7 @@ rs_duty_take(TimestampTz now, TimestampTz *until)
 		taken_at = now;
 		next_at = *until;
 		/* The entry may have been reused for another subscription in the meantime. */
-		if (!is_of(duty, owner))
+		if (!is_of(duty, MyDatabaseId, owner))
 		{
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			continue;

@@ -17,7 +17,8 @@
  * in that process's slot, and remove them when they have finished or are told to quit.
  *
  * The counts are in the list RsShared.ends, with the most recently counted delivery first.  If the
- * list is full, the oldest entry is dropped.
+ * list is full, or the role has used up its share, the oldest entry of the list or of the role is
+ * dropped.
  *
  *-------------------------------------------------------------------------
  */
@@ -75,20 +76,35 @@ is_empty(void)
 	return rs_shared == NULL || !OidIsValid(rs_shared->ends[0].database);
 }
 
+/* Return the position that a new entry of this owner replaces. */
+static int
+replaced_by(const RsEnds *list, Oid owner)
+{
+	int count = 0;
+
+	for (int i = 0; i < RS_MAX_ENDS; i++)
+	{
+		if (list[i].owner == owner && ++count == rs_share_of(RS_MAX_ENDS))
+			return i;
+	}
+	return RS_MAX_ENDS - 1;
+}
+
 /* Count the delivery in a slot.  The caller holds the lock, or is the only process left. */
 static void
 add(RsEnds *list, const RsSlot *slot)
 {
 	RsEnds entry = {.database = slot->entry.database,
 					.subscription = slot->subscription,
+					.owner = slot->entry.owner,
 					.rows = slot->rows,
 					.id_hash = slot->id_hash};
 	int number = find(list, &entry);
 
-	if (number < RS_MAX_ENDS)
+	if (number < RS_MAX_ENDS && OidIsValid(list[number].database))
 		entry.count = list[number].count;
 	else
-		number = RS_MAX_ENDS - 1;
+		number = replaced_by(list, entry.owner);
 	entry.count += Max(entry.rows, 1);
 	memmove(&list[1], &list[0], sizeof(RsEnds) * number);
 	list[0] = entry;

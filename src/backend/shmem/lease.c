@@ -38,10 +38,12 @@ rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie)
 {
 	RsHeartbeat *found = NULL;
 	RsDatabase *entry;
+	bool may_start;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	entry = rs_database_find(database);
-	for (int i = 0; i < RS_MAX_HEARTBEATS && entry != NULL && entry->closing == 0; i++)
+	may_start = entry != NULL && entry->closing == 0 && rs_share_allows(owner, RS_KIND_HEARTBEAT);
+	for (int i = 0; i < RS_MAX_HEARTBEATS && may_start; i++)
 	{
 		RsHeartbeat *heartbeat = &rs_shared->heartbeat[i];
 
@@ -81,7 +83,7 @@ forget_extensions(uint64 cookie)
 	}
 }
 
-/* Free the entry of this process, and wake the supervisor. */
+/* Free the entry of this process, and wake the launcher. */
 static void
 heartbeat_exit(int code, Datum arg)
 {
@@ -108,9 +110,6 @@ rs_heartbeat_attach(const RsChildArgs *args)
 		rs_entry_attach(&heartbeat->entry);
 		my_heartbeat = heartbeat;
 		my_cookie = args->cookie;
-		/* A worker may have given way for this process. */
-		if (rs_shared->room_for == args->database)
-			rs_shared->room_until = 0;
 	}
 	LWLockRelease(rs_shared->lock);
 	if (my_heartbeat == NULL)

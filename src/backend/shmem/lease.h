@@ -43,7 +43,7 @@ extern void rs_lease_unreserve(void);
 
 /*
  * Let the heartbeat extend the lease of this delivery from now on, whenever half of the lease's
- * length has passed.  The claim has written and committed the first token.  The supervisor has
+ * length has passed.  The claim has written and committed the first token.  The launcher has
  * started the heartbeat, because the owner has lease subscriptions.
  */
 extern void rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery);

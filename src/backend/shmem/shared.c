@@ -8,6 +8,7 @@
  */
 #include "postgres.h"
 
+#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "storage/ipc.h"
 #include "storage/shmem.h"
@@ -43,6 +44,24 @@ bool
 rs_preloaded(void)
 {
 	return rs_shared != NULL;
+}
+
+void
+rs_copy_clipped(char *target, const char *source, int size)
+{
+	int length = pg_mbcliplen(source, strlen(source), size - 1);
+
+	memcpy(target, source, length);
+	target[length] = '\0';
+}
+
+void
+rs_wake_launcher(void)
+{
+	Assert(LWLockHeldByMe(rs_shared->lock));
+
+	if (rs_shared->launcher != NULL)
+		SetLatch(rs_shared->launcher);
 }
 
 /* --------------------------------------------------------- start and crash */
@@ -200,6 +219,7 @@ shmem_startup(void)
 		{
 			RsDuty *duty = &rs_shared->duty[i];
 
+			pg_atomic_init_u32(&duty->hindrance, RS_HINDRANCE_NONE);
 			pg_atomic_init_u32(&duty->taken, 0);
 			pg_atomic_init_u32(&duty->announced, 0);
 			pg_atomic_init_u32(&duty->called, 0);
@@ -219,6 +239,8 @@ shmem_startup(void)
 			pg_atomic_init_u32(&heartbeat->busy, 0);
 			pg_atomic_init_u64(&heartbeat->looks_at, 0);
 		}
+		for (int i = 0; i < RS_MAX_AUTONOMOUS; i++)
+			pg_atomic_init_u32(&rs_shared->autonomous[i].stop, 0);
 
 		rs_shared->crash = last_crash;
 		if (last_crash.in_a_row > 0)

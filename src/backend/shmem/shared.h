@@ -13,7 +13,7 @@
  * Inserts and deliveries do take RsShared.lock in these cases:
  *
  *	- a worker loads a subscription, or switches to another one
- *	- a process wakes the supervisor because no worker is idle (at most once per 10 ms)
+ *	- a process wakes the launcher because no worker is idle (at most once per 10 ms)
  *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
  *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
  *	- RsShared.ends is not empty, so each delivery must look for its row there (ends.c)
@@ -36,8 +36,12 @@
 #define RS_MAX_DATABASES 256
 #define RS_MAX_SUBSCRIPTIONS 1024
 #define RS_MAX_HEARTBEATS 256
+#define RS_MAX_AUTONOMOUS 256
 #define RS_MAX_DUTIES 8192
 #define RS_SESSION_SLOTS 32 /* slots for sessions that drain, in addition to the workers' slots */
+
+/* The shortest interval between two deletions of old failures. */
+#define RS_PRUNE_MSEC 10000
 
 #define RS_REASON_BYTES 256
 #define RS_QUEUE_NAME_BYTES (2 * NAMEDATALEN + 8)
@@ -47,15 +51,16 @@
 #define RS_RATE_BUCKET_USEC INT64CONST(10000000)
 
 /*
- * A role that waits for a worker slot.  It may have rows to deliver, but all of its workers are
- * busy and no slot is free.
+ * A role that needs a worker or a heartbeat in a database, but cannot get one.  If "owner" is
+ * invalid, a supervisor or an autonomous session waits.
  */
 typedef struct RsWaiting
 {
 	Oid database;
 	Oid owner;
-	int workers;       /* the number of its workers */
-	TimestampTz since; /* 0: no role is waiting */
+	int workers;       /* the number of its workers in that database */
+	bool is_at_share;  /* it has used up its share, so only its own processes can give way */
+	TimestampTz since; /* 0: nothing is waiting */
 } RsWaiting;
 
 /*
@@ -69,20 +74,24 @@ typedef struct RsWaiting
  *	cookie != 0		a supervisor is registered; it runs if pid is set, too
  *	closing > 0		a command needs the database without sessions, so no process of ours may
  *					start or attach
+ *	has_duties		the last supervisor has found subscriptions
  *
- * If none of the three holds, the entry is free and dboid is invalid.
+ * If none of the four holds, the entry is free and dboid is invalid.
  */
 typedef struct RsDatabase
 {
 	Oid dboid;
 	bool wanted;
 	int closing; /* the number of transactions that keep the database closed */
+	bool has_duties;
+	bool lacks_duties; /* some of its subscriptions got no duty */
 
 	uint64 cookie;
 	pid_t pid;
 	Latch *latch;
 	TimestampTz started_at;
 	bool settled; /* the supervisor has found that ruststream is installed */
+	bool yields;  /* the supervisor must exit when it is idle, because its process is needed */
 
 	/*
 	 * The number of consecutive failures of the supervisor, and the time at which it may start
@@ -90,21 +99,17 @@ typedef struct RsDatabase
 	 */
 	int restarts;
 	TimestampTz next_start;
-	bool lacks_process; /* the last start of a supervisor found no free process */
 
 	/* The number of delivery failures recorded since the failure history was last pruned. */
 	pg_atomic_uint32 failures;
-
-	bool starving;     /* a process could not start, so wake the supervisor when a slot is freed */
-	RsWaiting waiting; /* the role of this database that should get a slot next */
 } RsDatabase;
 
 /*
- * The entry of a process that a supervisor starts.  It is the first member of RsSlot and of
- * RsHeartbeat.  RsShared.lock guards everything except "stop".
+ * The entry of a worker, a heartbeat or an autonomous session.  It is the first member of RsSlot
+ * and of RsHeartbeat.  RsShared.lock guards everything except "stop".
  *
- * The supervisor allocates the entry, and the process attaches to it.  The process frees it when
- * it exits.  If the process could not start, the supervisor frees the entry.
+ * The launcher, or the caller of ruststream.autonomous, allocates the entry, and frees it if the
+ * process does not start.  The process attaches to the entry, and frees it when it exits.
  *
  * The entry and the cookie together identify a process.  A process frees its entry under the lock
  * before it has exited.  So if the cookie is still in the entry while the lock is held, a signal to
@@ -155,6 +160,8 @@ typedef struct RsSlot
 	uint64 connected;
 	uint64 gave_way;
 
+	Oid session_user; /* in the slot of a session: the role whose share the slot uses */
+
 	/*
 	 * Guarded by RsShared.lock.  But once a publisher has seen that "idle" is 1, it reads the
 	 * database, subscription, queue and latch without the lock.  This is safe because the worker
@@ -201,6 +208,16 @@ typedef struct RsSlot
 	int lease_number;        /* the index in RsShared.lease, plus 1; 0: the slot's own lease */
 } RsSlot;
 
+/* The reason why the launcher cannot give a duty the processes that it needs. */
+typedef enum RsHindrance
+{
+	RS_HINDRANCE_NONE,
+	RS_HINDRANCE_NO_SLOT,
+	RS_HINDRANCE_WORKER_FAILS,
+	RS_HINDRANCE_NO_HEARTBEAT,
+	RS_HINDRANCE_HEARTBEAT_FAILS
+} RsHindrance;
+
 /*
  * A duty: a subscription that workers serve.  Any worker of the subscription's owner may serve it.
  *
@@ -215,11 +232,13 @@ typedef struct RsDuty
 	Oid owner;    /* InvalidOid: no worker may serve it */
 	Oid queue;
 	int32 subscription;
-	int places; /* how many workers may serve it in parallel */
+	int places;  /* how many workers may serve it in parallel */
+	bool leases; /* its deliveries hold leases, so the owner needs a heartbeat */
 
+	pg_atomic_uint32 hindrance;    /* an RsHindrance; the launcher writes it */
 	pg_atomic_uint32 taken;        /* how many workers serve it now */
 	pg_atomic_uint32 announced;    /* 1: rows may be due */
-	pg_atomic_uint32 called;       /* 1: the supervisor was woken because no worker is idle */
+	pg_atomic_uint32 called;       /* 1: the launcher was woken because no worker is idle */
 	pg_atomic_uint32 failures;     /* consecutive failed attempts to serve it */
 	pg_atomic_uint64 rests_until;  /* after a failure, do not serve it before this time */
 	pg_atomic_uint64 due_at;       /* the time at which the next known row is due */
@@ -227,6 +246,17 @@ typedef struct RsDuty
 	pg_atomic_uint64 turn_at;      /* workers serve the waiting duty with the lowest value next */
 	pg_atomic_uint64 drains_until; /* until then, a session is about to drain its leases */
 } RsDuty;
+
+/*
+ * Why a duty is not served.  Each duty has such a record, so a full table never hides a reason.
+ * The texts are not in RsDuty, because publishers scan the duties.  RsShared.lock guards them.
+ */
+typedef struct RsTrouble
+{
+	char problem[RS_REASON_BYTES];    /* why the supervisor allows no workers, or empty */
+	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver, or empty */
+	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
+} RsTrouble;
 
 /*
  * A heartbeat: the process that extends the leases of one owner's deliveries in one database.
@@ -287,11 +317,8 @@ typedef struct RsCounters
 {
 	Oid database; /* InvalidOid: free */
 	int32 subscription;
+	Oid role; /* the role whose share the entry uses */
 	TimestampTz reset_at;
-	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver; empty: no such error */
-	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
-	char problem[RS_REASON_BYTES];    /* why the supervisor cannot start workers */
-	bool lacks_slot; /* the supervisor has no problem, but no process is free for a worker */
 
 	pg_atomic_uint64 count[RS_COUNTER_COUNT];
 	pg_atomic_uint64 rate[RS_RATE_BUCKETS]; /* bucket number << 32 | deliveries */
@@ -324,6 +351,7 @@ typedef struct RsEnds
 {
 	Oid database; /* InvalidOid: this entry and all later ones are free */
 	int32 subscription;
+	Oid owner;
 	int rows;  /* the batch size; greater than 1 only in the shared entry for batches */
 	int count; /* how often the row's deliveries ended their process; for batches, see above */
 	uint64 id_hash;
@@ -337,6 +365,8 @@ typedef struct RsCrash
 	RsCrashed delivery; /* its pid is 0 if the crashed process ran no delivery */
 } RsCrash;
 
+#define RS_ANY_ROLE PG_UINT32_MAX
+
 typedef struct RsShared
 {
 	LWLock *lock;
@@ -346,8 +376,9 @@ typedef struct RsShared
 	ConditionVariable published; /* broadcast when a transaction has committed new tasks */
 
 	/*
-	 * A caller of ruststream.autonomous that finds no free process sets the flag and broadcasts.
-	 * The idle helper that clears the flag exits.
+	 * A process that cannot start another one sets lacks_helper and broadcasts.  The value is a
+	 * role that has used up its share, or RS_ANY_ROLE.  An idle helper of that role clears the
+	 * value and exits.
 	 */
 	pg_atomic_uint32 lacks_helper;
 	ConditionVariable helper_wanted;
@@ -368,14 +399,17 @@ typedef struct RsShared
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
 	RsWaiting waiting;      /* the next role to get a slot; workers read this without the lock */
-	Oid room_for;           /* the database for whose waiting role a worker freed its slot */
-	TimestampTz room_until; /* until this time, other databases cannot take the freed slot */
+	TimestampTz room_until; /* a worker has given way, so no other one does until this time */
+	TimestampTz caller_waits_until; /* until then, a caller of autonomous waits for a process */
+	bool lacks_supervisor;          /* the launcher has found no process for a supervisor */
 	RsDatabase database[RS_MAX_DATABASES];
 	RsCounters counters[RS_MAX_SUBSCRIPTIONS];
 	RsHeartbeat heartbeat[RS_MAX_HEARTBEATS];
+	RsEntry autonomous[RS_MAX_AUTONOMOUS];
 
 	int duties; /* all elements of "duty" from this index on are free */
 	RsDuty duty[RS_MAX_DUTIES];
+	RsTrouble trouble[RS_MAX_DUTIES];
 
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
@@ -397,6 +431,27 @@ extern void rs_shared_init(void);
  */
 extern bool rs_slot_has_crashed(const RsSlot *slot);
 
+/* Copy a text into a fixed array, clipped at a character's boundary. */
+extern void rs_copy_clipped(char *target, const char *source, int size);
+
+/* Wake the launcher.  The caller holds RsShared.lock. */
+extern void rs_wake_launcher(void);
+
+/* ----------------------------------------------------------------- share.c */
+
+typedef enum RsKind
+{
+	RS_KIND_WORKER,
+	RS_KIND_HEARTBEAT,
+	RS_KIND_AUTONOMOUS
+} RsKind;
+
+/* Return how many of "total" things one role may have: about three quarters. */
+extern int rs_share_of(int total);
+
+/* Return true if a role may have another process of this kind.  The caller holds RsShared.lock. */
+extern bool rs_share_allows(Oid role, RsKind kind);
+
 /* ------------------------------------------------------------- databases.c */
 
 /* Callers hold RsShared.lock exclusively.  For rs_database_find, a shared lock is enough. */
@@ -416,23 +471,23 @@ extern void rs_database_want(RsDatabase *database);
 /* Free the entry if it is not needed any more. */
 extern void rs_database_release(RsDatabase *database);
 
-/*
- * Choose the role that gets the next free slot: the one with the fewest workers, and among these
- * the one that has waited longest.
- */
-extern void rs_database_choose_waiting(void);
+/* Let a supervisor look at the database by the given time, without waking a running one. */
+extern void rs_database_want_by(RsDatabase *database, TimestampTz time);
 
 /* The functions below take the lock themselves. */
 
-/* Return true if no process is free for this database's supervisor. */
-extern bool rs_database_lacks_supervisor(void);
+/*
+ * Return why workers do not know a subscription of this database that should run: "no_supervisor"
+ * or "too_many".  Return NULL if they know it, or soon will.
+ */
+extern const char *rs_database_obstacle(int32 subscription);
 
 /*
  * Attach this process to the entry that the launcher has allocated for it.  Return false if the
  * entry is no longer reserved for this process.  The process must then exit.
  *
  * When a supervisor exits, the launcher starts another one, unless the supervisor has called
- * rs_supervisor_absent because the extension does not exist.
+ * rs_supervisor_absent because the extension does not exist, or rs_supervisor_leaves.
  */
 extern bool rs_supervisor_attach(Oid dboid, uint64 cookie);
 extern void rs_supervisor_absent(void);
@@ -445,8 +500,18 @@ extern void rs_supervisor_absent(void);
 extern void rs_supervisor_looks(void);
 extern bool rs_supervisor_wanted(void);
 
-/* Report that ruststream is installed here.  The launcher may then go on to the next database. */
-extern void rs_supervisor_settled(void);
+/*
+ * Report that the duties are set, and whether some subscriptions got none.  The launcher then
+ * starts their workers, and may go on to the next database.
+ */
+extern void rs_supervisor_settled(bool has_duties, bool lacks_duties);
+
+/*
+ * Return true if this idle supervisor must exit: its process is needed, or it has been idle for
+ * long and is not the server's last one.  The launcher starts the next one at "returns_at", or when
+ * a subscription changes.
+ */
+extern bool rs_supervisor_leaves(bool idle_for_long, TimestampTz returns_at);
 
 /*
  * Return the delay before a process is started again after consecutive failures: 1 s, doubling to
@@ -476,26 +541,27 @@ extern int rs_entries_evict(Oid database, bool signal);
 
 /* The functions below take the lock themselves. */
 
-/* Free the entry of this process at its exit, and wake the supervisor. */
+/* Free the entry of this process at its exit, and wake the launcher. */
 extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
 
 /*
- * Allocate a worker's slot with a new cookie.  Return NULL if none is free, or if the database is
- * closing.
+ * Allocate a worker's slot with a new cookie.  Return NULL if none is free, if the owner has used
+ * up its share, or if the database is closing.
  */
 extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
 
 /*
- * Record whether this supervisor failed to start a process ("starving"), and which role waits for
- * a worker, if any.  If another role has an idle worker, wake that worker so that it gives way.
+ * Record which role waits for a process, if any, and wake an idle worker so that it gives way.
+ * has_started says that the launcher has just started a process, so the next worker may give way.
  */
-extern void rs_slots_missing(bool starving, const RsWaiting *waiting);
+extern void rs_slots_missing(const RsWaiting *waiting, bool has_started);
 
 /*
  * Return true if this worker must exit so that a waiting role gets its slot.
  *
  * An idle worker gives way, unless its own role is the waiting one.  A busy worker gives way only
- * if it started at least a second ago, and its role has more workers than the waiting role.
+ * if it started at least a second ago, and its role has more workers than the waiting role.  If
+ * the waiting role has used up its share, only its own workers in other databases give way.
  *
  * Only one worker gives way at a time.  It sets RsShared.room_until, and no other worker gives way
  * until then.
@@ -508,12 +574,12 @@ extern bool rs_slot_can_be_spared(void);
 /* Record that this worker has connected, so that its exit does not count as a failed start. */
 extern void rs_slot_connected(void);
 
-/* Take a slot, if one is free, when this session begins to drain; release the slot afterwards. */
+/* When this session begins to drain, take a slot if its share allows.  Release it afterwards. */
 extern void rs_slot_attach_session(void);
 extern void rs_slot_detach_session(void);
 
 /* Return true if a session drains a subscription of this role. */
-extern bool rs_slot_is_draining(Oid owner);
+extern bool rs_slot_is_draining(Oid database, Oid owner);
 
 /* Return true for the slot of a worker, and false for that of a session that drains. */
 extern bool rs_slot_is_worker(const RsSlot *slot);
@@ -529,8 +595,8 @@ extern void rs_ends_init(void);
 #define RS_LEASE_SERVE_BY(due, length) ((due) + (length) / 4)
 
 /*
- * Allocate a heartbeat's entry with a new cookie.  Return NULL if none is free, or if the database
- * is closing.
+ * Allocate a heartbeat's entry with a new cookie.  Return NULL if none is free, if the owner has
+ * used up its share, or if the database is closing.
  */
 extern RsHeartbeat *rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie);
 
@@ -550,12 +616,6 @@ extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 
 /* ----------------------------------------------------------------- counters.c */
 
-/* Store why the supervisor cannot start a subscription's workers.  "" and false clear it. */
-extern void rs_stats_problem(int32 subscription_id, const char *problem, bool lacks_slot);
-
-/* Return true if the subscription that this process serves is reported as broken. */
-extern bool rs_stats_is_broken(void);
-
 /* Reset the counters of a subscription in this database. */
 extern void rs_stats_reset(int32 subscription_id);
 
@@ -566,21 +626,30 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 
 /*
  * Let up to "places" workers of the owner serve this subscription in parallel.  The supervisor
- * calls this.  If is_new is true, the subscription has changed, so earlier failures do not count.
- * Return false if there is no free entry.
+ * calls this.  "problem" is the reason for status if it allows no workers, or empty.  If is_new is
+ * true, the subscription has changed, so earlier failures do not count.  Return false if there is
+ * no free entry, or if the owner has used up its share.
  */
-extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool is_new);
+extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases,
+						const char *problem, bool is_new);
+
+/* Return the duty of a subscription in this database, or NULL. */
+extern RsDuty *rs_duty_find(int32 subscription);
+
+/* Return true if the duty that this worker has taken is reported as broken. */
+extern bool rs_duty_is_broken(void);
 
 /*
  * Return true if an additional worker of this role could have work now.  If "polls" is true, a
  * subscription whose poll interval has ended counts as work.  If the result is false, lower *until
  * to the earliest time at which there may be work.
  */
-extern bool rs_duty_is_waiting(Oid owner, bool polls, TimestampTz now, TimestampTz *until);
+extern bool rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now,
+							   TimestampTz *until);
 
 /*
- * Clear RsDuty.called in this database, so that workers and publishers can wake the supervisor
- * again.  The supervisor calls this before it looks at the duties.
+ * Clear RsDuty.called, so that workers and publishers can wake the launcher again.  The launcher
+ * calls this before it looks at the duties.
  */
 extern void rs_duty_watch(void);
 
@@ -602,14 +671,14 @@ extern void rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz pol
  */
 extern void rs_duty_fail(void);
 
-/* Ask the supervisor for a heartbeat, because this session is about to drain a lease queue. */
+/* Ask the launcher for a heartbeat, because this session is about to drain a lease queue. */
 extern void rs_duty_want_heartbeat(int32 subscription, TimestampTz until);
 
 /* Return the latest time until which a session has asked for this role's heartbeat. */
-extern TimestampTz rs_duty_heartbeat_wanted_until(Oid owner);
+extern TimestampTz rs_duty_heartbeat_wanted_until(Oid database, Oid owner);
 
 /* Return the number of busy workers of this role. */
-extern int rs_duty_places_taken(Oid owner);
+extern int rs_duty_places_taken(Oid database, Oid owner);
 
 /*
  * Wake workers after rows were committed to a queue.  InvalidOid means any queue, and subscription
@@ -620,6 +689,12 @@ extern void rs_duty_announce(Oid queue, int32 subscription);
 /* ------------------------------------------------------------------ wake.c */
 
 extern void rs_wake_init(void);
+
+/*
+ * Let the supervisor of a database read the subscriptions again.  The launcher starts one if there
+ * is none.
+ */
+extern void rs_wake_supervisor(Oid dboid);
 
 /*
  * After this transaction has committed, let a supervisor read the subscriptions of a database

@@ -52,7 +52,7 @@ typedef enum RsWorkerState
  * These functions do nothing if the library was not preloaded.
  *
  * rs_stats_attach finds the subscription's counters.  A session that drains also gets a slot here,
- * but a worker already has one from its supervisor.  After a drain, rs_stats_detach stops counting
+ * but a worker already has one from the launcher.  After a drain, rs_stats_detach stops counting
  * and releases the session's slot.  An exiting process releases its slot automatically.
  */
 extern void rs_stats_attach(const RsSubscription *subscription);
@@ -68,12 +68,6 @@ extern void rs_stats_delivery_end(void);
 /* Record how long a row has waited, and how long a handler has run. */
 extern void rs_stats_waited(const RsDelivery *delivery, TimestampTz now);
 extern void rs_stats_ran(TimestampTz since);
-
-/*
- * Store the reason why a subscription cannot deliver, for ruststream.status, and the assignment
- * "name = value" that its owner needs, for ruststream.why.  Empty strings clear them.
- */
-extern void rs_stats_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
 /* Return the hash that identifies a row in shared memory. */
 extern uint64 rs_id_hash(const char *id);
@@ -133,6 +127,12 @@ extern void rs_wake_pruner_at_commit(void);
 /* ------------------------------------------------------------------- duty.c */
 
 /*
+ * Store the reason why a subscription cannot deliver, for ruststream.status, and the assignment
+ * "name = value" that its owner needs, for ruststream.why.  Empty strings clear them.
+ */
+extern void rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting);
+
+/*
  * Wake or request another worker if other subscriptions of the same database role will need one.
  * Call this when this worker becomes busy with one subscription.
  */
@@ -177,7 +177,7 @@ typedef struct RsChildArgs
 } RsChildArgs;
 
 /*
- * Attach this worker to the slot that the supervisor has allocated.  Return false if the slot is no
+ * Attach this worker to the slot that the launcher has allocated.  Return false if the slot is no
  * longer reserved for this process.  The process must then exit.
  *
  * A worker calls this before it connects.  Exit callbacks run in reverse order, so an exiting

@@ -4,7 +4,7 @@
  *	  The slots of workers and of sessions that drain, and what they have in common
  *	  with heartbeats: the entries of processes in shared memory.
  *
- * A slot is free, allocated or attached.  The supervisor allocates it with a new cookie
+ * A slot is free, allocated or attached.  The launcher allocates it with a new cookie
  * (rs_slot_allocate), and frees it if the worker does not start.  The worker attaches to it
  * (rs_slot_attach), and frees it under the lock when it exits.
  *
@@ -21,7 +21,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-/* After a worker has given way, keep its slot for the waiting role for this long. */
+/* After a worker has given way, the next one does so after this time at the latest. */
 #define ROOM_USEC (2 * USECS_PER_SEC)
 
 RsSlot *rs_my_slot = NULL;
@@ -70,16 +70,8 @@ rs_entry_leave(RsEntry *entry, uint64 cookie)
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	if (entry->cookie == cookie)
 	{
-		RsDatabase *database = rs_database_find(entry->database);
-
 		rs_entry_free(entry);
-		for (int i = 0; i < RS_MAX_DATABASES; i++)
-		{
-			RsDatabase *waiting = &rs_shared->database[i];
-
-			if (waiting->pid != 0 && (waiting == database || waiting->starving))
-				SetLatch(waiting->latch);
-		}
+		rs_wake_launcher();
 	}
 	LWLockRelease(rs_shared->lock);
 }
@@ -150,8 +142,7 @@ rs_slot_allocate(Oid database, Oid owner, uint64 *cookie)
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	entry = rs_database_find(database);
-	if (entry != NULL && entry->closing == 0 &&
-		(rs_shared->room_for == database || rs_shared->room_until <= rs_steady_now()))
+	if (entry != NULL && entry->closing == 0 && rs_share_allows(owner, RS_KIND_WORKER))
 		slot = take_slot(0, rs_shared->worker_slots, database, owner);
 	if (slot != NULL)
 	{
@@ -164,30 +155,32 @@ rs_slot_allocate(Oid database, Oid owner, uint64 *cookie)
 }
 
 static bool
-is_workmate(const RsSlot *slot, Oid owner)
+is_of(const RsSlot *slot, Oid database, Oid owner)
 {
-	return slot->entry.cookie != 0 && slot->entry.database == MyDatabaseId &&
+	return slot->entry.cookie != 0 && slot->entry.database == database &&
 		   slot->entry.owner == owner;
 }
 
-void
-rs_slots_missing(bool starving, const RsWaiting *waiting)
+/* Return true if the exit of this slot's worker would help the waiting role. */
+static bool
+is_in_the_way(const RsSlot *slot, const RsWaiting *waiting)
 {
-	RsDatabase *database;
+	return waiting->since != 0 && !is_of(slot, waiting->database, waiting->owner) &&
+		   (!waiting->is_at_share || slot->entry.owner == waiting->owner);
+}
 
+void
+rs_slots_missing(const RsWaiting *waiting, bool has_started)
+{
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	database = rs_database_find(MyDatabaseId);
-	if (database != NULL)
-	{
-		database->starving = starving;
-		database->waiting = *waiting;
-	}
-	rs_database_choose_waiting();
-	for (int i = 0; i < rs_shared->worker_slots && waiting->since != 0; i++)
+	rs_shared->waiting = *waiting;
+	if (has_started || waiting->since == 0)
+		rs_shared->room_until = 0;
+	for (int i = 0; i < rs_shared->worker_slots; i++)
 	{
 		RsSlot *slot = &rs_shared->slot[i];
 
-		if (pg_atomic_read_u32(&slot->idle) == 0 || is_workmate(slot, waiting->owner))
+		if (pg_atomic_read_u32(&slot->idle) == 0 || !is_in_the_way(slot, waiting))
 			continue;
 		SetLatch(slot->entry.latch);
 		break;
@@ -201,7 +194,7 @@ count_workmates(void)
 	int count = 0;
 
 	for (int i = 0; i < rs_shared->worker_slots; i++)
-		count += is_workmate(&rs_shared->slot[i], rs_my_slot->entry.owner);
+		count += is_of(&rs_shared->slot[i], MyDatabaseId, rs_my_slot->entry.owner);
 	return count;
 }
 
@@ -211,8 +204,7 @@ rs_slot_gives_way(bool idle, TimestampTz now)
 	const RsWaiting *waiting = &rs_shared->waiting;
 	bool gives = false;
 
-	if (waiting->since == 0 ||
-		(waiting->database == MyDatabaseId && waiting->owner == rs_my_slot->entry.owner))
+	if (!is_in_the_way(rs_my_slot, waiting))
 		return false;
 	if (!idle && (now - rs_my_slot->entry.attached_at < USECS_PER_SEC ||
 				  count_workmates() <= waiting->workers))
@@ -220,9 +212,8 @@ rs_slot_gives_way(bool idle, TimestampTz now)
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	/* Only one worker gives way at a time. */
-	if (waiting->since != 0 && rs_shared->room_until <= now)
+	if (is_in_the_way(rs_my_slot, waiting) && rs_shared->room_until <= now)
 	{
-		rs_shared->room_for = waiting->database;
 		rs_shared->room_until = now + ROOM_USEC;
 		rs_my_slot->gave_way = my_slot_cookie;
 		gives = true;
@@ -241,7 +232,7 @@ rs_slot_can_be_spared(void)
 	{
 		RsSlot *slot = &rs_shared->slot[i];
 
-		others = slot != rs_my_slot && is_workmate(slot, rs_my_slot->entry.owner) &&
+		others = slot != rs_my_slot && is_of(slot, MyDatabaseId, rs_my_slot->entry.owner) &&
 				 pg_atomic_read_u32(&slot->entry.stop) == 0;
 	}
 	/* Mark this worker as leaving, so that the others do not leave, too. */
@@ -254,18 +245,14 @@ rs_slot_can_be_spared(void)
 void
 rs_slot_connected(void)
 {
-	RsDatabase *database;
-
 	rs_my_slot->connected = my_slot_cookie;
-	/* Wake the supervisor, because it may have reported that workers fail. */
+	/* Wake the launcher, because it may have reported that workers fail. */
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	database = rs_database_find(rs_my_slot->entry.database);
-	if (database != NULL && database->pid != 0)
-		SetLatch(database->latch);
+	rs_wake_launcher();
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Free the slot of this process, and wake the supervisor. */
+/* Free the slot of this process, and wake the launcher. */
 static void
 slot_exit(int code, Datum arg)
 {
@@ -321,8 +308,6 @@ rs_slot_attach(const RsChildArgs *args)
 		database->closing == 0)
 	{
 		own_slot(slot);
-		if (rs_shared->room_for == args->database)
-			rs_shared->room_until = 0;
 		attached = true;
 	}
 	LWLockRelease(rs_shared->lock);
@@ -332,16 +317,22 @@ rs_slot_attach(const RsChildArgs *args)
 void
 rs_slot_attach_session(void)
 {
-	RsSlot *slot;
+	Oid user = GetSessionUserId();
+	RsSlot *slot = NULL;
+	int taken = 0;
 
 	if (rs_my_slot != NULL)
 		return;
 
 	free_slot_at_exit();
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	slot = take_slot(rs_shared->worker_slots, rs_shared->slots, MyDatabaseId, InvalidOid);
+	for (int i = rs_shared->worker_slots; i < rs_shared->slots; i++)
+		taken += rs_shared->slot[i].entry.cookie != 0 && rs_shared->slot[i].session_user == user;
+	if (taken < rs_share_of(RS_SESSION_SLOTS))
+		slot = take_slot(rs_shared->worker_slots, rs_shared->slots, MyDatabaseId, InvalidOid);
 	if (slot != NULL)
 	{
+		slot->session_user = user;
 		slot->subscription = 0;
 		slot->queue = InvalidOid;
 		own_slot(slot);
@@ -357,13 +348,13 @@ rs_slot_detach_session(void)
 }
 
 bool
-rs_slot_is_draining(Oid owner)
+rs_slot_is_draining(Oid database, Oid owner)
 {
 	bool found = false;
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	for (int i = rs_shared->worker_slots; i < rs_shared->slots && !found; i++)
-		found = is_workmate(&rs_shared->slot[i], owner);
+		found = is_of(&rs_shared->slot[i], database, owner);
 	LWLockRelease(rs_shared->lock);
 	return found;
 }

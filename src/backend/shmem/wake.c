@@ -178,12 +178,8 @@ wake_claimers(void)
 		ConditionVariableBroadcast(&rs_shared->published);
 }
 
-/*
- * Let the supervisor of a database read the subscriptions again.  The launcher starts one if there
- * is none.
- */
-static void
-wake_supervisor(Oid dboid)
+void
+rs_wake_supervisor(Oid dboid)
 {
 	RsDatabase *database;
 
@@ -194,17 +190,22 @@ wake_supervisor(Oid dboid)
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Count a failure.  If it is the first since the history was pruned, wake the supervisor. */
+/* Count a failure.  If it is the first since the history was pruned, ask for a supervisor. */
 static void
 wake_pruner(void)
 {
 	RsDatabase *database;
 
-	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	database = rs_database_find(MyDatabaseId);
-	if (database != NULL && pg_atomic_fetch_add_u32(&database->failures, 1) == 0 &&
-		database->pid != 0)
-		SetLatch(database->latch);
+	if (database != NULL && pg_atomic_fetch_add_u32(&database->failures, 1) == 0)
+	{
+		if (database->pid != 0)
+			SetLatch(database->latch);
+		else
+			rs_database_want_by(database,
+								TimestampTzPlusMilliseconds(rs_steady_now(), RS_PRUNE_MSEC));
+	}
 	LWLockRelease(rs_shared->lock);
 }
 
@@ -241,11 +242,11 @@ resource_release(ResourceReleasePhase phase, bool isCommit, bool isTopLevel, voi
 		if (marked_all || nmarked > 0)
 			wake_claimers();
 		if (marked_supervisor)
-			wake_supervisor(MyDatabaseId);
+			rs_wake_supervisor(MyDatabaseId);
 		if (marked_pruner)
 			wake_pruner();
 		foreach (cell, marked_databases)
-			wake_supervisor(lfirst_oid(cell));
+			rs_wake_supervisor(lfirst_oid(cell));
 	}
 	forget_marks();
 }

@@ -75,10 +75,10 @@ RETURNS boolean
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_is_here';
 
--- Return why no workers can run on this server, or NULL if they can: not_preloaded, standby, off, no_supervisor or plain.
-CREATE OR REPLACE FUNCTION ruststream.internal_no_workers()
+-- Return why no workers can run for a subscription, or NULL if they can: not_preloaded, standby, off, no_supervisor, too_many or plain.
+CREATE OR REPLACE FUNCTION ruststream.internal_no_workers(subscription_id integer)
 RETURNS text
-LANGUAGE c STABLE
+LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
 CREATE OR REPLACE FUNCTION ruststream.internal_transaction_plan(

@@ -199,7 +199,7 @@ BEGIN
 		AND catalog = 'ruststream.subscription'::regclass AND system_identifier = ruststream.internal_system_identifier();
 END $$;
 
-CREATE FUNCTION ruststream.internal_no_workers()
+CREATE FUNCTION ruststream.internal_no_workers(subscription_id integer)
 RETURNS text
 LANGUAGE sql
 AS $$

@@ -46,7 +46,7 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	f.message AS last_error,
 	f.at AS last_error_at
 FROM ruststream.internal_subscription AS s
-	CROSS JOIN (SELECT ruststream.internal_no_workers() AS no_workers) AS n
+	CROSS JOIN LATERAL ruststream.internal_no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream.internal_depth(s.id) AS d
 	CROSS JOIN LATERAL (
@@ -57,7 +57,7 @@ FROM ruststream.internal_subscription AS s
 			WHEN d.problem IS NOT NULL OR c.broken IS NOT NULL THEN
 				ARRAY['broken', CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
-				ARRAY['no_slot', 'no process is free for a worker: raise max_worker_processes or ruststream.max_workers']
+				ARRAY['no_slot', 'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
 			WHEN s.set_aside > 0 THEN
 				ARRAY['set_aside', 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
@@ -67,6 +67,7 @@ FROM ruststream.internal_subscription AS s
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
 			WHEN n.no_workers = 'no_supervisor' THEN ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
+			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
 		END AS answer) AS t
 	CROSS JOIN LATERAL (

@@ -59,6 +59,9 @@
 #define RETRY_MSEC 2
 #define NO_PROCESS_MSEC 5000
 
+/* A request to the launcher for a process lasts this long. */
+#define ASK_LAUNCHER_MSEC 50
+
 /* This session's helper.  If its start was cancelled, it has a segment but no queues. */
 typedef struct Helper
 {
@@ -115,12 +118,53 @@ check_user(void)
 
 /* ------------------------------------------------------------- the helper's life */
 
+/* Allocate the helper's entry.  Return false if this role has used up its share of processes. */
+static bool
+allocate_entry(void)
+{
+	bool allowed;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	allowed = rs_share_allows(helper.shared->user, RS_KIND_AUTONOMOUS);
+	for (int i = 0; i < RS_MAX_AUTONOMOUS && allowed && helper.shared->cookie == 0; i++)
+	{
+		RsEntry *entry = &rs_shared->autonomous[i];
+
+		if (entry->cookie != 0)
+			continue;
+		rs_entry_take(entry, MyDatabaseId, helper.shared->user);
+		helper.shared->entry = i;
+		helper.shared->cookie = entry->cookie;
+	}
+	LWLockRelease(rs_shared->lock);
+	return helper.shared->cookie != 0;
+}
+
+/* Free the helper's entry, unless the helper has attached to it and so frees it itself. */
+static void
+abandon_entry(void)
+{
+	RsEntry *entry;
+
+	if (helper.shared->cookie == 0)
+		return;
+	entry = &rs_shared->autonomous[helper.shared->entry];
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	if (entry->cookie == helper.shared->cookie && entry->pid == 0)
+	{
+		rs_entry_free(entry);
+		helper.shared->cookie = 0;
+	}
+	LWLockRelease(rs_shared->lock);
+}
+
 /* Release the helper, which exits when it is idle. */
 static void
 release_helper(bool terminate)
 {
 	if (helper.segment == NULL)
 		return;
+	abandon_entry();
 	if (terminate && helper.handle != NULL)
 		TerminateBackgroundWorker(helper.handle);
 	if (helper.requests != NULL)
@@ -136,13 +180,18 @@ release_helper(bool terminate)
 static void
 leave_helper(int code, Datum arg)
 {
-	if (helper.segment != NULL && helper.busy)
+	if (helper.segment == NULL)
+		return;
+	abandon_entry();
+	if (helper.busy)
 		TerminateBackgroundWorker(helper.handle);
 }
 
 static void
 no_helper(const char *detail)
 {
+	/* The current memory context may be the helper's. */
+	MemoryContextSwitchTo(CurTransactionContext);
 	release_helper(false);
 	ereport(ERROR, errcode(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED),
 			errmsg("no process is available for an autonomous session"),
@@ -179,28 +228,59 @@ create_segment(void)
 }
 
 /*
- * Register the helper.  If no process is free, ask an idle helper of another session to exit, and
- * wait for its process.  Return false if no process becomes free.
+ * Try once to register the helper.  Return InvalidOid on success.  Otherwise, return the role whose
+ * processes are in the way, or RS_ANY_ROLE.
  */
-static bool
+static Oid
+try_to_register(BackgroundWorker *worker)
+{
+	if (rs_shared != NULL && !allocate_entry())
+		return helper.shared->user;
+	if (RegisterDynamicBackgroundWorker(worker, &helper.handle))
+		return InvalidOid;
+	abandon_entry();
+	return RS_ANY_ROLE;
+}
+
+/* Ask an idle helper of this role to exit.  If any process would do, also ask the launcher. */
+static void
+ask_for_process(Oid role)
+{
+	TimestampTz now = rs_steady_now();
+
+	pg_atomic_write_u32(&rs_shared->lacks_helper, role);
+	ConditionVariableBroadcast(&rs_shared->helper_wanted);
+	if (role != RS_ANY_ROLE)
+		return;
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	if (rs_shared->caller_waits_until <= now)
+	{
+		rs_shared->caller_waits_until = TimestampTzPlusMilliseconds(now, ASK_LAUNCHER_MSEC);
+		rs_wake_launcher();
+	}
+	LWLockRelease(rs_shared->lock);
+}
+
+/* Register the helper.  Wait for a process if necessary, and raise an error if none comes. */
+static void
 register_helper(BackgroundWorker *worker)
 {
 	TimestampTz deadline = TimestampTzPlusMilliseconds(rs_steady_now(), NO_PROCESS_MSEC);
+	Oid role;
 
-	while (!RegisterDynamicBackgroundWorker(worker, &helper.handle))
+	while (OidIsValid(role = try_to_register(worker)))
 	{
 		if (rs_shared == NULL || rs_steady_now() >= deadline)
-			return false;
-		pg_atomic_write_u32(&rs_shared->lacks_helper, 1);
-		ConditionVariableBroadcast(&rs_shared->helper_wanted);
+			no_helper(role == RS_ANY_ROLE ? "All worker processes are taken."
+										  : "The role has used up its share of worker processes.");
+		ask_for_process(role);
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, RETRY_MSEC,
 						 rs_wait_event_autonomous());
 		ResetLatch(MyLatch);
 		/* Withdraw the request, or our own new helper would obey it after its first call. */
-		pg_atomic_write_u32(&rs_shared->lacks_helper, 0);
+		(void) pg_atomic_compare_exchange_u32(&rs_shared->lacks_helper, &role, InvalidOid);
 		CHECK_FOR_INTERRUPTS();
 	}
-	return true;
 }
 
 static void
@@ -237,11 +317,7 @@ start_helper(void)
 	worker.bgw_main_arg = UInt32GetDatum(dsm_segment_handle(helper.segment));
 
 	save = MemoryContextSwitchTo(helper.context);
-	if (!register_helper(&worker))
-	{
-		MemoryContextSwitchTo(save);
-		no_helper("All worker processes are taken.");
-	}
+	register_helper(&worker);
 	helper.requests = shm_mq_attach((shm_mq *) RS_AUTONOMOUS_REQUESTS(helper.shared),
 									helper.segment, helper.handle);
 	helper.answers = shm_mq_attach((shm_mq *) RS_AUTONOMOUS_ANSWERS(helper.shared), helper.segment,

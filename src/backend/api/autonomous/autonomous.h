@@ -42,6 +42,10 @@ typedef struct RsAutonomous
 	pid_t caller;
 	int depth; /* 1: the caller is not a helper itself */
 
+	/* Set before the helper is registered: its index in RsShared.autonomous, and its cookie. */
+	int entry;
+	uint64 cookie; /* 0: it has no entry */
+
 	/* Guarded by the mutex. */
 	slock_t mutex;
 	pid_t pid;

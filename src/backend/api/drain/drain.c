@@ -31,7 +31,7 @@
 /* Delete old failures at least once in this many deliveries. */
 #define PRUNE_DELIVERIES 1000
 
-/* Wait at most this long for the supervisor to start a heartbeat. */
+/* Wait at most this long for the launcher to start a heartbeat. */
 #define START_TIMEOUT_MSEC 5000
 
 /* Ask again after this time, because the supervisor may not have known the subscription yet. */
@@ -49,13 +49,13 @@ heartbeat_is_there(Oid owner)
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	heartbeat = rs_heartbeat_find(owner);
-	/* The supervisor allocates the entry before it knows whether a process is free. */
+	/* The launcher allocates the entry before it knows whether a process is free. */
 	there = heartbeat != NULL && heartbeat->entry.pid != 0;
 	LWLockRelease(rs_shared->lock);
 	return there;
 }
 
-/* Ask for a heartbeat, because a role that has given up its last worker has none. */
+/* Ask for a heartbeat, because a role without workers has none. */
 static void
 want_heartbeat(const RsSubscription *subscription)
 {
@@ -242,7 +242,10 @@ drain_loaded(const RsSubscription *subscription)
 	if (rs_table_form(&subscription->queue.table) != RS_FORM_LEASE)
 		return;
 	if (rs_my_slot == NULL)
-		refuse_leases(subscription, psprintf("%d sessions are draining already", RS_SESSION_SLOTS));
+		refuse_leases(
+			subscription,
+			psprintf("too many sessions are draining: the limits are %d per role and %d per server",
+					 rs_share_of(RS_SESSION_SLOTS), RS_SESSION_SLOTS));
 	/* The heartbeat may have exited since the check.  From now on, our slot keeps it running. */
 	want_heartbeat(subscription);
 }

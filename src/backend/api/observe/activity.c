@@ -96,12 +96,122 @@ read_slot(RsSlot *slot, RsSlot *copy)
 	return present;
 }
 
+/* What hinders a subscription, in the terms of internal_counters. */
+typedef struct Health
+{
+	char reason[RS_REASON_BYTES];
+	char setting[NAMEDATALEN];
+	bool is_error; /* the reason is an error of a worker */
+	bool lacks_slot;
+} Health;
+
+static const char *const hindrance_words[] = {
+	[RS_HINDRANCE_WORKER_FAILS] =
+		"its worker ended as soon as it had started: see the server's log",
+	[RS_HINDRANCE_NO_HEARTBEAT] =
+		"waiting for a process for its heartbeat: raise max_worker_processes",
+	[RS_HINDRANCE_HEARTBEAT_FAILS] =
+		"its heartbeat ended as soon as it had started: see the server's log"};
+
+/* Return the health of a duty, which may be NULL.  The caller holds the lock. */
+static Health
+read_health(RsDuty *duty)
+{
+	Health health = {0};
+	const RsTrouble *trouble;
+	uint32 hindrance;
+
+	if (duty == NULL)
+		return health;
+	trouble = &rs_shared->trouble[duty - rs_shared->duty];
+	hindrance = pg_atomic_read_u32(&duty->hindrance);
+	if (trouble->problem[0] != '\0')
+		strlcpy(health.reason, trouble->problem, RS_REASON_BYTES);
+	else if (hindrance_words[hindrance] != NULL)
+		strlcpy(health.reason, hindrance_words[hindrance], RS_REASON_BYTES);
+	else if (hindrance == RS_HINDRANCE_NO_SLOT && pg_atomic_read_u32(&duty->taken) == 0)
+		health.lacks_slot = true; /* a worker's error may be outdated while no worker can start */
+	else if (trouble->broken[0] != '\0')
+	{
+		health.is_error = true;
+		strlcpy(health.reason, trouble->broken, RS_REASON_BYTES);
+		strlcpy(health.setting, trouble->needed_setting, NAMEDATALEN);
+	}
+	return health;
+}
+
+/* Return the number of workers that serve a subscription.  The caller holds the lock. */
+static int
+count_workers(int32 subscription)
+{
+	int workers = 0;
+
+	for (int i = 0; i < rs_shared->worker_slots; i++)
+	{
+		RsSlot *slot = &rs_shared->slot[i];
+
+		workers += slot->entry.cookie != 0 && slot->entry.pid != 0 &&
+				   slot->entry.database == MyDatabaseId && slot->subscription == subscription &&
+				   pg_atomic_read_u32(&slot->idle) == 0;
+	}
+	return workers;
+}
+
+/* Add the row of a subscription.  If it has no counters, add a row only if something hinders it. */
+static void
+put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
+{
+	Datum values[COUNTERS_COLUMNS];
+	bool nulls[COUNTERS_COLUMNS] = {false};
+	int column = 0;
+	int workers;
+	Health health;
+	RsVisibility seen;
+
+	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	if (counters != NULL &&
+		(counters->database != MyDatabaseId || counters->subscription != subscription))
+		counters = NULL;
+	health = read_health(rs_duty_find(subscription));
+	workers = count_workers(subscription);
+	LWLockRelease(rs_shared->lock);
+	if (counters == NULL && health.reason[0] == '\0' && !health.lacks_slot)
+		return;
+
+	/*
+	 * Any role may call this function.  Members of pg_monitor see the numbers.  Only members
+	 * of the subscription's owner see the error text.
+	 */
+	seen = rs_subscription_visibility(subscription);
+	if (seen == RS_SEES_NOTHING)
+		return;
+	if (health.is_error && seen != RS_SEES_ALL)
+		strlcpy(health.reason, "not shown", RS_REASON_BYTES);
+
+	values[column++] = Int32GetDatum(subscription);
+	values[column++] = Int32GetDatum(workers);
+	for (int i = 0; i < RS_COUNTER_COUNT; i++)
+		values[column++] =
+			Int64GetDatum(counters != NULL ? (int64) pg_atomic_read_u64(&counters->count[i]) : 0);
+	values[column++] =
+		Float8GetDatum(counters != NULL ? read_rate(counters, GetCurrentTimestamp()) : 0);
+	nulls[column] = (health.reason[0] == '\0');
+	values[column++] = CStringGetTextDatum(health.reason);
+	nulls[column] = (health.setting[0] == '\0');
+	values[column++] = CStringGetTextDatum(health.setting);
+	values[column++] = BoolGetDatum(health.lacks_slot);
+	nulls[column] = (counters == NULL);
+	values[column] = TimestampTzGetDatum(counters != NULL ? counters->reset_at : 0);
+	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+}
+
 /* ruststream.internal_counters(): the subscriptions of this database */
 Datum
 rs_sql_counters(PG_FUNCTION_ARGS)
 {
 	ReturnSetInfo *result = (ReturnSetInfo *) fcinfo->resultinfo;
-	TimestampTz now = GetCurrentTimestamp();
+	List *counted = NIL;
 
 	InitMaterializedSRF(fcinfo, 0);
 	if (rs_shared == NULL)
@@ -109,75 +219,23 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 	if (result->setDesc->natts != COUNTERS_COLUMNS)
 		elog(ERROR, "internal_counters does not fit this library");
 
+	/* Search without the lock, because most entries are free or belong to other databases. */
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
-		Datum values[COUNTERS_COLUMNS];
-		bool nulls[COUNTERS_COLUMNS] = {false};
-		char reason[RS_REASON_BYTES] = "";
-		char setting[NAMEDATALEN] = "";
-		int column = 0;
-		int32 subscription = 0;
-		int workers = 0;
-		RsVisibility seen;
-		bool present;
-		bool is_broken = false;
-		bool lacks_slot = false;
+		int32 subscription = counters->subscription;
 
-		/*
-		 * Check without the lock first, because most entries are free or belong to other databases.
-		 */
 		if (counters->database != MyDatabaseId)
 			continue;
+		put_counters(result, subscription, counters);
+		counted = lappend_int(counted, subscription);
+	}
+	for (int i = 0; i < rs_shared->duties; i++)
+	{
+		int32 subscription = rs_shared->duty[i].subscription;
 
-		/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
-		LWLockAcquire(rs_shared->lock, LW_SHARED);
-		present = (counters->database == MyDatabaseId);
-		if (present)
-		{
-			subscription = counters->subscription;
-			lacks_slot = counters->lacks_slot;
-			/* A worker's error may be outdated while no other worker can start. */
-			is_broken = counters->problem[0] == '\0' && !lacks_slot && counters->broken[0] != '\0';
-			for (int j = 0; j < rs_shared->worker_slots; j++)
-			{
-				RsSlot *slot = &rs_shared->slot[j];
-
-				if (slot->entry.cookie != 0 && slot->entry.pid != 0 &&
-					slot->entry.database == MyDatabaseId &&
-					slot->subscription == counters->subscription &&
-					pg_atomic_read_u32(&slot->idle) == 0)
-					workers++;
-			}
-			strlcpy(reason, is_broken ? counters->broken : counters->problem, RS_REASON_BYTES);
-			strlcpy(setting, is_broken ? counters->needed_setting : "", NAMEDATALEN);
-		}
-		LWLockRelease(rs_shared->lock);
-		if (!present)
-			continue;
-
-		/*
-		 * Any role may call this function.  Members of pg_monitor see the numbers.  Only members
-		 * of the subscription's owner see the error text.
-		 */
-		seen = rs_subscription_visibility(subscription);
-		if (seen == RS_SEES_NOTHING)
-			continue;
-		if (is_broken && seen != RS_SEES_ALL)
-			strlcpy(reason, "not shown", RS_REASON_BYTES);
-
-		values[column++] = Int32GetDatum(subscription);
-		values[column++] = Int32GetDatum(workers);
-		for (int j = 0; j < RS_COUNTER_COUNT; j++)
-			values[column++] = Int64GetDatum((int64) pg_atomic_read_u64(&counters->count[j]));
-		values[column++] = Float8GetDatum(read_rate(counters, now));
-		nulls[column] = (reason[0] == '\0');
-		values[column++] = CStringGetTextDatum(reason);
-		nulls[column] = (setting[0] == '\0');
-		values[column++] = CStringGetTextDatum(setting);
-		values[column++] = BoolGetDatum(lacks_slot);
-		values[column++] = TimestampTzGetDatum(counters->reset_at);
-		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+		if (rs_shared->duty[i].database == MyDatabaseId && !list_member_int(counted, subscription))
+			put_counters(result, subscription, NULL);
 	}
 	PG_RETURN_NULL();
 }

@@ -34,18 +34,20 @@ rs_sql_is_here(PG_FUNCTION_ARGS)
 				   (uint64) PG_GETARG_INT64(2) == GetSystemIdentifier());
 }
 
-/* internal_no_workers() returns text: a keyword that the view ruststream.status knows, or NULL */
+/* internal_no_workers(subscription_id integer) returns text: a keyword for status, or NULL */
 Datum
 rs_sql_no_workers(PG_FUNCTION_ARGS)
 {
+	const char *obstacle = rs_database_obstacle(PG_GETARG_INT32(0));
+
 	if (!rs_preloaded())
 		PG_RETURN_TEXT_P(cstring_to_text("not_preloaded"));
 	if (RecoveryInProgress())
 		PG_RETURN_TEXT_P(cstring_to_text("standby"));
 	if (!rs_workers_enabled)
 		PG_RETURN_TEXT_P(cstring_to_text("off"));
-	if (rs_database_lacks_supervisor())
-		PG_RETURN_TEXT_P(cstring_to_text("no_supervisor"));
+	if (obstacle != NULL)
+		PG_RETURN_TEXT_P(cstring_to_text(obstacle));
 	PG_RETURN_NULL();
 }
 

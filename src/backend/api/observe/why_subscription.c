@@ -286,18 +286,27 @@ rs_why_needs_drain(RsWhy *why)
 bool
 rs_why_waits_for_slot(RsWhy *why)
 {
-	return !is_claimed(why) &&
-		   (rs_database_lacks_supervisor() ||
-			rs_ask("SELECT FROM ruststream.internal_counters() AS c"
-				   " WHERE c.subscription_id = $1 AND c.lacks_slot",
-				   why->subscription->id, NULL, NULL)) &&
-		   answer(
-			   why,
-			   psprintf("All worker processes of the server are busy. Raise max_worker_processes "
-						"or ruststream.max_workers, or run the tasks of subscription %s in a "
-						"session.",
-						why->name),
-			   rs_why_drain_remedy(why));
+	const char *obstacle = rs_database_obstacle(why->subscription->id);
+
+	if (is_claimed(why))
+		return false;
+	if (obstacle != NULL && strcmp(obstacle, "too_many") == 0)
+		return answer(
+			why,
+			psprintf("Subscription %s gets no worker, because its owner or the server has too many "
+					 "subscriptions. Delete some, or run its tasks in a session.",
+					 why->name),
+			rs_why_drain_remedy(why));
+	return (obstacle != NULL || rs_ask("SELECT FROM ruststream.internal_counters() AS c"
+									   " WHERE c.subscription_id = $1 AND c.lacks_slot",
+									   why->subscription->id, NULL, NULL)) &&
+		   answer(why,
+				  psprintf("All worker processes that the owner may use are busy. Raise "
+						   "max_worker_processes "
+						   "or ruststream.max_workers, or run the tasks of subscription %s in a "
+						   "session.",
+						   why->name),
+				  rs_why_drain_remedy(why));
 }
 
 bool

@@ -1,0 +1,61 @@
+/*-------------------------------------------------------------------------
+ *
+ * share.c
+ *	  The share of processes and of shared memory that one role may use.
+ *
+ * A running handler cannot be made to give way.  So one role never gets the last quarter of
+ * anything that the whole server shares, even if no other role needs it yet.  The share counts in
+ * all databases together, because a role can connect to several.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "miscadmin.h"
+
+#include "backend/shmem/shared.h"
+
+/* Our launcher and that of logical replication always use a process each. */
+#define LAUNCHERS 2
+
+/* One delivery can need a worker, a heartbeat and an autonomous session at the same time. */
+#define PROCESSES_OF_DELIVERY 3
+
+int
+rs_share_of(int total)
+{
+	/* Leave at least one to other roles, unless there is only one. */
+	return total <= 1 ? total : total - Max(total / 4, 1);
+}
+
+static bool
+is_of(const RsEntry *entry, Oid role)
+{
+	return entry->cookie != 0 && entry->owner == role;
+}
+
+bool
+rs_share_allows(Oid role, RsKind kind)
+{
+	int workers = 0;
+	int heartbeats = 0;
+	int sessions = 0;
+
+	Assert(LWLockHeldByMe(rs_shared->lock));
+
+	for (int i = 0; i < rs_shared->worker_slots; i++)
+		workers += is_of(&rs_shared->slot[i].entry, role);
+	for (int i = 0; i < RS_MAX_HEARTBEATS; i++)
+		heartbeats += is_of(&rs_shared->heartbeat[i].entry, role);
+	for (int i = 0; i < RS_MAX_AUTONOMOUS; i++)
+		sessions += is_of(&rs_shared->autonomous[i], role);
+
+	if (workers + heartbeats + sessions >=
+		Max(rs_share_of(max_worker_processes - LAUNCHERS), PROCESSES_OF_DELIVERY))
+		return false;
+	if (kind == RS_KIND_WORKER)
+		return workers < rs_share_of(rs_shared->worker_slots);
+	if (kind == RS_KIND_HEARTBEAT)
+		return heartbeats < rs_share_of(RS_MAX_HEARTBEATS);
+	return sessions < rs_share_of(Min(max_worker_processes / 2, RS_MAX_AUTONOMOUS));
+}
