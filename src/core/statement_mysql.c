@@ -13,7 +13,7 @@
  *
  * In MySQL, no statement both changes rows and returns them.  So a claim consists of several
  * statements: locking reads, one for each range of the claim's index, and then an update that
- * writes the lease and the attempt.  The client's driver combines them (driver_mysql_claim.c).
+ * writes the lease and the attempt.  The client's driver combines them (driver/mysql/claim.c).
  *
  * A locking read locks all rows that it reads, not only those that it returns.  So it must read
  * only rows that it may take.  For this, FORCE INDEX makes it follow the claim's index in claim

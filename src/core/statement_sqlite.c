@@ -264,7 +264,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     AND NOT ruststream_key_is_held(the key)
 	 *     AND NOT ruststream_partition_is_held(ruststream_row."partition_key") ..)
 	 *
-	 * Only one process may serve a database's advisory lock queues (driver_sqlite_claim.c).  So no
+	 * Only one process may serve a database's advisory lock queues (driver/sqlite/claim.c).  So no
 	 * other process can take the candidate's key, and one candidate is enough.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
