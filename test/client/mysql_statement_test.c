@@ -88,6 +88,7 @@ bind(MYSQL_BIND *bound, rs_parameter parameter)
 			bound->buffer = time;
 			bound->buffer_length = sizeof(time) - 1;
 			return;
+		case RS_PARAM_FLOOR:
 		case RS_PARAM_SKIPPED:
 			bound->buffer_type = MYSQL_TYPE_NULL;
 			return;
@@ -111,6 +112,13 @@ place_of(MYSQL_STMT *prepared, const char *name)
 	}
 	complain(name, "EXPLAIN has no such column");
 	return 0;
+}
+
+/* Return true if the statement can use a floor, and the server can show what it really reads. */
+static bool
+can_analyze(const char *text)
+{
+	return strstr(text, "ruststream_below") != NULL && mariadb_connection(db);
 }
 
 static void
@@ -147,6 +155,10 @@ read_plan(MYSQL_STMT *prepared, const char *text)
 		if (strstr(values[extra], "Impossible WHERE") != NULL ||
 			strstr(values[extra], "no matching row in const table") != NULL)
 			reads_something = false;
+		/* The plan has a scan for the keys below a floor.  Without a floor, it must not run. */
+		if (strcmp(values[table], "ruststream_below") == 0 &&
+			(!can_analyze(text) || nulls[place_of(prepared, "r_rows")]))
+			continue;
 		if (strstr(values[extra], "filesort") != NULL)
 			complain(text, values[extra]);
 		/*
@@ -162,6 +174,7 @@ read_plan(MYSQL_STMT *prepared, const char *text)
 static void
 check_statement(const char *text, rs_operation operation, const rs_statement *rendered)
 {
+	const char *prefix = can_analyze(text) ? "ANALYZE " : "EXPLAIN ";
 	char explain[16384];
 	MYSQL_BIND bound[RS_MAX_PARAMETERS];
 	MYSQL_STMT *prepared = mysql_stmt_init(db);
@@ -172,7 +185,7 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 					 operation == RS_OP_GIVE_BACK_TABLE || operation == RS_OP_PUBLISH;
 
 	statements++;
-	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : "EXPLAIN ", text);
+	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : prefix, text);
 	if (prepared == NULL || mysql_stmt_prepare(prepared, explain, strlen(explain)) != 0)
 		complain(text, prepared != NULL ? mysql_stmt_error(prepared) : "out of memory");
 	else if (mysql_stmt_param_count(prepared) != (unsigned) rendered->parameter_count)
