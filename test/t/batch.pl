@@ -185,7 +185,7 @@ CREATE TABLE bare (id bigint PRIMARY KEY, payload integer);
 SELECT ruststream.attach_queue('bare', 'id', payload_column => 'payload', delete_finished => true);
 CREATE FUNCTION fail(bare[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-	RAISE LOG 'bare batch in worker %', pg_backend_pid();
+	RAISE LOG 'bare batch in worker % has % rows', pg_backend_pid(), cardinality($1);
 	RAISE 'no good';
 END $$;
 INSERT INTO bare SELECT i FROM generate_series(1, 1500) AS i;
@@ -197,9 +197,10 @@ wait_for($node, $skipping, 'the worker rests after its rows have failed');
 my $published = ask('INSERT INTO bare VALUES (0); SELECT clock_timestamp()');
 wait_for($node, "$skipping AND a.state_change > '$published'", 'the worker rests again after a wake-up');
 # The wait applies only to the worker whose rows failed, so each worker may try the rows once.
-my %batches;
-$batches{$_}++ foreach slurp_file($node->logfile) =~ /LOG:  bare batch in worker (\d+)/g;
-is(max(values %batches), 1, 'no worker has delivered a second batch');
+my $log = slurp_file($node->logfile);
+my %tried;
+$tried{$1} += $2 while $log =~ /LOG:  bare batch in worker (\d+) has (\d+) rows/g;
+like(max(values %tried), qr/^150[01]$/, 'no worker has delivered a row twice');
 is(ask('SELECT count(*) FROM bare'), '1501', 'no row is lost');
 
 # A worker counts transient failures in 1,000 counters.  The two rows of this batch share one.

@@ -249,7 +249,7 @@ for my $role (sort keys %answer)
 	}
 }
 is(asked('stranger', 'SELECT count(*) FROM ruststream.' . $_), '0', "a stranger sees nothing in $_")
-  for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'failure';
+  for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'failure', 'internal_subscription', 'internal_definition';
 is(asked('monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_handler%' OR last_error IS NOT NULL)
 	FROM ruststream.status}), '0', 'pg_monitor sees no texts of errors');
 is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');
@@ -258,7 +258,7 @@ is(asked('monitor', 'SELECT (SELECT count(*) FROM ruststream.running_delivery) +
 is(asked('monitor', q{SELECT state, failed FROM ruststream.status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}),
 	"broken|0\nrunning|1", 'pg_monitor sees numbers and states');
 like(asked('stranger', 'SELECT FROM ruststream.' . $_), qr/permission denied/, "no ordinary role can read $_")
-  for 'queue', 'subscription', 'failure_history', 'internal_subscription', 'subscription_id';
+  for 'queue', 'subscription', 'failure_history', 'subscription_id';
 
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);

@@ -139,6 +139,8 @@ rs_distrust_caller(const char *search_path)
 	apply_stored_settings(MyDatabaseId, InvalidOid);
 	apply_stored_settings(InvalidOid, role);
 	apply_stored_settings(MyDatabaseId, role);
+	/* If it is off, we could not find the task.  A worker reports that, with a remedy. */
+	set("row_security", "on");
 
 	/* The temporary schema cannot be left out.  It comes first, unless the path names it. */
 	if (search_path == NULL)

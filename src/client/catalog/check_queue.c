@@ -309,7 +309,7 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 
 		if (plan->columns.row[i][COLUMN_IS_GENERATED].integer != 0)
 			continue;
-		if (to == NULL || to[COLUMN_IS_GENERATED].integer != 0)
+		if (plan->unmovable == NULL && (to == NULL || to[COLUMN_IS_GENERATED].integer != 0))
 			plan->unmovable = name;
 		names[dead->column_count++] = name;
 	}
