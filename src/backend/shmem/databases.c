@@ -251,24 +251,3 @@ rs_supervisor_leaves(bool idle_for_long, TimestampTz returns_at)
 		next_needed_at = returns_at;
 	return has_finished;
 }
-
-const char *
-rs_database_obstacle(int32 subscription)
-{
-	const RsDatabase *database;
-	const RsDuty *duty;
-	const char *obstacle = NULL;
-
-	if (rs_shared == NULL)
-		return NULL;
-	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	database = rs_database_find(MyDatabaseId);
-	duty = rs_duty_find(subscription);
-	if (duty == NULL &&
-		(database != NULL ? database->lacks_duties : rs_shared->databases_full_logged))
-		obstacle = "too_many";
-	else if ((duty == NULL || duty->places == 0) && rs_shared->lacks_supervisor)
-		obstacle = "no_supervisor";
-	LWLockRelease(rs_shared->lock);
-	return obstacle;
-}

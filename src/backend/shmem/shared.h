@@ -477,12 +477,6 @@ extern void rs_database_want_by(RsDatabase *database, TimestampTz time);
 /* The functions below take the lock themselves. */
 
 /*
- * Return why workers do not know a subscription of this database that should run: "no_supervisor"
- * or "too_many".  Return NULL if they know it, or soon will.
- */
-extern const char *rs_database_obstacle(int32 subscription);
-
-/*
  * Attach this process to the entry that the launcher has allocated for it.  Return false if the
  * entry is no longer reserved for this process.  The process must then exit.
  *
@@ -685,6 +679,12 @@ extern int rs_duty_places_taken(Oid database, Oid owner);
  * 0 means all subscriptions of the queue.
  */
 extern void rs_duty_announce(Oid queue, int32 subscription);
+
+/*
+ * Return why workers do not know a subscription of this database that should run: "no_supervisor"
+ * or "too_many".  Return NULL if they know it, or soon will.
+ */
+extern const char *rs_database_obstacle(int32 subscription);
 
 /* ------------------------------------------------------------------ wake.c */
 
