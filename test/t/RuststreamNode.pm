@@ -52,6 +52,16 @@ sub safe_psql
 	return eval { rows_of($self->open_session($database, $role), $sql) } // croak $@;
 }
 
+# Apply the timeout to each query, not to the whole life of the session.
+sub background_psql
+{
+	my ($self, @arguments) = @_;
+	my $session = $self->SUPER::background_psql(@arguments);
+
+	$session->set_query_timer_restart;
+	return $session;
+}
+
 # Repeat a query until it returns the expected text, by default 't'.  The server may be down
 # meanwhile.  After the default timeout, show the last result and return false.
 sub poll_query_until
