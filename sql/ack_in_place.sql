@@ -55,6 +55,17 @@ INSERT INTO jobs VALUES (1, $$TRUNCATE rs_place.jobs; INSERT INTO rs_place.jobs 
 CALL ruststream.drain('place');
 SELECT * FROM result();
 
+-- The same in a partition, also if the queue has a trigger.  Row 2 is gone, and must not be delivered.
+CREATE TABLE parted (LIKE jobs INCLUDING ALL) PARTITION BY RANGE (id);
+CREATE TABLE part PARTITION OF parted DEFAULT;
+CREATE TRIGGER note BEFORE UPDATE ON parted FOR EACH ROW EXECUTE FUNCTION note();
+CREATE FUNCTION handle_parted(job parted) RETURNS void LANGUAGE sql AS 'SELECT rs_place.handle(ROW(job.id, job.payload))';
+SELECT ruststream.attach_queue('parted', 'id', delete_finished => true);
+SELECT ruststream.subscribe('parted', 'parted', 'handle_parted', workers => 0, deliveries_per_commit => 10, max_commit_wait => '60 s');
+INSERT INTO parted VALUES (1, $$TRUNCATE rs_place.part; INSERT INTO rs_place.parted VALUES (7, ''), (8, '')$$), (2, '');
+CALL ruststream.drain('parted');
+SELECT log FROM result();
+
 -- Each kind of trigger fires, and so do rules and foreign keys.
 CREATE TRIGGER note BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION note();
 :run

@@ -480,6 +480,16 @@ check_series_column(Relation relation, const RsQueue *queue)
 			errhint("Give the column a deterministic collation."));
 }
 
+/* A change of a partition must outdate engines: it can add a trigger, or move rows (place.c). */
+static void
+watch_partitions(Oid relid)
+{
+	ListCell *cell;
+
+	foreach (cell, find_all_inheritors(relid, NoLock, NULL))
+		rs_watch_relation(lfirst_oid(cell));
+}
+
 /* Return true if a partition has triggers.  This locks no partition. */
 static bool
 has_partition_triggers(Oid relid)
@@ -491,7 +501,6 @@ has_partition_triggers(Oid relid)
 		HeapTuple tuple;
 		bool has_triggers;
 
-		rs_watch_relation(lfirst_oid(cell));
 		tuple = SearchSysCache1(RELOID, ObjectIdGetDatum(lfirst_oid(cell)));
 		if (!HeapTupleIsValid(tuple))
 			continue;
@@ -573,6 +582,8 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	queue->table.attempt_max = queue->type[RS_ROLE_ATTEMPT] == INT2OID   ? PG_INT16_MAX
 							   : queue->type[RS_ROLE_ATTEMPT] == INT4OID ? PG_INT32_MAX
 																		 : PG_INT64_MAX;
+	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
+		watch_partitions(queue->relid);
 	queue->may_undo = may_undo(relation);
 	queue->table.never_null = uses_plain_indexes(relation, queue);
 	check_series_column(relation, queue);
