@@ -107,6 +107,10 @@ SELECT current_setting('rs.tenant'), current_setting('row_security');
 -- The path of a recording does not have the table, so only the caller's view has that name.
 SELECT rs_tools.may_record();
 INSERT INTO rs_tools.item VALUES (1);
+-- A function with a search_path of its own would find this type first.
+CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (pg_temp.peek());
+INSERT INTO rs_tools.item VALUES (2);
+SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
 
 -- no step of a rehearsal or a delivery can begin another one
 \c - regress_ruststream_app

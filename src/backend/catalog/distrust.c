@@ -20,6 +20,7 @@
 #include "access/table.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_db_role_setting.h"
+#include "catalog/pg_type.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
@@ -125,6 +126,62 @@ apply_stored_settings(Oid database, Oid role)
 	table_close(catalog, AccessShareLock);
 }
 
+/*
+ * Return true if a temporary type can hide a permanent one.  The row type of a temporary table may
+ * have the name of another table, because programs commonly make such copies.
+ */
+static bool
+hides_type(Relation catalog, Form_pg_type temporary)
+{
+	ScanKeyData key;
+	SysScanDesc scan;
+	HeapTuple tuple;
+	bool hides = false;
+
+	ScanKeyInit(&key, Anum_pg_type_typname, BTEqualStrategyNumber, F_NAMEEQ,
+				NameGetDatum(&temporary->typname));
+	scan = systable_beginscan(catalog, TypeNameNspIndexId, true, NULL, 1, &key);
+	while (!hides && HeapTupleIsValid(tuple = systable_getnext(scan)))
+	{
+		Form_pg_type other = (Form_pg_type) GETSTRUCT(tuple);
+
+		hides = !isAnyTempNamespace(other->typnamespace) &&
+				(other->typtype != TYPTYPE_COMPOSITE || temporary->typtype != TYPTYPE_COMPOSITE);
+	}
+	systable_endscan(scan);
+	return hides;
+}
+
+/*
+ * Refuse a caller whose temporary types hide others.  A function with a search_path of its own
+ * finds them first, and a domain's constraint or a cast would then run the caller's code.
+ */
+static void
+refuse_callers_types(Oid schema)
+{
+	Relation catalog = table_open(TypeRelationId, AccessShareLock);
+	ScanKeyData key;
+	SysScanDesc scan;
+	HeapTuple tuple;
+
+	ScanKeyInit(&key, Anum_pg_type_typnamespace, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(schema));
+	scan = systable_beginscan(catalog, InvalidOid, false, NULL, 1, &key);
+	while (HeapTupleIsValid(tuple = systable_getnext(scan)))
+	{
+		Form_pg_type type = (Form_pg_type) GETSTRUCT(tuple);
+
+		if (type->typowner != GetUserId() && !IsTrueArrayType(type) && hides_type(catalog, type))
+			ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+					errmsg("code of another role cannot run beside the temporary type \"%s\"",
+						   NameStr(type->typname)),
+					errdetail("The type hides a permanent type with the same name."),
+					errhint("Rename or drop the temporary type or table."));
+	}
+	systable_endscan(scan);
+	table_close(catalog, AccessShareLock);
+}
+
 void
 rs_distrust_caller(const char *search_path)
 {
@@ -146,10 +203,12 @@ rs_distrust_caller(const char *search_path)
 	if (search_path == NULL)
 		search_path = namespace_search_path;
 	set("search_path", psprintf("%s, pg_temp", search_path[0] != '\0' ? search_path : "\"\""));
-	/* The caller may have run the same functions, and so left plans that use its views. */
 	GetTempNamespaceState(&temporary, &toast);
-	if (OidIsValid(temporary))
-		ResetPlanCache();
+	if (!OidIsValid(temporary))
+		return;
+	refuse_callers_types(temporary);
+	/* The caller may have run the same functions, and so left plans that use its views. */
+	ResetPlanCache();
 }
 
 bool
