@@ -44,7 +44,8 @@ my %kinds = (
 	groups => [ ", group_column => 'key', fifo => true", ", group_name => '*'" ]);
 foreach my $kind (sort keys %kinds)
 {
-	foreach my $case ([ 12, 0.02 ], long_run() ? [ 20000, 0 ] : ())
+	# A worker lists at most 1,000 failed rows.
+	foreach my $case ([ 12, 0.02 ], long_run() ? [ $kind eq 'row_lock' ? 20000 : 1500, 0 ] : ())
 	{
 		my ($bad, $seconds) = @$case;
 		my $name = "${kind}_$bad";
@@ -59,6 +60,21 @@ foreach my $kind (sort keys %kinds)
 		$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$name')");
 	}
 }
+
+# Each worker is replaced before it has tried all bad rows, because another role is always busy.
+$node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
+$node->restart;
+$node->safe_psql('postgres', <<'SQL');
+CREATE ROLE busy LOGIN;
+CREATE SCHEMA AUTHORIZATION busy;
+SET SESSION AUTHORIZATION busy;
+SELECT ruststream.create_queue('busy.jobs');
+CREATE FUNCTION busy.again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry() FROM pg_sleep(0.1)';
+SELECT ruststream.subscribe('busy', 'busy.jobs', 'busy.again'), ruststream.publish('busy.jobs', '{}');
+SQL
+make('turns', '', '', q{SELECT i, CASE WHEN i <= 8 THEN '0.3' ELSE '"good"' END::jsonb FROM generate_series(1, 9) AS i});
+wait_for($node, 'SELECT count(*) = 8 FROM turns', 'a good row passes bad rows while workers take turns');
+$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('turns'), ruststream.unsubscribe('busy')");
 
 my $holder = $node->background_psql('postgres');
 $holder->query_safe('SELECT pg_advisory_lock(1)');

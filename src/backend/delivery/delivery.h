@@ -270,6 +270,10 @@ extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 /* Return true if rows wait for the end of the round, and a row has failed since the given time. */
 extern bool rs_is_in_round(const RsEngine *engine, TimestampTz since);
 
+/* Leave the position of the round to the next worker, and continue the round of an earlier one. */
+extern void rs_hand_over_round(const RsEngine *engine);
+extern void rs_take_over_round(RsEngine *engine);
+
 /* ----------------------------------------------------------------- place.c */
 
 /* Row lock form: return true if the transaction has not changed the row since it claimed it. */

@@ -86,6 +86,7 @@ typedef struct RsSkipList
 {
 	List *rows;             /* of RsSkipped, in the order of their failures */
 	RsSkipped *floor;       /* skip all rows up to this one as well; may be NULL */
+	int floor_claims;       /* if the floor was handed over: the claims for which it remains */
 	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
 	TimestampTz walk_until; /* the walk of series.c does not begin again until then */

@@ -12,6 +12,10 @@
  * leaves it and becomes the floor, and claims skip all rows up to the floor.  Earlier claims have
  * tried these rows.  A row that appears below the floor later waits for the next round.
  *
+ * A worker that exits during a round hands over its last failed row, which becomes the floor of the
+ * next worker.  Otherwise workers that take turns would all fail on the same rows.  This floor can
+ * hide urgent new rows, so it ends soon after the failures do.
+ *
  * The walk of series.c does not follow the claim order, so its rows cannot become the floor.  They
  * need no rounds either, because the walk gives each series a turn.  If such a row must leave a
  * full list early, the walk does not begin again before the row's retry_delay has passed.
@@ -21,6 +25,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/datum.h"
@@ -31,6 +36,9 @@
 
 /* With a longer list, it is too expensive to begin each claim at the first row. */
 #define LONG_LIST 100
+
+/* A floor that was handed over ends after this many claims without a failure. */
+#define HANDOVER_CLAIMS 100
 
 /* ---------------------------------------------------------------- positions */
 
@@ -97,6 +105,8 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery)
 	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
 	engine->skipped.rows = lappend(engine->skipped.rows, row);
 	MemoryContextSwitchTo(save);
+	if (engine->skipped.floor_claims > 0)
+		engine->skipped.floor_claims = HANDOVER_CLAIMS;
 	if (row->waits_for_round && !delivery->row.was_delayed &&
 		list_length(engine->skipped.rows) > LONG_LIST)
 		rs_claim_mark(engine, delivery);
@@ -186,6 +196,7 @@ shorten(RsEngine *engine)
 			first = old;
 		}
 		skipped->floor->until = until;
+		skipped->floor_claims = 0;
 	}
 	discard(engine, &first);
 }
@@ -219,6 +230,8 @@ rs_skip_before_claim(RsEngine *engine)
 	TimestampTz until = rs_skipped_until(engine);
 	TimestampTz now;
 
+	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
+		discard(engine, &engine->skipped.floor);
 	if (until == 0)
 		return;
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
@@ -248,4 +261,42 @@ rs_is_in_round(const RsEngine *engine, TimestampTz since)
 
 	return skipped->last != NULL && skipped->rows != NIL &&
 		   ((RsSkipped *) llast(skipped->rows))->until > since;
+}
+
+void
+rs_hand_over_round(const RsEngine *engine)
+{
+	const RsIdType *type = &engine->id_type;
+	const RsSkipped *row = engine->skipped.rows != NIL ? llast(engine->skipped.rows) : NULL;
+	RsHandover handover = {.id_type = type->oid};
+	char *id = handover.id;
+
+	if (row == NULL || !row->waits_for_round ||
+		datumEstimateSpace(row->position.id, false, type->byval, type->length) >
+			sizeof(handover.id))
+		return;
+	handover.priority = row->position.priority;
+	handover.due = row->position.due;
+	datumSerialize(row->position.id, false, type->byval, type->length, &id);
+	rs_duty_swap_handover(engine->subscription_id, &handover);
+}
+
+void
+rs_take_over_round(RsEngine *engine)
+{
+	RsHandover handover = {.id_type = InvalidOid};
+	char *id = handover.id;
+	RsPosition position;
+	bool isnull;
+
+	if (rs_skipped_until(engine) != 0)
+		return;
+	rs_duty_swap_handover(engine->subscription_id, &handover);
+	if (handover.id_type != engine->id_type.oid)
+		return;
+	position = (RsPosition){
+		.priority = handover.priority, .due = handover.due, .id = datumRestore(&id, &isnull)};
+	/* The floor has no delay, so it ends as soon as a claim finds nothing. */
+	engine->skipped.floor = create(engine, position, DT_NOBEGIN);
+	engine->skipped.floor_claims = HANDOVER_CLAIMS;
 }

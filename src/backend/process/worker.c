@@ -208,6 +208,7 @@ worker_loaded(const RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("subscription \"%s\" belongs to another role now", subscription->name));
 	show_subscription(subscription);
+	rs_take_over_round(&current->engine);
 }
 
 static const RsSession worker_session = {
@@ -282,6 +283,15 @@ get_engine(int32 subscription)
 	rs_engine_init(&engine->engine, &worker_session, subscription, worker_context);
 	engines[engine_count++] = engine;
 	return engine;
+}
+
+/* Exit while rows may be due, so let the next worker continue our rounds. */
+static void
+leave_to_successor(void)
+{
+	for (int i = 0; i < engine_count; i++)
+		rs_hand_over_round(&engines[i]->engine);
+	proc_exit(0);
 }
 
 /* Make the engine of a duty's subscription the current one. */
@@ -406,7 +416,7 @@ end_failed_turn(void)
 		if (!is_anothers)
 			rs_duty_broken(current->engine.subscription_id, error->message, needed_setting(error));
 		rs_duty_fail();
-		proc_exit(0);
+		leave_to_successor();
 	}
 	rs_duty_release(true, DT_NOEND, DT_NOEND);
 	FlushErrorState();
@@ -471,7 +481,7 @@ work(void)
 			replaced_at = TimestampTzPlusMilliseconds(now, 100);
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
 		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
-			proc_exit(0);
+			leave_to_successor();
 
 		duty = rs_duty_take(now, &until);
 		if (duty == NULL)

@@ -371,6 +371,23 @@ rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_set
 	LWLockRelease(rs_shared->lock);
 }
 
+void
+rs_duty_swap_handover(int32 subscription_id, RsHandover *handover)
+{
+	const RsDuty *duty;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	duty = rs_duty_find(subscription_id);
+	if (duty != NULL)
+	{
+		RsHandover old = trouble_of(duty)->handover;
+
+		trouble_of(duty)->handover = *handover;
+		*handover = old;
+	}
+	LWLockRelease(rs_shared->lock);
+}
+
 bool
 rs_duty_is_broken(void)
 {

@@ -256,6 +256,7 @@ typedef struct RsTrouble
 	char problem[RS_REASON_BYTES];    /* why the supervisor allows no workers, or empty */
 	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver, or empty */
 	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
+	RsHandover handover;              /* where a worker has stopped among failing rows */
 } RsTrouble;
 
 /*

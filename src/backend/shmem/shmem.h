@@ -132,6 +132,18 @@ extern void rs_wake_pruner_at_commit(void);
  */
 extern void rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
+/* The last failed row of a worker that has exited, for its successor (delivery/skip.c). */
+typedef struct RsHandover
+{
+	Oid id_type; /* InvalidOid: there is none */
+	int64 priority;
+	TimestampTz due;
+	char id[96]; /* from datumSerialize */
+} RsHandover;
+
+/* Exchange *handover with the one of the subscription's duty.  Do nothing if it has no duty. */
+extern void rs_duty_swap_handover(int32 subscription_id, RsHandover *handover);
+
 /*
  * Wake or request another worker if other subscriptions of the same database role will need one.
  * Call this when this worker becomes busy with one subscription.
