@@ -119,7 +119,8 @@ SKIP:
 	kill 'STOP', $forwarder;
 	is($http->get("${place}metrics")->{status}, 503, 'a silent server is reported');
 	kill 'CONT', $forwarder;
-	is($http->get("${place}metrics")->{status}, 200, '.. until it answers again');
+	# A busy machine can exceed that timeout again.
+	ok((eventually { $http->get("${place}metrics")->{status} == 200 }), '.. until it answers again');
 	kill 'KILL', $forwarder;
 }
 

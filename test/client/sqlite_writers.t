@@ -6,8 +6,8 @@ use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use Test::More;
 
-# Each delivery adds a task, and then keeps the write lock for some milliseconds.
-my $HANDLER = q{INSERT INTO leased (payload) VALUES ('next'); INSERT INTO effect (id) VALUES (:id);
+# Each call adds as many tasks as a batch takes, and then keeps the write lock for some milliseconds.
+my $HANDLER = q{INSERT INTO leased (payload) VALUES ('next'), ('next'); INSERT INTO effect (id) VALUES (1);
 	WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) SELECT count(*) FROM n};
 
 for my $case (['a worker', 1], ['several workers', 4], ['a worker with batches', 1, qw(--batch-size 2 --transactional off)])

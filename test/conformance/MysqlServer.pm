@@ -214,6 +214,7 @@ sub forward
 		my $open = IO::Select->new($listening);
 		my (%other, $is_signalled);
 		local $SIG{USR1} = sub { $is_signalled = 1; };
+		local $SIG{PIPE} = 'IGNORE';    # A client may have given up its connection.
 		while (1)
 		{
 			for my $from ($open->can_read)

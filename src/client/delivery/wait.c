@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * wait.c
- *	  Let a worker wait for new rows, back off after a transient failure, or pause for other
- *writers.
+ *	  Let a worker wait for rows, back off after a transient failure, or pause for other writers.
  *
  *-------------------------------------------------------------------------
  */
