@@ -5,8 +5,8 @@
  *
  * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
  * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
- *it does not read a million tasks that are due later.  The mark (below) and dead_pages.c keep it
- *from reading rows that have ended.
+ * it does not read a million tasks that are due later.  The mark (below) and dead_pages.c keep it
+ * from reading rows that have ended.
  *
  *-------------------------------------------------------------------------
  */

@@ -13,11 +13,11 @@
  * These invariants hold in every form:
  *
  * - A row has one owner: the session with the row's lock, the delivery that knows the lease's
- *token, or the session that holds the row's key.  Each form_*.c says how its settlement proves
- *this.
+ *   token, or the session that holds the row's key.  Each form_*.c says how its settlement proves
+ *   this.
  * - An error leaves no row claimed.  rs_release_row releases leases and keys before a rethrow.
  * - The settlement is outside the handler's savepoint, so it does not depend on what the handler
- *did. The settlement of a failed row and its record in the failure history are one commit.
+ *   did.  The settlement of a failed row and its record in the failure history are one commit.
  * - User code also runs in settlements, as triggers.  So before a commit we fire deferred triggers,
  *   close the cursors that user code has left open, and restore the settings.
  * - No statement of ours depends on the user's settings.  Names and operators are qualified, and

@@ -9,7 +9,7 @@
  * snapshot that is older than the guard would not see what the guard's last holder has committed.
  *
  * Releasing a guard wakes no worker, because the session that held it goes on to claim the next
- *row. A worker that could not get a guard tries again soon (RsOutlook.was_blocked).
+ * row.  A worker that could not get a guard tries again soon (RsOutlook.was_blocked).
  *
  *-------------------------------------------------------------------------
  */

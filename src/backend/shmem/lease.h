@@ -12,8 +12,8 @@
  *
  * Each lease needs a record in shared memory.  The first row of a batch uses the record of the
  * worker's slot, and the other rows use a pool of ruststream.batch_leases records.  A claim
- *reserves records before it looks for rows, takes at most one row per record, and releases the
- *unused ones.
+ * reserves records before it looks for rows, takes at most one row per record, and releases the
+ * unused ones.
  *
  *-------------------------------------------------------------------------
  */

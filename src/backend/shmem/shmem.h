@@ -5,8 +5,8 @@
  *
  * This header has the functions that deliveries and publishers call: they count, wake workers, and
  * remember which rows have ended their process.  lease.h has those for leases, and claimants.h
- *those for workers outside the server.  shared.h has the layout and its locks, for the processes
- *and the views.  Without shared_preload_libraries, there is no shared memory.
+ * those for workers outside the server.  shared.h has the layout and its locks, for the processes
+ * and the views.  Without shared_preload_libraries, there is no shared memory.
  *
  *-------------------------------------------------------------------------
  */

@@ -6,8 +6,8 @@
  * The calling session (autonomous.c) starts a helper process (process/autonomous_session.c), which
  * executes the statements.  They share a segment of memory with two queues of messages
  * (autonomous_message.c).  The caller waits for the helper's virtual transaction id, so the
- *deadlock detector sees the wait.  The helper exits with its caller, so DROP DATABASE need not stop
- *it.
+ * deadlock detector sees the wait.  The helper exits with its caller, so DROP DATABASE need not
+ * stop it.
  *
  *-------------------------------------------------------------------------
  */

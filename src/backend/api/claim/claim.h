@@ -4,7 +4,7 @@
  *	  The directory api/claim/: claim, settle, extend and wait, for workers outside the server.
  *
  * These functions use the steps of delivery/ inside the caller's transaction, and the caller takes
- *the place of the handler.  claimed.c remembers the claimed rows until that transaction ends.
+ * the place of the handler.  claimed.c remembers the claimed rows until that transaction ends.
  *
  *-------------------------------------------------------------------------
  */

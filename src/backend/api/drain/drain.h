@@ -2,7 +2,7 @@
  *
  * drain.h
  *	  The directory api/drain/: drain, work and rehearse, which run handlers in the caller's
- *session.
+ *	  session.
  *
  * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
  * left in the session, but keeps the caller's own state.  rehearse.c rolls everything back.

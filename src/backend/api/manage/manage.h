@@ -2,7 +2,7 @@
  *
  * manage.h
  *	  The directory api/manage/: the functions that create, change and fill queues and
- *subscriptions.
+ *	  subscriptions.
  *
  * Each file is named after the SQL functions or objects that it implements.  These functions run in
  * the caller's transaction, and check the caller's privileges.  They write our tables through
