@@ -86,7 +86,8 @@ foreach my $test (sort keys %differences)
 	system("psql -X -a -q -v SHOW_CONTEXT=never -d '@{[$node->connstr($test)]}' <$directory/$test.sql >$directory/$test.out 2>&1");
 	append_to_file("$directory/$test.actual", comparable(slurp_file("$directory/$test.out")));
 	my $difference = join '', grep { /^[<>]/ } split /^/m, `diff $directory/$test.expected $directory/$test.actual`;
-	is($difference, $differences{$test}, "$test: the results are those of the extension");
+	is($difference, $differences{$test}, "$test: the results are those of the extension")
+	  or diag(grep { /^(ERROR|DETAIL):/ } split /^/m, slurp_file("$directory/$test.out"));
 }
 
 done_testing();
