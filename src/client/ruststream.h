@@ -310,7 +310,7 @@ typedef struct ruststream_status
 	const char *explanation; /* the reason why it is broken, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;
-	int64_t ready;
+	int64_t ready; /* -1 if the rows cannot be counted, like the next three */
 	int64_t waiting;
 	int64_t running;    /* -1 unless the queue has leases */
 	int64_t dead;       /* dead letters; -1 if dead_letter is not set */

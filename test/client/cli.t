@@ -538,6 +538,7 @@ do
 is(sql('SELECT max(attempt) FROM effect'), 2, 'the worker switches to a new handler');
 sql('ALTER TABLE leased RENAME TO away');
 ok(wait_for("SELECT state = 'broken' AND explanation LIKE '%leased%' FROM ruststream_status", 1), 'a broken subscription says so');
+like(must($_, url(), '--json'), qr/"ready": ?null,\s*"waiting": ?null/, ".. and $_ shows no depth for it") for qw(status top);
 sql('ALTER TABLE away RENAME TO leased');
 sql("INSERT INTO leased (payload) VALUES ('c')");
 ok(wait_for('SELECT count(*) FROM leased', 0), 'and recovers when the cause is fixed');

@@ -39,11 +39,11 @@ add_status(void *arg, const ruststream_status *row)
 {
 	json_array_append_new(
 		arg,
-		json_pack("{s:s, s:s, s:s, s:o?, s:I, s:I, s:I, s:I, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
+		json_pack("{s:s, s:s, s:s, s:o?, s:I, s:I, s:o, s:o, s:o, s:o, s:b, s:o?, s:I, s:I, s:o?}",
 				  "subscription", row->subscription, "queue", row->queue, "state", row->state,
 				  "explanation", json_string(row->explanation), "workers",
 				  (json_int_t) row->workers, "workers_wanted", (json_int_t) row->workers_wanted,
-				  "ready", (json_int_t) row->ready, "waiting", (json_int_t) row->waiting, "running",
+				  "ready", count_json(row->ready), "waiting", count_json(row->waiting), "running",
 				  count_json(row->running), "dead", count_json(row->dead), "capped", row->capped,
 				  "since", json_string(row->oldest), "delivered", (json_int_t) row->delivered,
 				  "failed", (json_int_t) row->failed, "last_error", json_string(row->last_error)));

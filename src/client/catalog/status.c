@@ -50,6 +50,8 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 								.last_error = row[7].text,
 								.last_error_at = row[8].text,
 								.explanation = row[9].text,
+								.ready = -1,
+								.waiting = -1,
 								.running = -1,
 								.dead = -1};
 	rs_plan plan = {0};
