@@ -198,7 +198,8 @@
 #define CANDIDATES(range, order)                                                                   \
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \
 	" [partition_key:CONCAT(ruststream_row.{partition_key})][!partition_key:NULL]" ROWS READ_GROUP \
-		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_IN_WORK order " LIMIT :limit"
+		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_IN_WORK                                     \
+	"[coalescing: AND {may_start_run}]" order " LIMIT :limit"
 
 /*
  * Find the first row in an index range that has the same partition key as row :id.  Keys are

@@ -143,7 +143,8 @@
 /* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
 	"(SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED range    \
-		UNLEASED KEY_NOT_IN_WORK NOT_SKIPPED CLAIM_ORDER " LIMIT 1)"
+		UNLEASED KEY_NOT_IN_WORK NOT_SKIPPED "[coalescing: AND {may_start_run}]" CLAIM_ORDER       \
+	" LIMIT 1)"
 
 /* Find the first row of :partition_key in an index range, even if that key is locked. */
 #define FIND_OF_KEY(range)                                                                         \

@@ -317,6 +317,25 @@ put_index_name(rendering *out, const char *purpose, const rs_role *roles, int co
 	put_text(out, "\"");
 }
 
+/*
+ * A new row does not start a run if a failure has just parked rows of its key, at a time between
+ * :until and :parked, unless the key's retry is due.  The claim's index finds the failed rows.  If
+ * that index begins with a priority, the index of the partition keys finds them instead.
+ */
+#define KEY_HAS_FAILED_ROW(due)                                                                    \
+	"(ruststream_row.{partition_key} IN (SELECT +ruststream_failed.{partition_key}"                \
+	" FROM {table} AS ruststream_failed WHERE ruststream_failed.{attempt} > 1"                     \
+	"[group: AND ruststream_failed.{group} = :group]"                                              \
+	"[processed_at: AND ruststream_failed.{processed_at} IS NULL]"                                 \
+	"[priority: AND ruststream_failed.{partition_key} = ruststream_row.{partition_key}]"           \
+	" AND ruststream_failed.{retry_after} " due "))"
+#define JUST_PARKED KEY_HAS_FAILED_ROW("> :until AND ruststream_failed.{retry_after} <= :parked")
+#define RETRY_IS_DUE KEY_HAS_FAILED_ROW("<= :now")
+#define MAY_START_RUN                                                                              \
+	"(ruststream_row.{attempt} > 1 OR " JUST_PARKED " IS NOT TRUE OR " RETRY_IS_DUE ")"
+
+static void put_template(rendering *out, const char *cursor);
+
 /* Write the text for a placeholder, and return the position after the placeholder. */
 static const char *
 put_hole(rendering *out, const char *hole)
@@ -352,6 +371,8 @@ put_hole(rendering *out, const char *hole)
 		put_key(out);
 	else if (is_word(hole, length, "partition"))
 		put_partition(out);
+	else if (is_word(hole, length, "may_start_run"))
+		put_template(out, MAY_START_RUN);
 	else if (is_word(hole, length, "index"))
 	{
 		if (table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)

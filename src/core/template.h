@@ -16,6 +16,7 @@
  *	{key}				the advisory key of the row with the alias ruststream_row
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
+ *	{may_start_run}		SQLite, MySQL: false for a new row whose coalesced key has just failed
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
  *	{last_counted}		the largest attempt to which its column can add 1
  *	{a|b}				the separator of a list with optional items: a before the first

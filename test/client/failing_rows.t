@@ -13,12 +13,12 @@ my $BAD = long_run() ? 1000 : 70;    # more than a worker can list
 my %ENGINE = (
 	sqlite => {
 		start => sub { new_database(); return (url(), \&sql) },
-		time => 'TEXT', text => 'TEXT', most => '9223372036854775807',
+		time => 'TEXT', text => 'TEXT', most => '9223372036854775807', earlier => q{strftime('%Y-%m-%dT%H:%M:%fZ', due, '-61 minutes')},
 		undo => 'AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = NULL WHERE id = 1; END',
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
-		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767,
+		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767, earlier => 'due - INTERVAL 61 MINUTE',
 		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = NULL',
 	},
 );
@@ -73,6 +73,17 @@ for my $name (sort keys %ENGINE)
 		$sql->('UPDATE jobs SET due = NULL WHERE id = 2');
 		run('work', $url, '--drain');
 		is($sql->('SELECT GROUP_CONCAT(attempt) FROM (SELECT attempt FROM jobs ORDER BY id) AS j'), '2,3', "$name: a second failure of a run writes only its newest row");
+
+		for my $roles ([], [qw(--priority urgency)])
+		{
+			my $runs = sub { $sql->($_[0]); run('work', $url, '--drain'); return join ',', sort split /,/, $sql->('SELECT GROUP_CONCAT(id) FROM seen') };
+			$prepare->([qw(--partition-key part --retry-after due), @$roles], qw(--retry-delay 1h --max-retry-delay 1h --coalescing));
+			$runs->("INSERT INTO jobs (id, part) VALUES (1, 'a'), (2, 'a'), (3, 'b'), (4, 'b')");
+			is($runs->("INSERT INTO jobs (id, part, payload) VALUES (5, 'a', 'x'), (6, 'b', 'x'), (7, 'c', 'x'), (8, NULL, 'x')"),
+				'7,8', "$name: a new row gives a key that has just failed no new chance (@$roles)");
+			is($runs->('UPDATE jobs SET due = NULL WHERE id = 2'), '5,7,8', "$name: .. but joins its retry");
+			is($runs->("UPDATE jobs SET due = $engine->{earlier} WHERE id = 3"), '5,6,7,8', "$name: .. or runs after retry_delay");
+		}
 
 		# The trigger also undoes the backoff of row 1.
 		$prepare->([qw(--retry-after due)], qw(--retry-delay 1h --dead-letter graves));

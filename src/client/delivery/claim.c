@@ -120,6 +120,22 @@ watch_leases(rs_claim *claim, rs_binding *with)
 }
 
 /*
+ * Bind the range of due times that rows have if they were parked within retry_delay.  These rows
+ * show all workers that their key has just failed.  A column may round a time up to a second.
+ */
+static bool
+bind_just_parked(rs_binding *with, rs_time_text *latest)
+{
+	int64_t parking = rs_parking_delay(&with->plan->policy);
+
+	if (!rs_bind_until(with, parking + RS_SECOND))
+		return false;
+	*latest = with->until_text;
+	with->value[RS_PARAM_PARKED] = rs_text(latest->text);
+	return rs_bind_until(with, parking - with->plan->policy.retry_delay);
+}
+
+/*
  * Claim a coalesced run: all due rows that share the found row's partition key.  Claim only the
  * newest row, which replaces the found row, and list the others.  They need no locks or leases,
  * because the newest row holds the key.  If the found row has no key, or another session has
@@ -175,9 +191,11 @@ claim_directly(rs_claim *claim)
 	rs_rows others = found;
 	bool leases = !claim->one_transaction;
 	rs_time_text token = {""};
+	rs_time_text parked;
 
 	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY) ||
-		(leases && !make_token(&with, &token)))
+		(leases && !make_token(&with, &token)) ||
+		(worker->plan.table.coalescing && !bind_just_parked(&with, &parked)))
 		return false;
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))

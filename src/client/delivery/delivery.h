@@ -219,6 +219,7 @@ extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
+extern int64_t rs_parking_delay(const rs_policy *policy);
 extern void rs_decide(rs_row *row);
 extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);

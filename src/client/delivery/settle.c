@@ -140,6 +140,14 @@ delay_of(const rs_row *row)
 							row->attempt, rs_random());
 }
 
+/* Return the delay of a row that is parked now, in microseconds. */
+int64_t
+rs_parking_delay(const rs_policy *policy)
+{
+	return PARKING + (policy->retry_delay > policy->max_retry_delay ? policy->retry_delay
+																	: policy->max_retry_delay);
+}
+
 /*
  * Finish the older rows of a coalesced run, or park them: give them a due time far ahead, so that
  * later failures need not write them again.  They join the retry of the newest row.
@@ -147,18 +155,16 @@ delay_of(const rs_row *row)
 static bool
 settle_others(const rs_row *row, rs_binding *with, bool ends, int64_t delay)
 {
-	const rs_policy *policy = &with->plan->policy;
+	int64_t parking = rs_parking_delay(&with->plan->policy);
 	rs_time_text parked;
 
 	if (row->others.count > 0 && !ends)
 	{
-		int64_t longest = delay > policy->max_retry_delay ? delay : policy->max_retry_delay;
-
-		if (!rs_bind_until(with, longest < INT64_MAX - PARKING ? longest + PARKING : longest))
+		if (!rs_bind_until(with, delay > parking ? delay : parking))
 			return false;
 		parked = with->until_text;
 		with->value[RS_PARAM_PARKED] = rs_text(parked.text);
-		(void) rs_bind_until(with, longest);
+		(void) rs_bind_until(with, delay > parking - PARKING ? delay : parking - PARKING);
 	}
 	for (int i = 0; i < row->others.count; i++)
 	{
