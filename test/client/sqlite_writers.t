@@ -27,4 +27,18 @@ for my $case (['a worker', 1], ['several workers', 4], ['a worker with batches',
 	like((finish($worker))[2], qr/of which 0 failed/, '.. and no delivery fails');
 }
 
+# A long delivery uses up the clock's pause, so the other workers must respect the pause that follows it.
+new_database();
+must('subscribe', url(), qw(s leased --workers 8 --handler), $HANDLER =~ s/50000/300000/r);
+sql('INSERT INTO leased (payload) VALUES ' . join(', ', ('(1)') x 8));
+my $workers = start({}, 'work', url());
+my @overtaken = sort { $a <=> $b } map {
+	wait_for('SELECT id IS NOT NULL FROM effect ORDER BY number DESC LIMIT 1', 1);
+	sql('CREATE TEMP TABLE seen AS SELECT max(number) AS last FROM effect;'
+		  . 'INSERT INTO effect (id) VALUES (NULL) RETURNING number - 1 - (SELECT last FROM seen)');
+} 1 .. 5;
+cmp_ok($overtaken[3], '<=', 3, 'beside workers with long deliveries, a writer waits for few of them') or diag("@overtaken");
+kill 'KILL', $workers->{pid};
+finish($workers);
+
 done_testing();

@@ -202,13 +202,7 @@ call_handler(rs_claim *claim, rs_session *session, rs_answer *answer)
 	bool done;
 
 	if (worker->program != NULL)
-	{
-		int64_t start = rs_monotonic();
-
-		done = call_program_or_url(worker, &call, session->error, answer);
-		worker->busy_time -= rs_monotonic() - start;
-		return done;
-	}
+		return call_program_or_url(worker, &call, session->error, answer);
 	if (worker->sql == NULL)
 		return call_callback(claim, session, answer);
 	if (claim->is_batch && (rows = rs_rows_as_json(&call, true, &length)) == NULL)

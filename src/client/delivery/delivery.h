@@ -152,12 +152,6 @@ struct ruststream_worker
 	int limit;           /* rows per claim; reduced after a batch could not be settled */
 	int miss_count;      /* consecutive claims that found candidates but could take none */
 
-	/* For rs_pause_for_writers.  The clock is monotonic. */
-	int64_t period;       /* the number of the period that busy_time belongs to */
-	int64_t busy_time;    /* spent on deliveries in that period, except in programs and requests */
-	int64_t delivered_at; /* the end of the last delivery */
-	bool was_busy;        /* in the period before */
-
 	atomic_bool stops;
 	atomic_bool interrupts;
 	int stop_pipe[2]; /* becomes readable when the worker must stop */
@@ -191,7 +185,6 @@ typedef enum rs_progress
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
 extern void rs_back_off(ruststream_worker *worker);
-extern void rs_pause_for_writers(ruststream_worker *worker);
 
 /* deliver.c */
 extern rs_progress rs_deliver(ruststream_worker *worker);

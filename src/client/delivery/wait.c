@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * wait.c
- *	  Let a worker wait for rows, back off after a transient failure, or pause for other writers.
+ *	  Let a worker wait for new rows, or back off after a transient failure.
  *
  *-------------------------------------------------------------------------
  */
@@ -11,10 +11,6 @@
 
 /* The interval at which an idle worker asks its driver for commits of other sessions. */
 #define NEWS_MS 20
-
-/* A worker that was busy for less than this time in a period has left enough room. */
-#define LEAST_BUSY_TIME (RS_PAUSE_PERIOD / 4)
-#define LONGEST_PAUSE (105 * RS_MILLISECOND)
 
 /* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
 void
@@ -41,32 +37,4 @@ rs_back_off(ruststream_worker *worker)
 	int64_t most = RS_MILLISECOND << doublings;
 
 	rs_wait(worker, (int64_t) (rs_random() % (uint32_t) most));
-}
-
-/*
- * Leave the write lock free for a while, if the worker was busy and a new period has begun.
- *
- * SQLite has no queue for its lock, and does not show waiting writers.  A writer with a busy
- * timeout sleeps between its attempts: up to 25 ms in its first 100 ms, then for almost half of the
- * time that it has waited, and at most for 100 ms.  So one of its attempts falls into the pause.
- */
-void
-rs_pause_for_writers(ruststream_worker *worker)
-{
-	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
-	int64_t now = rs_monotonic();
-	bool is_busy = worker->busy_time >= LEAST_BUSY_TIME;
-	int64_t time = worker->busy_time * 45 / 100;
-
-	worker->handle->session->pauses = worker->handle->driver->has_one_writer;
-	if (!worker->handle->session->pauses || now / RS_PAUSE_PERIOD == worker->period)
-		return;
-	time = time < RS_PAUSE ? RS_PAUSE : time > LONGEST_PAUSE ? LONGEST_PAUSE : time;
-	time -= now - worker->delivered_at;
-	/* A long pause may have taken most of the last period, so consider the one before it too. */
-	if ((is_busy || worker->was_busy) && time > 0)
-		(void) poll(&stop, 1, (int) ((rs_after_pause(now + time) - now + 999) / 1000));
-	worker->period = rs_monotonic() / RS_PAUSE_PERIOD;
-	worker->busy_time = 0;
-	worker->was_busy = is_busy;
 }

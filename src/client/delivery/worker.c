@@ -383,18 +383,16 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 
 /* ---------------------------------------------------------------- running */
 
-/* Let other writers go first if it is their turn, and deliver one claim. */
+/* Deliver one claim, with pauses for other writers.  The handle's other calls do not pause. */
 static rs_progress
 deliver_in_turn(ruststream_worker *worker)
 {
 	rs_progress progress;
-	int64_t start;
 
-	rs_pause_for_writers(worker);
-	start = rs_monotonic();
+	worker->handle->session->pauses = true;
 	progress = rs_deliver(worker);
-	worker->delivered_at = rs_monotonic();
-	worker->busy_time += worker->delivered_at - start;
+	if (worker->handle->session != NULL)
+		worker->handle->session->pauses = false;
 	return progress;
 }
 

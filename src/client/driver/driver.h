@@ -81,7 +81,7 @@ typedef struct rs_session
 	const rs_skip_list *skipped;
 	rs_rows passed; /* candidates already tried, which the next search also skips */
 
-	bool pauses;  /* it belongs to a worker, which leaves the lock free during each pause */
+	bool pauses;  /* SQLite: a worker is delivering, and must leave room for other writers */
 	bool handles; /* a handler is running */
 	bool guards;  /* the handler runs in our transaction, which it must not end */
 } rs_session;
@@ -94,23 +94,6 @@ extern bool rs_fail_as(rs_session *session, rs_failure kind);
 
 /* The advisory key of a partition key: schema, table, value. */
 #define RS_PARTITION_LOCK "%s.%s:key:%s"
-
-/*
- * If a database has one writer at a time, busy workers pause at the start of each period of the
- * monotonic clock, which all processes share.  See rs_pause_for_writers.  The period must not be
- * 100 ms, because a writer that retries at that interval could then miss every pause.
- */
-#define RS_PAUSE_PERIOD (90 * RS_MILLISECOND)
-#define RS_PAUSE (27 * RS_MILLISECOND)
-
-/* Return a monotonic time, or the end of the pause that it falls into. */
-static inline int64_t
-rs_after_pause(int64_t time)
-{
-	int64_t phase = time % RS_PAUSE_PERIOD;
-
-	return phase < RS_PAUSE ? time - phase + RS_PAUSE : time;
-}
 
 /* The purpose of a transaction. */
 typedef enum rs_purpose
@@ -139,7 +122,6 @@ typedef struct rs_driver
 {
 	rs_dialect dialect;
 	size_t session_size;
-	bool has_one_writer; /* a writer locks the whole database, and other writers poll for it */
 	rs_url_rule url_rules[4];
 	const char *url_hint; /* names these parameters */
 

@@ -14,7 +14,6 @@
 
 #include <limits.h>
 #include <time.h>
-#include <unistd.h>
 
 #include "client/driver/sqlite/schema.sql.h" /* generated */
 
@@ -28,26 +27,6 @@ run_script(rs_session *base, const char *text)
 }
 
 /* ------------------------------------------------------------ connections */
-
-/*
- * Wait for a short random time, so that waiting connections do not all return at once.  The time
- * grows with the number of failed attempts.  A worker does not return during a pause.
- */
-static int
-on_busy(void *arg, int times)
-{
-	rs_sqlite_session *session = arg;
-	int64_t now = rs_monotonic();
-	int64_t most = RS_MILLISECOND << (times < 5 ? times : 5);
-	int64_t next = now + 100 + rs_random() % (uint32_t) most;
-
-	if (times == 0)
-		session->busy_until = now + session->busy_limit;
-	if (now >= session->busy_until)
-		return 0;
-	(void) usleep((useconds_t) ((session->base.pauses ? rs_after_pause(next) : next) - now));
-	return 1;
-}
 
 /* Keep handlers from ending our transaction, and from changing the settings that we depend on. */
 static int
@@ -94,7 +73,7 @@ open_session(rs_session *base, bool is_brief)
 	if (code != SQLITE_OK || !rs_sqlite_register_claims(base) || !rs_sqlite_register_outcomes(base))
 		return rs_sqlite_fail(base);
 	(void) sqlite3_extended_result_codes(db, 1);
-	(void) sqlite3_busy_handler(db, on_busy, base);
+	rs_sqlite_register_waits(base);
 	(void) sqlite3_set_authorizer(db, authorize, base);
 	(void) sqlite3_db_config(db, SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys, (int *) NULL);
 	/* This reads the start of the file, so it fails if the file is not a database. */
@@ -280,7 +259,6 @@ install(ruststream *handle, bool with_wal)
 const rs_driver rs_sqlite_driver = {
 	.dialect = RS_DIALECT_SQLITE,
 	.session_size = sizeof(rs_sqlite_session),
-	.has_one_writer = true,
 	.url_rules = {{"mode", .words = "ro rw rwc"},
 				  {"busy_timeout", .most = INT_MAX},
 				  {"foreign_keys", .words = "on off"}},

@@ -23,8 +23,9 @@ typedef struct rs_sqlite_outcome
 typedef struct rs_sqlite_session
 {
 	rs_session base;
-	int64_t busy_limit; /* the longest wait for a lock, in microseconds */
-	int64_t busy_until; /* for the running statement; monotonic, like the next one */
+	int64_t busy_limit;   /* the longest wait for a lock, in microseconds */
+	int64_t busy_until;   /* for the running statement; monotonic, like the next two */
+	int64_t writes_since; /* when a worker asked for the write lock; 0: it has not */
 	int64_t next_file_check;
 	int64_t data_version;
 	bool denied_setting; /* the authorizer has refused a PRAGMA */
@@ -54,6 +55,9 @@ extern void rs_sqlite_drop(void *prepared);
 extern bool rs_sqlite_fail(rs_session *base);
 extern bool rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value);
 extern rs_value rs_sqlite_value(sqlite3_value *value);
+
+/* lock.c */
+extern void rs_sqlite_register_waits(rs_session *base);
 
 /* claim.c */
 extern bool rs_sqlite_register_claims(rs_session *base);
