@@ -155,6 +155,8 @@ is(status('GET', "${place}api/overview", Host => 'queues.example'), 200, 'the ri
 my @idle = map { IO::Socket::INET->new(PeerAddr => $place =~ m{\@([^/]+)}, Timeout => 30) or die "connect: $!\n" } 1 .. 200;
 is(status('GET', "${place}metrics"), 200, '.. also beside many idle connections');
 ok(IO::Select->new($idle[0])->can_read(30) && eof($idle[0]), '.. whose oldest are closed');
+print { $idle[-1] } "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "GET / HTTP/1.0\r\n\r\n";
+is(scalar(grep { m{HTTP/1\.\d 401} } readline $idle[-1]), 1, 'a refused request ends its connection');
 stop($child);
 
 # ----------------------------------------------------- subscriptions that wait

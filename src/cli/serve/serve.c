@@ -239,6 +239,9 @@ send_response(struct MHD_Connection *connection, unsigned int status, const char
 	if (status == MHD_HTTP_UNAUTHORIZED)
 		(void) MHD_add_response_header(response, MHD_HTTP_HEADER_WWW_AUTHENTICATE,
 									   "Basic realm=\"ruststream\", charset=\"UTF-8\"");
+	/* A refused client must not keep a thread busy with further requests. */
+	if (status == MHD_HTTP_UNAUTHORIZED || status == MHD_HTTP_FORBIDDEN)
+		(void) MHD_add_response_header(response, MHD_HTTP_HEADER_CONNECTION, "close");
 	result = MHD_queue_response(connection, status, response);
 	MHD_destroy_response(response);
 	return result;
