@@ -1,4 +1,4 @@
-# Workers deliver a good row behind many failing rows, in a queue without retry_after.
+# Workers deliver a good row behind many failing rows, whichever form the queue has.
 use strict;
 use warnings;
 
@@ -24,11 +24,15 @@ SQL
 # Create a queue whose failed rows are due again after 10 ms.
 sub make
 {
-	my ($name, $roles, $settings, $rows) = @_;
+	my ($name, $roles, $settings, $rows, $id_type) = @_;
+
+	$id_type //= 'int';
 
 	$node->safe_psql('postgres', <<"SQL");
-CREATE TABLE $name (id int PRIMARY KEY, payload jsonb, key text, lease timestamptz);
+CREATE TABLE $name (id $id_type PRIMARY KEY, payload jsonb, key text, urgency int, due timestamptz, lease timestamptz);
 CREATE INDEX ON $name (key, id);
+CREATE INDEX ON $name (urgency NULLS FIRST, due NULLS FIRST, id);
+CREATE INDEX ON $name (key, urgency NULLS FIRST, due NULLS FIRST, id);
 INSERT INTO $name $rows;
 SELECT ruststream.attach_queue('$name', 'id', payload_column => 'payload', delete_finished => true $roles);
 SELECT ruststream.subscribe('$name', '$name', 'work', retry_delay => '10 ms' $settings);
@@ -61,6 +65,18 @@ foreach my $kind (sort keys %kinds)
 	}
 }
 
+# Two priorities of bad rows always have a row that is due again.
+my $delays = ", priority_column => 'urgency', retry_after_column => 'due'";
+my $soon = ", backoff => 'constant'";
+foreach my $kind (long_run() ? qw(row_lock shared lease advisory keys) : qw(row_lock keys))
+{
+	make("urgent_$kind", $delays . $kinds{$kind}[0], $soon . $kinds{$kind}[1],
+		q{SELECT i, CASE WHEN i <= 6 THEN '0.02' ELSE '"good"' END::jsonb, i, nullif((i - 1) / 3, 0), now()
+		FROM generate_series(1, 7) AS i});
+	wait_for($node, "SELECT count(*) = 6 FROM urgent_$kind", "$kind: a good row passes the retries of urgent bad rows");
+	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('urgent_$kind')");
+}
+
 # Each worker is replaced before it has tried all bad rows, because another role is always busy.
 $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;
@@ -72,9 +88,22 @@ SELECT ruststream.create_queue('busy.jobs');
 CREATE FUNCTION busy.again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry() FROM pg_sleep(0.1)';
 SELECT ruststream.subscribe('busy', 'busy.jobs', 'busy.again'), ruststream.publish('busy.jobs', '{}');
 SQL
-make('turns', '', '', q{SELECT i, CASE WHEN i <= 8 THEN '0.3' ELSE '"good"' END::jsonb FROM generate_series(1, 9) AS i});
-wait_for($node, 'SELECT count(*) = 8 FROM turns', 'a good row passes bad rows while workers take turns');
-$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('turns'), ruststream.unsubscribe('busy')");
+my $bad_then_good = q{CASE WHEN i <= 4 THEN '0.55' ELSE '"good"' END::jsonb};
+my %turns = (
+	long_ids => [ '', '', "SELECT repeat('x', 5000) || i, $bad_then_good FROM generate_series(1, 5) AS i", 'text' ],
+	groups => [ @{ $kinds{groups} }, "SELECT i, $bad_then_good, repeat('x', 200) || i FROM generate_series(1, 5) AS i" ],
+	# The first key has so many rows that only the walk finds the others.
+	long_run() ? (
+		keys => [ @{ $kinds{keys} }, "SELECT 20 * i + j, $bad_then_good, i FROM generate_series(1, 5) AS i, generate_series(1, 15) AS j" ],
+		urgent => [ $delays, $soon, "SELECT i, $bad_then_good, i, i / 5, now() FROM generate_series(1, 5) AS i" ]) : ());
+foreach my $kind (sort keys %turns)
+{
+	make("turns_$kind", @{ $turns{$kind} });
+	wait_for($node, "SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'turns_$kind'",
+		"$kind: a good row passes bad rows while workers take turns");
+	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('turns_$kind')");
+}
+$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('busy')");
 
 my $holder = $node->background_psql('postgres');
 $holder->query_safe('SELECT pg_advisory_lock(1)');

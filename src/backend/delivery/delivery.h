@@ -267,12 +267,13 @@ extern void rs_skip_after_claim(const RsClaim *claim);
 /* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
 extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 
-/* Return true if rows wait for the end of the round, and a row has failed since the given time. */
-extern bool rs_is_in_round(const RsEngine *engine, TimestampTz since);
+/* Call this for a failed row that was delayed.  The next claim may take less urgent rows first. */
+extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery);
 
-/* Leave the position of the round to the next worker, and continue the round of an earlier one. */
-extern void rs_hand_over_round(const RsEngine *engine);
-extern void rs_take_over_round(RsEngine *engine);
+/* Leave the position to the next worker, and, in a transaction, continue from an earlier one's. */
+extern void rs_hand_over(const RsEngine *engine);
+extern void rs_take_over(RsEngine *engine);
+extern void rs_end_handed_floor(RsEngine *engine); /* stop skipping what the earlier one tried */
 
 /* ----------------------------------------------------------------- place.c */
 
@@ -291,6 +292,13 @@ extern void rs_skip_dead_pages(Oid table);
 
 /* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
 extern int rs_claim_series(RsClaim *claim, int limit);
+
+/*
+ * Return the series that had the last turn (NULL: the rows without a key), and set *type only if
+ * there is one.  rs_continue_walk lets the walk begin after it, if the series have that type.
+ */
+extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
+extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series);
 
 /* Find a partition key whose guard is free, and store its first row in *candidate. */
 extern bool rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate);

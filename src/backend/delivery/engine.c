@@ -136,6 +136,8 @@ load_subscription(RsEngine *engine)
 	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
 	if (subscription != NULL)
 		rs_engine_take_subscription(engine, subscription);
+	if (subscription != NULL && engine->session->is_process)
+		rs_take_over(engine);
 	PopActiveSnapshot();
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);

@@ -50,7 +50,7 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
-/* The type of a queue's ids. */
+/* The type of a queue's ids, or of the names of its series. */
 typedef struct RsIdType
 {
 	Oid oid;
@@ -81,6 +81,15 @@ typedef struct RsSkipped
 	bool waits_for_round; /* skip it also after that time, until the round ends */
 } RsSkipped;
 
+/* How failing retries yield claims to less urgent rows. */
+typedef struct RsYield
+{
+	int failures;            /* of retries, since a claim last found nothing */
+	RsSkipped *floor;        /* for the next claim only, and when its search began; may be NULL */
+	bool was_used;           /* the last claim was yielded */
+	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
+} RsYield;
+
 /* Rows that have failed and are due again immediately.  The engine skips them for a while. */
 typedef struct RsSkipList
 {
@@ -91,6 +100,7 @@ typedef struct RsSkipList
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
 	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
 	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
+	RsYield yield;
 } RsSkipList;
 
 /* The number of rows whose consecutive transient failures an engine can count. */

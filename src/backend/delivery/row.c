@@ -93,13 +93,15 @@ void
 rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
+	const RsSkipList *skipped = &engine->skipped;
+	const RsSkipped *highest = skipped->yield.floor != NULL ? skipped->yield.floor : skipped->floor;
 
 	set_common_values(subscription, values);
 	rs_value_set(values, RS_PARAM_LIMIT, Int64GetDatum(limit));
 	rs_value_set(values, RS_PARAM_SKIPPED, skipped_ids(engine));
-	if (engine->skipped.floor != NULL)
+	if (highest != NULL)
 	{
-		RsPosition floor = engine->skipped.floor->position;
+		RsPosition floor = highest->position;
 
 		rs_value_set(values, RS_PARAM_FLOOR, floor.id);
 		rs_value_set(values, RS_PARAM_FLOOR_PRIORITY, Int64GetDatum(floor.priority));

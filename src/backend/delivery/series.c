@@ -77,7 +77,8 @@ typedef struct RsSeriesList
 	int rest;  /* for this many claims, one row is enough to end the walk */
 
 	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
-	Datum cursor;
+	NullableDatum cursor;
+	bool is_continued; /* another worker has begun this pass of the walk */
 } RsSeriesList;
 
 static RsSeriesList *
@@ -350,19 +351,25 @@ walk_on(RsClaim *claim, int *added)
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	RsValues values;
+	bool is_behind = list->has_cursor && !list->cursor.isnull;
 	int found;
 
+	/* The series below a floor that was handed over are next, so it ends. */
+	if (list->is_continued && !list->has_cursor)
+	{
+		list->is_continued = false;
+		rs_end_handed_floor(engine);
+	}
 	*added = 0;
 	rs_claim_values(engine, PORTION, &values);
-	if (list->has_cursor)
-		rs_value_set(&values, rs_series_parameter(table), list->cursor);
-	else if (rs_table_series(table) == RS_SERIES_PARTITION_KEY)
+	if (is_behind)
+		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
+	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
 		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
 
-	found = (int) rs_query(engine->plans, list->has_cursor ? RS_OP_SERIES_BEHIND : RS_OP_SERIES,
-						   &values);
+	found = (int) rs_query(engine->plans, is_behind ? RS_OP_SERIES_BEHIND : RS_OP_SERIES, &values);
 	if (list->has_cursor)
-		free_name(list, (NullableDatum){.value = list->cursor});
+		free_name(list, list->cursor);
 	list->has_cursor = false;
 	for (int i = 0; i < found; i++)
 	{
@@ -379,7 +386,8 @@ walk_on(RsClaim *claim, int *added)
 		}
 		if (i == PORTION - 1)
 		{
-			list->cursor = copy_name(list, engine->subscription->context, series.value);
+			list->cursor = (NullableDatum){
+				.value = copy_name(list, engine->subscription->context, series.value)};
 			list->has_cursor = true;
 		}
 		free_name(list, series);
@@ -387,6 +395,34 @@ walk_on(RsClaim *claim, int *added)
 	SPI_freetuptable(SPI_tuptable);
 	list->turns = due > 0 ? due : REST;
 	return due;
+}
+
+NullableDatum
+rs_walk_position(const RsEngine *engine, RsIdType *type)
+{
+	const RsSeriesList *list = engine->series.list;
+
+	if (list == NULL || (list->count == 0 && !list->has_cursor))
+		return (NullableDatum){.isnull = true};
+	*type = (RsIdType){.oid = list->type, .length = list->length, .byval = list->byval};
+	return list->count > 0 ? list->series[(list->next + list->count - 1) % list->count]
+						   : list->cursor;
+}
+
+void
+rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series)
+{
+	RsSeriesList *list;
+
+	if (rs_table_series(&engine->subscription->queue.table) == RS_SERIES_NONE)
+		return;
+	list = list_of(engine);
+	if (list->type != type)
+		return;
+	if (!series.isnull)
+		series.value = copy_name(list, engine->subscription->context, series.value);
+	list->cursor = series;
+	list->has_cursor = list->is_continued = true;
 }
 
 /* Return true if the search should read another portion, after some without a due row. */

@@ -344,6 +344,8 @@ rs_conclude(RsDelivery *delivery)
 		/* The row is due again immediately, so this worker skips it.  Others may claim it. */
 		if (delivery->is_unsettled || (outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside))
 			rs_skip_row(engine, delivery);
+		else if (outcome == RS_OUTCOME_RETRY_AFTER)
+			rs_yield_after_failure(engine, delivery);
 		rs_stats_count(RS_COUNT_FAILED);
 	}
 	engine->transient.claims = 0;

@@ -12,13 +12,17 @@
  * leaves it and becomes the floor, and claims skip all rows up to the floor.  Earlier claims have
  * tried these rows.  A row that appears below the floor later waits for the next round.
  *
- * A worker that exits during a round hands over its last failed row, which becomes the floor of the
- * next worker.  Otherwise workers that take turns would all fail on the same rows.  This floor can
- * hide urgent new rows, so it ends soon after the failures do.
- *
  * The walk of series.c does not follow the claim order, so its rows cannot become the floor.  They
  * need no rounds either, because the walk gives each series a turn.  If such a row must leave a
  * full list early, the walk does not begin again before the row's retry_delay has passed.
+ *
+ * A failed row with a delay goes to the end of its priority, so it can starve only less urgent
+ * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
+ * such failure yields one claim to the less urgent rows.  If that row fails too, it yields in turn.
+ *
+ * A worker that exits hands over its position, or workers that take turns would all fail on the
+ * same rows.  Its last failed row becomes the floor of the next worker, which also continues the
+ * walk.  This floor can hide urgent new rows, so it ends soon after the failures do.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,6 +43,12 @@
 
 /* A floor that was handed over ends after this many claims without a failure. */
 #define HANDOVER_CLAIMS 100
+
+/* Retries begin to yield when this many have failed since a claim last found nothing. */
+#define FAILED_RETRIES 10
+
+/* A yielded claim reads all due rows that are more urgent.  Then rest this many times as long. */
+#define YIELD_REST 20
 
 /* ---------------------------------------------------------------- positions */
 
@@ -93,6 +103,44 @@ discard(const RsEngine *engine, RsSkipped **row)
 	*row = NULL;
 }
 
+/* ----------------------------------------------------------------- yielding */
+
+void
+rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	RsYield *yield = &engine->skipped.yield;
+	RsPosition position = rs_position_of(&delivery->row);
+
+	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || !delivery->row.was_delayed)
+		return;
+	yield->failures = Min(yield->failures + 1, FAILED_RETRIES);
+	if (yield->failures < FAILED_RETRIES ||
+		(!yield->was_used && rs_steady_now() < yield->rests_until))
+		return;
+	position.due = DT_NOEND;
+	discard(engine, &yield->floor);
+	yield->floor = create(engine, position, rs_steady_now());
+}
+
+/* Call this after a claim's search.  Return true if the claim was yielded. */
+static bool
+end_yield(RsEngine *engine)
+{
+	RsYield *yield = &engine->skipped.yield;
+
+	yield->was_used = yield->floor != NULL;
+	if (yield->was_used)
+	{
+		TimestampTz now = rs_steady_now();
+
+		yield->rests_until =
+			Max(yield->rests_until, now) + (now - yield->floor->until) * YIELD_REST;
+		discard(engine, &yield->floor);
+	}
+	return yield->was_used;
+}
+
 /* ----------------------------------------------------------------- the list */
 
 void
@@ -136,8 +184,13 @@ bool
 rs_end_round(RsEngine *engine, TimestampTz time)
 {
 	RsSkipList *skipped = &engine->skipped;
-	bool has_released = release(engine, time, true);
+	bool has_released;
 
+	skipped->yield.failures = 0;
+	/* A yielded claim has not looked at all rows. */
+	if (end_yield(engine) && time != DT_NOEND)
+		return true;
+	has_released = release(engine, time, true);
 	if (skipped->floor != NULL && skipped->floor->until <= time)
 	{
 		discard(engine, &skipped->floor);
@@ -230,6 +283,11 @@ rs_skip_before_claim(RsEngine *engine)
 	TimestampTz until = rs_skipped_until(engine);
 	TimestampTz now;
 
+	if (engine->skipped.yield.floor != NULL)
+		engine->skipped.yield.floor->until = rs_steady_now();
+	/* A yielded claim has left due rows in front of its mark. */
+	if (engine->skipped.yield.was_used)
+		engine->mark.is_set = false;
 	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
 		discard(engine, &engine->skipped.floor);
 	if (until == 0)
@@ -248,55 +306,108 @@ rs_skip_after_claim(const RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	const RsSkipped *last = engine->skipped.last;
 
-	if (last != NULL &&
+	if (!end_yield(engine) && last != NULL &&
 		rs_compare_positions(&engine->subscription->queue, rs_position_of(&claim->deliveries->row),
 							 last->position) > 0)
 		(void) rs_end_round(engine, last->until);
 }
 
-bool
-rs_is_in_round(const RsEngine *engine, TimestampTz since)
+/* ---------------------------------------------------------------- handovers */
+
+/* What a worker leaves to the next one. */
+typedef struct Handover
+{
+	Oid id_type;
+	int floor_claims;
+	int failures;        /* see RsYield */
+	RsPosition floor[2]; /* of the round and of a yield.  A NULL id in "values" means none */
+	Oid series_type;     /* InvalidOid: the walk begins with the first series */
+	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
+} Handover;
+
+void
+rs_hand_over(const RsEngine *engine)
 {
 	const RsSkipList *skipped = &engine->skipped;
+	const RsIdType *id_type = &engine->id_type;
+	const RsSkipped *floor[2] = {skipped->floor, skipped->yield.floor};
+	int floor_claims = skipped->floor_claims > 0 ? skipped->floor_claims : HANDOVER_CLAIMS;
+	RsIdType series_type = {.oid = InvalidOid};
+	NullableDatum series = rs_walk_position(engine, &series_type);
+	Size size =
+		offsetof(Handover, values) +
+		datumEstimateSpace(series.value, series.isnull, series_type.byval, series_type.length);
+	RsPosition position[2] = {{0}};
+	Handover *handover;
+	ListCell *cell;
+	char *values;
 
-	return skipped->last != NULL && skipped->rows != NIL &&
-		   ((RsSkipped *) llast(skipped->rows))->until > since;
-}
-
-void
-rs_hand_over_round(const RsEngine *engine)
-{
-	const RsIdType *type = &engine->id_type;
-	const RsSkipped *row = engine->skipped.rows != NIL ? llast(engine->skipped.rows) : NULL;
-	RsHandover handover = {.id_type = type->oid};
-	char *id = handover.id;
-
-	if (row == NULL || !row->waits_for_round ||
-		datumEstimateSpace(row->position.id, false, type->byval, type->length) >
-			sizeof(handover.id))
+	foreach (cell, skipped->rows)
+	{
+		if (((RsSkipped *) lfirst(cell))->waits_for_round)
+			floor[0] = lfirst(cell);
+	}
+	if (floor[0] == NULL && skipped->yield.failures == 0 && !OidIsValid(series_type.oid))
 		return;
-	handover.priority = row->position.priority;
-	handover.due = row->position.due;
-	datumSerialize(row->position.id, false, type->byval, type->length, &id);
-	rs_duty_swap_handover(engine->subscription_id, &handover);
+	for (int i = 0; i < 2; i++)
+	{
+		if (floor[i] != NULL)
+			position[i] = floor[i]->position;
+		size +=
+			datumEstimateSpace(position[i].id, floor[i] == NULL, id_type->byval, id_type->length);
+	}
+	handover = palloc(Max(size, sizeof(Handover)));
+	*handover = (Handover){.id_type = id_type->oid,
+						   .floor_claims = floor_claims,
+						   .failures = skipped->yield.failures,
+						   .floor = {position[0], position[1]},
+						   .series_type = series_type.oid};
+	values = handover->values;
+	for (int i = 0; i < 2; i++)
+		datumSerialize(position[i].id, floor[i] == NULL, id_type->byval, id_type->length, &values);
+	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
+	rs_duty_leave_handover(engine->subscription_id, handover, size);
 }
 
 void
-rs_take_over_round(RsEngine *engine)
+rs_take_over(RsEngine *engine)
 {
-	RsHandover handover = {.id_type = InvalidOid};
-	char *id = handover.id;
-	RsPosition position;
-	bool isnull;
+	RsSkipList *skipped = &engine->skipped;
+	RsSkipped **floor[2] = {&skipped->floor, &skipped->yield.floor};
+	Handover *handover;
+	NullableDatum series;
+	char *values;
 
 	if (rs_skipped_until(engine) != 0)
 		return;
-	rs_duty_swap_handover(engine->subscription_id, &handover);
-	if (handover.id_type != engine->id_type.oid)
+	handover = rs_duty_take_handover(engine->subscription_id);
+	if (handover == NULL || handover->id_type != engine->id_type.oid)
 		return;
-	position = (RsPosition){
-		.priority = handover.priority, .due = handover.due, .id = datumRestore(&id, &isnull)};
-	/* The floor has no delay, so it ends as soon as a claim finds nothing. */
-	engine->skipped.floor = create(engine, position, DT_NOBEGIN);
-	engine->skipped.floor_claims = HANDOVER_CLAIMS;
+	values = handover->values;
+	for (int i = 0; i < 2; i++)
+	{
+		bool isnull;
+
+		handover->floor[i].id = datumRestore(&values, &isnull);
+		discard(engine, floor[i]);
+		if (!isnull)
+			*floor[i] = create(engine, handover->floor[i], rs_steady_now());
+	}
+	if (skipped->floor != NULL)
+	{
+		/* The floor has no delay, so it ends as soon as a claim finds nothing. */
+		skipped->floor->until = DT_NOBEGIN;
+		skipped->floor_claims = handover->floor_claims;
+	}
+	skipped->yield.failures = handover->failures;
+	series.value = datumRestore(&values, &series.isnull);
+	rs_continue_walk(engine, handover->series_type, series);
+}
+
+void
+rs_end_handed_floor(RsEngine *engine)
+{
+	if (engine->skipped.floor_claims > 0)
+		discard(engine, &engine->skipped.floor);
+	engine->skipped.floor_claims = 0;
 }

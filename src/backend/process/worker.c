@@ -208,7 +208,6 @@ worker_loaded(const RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("subscription \"%s\" belongs to another role now", subscription->name));
 	show_subscription(subscription);
-	rs_take_over_round(&current->engine);
 }
 
 static const RsSession worker_session = {
@@ -285,12 +284,12 @@ get_engine(int32 subscription)
 	return engine;
 }
 
-/* Exit while rows may be due, so let the next worker continue our rounds. */
+/* Exit while rows may be due, so let the next worker continue where we stop. */
 static void
 leave_to_successor(void)
 {
 	for (int i = 0; i < engine_count; i++)
-		rs_hand_over_round(&engines[i]->engine);
+		rs_hand_over(&engines[i]->engine);
 	proc_exit(0);
 }
 
@@ -448,19 +447,6 @@ wait_until(TimestampTz until)
 	ResetLatch(MyLatch);
 }
 
-/* Return true if a new worker would return to failed rows before it has tried the others. */
-static bool
-is_in_round(TimestampTz now)
-{
-	for (int i = 0; i < engine_count; i++)
-	{
-		if (rs_is_in_round(&engines[i]->engine,
-						   TimestampTzPlusMilliseconds(now, -WORKER_LIFE_MSEC)))
-			return true;
-	}
-	return false;
-}
-
 /* Serve all duties in turn, until this worker is told to exit or is no longer needed. */
 static void
 work(void)
@@ -477,8 +463,6 @@ work(void)
 
 		rs_process_interrupts();
 		now = rs_steady_now();
-		if (now >= replaced_at && is_in_round(now))
-			replaced_at = TimestampTzPlusMilliseconds(now, 100);
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
 		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
 			leave_to_successor();

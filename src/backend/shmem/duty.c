@@ -371,8 +371,23 @@ rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_set
 	LWLockRelease(rs_shared->lock);
 }
 
+/* Attach to the memory of the handovers, which the first call creates.  Needs the lock. */
+static dsa_area *
+attach_handovers(void)
+{
+	dsa_area *area;
+
+	if (rs_shared->has_handover_area)
+		return dsa_attach(rs_shared->handover_area);
+	area = dsa_create(rs_shared->lock->tranche);
+	dsa_pin(area);
+	rs_shared->handover_area = dsa_get_handle(area);
+	rs_shared->has_handover_area = true;
+	return area;
+}
+
 void
-rs_duty_swap_handover(int32 subscription_id, RsHandover *handover)
+rs_duty_leave_handover(int32 subscription_id, const void *bytes, Size size)
 {
 	const RsDuty *duty;
 
@@ -380,12 +395,42 @@ rs_duty_swap_handover(int32 subscription_id, RsHandover *handover)
 	duty = rs_duty_find(subscription_id);
 	if (duty != NULL)
 	{
-		RsHandover old = trouble_of(duty)->handover;
+		dsa_pointer *place = &rs_shared->handover[duty - rs_shared->duty];
+		dsa_area *area = attach_handovers();
+		dsa_pointer old = *place;
 
-		trouble_of(duty)->handover = *handover;
-		*handover = old;
+		*place = dsa_allocate(area, size);
+		memcpy(dsa_get_address(area, *place), bytes, size);
+		trouble_of(duty)->handover_size = size;
+		if (DsaPointerIsValid(old))
+			dsa_free(area, old);
+		dsa_detach(area);
 	}
 	LWLockRelease(rs_shared->lock);
+}
+
+void *
+rs_duty_take_handover(int32 subscription_id)
+{
+	const RsDuty *duty;
+	void *bytes = NULL;
+
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	duty = rs_duty_find(subscription_id);
+	if (duty != NULL && trouble_of(duty)->handover_size > 0)
+	{
+		Size size = trouble_of(duty)->handover_size;
+		dsa_area *area;
+
+		/* Do this first, so that an error does not repeat in each worker. */
+		trouble_of(duty)->handover_size = 0;
+		area = attach_handovers();
+		bytes = palloc(size);
+		memcpy(bytes, dsa_get_address(area, rs_shared->handover[duty - rs_shared->duty]), size);
+		dsa_detach(area);
+	}
+	LWLockRelease(rs_shared->lock);
+	return bytes;
 }
 
 bool

@@ -32,6 +32,7 @@
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
+#include "utils/dsa.h"
 
 #define RS_MAX_DATABASES 256
 #define RS_MAX_SUBSCRIPTIONS 1024
@@ -256,7 +257,7 @@ typedef struct RsTrouble
 	char problem[RS_REASON_BYTES];    /* why the supervisor allows no workers, or empty */
 	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver, or empty */
 	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
-	RsHandover handover;              /* where a worker has stopped among failing rows */
+	Size handover_size;               /* of the duty's RsShared.handover; 0: there is none */
 } RsTrouble;
 
 /*
@@ -411,6 +412,14 @@ typedef struct RsShared
 	int duties; /* all elements of "duty" from this index on are free */
 	RsDuty duty[RS_MAX_DUTIES];
 	RsTrouble trouble[RS_MAX_DUTIES];
+
+	/*
+	 * Where the last worker of each duty has stopped.  Ids and keys have any length, so this is in
+	 * dynamic shared memory.  An allocation lasts until the next one for that place.
+	 */
+	bool has_handover_area;
+	dsa_handle handover_area;
+	dsa_pointer handover[RS_MAX_DUTIES];
 
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];

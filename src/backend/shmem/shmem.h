@@ -132,17 +132,12 @@ extern void rs_wake_pruner_at_commit(void);
  */
 extern void rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
-/* The last failed row of a worker that has exited, for its successor (delivery/skip.c). */
-typedef struct RsHandover
-{
-	Oid id_type; /* InvalidOid: there is none */
-	int64 priority;
-	TimestampTz due;
-	char id[96]; /* from datumSerialize */
-} RsHandover;
-
-/* Exchange *handover with the one of the subscription's duty.  Do nothing if it has no duty. */
-extern void rs_duty_swap_handover(int32 subscription_id, RsHandover *handover);
+/*
+ * Store bytes for the subscription's next worker (delivery/skip.c), in place of any earlier ones.
+ * rs_duty_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
+ */
+extern void rs_duty_leave_handover(int32 subscription_id, const void *bytes, Size size);
+extern void *rs_duty_take_handover(int32 subscription_id);
 
 /*
  * Wake or request another worker if other subscriptions of the same database role will need one.
