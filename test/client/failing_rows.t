@@ -62,6 +62,10 @@ for my $name (sort keys %ENGINE)
 		}
 		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: a row waits behind the failing row of its key");
 
+		$prepare->([qw(--priority urgency --retry-after due)], qw(--retry-delay 1ms --backoff constant));
+		$sql->('INSERT INTO jobs (id, payload, urgency) VALUES ' . join(', ', map { "($_, NULL, $_ % 2)" } 1 .. 60) . ", (5000, 'x', 2)");
+		$works_until->('EXISTS (SELECT 1 FROM seen)', 'a good row passes the retries of urgent bad rows');
+
 		$prepare->([], qw(--retry-delay 1ms));
 		$sql->("INSERT INTO jobs (id, payload, attempt) VALUES (1, NULL, $engine->{most}), (2, 'x', $engine->{most})");
 		$works_until->('EXISTS (SELECT 1 FROM seen)', 'rows with the largest attempt are delivered');

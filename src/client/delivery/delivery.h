@@ -234,6 +234,8 @@ extern bool rs_watch_is_cancelled(rs_watch *watch);
 
 /* skip.c */
 extern void rs_skip_row(const rs_row *row);
+extern void rs_yield_after_failure(const rs_row *row);
+extern rs_progress rs_deliver_yielding(ruststream_worker *worker);
 extern int64_t rs_skipped_until(const rs_skip_list *skipped);
 extern bool rs_end_round(rs_skip_list *skipped, int64_t time);
 extern void rs_end_long_round(ruststream_worker *worker, int64_t now);

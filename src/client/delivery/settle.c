@@ -280,4 +280,6 @@ rs_conclude(rs_row *row, bool is_settled)
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
 		rs_skip_row(row);
+	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
+		rs_yield_after_failure(row);
 }

@@ -10,12 +10,18 @@
  * If the list of skipped rows is full, its oldest row becomes the floor, and claims skip all rows
  * up to the floor in claim order.  Earlier claims have tried these rows.
  *
+ * A failed row with a delay goes to the end of its priority.  If retries keep failing, each such
+ * row is the floor of the next claim, and so yields that claim to the less urgent rows.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
 
 /* Counting reads the whole queue, so a round does it only after this many deliveries. */
 #define SHORT_ROUND 64
+
+/* Retries begin to yield when this many have failed since a claim last found nothing. */
+#define FAILED_RETRIES 10
 
 /* Return the time at which the delay of the first skipped row ends, or INT64_MAX. */
 int64_t
@@ -74,6 +80,44 @@ rs_skip_row(const rs_row *row)
 	memcpy(text, row->id.text, row->id.length + 1);
 	skipped->ids[skipped->count].text = text;
 	skipped->until[skipped->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
+}
+
+/* Call this for a failed row that was delayed. */
+void
+rs_yield_after_failure(const rs_row *row)
+{
+	const rs_table *table = &row->worker->plan.table;
+	rs_skip_list *skipped = &row->worker->skipped;
+	char *text;
+
+	if (table->column[RS_ROLE_PRIORITY] == NULL || table->fifo ||
+		(table->column[RS_ROLE_ATTEMPT] != NULL && row->attempt <= 1))
+		return;
+	skipped->failed_retries += skipped->failed_retries < FAILED_RETRIES;
+	if (skipped->failed_retries < FAILED_RETRIES || (text = malloc(row->id.length + 1)) == NULL)
+		return;
+	free((char *) skipped->next_yield.text);
+	skipped->next_yield = row->id;
+	skipped->next_yield.text = memcpy(text, row->id.text, row->id.length + 1);
+}
+
+/* Like rs_deliver, but if a failed retry has yielded this claim, try less urgent rows first. */
+rs_progress
+rs_deliver_yielding(ruststream_worker *worker)
+{
+	rs_skip_list *skipped = &worker->skipped;
+	bool is_yielded = skipped->next_yield.kind != RS_NULL;
+	rs_progress progress;
+
+	skipped->yield = skipped->next_yield;
+	skipped->next_yield = RS_VALUE_NULL;
+	progress = rs_deliver(worker);
+	free((char *) skipped->yield.text);
+	skipped->yield = RS_VALUE_NULL;
+	if (progress != RS_PROGRESS_NOTHING && progress != RS_PROGRESS_SKIPPED)
+		return progress;
+	skipped->failed_retries = 0;
+	return is_yielded ? rs_deliver(worker) : progress;
 }
 
 /* End the round if the worker has had enough deliveries.  No transaction may be open. */

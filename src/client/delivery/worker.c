@@ -309,6 +309,7 @@ ruststream_worker_close(ruststream_worker *worker)
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
 	(void) rs_end_round(&worker->skipped, INT64_MAX);
+	free((char *) worker->skipped.next_yield.text);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);
 	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
@@ -390,7 +391,7 @@ deliver_in_turn(ruststream_worker *worker)
 	rs_progress progress;
 
 	worker->handle->session->pauses = true;
-	progress = rs_deliver(worker);
+	progress = rs_deliver_yielding(worker);
 	if (worker->handle->session != NULL)
 		worker->handle->session->pauses = false;
 	return progress;

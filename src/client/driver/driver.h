@@ -52,6 +52,9 @@ typedef struct rs_skip_list
 	int64_t deliveries;   /* in this round (delivery/skip.c) */
 	int64_t round_length; /* the number of deliveries that ends the round; 0: not counted yet */
 	int64_t counted_at;
+	int failed_retries;  /* since a claim last found nothing */
+	rs_value yield;      /* the floor of the current claim only; or NULL */
+	rs_value next_yield; /* the same for the next claim */
 } rs_skip_list;
 
 /* A statement that a session keeps prepared. */
