@@ -143,17 +143,30 @@ foreach my $queue (sort keys %queues)
 
 # ----------------------------------------------------------------- leases of batches
 
-# There are 40 leases in addition to one for each worker.  A claim takes only as many rows as there
-# are leases.
+# There are 40 leases in addition to one for each worker, and one role gets 30 of them.  A claim
+# takes only as many rows as it gets leases.
 ask("SELECT ruststream.alter_subscription('leased', batch_size => 100)");
 ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
 ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
 wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'");
-is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '41', 'the batch has as many rows as there are leases');
+is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '31', 'the batch has as many rows as its role gets leases');
 ask("SELECT ruststream.alter_subscription('leased', workers => 2)");
 wait_for($node, "SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription = 'leased'",
 	'a second worker uses its own lease');
-is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '42', 'the second worker has claimed only one row');
+is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '32', 'the second worker has claimed only one row');
+ask(<<'SQL');
+CREATE ROLE modest LOGIN;
+GRANT CREATE ON SCHEMA public TO modest;
+SET SESSION AUTHORIZATION modest;
+SELECT ruststream.create_queue('other', 'lease');
+CREATE TABLE batch_rows (n int);
+CREATE FUNCTION count_rows(other[]) RETURNS void LANGUAGE sql AS 'INSERT INTO batch_rows VALUES (cardinality($1))';
+INSERT INTO other (payload) SELECT '{}' FROM generate_series(1, 20);
+SELECT ruststream.subscribe('other', 'other', 'count_rows', batch_size => 100, transactional => false);
+SQL
+wait_for($node, 'SELECT max(n) FROM batch_rows', 'another role gets the remaining leases', '11');
+wait_until_empty($node, 'other');
+ask("SELECT ruststream.unsubscribe('other')");
 ask('DELETE FROM wait');
 wait_until_empty($node, 'leased');
 is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '100|100', 'each row was handled once');
@@ -171,7 +184,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	ask('TRUNCATE handled; INSERT INTO wait DEFAULT VALUES');
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
 	# Until the supervisor has applied workers => 1, a second worker can add its own lease.
-	wait_for($node, 'SELECT count(*) = 40 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
+	wait_for($node, 'SELECT count(*) = 30 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
 		  . ' FROM leased WHERE locked_until > now()', 'all leases are available again');
 	ask('DELETE FROM wait');
 	wait_until_empty($node, 'leased');

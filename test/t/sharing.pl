@@ -49,6 +49,8 @@ is(ask(state_of('slow')), 'running', 'the subscription that has the workers is r
 my @callers = map { $node->background_psql('postgres', extra_params => [ '-U', 'greedy' ]) } 1 .. 4;
 $_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n") for @callers;
 wait_for($node, "SELECT count(*) $blocked", 'its autonomous sessions get two more processes', '5');
+ask("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')");
+wait_for($node, "SELECT state, explanation ~ 'heartbeat' FROM ruststream.status WHERE subscription = 'leased'", 'it then gets no heartbeat', 'broken|t');
 
 ask(<<'SQL');
 SET SESSION AUTHORIZATION modest;
@@ -62,7 +64,9 @@ is(ask("SELECT count(*) $blocked"), '5', 'the first role has stayed within its s
 $gate->quit;
 $_->quit for @callers;
 wait_for_empty($node, 'own', 'its other subscription is served afterwards');
+wait_for_empty($node, 'leased', 'it gets a heartbeat afterwards');
 wait_until_empty($node, 'slow');
+ask("SELECT ruststream.unsubscribe('leased')");
 
 # ------------------------------------------------------------------- shared memory
 

@@ -245,6 +245,36 @@ rs_lease_unreserve(void)
 		give_lease_back(reserved[--reserved_count], my_slot_number());
 }
 
+/* Return the role whose share a slot uses. */
+static Oid
+role_of(int number)
+{
+	const RsSlot *slot = &rs_shared->slot[number];
+
+	return rs_slot_is_worker(slot) ? slot->entry.owner : slot->session_user;
+}
+
+/*
+ * Release the reserved leases that exceed the share of this slot's role.  Counting needs no lock:
+ * each process takes its leases first, so the later of two concurrent claims sees those of both.
+ */
+static void
+keep_to_share(int slot)
+{
+	Oid role = role_of(slot);
+	int excess = -rs_share_of(rs_batch_leases);
+
+	pg_memory_barrier();
+	for (int i = rs_shared->slots; i < rs_shared->leases; i++)
+	{
+		int holder = ((volatile RsLease *) &rs_shared->lease[i])->slot;
+
+		excess += holder != RS_NO_SLOT && role_of(holder) == role;
+	}
+	for (; excess > 0 && reserved_count > 0; excess--)
+		give_lease_back(reserved[--reserved_count], slot);
+}
+
 static void
 forget_leases_at_exit(int code, Datum arg)
 {
@@ -289,6 +319,8 @@ rs_lease_reserve(int rows)
 		if (take_lease(&rs_shared->lease[number], slot))
 			reserved[reserved_count++] = number;
 	}
+	if (reserved_count > 0)
+		keep_to_share(slot);
 	reserved[reserved_count++] = slot;
 	return reserved_count;
 }
