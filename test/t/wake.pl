@@ -71,6 +71,26 @@ is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'an INSERT th
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which delivers both rows');
 
+# The row trigger that docs/concepts.md recommends.
+my ($row_trigger) = slurp_file(source_dir() . '/docs/concepts.md') =~ /`(CREATE TRIGGER wake_rows .*?)`/;
+$node->safe_psql('postgres', <<'SQL' . $row_trigger =~ s/jobs/parted/gr);
+CREATE TABLE parted (id int PRIMARY KEY, payload jsonb) PARTITION BY RANGE (id);
+CREATE TABLE middle PARTITION OF parted DEFAULT PARTITION BY RANGE (id);
+CREATE TABLE leaf PARTITION OF middle DEFAULT;
+CREATE FUNCTION ignore(parted) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.attach_queue('parted', 'id', delete_finished => true);
+INSERT INTO parted VALUES (1);
+SQL
+$node->safe_psql('postgres', "BEGIN; SELECT ruststream.subscribe('parted', 'parted', 'ignore', poll_interval => '1 h'); PREPARE TRANSACTION 'p'");
+$node->safe_psql('postgres', "COMMIT PREPARED 'p'");
+wait_for_empty($node, 'parted', 'COMMIT PREPARED starts a new subscription');
+wait_until($node, $idle);
+$node->safe_psql('postgres', 'SET session_replication_role = replica; INSERT INTO leaf VALUES (2)');
+wait_for_empty($node, 'parted', 'with a row trigger, a replicated INSERT into a partition wakes a worker');
+$node->safe_psql('postgres', 'DROP TABLE parted CASCADE');
+$node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
+wait_until_empty($node, 'jobs');
+
 # One commit with several rows wakes several workers.
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');

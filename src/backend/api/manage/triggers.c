@@ -11,6 +11,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
+#include "catalog/partition.h"
 #include "commands/trigger.h"
 #include "fmgr.h"
 #include "miscadmin.h"
@@ -50,9 +51,26 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 	PG_RETURN_POINTER(NULL);
 }
 
+/* Mark a table and, for a partition, the tables above it, because one of those is the queue. */
+static void
+wake_with_ancestors(Relation relation)
+{
+	Oid relid = RelationGetRelid(relation);
+	ListCell *cell;
+
+	if (relation->rd_rel->relispartition && !rs_wake_is_marked(relid))
+	{
+		foreach (cell, get_partition_ancestors(relid))
+			rs_wake_at_commit(lfirst_oid(cell));
+	}
+	rs_wake_at_commit(relid);
+}
+
 /*
  * Statement trigger AFTER INSERT on a queue: wake idle workers at the commit.  On a
  * partitioned queue, it fires only if the INSERT names the queue, not a partition.
+ *
+ * Users can add it as a row trigger, which also fires in partitions and for logical replication.
  */
 Datum
 rs_sql_wake_trigger(PG_FUNCTION_ARGS)
@@ -64,7 +82,7 @@ rs_sql_wake_trigger(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
 				errmsg("function \"ruststream.wake\" can only be called by an AFTER trigger"),
 				errhint("Use CREATE TRIGGER .. AFTER INSERT .. FOR EACH STATEMENT."));
-	rs_wake_at_commit(RelationGetRelid(trigger->tg_relation));
+	wake_with_ancestors(trigger->tg_relation);
 	PG_RETURN_POINTER(NULL);
 }
 
