@@ -111,6 +111,17 @@ INSERT INTO rs_tools.item VALUES (1);
 CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (pg_temp.peek());
 INSERT INTO rs_tools.item VALUES (2);
 SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
+-- It would also find the row type of a table first.  A column's domain or a cast can run code.
+DROP DOMAIN pg_temp.text;
+CREATE DOMAIN pg_temp.flag AS boolean CHECK (pg_temp.peek());
+CREATE TEMP TABLE item (id pg_temp.flag);
+SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
+ALTER TABLE item ALTER id TYPE boolean;
+SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
+CREATE FUNCTION pg_temp.convert(item) RETURNS boolean LANGUAGE sql AS 'SELECT pg_temp.peek()';
+CREATE CAST (item AS boolean) WITH FUNCTION pg_temp.convert AS IMPLICIT;
+SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
+DROP TABLE item CASCADE;
 
 -- no step of a rehearsal or a delivery can begin another one
 \c - regress_ruststream_app

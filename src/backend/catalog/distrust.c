@@ -18,7 +18,9 @@
 #include "access/genam.h"
 #include "access/htup_details.h"
 #include "access/table.h"
+#include "access/transam.h"
 #include "catalog/namespace.h"
+#include "catalog/pg_cast.h"
 #include "catalog/pg_db_role_setting.h"
 #include "catalog/pg_type.h"
 #include "utils/array.h"
@@ -28,9 +30,13 @@
 #include "utils/lsyscache.h"
 #include "utils/plancache.h"
 #include "utils/rel.h"
+#include "utils/typcache.h"
 
 /* Our flag in the security context, which rs_become_again and each abort restore. */
 #define DISTRUSTS_CALLER 0x10000
+
+/* The beginning of each message that refuses a caller. */
+#define REFUSAL "code of another role cannot"
 
 /* Change a setting if possible, unless it belongs to the caller's connection or transaction. */
 static void
@@ -126,10 +132,62 @@ apply_stored_settings(Oid database, Oid role)
 	table_close(catalog, AccessShareLock);
 }
 
+/* Return true if a cast leads from or to a type, or its array type. */
+static bool
+has_cast(Form_pg_type type)
+{
+	Relation catalog = table_open(CastRelationId, AccessShareLock);
+	SysScanDesc scan = systable_beginscan(catalog, InvalidOid, false, NULL, 0, NULL);
+	HeapTuple tuple;
+	bool found = false;
+
+	while (!found && HeapTupleIsValid(tuple = systable_getnext(scan)))
+	{
+		Form_pg_cast cast = (Form_pg_cast) GETSTRUCT(tuple);
+
+		found = cast->castsource == type->oid || cast->castsource == type->typarray ||
+				cast->casttarget == type->oid || cast->casttarget == type->typarray;
+	}
+	systable_endscan(scan);
+	table_close(catalog, AccessShareLock);
+	return found;
+}
+
+/* Return true if a column of the temporary row has a user's type that the hidden row lacks. */
+static bool
+adds_type(Oid temporary, Oid hidden)
+{
+	TupleDesc columns = lookup_rowtype_tupdesc_copy(temporary, -1);
+	TupleDesc known = lookup_rowtype_tupdesc_copy(hidden, -1);
+
+	for (int i = 0; i < columns->natts; i++)
+	{
+		Oid type = TupleDescAttr(columns, i)->atttypid;
+		bool is_known = type < FirstNormalObjectId;
+
+		for (int j = 0; j < known->natts && !is_known; j++)
+			is_known = TupleDescAttr(known, j)->atttypid == type;
+		if (!is_known)
+			return true;
+	}
+	return false;
+}
+
 /*
- * Return true if a temporary type can hide a permanent one.  The row type of a temporary table may
- * have the name of another table, because programs commonly make such copies.
+ * Return true if a temporary type can stand in for a permanent one without running the caller's
+ * code.  Programs commonly make temporary copies of tables, so allow such row types.
  */
+static bool
+is_harmless(Form_pg_type temporary, Form_pg_type hidden)
+{
+	/* Their element types decide. */
+	if (IsTrueArrayType(temporary) && IsTrueArrayType(hidden))
+		return true;
+	return temporary->typtype == TYPTYPE_COMPOSITE && hidden->typtype == TYPTYPE_COMPOSITE &&
+		   !adds_type(temporary->oid, hidden->oid) && !has_cast(temporary);
+}
+
+/* Return true if a temporary type has the name of a permanent one, and is not harmless. */
 static bool
 hides_type(Relation catalog, Form_pg_type temporary)
 {
@@ -145,8 +203,7 @@ hides_type(Relation catalog, Form_pg_type temporary)
 	{
 		Form_pg_type other = (Form_pg_type) GETSTRUCT(tuple);
 
-		hides = !isAnyTempNamespace(other->typnamespace) &&
-				(other->typtype != TYPTYPE_COMPOSITE || temporary->typtype != TYPTYPE_COMPOSITE);
+		hides = !isAnyTempNamespace(other->typnamespace) && !is_harmless(temporary, other);
 	}
 	systable_endscan(scan);
 	return hides;
@@ -171,10 +228,9 @@ refuse_callers_types(Oid schema)
 	{
 		Form_pg_type type = (Form_pg_type) GETSTRUCT(tuple);
 
-		if (type->typowner != GetUserId() && !IsTrueArrayType(type) && hides_type(catalog, type))
+		if (type->typowner != GetUserId() && hides_type(catalog, type))
 			ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-					errmsg("code of another role cannot run beside the temporary type \"%s\"",
-						   NameStr(type->typname)),
+					errmsg(REFUSAL " run beside the temporary type \"%s\"", NameStr(type->typname)),
 					errdetail("The type hides a permanent type with the same name."),
 					errhint("Rename or drop the temporary type or table."));
 	}
@@ -226,7 +282,12 @@ rs_refuse_callers_table(Oid relid)
 {
 	if (isTempNamespace(get_rel_namespace(relid)) && rs_relation_owner(relid) != GetUserId())
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("code of another role cannot use the temporary relation \"%s\"",
-					   get_rel_name(relid)),
-				errhint("Write the schema of the table in that code."));
+				errmsg(REFUSAL " use the temporary relation \"%s\"", get_rel_name(relid)),
+				errhint("Rename or drop the relation, or write the table's schema in that code."));
+}
+
+bool
+rs_error_refuses_caller(const ErrorData *error)
+{
+	return error->message_id != NULL && strncmp(error->message_id, REFUSAL, strlen(REFUSAL)) == 0;
 }

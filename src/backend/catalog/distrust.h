@@ -19,4 +19,7 @@ extern bool rs_distrusts_caller(void);
 /* Raise 42501 if this is a temporary table or view of another role than the current one. */
 extern void rs_refuse_callers_table(Oid relid);
 
+/* Return true for an error of the functions above.  Its cause is in the caller's session. */
+extern bool rs_error_refuses_caller(const ErrorData *error);
+
 #endif /* RUSTSTREAM_DISTRUST_H */

@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/look.h"
+#include "backend/catalog/distrust.h"
 
 #include "access/table.h"
 #include "access/xact.h"
@@ -67,7 +68,8 @@ rs_try(void (*function)(void *arg), void *arg)
 	MemoryContextSwitchTo(save_context);
 	CurrentResourceOwner = save_owner;
 
-	if (error != NULL && error->sqlerrcode == ERRCODE_QUERY_CANCELED)
+	if (error != NULL &&
+		(error->sqlerrcode == ERRCODE_QUERY_CANCELED || rs_error_refuses_caller(error)))
 		ReThrowError(error);
 	return error;
 }

@@ -37,7 +37,8 @@ extern bool rs_ask(const char *sql, int64 number, const char *text, char **answe
 
 /*
  * Call a function in a subtransaction, and roll back.  Return the function's error, or NULL.  A
- * query cancel is raised again instead.  Afterwards, rs_remedy returns the error's remedy.
+ * query cancel, or a refusal of the caller's temporary objects, is raised again instead.
+ * Afterwards, rs_remedy returns the error's remedy.
  */
 extern ErrorData *rs_try(void (*function)(void *arg), void *arg);
 

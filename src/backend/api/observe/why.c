@@ -162,7 +162,8 @@ load_queue(void *arg)
 /*
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
- * subscription's owner; 22P02 the id is not valid for its type.
+ * subscription's owner, or its temporary objects hide others; 22P02 the id is not valid for its
+ * type.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
