@@ -23,6 +23,8 @@
 #include "utils/syscache.h"
 #include "utils/varlena.h"
 
+#define LACKS_BATCH_SIZE "It takes a batch of rows, but batch_size is not set."
+
 /*
  * Return true if a payload can be converted to and from this type: JSON, text, or bytes that
  * contain text.
@@ -177,7 +179,7 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 	if (OidIsValid(proc->provariadic))
 		return pstrdup("It is variadic.");
 	if (!use->batch && inputs > 0 && arguments[0] == get_array_type(queue->row_type))
-		return pstrdup("It takes a batch of rows, but batch_size is not set.");
+		return pstrdup(LACKS_BATCH_SIZE);
 	if (!is_outcome_type(returned, use->batch) && returned != VOIDOID)
 		return psprintf("It returns %s.", format_type_be(returned));
 	/* Do not count an INOUT argument for the outcome as an input. */
@@ -256,6 +258,9 @@ refuse(const RsHandlerUse *use, const char *text, const char *detail)
 						  "ruststream.delivery[], and returns ruststream.outcome[], one for each "
 						  "row, or one ruststream.outcome for all, or void.",
 						  format_type_be(queue->row_type))
+			: strcmp(detail, LACKS_BATCH_SIZE) == 0
+				? errhint("Set batch_size and transactional => false, or write a function that "
+						  "takes one row.")
 			: is_schedule(queue)
 				? errhint("Write a function that takes no argument or the scheduled time "
 						  "(timestamptz), and returns ruststream.outcome or void.")
