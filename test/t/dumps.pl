@@ -95,6 +95,7 @@ SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_
 SELECT ruststream.pause('it''s paused');
 RESET search_path;
 SELECT ruststream.schedule('resting', '@yearly', '"My shop".tick'), ruststream.pause('resting');
+SELECT ruststream.alter_subscription('resting', on_decode_error => 'discard');
 SELECT ruststream.publish('"My shop".jobs', '1');
 UPDATE "My shop".item SET "it's" = 'new';
 SQL
@@ -165,6 +166,26 @@ sql('other', 'clone', 'SELECT ruststream.resume()');
 is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'resume() starts no subscription of another role');
 is(sql('app', 'clone', "SELECT ruststream.resume(); $stopped"), "it's paused paused, resting paused", 'resume() starts all copies, and keeps pauses');
 is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
+
+sql($superuser, 'clone', "UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'");
+is(sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'") =~ s/t$/1/r, '0|1|1',
+	'a run that falls into a pause is not ready');
+
+# A dropped handler stops only its own subscription, even if another function has its name.
+sql($superuser, 'postgres', 'CREATE DATABASE damaged TEMPLATE shop OWNER app');
+my @outcome = $node->psql('damaged', <<"SQL", extra_params => [ '-U', 'app' ]);
+DROP FUNCTION "My shop".handle;
+CREATE FUNCTION "My shop".handle(int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.resume() \\gset
+$stopped;
+SQL
+is($outcome[1], "it's paused copied, resting paused", 'resume() starts the subscriptions that have a handler');
+like($outcome[2], qr/WARNING: +subscription "it's paused" was not resumed: function/, 'it warns of the other one');
+@outcome = $node->psql('damaged', 'SELECT ruststream.definitions()', extra_params => [ '-U', 'app' ]);
+like($outcome[2], qr/\A.*WARNING: +the handler of subscription "it's paused" does not exist\n(DETAIL|HINT)(?!(?s:.*)WARNING)/, 'definitions() warns of it, too');
+is(error_of('app', 'damaged', $outcome[1]), 'no error', 'the definitions run without it');
+sql('app', 'damaged', q{CREATE FUNCTION "My shop".handle("My shop".jobs) RETURNS void LANGUAGE sql AS ''});
+like(sql('app', 'damaged', 'SELECT ruststream.definitions()'), qr/^SELECT .*handle\("My shop".jobs\)/m, 'they name a successor that takes the row');
 
 # The restored table numbers its columns differently, because one was dropped.
 shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.dump', 'a superuser restores the dump into the same database');

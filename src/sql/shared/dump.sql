@@ -47,7 +47,7 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue
 	'processed_at_column', q.processed_at_column, 'locked_until_column', q.locked_until_column,
 	'headers_column', q.headers_column, 'payload_column', q.payload_column, 'lock_key', q.lock_key,
 	'isolation', q.isolation, 'wake', q.wake, 'published_at_column', q.published_at_column,
-	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement
+	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS lacks_handler
 FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
 	AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = q.relation AND s.source IS NOT NULL)
@@ -60,8 +60,9 @@ SELECT s.id, concat(
 				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone, 'catch_up', r.catch_up,
 				'transactional', s.transactional, 'max_attempts', s.max_attempts, 'on_error', s.on_error, 'retry_delay', s.retry_delay,
 				'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay, 'timeout', s.timeout)),
-			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') THEN
-				ruststream.internal_call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval))
+			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') OR s.on_decode_error IS NOT NULL THEN
+				ruststream.internal_call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
+					'on_decode_error', s.on_decode_error))
 			END)
 		ELSE ruststream.internal_call(CASE WHEN s.source IS NULL THEN 'subscribe' ELSE 'on_change' END, json_build_object(
 			'name', s.name, 'queue', CASE WHEN s.source IS NULL THEN s.queue END, 'source', s.source, 'handler', h.handler,
@@ -74,33 +75,52 @@ SELECT s.id, concat(
 			'coalescing', coalesce(s.coalescing, s.source IS NOT NULL)))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
-	CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END)
+	CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
+	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN s.name END
 FROM ruststream.subscription AS s
 	JOIN ruststream.internal_subscription AS v ON v.id = s.id
 	JOIN pg_class AS c ON c.oid = s.queue
 	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
-	-- The handler may have been renamed since it was stored.
-	LEFT JOIN pg_proc AS p ON p.oid = s.handler_oid AND NOT v.copied
+	-- The handler may have been renamed.  If it was dropped, its successor has the same signature, or takes the row.
+	CROSS JOIN LATERAL parse_ident(nullif(s.handler, ''), false) AS n (part)
+	CROSS JOIN LATERAL (SELECT coalesce(
+		(SELECT f.oid FROM pg_proc AS f WHERE f.oid = s.handler_oid AND NOT v.copied),
+		(SELECT f.oid
+		 FROM pg_proc AS f JOIN pg_namespace AS o ON o.oid = f.pronamespace,
+			LATERAL (SELECT s.handler IN (f.oid::regprocedure::text, (pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
+		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name AND (e.is_same OR f.proargtypes[0] = c.reltype)
+		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
 	CROSS JOIN coalesce(p.oid::regprocedure::text, nullif(s.handler, '')) AS h (handler)
 WHERE v.owner = current_user
 OFFSET 0;
 
 /*
  * definitions: return the statements that define the caller's queues, subscriptions and schedules, in the order in
- * which they must run.  All names are qualified.  Running them again changes nothing.
+ * which they must run.  All names are qualified.  Running them again changes nothing.  If a handler does not exist,
+ * warn and return its statement as a comment, because an error would stop the other statements.
  */
 CREATE OR REPLACE FUNCTION ruststream.definitions()
 RETURNS SETOF text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET IntervalStyle = postgres
 AS $$
-SELECT d.statement FROM ruststream.internal_definition AS d ORDER BY d.subscription_id, d.statement COLLATE "C";
-$$;
+DECLARE
+	d record;
+BEGIN
+	FOR d IN SELECT * FROM ruststream.internal_definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
+		IF d.lacks_handler IS NOT NULL THEN
+			RAISE WARNING 'the handler of subscription "%" does not exist', d.lacks_handler USING ERRCODE = 'undefined_function',
+				DETAIL = 'Its statement is returned as a comment.', HINT = 'Create the handler again, or unsubscribe.';
+			d.statement := '-- ' || regexp_replace(d.statement, E'[\r\n]', E'\n-- ', 'g');
+		END IF;
+		RETURN NEXT d.statement;
+	END LOOP;
+END $$;
 
 /*
  * resume: start all copied subscriptions of whose owner the caller is a member.  A subscription that was paused in the
- * original database stays paused.  Errors: those of resume(name).
+ * original database stays paused.  If resume(name) refuses a subscription, warn and start the others.
  */
 CREATE OR REPLACE FUNCTION ruststream.resume()
 RETURNS void
@@ -111,7 +131,13 @@ DECLARE
 	s record;
 BEGIN
 	FOR s IN SELECT v.name, v.paused FROM ruststream.internal_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
-		PERFORM ruststream.resume(s.name);
-		PERFORM ruststream.pause(s.name) WHERE s.paused;
+		BEGIN
+			PERFORM ruststream.resume(s.name);
+			PERFORM ruststream.pause(s.name) WHERE s.paused;
+		EXCEPTION
+			WHEN OTHERS THEN
+				RAISE WARNING 'subscription "%" was not resumed: %', s.name, SQLERRM
+					USING ERRCODE = SQLSTATE, HINT = 'Fix the cause, then call ruststream.resume() again.';
+		END;
 	END LOOP;
 END $$;

@@ -117,6 +117,20 @@ read_time(const Rows *rows, TupleTableSlot *slot, rs_role role, TimestampTz *tim
 	return !isnull;
 }
 
+/* Return true for a run of a schedule whose time is after the pause began.  resume skips it. */
+static bool
+falls_into_pause(const Rows *rows, TupleTableSlot *slot)
+{
+	bool isnull;
+	Datum paused_at;
+
+	if (rows->queue->schedule == 0)
+		return false;
+	paused_at = slot_getattr(slot, get_attnum(rows->table, "paused_at"), &isnull);
+	return !isnull && DatumGetTimestampTz(slot_getattr(slot, get_attnum(rows->table, "run_at"),
+													   &isnull)) > DatumGetTimestampTz(paused_at);
+}
+
 static void
 count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 {
@@ -127,7 +141,7 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	if (rows->queue == NULL)
 		return;
 	has_time = read_time(rows, slot, RS_ROLE_RETRY_AFTER, &since);
-	if (has_time && since > depth->now)
+	if ((has_time && since > depth->now) || falls_into_pause(rows, slot))
 	{
 		depth->waiting++;
 		return;
