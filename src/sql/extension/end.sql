@@ -1,6 +1,17 @@
 /*
- * Complete the installation, after ../shared/privileges.sql has let every role execute all functions.
+ * Complete the installation.  Every role may use the extension, because its functions check their callers.
  */
+
+GRANT USAGE ON SCHEMA ruststream TO PUBLIC;
+GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery,
+	ruststream.internal_queue TO PUBLIC;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
+GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
+	ruststream.stat_worker, ruststream.running_delivery,
+	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
+	ruststream.transaction_plan, ruststream.internal_subscription, ruststream.internal_definition TO PUBLIC;
+-- pg_dump reads these.  They contain no secret that would let a role act as another role.
+GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscription_id, ruststream.schedule TO pg_database_owner;
 
 REVOKE ALL ON FUNCTION ruststream.internal_changed(), ruststream.internal_forget_dropped(),
 	ruststream.internal_follow_handlers(), ruststream.internal_follow_columns(),

@@ -1,40 +1,12 @@
 /*
- * Identify the caller, and read and write the tables ruststream.queue and ruststream.subscription.
- *
- * Users have no privileges on the tables.  The functions that read and write them are SECURITY
- * DEFINER.  They check the caller themselves, touch no user's table, and evaluate nothing
- * that a user has written.
+ * Read and write our tables.
  *
  * Functions that each delivery calls are written in PL/pgSQL, which keeps its plans.  PostgreSQL would plan
  * an SQL function again in each transaction.
  */
 
-/*
- * The role that calls a SECURITY DEFINER function.  Inside such a function, current_user is the role
- * that installed this edition.  session_user is not reliable either, because ANALYZE, foreign keys and
- * users' SECURITY DEFINER functions run one role's code in the session of another role, which may be a
- * superuser.
- *
- * So each such function has a parameter of this type.  PostgreSQL evaluates and checks its default in
- * the caller's context.  Our functions pass the value on without a new check.  Other roles must not use
- * the type in a table or type, because they could then store another role's name and reuse it.  The
- * value may be null.
- */
-CREATE DOMAIN ruststream.internal_role AS name CHECK (VALUE = current_user);
-REVOKE ALL ON TYPE ruststream.internal_role FROM PUBLIC;
-
--- Return the current user, for functions that are not SECURITY DEFINER.
-CREATE FUNCTION ruststream.internal_caller()
-RETURNS oid
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user);
-END $$;
-
 -- Refuse an argument that is null or negative.
-CREATE FUNCTION ruststream.internal_require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream.internal_require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -47,8 +19,18 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return the seconds of an interval.  A month counts as 30 days, also in a whole year.
+CREATE OR REPLACE FUNCTION ruststream.internal_seconds(span interval)
+RETURNS numeric
+LANGUAGE plpgsql IMMUTABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN extract(epoch FROM span) - extract(year FROM span) * 5.25 * 86400;
+END $$;
+
 -- Change a user's table with the search path that its triggers expect, and return the number of rows.
-CREATE FUNCTION ruststream.internal_execute(path text, statement text)
+CREATE OR REPLACE FUNCTION ruststream.internal_execute(path text, statement text)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -62,7 +44,8 @@ BEGIN
 	RETURN changed;
 END $$;
 
-CREATE FUNCTION ruststream.internal_system_identifier()
+-- Return 0 if the server does not show its identifier to the caller.
+CREATE OR REPLACE FUNCTION ruststream.internal_system_identifier()
 RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -74,10 +57,22 @@ EXCEPTION
 		RETURN 0;
 END $$;
 
+-- Return true if a subscription was made in this database, and false if this is a copy of that database.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
+RETURNS boolean
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
+		AND catalog = 'ruststream.subscription'::regclass
+		AND (system_identifier = 0 OR ruststream.internal_system_identifier() IN (0, system_identifier));
+END $$;
+
 -- Return the description of a queue, or NULL if the table is not attached.
-CREATE FUNCTION ruststream.internal_queue_of(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream.internal_queue_of(relation regclass)
 RETURNS ruststream.queue
-LANGUAGE plpgsql STABLE SECURITY DEFINER
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
@@ -85,7 +80,7 @@ BEGIN
 END $$;
 
 -- The same, but raise an error if the table is not attached.
-CREATE FUNCTION ruststream.internal_queue_found(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream.internal_queue_found(relation regclass)
 RETURNS ruststream.queue
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -101,120 +96,90 @@ BEGIN
 	RETURN found_queue;
 END $$;
 
--- Return the subscription with this name, or NULL.  The caller must be a member of its owner.
-CREATE FUNCTION ruststream.internal_subscription_of(name text, caller ruststream.internal_role DEFAULT current_user)
+-- Return the subscription with this name, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_subscription_of(name text)
 RETURNS ruststream.subscription
-LANGUAGE plpgsql STABLE SECURITY DEFINER
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	found_subscription ruststream.subscription;
 BEGIN
-	SELECT s.* INTO found_subscription FROM ruststream.subscription AS s WHERE s.name = $1;
-	IF FOUND AND NOT ruststream.internal_may_manage(found_subscription, caller) THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = format('must be a member of the owner of subscription "%s"', name),
-			HINT = format('Use a role that is a member of %s.', found_subscription.owner_name);
-	END IF;
-	RETURN found_subscription;
+	RETURN (SELECT s FROM ruststream.subscription AS s WHERE s.name = $1);
 END $$;
 
-CREATE FUNCTION ruststream.internal_subscription_found(name text, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_subscription_found(name text)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	found_subscription ruststream.subscription := ruststream.internal_subscription_of(name, caller);
+	s ruststream.subscription := ruststream.internal_subscription_of(name);
 BEGIN
-	IF found_subscription.id IS NULL THEN
+	IF s.id IS NULL THEN
+		PERFORM ruststream.internal_require('subscription', name);
 		RAISE undefined_object USING
 			MESSAGE = format('subscription "%s" does not exist', name),
 			HINT = 'Look up the name in the view ruststream.status.';
 	END IF;
-	RETURN found_subscription;
+	RETURN s;
 END $$;
 
 -- Lock a subscription and return it, so that storing it later undoes no change of another session.
-CREATE FUNCTION ruststream.internal_subscription_locked(name text, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_subscription_locked(name text)
 RETURNS ruststream.subscription
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM FROM ruststream.subscription AS s WHERE s.name = $1 AND ruststream.internal_may_manage(s, caller) FOR NO KEY UPDATE;
-	RETURN ruststream.internal_subscription_found(name, caller);
+	PERFORM FROM ruststream.subscription AS s WHERE s.name = $1 FOR NO KEY UPDATE;
+	RETURN ruststream.internal_subscription_found(name);
 END $$;
 
-/*
- * If a subscription's owner is gone, the owner of its queue may manage it.  In a copy of the database, such
- * as a restored dump, look up the subscription's owner by name instead of by OID.
- */
-CREATE FUNCTION ruststream.internal_may_manage(subscription ruststream.subscription, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_owns_table(relation oid)
 RETURNS boolean
-LANGUAGE plpgsql STABLE SECURITY DEFINER
+LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-BEGIN
-	RETURN coalesce(pg_has_role(caller, coalesce(
-		(SELECT r.oid FROM pg_roles AS r WHERE r.oid = subscription.owner
-			AND (r.rolname = subscription.owner_name OR ruststream.internal_is_here(subscription.database, subscription.catalog, subscription.system_identifier))),
-		(SELECT r.oid FROM pg_roles AS r WHERE r.rolname = subscription.owner_name
-			AND NOT ruststream.internal_is_here(subscription.database, subscription.catalog, subscription.system_identifier)),
-		(SELECT c.relowner FROM pg_class AS c WHERE c.oid = subscription.queue),
-		0), 'USAGE'), false);
-END $$;
-
-CREATE FUNCTION ruststream.internal_owns_table(relation oid, caller ruststream.internal_role DEFAULT current_user)
-RETURNS boolean
-LANGUAGE sql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce((SELECT coalesce(pg_has_role(caller, c.relowner, 'USAGE'), false)
-				 FROM pg_class AS c WHERE c.oid = relation), false);
+SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND pg_has_role(c.relowner, 'USAGE'));
 $$;
 
-/*
- * Delete the queues and subscriptions of dropped tables.  An ordinary role cannot create an
- * event trigger, so this runs whenever a role attaches a queue or subscribes.
- */
-CREATE FUNCTION ruststream.internal_delete_dropped()
-RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+-- Return a subscription's memo of this kind, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_recall(subscription_id integer, kind text)
+RETURNS text
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	dropped regclass;
 BEGIN
-	FOR dropped IN SELECT q.relation FROM ruststream.queue AS q
-		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)
-		FOR UPDATE SKIP LOCKED
-	LOOP
-		PERFORM ruststream.internal_delete_queue(dropped);
-	END LOOP;
+	RETURN (SELECT m.value FROM ruststream.internal_memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
+END $$;
+
+-- Replace a subscription's memo of this kind.  NULL deletes it.
+CREATE OR REPLACE FUNCTION ruststream.internal_remember(subscription_id integer, kind text, value text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	DELETE FROM ruststream.internal_memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = ANY (ARRAY(
+		SELECT o.number FROM ruststream.internal_memo AS o WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
+	INSERT INTO ruststream.internal_memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
 END $$;
 
 -- Insert or replace the description of a queue, and return the names of its subscriptions.
-CREATE FUNCTION ruststream.internal_store_queue(queue ruststream.queue, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_store_queue(queue ruststream.queue)
 RETURNS text[]
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	existing ruststream.queue;
 	names text[];
 BEGIN
-	IF NOT ruststream.internal_owns_table(queue.relation, caller) THEN
-		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', queue.relation);
-	END IF;
 	SELECT q.* INTO existing FROM ruststream.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
 	IF NOT FOUND THEN
 		INSERT INTO ruststream.queue SELECT ($1).*;
 		RETURN '{}';
 	END IF;
-	-- This fails if the caller may not change one of the subscriptions.
-	names := ARRAY(SELECT (ruststream.internal_subscription_found(s.name, caller)).name
-		FROM ruststream.subscription AS s WHERE s.queue = existing.relation ORDER BY s.name);
+	names := ARRAY(SELECT s.name FROM ruststream.subscription AS s WHERE s.queue = existing.relation ORDER BY s.name);
 	IF names <> '{}' AND (existing.id_column, existing.locked_until_column, existing.lock_key)
 		IS DISTINCT FROM (queue.id_column, queue.locked_until_column, queue.lock_key)
 	THEN
@@ -227,61 +192,20 @@ BEGIN
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
 			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, wake, published_at_column) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
+	PERFORM ruststream.internal_remember(s.id, 'checked', NULL) FROM ruststream.subscription AS s WHERE s.queue = existing.relation AND existing <> $1;
 	RETURN names;
 END $$;
 
--- Delete a queue and its subscriptions, and return their names.
-CREATE FUNCTION ruststream.internal_delete_queue(relation regclass, caller ruststream.internal_role DEFAULT current_user)
-RETURNS text[]
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	one ruststream.subscription;
-	names text[] := '{}';
-BEGIN
-	IF NOT ruststream.internal_owns_table(relation, caller) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation) THEN
-		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', relation);
-	END IF;
-	FOR one IN SELECT s.* FROM ruststream.subscription AS s WHERE s.queue = relation ORDER BY s.name LOOP
-		names := names || one.name;
-		PERFORM ruststream.internal_forget(one.id);
-	END LOOP;
-	DELETE FROM ruststream.queue AS q WHERE q.relation = $1;
-	RETURN names;
-END $$;
-
--- Insert or replace a subscription, make its functions, and return it with its id.
-CREATE FUNCTION ruststream.internal_store_subscription(subscription ruststream.subscription, caller ruststream.internal_role DEFAULT current_user)
+-- Insert or replace a subscription, and return it with its id.
+CREATE OR REPLACE FUNCTION ruststream.internal_store_subscription(subscription ruststream.subscription)
 RETURNS ruststream.subscription
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	existing ruststream.subscription;
 BEGIN
-	SELECT s.* INTO existing FROM ruststream.subscription AS s WHERE s.name = subscription.name FOR UPDATE;
-	-- Any role can call this function with a forged row, so check both the OID and the name of the row's owner.
-	-- The original database identifies the owner by OID, and a copy of the database identifies it by name.
-	IF existing.id IS NOT NULL AND NOT ruststream.internal_may_manage(existing, caller)
-		OR (subscription.owner, subscription.owner_name, subscription.database, subscription.catalog, subscription.system_identifier)
-			IS DISTINCT FROM (existing.owner, existing.owner_name, existing.database, existing.catalog, existing.system_identifier)
-		AND NOT EXISTS (SELECT FROM pg_roles AS r
-			WHERE r.oid = subscription.owner AND r.rolname = subscription.owner_name AND pg_has_role(caller, r.oid, 'USAGE'))
-	THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = format('must be a member of the owner of subscription "%s"', subscription.name);
-	-- Check the caller's privileges on the tables, because a superuser may later act on them: unsubscribe
-	-- drops the queue of an on_change subscription, and replacing this edition by the extension creates
-	-- triggers on the source table.
-	ELSIF (subscription.queue, subscription.source) IS DISTINCT FROM (existing.queue, existing.source)
-		AND (has_table_privilege(caller, subscription.queue, 'SELECT') AND (subscription.source IS NULL
-			OR ruststream.internal_owns_table(subscription.source, caller) AND ruststream.internal_owns_table(subscription.queue, caller))) IS NOT TRUE
-	THEN
-		RAISE insufficient_privilege USING MESSAGE = format('permission denied for the tables of subscription "%s"', subscription.name);
-	END IF;
-	subscription.id := coalesce(existing.id, nextval('ruststream.subscription_id'));
-	IF existing.id IS NULL THEN
+	SELECT s.id INTO subscription.id FROM ruststream.subscription AS s WHERE s.name = subscription.name FOR NO KEY UPDATE;
+	IF NOT FOUND THEN
+		subscription.id := nextval('ruststream.subscription_id');
 		INSERT INTO ruststream.subscription SELECT subscription.*;
 	ELSE
 		EXECUTE (SELECT format('UPDATE ruststream.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
@@ -289,34 +213,65 @@ BEGIN
 			FROM pg_attribute AS a WHERE a.attrelid = 'ruststream.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
 			USING subscription;
 	END IF;
-	PERFORM ruststream.internal_generate(subscription, ruststream.internal_queue_of(subscription.queue));
 	RETURN subscription;
 END $$;
 
-CREATE FUNCTION ruststream.internal_delete_subscription(name text, caller ruststream.internal_role DEFAULT current_user)
+-- Delete a subscription with its history.  The caller must then call internal_sweep.
+CREATE OR REPLACE FUNCTION ruststream.internal_delete_subscription(s ruststream.subscription)
 RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DELETE FROM ruststream.subscription AS o WHERE o.id = s.id;
+DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = s.id;
+SELECT ruststream.internal_remember(s.id, 'deleted', s.queue::oid::text);
+$$;
+
+-- Delete a queue and its subscriptions, and return their names.  The caller must then call internal_sweep.
+CREATE OR REPLACE FUNCTION ruststream.internal_delete_queue(relation regclass)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	names text[] := ARRAY(SELECT s.name FROM ruststream.subscription AS s WHERE s.queue = relation ORDER BY s.name);
 BEGIN
-	PERFORM ruststream.internal_forget((ruststream.internal_subscription_found(name, caller)).id);
+	PERFORM ruststream.internal_delete_subscription(s) FROM ruststream.subscription AS s WHERE s.queue = relation;
+	DELETE FROM ruststream.queue AS q WHERE q.relation = $1;
+	RETURN names;
 END $$;
 
--- Delete a subscription with all its data.  This does not check the caller, so only the functions above may call it.
-CREATE FUNCTION ruststream.internal_forget(id integer)
+/*
+ * Delete the queues of dropped tables, because an ordinary role cannot create an event trigger for that.  Also drop the
+ * functions of deleted subscriptions, unless a session has locked the table, and so may still be delivering.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_sweep()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	dropped regclass;
+	deleted integer;
 	generated regprocedure;
 BEGIN
-	DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = $1;
-	DELETE FROM ruststream.internal_counter AS c WHERE c.subscription_id = $1;
-	DELETE FROM ruststream.subscription AS s WHERE s.id = $1;
-	FOR generated IN SELECT p.oid FROM pg_proc AS p
-		WHERE p.pronamespace = 'ruststream'::regnamespace AND p.proname ~ ('^internal_[a-z]+_' || id || '$')
+	FOR dropped IN SELECT q.relation FROM ruststream.queue AS q
+		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)
+		FOR UPDATE SKIP LOCKED
 	LOOP
-		EXECUTE 'DROP FUNCTION ' || generated;
+		PERFORM ruststream.internal_delete_queue(dropped);
+	END LOOP;
+	FOR deleted IN SELECT m.subscription_id FROM ruststream.internal_memo AS m
+		WHERE m.kind = 'deleted' AND m.value NOT IN (SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
+		FOR UPDATE SKIP LOCKED
+	LOOP
+		DELETE FROM ruststream.internal_memo AS m WHERE m.subscription_id = deleted;
+		DELETE FROM ruststream.internal_counter AS c WHERE c.subscription_id = deleted;
+		DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = deleted;
+		FOR generated IN SELECT p.oid FROM pg_proc AS p
+			WHERE p.pronamespace = 'ruststream'::regnamespace AND p.proname ~ ('^internal_[a-z]+_' || deleted || '$')
+		LOOP
+			EXECUTE 'DROP FUNCTION ' || generated;
+		END LOOP;
 	END LOOP;
 END $$;

@@ -12,7 +12,7 @@
  * Return the current names of the source's columns, with NULL for a dropped column.  Look them up by
  * number, which survives renames.  In a copy of the database, look them up by name.
  */
-CREATE FUNCTION ruststream.internal_current_columns(s ruststream.subscription, names name[], numbers smallint[])
+CREATE OR REPLACE FUNCTION ruststream.internal_current_columns(s ruststream.subscription, names name[], numbers smallint[])
 RETURNS name[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -25,7 +25,7 @@ FROM ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS 
 $$;
 
 -- Return the types of the key's columns, or NULL if the subscription has no source.
-CREATE FUNCTION ruststream.internal_key_types(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_key_types(s ruststream.subscription)
 RETURNS regtype[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -35,7 +35,7 @@ FROM unnest(ruststream.internal_current_columns(s, s.source_key, s.source_key_nu
 $$;
 
 -- Check the columns that the subscription names, and note their numbers.
-CREATE FUNCTION ruststream.internal_find_columns(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_find_columns(s ruststream.subscription)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -88,7 +88,7 @@ END $$;
  * Return an expression for a row's key as text, in the format that the C extension uses.  The expression must run
  * with the time zone UTC.  It gives NULL if a column of the key is null.
  */
-CREATE FUNCTION ruststream.internal_key_text(s ruststream.subscription, of_row text)
+CREATE OR REPLACE FUNCTION ruststream.internal_key_text(s ruststream.subscription, of_row text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -115,7 +115,7 @@ $$;
  * Each key is recorded only once per statement.  The INSERT skips a key if the current statement has written the
  * key's newest row in the queue.
  */
-CREATE FUNCTION ruststream.internal_recording(s ruststream.subscription, event text, before text, after text)
+CREATE OR REPLACE FUNCTION ruststream.internal_recording(s ruststream.subscription, event text, before text, after text)
 RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -153,7 +153,7 @@ END $$;
  * The triggers' condition is always true.  It only creates dependencies, so that DROP .. CASCADE of the
  * queue or of the schema ruststream also drops the triggers.
  */
-CREATE FUNCTION ruststream.internal_follow(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_follow(s ruststream.subscription)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -176,7 +176,7 @@ BEGIN
 	IF %s::regclass::text <> %L OR %s > (
 		SELECT count(*) FROM pg_attribute AS a WHERE a.attrelid = %s AND (a.attnum, a.attname) IN (%s))
 	THEN
-		EXECUTE coalesce(ruststream.internal_recording(ruststream.internal_subscription_by_id(%s), TG_OP, '($1)', '($2)'), 'SELECT') USING old, new;
+		EXECUTE coalesce(ruststream.internal_recording((SELECT s FROM ruststream.subscription AS s WHERE s.id = %s), TG_OP, '($1)', '($2)'), 'SELECT') USING old, new;
 	ELSIF TG_OP = 'INSERT' THEN
 		%s;
 	ELSIF TG_OP = 'UPDATE' THEN
@@ -191,10 +191,6 @@ END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(foll
 		ruststream.internal_recording(s, 'INSERT', 'old', 'new'), ruststream.internal_recording(s, 'UPDATE', 'old', 'new'),
 		ruststream.internal_recording(s, 'DELETE', 'old', 'new'), ruststream.internal_recording(s, 'TRUNCATE', 'old', 'new')));
 	SELECT p.* INTO defined FROM pg_proc AS p WHERE p.oid = format('%I.%I()', schema, function)::regprocedure;
-	-- Default privileges may have granted EXECUTE to other roles besides PUBLIC.
-	FOR followed IN SELECT g.grantee FROM aclexplode(coalesce(defined.proacl, acldefault('f', defined.proowner))) AS g WHERE g.grantee <> defined.proowner LOOP
-		EXECUTE format('REVOKE ALL ON FUNCTION %I.%I() FROM %s CASCADE', schema, function, coalesce(nullif(followed.grantee, 0)::regrole::text, 'PUBLIC'));
-	END LOOP;
 	FOR followed IN SELECT CASE WHEN octet_length(t.name) < 64 THEN t.name ELSE format('ruststream_%s_%s', s.id, t.suffix) END AS name, t.events
 		FROM (SELECT format('ruststream_%s_%s', s.name, v.suffix), v.* FROM (VALUES
 				('changes', 'AFTER INSERT OR UPDATE OR DELETE ON %s FOR EACH ROW'),
@@ -218,7 +214,7 @@ END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(foll
 	END LOOP;
 END $$;
 
-CREATE FUNCTION ruststream.internal_depends_on(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream.internal_depends_on(queue regclass)
 RETURNS boolean
 LANGUAGE sql IMMUTABLE PARALLEL SAFE
 AS $$
@@ -226,7 +222,7 @@ SELECT true;
 $$;
 
 -- Drop the change queue, and the triggers and function that internal_follow has created.
-CREATE FUNCTION ruststream.internal_unfollow(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_unfollow(s ruststream.subscription)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -245,7 +241,7 @@ BEGIN
 	END LOOP;
 END $$;
 
-CREATE FUNCTION ruststream.internal_check_source(source regclass)
+CREATE OR REPLACE FUNCTION ruststream.internal_check_source(source regclass)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -274,7 +270,7 @@ BEGIN
 END $$;
 
 -- Make the change queue of a subscription, in the schema of its source.  Attach that table if a restore has left it.
-CREATE FUNCTION ruststream.internal_create_change_queue(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_create_change_queue(s ruststream.subscription)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -286,7 +282,7 @@ DECLARE
 	queue ruststream.queue;
 BEGIN
 	WHILE EXISTS (SELECT FROM pg_class AS c WHERE c.relnamespace = schema AND c.relname = name
-		AND NOT (c.relkind = 'r' AND c.relowner = ruststream.internal_caller() AND (ruststream.internal_queue_of(c.oid)).relation IS NULL
+		AND NOT (c.relkind = 'r' AND c.relowner = quote_ident(current_user)::regrole AND (ruststream.internal_queue_of(c.oid)).relation IS NULL
 			AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attname = 'transaction_id' AND a.atttypid = 'xid8'::regtype)))
 	LOOP
 		number := number + 1;
@@ -301,7 +297,7 @@ BEGIN
 	RETURN ruststream.internal_attach_new(queue);
 END $$;
 
-CREATE FUNCTION ruststream.internal_on_change(path text, path_is_set boolean, source regclass, handler text, key name[], columns name[],
+CREATE OR REPLACE FUNCTION ruststream.internal_on_change(path text, path_is_set boolean, source regclass, handler text, key name[], columns name[],
 	name text, backfill boolean, settings jsonb)
 RETURNS text
 LANGUAGE plpgsql
@@ -316,7 +312,7 @@ BEGIN
 			MESSAGE = format('argument "%s" must not be null', CASE WHEN source IS NULL THEN 'source' ELSE 'handler' END);
 	END IF;
 	PERFORM ruststream.internal_check_source(source);
-	PERFORM ruststream.internal_delete_dropped();
+	PERFORM ruststream.internal_sweep();
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', ruststream.internal_label(source));
 
 	s.name := coalesce(name, (SELECT n.names[cardinality(n.names)] FROM ruststream.internal_handler_names(handler) AS n (names)));
@@ -354,7 +350,6 @@ BEGIN
 	END IF;
 	s.queue := coalesce(existing.queue, ruststream.internal_create_change_queue(s));
 	s := ruststream.internal_begin_anew(s, path, path_is_set, handler, settings);
-	PERFORM ruststream.internal_follow(s);
 	IF backfill AND existing.id IS NULL THEN
 		EXECUTE format('INSERT INTO %s (retry_after) VALUES (clock_timestamp())', ruststream.internal_label(s.queue));
 	END IF;
@@ -371,7 +366,7 @@ BEGIN
 END $$;
 
 -- Split the text of a key into the values of its columns.
-CREATE FUNCTION ruststream.internal_split_key(key text, expected integer)
+CREATE OR REPLACE FUNCTION ruststream.internal_split_key(key text, expected integer)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -396,7 +391,7 @@ END $$;
  * record, whose retry_after is NULL.  They also inherit this task's transaction_id, so a ruststream.wait_for that
  * waits for this task waits for them too.
  */
-CREATE FUNCTION ruststream.internal_backfill(subscription text, transaction_id xid8, headers jsonb)
+CREATE OR REPLACE FUNCTION ruststream.internal_backfill(subscription text, transaction_id xid8, headers jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -425,9 +420,9 @@ BEGIN
 END $$;
 
 -- Return the change queue of a subscription.  Any role may ask, because reading the queue still needs a privilege.
-CREATE FUNCTION ruststream.internal_change_queue_of(subscription text)
+CREATE OR REPLACE FUNCTION ruststream.internal_change_queue_of(subscription text)
 RETURNS regclass
-LANGUAGE plpgsql STABLE SECURITY DEFINER
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -453,7 +448,7 @@ END $$;
  * receives no more changes that wait_for must wait for.  So the first call that finds no backfill task stores the
  * queue's largest id in last_id.  That call and all later ones search only from first_id to last_id.
  */
-CREATE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
+CREATE OR REPLACE FUNCTION ruststream.internal_look_for_change(queue regclass, snapshot pg_snapshot, INOUT first_id bigint, INOUT last_id bigint)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -474,7 +469,7 @@ BEGIN
 			ORDER BY id LIMIT 1) AS c', label) INTO first_id USING first_id, last_id, snapshot;
 END $$;
 
-CREATE FUNCTION ruststream.on_change(
+CREATE OR REPLACE FUNCTION ruststream.on_change(
 	source regclass,
 	handler text,
 	key name[] DEFAULT NULL,
@@ -510,7 +505,7 @@ SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), 
 		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing));
 $$;
 
-CREATE FUNCTION ruststream.record_change()
+CREATE OR REPLACE FUNCTION ruststream.record_change()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -526,13 +521,13 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE PROCEDURE ruststream.wait_for(subscription text, timeout interval DEFAULT '10 s')
+CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text, timeout interval DEFAULT '10 s')
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	until timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
-	queue regclass := ruststream.internal_change_queue_of(subscription);
-	snapshot pg_snapshot := pg_catalog.pg_current_snapshot();
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	queue pg_catalog.regclass := ruststream.internal_change_queue_of(subscription);
+	snapshot pg_catalog.pg_snapshot := pg_catalog.pg_current_snapshot();
 	first_id bigint := 0;
 	last_id bigint;
 BEGIN

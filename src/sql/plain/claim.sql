@@ -8,14 +8,12 @@
  * A session remembers the following for subscription N in configuration parameters, because a rollback to a
  * savepoint restores their values:
  *
- *	claimed_N	the rows of this transaction by id, each with its attempt and the other rows of its run; null if it is settled
- *	skipped_N	rows that have failed and are due again immediately, by id, each with the time until which claims skip it
- *	mark_N		the id and the priority after which the next claim begins, and when this mark expires
- *	checked_N	the time until which the generated functions count as current
+ *	claimed_N	the deliveries of this transaction by id; null if the row is settled
+ *	cursor_N	its cursor
  */
 
 -- Return a lease as text, because some drivers lose the microseconds of a timestamp.
-CREATE FUNCTION ruststream.internal_lease_text(lease timestamptz)
+CREATE OR REPLACE FUNCTION ruststream.internal_lease_text(lease timestamptz)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -24,7 +22,7 @@ BEGIN
 	RETURN (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000 + extract(microseconds FROM lease)::bigint % 1000000)::text;
 END $$;
 
-CREATE FUNCTION ruststream.internal_lease_of(lease text)
+CREATE OR REPLACE FUNCTION ruststream.internal_lease_of(lease text)
 RETURNS timestamptz
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -34,7 +32,7 @@ BEGIN
 END $$;
 
 -- Convert a value to jsonb.  If that is impossible, return its text as a string, because an error would stop all claims.
-CREATE FUNCTION ruststream.internal_as_json(value anyelement)
+CREATE OR REPLACE FUNCTION ruststream.internal_as_json(value anyelement)
 RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -49,39 +47,8 @@ EXCEPTION
 		RETURN to_jsonb(value::text);
 END $$;
 
--- Return the expression that reads a column of a claimed row as jsonb.
-CREATE FUNCTION ruststream.internal_reading(queue ruststream.queue, of_row text, column_name name)
-RETURNS text
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	type regtype := ruststream.internal_column_type(queue.relation, column_name);
-BEGIN
-	RETURN format(CASE WHEN type IS NULL THEN 'NULL::pg_catalog.jsonb' WHEN type = 'jsonb'::regtype THEN '%s.%I::pg_catalog.jsonb'
-		ELSE 'ruststream.internal_as_json(%s.%I::%s)' END, of_row, column_name, ruststream.internal_type_text(type));
-END $$;
-
-CREATE FUNCTION ruststream.internal_recall(name text, subscription_id integer)
-RETURNS jsonb
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN coalesce(nullif(current_setting(concat('ruststream_session.', name, '_', subscription_id), true), ''), '{}');
-END $$;
-
-CREATE FUNCTION ruststream.internal_remember(name text, subscription_id integer, value jsonb)
-RETURNS text
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN set_config(concat('ruststream_session.', name, '_', subscription_id), value::text, name = 'claimed');
-END $$;
-
 -- Let the commit wait for the disk.  The worker survives a crash of the server, so its lease must survive it, too.
-CREATE FUNCTION ruststream.internal_flush_commit()
+CREATE OR REPLACE FUNCTION ruststream.internal_flush_commit()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -91,13 +58,14 @@ BEGIN
 END $$;
 
 -- Refuse queues and isolation levels with which a claim would not be safe.
-CREATE FUNCTION ruststream.internal_check_claim(s ruststream.subscription, queue ruststream.queue, only_looks boolean)
+CREATE OR REPLACE FUNCTION ruststream.internal_check_claim(s ruststream.subscription, queue ruststream.queue, only_looks boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	form ruststream.form := ruststream.internal_form(queue);
+	levels text[] := '{read committed,repeatable read,serializable}';
 BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
@@ -109,7 +77,7 @@ BEGIN
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
 			DETAIL = 'With coalescing, one handler call covers several rows, and a lease does not show which ones.',
 			HINT = 'Use the row lock form, or subscribe without coalescing.';
-	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation = 'repeatable read' THEN
+	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation <> 'read committed' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
 			DETAIL = 'Claims in FIFO groups and partition keys need read committed, but the queue demands a higher isolation level.',
@@ -120,91 +88,120 @@ BEGIN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s can only be claimed at read committed', ruststream.internal_label(queue.relation)),
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
-	ELSIF form = 'row_lock' AND queue.isolation = 'repeatable read' AND current_setting('transaction_isolation') LIKE 'read %' AND NOT only_looks THEN
+	ELSIF form = 'row_lock' AND NOT only_looks AND array_position(levels, queue.isolation) > coalesce(array_position(levels, current_setting('transaction_isolation')), 1) THEN
 		RAISE invalid_transaction_state USING
-			MESSAGE = format('rows of queue %s must be claimed at repeatable read', ruststream.internal_label(queue.relation)),
+			MESSAGE = format('rows of queue %s must be claimed at %s', ruststream.internal_label(queue.relation), queue.isolation),
 			DETAIL = 'The queue was attached with this isolation level.',
 			HINT = 'Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the worker''s connections.';
 	END IF;
 END $$;
 
--- Lock rows that are due.  In the lease form, the caller writes their leases.  With only_looks, the caller only checks
--- for due rows, and commits immediately afterwards.
-CREATE FUNCTION ruststream.internal_claim(subscription text, max_rows integer, only_looks boolean)
-RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease timestamptz)
+-- Return the value that this session has stored for a subscription, or an empty object.
+CREATE OR REPLACE FUNCTION ruststream.internal_session_value(name text, subscription_id integer)
+RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	now timestamptz := clock_timestamp();
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	claimed jsonb := ruststream.internal_recall('claimed', s.id);
-	mark jsonb := ruststream.internal_recall('mark', s.id);
-	others text;
-	next_id text;
-	next_priority bigint;
 BEGIN
-	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks);
-	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" waits for resume', subscription),
-			DETAIL = 'It was made in another database, of which this is a copy.',
-			HINT = 'Run SELECT ruststream.resume() to start all your copied subscriptions here.';
-	ELSIF max_rows = 0 OR s.paused
-		-- With coalescing, claim no more rows, because a later run would include rows of its key that are already claimed.
-		OR ruststream.internal_coalesces(s) AND claimed <> '{}'
-	THEN
-		RETURN;
-	END IF;
-	-- internal_refresh takes ten times as long as a claim, so each session calls it at most once per second.
-	IF (ruststream.internal_recall('checked', s.id) ->> 'until')::timestamptz BETWEEN now AND now + interval '1 s' IS NOT TRUE THEN
-		PERFORM ruststream.internal_refresh(subscription), ruststream.internal_remember('checked', s.id, jsonb_build_object('until', now + interval '1 s'));
-	END IF;
-	-- Discard an expired mark, except with FIFO groups or partition keys, which need the mark to take turns.
-	IF NOT queue.fifo AND queue.partition_key_column IS NULL AND (mark ->> 'until')::timestamptz NOT BETWEEN now AND now + interval '250 ms' THEN
-		mark := '{}';
-	END IF;
-	now := clock_timestamp();
-	FOR id, attempt, lease, others, next_id, next_priority, payload, headers, "row" IN EXECUTE format(
-			'SELECT c.id, least(c.attempt, 2147483647)::integer, c.lease, c.others, c.next_id, c.next_priority, %s, %s, ruststream.internal_as_json(c.task)
-			FROM ruststream.internal_claim_%s($1, $2, $3, $4) AS %s', ruststream.internal_reading(queue, '(c.task)', queue.payload_column),
-			ruststream.internal_reading(queue, '(c.task)', queue.headers_column), s.id, ruststream.internal_claimed_columns(s.queue))
-		-- SKIP LOCKED does not skip the rows that this transaction has locked.
-		USING max_rows, ARRAY(SELECT jsonb_object_keys(claimed)
-				UNION ALL SELECT k.key FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > now),
-			mark ->> 'id', (mark ->> 'priority')::bigint
-	LOOP
-		claimed := claimed || jsonb_build_object(id, jsonb_build_object('attempt', attempt, 'others', others));
-		RETURN NEXT;
-	END LOOP;
-	IF FOUND AND NOT only_looks THEN
-		-- This lock shows ruststream.why that the session is a worker.
-		PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0));
-		-- Claims from the front of the index step over all finished rows.  So keep the mark for ten times as
-		-- long as such a claim took, but at most 250 ms.
-		PERFORM ruststream.internal_remember('claimed', s.id, claimed), ruststream.internal_remember('mark', s.id, jsonb_build_object(
-			'id', next_id, 'priority', next_priority,
-			'until', coalesce((mark ->> 'until')::timestamptz, now + least((clock_timestamp() - now) * 10, '250 ms'))));
-	END IF;
+	RETURN coalesce(nullif(current_setting(concat('ruststream_session.', name, '_', subscription_id), true), ''), '{}');
 END $$;
 
--- Check the arguments of a settlement, and return the report of its row.
-CREATE FUNCTION ruststream.internal_claimed(s ruststream.subscription, id text, outcome ruststream.outcome, lease text)
-RETURNS ruststream.internal_report
+-- Return this session's state for a subscription that it serves with claim and settle.
+CREATE OR REPLACE FUNCTION ruststream.internal_session_state(s ruststream.subscription, path text)
+RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	state ruststream.internal_state;
+BEGIN
+	state.path := coalesce(s.search_path, path);
+	state.cursor := jsonb_populate_record(state.cursor, ruststream.internal_session_value('cursor', s.id));
+	RETURN state;
+END $$;
+
+-- Store the cursor for the session, and the claimed rows for the transaction.
+CREATE OR REPLACE FUNCTION ruststream.internal_store_session(s ruststream.subscription, state ruststream.internal_state, claimed jsonb)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM set_config('ruststream_session.cursor_' || s.id, jsonb_strip_nulls(to_jsonb(state.cursor))::text, false),
+		set_config('ruststream_session.claimed_' || s.id, claimed::text, true);
+END $$;
+
+-- Implement claim.  With only_looks, the caller only checks for due rows, and commits immediately afterwards.
+CREATE OR REPLACE FUNCTION ruststream.internal_claim_for_caller(path text, subscription text, max_rows integer, only_looks boolean)
+RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	claimed jsonb := ruststream.internal_recall('claimed', s.id);
-	report ruststream.internal_report;
+	claimed jsonb := ruststream.internal_session_value('claimed', s.id);
+	state ruststream.internal_state := ruststream.internal_session_state(s, path);
+BEGIN
+	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks), ruststream.internal_refuse_copied(s);
+	IF current_setting('ruststream_session.attempt', true) <> '' THEN
+		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.claim cannot be called by a handler',
+			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
+	END IF;
+	s := ruststream.internal_prepare(s, queue);
+	-- With coalescing, claim no more rows, because a later run would include rows of its key that are already claimed.
+	IF max_rows = 0 OR s.paused OR ruststream.internal_coalesces(s) AND jsonb_strip_nulls(claimed) <> '{}' THEN
+		RETURN;
+	END IF;
+	-- SKIP LOCKED does not skip the rows that this transaction has locked.
+	state := ruststream.internal_claim(state, s, queue, max_rows, ARRAY(SELECT jsonb_object_keys(claimed)));
+	IF state.deliveries IS NULL THEN
+		RETURN;
+	END IF;
+	RETURN QUERY EXECUTE format('SELECT * FROM ruststream.internal_show_%s($1, $2)', s.id) USING state.deliveries, state.path;
+	IF only_looks THEN
+		RETURN;
+	ELSIF queue.locked_until_column IS NOT NULL THEN
+		PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_flush_commit();
+		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
+		state.cursor := jsonb_populate_record(state.cursor, jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
+	END IF;
+	-- This lock shows ruststream.why that the session is a worker.
+	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)), ruststream.internal_store_session(s, state,
+		claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(to_jsonb(d))) FROM unnest(state.deliveries) AS d));
+END $$;
+
+-- Return the delivery of a leased row.  Its attempt is the one before the claim, which has counted it.
+CREATE OR REPLACE FUNCTION ruststream.internal_leased(state ruststream.internal_state, s ruststream.subscription, id text, lease text)
+RETURNS ruststream.internal_delivery
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream.internal_delivery;
+BEGIN
+	EXECUTE format('SELECT * FROM ruststream.internal_find_%s($1, false, $2)', s.id) INTO d USING id, state.path;
+	d.id := id;
+	d.attempt := greatest(d.attempt - 1, 1);
+	d.lease := ruststream.internal_lease_of(lease);
+	RETURN d;
+END $$;
+
+-- Implement settle.
+CREATE OR REPLACE FUNCTION ruststream.internal_settle_for_caller(path text, subscription text, id text, outcome ruststream.outcome, lease text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	claimed jsonb := ruststream.internal_session_value('claimed', s.id);
+	state ruststream.internal_state := ruststream.internal_session_state(s, path);
+	d ruststream.internal_delivery;
 BEGIN
 	IF id IS NULL OR outcome.action IS NULL THEN
 		PERFORM ruststream.internal_require('id', id), ruststream.internal_require('outcome', outcome.action);
-	ELSIF outcome.action NOT IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') AND outcome.action NOT LIKE 'failed%' THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = format('unknown outcome "%s"', outcome.action), HINT = 'Use the functions that make an outcome, such as ruststream.ack().';
 	ELSIF (queue.locked_until_column IS NOT NULL) <> (lease IS NOT NULL) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = CASE WHEN lease IS NULL THEN 'the row''s lease is missing' ELSE 'the rows of this queue have no lease' END,
@@ -214,45 +211,40 @@ BEGIN
 			MESSAGE = format(CASE WHEN claimed ? id THEN 'row %s is settled already' ELSE 'row %s is not claimed by this transaction' END, id),
 			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
-	PERFORM ruststream.internal_remember('claimed', s.id, claimed || jsonb_build_object(id, NULL));
-	report.id := id;
-	report.attempt := (claimed -> id ->> 'attempt')::bigint;
-	report.others := claimed -> id ->> 'others';
-	report.lease := ruststream.internal_lease_of(lease);
-	report.answer := outcome;
-	report.cause := 'answer';
+	IF lease IS NULL THEN
+		PERFORM ruststream.internal_check_caller(ARRAY[s.queue, s.dead_letter_table]);
+		d := jsonb_populate_record(d, claimed -> id);
+		d.version := NULL;
+	ELSE
+		s := ruststream.internal_prepare(s, queue);
+		d := ruststream.internal_leased(state, s, id, lease);
+	END IF;
 	IF outcome.action LIKE 'failed%' THEN
-		report.cause := 'error';
-		report.state := coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001');
-		report.message := outcome.reason;
+		d.cause := 'error';
+		d.error := ROW(coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001'), outcome.reason, NULL, NULL, NULL);
+	ELSE
+		d.cause := 'answer';
+		d.answer := (ruststream.internal_check_answers(ARRAY[outcome], 1))[1];
 	END IF;
-	-- In the lease form, the claim has already incremented the attempt, so subtract 1.
-	IF report.attempt IS NULL AND queue.attempt_column IS NOT NULL THEN
-		EXECUTE format('SELECT q.%I - 1 FROM %s AS q WHERE q.%I = %L', queue.attempt_column,
-			ruststream.internal_label(queue.relation), queue.id_column, id) INTO report.attempt;
+
+	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
+	-- because after an error the worker would only claim the same row again.
+	d := CASE WHEN outcome.action = 'ack' THEN ruststream.internal_settle(state, s, queue, d)
+		ELSE ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => false) END;
+	IF d.outcome = 'lost' THEN
+		RAISE SQLSTATE '55R01' USING
+			MESSAGE = format('the lease of row %s is lost', id),
+			DETAIL = 'Another worker has claimed the row or a row of its group or key, or its lease was changed.',
+			HINT = 'Roll back, and claim again.';
 	END IF;
-	report.attempt := greatest(report.attempt, 1);
-	RETURN report;
+	state := ruststream.internal_conclude(state, s, d);
+	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the error.
+	PERFORM ruststream.internal_operate(state, s, 'check', d), ruststream.internal_count(s.id, state.events, state.acked),
+		ruststream.internal_store_session(s, state, claimed || jsonb_build_object(id, NULL));
 END $$;
 
--- After a settlement has left a row in the queue, make the next claim begin at the front of the index.
--- If the row could fail again immediately, make this session skip it for retry_delay.
-CREATE FUNCTION ruststream.internal_note_returned(s ruststream.subscription, report ruststream.internal_report)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM ruststream.internal_remember('mark', s.id, ruststream.internal_recall('mark', s.id) || '{"until": "-infinity"}');
-	IF report.skipped IS NOT NULL OR report.outcome = 'stuck' THEN
-		PERFORM ruststream.internal_remember('skipped', s.id,
-				coalesce(jsonb_object_agg(k.key, k.value), '{}') || jsonb_build_object(report.id, clock_timestamp() + s.retry_delay))
-			FROM jsonb_each_text(ruststream.internal_recall('skipped', s.id)) AS k WHERE k.value::timestamptz > clock_timestamp();
-	END IF;
-END $$;
-
--- Implement extend.  This gets the caller's search path as an argument.
-CREATE FUNCTION ruststream.internal_extend(path text, subscription text, id text, lease text)
+-- Implement extend.
+CREATE OR REPLACE FUNCTION ruststream.internal_extend(path text, subscription text, id text, lease text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -260,47 +252,33 @@ AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	extended timestamptz := greatest(clock_timestamp() + s.lease, ruststream.internal_lease_of(lease) + interval '1 us');
-	found_rows bigint;
+	state ruststream.internal_state := ruststream.internal_session_state(s, path);
+	d ruststream.internal_delivery;
+	extended timestamptz;
 BEGIN
 	IF queue.locked_until_column IS NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
 	END IF;
 	PERFORM ruststream.internal_require('id', id), ruststream.internal_require('lease', lease);
-	found_rows := ruststream.internal_execute(coalesce(s.search_path, path), format(
-		'UPDATE %s AS q SET %I = ruststream.internal_lease_of(%L)
-		WHERE q.%I OPERATOR(pg_catalog.=) %L AND q.%2$I OPERATOR(pg_catalog.=) ruststream.internal_lease_of(%6$L)',
-		ruststream.internal_label(queue.relation), queue.locked_until_column, ruststream.internal_lease_text(extended), queue.id_column, id, lease));
-	IF found_rows = 0 THEN
-		RAISE SQLSTATE '55R01' USING
-			MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
+	s := ruststream.internal_prepare(s, queue);
+	d := ruststream.internal_leased(state, s, id, lease);
+	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream.internal_seconds(s.lease))), d.lease + interval '1 us');
+	IF ruststream.internal_series_is_lost(state, s, d) OR ruststream.internal_operate(state, s, 'extend', d, extended) = 0 THEN
+		RAISE SQLSTATE '55R01' USING MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
 	END IF;
 	PERFORM ruststream.internal_flush_commit();
 	RETURN ruststream.internal_lease_text(extended);
 END $$;
 
-CREATE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
+CREATE OR REPLACE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
 LANGUAGE plpgsql
 AS $$
-DECLARE
-	path text := pg_catalog.current_setting('search_path');
-	claimed ruststream.internal_row;
-	rows ruststream.internal_row[];
 BEGIN
-	FOR id, attempt, payload, headers, "row", claimed.lease IN SELECT * FROM ruststream.internal_claim(subscription, max_rows, false) LOOP
-		claimed.id := id;
-		lease := ruststream.internal_lease_text(claimed.lease);
-		rows := rows OPERATOR(pg_catalog.||) claimed;
-		RETURN NEXT;
-	END LOOP;
-	IF lease IS NOT NULL THEN
-		PERFORM ruststream.internal_stamp(ruststream.internal_subscription_found(subscription), rows), ruststream.internal_flush_commit();
-		PERFORM pg_catalog.set_config('search_path', path, true);
-	END IF;
+	RETURN QUERY SELECT * FROM ruststream.internal_claim_for_caller(pg_catalog.current_setting('search_path'), subscription, max_rows, false);
 END $$;
 
-CREATE FUNCTION ruststream.settle(
+CREATE OR REPLACE FUNCTION ruststream.settle(
 	subscription text,
 	id text,
 	outcome ruststream.outcome DEFAULT ruststream.ack(),
@@ -308,50 +286,28 @@ CREATE FUNCTION ruststream.settle(
 RETURNS void
 LANGUAGE plpgsql
 AS $$
-DECLARE
-	path text := pg_catalog.current_setting('search_path');
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	report ruststream.internal_report := ruststream.internal_claimed(s, id, outcome, lease);
 BEGIN
-	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
-	-- because after an error the worker would only claim the same row again.
-	IF outcome.action OPERATOR(pg_catalog.=) 'ack' THEN
-		report.outcome := ruststream.internal_conclude(subscription, report, false);
-	ELSE
-		report := ruststream.internal_conclude_or_retry(subscription, report, false, may_set_aside => false);
-		PERFORM ruststream.internal_note_returned(s, report);
-	END IF;
-	IF report.outcome OPERATOR(pg_catalog.=) 'lost' THEN
-		RAISE SQLSTATE '55R01' USING
-			MESSAGE = pg_catalog.format('the lease of row %s is lost', id),
-			DETAIL = 'Another worker has claimed the row or a row of its group or key, or its lease was changed.',
-			HINT = 'Roll back, and claim again.';
-	END IF;
-	-- The queue's triggers have run with the subscription's search path.
-	PERFORM pg_catalog.set_config('search_path', path, true), ruststream.internal_count(subscription, ARRAY[report.outcome, report.cause], 0);
-	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the
-	-- error.
-	SET CONSTRAINTS ALL IMMEDIATE;
+	PERFORM ruststream.internal_settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
 END $$;
 
-CREATE FUNCTION ruststream.extend(subscription text, id text, lease text)
+CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)
 RETURNS text
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
 $$;
 
-CREATE PROCEDURE ruststream.wait(subscription text, timeout interval)
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	until timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
 	is_due boolean;
 BEGIN
 	PERFORM ruststream.internal_require('timeout', timeout, interval '0');
 	LOOP
 		CALL ruststream.internal_end_transaction(false, 'read committed');
-		is_due := EXISTS (SELECT FROM ruststream.internal_claim(subscription, 1, true));
+		is_due := EXISTS (SELECT FROM ruststream.internal_claim_for_caller(pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		PERFORM pg_catalog.pg_sleep(0.1);

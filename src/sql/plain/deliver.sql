@@ -1,307 +1,435 @@
 /*
- * The delivery loop, its row lock form, and the procedures drain and work.
- */
-
--- End the transaction, and set the isolation level of the next one before any other statement runs.
-CREATE PROCEDURE ruststream.internal_end_transaction(undo boolean, level text)
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	IF undo THEN
-		ROLLBACK;
-	END IF;
-	IF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
-		COMMIT;
-		SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
-	ELSE
-		COMMIT;
-		SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-	END IF;
-END $$;
-
-/*
- * Deliver until nothing is due, or until the given time.  A procedure that commits cannot have a
- * SET clause, so this one qualifies its operators.
- */
-CREATE PROCEDURE ruststream.internal_run(INOUT state ruststream.internal_state, until timestamptz)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(state.subscription);
-	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
-	level text := COALESCE(queue.isolation, pg_catalog.current_setting('default_transaction_isolation'));
-	trace boolean := ruststream.internal_is_traced();
-BEGIN
-	IF queue.locked_until_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
-		CALL ruststream.internal_run_apart(state, until, s, level, trace);
-	ELSIF s.id IS NOT NULL THEN
-		CALL ruststream.internal_run_together(state, until, s, level, trace);
-	END IF;
-	state := ruststream.internal_turn(state, state.subscription);
-	COMMIT;
-	-- A statement_timeout does not fire a second time, so the session must not continue.
-	IF state.canceled IS NOT NULL THEN
-		RAISE query_canceled USING MESSAGE = state.canceled,
-			DETAIL = 'The running delivery counts as failed.';
-	END IF;
-END $$;
-
--- Return the statement that claims rows of a subscription, as an array.
-CREATE FUNCTION ruststream.internal_claiming(s ruststream.subscription)
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT format('SELECT pg_catalog.array_agg(ROW(c.id, c.attempt, c.lease, c.lock_key, c.guard_key, c.others, c.next_id, c.next_priority)::ruststream.internal_row)
-	FROM ruststream.internal_claim_%s($1, $2, $3, $4) AS %s', s.id, ruststream.internal_claimed_columns(s.queue));
-$$;
-
-/*
- * Deliver in the row lock form, in which the rows of one claim share a transaction.  If it fails
- * outside a handler, deliver the same number of rows one at a time, to find the row that caused
- * the failure.
- */
-CREATE PROCEDURE ruststream.internal_run_together(INOUT state ruststream.internal_state, until timestamptz,
-	s ruststream.subscription, level text, trace boolean)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	deliver text := CASE WHEN s.batch_size IS NULL
-		THEN pg_catalog.format('SELECT * FROM ruststream.internal_deliver_%s($1, $2, $3, $4, $5, $6)', s.id)
-		ELSE pg_catalog.format('SELECT * FROM ruststream.internal_deliver_batch(%L, $1, $3, $6)', s.name) END;
-	report ruststream.internal_report;
-BEGIN
-	CALL ruststream.internal_end_transaction(false, level);
-	LOOP
-		EXIT WHEN state.is_over;
-		trace := trace AND ruststream.internal_trace('BEGIN');
-		EXECUTE deliver INTO report
-			USING state.next_rows, s.max_commit_wait, state.skipped, state.last_id, state.last_priority, trace;
-		state := ruststream.internal_note(state, report, COALESCE(s.batch_size, s.deliveries_per_commit), s.retry_delay);
-		trace := trace AND ruststream.internal_trace(CASE WHEN state.is_undone THEN 'ROLLBACK' ELSE 'COMMIT' END);
-		IF state.is_at_fault THEN
-			CALL ruststream.internal_end_transaction(true, 'read committed');
-			CALL ruststream.internal_settle_apart(state, report, s.retry_delay, trace, level);
-		ELSIF state.is_undone THEN
-			ROLLBACK AND CHAIN;
-		ELSE
-			COMMIT AND CHAIN;
-		END IF;
-		EXIT WHEN state.is_empty OR state.canceled IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-	END LOOP;
-END $$;
-
--- Deliver the rows of one claim to a batch handler, and settle them.
-CREATE FUNCTION ruststream.internal_deliver_batch(subscription text, max_rows integer, skipped_ids text[], trace boolean)
-RETURNS ruststream.internal_report
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	rows ruststream.internal_row[];
-	report ruststream.internal_report;
-BEGIN
-	EXECUTE ruststream.internal_claiming(s) INTO rows USING max_rows, skipped_ids, NULL::text, NULL::bigint;
-	trace := trace AND ruststream.internal_trace(pg_catalog.concat('CLAIM ', COALESCE(pg_catalog.cardinality(rows), 0)));
-	IF rows IS NULL THEN
-		RETURN NULL;
-	END IF;
-	trace := trace AND ruststream.internal_trace('SAVEPOINT ruststream_claim');
-	EXECUTE pg_catalog.format('SELECT * FROM ruststream.internal_handle_%s($1, $2)', s.id) INTO report USING rows, trace;
-	IF report.status OPERATOR(pg_catalog.=) 'transient' THEN
-		RETURN report;
-	ELSIF report.cause OPERATOR(pg_catalog.<>) 'answer' THEN
-		trace := trace AND ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
-	END IF;
-	RETURN ruststream.internal_settle_here(subscription, rows, report, trace);
-EXCEPTION
-	WHEN serialization_failure OR deadlock_detected THEN
-		report.status := 'transient';
-		RETURN report;
-END $$;
-
--- Return the report for one row of a batch.
-CREATE FUNCTION ruststream.internal_report_of(report ruststream.internal_report, claimed ruststream.internal_row, i integer)
-RETURNS ruststream.internal_report
-LANGUAGE plpgsql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	report.id := claimed.id;
-	report.attempt := claimed.attempt;
-	report.lease := claimed.lease;
-	report.others := claimed.others;
-	report.answer := report.answers[i];
-	RETURN report;
-END $$;
-
-/*
- * Settle rows in the transaction that has their handler's writes.  The report's status is then
+ * The transactions of a delivery.  work.sql calls internal_step once per transaction, and state.step says which it is:
  *
- *	settled		commit
- *	lost		roll back: another session has the row, or the handler has unlocked its key
- *	failed		roll back: there was a serialization failure or deadlock
- *	at_fault	roll back: the row that the report names cannot be settled
+ *	claim	row lock form: claim rows, call the handler, and settle them
+ *			lease form: claim rows, and write their leases
+ *			advisory lock form: find candidates
+ *	take	lock the candidates' keys, and count their attempts
+ *	handle	call the handler.  The ack of a transactional handler is part of this transaction
+ *	settle	write any other settlement, or one that follows a failed settlement
+ *	unlock	release the keys
+ *
+ * PL/pgSQL cannot catch an error across a COMMIT.  So a step catches its own errors, and undoes its writes by rolling
+ * back to a savepoint.  The variables keep their values then.
  */
-CREATE FUNCTION ruststream.internal_settle_here(
-	subscription text, rows ruststream.internal_row[], report ruststream.internal_report, trace boolean)
-RETURNS ruststream.internal_report
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	FOR i IN 1 .. pg_catalog.cardinality(rows) LOOP
-		report := ruststream.internal_try_conclude(subscription, ruststream.internal_report_of(report, rows[i], i), trace);
-		IF report.outcome IS NULL THEN
-			report.status := CASE WHEN ruststream.internal_is_transient(report.state) THEN 'failed' ELSE 'at_fault' END;
-			RETURN report;
-		ELSIF report.outcome OPERATOR(pg_catalog.=) 'lost' OR NOT ruststream.internal_holds(rows[i].lock_key) THEN
-			report.status := 'lost';
-			RETURN report;
-		END IF;
-	END LOOP;
-	report.status := 'settled';
-	RETURN report;
-END $$;
-
--- Settle a row in a transaction of its own.
-CREATE PROCEDURE ruststream.internal_settle_apart(INOUT state ruststream.internal_state, report ruststream.internal_report,
-	retry_delay interval, trace boolean, next_level text)
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	trace := trace AND ruststream.internal_trace('BEGIN');
-	IF report.status OPERATOR(pg_catalog.=) 'lost' THEN
-		report.outcome := 'lost';
-	ELSE
-		IF report.status OPERATOR(pg_catalog.=) ANY (ARRAY['failed', 'at_fault']) THEN
-			report.cause := 'settle_error';
-		END IF;
-		report := ruststream.internal_conclude_or_retry(state.subscription, report, trace, may_set_aside => true);
-	END IF;
-	state := ruststream.internal_settled(state, report, retry_delay);
-	trace := trace AND ruststream.internal_trace('COMMIT');
-	CALL ruststream.internal_end_transaction(false, next_level);
-END $$;
 
 -- Report a step of a delivery.  Tests replace this function to stop a delivery there.
-CREATE FUNCTION ruststream.internal_trace(step text)
-RETURNS boolean
+CREATE OR REPLACE FUNCTION ruststream.internal_trace(step text)
+RETURNS void
 LANGUAGE plpgsql
 AS $$
 BEGIN
 	RAISE NOTICE '%', step;
-	RETURN true;
 END $$;
 
-CREATE FUNCTION ruststream.internal_is_traced()
-RETURNS boolean
-LANGUAGE sql STABLE
+-- Return the number of rows for the next claim.
+CREATE OR REPLACE FUNCTION ruststream.internal_claim_limit(state ruststream.internal_state, s ruststream.subscription)
+RETURNS integer
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT coalesce(nullif(current_setting('ruststream.trace', true), '')::boolean, false);
-$$;
+BEGIN
+	-- Each delivery uses a subtransaction, and more than 64 of these would slow down all sessions.
+	RETURN least(CASE WHEN state.single_rows > 0 THEN 1 ELSE coalesce(s.batch_size, least(s.deliveries_per_commit, 60)) END, state.remaining);
+END $$;
+
+-- Call the handler for some deliveries, and return them with their results.  Then remove what would harm the transaction.
+CREATE OR REPLACE FUNCTION ruststream.internal_handle(state ruststream.internal_state, s ruststream.subscription, deliveries ruststream.internal_delivery[])
+RETURNS ruststream.internal_delivery[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	cursor text;
+BEGIN
+	EXECUTE format('SELECT ruststream.internal_handle_%s($1, $2, $3)', s.id) INTO deliveries USING deliveries, state.traces, state.path;
+	-- A handler's SET would outlast the SET clauses of our functions.
+	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+	-- The COMMIT would run the query of a cursor WITH HOLD, and nothing could catch its error.
+	FOR cursor IN SELECT c.name FROM pg_cursors AS c WHERE c.is_holdable AND c.creation_time >= statement_timestamp() LOOP
+		EXECUTE format('CLOSE %I', cursor);
+	END LOOP;
+	RETURN deliveries;
+END $$;
 
 /*
- * Return the states of the subscriptions that this session serves.  Reuse the existing states.
- *
- * The row lock form does not catch an error of a claim, so try an empty claim here.  If it fails, leave the
- * subscription out, so that the others continue.
+ * Return true if a handler's error may come from a constraint that should have been deferred.  An earlier delivery of a
+ * shared commit has made all constraints immediate.  A constraint trigger can raise any SQLSTATE.
  */
-CREATE FUNCTION ruststream.internal_turns(states ruststream.internal_state[])
-RETURNS ruststream.internal_state[]
+CREATE OR REPLACE FUNCTION ruststream.internal_may_need_deferral(error ruststream.internal_error)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred AND (c.contype = 't' OR error.code IN ('23503', '23505', '23P01')));
+END $$;
+
+-- Count a delivery that has ended, and warn of its failure.
+CREATE OR REPLACE FUNCTION ruststream.internal_report(state ruststream.internal_state, s ruststream.subscription, d ruststream.internal_delivery)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF (d.error).code IS NOT NULL THEN
+		RAISE WARNING 'subscription "%": delivery of row % failed (attempt %): %', s.name, d.id, d.attempt, (d.error).message
+			USING ERRCODE = (d.error).code;
+	END IF;
+	RETURN ruststream.internal_conclude(state, s, d);
+END $$;
+
+-- Let the next steps release the leases or keys of the state's deliveries, without a failure.
+CREATE OR REPLACE FUNCTION ruststream.internal_release(state ruststream.internal_state)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF (state.deliveries[1]).lease IS NULL THEN
+		state.step := CASE WHEN state.reserved_until IS NULL THEN 'claim' ELSE 'unlock' END;
+		RETURN state;
+	END IF;
+	FOR i IN 1 .. cardinality(state.deliveries) LOOP
+		state.deliveries[i].cause := 'release';
+	END LOOP;
+	state.step := 'settle';
+	RETURN state;
+END $$;
+
+/*
+ * Choose the next step after the deliveries of the state were rolled back.  "failed" has the deliveries that were being
+ * handled, or the one that was being settled.
+ *
+ * After a transient failure, the rows are claimed again.  After any other failure, the responsible rows are settled in
+ * a new transaction.  If several deliveries shared the transaction, claims take one row at a time to find that row.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_recover(state ruststream.internal_state, s ruststream.subscription,
+	failed ruststream.internal_delivery[], error ruststream.internal_error, is_in_handler boolean)
+RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription;
-	state ruststream.internal_state;
-	result ruststream.internal_state[] := '{}';
+	failures integer := coalesce((state.transients ->> (failed[1]).id)::integer, 0) + 1;
+	is_shared boolean := s.batch_size IS NULL AND cardinality(state.deliveries) > 1;
 BEGIN
-	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() AS k
-		WHERE k.owner = ruststream.internal_caller() AND k.workers > 0 AND k.handler_oid <> 0 AND NOT k.paused
-			AND ruststream.internal_is_here(k.database, k.catalog, k.system_identifier) AND EXISTS (SELECT FROM pg_class AS c WHERE c.oid = k.queue)
-		ORDER BY k.name
-	LOOP
-		PERFORM ruststream.internal_require_session(s, true);
-		BEGIN
-			state := ruststream.internal_turn((SELECT o FROM unnest(states) AS o WHERE o.subscription = s.name), s.name);
-			EXECUTE ruststream.internal_claiming(s) USING 0, state.skipped, NULL::text, NULL::bigint;
-			state.survives_errors := true;
-			result := result || state;
-		EXCEPTION
-			WHEN OTHERS THEN
-				-- Warn once per CALL.
-				IF states IS NULL OR s.name IN (SELECT o.subscription FROM unnest(states) AS o) THEN
-					RAISE WARNING 'subscription "%" cannot deliver: %', s.name, SQLERRM;
+	IF ruststream.internal_is_cancel(error) THEN
+		state.error := error;
+		-- The next CALL of work begins with other rows, in case this one always takes too long.
+		failed[1].error := error;
+		failed[1].outcome := 'unsettled';
+		state.cursor := ruststream.internal_advance(state.cursor, s, failed[1]);
+		RETURN ruststream.internal_release(state);
+	ELSIF ruststream.internal_is_transient(error) THEN
+		state.events := state.events || 'transient'::text;
+	END IF;
+	IF is_shared THEN
+		state.single_rows := cardinality(state.deliveries);
+		IF NOT is_in_handler THEN
+			RETURN ruststream.internal_release(state);
+		END IF;
+	END IF;
+	IF ruststream.internal_is_transient(error) AND failures < 10 THEN
+		state.transients := coalesce(state.transients, '{}') || jsonb_build_object((failed[1]).id, failures);
+		RETURN ruststream.internal_release(state);
+	END IF;
+	IF NOT is_in_handler THEN
+		failed[1] := ruststream.internal_fail_settlement(failed[1], error);
+	END IF;
+	state.deliveries := failed;
+	state.step := 'settle';
+	RETURN state;
+END $$;
+
+/*
+ * The step "handle", and the step "claim" of the row lock form.  Each row is settled before the next handler runs,
+ * because that handler may read the queue, or publish a task with the same id.
+ *
+ * The claim and the acks must share one subtransaction.  Otherwise each row would get a multixact, and later claims
+ * could not mark its index entry as dead.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_deliver(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	locks_rows boolean := state.step = 'claim';
+	is_transactional boolean := s.transactional IS NOT false;
+	began timestamptz := clock_timestamp();
+	stage text := 'claim';
+	call ruststream.internal_delivery[];
+	d ruststream.internal_delivery;
+	done ruststream.internal_delivery[] := '{}';
+	error ruststream.internal_error;
+BEGIN
+	BEGIN
+		IF locks_rows THEN
+			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s));
+			PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
+			state.is_idle := state.deliveries IS NULL;
+		END IF;
+		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) BY coalesce(s.batch_size, 1) LOOP
+			stage := 'handler';
+			call := state.deliveries[i : i + coalesce(s.batch_size, 1) - 1];
+			PERFORM ruststream.internal_trace('SAVEPOINT ruststream_claim') WHERE state.traces AND locks_rows;
+			call := ruststream.internal_handle(state, s, call);
+			d := call[1];
+			error := d.error;
+			-- An earlier handler has changed this row, so the next claim must read it again.
+			EXIT WHEN locks_rows AND d.cause = 'lost' AND s.batch_size IS NULL;
+			IF error.code IS NOT NULL THEN
+				IF ruststream.internal_is_transient(error) OR ruststream.internal_is_cancel(error) THEN
+					RAISE SQLSTATE 'RS000';
 				END IF;
-		END;
-	END LOOP;
-	RETURN result;
-END $$;
+				EXIT WHEN i > 1 AND ruststream.internal_may_need_deferral(error);
+			END IF;
+			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
+				PERFORM ruststream.internal_trace('ROLLBACK') WHERE state.traces AND is_transactional;
+				state.deliveries := call;
+				state.step := 'settle';
+				RETURN state;
+			END IF;
+			PERFORM ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim')
+				WHERE state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack');
 
-CREATE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	state ruststream.internal_state := ruststream.internal_turn(NULL, subscription, max_deliveries);
-	wait double precision;
-BEGIN
-	PERFORM ruststream.internal_require('max_deliveries', COALESCE(max_deliveries, 0), 0);
-	LOOP
-		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
-		wait := ruststream.internal_wait(state);
-		COMMIT;
-		EXIT WHEN wait IS NULL;
-		PERFORM pg_catalog.pg_sleep(wait);
-		COMMIT;
-	END LOOP;
-END $$;
-
-CREATE PROCEDURE ruststream.work(duration interval)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	until timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) duration;
-	states ruststream.internal_state[];
-	state ruststream.internal_state;
-	looked timestamptz;
-	is_idle boolean;
-BEGIN
-	PERFORM ruststream.internal_require('duration', duration, interval '0');
-	LOOP
-		-- Subscriptions may have been added, deleted, paused or resumed.
-		IF looked IS NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) looked OPERATOR(pg_catalog.>) '1 s' THEN
-			states := ruststream.internal_turns(states);
-			looked := pg_catalog.clock_timestamp();
-		END IF;
-		is_idle := true;
-		FOR i IN 1 .. pg_catalog.cardinality(states) LOOP
-			state := states[i];
-			CONTINUE WHEN state.broken_at OPERATOR(pg_catalog.>) looked;
-			CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
-			states[i] := state;
-			is_idle := is_idle AND (state.is_empty OR state.is_over);
+			stage := 'settlement';
+			FOREACH d IN ARRAY call LOOP
+				CONTINUE WHEN d.cause = 'lost';
+				d := ruststream.internal_settle(state, s, queue, d);
+				IF d.outcome = 'lost' THEN
+					RAISE SQLSTATE 'RS000';
+				END IF;
+				done := done || d;
+			END LOOP;
+			-- A row that is retried immediately is next in claim order.
+			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer' OR clock_timestamp() - began >= s.max_commit_wait;
+			EXIT WHEN s IS DISTINCT FROM ruststream.internal_subscription_of(s.name);
 		END LOOP;
-		COMMIT;
-		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		-- pg_sleep holds a snapshot, so sleep only briefly.
-		IF is_idle THEN
-			PERFORM pg_catalog.pg_sleep(0.1);
-			COMMIT;
-		END IF;
+	EXCEPTION
+		WHEN OTHERS OR assert_failure OR query_canceled THEN
+			IF stage = 'claim' THEN
+				RAISE;
+			ELSIF SQLSTATE <> 'RS000' OR stage = 'settlement' THEN
+				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
+					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+			END IF;
+			-- If our own code around the handler has failed, no row is at fault.
+			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
+				RAISE;
+			END IF;
+			PERFORM ruststream.internal_trace('ROLLBACK') WHERE state.traces;
+			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
+			state.is_undone := state.level = 'serializable';
+			IF d.outcome = 'lost' THEN
+				state.deliveries := ARRAY[d];
+				state.step := 'settle';
+				RETURN state;
+			END IF;
+			RETURN ruststream.internal_recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
+	END;
+	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	FOREACH d IN ARRAY done LOOP
+		state := ruststream.internal_report(state, s, d);
 	END LOOP;
+	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
+	RETURN state;
 END $$;
 
-CREATE FUNCTION ruststream.delivery()
+-- The step "claim" of the lease and advisory lock forms.
+CREATE OR REPLACE FUNCTION ruststream.internal_claim_ahead(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s));
+	PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
+	IF state.deliveries IS NULL THEN
+		state.is_idle := true;
+	ELSIF queue.lock_key IS NOT NULL THEN
+		-- This transaction has changed nothing.
+		PERFORM set_config('synchronous_commit', 'off', true);
+		state.step := 'take';
+	ELSE
+		PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_operate(state, s, 'check', NULL);
+		state.step := 'handle';
+	END IF;
+	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	RETURN state;
+END $$;
+
+-- The step "take".  A batch has each key only once.
+CREATE OR REPLACE FUNCTION ruststream.internal_take_candidates(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream.internal_delivery;
+	taken ruststream.internal_delivery[];
+	keys bigint[] := '{}';
+BEGIN
+	FOREACH d IN ARRAY state.deliveries LOOP
+		CONTINUE WHEN d.keys && keys OR NOT ruststream.internal_take(state, s, d);
+		keys := keys || d.keys;
+		taken := taken || d;
+	END LOOP;
+	state.deliveries := taken;
+	IF taken IS NULL THEN
+		state.step := 'claim';
+		-- The next claim sees which keys are locked, except those of schedules.
+		state.is_idle := s.queue = 'ruststream.schedule'::regclass;
+		RETURN state;
+	END IF;
+	PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_operate(state, s, 'check', NULL);
+	PERFORM ruststream.internal_trace(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
+		|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step) WHERE state.traces;
+	state.step := 'handle';
+	RETURN state;
+END $$;
+
+-- The step "settle".
+CREATE OR REPLACE FUNCTION ruststream.internal_settle_all(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream.internal_delivery;
+BEGIN
+	FOREACH d IN ARRAY state.deliveries LOOP
+		-- The row was gone before the handler could start.
+		CONTINUE WHEN d.cause = 'lost';
+		d := ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => true);
+		IF d.cause <> 'release' THEN
+			state := ruststream.internal_report(state, s, d);
+		END IF;
+	END LOOP;
+	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
+	RETURN state;
+END $$;
+
+-- Return the isolation level of the state's next step.  Errors: 0A000 if the handler's level does not fit a lease.
+CREATE OR REPLACE FUNCTION ruststream.internal_level(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
+	level text := replace(coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END,
+		current_setting('default_transaction_isolation')), 'uncommitted', 'committed');
+BEGIN
+	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level <> 'read committed' THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
+			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
+	END IF;
+	RETURN CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows THEN level ELSE 'read committed' END;
+END $$;
+
+/*
+ * Run the state's next step in the current transaction, which the caller has begun at state.level.  If the subscription
+ * cannot deliver, or the session is cancelled, return the error in the state.  No row is at fault then.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_step(state ruststream.internal_state)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = state.subscription_id);
+	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	is_open boolean := false;
+	result ruststream.internal_state;
+	error ruststream.internal_error;
+BEGIN
+	state.is_undone := false;
+	state.is_idle := false;
+	IF state.step = 'unlock' THEN
+		PERFORM ruststream.internal_unreserve();
+		PERFORM ruststream.internal_trace('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
+		state.step := 'claim';
+		state.reserved_until := NULL;
+		RETURN state;
+	ELSIF s.id IS NULL OR state.step = 'claim' AND (s.paused OR s.handler_oid = 0 OR state.remaining <= 0
+		OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier))
+	THEN
+		state.step := 'claim';
+		state.is_idle := true;
+		state.cursor := NULL;
+		RETURN state;
+	END IF;
+
+	state.path := coalesce(s.search_path, state.session_path);
+	IF NOT ruststream.internal_open(s, queue, waits => NOT state.is_work) THEN
+		-- Generate the functions in a short transaction of their own, which sees all earlier commits.
+		PERFORM ruststream.internal_generate(s.name) WHERE state.level = 'read committed';
+		state.level := 'read committed';
+		RETURN state;
+	ELSIF state.level <> ruststream.internal_level(state, s, queue) THEN
+		state.level := ruststream.internal_level(state, s, queue);
+		RETURN state;
+	END IF;
+	is_open := true;
+	IF state.reserved_until IS NOT NULL THEN
+		state := ruststream.internal_regain_keys(state, s);
+		IF state.deliveries IS NULL THEN
+			RETURN ruststream.internal_release(state);
+		END IF;
+	END IF;
+
+	PERFORM ruststream.internal_trace('BEGIN') WHERE state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false);
+	result := CASE
+		WHEN state.step = 'settle' THEN ruststream.internal_settle_all(state, s, queue)
+		WHEN state.step = 'take' THEN ruststream.internal_take_candidates(state, s, queue)
+		WHEN state.step = 'handle' OR queue.locked_until_column IS NULL AND queue.lock_key IS NULL THEN ruststream.internal_deliver(state, s, queue)
+		ELSE ruststream.internal_claim_ahead(state, s, queue) END;
+	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
+		result := ruststream.internal_reserve(result);
+	END IF;
+	result.level := ruststream.internal_level(result, s, queue);
+	result.has_claimed := true;
+	RETURN result;
+EXCEPTION
+	WHEN OTHERS OR assert_failure OR query_canceled THEN
+		GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
+			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+		state.is_undone := true;
+		IF error.code = '55P03' AND state.is_work AND NOT is_open THEN
+			-- The table is locked.  The subscription repeats this step in a later turn.
+			state.is_idle := true;
+			RETURN state;
+		ELSIF ruststream.internal_is_transient(error) AND state.step IN ('claim', 'take') THEN
+			state.events := state.events || 'transient'::text;
+			state.transients := coalesce(state.transients, '{}') || jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
+			IF state.transients ->> '' = '0' THEN
+				PERFORM pg_sleep(0.1);
+			END IF;
+		ELSE
+			state.error := error;
+		END IF;
+		IF state.step <> 'handle' THEN
+			state.deliveries := NULL;
+		END IF;
+		state.level := 'read committed';
+		RETURN ruststream.internal_release(state);
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.delivery()
 RETURNS ruststream.delivery
 LANGUAGE sql
 AS $$
 SELECT NULLIF(pg_catalog.current_setting('ruststream_session.delivery', true), '')::ruststream.delivery;
 $$;
 
-CREATE FUNCTION ruststream.attempt()
+-- Read only the attempt, because jsonb may refuse the headers.
+CREATE OR REPLACE FUNCTION ruststream.attempt()
 RETURNS integer
 LANGUAGE sql
 AS $$
-SELECT (NULLIF(pg_catalog.current_setting('ruststream_session.delivery', true), '')::ruststream.delivery).attempt;
+SELECT NULLIF(pg_catalog.current_setting('ruststream_session.attempt', true), '')::integer;
 $$;

@@ -1,172 +1,123 @@
 /*
- * The functions of each subscription
+ * Check a subscription, and generate its functions from the templates of templates.sql.
  *
- *	internal_claim_N	finds the next rows and locks them
- *	internal_take_N		takes a candidate of the advisory lock form
- *	internal_handle_N	calls the handler with claimed rows
- *	internal_deliver_N	row lock form, without batches: claims, calls the handler and settles
+ * Each subscription has its own functions, because PostgreSQL keeps plans only for statements that name the queue's
+ * table directly.  Their signatures do not use the table's row type, so the table can still be altered and dropped.
  *
- * Each subscription N has its own functions, because PostgreSQL keeps plans only for statements that name
- * the queue's table directly.  They run as the caller.  Their signatures do not use the table's row type, so
- * the table can still be altered and dropped.
- *
- * Their bodies are templates.  The names in braces are those of internal_parts.
+ * Nothing tells this edition of a changed table or handler.  So each transaction compares a fingerprint of everything
+ * that the check and the functions depend on, before it claims or settles a row.
  */
-
-CREATE FUNCTION ruststream.internal_fill(template text, parts jsonb)
-RETURNS text
-LANGUAGE sql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
-FROM regexp_split_to_table(template, '[{}]') WITH ORDINALITY AS t (piece, n);
-$$;
-
--- Return the order of claims, for row "q".
-CREATE FUNCTION ruststream.internal_claim_order(queue ruststream.queue)
-RETURNS text
-LANGUAGE sql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT concat('q.' || quote_ident(queue.priority_column) || ' NULLS FIRST, ',
-	'q.' || quote_ident(queue.retry_after_column) || ' NULLS FIRST, ', 'q.' || quote_ident(queue.id_column));
-$$;
 
 /*
- * Return the SQL fragments that the templates use for a queue's row "q" and for the handler.  Each
- * condition begins with AND, and is empty if the queue lacks its column.
+ * Turn a template into code that works with any search path.
+ *
+ *	{name}			the text of this part
+ *	[[name: ..]]	kept if this part is neither null nor false; [[!name: ..]] is kept otherwise.  Sections may nest
+ *
+ * Operators between two spaces, and functions and casts in lower case, are qualified with pg_catalog.  All qualified
+ * operators have the same precedence.  So write SET a=b, COALESCE(..) and a > (b + c).
  */
-CREATE FUNCTION ruststream.internal_parts(s ruststream.subscription, queue ruststream.queue)
-RETURNS jsonb
+CREATE OR REPLACE FUNCTION ruststream.internal_fill(template text, parts jsonb)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	kept text := '';
+	hidden integer := 0; -- the number of open sections since the first one that is left out
+	piece text;
+	name text;
+BEGIN
+	FOREACH piece IN ARRAY string_to_array(replace(replace(template, '[[', E'\1[['), ']]', E'\1]]'), E'\1') LOOP
+		IF starts_with(piece, '[[') THEN
+			name := split_part(substr(piece, 3), ':', 1);
+			piece := substr(piece, length(name) + 4);
+			IF hidden > 0 OR starts_with(name, '!') <> (coalesce(parts -> ltrim(name, '!'), 'null') IN ('null', 'false')) THEN
+				hidden := hidden + 1;
+			END IF;
+		ELSIF starts_with(piece, ']]') THEN
+			piece := substr(piece, 3);
+			hidden := greatest(hidden - 1, 0);
+		END IF;
+		IF hidden = 0 THEN
+			kept := kept || piece;
+		END IF;
+	END LOOP;
+	kept := regexp_replace(kept, ' (=|<>|<=|>=|<|>|\+|-|\|\|) ', ' OPERATOR(pg_catalog.\1) ', 'g');
+	kept := regexp_replace(kept, E'([ (\t])([a-z_]+\\()', '\1pg_catalog.\2', 'g');
+	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', '::pg_catalog.\1', 'g');
+	RETURN (SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
+		FROM unnest(string_to_array(replace(kept, '}', '{'), '{')) WITH ORDINALITY AS t (piece, n));
+END $$;
+
+-- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
+CREATE OR REPLACE FUNCTION ruststream.internal_only(relation oid)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass FROM pg_class AS c WHERE c.oid = relation);
+END $$;
+
+/*
+ * Return true if claims sort priority and retry_after with NULLS FIRST.  If neither column can be null, they may use an
+ * index without that option, as other queue libraries do.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_nulls_first(queue ruststream.queue)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column) AND (NOT a.attnotnull OR EXISTS (
+			SELECT FROM pg_index AS i CROSS JOIN unnest(i.indkey, i.indoption) AS k (number, option)
+			WHERE i.indrelid = a.attrelid AND i.indisvalid AND k.number = a.attnum AND k.option = 2)));
+END $$;
+
+-- Return the order of claims, for row "q".
+CREATE OR REPLACE FUNCTION ruststream.internal_claim_order(queue ruststream.queue)
+RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	form ruststream.form := ruststream.internal_form(queue);
-	id text := 'q.' || quote_ident(queue.id_column);
-	priority text := 'q.' || quote_ident(queue.priority_column);
-	retry_after text := 'q.' || quote_ident(queue.retry_after_column);
-	due text := coalesce(' AND (' || retry_after || ' IS NULL OR ' || retry_after || ' <= now)', '');
-	locked_until text := 'q.' || quote_ident(queue.locked_until_column);
-	attempt text := 'greatest(q.' || quote_ident(queue.attempt_column) || ', 1)';
-	unprocessed text := coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
-	series_column name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	series text := 'q.' || quote_ident(series_column);
-	id_type text := ruststream.internal_type_name(queue, queue.id_column);
-	label text := ruststream.internal_label(queue.relation);
-	guards text[] := ruststream.internal_guards(queue);
-	lock_key text;
-	key_size integer := CASE WHEN s.source IS NOT NULL THEN cardinality(s.source_key) END;
-	handler pg_proc;
-	call text;
+	nulls text := CASE WHEN ruststream.internal_nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
 BEGIN
-	SELECT p.* INTO handler FROM pg_proc AS p WHERE p.oid = s.handler_oid;
-	call := format('%s.%s(%s)', handler.pronamespace::regnamespace, quote_ident(handler.proname),
-		(SELECT string_agg(CASE
-				WHEN a.type = 'ruststream.delivery[]'::regtype THEN 'deliveries'
-				WHEN a.i > coalesce(key_size, 1) THEN 'ruststream.delivery()'
-				WHEN key_size IS NULL THEN 'input'
-				ELSE 'input.f' || a.i END, ', ' ORDER BY a.i)
-			FROM unnest(handler.proargtypes::oid[]) WITH ORDINALITY AS a (type, i)));
-	call := CASE handler.prorettype
-		WHEN 'void'::regtype THEN format('PERFORM %s; answer := ruststream.ack();', call)
-		WHEN 'ruststream.outcome'::regtype THEN format('answer := %s;', call)
-		ELSE format('report.answers := %s; answer := ruststream.internal_check_answers(report.answers, report.deliveries);', call) END;
-	lock_key := CASE WHEN form = 'advisory_lock' THEN ruststream.internal_lock_key(queue) END;
-	RETURN jsonb_build_object(
-		'subscription', s.id,
-		'name', quote_literal(s.name),
-		'search_path', quote_nullable(s.search_path),
-		'take_error', 'GET STACKED DIAGNOSTICS report.state = RETURNED_SQLSTATE, report.message = MESSAGE_TEXT,
-			report.detail = PG_EXCEPTION_DETAIL, report.hint = PG_EXCEPTION_HINT, report.context = PG_EXCEPTION_CONTEXT;',
-		'transactional', coalesce(s.transactional, true),
-		'input_type', CASE WHEN key_size IS NOT NULL THEN 'pg_catalog.record'
-			ELSE coalesce(handler.proargtypes[0]::regtype, ruststream.internal_column_type(queue.relation, queue.payload_column))::text END,
-		'input', ruststream.internal_handler_input(s, queue),
-		-- A row without a key is a backfill task.
-		'call', CASE WHEN key_size IS NULL THEN call ELSE format('IF task.key IS NULL THEN
-				PERFORM ruststream.internal_backfill(%L, task.transaction_id, task.headers); answer := ruststream.ack();
-			ELSE %s END IF;', s.name, call) END,
-		'mark_key', CASE WHEN key_size IS NULL THEN ''
-			ELSE format('ignored := pg_catalog.set_config(''ruststream_session.key_%s'', pg_catalog.concat(''='', task.key), true);', s.id) END,
-		'claimed', ruststream.internal_claimed_columns(queue.relation),
-
-		'queue', queue.relation::oid,
-		'table', label,
-		'id', id,
-		'id_type', id_type,
-		'attempt', coalesce(attempt, '1'),
-		'priority', coalesce(priority, 'NULL'),
-		'headers', ruststream.internal_reading(queue, 'task', queue.headers_column),
-		'order', ruststream.internal_claim_order(queue),
-		'unprocessed', unprocessed,
-		-- Write the ids of set-aside rows as a literal.  If there are none, the condition is omitted.
-		'own_rows', concat(ruststream.internal_own_rows(s, queue), ' AND ' || id || '::text <> ALL (' || quote_literal(s.set_aside) || ')'),
-		'without_priority', coalesce(' AND ' || priority || ' IS NULL', ''),
-		'of_level', coalesce(' AND ' || priority || ' = level', ''),
-		'without_delay', coalesce(' AND ' || retry_after || ' IS NULL', ''),
-		'over', coalesce(' AND ' || retry_after || ' <= now', ''),
-		'due', due)
-	|| jsonb_build_object(
-		'next_id', CASE
-			WHEN series_column IS NOT NULL THEN series || '::text'
-			WHEN retry_after IS NOT NULL THEN format('CASE WHEN %s IS NULL THEN %s::text END', retry_after, id)
-			ELSE id || '::text' END,
-		'next_priority', CASE WHEN series_column IS NULL THEN coalesce(priority, 'NULL') ELSE 'NULL' END,
-		'series', coalesce(series, 'NULL'),
-		'series_type', coalesce(ruststream.internal_type_name(queue, series_column), 'text'),
-		'start', CASE WHEN series_column IS NULL THEN 'NULL' ELSE 'last_id' END,
-		'others', CASE WHEN ruststream.internal_coalesces(s) THEN format('CASE WHEN %s IS NOT NULL THEN nullif(array_remove(run, head), ''{}'')::text END', series)
-			ELSE 'NULL::text' END,
-		'of_run', format(' AND (%s IS NULL OR %1$s <= now OR %s > 1)', retry_after, attempt),
-		'due_of_key', CASE WHEN queue.fifo THEN '' ELSE due END,
-		'guard', (SELECT string_agg(format(CASE WHEN form = 'advisory_lock' THEN 'hashtextextended(concat(%L, series), 0) <> ALL (busy)'
-				ELSE 'pg_try_advisory_xact_lock(hashtextextended(concat(%L, series), 0))' END, g.name), ' AND ')
-			FROM unnest(guards) AS g (name)),
-		'guard_key', CASE WHEN form = 'advisory_lock' AND series_column IS NOT NULL
-			THEN format('%L || %s::text', guards[1], series) ELSE 'NULL::text' END,
-		'lock_key', coalesce(lock_key, 'NULL::text'),
-		'read_row', quote_literal(format('SELECT q.* FROM %s AS q WHERE %s OPERATOR(pg_catalog.=) $1::%s', label, id, id_type)),
-		'before_claim', concat('task.' || quote_ident(queue.attempt_column) || ' := claimed.attempt;',
-			'task.' || quote_ident(queue.locked_until_column) || ' := NULL;'),
-		'busy', CASE WHEN form <> 'advisory_lock' THEN 'NULL' ELSE $busy$ARRAY(
-			SELECT (l.classid::bigint << 32) | l.objid::bigint FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
-			WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND d.datname = current_database()
-				AND l.pid <> pg_backend_pid())$busy$ END,
-		'free', CASE form
-			WHEN 'lease' THEN format(' AND (%s IS NULL OR %1$s <= now)', locked_until)
-			WHEN 'advisory_lock' THEN format(' AND hashtextextended(%s, 0) <> ALL (busy)', lock_key)
-			ELSE '' END,
-		'locked_until', coalesce(locked_until, 'NULL'),
-		'lease', format('make_interval(secs => %s)', ceil(extract(epoch FROM s.lease))::bigint),
-		'lease_value', CASE WHEN form = 'lease' THEN 'new_lease' ELSE 'NULL::timestamptz' END,
-		'end_rows', ruststream.internal_ending(queue));
+	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls, 'q.' || quote_ident(queue.retry_after_column) || nulls,
+		'q.' || quote_ident(queue.id_column));
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
-CREATE FUNCTION ruststream.internal_own_rows(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_own_rows(s ruststream.subscription, queue ruststream.queue)
 RETURNS text
-LANGUAGE sql IMMUTABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT concat('true', ' AND q.' || quote_ident(queue.group_column) || CASE coalesce(s.group_name, s.name)
-	WHEN '*' THEN ' <> ' || quote_literal(s.dead_letter_group) ELSE ' = ' || quote_literal(coalesce(s.group_name, s.name)) END,
-	' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL');
-$$;
+BEGIN
+	RETURN concat(ruststream.internal_is_named(queue.relation),
+		' AND q.' || quote_ident(queue.group_column) || CASE coalesce(s.group_name, s.name)
+			WHEN '*' THEN ' OPERATOR(pg_catalog.<>) ' || quote_literal(s.dead_letter_group)
+			ELSE ' OPERATOR(pg_catalog.=) ' || quote_literal(coalesce(s.group_name, s.name)) END,
+		' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL');
+END $$;
 
--- Return the statement that ends rows "q", without its condition.
-CREATE FUNCTION ruststream.internal_ending(queue ruststream.queue)
+/*
+ * Return a condition that is true if the table's present name still means this table.  A statement that names the table
+ * needs it, because renaming a schema takes no lock on the table.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_is_named(relation regclass)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT coalesce(format('UPDATE %s AS q SET ', label) || quote_ident(queue.processed_at_column) || ' = pg_catalog.clock_timestamp()',
-	format('DELETE FROM %s AS q', label))
-FROM ruststream.internal_label(queue.relation) AS label;
-$$;
+BEGIN
+	RETURN format('%L::pg_catalog.regclass OPERATOR(pg_catalog.=) %L::pg_catalog.oid', relation, relation::oid);
+END $$;
 
 -- Return the prefixes of the lock names that guard a FIFO group or partition key.  Other clients use the same names.
-CREATE FUNCTION ruststream.internal_guards(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_guards(queue ruststream.queue)
 RETURNS text[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -177,7 +128,7 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid 
 $$;
 
 -- Return the base type of a column, written in full.  NULL: there is no such column.
-CREATE FUNCTION ruststream.internal_type_name(queue ruststream.queue, column_name name)
+CREATE OR REPLACE FUNCTION ruststream.internal_type_name(queue ruststream.queue, column_name name)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -186,7 +137,7 @@ BEGIN
 	RETURN ruststream.internal_type_text(ruststream.internal_column_type(queue.relation, column_name));
 END $$;
 
-CREATE FUNCTION ruststream.internal_type_text(type oid)
+CREATE OR REPLACE FUNCTION ruststream.internal_type_text(type oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -195,129 +146,215 @@ BEGIN
 	RETURN (SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type);
 END $$;
 
--- Return the handler's first argument, made from the row "task".
-CREATE FUNCTION ruststream.internal_handler_input(s ruststream.subscription, queue ruststream.queue)
-RETURNS text
+-- Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.
+CREATE OR REPLACE FUNCTION ruststream.internal_queue_parts(s ruststream.subscription, queue ruststream.queue)
+RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	wanted regtype := (SELECT p.proargtypes[0] FROM pg_proc AS p WHERE p.oid = s.handler_oid);
-	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
-	payload text := 'task.' || quote_ident(queue.payload_column);
+	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	guards text[] := ruststream.internal_guards(queue);
 BEGIN
-	IF s.source IS NOT NULL THEN
-		RETURN (SELECT format('ROW(%s)', string_agg(format('(ruststream.internal_split_key(task.key, %s))[%s]::%s',
-				cardinality(s.source_key), a.i, ruststream.internal_type_text(a.type)), ', ' ORDER BY a.i))
-			FROM pg_proc AS p CROSS JOIN unnest(p.proargtypes::oid[]) WITH ORDINALITY AS a (type, i)
-			WHERE p.oid = s.handler_oid AND a.i <= cardinality(s.source_key));
-	ELSIF wanted IS NULL THEN
-		RETURN 'NULL';
-	ELSIF s.batch_size IS NOT NULL THEN
-		RETURN 'tasks';
-	ELSIF wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN
-		RETURN 'task';
-	ELSIF wanted = stored THEN
-		RETURN payload;
-	ELSIF stored = 'bytea'::regtype THEN
-		payload := format('pg_catalog.convert_from(%s, ''UTF8'')', payload);
-	ELSIF wanted = 'bytea'::regtype THEN
-		RETURN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'')', payload);
-	END IF;
-	RETURN format('%s::%s', payload, ruststream.internal_type_text(wanted));
+	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream.internal_role(queue, r.name))) FROM ruststream.internal_roles() AS r)
+	|| jsonb_build_object(
+		ruststream.internal_form(queue), true,
+		'subscription', s.id,
+		'name', quote_literal(s.name),
+		'queue', queue.relation::oid,
+		'table', ruststream.internal_only(queue.relation),
+		'row_type', queue.relation,
+		'is_named', ruststream.internal_is_named(queue.relation),
+		'own_rows', ruststream.internal_own_rows(s, queue),
+		'order', ruststream.internal_claim_order(queue),
+		'id_type', ruststream.internal_type_name(queue, queue.id_column),
+		'payload_type', ruststream.internal_type_name(queue, queue.payload_column),
+		'headers_type', ruststream.internal_type_name(queue, queue.headers_column),
+		-- The count stops at the column's largest value, because an overflow would fail the claim.
+		'last_counted', CASE ruststream.internal_column_type(queue.relation, queue.attempt_column)
+			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
+		'fifo', queue.fifo,
+		'series', quote_ident(series),
+		'series_type', ruststream.internal_type_name(queue, series),
+		'guard', quote_literal(guards[1]),
+		'second_guard', quote_literal(guards[2]),
+		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_lock_key(queue) END,
+		'lease_seconds', ceil(ruststream.internal_seconds(s.lease)),
+		'coalescing', ruststream.internal_coalesces(s),
+		'retry_seconds', ruststream.internal_seconds(s.retry_delay),
+		'longest_retry_seconds', ruststream.internal_seconds(greatest(s.retry_delay, s.max_retry_delay)),
+		'dead_letter_group', quote_literal(s.dead_letter_group),
+		'dead_letter_table', s.dead_letter_table,
+		'dead_letter_is_named', ruststream.internal_is_named(s.dead_letter_table))
+	|| (SELECT jsonb_build_object(
+			'moved_columns', string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum),
+			'moved_values', string_agg(CASE a.attname WHEN queue.headers_column THEN 'h.value' WHEN queue.locked_until_column THEN 'NULL'
+				ELSE 'q.' || quote_ident(a.attname) END, ', ' ORDER BY a.attnum))
+		FROM pg_attribute AS a WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '');
 END $$;
 
-/*
- * Create the functions of a subscription, unless they are up to date.  Renaming the table or a
- * column makes them outdated.  Their bodies are not validated, because this runs as the owner of
- * the schema ruststream, who may have no privileges on the user's schema.
- */
-CREATE FUNCTION ruststream.internal_generate(s ruststream.subscription, queue ruststream.queue, rehearses boolean DEFAULT false)
-RETURNS void
-LANGUAGE plpgsql
+-- Return the parts of the templates that describe the handler.  "input" is its first argument, made from the row "task".
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_parts(s ruststream.subscription, queue ruststream.queue)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	form ruststream.form := ruststream.internal_form(queue);
-	is_together boolean := form = 'row_lock' AND s.batch_size IS NULL;
-	parts jsonb := ruststream.internal_parts(s, queue);
-	-- No claim may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
-	-- needs a disabled node has a cost that would trigger it.
-	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
-		SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
-	function record;
+	handler pg_proc := (SELECT p FROM pg_proc AS p WHERE p.oid = s.handler_oid);
+	wanted regtype := handler.proargtypes[0];
+	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
+	payload text := 'task.' || quote_ident(queue.payload_column);
+	inputs integer := coalesce(cardinality(s.source_key), 1);
+	input text := CASE
+		WHEN s.source IS NOT NULL THEN (
+			SELECT string_agg(format('(ruststream.internal_split_key(task.key, %s))[%s]::%s AS f%2$s', inputs, i,
+				ruststream.internal_type_text(handler.proargtypes[i - 1])), ', ' ORDER BY i) FROM generate_series(1, inputs) AS i)
+		WHEN wanted IS NULL OR s.batch_size IS NOT NULL OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
+		WHEN stored = 'bytea'::regtype AND wanted <> stored
+			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream.internal_type_text(wanted))
+		WHEN wanted = 'bytea'::regtype AND wanted <> stored THEN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'') AS f1', payload)
+		ELSE format('%s::%s AS f1', payload, ruststream.internal_type_text(wanted)) END;
 BEGIN
-	FOR function IN SELECT * FROM (VALUES
-			('claim', '(max_rows integer, skipped_ids text[], last_id text, last_priority bigint) RETURNS SETOF record',
-				ruststream.internal_claim_source(queue, ruststream.internal_coalesces(s)), true),
-			('take', '(row_id text, key text) RETURNS bigint', ruststream.internal_take_source(), form = 'advisory_lock'),
-			('deliver', '(max_rows integer, max_wait interval, skipped_ids text[], last_id text, last_priority bigint, trace boolean)
-				RETURNS ruststream.internal_report', ruststream.internal_deliver_source(), s.handler_oid <> 0 AND is_together),
-			('handle', '(rows ruststream.internal_row[], trace boolean) RETURNS ruststream.internal_report',
-				ruststream.internal_handle_source(), s.handler_oid <> 0 AND (rehearses OR NOT is_together)))
-			AS v (name, signature, template, is_needed)
-		WHERE v.is_needed
-	LOOP
-		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id),
-			function.signature || CASE WHEN function.name IN ('claim', 'take') THEN planned ELSE '' END,
-			-- The table may have columns with the names of our variables.
-			E'#variable_conflict use_variable\n' || ruststream.internal_fill(function.template, parts));
-	END LOOP;
+	RETURN jsonb_build_object(
+		'handler', handler.pronamespace::regnamespace || '.' || quote_ident(handler.proname),
+		'arguments', (SELECT string_agg(CASE
+				WHEN i > inputs AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
+				WHEN i > inputs THEN 'contexts'
+				WHEN input IS NOT NULL THEN 'input.f' || i
+				WHEN s.batch_size IS NULL THEN 'task'
+				ELSE 'tasks' END, ', ' ORDER BY i) FROM generate_series(1, handler.pronargs) AS i),
+		'input', input,
+		'strict', handler.proisstrict AND s.source IS NULL,
+		'takes_delivery', handler.pronargs > inputs,
+		'batch', s.batch_size IS NOT NULL,
+		'source', s.source IS NOT NULL,
+		'transactional', coalesce(s.transactional, true),
+		CASE handler.prorettype WHEN 'void'::regtype THEN 'returns_void' WHEN 'ruststream.outcome'::regtype THEN 'returns_one' ELSE 'returns_each' END, true);
 END $$;
 
--- Create a PL/pgSQL function, unless it already has this body.  Two sessions may try this at the same time.
-CREATE FUNCTION ruststream.internal_define(schema name, name text, signature text, body text)
+/*
+ * Create a PL/pgSQL function for the owner, unless it already has this body.  Do not validate the body, because a
+ * statement that is never needed may name a missing column of the dead-letter table.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_define(schema name, name text, signature text, body text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET check_function_bodies = off
 AS $$
+DECLARE
+	label text := format('%I.%I', schema, name);
+	old_body text := (SELECT p.prosrc FROM pg_proc AS p WHERE p.oid = to_regproc(label));
 BEGIN
-	IF NOT EXISTS (SELECT FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace
-		WHERE n.nspname = schema AND p.proname = name AND p.prosrc = body)
-	THEN
-		PERFORM pg_advisory_xact_lock(hashtextextended(concat('ruststream.internal_define ', name), 0));
-		EXECUTE format('CREATE OR REPLACE FUNCTION %I.%I%s LANGUAGE plpgsql AS %L', schema, name, signature, body);
-		-- The installer's default privileges may exclude the subscription's owner.
-		IF schema = 'ruststream' THEN
-			EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream.%I TO PUBLIC', name);
-		END IF;
+	IF old_body IS DISTINCT FROM body THEN
+		EXECUTE format('CREATE OR REPLACE FUNCTION %s%s LANGUAGE plpgsql AS %L', label, signature, body);
+	END IF;
+	IF old_body IS NULL THEN
+		PERFORM ruststream.internal_adopt(label::regproc);
 	END IF;
 END $$;
 
-/*
- * Return the handler of a subscription, or 0.  If the same owner has dropped it and created it again,
- * return the new function.
- */
-CREATE FUNCTION ruststream.internal_handler_of(s ruststream.subscription)
-RETURNS oid
-LANGUAGE sql STABLE
+-- Return a text that changes with anything on which a subscription's check or functions depend.
+CREATE OR REPLACE FUNCTION ruststream.internal_fingerprint(s ruststream.subscription, queue ruststream.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET IntervalStyle = postgres
+SET plan_cache_mode = force_generic_plan
 AS $$
-SELECT coalesce(
-	(SELECT p.oid FROM pg_proc AS p WHERE p.oid = s.handler_oid),
-	(SELECT p.oid FROM pg_proc AS p WHERE p.proowner = s.handler_owner AND p.oid::regprocedure::text = s.handler),
-	0);
-$$;
+DECLARE
+	owner name := ruststream.internal_owner();
+BEGIN
+	s.paused := NULL;
+	s.set_aside := NULL;
+	RETURN encode(sha256(convert_to(concat(ruststream.version(), s, queue, s.queue::oid, owner,
+		ARRAY(SELECT (c.relkind, c.relpersistence, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
+				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
+				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
+				ARRAY(SELECT (a.xmin, a.ctid) FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
+				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
+			FROM pg_class AS c WHERE c.oid = ANY (ARRAY[s.queue, s.dead_letter_table, s.source]::oid[])),
+		(SELECT (p.xmin, p.ctid, p.pronamespace::regnamespace, has_function_privilege(owner, p.oid, 'EXECUTE'),
+				has_schema_privilege(owner, p.pronamespace, 'USAGE'))
+			FROM pg_proc AS p WHERE p.oid = s.handler_oid)), 'UTF8')), 'hex');
+END $$;
 
--- Let a subscription's owner regenerate its functions, because the table or the handler may have changed.
-CREATE FUNCTION ruststream.internal_refresh(
-	subscription text, caller ruststream.internal_role DEFAULT current_user, rehearses boolean DEFAULT false)
-RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+/*
+ * Check a subscription and generate its functions.  Return it, with the OID of a handler that was created again.
+ * Errors: those of internal_check_deliverable.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_generate(name text)
+RETURNS ruststream.subscription
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription, caller);
-	found_handler oid := ruststream.internal_handler_of(s);
+	-- The lock keeps two sessions from replacing one function, and from generating outdated code.
+	s ruststream.subscription := ruststream.internal_subscription_locked(name);
+	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	parts jsonb;
+	function record;
 BEGIN
-	IF s.handler_oid <> 0 AND found_handler = 0 THEN
-		RAISE undefined_function USING
-			MESSAGE = format('the handler of subscription "%s" does not exist: %s', s.name, s.handler),
-			HINT = 'Let the role that owned the function create it again, or name another handler with ruststream.alter_subscription(.., handler => ..).';
-	ELSIF found_handler <> s.handler_oid THEN
-		UPDATE ruststream.subscription AS o SET handler_oid = found_handler WHERE o.id = s.id;
-		s.handler_oid := found_handler;
+	IF s.handler_oid <> ruststream.internal_handler_of(s) THEN
+		s.handler_oid := ruststream.internal_handler_of(s);
+		s := ruststream.internal_store_subscription(s);
 	END IF;
-	PERFORM ruststream.internal_generate(s, ruststream.internal_queue_found(s.queue), rehearses);
+	PERFORM ruststream.internal_check_deliverable(s, queue);
+	parts := ruststream.internal_queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream.internal_handler_parts(s, queue) ELSE '{}' END;
+	FOR function IN SELECT * FROM ruststream.internal_templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
+		-- The table may have columns with the names of our variables.
+		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id), function.signature,
+			E'#variable_conflict use_variable\n' || ruststream.internal_fill(function.body, parts));
+	END LOOP;
+	IF s.source IS NOT NULL THEN
+		PERFORM ruststream.internal_follow(s);
+	ELSIF s.queue = 'ruststream.schedule'::regclass AND ruststream.internal_recall(s.id, 'key') IS NULL THEN
+		PERFORM ruststream.internal_remember(s.id, 'key', '');
+	END IF;
+	PERFORM ruststream.internal_remember(s.id, 'checked', ruststream.internal_fingerprint(s, queue));
+	RETURN s;
+END $$;
+
+/*
+ * Lock a subscription's table, and check that the caller may run its code.  Return true if its functions are current.
+ * Errors: 55P03 if the table is locked and "waits" is false, 42501, 42P01 the table was dropped.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_open(s ruststream.subscription, queue ruststream.queue, waits boolean)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	label text := ruststream.internal_only(s.queue);
+BEGIN
+	IF label IS NULL THEN
+		RAISE undefined_table USING MESSAGE = format('the table of subscription "%s" does not exist any more', s.name),
+			HINT = format('Run SELECT ruststream.unsubscribe(%L).', s.name);
+	END IF;
+	BEGIN
+		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s', label, CASE WHEN NOT waits THEN ' NOWAIT' END);
+	EXCEPTION
+		WHEN undefined_table OR invalid_schema_name OR wrong_object_type THEN
+			NULL;
+	END;
+	-- The session for which we have waited may have renamed or dropped the table.
+	IF label IS DISTINCT FROM ruststream.internal_only(s.queue) THEN
+		RETURN ruststream.internal_open(s, queue, waits);
+	END IF;
+	PERFORM ruststream.internal_check_caller(ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	RETURN coalesce(ruststream.internal_recall(s.id, 'checked') = ruststream.internal_fingerprint(s, queue), false);
+END $$;
+
+-- Return a subscription that is ready for this transaction.  Errors: those of internal_open and internal_generate.
+CREATE OR REPLACE FUNCTION ruststream.internal_prepare(s ruststream.subscription, queue ruststream.queue)
+RETURNS ruststream.subscription
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT ruststream.internal_open(s, queue, true) THEN
+		s := ruststream.internal_generate(s.name);
+		PERFORM ruststream.internal_check_caller('{}', s.handler_oid);
+	END IF;
+	RETURN s;
 END $$;

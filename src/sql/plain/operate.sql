@@ -3,7 +3,7 @@
  */
 
 -- Check the arguments of purge, and return its statement.
-CREATE FUNCTION ruststream.internal_purging(queue regclass, older_than interval)
+CREATE OR REPLACE FUNCTION ruststream.internal_purging(queue regclass, older_than interval)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -23,7 +23,7 @@ BEGIN
 		ruststream.internal_label(queue), q.id_column, q.processed_at_column, to_json(clock_timestamp() - older_than) #>> '{}');
 END $$;
 
-CREATE FUNCTION ruststream.purge(queue regclass, older_than interval)
+CREATE OR REPLACE FUNCTION ruststream.purge(queue regclass, older_than interval)
 RETURNS bigint
 LANGUAGE sql STRICT
 AS $$

@@ -3,7 +3,7 @@
  */
 
 -- Check the arguments of publish, and return its statement.
-CREATE FUNCTION ruststream.internal_publishing(
+CREATE OR REPLACE FUNCTION ruststream.internal_publishing(
 	queue regclass, payload text, group_name text, priority bigint, delay interval, headers jsonb, partition_key text)
 RETURNS text
 LANGUAGE plpgsql
@@ -55,7 +55,7 @@ BEGIN
 		WHERE v.column_name IS NOT NULL);
 END $$;
 
-CREATE FUNCTION ruststream.publish(
+CREATE OR REPLACE FUNCTION ruststream.publish(
 	queue regclass,
 	payload jsonb,
 	group_name text DEFAULT NULL,

@@ -3,7 +3,7 @@
  */
 
 -- Return the column that has a role, or NULL.
-CREATE FUNCTION ruststream.internal_role(queue ruststream.queue, role text)
+CREATE OR REPLACE FUNCTION ruststream.internal_role(queue ruststream.queue, role text)
 RETURNS name
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -11,7 +11,7 @@ AS $$
 SELECT (to_jsonb(queue) ->> (role || '_column'))::name;
 $$;
 
-CREATE FUNCTION ruststream.internal_form(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_form(queue ruststream.queue)
 RETURNS ruststream.form
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -28,7 +28,7 @@ END $$;
  * Return CREATE INDEX commands for the missing indexes that claims need.  With these indexes, a
  * claim never sorts, and never reads finished rows.
  */
-CREATE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
 RETURNS SETOF text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -67,7 +67,7 @@ BEGIN
 END $$;
 
 -- Return a table's qualified name, regardless of the search path.
-CREATE FUNCTION ruststream.internal_label(relation oid)
+CREATE OR REPLACE FUNCTION ruststream.internal_label(relation oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -79,7 +79,7 @@ BEGIN
 END $$;
 
 -- Return the types that columns of each role may have.
-CREATE FUNCTION ruststream.internal_roles()
+CREATE OR REPLACE FUNCTION ruststream.internal_roles()
 RETURNS TABLE (name text, types regtype[])
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -98,23 +98,8 @@ VALUES
 	('payload', NULL);
 $$;
 
--- Find a column that no longer fits its role, because it was dropped, renamed or altered after attach_queue.
-CREATE FUNCTION ruststream.internal_unfit_column(queue ruststream.queue)
-RETURNS name
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT min(u.name) FROM (
-	SELECT c.name FROM ruststream.internal_roles() AS r CROSS JOIN LATERAL ruststream.internal_role(queue, r.name) AS c (name)
-		CROSS JOIN LATERAL ruststream.internal_column_type(queue.relation, c.name) AS t (type)
-	WHERE c.name IS NOT NULL AND (t.type IS NULL OR t.type <> ALL (r.types))
-	UNION ALL
-	SELECT m[1]::name FROM regexp_matches(queue.lock_key, '\{\{|\}\}|\{([^{}]+)\}', 'g') AS m
-	WHERE ruststream.internal_column_type(queue.relation, m[1]::name) IS NULL) AS u;
-$$;
-
 -- Refuse a description that contradicts itself or its table.
-CREATE FUNCTION ruststream.internal_check_queue(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_check_queue(queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -154,13 +139,11 @@ BEGIN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'fifo cannot be combined with partition keys', HINT = 'Leave out one of them.';
 	END IF;
-	IF queue.isolation IS NOT NULL AND queue.isolation NOT IN ('read committed', 'repeatable read') THEN
+	IF queue.isolation NOT IN ('read committed', 'repeatable read', 'serializable') THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a queue cannot be served at %s', queue.isolation),
-			DETAIL = CASE WHEN queue.isolation = 'serializable'
-				THEN 'A serialization failure at COMMIT would abort the whole CALL of ruststream.work or ruststream.drain.'
-				ELSE 'PostgreSQL has no such level, or treats it as read committed.' END,
-			HINT = 'Use ''read committed'' or ''repeatable read''.';
+			DETAIL = 'PostgreSQL has no such level, or treats it as read committed.',
+			HINT = 'Use ''read committed'', ''repeatable read'' or ''serializable''.';
 	END IF;
 
 	FOR role IN
@@ -220,7 +203,7 @@ END $$;
  * Return the expression that renders a queue's lock key for its row "q".  In a template, a column's name
  * stands in braces, and a doubled brace is a brace.
  */
-CREATE FUNCTION ruststream.internal_lock_key(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_lock_key(queue ruststream.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -261,11 +244,11 @@ BEGIN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'a lock key must not be empty', HINT = 'Write a template such as ''jobs-{id}''.';
 	END IF;
-	RETURN format('concat(%s)', array_to_string(pieces, ', '));
+	RETURN format('pg_catalog.concat(%s)', array_to_string(pieces, ', '));
 END $$;
 
 -- Implement create_queue.  This gets the caller's search path as an argument.
-CREATE FUNCTION ruststream.internal_create_queue(
+CREATE OR REPLACE FUNCTION ruststream.internal_create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
 	keep_processed boolean, payload_type regtype, lock_key text, isolation text)
 RETURNS regclass
@@ -331,7 +314,7 @@ BEGIN
 END $$;
 
 -- Attach a table that has the standard columns, and create its missing indexes.
-CREATE FUNCTION ruststream.internal_attach_new(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_attach_new(queue ruststream.queue)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -353,7 +336,7 @@ BEGIN
 	RETURN queue.relation;
 END $$;
 
-CREATE FUNCTION ruststream.internal_attach(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_attach(queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -365,7 +348,7 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', queue.relation);
 	END IF;
 	PERFORM ruststream.internal_check_queue(queue);
-	PERFORM ruststream.internal_delete_dropped();
+	PERFORM ruststream.internal_sweep();
 	-- Check each subscription against the new description, and generate its functions again.
 	PERFORM ruststream.alter_subscription(s.name) FROM unnest(ruststream.internal_store_queue(queue)) AS s (name);
 	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
@@ -375,7 +358,7 @@ BEGIN
 	END LOOP;
 END $$;
 
-CREATE FUNCTION ruststream.create_queue(
+CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	name text,
 	form ruststream.form DEFAULT 'row_lock',
 	groups boolean DEFAULT false,
@@ -392,7 +375,7 @@ SELECT ruststream.internal_create_queue(pg_catalog.current_setting('search_path'
 	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation);
 $$;
 
-CREATE FUNCTION ruststream.attach_queue(
+CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	queue regclass,
 	id_column name,
 	group_column name DEFAULT NULL,
@@ -430,7 +413,7 @@ BEGIN
 		headers_column, payload_column, lock_key, translate(lower(isolation), '_', ' '), coalesce(wake, true), published_at_column));
 END $$;
 
-CREATE FUNCTION ruststream.detach_queue(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -442,9 +425,10 @@ BEGIN
 	FOREACH name IN ARRAY ruststream.internal_delete_queue(queue) LOOP
 		RAISE NOTICE 'subscription "%" was deleted with its queue', name;
 	END LOOP;
+	PERFORM ruststream.internal_sweep();
 END $$;
 
-CREATE FUNCTION ruststream.wake()
+CREATE OR REPLACE FUNCTION ruststream.wake()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

@@ -3,18 +3,18 @@
  */
 
 -- Return the subscriptions that use this dead-letter destination and that the caller may manage.
-CREATE FUNCTION ruststream.internal_of_dead_letter(
-	source text, source_table regclass, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_of_dead_letter(
+	source text, source_table regclass)
 RETURNS SETOF ruststream.subscription
-LANGUAGE sql STABLE SECURITY DEFINER
+LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT s.* FROM ruststream.subscription AS s
-WHERE (s.dead_letter_group = $1 OR s.dead_letter_table = $2::oid) AND ruststream.internal_may_manage(s, caller);
+WHERE (s.dead_letter_group = $1 OR s.dead_letter_table = $2::oid);
 $$;
 
 -- Return the column values that reset a redriven row, as if it had just been published.
-CREATE FUNCTION ruststream.internal_fresh(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_fresh(queue ruststream.queue)
 RETURNS jsonb
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -33,7 +33,7 @@ $$;
  * Move each row to the origin in its headers, otherwise to the named subscription, otherwise to the
  * only subscription that uses this destination.
  */
-CREATE FUNCTION ruststream.internal_redrive(path text, source text, max_rows bigint, subscription text, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_redrive(path text, source text, max_rows bigint, subscription text, id text)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -110,7 +110,7 @@ BEGIN
 	RETURN moved;
 END $$;
 
-CREATE FUNCTION ruststream.internal_require_origin(id text, origin text)
+CREATE OR REPLACE FUNCTION ruststream.internal_require_origin(id text, origin text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -123,7 +123,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE FUNCTION ruststream.redrive(
+CREATE OR REPLACE FUNCTION ruststream.redrive(
 	source text,
 	max_rows bigint DEFAULT NULL,
 	subscription text DEFAULT NULL,
@@ -134,7 +134,7 @@ AS $$
 SELECT ruststream.internal_redrive(pg_catalog.current_setting('search_path'), source, max_rows, subscription, id);
 $$;
 
-CREATE FUNCTION ruststream.dead_letters(
+CREATE OR REPLACE FUNCTION ruststream.dead_letters(
 	subscription text,
 	max_rows integer DEFAULT 100,
 	OUT id text,
@@ -153,11 +153,8 @@ DECLARE
 BEGIN
 	IF source IS NULL THEN
 		RETURN;
-	ELSIF NOT ruststream.internal_may_count(source) OR ruststream.internal_unfit_column(queue) IS NOT NULL THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = format('the dead letters in table %s are not shown', ruststream.internal_label(source)),
-			DETAIL = 'You lack a privilege to read the table, or reading it could run code of another role.';
 	END IF;
+	PERFORM ruststream.internal_check_caller(ARRAY[source]);
 	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
 		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT %7$L) AS q',
 		queue.id_column,

@@ -4,7 +4,7 @@
  */
 
 -- Read a field of a cron expression: the values that it allows.  Day 0 is the last one of the month.
-CREATE FUNCTION ruststream.internal_read_field(field text, first integer, last integer, names text[], problem text)
+CREATE OR REPLACE FUNCTION ruststream.internal_read_field(field text, first integer, last integer, names text[], problem text)
 RETURNS integer[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -54,7 +54,7 @@ BEGIN
 END $$;
 
 -- Read an interval in seconds.
-CREATE FUNCTION ruststream.internal_read_interval(schedule text, general_problem text)
+CREATE OR REPLACE FUNCTION ruststream.internal_read_interval(schedule text, general_problem text)
 RETURNS bigint
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -91,7 +91,7 @@ BEGIN
 END $$;
 
 -- Return the next time of a schedule.  Skip the times within its earlier pauses.
-CREATE FUNCTION ruststream.internal_next_run(row_of ruststream.schedule, after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream.internal_next_run(row_of ruststream.schedule, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -107,7 +107,7 @@ END $$;
 
 -- Unless catch_up is set, advance run_at to the latest time that is due, and count the earlier times as
 -- missed.
-CREATE FUNCTION ruststream.internal_newest_run(row_of ruststream.schedule, now timestamptz)
+CREATE OR REPLACE FUNCTION ruststream.internal_newest_run(row_of ruststream.schedule, now timestamptz)
 RETURNS ruststream.schedule
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -125,9 +125,9 @@ BEGIN
 END $$;
 
 -- Attach the table of schedules as a queue, unless it is attached already.
-CREATE FUNCTION ruststream.internal_attach_schedules()
+CREATE OR REPLACE FUNCTION ruststream.internal_attach_schedules()
 RETURNS void
-LANGUAGE sql SECURITY DEFINER
+LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
@@ -137,16 +137,16 @@ VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt',
 ON CONFLICT DO NOTHING;
 $$;
 
-CREATE FUNCTION ruststream.internal_store_schedule(
-	name text, schedule text, time_zone text, catch_up boolean, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_store_schedule(
+	name text, schedule text, time_zone text, catch_up boolean)
 RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	next_time timestamptz := ruststream.internal_next_time(schedule, time_zone, clock_timestamp());
 BEGIN
-	PERFORM ruststream.internal_schedule_found(name, caller);
+	PERFORM ruststream.internal_schedule_found(name);
 	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
 		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
 		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
@@ -154,13 +154,13 @@ BEGIN
 END $$;
 
 -- Raise an error unless the schedule exists and the caller may manage it.
-CREATE FUNCTION ruststream.internal_schedule_found(name text, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_schedule_found(name text)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(name, caller);
+	s ruststream.subscription := ruststream.internal_subscription_of(name);
 BEGIN
 	IF s.queue IS DISTINCT FROM 'ruststream.schedule'::regclass THEN
 		RAISE undefined_object USING
@@ -169,7 +169,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE FUNCTION ruststream.internal_schedule(
+CREATE OR REPLACE FUNCTION ruststream.internal_schedule(
 	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
@@ -191,13 +191,13 @@ BEGIN
 END $$;
 
 -- If the subscription belongs to a schedule, record its pause or resumption.  Runs in between are skipped.
-CREATE FUNCTION ruststream.internal_note_pause(name text, pause boolean, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_note_pause(name text, pause boolean)
 RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(name, caller);
+	s ruststream.subscription := ruststream.internal_subscription_of(name);
 	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 BEGIN
 	IF s.paused <> pause OR is_copied THEN
@@ -205,30 +205,21 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE FUNCTION ruststream.internal_may_manage_schedule(name text, caller ruststream.internal_role DEFAULT current_user)
-RETURNS boolean
-LANGUAGE sql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce((SELECT ruststream.internal_may_manage(s, caller) FROM ruststream.subscription AS s
-	WHERE s.name = $1 AND s.queue = 'ruststream.schedule'::regclass), false);
-$$;
-
-CREATE FUNCTION ruststream.internal_add_run(name text, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_add_run(name text)
 RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
 BEGIN
-	PERFORM ruststream.internal_schedule_found(name, caller);
+	PERFORM ruststream.internal_schedule_found(name);
 	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
 	INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due)
 		VALUES (ruststream.internal_single_run_id($1, now), $1, false, now, now);
 END $$;
 
-CREATE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -302,15 +293,7 @@ BEGIN
 	RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = 'No month has such a day.';
 END $$;
 
-CREATE FUNCTION ruststream.internal_owns_schedule(name text)
-RETURNS boolean
-LANGUAGE sql STABLE STRICT
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ruststream.internal_may_manage_schedule(name);
-$$;
-
-CREATE FUNCTION ruststream.internal_settle_schedule()
+CREATE OR REPLACE FUNCTION ruststream.internal_settle_schedule()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -353,7 +336,7 @@ BEGIN
 	RETURN new;
 END $$;
 
-CREATE FUNCTION ruststream.schedule(
+CREATE OR REPLACE FUNCTION ruststream.schedule(
 	name text,
 	schedule text,
 	handler text,
@@ -376,17 +359,17 @@ SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), r
 		'poll_interval', '1 min', 'deliveries_per_commit', 1, 'max_commit_wait', '10 ms', 'coalescing', false));
 $$;
 
-CREATE FUNCTION ruststream.run_now(name text)
+CREATE OR REPLACE FUNCTION ruststream.run_now(name text)
 RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_add_run(name);
 $$;
 
-CREATE FUNCTION ruststream.unschedule(name text)
+CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)
 RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_schedule_found(name);
-SELECT ruststream.internal_delete_subscription(name);
+SELECT ruststream.unsubscribe(name);
 $$;

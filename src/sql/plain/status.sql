@@ -1,158 +1,161 @@
 /*
  * The functions that the views call.
+ *
+ * Three of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs its
+ * policies, and even planning evaluates calls in its indexes and constraints.  That code must not run with the reader's
+ * privileges, and a role that monitors the queues should not need to read their rows.
  */
 
--- Return the reason why a subscription cannot deliver, or NULL.
-CREATE FUNCTION ruststream.internal_problem(s ruststream.subscription)
-RETURNS text
-LANGUAGE sql STABLE
+-- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.
+CREATE OR REPLACE VIEW ruststream.internal_subscription WITH (security_barrier) AS
+SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused,
+	NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS copied,
+	pg_get_userbyid(n.nspowner) AS owner,
+	coalesce(s.group_name, s.name) AS group_name,
+	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
+	pg_has_role(n.nspowner, 'USAGE') AS is_member,
+	coalesce(cardinality(s.set_aside), 0) AS set_aside,
+	s.handler = '' AS is_claimed,
+	pg_has_role(n.nspowner, 'USAGE') AS is_own
+FROM ruststream.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
+WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
+OFFSET 0;
+
+-- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
+CREATE OR REPLACE FUNCTION ruststream.internal_problem(s ruststream.subscription, queue ruststream.queue, OUT problem text, OUT hint text)
+RETURNS record
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE
-	WHEN NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) THEN 'its table does not exist any more'
-	WHEN ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)) IS NOT NULL
-		THEN format('column "%s" of table %s was dropped or altered', ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)),
-			ruststream.internal_label(s.queue))
-	WHEN s.handler_oid <> 0 AND ruststream.internal_handler_of(s) = 0 THEN format('function "%s" does not exist', s.handler)
-	WHEN NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = coalesce(s.source, s.queue)) THEN 'the table that it follows does not exist any more'
-	WHEN array_position(ruststream.internal_current_columns(s, s.source_key, s.source_key_numbers), NULL) IS NOT NULL
-		THEN format('table %s has lost a column of the key that subscription "%s" follows', ruststream.internal_label(s.source), s.name)
-END;
-$$;
+BEGIN
+	PERFORM ruststream.internal_check_superuser(ruststream.internal_owner(), ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	IF ruststream.internal_recall(s.id, 'checked') IS DISTINCT FROM ruststream.internal_fingerprint(s, queue) THEN
+		s.handler_oid := ruststream.internal_handler_of(s);
+		PERFORM ruststream.internal_check_deliverable(s, queue);
+	END IF;
+EXCEPTION
+	WHEN OTHERS THEN
+		GET STACKED DIAGNOSTICS problem = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
+END $$;
 
 /*
- * Count a subscription's rows, up to 10,000.  Skip a table if the caller may not read it, or if
- * reading it could run arbitrary code.
+ * Return false if the session belongs to another role and has temporary objects.  A SECURITY DEFINER function must not
+ * read a queue then, because a policy's function could find these objects by name, and run them as the owner.
  */
-CREATE FUNCTION ruststream.internal_count_rows(id integer, OUT ready bigint, OUT waiting bigint, OUT dead bigint,
-	OUT capped boolean, OUT oldest interval, OUT problem text, OUT blocker text)
-RETURNS record
-LANGUAGE plpgsql
-SET lock_timeout = '100ms'
+CREATE OR REPLACE FUNCTION ruststream.internal_may_read()
+RETURNS boolean
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN pg_my_temp_schema() = 0 OR pg_has_role(coalesce(nullif(current_setting('role'), 'none'), session_user), current_user, 'USAGE');
+END $$;
+
+-- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
+CREATE OR REPLACE FUNCTION ruststream.internal_counting(s ruststream.subscription, queue ruststream.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	due text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
+BEGIN
+	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
+			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
+		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since FROM %5$s AS q WHERE %6$s LIMIT 10000) AS c',
+		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM ' || coalesce(ruststream.internal_only(s.dead_letter_table),
+			ruststream.internal_only(s.queue) || ' AS q WHERE q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
+				|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
+			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT') THEN ' LIMIT 10000) AS d)' END, 'NULL::bigint'),
+		due, CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), ruststream.internal_only(s.queue), ruststream.internal_own_rows(s, queue));
+END $$;
+
+-- Count the waiting rows of a subscription, up to 10,000, or return the problem that stops it.
+CREATE OR REPLACE FUNCTION ruststream.internal_depth(
+	subscription_id integer,
+	OUT ready bigint,
+	OUT waiting bigint,
+	OUT dead bigint,
+	OUT capped boolean,
+	OUT oldest interval,
+	OUT problem text,
+	OUT blocker text)
+RETURNS record
+LANGUAGE plpgsql STRICT SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '10 ms'
 AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
-	s ruststream.subscription := ruststream.internal_subscription_by_id(id);
+	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = subscription_id);
 	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	query text;
 	since timestamptz;
 BEGIN
-	problem := ruststream.internal_problem(s);
-	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
+	IF s.id IS NULL THEN
 		RETURN;
 	END IF;
-	capped := false;
-	-- Do not count if a column's type no longer fits, because that type's casts and operators could run any
-	-- code.
-	IF NOT ruststream.internal_may_count(queue.relation) OR ruststream.internal_unfit_column(queue) IS NOT NULL THEN
+	problem := (ruststream.internal_problem(s, queue)).problem;
+	IF problem IS NOT NULL THEN
 		RETURN;
 	END IF;
-	EXECUTE format('SELECT count(*) FILTER (WHERE c.due IS NULL OR c.due <= $1), count(*) FILTER (WHERE c.due > $1),
-			min(c.since) FILTER (WHERE c.since <= $1 AND isfinite(c.since))
-		FROM (SELECT %1$s AS due, coalesce(%1$s, %2$s) AS since FROM %3$s AS q WHERE %4$s LIMIT 10000) AS c',
-		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::timestamptz'), coalesce('q.' || quote_ident(queue.published_at_column), 'NULL::timestamptz'),
-		ruststream.internal_label(queue.relation), ruststream.internal_own_rows(s, queue))
-		INTO ready, waiting, since USING now;
-	oldest := now - since;
-	IF s.dead_letter_group IS NOT NULL THEN
-		EXECUTE format('SELECT count(*) FROM (SELECT FROM %s AS q WHERE q.%I = %L%s LIMIT 10000) AS c',
-			ruststream.internal_label(queue.relation), queue.group_column, s.dead_letter_group,
-			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL') INTO dead;
-	ELSIF ruststream.internal_may_count(s.dead_letter_table) THEN
-		EXECUTE format('SELECT count(*) FROM (SELECT FROM %s LIMIT 10000) AS c',
-			ruststream.internal_label(s.dead_letter_table)) INTO dead;
+	problem := ruststream.internal_recall(s.id, 'problem');
+	-- Take the lock that a delivery needs.  The error below releases it.
+	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream.internal_only(s.queue));
+	IF ruststream.internal_may_read() THEN
+		query := ruststream.internal_counting(s, queue);
+		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
+		EXECUTE query INTO ready, waiting, since, dead USING now;
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
+		capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
 	END IF;
-	capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
+	RAISE SQLSTATE 'RS000';
 EXCEPTION
+	WHEN SQLSTATE 'RS000' THEN
+		NULL;
 	WHEN lock_not_available THEN
 		blocker := 'another session has locked a table of the subscription';
-	WHEN OTHERS THEN
-		problem := coalesce(problem, SQLERRM);
+	WHEN OTHERS OR assert_failure THEN
+		problem := SQLERRM;
 END $$;
 
-/*
- * Return true if the caller may read a table, and reading it runs no code of another role.  Even planning
- * can run code, because the planner evaluates calls with constant arguments in indexes, constraints,
- * statistics and partition keys.
- */
-CREATE FUNCTION ruststream.internal_may_count(relation oid)
-RETURNS boolean
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-WITH member AS (SELECT relation AS id UNION SELECT t.relid FROM pg_partition_tree(relation) AS t)
-SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND NOT c.relrowsecurity
-		AND has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(c.relnamespace, 'USAGE'))
-	AND NOT EXISTS (SELECT FROM member AS m JOIN pg_class AS c ON c.oid = m.id
-		WHERE c.relkind NOT IN ('r', 'p') OR c.relkind = 'r' AND c.relhassubclass)
-	AND (EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND c.relowner = ruststream.internal_caller())
-		OR NOT EXISTS (SELECT FROM member AS m
-			CROSS JOIN LATERAL (
-				SELECT 'pg_class'::regclass, m.id
-				UNION ALL SELECT 'pg_class'::regclass, i.indexrelid FROM pg_index AS i WHERE i.indrelid = m.id
-				UNION ALL SELECT 'pg_constraint'::regclass, c.oid FROM pg_constraint AS c WHERE c.conrelid = m.id
-				UNION ALL SELECT 'pg_statistic_ext'::regclass, e.oid FROM pg_statistic_ext AS e WHERE e.stxrelid = m.id) AS o (catalog, id)
-			JOIN pg_depend AS d ON d.classid = o.catalog AND d.objid = o.id
-			WHERE d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)));
-$$;
-
--- Return the subscriptions that the caller may see: those of its roles, or all for members of pg_monitor.
-CREATE FUNCTION ruststream.internal_known_subscriptions(caller ruststream.internal_role DEFAULT current_user)
-RETURNS SETOF ruststream.subscription
-LANGUAGE sql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT s.* FROM ruststream.subscription AS s
-WHERE pg_has_role(caller, 'pg_monitor', 'USAGE') OR ruststream.internal_may_manage(s, caller);
-$$;
-
-CREATE FUNCTION ruststream.internal_subscription_by_id(id integer)
-RETURNS ruststream.subscription
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT s FROM ruststream.internal_known_subscriptions() AS s WHERE s.id = $1;
-$$;
-
-/*
- * Counters of outcomes and failures, by name.  Each session inserts its own rows, so counting never
- * waits for a lock.  Occasionally a session merges the rows that are not locked.
- */
-CREATE TABLE ruststream.internal_counter (
-	subscription_id integer NOT NULL,
-	counts jsonb NOT NULL,
-	since timestamptz NOT NULL
-);
-
-CREATE FUNCTION ruststream.internal_count(subscription text, words text[], acked bigint, caller ruststream.internal_role DEFAULT current_user)
+-- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.
+CREATE OR REPLACE FUNCTION ruststream.internal_count(subscription_id integer, events text[], acked bigint)
 RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	counted integer := (ruststream.internal_subscription_found(subscription, caller)).id;
 BEGIN
 	INSERT INTO ruststream.internal_counter
-	SELECT counted, jsonb_object_agg(a.key, a.value), clock_timestamp()
-	FROM (SELECT w.word AS key, count(*) AS value FROM unnest(words) AS w (word) GROUP BY w.word
-		  UNION ALL SELECT 'acked', acked) AS a;
-	IF random() < 0.01 THEN
-		BEGIN
+	SELECT $1, jsonb_object_agg(a.name, a.count), clock_timestamp()
+	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
+	-- At higher levels, the reads would make the transactions of workers fail.  They leave the cleanup to the next one.
+	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
+		RETURN;
+	END IF;
+	BEGIN
+		DELETE FROM ruststream.failure_history AS f WHERE events IS NOT NULL AND f.id = ANY (ARRAY(
+			SELECT o.id FROM ruststream.failure_history AS o WHERE o.subscription_id = $1 AND o.id < (
+				SELECT h.id FROM ruststream.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
+			FOR UPDATE SKIP LOCKED));
+		IF random() < 0.02 THEN
 			WITH found AS (
 				DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
-					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = counted FOR UPDATE SKIP LOCKED))
+					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = $1 FOR UPDATE SKIP LOCKED))
 				RETURNING c.*)
 			INSERT INTO ruststream.internal_counter
-			SELECT counted, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
-		EXCEPTION
-			WHEN serialization_failure THEN
-				NULL; -- another session has merged the rows
-		END;
-	END IF;
+			SELECT $1, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+		END IF;
+	EXCEPTION
+		WHEN serialization_failure THEN
+			NULL; -- another session has deleted the rows
+	END;
 END $$;
 
 -- Return the sums of an array of counts, by name.
-CREATE FUNCTION ruststream.internal_sum(counts jsonb)
+CREATE OR REPLACE FUNCTION ruststream.internal_sum(counts jsonb)
 RETURNS jsonb
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -162,51 +165,7 @@ FROM (SELECT e.key, sum(e.value::bigint) AS total
 	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
 $$;
 
--- Return the counters of each subscription, summed over all sessions.
-CREATE FUNCTION ruststream.internal_counts(caller ruststream.internal_role DEFAULT current_user)
-RETURNS TABLE (subscription_id integer, counts jsonb, since timestamptz)
-LANGUAGE sql STABLE SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT c.subscription_id, ruststream.internal_sum(jsonb_agg(c.counts)), min(c.since)
-FROM ruststream.internal_counter AS c JOIN ruststream.internal_known_subscriptions(caller) AS s ON s.id = c.subscription_id
-GROUP BY c.subscription_id;
-$$;
-
-CREATE FUNCTION ruststream.internal_reset_stats(subscription text, caller ruststream.internal_role DEFAULT current_user)
-RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF subscription IS NOT NULL THEN
-		PERFORM ruststream.internal_subscription_found(subscription, caller);
-	END IF;
-	WITH gone AS (
-		DELETE FROM ruststream.internal_counter AS c USING ruststream.subscription AS s
-		WHERE s.id = c.subscription_id AND s.name = coalesce(internal_reset_stats.subscription, s.name) AND ruststream.internal_may_manage(s, caller)
-		RETURNING c.subscription_id)
-	INSERT INTO ruststream.internal_counter SELECT DISTINCT g.subscription_id, '{}'::jsonb, clock_timestamp() FROM gone AS g;
-END $$;
-
-CREATE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
-RETURNS boolean
-LANGUAGE plpgsql STRICT
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
-		AND catalog = 'ruststream.subscription'::regclass AND system_identifier = ruststream.internal_system_identifier();
-END $$;
-
-CREATE FUNCTION ruststream.internal_no_workers(subscription_id integer)
-RETURNS text
-LANGUAGE sql
-AS $$
-SELECT 'plain'::pg_catalog.text;
-$$;
-
-CREATE FUNCTION ruststream.internal_counters(
+CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT subscription_id integer,
 	OUT workers integer,
 	OUT deliveries bigint,
@@ -226,23 +185,84 @@ CREATE FUNCTION ruststream.internal_counters(
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
+LANGUAGE sql SECURITY DEFINER ROWS 10
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT c.subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
+	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, NULL::text, NULL::text, false, c.since
+FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since
+	  FROM ruststream.internal_counter AS o GROUP BY o.subscription_id) AS c
+	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0, "dead_letter": 0,
+			"failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}' || coalesce(c.counts, '{}'))
+		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint, dead_letter bigint,
+			failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
+$$;
+
+CREATE OR REPLACE FUNCTION ruststream.reset_stats(subscription text DEFAULT NULL)
+RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT c.subscription_id, 0, n.ack + n.retry + n.retry_after + n.discard + n.dead_letter, n.ack, n.retry, n.retry_after,
-	n.discard, n.dead_letter, n.error + n.decode_error + n.settle_error, n.decode_error, n.settle_error, n.transient, n.lost,
-	NULL::double precision, NULL::text, NULL::text, false, c.since
-FROM ruststream.internal_counts() AS c
-	CROSS JOIN LATERAL (
-		SELECT coalesce(r.ack, 0) + coalesce(r.acked, 0) AS ack, coalesce(r.retry, 0) AS retry, coalesce(r.retry_after, 0) AS retry_after,
-			coalesce(r.discard, 0) AS discard, coalesce(r.dead_letter, 0) AS dead_letter, coalesce(r.error, 0) AS error,
-			coalesce(r.decode_error, 0) AS decode_error, coalesce(r.settle_error, 0) + coalesce(r.stays, 0) AS settle_error,
-			coalesce(r.transient, 0) AS transient, coalesce(r.lease_lost, 0) AS lost
-		FROM jsonb_to_record(c.counts) AS r (ack bigint, acked bigint, retry bigint, retry_after bigint, discard bigint, dead_letter bigint,
-			error bigint, decode_error bigint, settle_error bigint, stays bigint, transient bigint, lease_lost bigint)) AS n;
+SELECT ruststream.internal_subscription_found($1) WHERE $1 IS NOT NULL;
+DELETE FROM ruststream.internal_counter AS c USING ruststream.subscription AS s WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
+INSERT INTO ruststream.internal_counter SELECT s.id, '{}', clock_timestamp() FROM ruststream.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 
-CREATE FUNCTION ruststream.internal_percentiles(
+CREATE OR REPLACE FUNCTION ruststream.internal_no_workers(subscription_id integer)
+RETURNS text
+LANGUAGE sql STABLE
+AS $$
+SELECT 'plain'::pg_catalog.text;
+$$;
+
+-- Return the rows that other sessions have locked or leased, among the first 1,000 of each subscription.
+CREATE OR REPLACE FUNCTION ruststream.internal_workers(
+	OUT pid integer,
+	OUT subscription_id integer,
+	OUT state text,
+	OUT since timestamptz,
+	OUT row_id text,
+	OUT attempt bigint,
+	OUT delivery_since timestamptz,
+	OUT lease_until timestamptz,
+	OUT rows integer)
+RETURNS SETOF record
+LANGUAGE plpgsql SECURITY DEFINER ROWS 10
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '10 ms'
+AS $$
+DECLARE
+	one record;
+	queue ruststream.queue;
+	first_rows jsonb;
+BEGIN
+	FOR one IN SELECT s, q FROM ruststream.subscription AS s JOIN ruststream.queue AS q ON q.relation = s.queue
+		WHERE ruststream.internal_may_read()
+			AND (q.locked_until_column IS NOT NULL OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
+	LOOP
+		queue := one.q;
+		BEGIN
+			CONTINUE WHEN (ruststream.internal_problem(one.s, queue)).problem IS NOT NULL;
+			EXECUTE format('SELECT jsonb_agg(r) FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key, q.xmax AS locker
+					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r WHERE r.locker <> 0 OR r.key IS NOT NULL OR r.lease > clock_timestamp()',
+				queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'), coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::timestamptz'),
+				CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END,
+				ruststream.internal_only(queue.relation), ruststream.internal_own_rows(one.s, queue), ruststream.internal_claim_order(queue)) INTO first_rows;
+		EXCEPTION
+			WHEN OTHERS THEN
+				CONTINUE; -- a locked or altered table must not hide the other subscriptions
+		END;
+		CONTINUE WHEN first_rows IS NULL;
+		RETURN QUERY SELECT l.pid, (one.s).id, 'delivering', a.xact_start, r.id, r.attempt, coalesce(a.xact_start, clock_timestamp()), r.lease, 1
+			FROM jsonb_to_recordset(first_rows) AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
+				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = r.locker
+					OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = r.key)
+				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
+			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp();
+	END LOOP;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_percentiles(
 	OUT subscription_id integer,
 	OUT waiting_p50 interval,
 	OUT waiting_p95 interval,
@@ -259,66 +279,7 @@ BEGIN
 	RETURN;
 END $$;
 
-CREATE FUNCTION ruststream.reset_stats(subscription text DEFAULT NULL)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream.internal_reset_stats(subscription);
-$$;
-
-CREATE FUNCTION ruststream.internal_workers(
-	OUT pid integer,
-	OUT subscription_id integer,
-	OUT state text,
-	OUT since timestamptz,
-	OUT row_id text,
-	OUT attempt bigint,
-	OUT delivery_since timestamptz,
-	OUT lease_until timestamptz,
-	OUT rows integer)
-RETURNS SETOF record
-LANGUAGE plpgsql
-SET lock_timeout = '100ms'
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	s ruststream.subscription;
-BEGIN
-	-- Find claimed rows by their locks and leases, among the first 1,000 rows of each queue.
-	FOR s IN SELECT * FROM ruststream.internal_known_subscriptions() LOOP
-		BEGIN
-			CONTINUE WHEN ruststream.internal_unfit_column(ruststream.internal_queue_of(s.queue)) IS NOT NULL OR NOT ruststream.internal_may_count(s.queue);
-			RETURN QUERY EXECUTE ruststream.internal_fill($template$
-				SELECT l.pid, {subscription}, 'delivering', a.xact_start, q.id, q.attempt::bigint, coalesce(a.xact_start, clock_timestamp()), q.locked_until, 1
-				FROM (SELECT {id}::text AS id, {attempt} AS attempt, {locked_until}::timestamptz AS locked_until, {lock_key} AS lock_key, q.xmax
-					  FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1000) AS q
-					LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = q.xmax
-						OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(q.lock_key, 0))
-					LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
-				WHERE l.pid IS NOT NULL OR q.locked_until > clock_timestamp()$template$, ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
-		EXCEPTION
-			WHEN OTHERS THEN
-				NULL; -- a locked or altered table must not hide the other subscriptions
-		END;
-	END LOOP;
-END $$;
-
-CREATE FUNCTION ruststream.internal_depth(
-	subscription_id integer,
-	OUT ready bigint,
-	OUT waiting bigint,
-	OUT dead bigint,
-	OUT capped boolean,
-	OUT oldest interval,
-	OUT problem text,
-	OUT blocker text)
-RETURNS record
-LANGUAGE sql STRICT
-AS $$
-SELECT * FROM ruststream.internal_count_rows(subscription_id);
-$$;
-
-CREATE FUNCTION ruststream.internal_transaction_plan(
+CREATE OR REPLACE FUNCTION ruststream.internal_transaction_plan(
 	OUT form text,
 	OUT transactional boolean,
 	OUT outcome text,

@@ -5,7 +5,7 @@
  */
 
 -- Return the type of a column.  For a domain, return its base type.
-CREATE FUNCTION ruststream.internal_column_type(relation regclass, name name)
+CREATE OR REPLACE FUNCTION ruststream.internal_column_type(relation regclass, name name)
 RETURNS regtype
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -24,7 +24,7 @@ BEGIN
 END $$;
 
 -- Return true if an argument of one type can be passed for a parameter of another.
-CREATE FUNCTION ruststream.internal_fits(argument oid, parameter oid)
+CREATE OR REPLACE FUNCTION ruststream.internal_fits(argument oid, parameter oid)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -34,7 +34,7 @@ SELECT argument = parameter
 $$;
 
 -- Return the reason why a function cannot be a subscription's handler, or NULL.
-CREATE FUNCTION ruststream.internal_handler_problem(
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_problem(
 	handler oid, s ruststream.subscription, queue ruststream.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
@@ -82,7 +82,7 @@ BEGIN
 END $$;
 
 -- Return the parts of the name in a handler's text.
-CREATE FUNCTION ruststream.internal_handler_names(handler text)
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_names(handler text)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -97,7 +97,7 @@ EXCEPTION
 END $$;
 
 -- Return the function that a handler's text names, with the search path of the subscriber.
-CREATE FUNCTION ruststream.internal_find_handler(
+CREATE OR REPLACE FUNCTION ruststream.internal_find_handler(
 	path text, handler text, s ruststream.subscription, queue ruststream.queue)
 RETURNS regprocedure
 LANGUAGE plpgsql STABLE
@@ -149,7 +149,7 @@ BEGIN
 END $$;
 
 -- Return true if the rows of a partition key share a run.
-CREATE FUNCTION ruststream.internal_coalesces(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_coalesces(s ruststream.subscription)
 RETURNS boolean
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -159,7 +159,7 @@ BEGIN
 END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
-CREATE FUNCTION ruststream.internal_check_subscription(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_check_subscription(s ruststream.subscription, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -173,7 +173,6 @@ DECLARE
 	problem text;
 	hint text;
 	setting record;
-	missing text;
 BEGIN
 	FOR setting IN SELECT * FROM (VALUES
 			('workers', s.workers, 0, 1000),
@@ -247,84 +246,83 @@ BEGIN
 			MESSAGE = 'timeout needs the extension',
 			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',
 			HINT = 'Leave out timeout. statement_timeout limits the whole CALL.';
-	ELSIF level NOT IN ('read committed', 'repeatable read') THEN
+	ELSIF form = 'lease' AND level NOT LIKE 'read %' AND coalesce(s.transactional, true) THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('queue %s cannot be served at %s, the default of this session', label, level),
-			HINT = 'Attach the queue with isolation => ''read committed''.';
-	ELSIF form = 'lease' AND level = 'repeatable read' AND coalesce(s.transactional, true) THEN
-		RAISE feature_not_supported USING
-			MESSAGE = 'a lease queue cannot be delivered transactionally at repeatable read',
+			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
 	END IF;
-	SELECT m INTO missing FROM ruststream.internal_missing_indexes(queue) AS m LIMIT 1;
-	IF missing IS NOT NULL THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('queue %s has no index that serves its claims', label),
-			DETAIL = 'Without it each claim would read the whole table.',
-			HINT = format('Run %s.', missing);
-	END IF;
-	PERFORM ruststream.internal_check_privileges(s, queue);
 	IF s.dead_letter_table IS NOT NULL THEN
-		PERFORM ruststream.internal_check_dead_letter_table(s.dead_letter_table, queue);
+		PERFORM ruststream.internal_check_dead_letter_columns(s.dead_letter_table, queue);
 	END IF;
-	IF level = 'repeatable read' AND form <> 'lease' THEN
+	IF level NOT LIKE 'read %' AND form <> 'lease' THEN
 		RAISE WARNING 'deliveries of queue % at % can fail with serialization errors', label, level
 			USING DETAIL = 'Such deliveries are rolled back and tried again. No row is lost.';
 	END IF;
 END $$;
 
--- Return the privileges that a subscription's owner lacks, each with a message and the GRANT that fixes it.
-CREATE FUNCTION ruststream.internal_missing_privileges(s ruststream.subscription, queue ruststream.queue)
-RETURNS TABLE (problem text, remedy text)
+/*
+ * Return the OID of a subscription's handler.  If the same role has dropped it and created it again, return the new
+ * function.  If it is missing, return the stored OID.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_of(s ruststream.subscription)
+RETURNS oid
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT format('role "%s" lacks the privilege to %s on table %s', s.owner_name, v.privilege, v.relation),
-			format('GRANT %s ON %s TO %I', v.privilege, ruststream.internal_label(v.relation), s.owner_name)
-		FROM (VALUES
-			(queue.relation, 'SELECT'), (queue.relation, 'UPDATE'),
-			(CASE WHEN queue.processed_at_column IS NULL THEN queue.relation END, 'DELETE'),
-			(s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
-		-- Skip ruststream.schedule, because every role has the column privileges that a settlement needs on that table.
-		WHERE v.relation <> 'ruststream.schedule'::regclass AND NOT has_table_privilege(s.owner, v.relation, v.privilege);
-	RETURN QUERY SELECT format('role "%s" may not use schema "%s"', s.owner_name, n.nspname),
-			format('GRANT USAGE ON SCHEMA %I TO %I', n.nspname, s.owner_name)
-		FROM pg_namespace AS n WHERE NOT has_schema_privilege(s.owner, n.oid, 'USAGE') AND n.oid IN (
-			(SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = queue.relation),
-			(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid));
-	RETURN QUERY SELECT format('role "%s" may not execute function %s', s.owner_name, s.handler),
-			format('GRANT EXECUTE ON FUNCTION %s TO %I', s.handler, s.owner_name)
-		WHERE NOT has_function_privilege(s.owner, s.handler_oid, 'EXECUTE');
+	RETURN coalesce(
+		(SELECT p.oid FROM pg_proc AS p WHERE p.oid = s.handler_oid),
+		(SELECT p.oid FROM pg_proc AS p WHERE s.handler <> '' AND p.proowner = s.handler_owner AND p.oid::regprocedure::text = s.handler),
+		s.handler_oid);
 END $$;
 
-CREATE FUNCTION ruststream.internal_check_privileges(s ruststream.subscription, queue ruststream.queue)
+/*
+ * Raise an error if a subscription cannot deliver, whatever its rows are.  Its state is then "broken".  This reads only
+ * the catalog, and internal_fingerprint must cover everything on which the result depends.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_check_deliverable(s ruststream.subscription, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	owner name := ruststream.internal_owner();
 	missing record;
 BEGIN
-	FOR missing IN SELECT * FROM ruststream.internal_missing_privileges(s, queue) LOOP
-		RAISE insufficient_privilege USING MESSAGE = missing.problem, HINT = format('Run %s.', missing.remedy);
+	PERFORM ruststream.internal_check_queue(queue) WHERE s.queue <> 'ruststream.schedule'::regclass;
+	PERFORM ruststream.internal_check_superuser(owner, ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m LOOP
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
+			DETAIL = 'Without it each claim would read the whole table.',
+			HINT = format('Run %s.', missing.index);
 	END LOOP;
-	-- A superuser's subscription needs a table and a handler that superusers own.  Any other owner could run code
-	-- as the superuser.
-	IF (SELECT r.rolsuper FROM pg_roles AS r WHERE r.oid = s.owner) AND EXISTS (
-		SELECT FROM pg_roles AS r WHERE NOT r.rolsuper AND r.oid IN (
-			(SELECT c.relowner FROM pg_class AS c WHERE c.oid = queue.relation),
-			(SELECT p.proowner FROM pg_proc AS p WHERE p.oid = s.handler_oid)))
-	THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = 'a superuser can only subscribe if superusers own the table and the handler',
-			HINT = 'Subscribe as the table''s owner.';
+	IF s.handler_oid <> 0 AND NOT EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
+		RAISE undefined_function USING
+			MESSAGE = format('the handler of subscription "%s" does not exist: %s', s.name, s.handler),
+			HINT = 'Create the function again, or name another handler with ruststream.alter_subscription(.., handler => ..).';
 	END IF;
+	FOR missing IN
+		SELECT format('role "%s" lacks the privilege to %s on table %s', owner, v.privilege, v.relation) AS problem,
+			format('%s ON %s', v.privilege, v.relation) AS privilege
+		FROM (VALUES (s.queue, 'SELECT'), (s.queue, 'UPDATE'), (s.queue, 'DELETE'), (s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
+		WHERE NOT has_table_privilege(owner, v.relation, v.privilege)
+		UNION ALL
+		SELECT format('role "%s" may not use schema "%s"', owner, n.nspname), format('USAGE ON SCHEMA %I', n.nspname)
+		FROM pg_namespace AS n WHERE NOT has_schema_privilege(owner, n.oid, 'USAGE') AND n.oid IN (
+			SELECT c.relnamespace FROM pg_class AS c WHERE c.oid IN (s.queue, s.dead_letter_table)
+			UNION ALL SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid)
+		UNION ALL
+		SELECT format('role "%s" may not execute function %s', owner, s.handler), format('EXECUTE ON FUNCTION %s', s.handler_oid::regprocedure)
+		WHERE NOT has_function_privilege(owner, s.handler_oid, 'EXECUTE')
+	LOOP
+		RAISE insufficient_privilege USING MESSAGE = missing.problem, HINT = format('Run GRANT %s TO %I.', missing.privilege, owner);
+	END LOOP;
 END $$;
 
 -- Check that the dead-letter table has each column of the queue that is not generated, because a move copies them by
 -- name.
-CREATE FUNCTION ruststream.internal_check_dead_letter_table(dead_letter_table regclass, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_check_dead_letter_columns(dead_letter_table regclass, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -352,7 +350,7 @@ END $$;
  * Apply settings to a subscription, check it, store it, and return it.  A session that has set its search
  * path itself expects its handler to run with it.
  */
-CREATE FUNCTION ruststream.internal_apply(
+CREATE OR REPLACE FUNCTION ruststream.internal_apply(
 	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql
@@ -380,10 +378,6 @@ BEGIN
 		END IF;
 	END IF;
 	s := jsonb_populate_record(s, settings);
-	-- Ignore deliveries_per_commit (20 by default) if deliveries cannot share a commit.
-	IF s.batch_size IS NOT NULL OR ruststream.internal_form(queue) <> 'row_lock' THEN
-		s.deliveries_per_commit := 1;
-	END IF;
 	IF handler IS NOT NULL THEN
 		function := ruststream.internal_find_handler(path, handler, s, queue);
 		s.search_path := CASE WHEN path_is_set THEN path END;
@@ -397,10 +391,11 @@ BEGIN
 			HINT = 'Name another handler in the same call.';
 	END IF;
 	PERFORM ruststream.internal_check_subscription(s, queue);
-	RETURN ruststream.internal_store_subscription(s);
+	PERFORM ruststream.internal_store_subscription(s);
+	RETURN ruststream.internal_generate(s.name);
 END $$;
 
-CREATE FUNCTION ruststream.internal_subscribe(
+CREATE OR REPLACE FUNCTION ruststream.internal_subscribe(
 	path text, path_is_set boolean, name text, queue regclass, handler text, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
@@ -412,7 +407,7 @@ BEGIN
 	IF name IS NULL OR queue IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'name and queue must not be null';
 	END IF;
-	PERFORM ruststream.internal_delete_dropped();
+	PERFORM ruststream.internal_sweep();
 	s := ruststream.internal_subscription_of(name);
 	IF s.queue <> queue THEN
 		RAISE duplicate_object USING
@@ -430,7 +425,7 @@ BEGIN
 END $$;
 
 -- Store a subscription, given its name, queue and optional source.  Replace an existing subscription with that name.
-CREATE FUNCTION ruststream.internal_begin_anew(
+CREATE OR REPLACE FUNCTION ruststream.internal_begin_anew(
 	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql
@@ -450,18 +445,18 @@ BEGIN
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream.internal_apply(ruststream.internal_set_owner(s, current_user), path, path_is_set, handler, settings);
+	RETURN ruststream.internal_apply(ruststream.internal_set_origin(s), path, path_is_set, handler, settings);
 END $$;
 
--- Make a role the owner, in this database.
-CREATE FUNCTION ruststream.internal_set_owner(s ruststream.subscription, owner name)
+-- Mark a subscription as made in this database.  Only the extension reads the stored owner, after a move to it.
+CREATE OR REPLACE FUNCTION ruststream.internal_set_origin(s ruststream.subscription)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	s.owner := quote_ident(owner)::regrole;
-	s.owner_name := owner;
+	s.owner_name := ruststream.internal_owner();
+	s.owner := quote_ident(s.owner_name)::regrole;
 	s.database := (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database());
 	s.catalog := 'ruststream.subscription'::regclass;
 	s.system_identifier := ruststream.internal_system_identifier();
@@ -469,7 +464,7 @@ BEGIN
 END $$;
 
 -- Return true if the session itself has set its search path.
-CREATE FUNCTION ruststream.internal_path_is_set()
+CREATE OR REPLACE FUNCTION ruststream.internal_path_is_set()
 RETURNS boolean
 LANGUAGE sql STABLE
 AS $$
@@ -477,7 +472,7 @@ SELECT s.source OPERATOR(pg_catalog.=) ANY (ARRAY['session', 'client'])
 FROM pg_catalog.pg_settings AS s WHERE s.name OPERATOR(pg_catalog.=) 'search_path';
 $$;
 
-CREATE FUNCTION ruststream.internal_alter(
+CREATE OR REPLACE FUNCTION ruststream.internal_alter(
 	path text, path_is_set boolean, name text, handler text, settings jsonb, reset text[])
 RETURNS void
 LANGUAGE plpgsql
@@ -487,7 +482,7 @@ DECLARE
 	defaults jsonb := '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
 		"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
 		"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
-		"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 20, "max_commit_wait": "10 ms", "coalescing": null}';
+		"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms", "coalescing": null}';
 	word text;
 BEGIN
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
@@ -505,7 +500,7 @@ END $$;
  * In a copy of the database, resuming a subscription starts it there.  The role with the original owner's
  * name becomes its owner.
  */
-CREATE FUNCTION ruststream.internal_pause(name text, pause boolean)
+CREATE OR REPLACE FUNCTION ruststream.internal_pause(name text, pause boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -521,22 +516,17 @@ BEGIN
 		IF s.source IS NOT NULL THEN
 			s := ruststream.internal_find_columns(s);
 		END IF;
-		s := ruststream.internal_set_owner(s, s.owner_name);
-		PERFORM ruststream.internal_check_privileges(s, ruststream.internal_queue_found(s.queue));
+		s := ruststream.internal_set_origin(s);
 		is_copied := true;
 	END IF;
 	PERFORM ruststream.internal_note_pause(name, pause);
 	s.paused := pause;
 	s.set_aside := CASE WHEN pause THEN s.set_aside END;
 	s := ruststream.internal_store_subscription(s);
-	-- The trigger function runs as its creator, so only the owner generates it here.  If another role
-	-- resumes, the owner's next delivery generates it.
-	IF is_copied AND s.source IS NOT NULL AND s.owner_name = current_user THEN
-		PERFORM ruststream.internal_follow(s);
-	END IF;
+	PERFORM ruststream.internal_generate(name) WHERE is_copied;
 END $$;
 
-CREATE FUNCTION ruststream.subscribe(
+CREATE OR REPLACE FUNCTION ruststream.subscribe(
 	name text,
 	queue regclass,
 	handler text,
@@ -554,7 +544,7 @@ CREATE FUNCTION ruststream.subscribe(
 	lease interval DEFAULT '30 s',
 	timeout interval DEFAULT NULL,
 	poll_interval interval DEFAULT '1 s',
-	deliveries_per_commit integer DEFAULT 20, -- 1 in the extension, but a transaction costs more here
+	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
 	coalescing boolean DEFAULT false)
 RETURNS void
@@ -569,7 +559,7 @@ SELECT ruststream.internal_subscribe(pg_catalog.current_setting('search_path'), 
 		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing));
 $$;
 
-CREATE FUNCTION ruststream.alter_subscription(
+CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	name text,
 	handler text DEFAULT NULL,
 	group_name text DEFAULT NULL,
@@ -602,7 +592,7 @@ SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), rust
 		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing)), reset);
 $$;
 
-CREATE FUNCTION ruststream.unsubscribe(name text)
+CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -613,18 +603,18 @@ BEGIN
 	IF s.source IS NOT NULL THEN
 		PERFORM ruststream.internal_unfollow(s);
 	END IF;
-	PERFORM ruststream.internal_delete_subscription(name);
-	PERFORM ruststream.internal_delete_dropped();
+	PERFORM ruststream.internal_delete_subscription(s);
+	PERFORM ruststream.internal_sweep();
 END $$;
 
-CREATE FUNCTION ruststream.pause(name text)
+CREATE OR REPLACE FUNCTION ruststream.pause(name text)
 RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_pause(name, true);
 $$;
 
-CREATE FUNCTION ruststream.resume(name text)
+CREATE OR REPLACE FUNCTION ruststream.resume(name text)
 RETURNS void
 LANGUAGE sql
 AS $$

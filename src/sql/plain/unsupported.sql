@@ -2,7 +2,7 @@
  * The functions that need C.  In this edition, they raise an error.
  */
 
-CREATE FUNCTION ruststream.autonomous(sql text)
+CREATE OR REPLACE FUNCTION ruststream.autonomous(sql text)
 RETURNS bigint
 LANGUAGE plpgsql
 AS $$
@@ -13,7 +13,7 @@ BEGIN
 		HINT = 'Install the extension on a server that can load it.';
 END $$;
 
-CREATE FUNCTION ruststream.cancel(queue regclass, id text)
+CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id text)
 RETURNS boolean
 LANGUAGE plpgsql STRICT
 AS $$

@@ -24,7 +24,7 @@ CREATE TYPE ruststream.internal_task AS (
 );
 
 -- Return the pid of another session that runs the given transaction or holds the named advisory lock, or NULL.
-CREATE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
+CREATE OR REPLACE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
 RETURNS integer
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -37,7 +37,7 @@ $$;
 
 -- Return the cause, explanation and remedy for a lock that process "holder" has on "what".  The explanation includes
 -- the details from pg_stat_activity that the caller may see.
-CREATE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
+CREATE OR REPLACE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -51,7 +51,7 @@ SELECT ARRAY[cause,
 $$;
 
 -- Return true if a session is running handlers, or has claimed rows in its transaction.
-CREATE FUNCTION ruststream.internal_is_delivering(holder integer)
+CREATE OR REPLACE FUNCTION ruststream.internal_is_delivering(holder integer)
 RETURNS boolean
 LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
@@ -66,7 +66,7 @@ $$;
  * owner is not subject to row-level security.  Return NULL if a policy decides, because only the owner could evaluate
  * the policy.
  */
-CREATE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -81,24 +81,8 @@ FROM pg_class AS c, pg_roles AS r
 WHERE c.oid = s.queue AND r.rolname = s.owner_name;
 $$;
 
--- Return the reason why a subscription cannot deliver, or NULL.  If a privilege is missing, the remedy is a GRANT.
-CREATE FUNCTION ruststream.internal_diagnose(s ruststream.subscription, OUT problem text, OUT remedy text)
-RETURNS record
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	problem := ruststream.internal_problem(s);
-	-- Ignore the dead-letter table, because the plain SQL edition delivers tasks even without privileges on that
-	-- table.
-	s.dead_letter_table := NULL;
-	IF problem IS NULL THEN
-		SELECT m.problem, m.remedy INTO problem, remedy FROM ruststream.internal_missing_privileges(s, ruststream.internal_queue_of(s.queue)) AS m;
-	END IF;
-END $$;
-
 -- Return an unused subscription name, because subscribe would replace an existing subscription of the same name.
-CREATE FUNCTION ruststream.internal_unused_name(stem text)
+CREATE OR REPLACE FUNCTION ruststream.internal_unused_name(stem text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -110,7 +94,7 @@ ORDER BY n
 LIMIT 1;
 $$;
 
-CREATE FUNCTION ruststream.internal_read_task(queue ruststream.queue, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_read_task(queue ruststream.queue, id text)
 RETURNS ruststream.internal_task
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -152,7 +136,7 @@ BEGIN
 END $$;
 
 -- Return a sentence about a task's latest failure, with a space before it, or NULL.
-CREATE FUNCTION ruststream.internal_last_failure(queue regclass, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_last_failure(queue regclass, id text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -162,23 +146,21 @@ FROM ruststream.failure AS f WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at
 $$;
 
 -- Return the reason why a subscription does not claim a task, in the form of internal_cause, or NULL.
-CREATE FUNCTION ruststream.internal_subscription_cause(s ruststream.subscription, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_subscription_cause(s ruststream.subscription, id text)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
-	broken record := ruststream.internal_diagnose(s);
+	broken record := ruststream.internal_problem(s, ruststream.internal_queue_of(s.queue));
 BEGIN
 	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
 	ELSIF s.paused THEN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
 	ELSIF broken.problem IS NOT NULL THEN
-		RETURN CASE WHEN ruststream.internal_may_manage(s)
-			THEN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), broken.remedy]
-			ELSE ARRAY['broken', format('Subscription %s cannot deliver. Its owner can see the reason.', s.name), NULL] END;
+		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), substring(broken.hint FROM '^Run (.*)\.$')];
 	ELSIF ruststream.internal_is_hidden(s) THEN
 		RETURN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.',
@@ -196,7 +178,7 @@ END $$;
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
  * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier task.
  */
-CREATE FUNCTION ruststream.internal_cause(
+CREATE OR REPLACE FUNCTION ruststream.internal_cause(
 	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
 RETURNS text[]
 LANGUAGE plpgsql
@@ -294,7 +276,7 @@ END $$;
 
 -- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
 -- avoids a cast, which could run code that the owner of the column's type wrote.
-CREATE FUNCTION ruststream.internal_as_text(relation regclass, name name)
+CREATE OR REPLACE FUNCTION ruststream.internal_as_text(relation regclass, name name)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -304,7 +286,7 @@ SELECT CASE WHEN ruststream.internal_column_type($1, $2) IS NULL THEN 'NULL::tex
 $$;
 
 -- Find the task among the dead letters that the caller may read.
-CREATE FUNCTION ruststream.internal_find_dead_letter(
+CREATE OR REPLACE FUNCTION ruststream.internal_find_dead_letter(
 	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers json, OUT unread text,
 	OUT subscription text)
 RETURNS record
@@ -319,7 +301,7 @@ BEGIN
 			source := task.group_name;
 			place := format('group "%s"', source);
 			headers := task.headers;
-		ELSIF NOT task.is_found AND ruststream.internal_may_count(s.dead_letter_table)
+		ELSIF NOT task.is_found AND has_table_privilege(s.dead_letter_table, 'SELECT')
 			-- Require the same id type in both tables, because parsing the id as a user-defined type could run any
 			-- code.
 			AND ruststream.internal_column_type(s.dead_letter_table, queue.id_column) = ruststream.internal_column_type(queue.relation, queue.id_column)
@@ -350,17 +332,17 @@ BEGIN
 END $$;
 
 -- Return a queue's subscriptions: all if the caller may read the table, otherwise those that the caller may manage.
-CREATE FUNCTION ruststream.internal_subscriptions_to(queue regclass, caller ruststream.internal_role DEFAULT current_user)
+CREATE OR REPLACE FUNCTION ruststream.internal_subscriptions_to(queue regclass)
 RETURNS SETOF ruststream.subscription
-LANGUAGE sql STABLE SECURITY DEFINER
+LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT s.* FROM ruststream.subscription AS s
-WHERE s.queue = $1 AND (ruststream.internal_may_manage(s, caller) OR has_table_privilege(caller, $1, 'SELECT'));
+WHERE s.queue = $1;
 $$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
-CREATE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -377,7 +359,7 @@ $$;
 
 -- Return how many rows this transaction has inserted, updated and deleted in each table.  Subtract the counts in
 -- "before", which is an earlier result of this function.
-CREATE FUNCTION ruststream.internal_changed_rows(before jsonb)
+CREATE OR REPLACE FUNCTION ruststream.internal_changed_rows(before jsonb)
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -390,17 +372,7 @@ FROM (SELECT c.name, c.n_tup_ins - coalesce((b.counts ->> 'inserted')::bigint, 0
 WHERE d.i + d.u + d.d > 0;
 $$;
 
--- Build a SELECT that locks an unfinished row and returns the row's id and attempt.
-CREATE FUNCTION ruststream.internal_locking(s ruststream.subscription)
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ruststream.internal_fill('SELECT {id}::pg_catalog.text, {attempt} FROM {table} AS q WHERE {id} OPERATOR(pg_catalog.=) $1::{id_type}{unprocessed} FOR UPDATE SKIP LOCKED',
-	ruststream.internal_parts(s, ruststream.internal_queue_of(s.queue)));
-$$;
-
-CREATE FUNCTION ruststream.why(
+CREATE OR REPLACE FUNCTION ruststream.why(
 	queue regclass,
 	id text,
 	OUT explanation text,
@@ -423,17 +395,8 @@ BEGIN
 		ORDER BY l.granted DESC;
 	IF holder IS NOT NULL THEN
 		answer := ruststream.internal_locked('table_locked', holder, ruststream.internal_label(queue));
-	ELSIF NOT ruststream.internal_may_count(queue) AND queue <> 'ruststream.schedule'::regclass
-		AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue AND c.relowner = ruststream.internal_caller())
-	THEN
-		RAISE insufficient_privilege USING
-			MESSAGE = format('permission denied for table %s', ruststream.internal_label(queue)),
-			HINT = 'Ask as the owner of the table. Other roles need SELECT, and are refused if reading the table could run code of another role.';
-	ELSIF ruststream.internal_unfit_column(found_queue) IS NOT NULL THEN
-		-- Do not read the task, because the column's type may have changed, and casts of the new type could run any code.
-		answer := ARRAY['broken', format('Column "%s" of table %s was dropped or altered.',
-			ruststream.internal_unfit_column(found_queue), ruststream.internal_label(queue))];
 	ELSE
+		PERFORM ruststream.internal_check_caller(queue || ARRAY(SELECT s.dead_letter_table FROM ruststream.subscription AS s WHERE s.queue = $1));
 		answer := ruststream.internal_explain(found_queue, id);
 	END IF;
 	cause := answer[1];
@@ -441,7 +404,50 @@ BEGIN
 	remedy := answer[3];
 END $$;
 
-CREATE FUNCTION ruststream.rehearse(
+-- Implement rehearse.
+CREATE OR REPLACE FUNCTION ruststream.internal_rehearse(path text, subscription text, id text,
+	OUT outcome text, OUT error text, OUT context text, OUT duration interval, OUT notices text[], OUT changes jsonb)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	state ruststream.internal_state := ruststream.internal_session_state(s, path);
+	d ruststream.internal_delivery;
+	began timestamptz;
+	rows_before jsonb;
+BEGIN
+	IF current_setting('ruststream_session.attempt', true) <> '' THEN
+		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.rehearse cannot be called by a handler';
+	END IF;
+	PERFORM ruststream.internal_require_handler(s);
+	s := ruststream.internal_prepare(s, queue);
+	EXECUTE format('SELECT * FROM ruststream.internal_find_%s($1, true, $2)', s.id) INTO d USING id, state.path;
+	IF d.id IS NULL THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('task %s does not exist, or another session has locked it', id),
+			HINT = format('SELECT * FROM ruststream.why(%L, %L) says more.', s.queue, id);
+	END IF;
+	rows_before := ruststream.internal_changed_rows('{}');
+	began := clock_timestamp();
+	d := (ruststream.internal_handle(state, s, ARRAY[d]))[1];
+	duration := clock_timestamp() - began;
+	IF ruststream.internal_is_cancel(d.error) THEN
+		RAISE query_canceled USING MESSAGE = (d.error).message;
+	END IF;
+	changes := CASE WHEN d.cause = 'answer' THEN ruststream.internal_changed_rows(rows_before) END;
+	error := (d.error).message;
+	context := (d.error).context;
+	outcome := (ruststream.internal_decide(s, queue, d)).outcome;
+	RAISE SQLSTATE 'RS000';
+EXCEPTION
+	WHEN SQLSTATE 'RS000' THEN
+		NULL;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.rehearse(
 	subscription text,
 	id text,
 	OUT outcome text,
@@ -451,41 +457,7 @@ CREATE FUNCTION ruststream.rehearse(
 	OUT notices text[],
 	OUT changes jsonb)
 RETURNS record
-LANGUAGE plpgsql STRICT
+LANGUAGE sql STRICT
 AS $$
-DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	claimed ruststream.internal_row;
-	report ruststream.internal_report;
-	began timestamptz;
-	rows_before jsonb;
-BEGIN
-	PERFORM ruststream.internal_require_session(s, true);
-	BEGIN
-		PERFORM ruststream.internal_refresh(subscription, rehearses => true);
-		EXECUTE ruststream.internal_locking(s) INTO claimed.id, claimed.attempt USING id;
-		IF claimed.id IS NULL THEN
-			RAISE object_not_in_prerequisite_state USING
-				MESSAGE = pg_catalog.format('task %s does not exist, or another session has locked it', id),
-				HINT = pg_catalog.format('SELECT * FROM ruststream.why(%L, %L) says more.', s.queue, id);
-		END IF;
-		rows_before := ruststream.internal_changed_rows('{}');
-		began := pg_catalog.clock_timestamp();
-		EXECUTE pg_catalog.format('SELECT * FROM ruststream.internal_handle_%s($1, false)', s.id) INTO report USING ARRAY[claimed];
-		duration := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) began;
-		report.answer := report.answers[1];
-		IF report.cause OPERATOR(pg_catalog.=) 'answer' THEN
-			changes := ruststream.internal_changed_rows(rows_before);
-		ELSIF report.state OPERATOR(pg_catalog.=) '57014' THEN
-			RAISE query_canceled USING MESSAGE = report.message;
-		ELSE
-			error := report.message;
-			context := report.context;
-		END IF;
-		outcome := (ruststream.internal_decide(subscription, report)).outcome;
-		RAISE SQLSTATE 'RS000';
-	EXCEPTION
-		WHEN SQLSTATE 'RS000' THEN
-			NULL;
-	END;
-END $$;
+SELECT * FROM ruststream.internal_rehearse(pg_catalog.current_setting('search_path'), subscription, id);
+$$;

@@ -2,6 +2,7 @@
  * The descriptions of the public functions and procedures, which \df+ shows.
  */
 
+COMMENT ON FUNCTION ruststream.version IS 'the version of the installed schema';
 COMMENT ON FUNCTION ruststream.ack IS 'outcome: commit the handler''s writes together with the end of the task';
 COMMENT ON FUNCTION ruststream.retry IS 'outcome: undo the handler''s writes and deliver again immediately';
 COMMENT ON FUNCTION ruststream.retry_after IS 'outcome: undo the handler''s writes and deliver again after the delay (NULL: the subscription''s backoff)';

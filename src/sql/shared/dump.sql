@@ -91,7 +91,7 @@ FROM ruststream.subscription AS s
 		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name AND (e.is_same OR f.proargtypes[0] = c.reltype)
 		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
 	CROSS JOIN coalesce(p.oid::regprocedure::text, nullif(s.handler, '')) AS h (handler)
-WHERE v.owner = current_user
+WHERE v.is_own
 OFFSET 0;
 
 /*

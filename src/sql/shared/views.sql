@@ -1,31 +1,9 @@
 /*
- * The views.  Each edition defines the functions that they call in its status.sql.
+ * The views.  Each edition defines the view internal_subscription, and the functions that they call, in its status.sql.
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN ANALYZE
  * counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
  */
-
-/*
- * Members of a subscription's owner and of pg_monitor see the subscription.  Only
- * members of its owner see the texts of errors and the ids of rows.
- */
-CREATE OR REPLACE VIEW ruststream.internal_subscription WITH (security_barrier) AS
-SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused, NOT h.is_here AS copied,
-	coalesce(r.rolname, s.owner_name) AS owner,
-	coalesce(s.group_name, s.name) AS group_name,
-	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
-	m.is_member,
-	coalesce(cardinality(s.set_aside), 0) AS set_aside,
-	s.handler = '' AS is_claimed
-FROM ruststream.subscription AS s
-	CROSS JOIN LATERAL (
-		SELECT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS is_here) AS h
-	LEFT JOIN pg_catalog.pg_roles AS r
-		ON CASE WHEN h.is_here THEN r.oid = s.owner ELSE r.rolname = s.owner_name END
-	CROSS JOIN LATERAL (
-		SELECT pg_catalog.pg_has_role(coalesce(r.oid, 0), 'USAGE') AS is_member) AS m
-WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
-OFFSET 0;
 
 -- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states.
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS

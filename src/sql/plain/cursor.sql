@@ -1,0 +1,138 @@
+/*
+ * Claim rows, so that failing rows do not starve the rows behind them.  src/backend/delivery/skip.c has the same rules.
+ *
+ * A session skips a failed row that is due again immediately.  It returns to the row when retry_delay has passed and a
+ * round has ended.  A round has as many deliveries as rows were due when it began, or ends when a claim finds nothing.
+ * If the list of skipped rows is full, the oldest one becomes the floor, and claims begin after the floor.
+ *
+ * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
+ *
+ * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks, nine
+ * of ten claims begin at the mark, which is the last finished row.
+ */
+
+-- Return the cursor after a delivery has ended.
+CREATE OR REPLACE FUNCTION ruststream.internal_advance(
+	cursor ruststream.internal_cursor, s ruststream.subscription, d ruststream.internal_delivery)
+RETURNS ruststream.internal_cursor
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	place ruststream.internal_position := ROW(d.id, d.priority, d.due, NULL);
+	has_failed boolean := (d.error).code IS NOT NULL;
+BEGIN
+	cursor.round := cursor.round - 1;
+	cursor.series := coalesce(d.series, cursor.series);
+	cursor.streak := CASE WHEN d.outcome = 'ack' AND d.series IS NULL THEN coalesce(cursor.streak, 0) + 1 END;
+	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
+	IF has_failed AND d.outcome IN ('retry', 'unsettled') THEN
+		place.until := clock_timestamp() + s.retry_delay;
+		cursor.skipped := cursor.skipped || place;
+		IF cardinality(cursor.skipped) > 200 THEN
+			cursor.floor := cursor.skipped[1];
+			cursor.skipped := cursor.skipped[2:];
+		END IF;
+	ELSIF has_failed AND d.outcome = 'retry_after' AND d.due IS NOT NULL THEN
+		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;
+		place.due := 'infinity';
+		cursor.mark := CASE WHEN cursor.failed_retries >= 10 THEN place END;
+	END IF;
+	RETURN cursor;
+END $$;
+
+-- Return the time at which the first skipped row may be tried again, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_skipped_until(cursor ruststream.internal_cursor)
+RETURNS timestamptz
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN least((cursor.floor).until, (cursor.skipped[1]).until);
+END $$;
+
+-- Stop skipping the rows whose delay was over at this time.
+CREATE OR REPLACE FUNCTION ruststream.internal_end_round(cursor ruststream.internal_cursor, at timestamptz)
+RETURNS ruststream.internal_cursor
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	cursor.skipped := (SELECT array_agg(p) FROM unnest(cursor.skipped) AS p WHERE p.until > at);
+	cursor.floor := CASE WHEN (cursor.floor).until > at THEN cursor.floor END;
+	cursor.round := NULL;
+	cursor.mark := NULL;
+	RETURN cursor;
+END $$;
+
+/*
+ * Lock up to max_rows due rows, except those with the ids in "claimed".  Return the state with the rows in its field
+ * "deliveries", which is NULL if there are none.  In the advisory lock form, they are candidates whose keys are free.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_claim(
+	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, max_rows integer, claimed text[] DEFAULT NULL)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	now timestamptz := clock_timestamp();
+	cursor ruststream.internal_cursor := state.cursor;
+	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_busy_keys(s) END;
+	skipped text[];
+BEGIN
+	cursor.claims := coalesce(cursor.claims, 0) + 1;
+	IF ruststream.internal_skipped_until(cursor) <= now THEN
+		IF queue.fifo THEN
+			-- FIFO groups take turns anyway.
+			cursor := ruststream.internal_end_round(cursor, now);
+		ELSIF cursor.round <= 0 THEN
+			cursor := ruststream.internal_end_round(cursor, cursor.round_began);
+		ELSIF cursor.round IS NULL THEN
+			cursor.round := ruststream.internal_operate(state, s, 'due', NULL);
+			cursor.round_began := now;
+		END IF;
+	END IF;
+	LOOP
+		skipped := coalesce(claimed, '{}');
+		IF cursor.skipped IS NOT NULL THEN
+			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
+		END IF;
+		-- Visiting all series again would reach the rows that the floor hides.
+		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8) AS d', s.id)
+			INTO state.deliveries USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
+				(cursor.floor).id IS NULL, busy, state.path;
+		EXIT WHEN state.deliveries IS NOT NULL;
+		IF (cursor.mark).id IS NOT NULL THEN
+			cursor.mark := NULL;
+		ELSIF ruststream.internal_skipped_until(cursor) <= now THEN
+			cursor := ruststream.internal_end_round(cursor, now);
+		ELSE
+			cursor.failed_retries := NULL;
+			cursor.streak := NULL;
+			EXIT;
+		END IF;
+	END LOOP;
+	cursor.mark := NULL;
+	state.cursor := cursor;
+	RETURN state;
+END $$;
+
+-- Write the leases of the claimed rows, and count their attempts.
+CREATE OR REPLACE FUNCTION ruststream.internal_stamp(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream.internal_delivery;
+BEGIN
+	FOREACH d IN ARRAY state.deliveries LOOP
+		EXIT WHEN queue.locked_until_column IS NULL AND queue.attempt_column IS NULL;
+		PERFORM ruststream.internal_operate(state, s, 'revoke', d) WHERE d.lease IS NOT NULL AND d.series IS NOT NULL;
+		IF ruststream.internal_operate(state, s, 'stamp', d) = 0 THEN
+			RAISE object_not_in_prerequisite_state USING MESSAGE = 'the claim of a row changed nothing',
+				HINT = 'Check whether a trigger keeps the owner from changing the row.';
+		END IF;
+	END LOOP;
+END $$;

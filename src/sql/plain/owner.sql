@@ -1,0 +1,111 @@
+/*
+ * The edition has one owner: the owner of the schema ruststream.  That role owns every subscription, and its members
+ * use the edition with its privileges.  Our functions run as their caller, so PostgreSQL itself keeps other roles out.
+ *
+ * The handlers, triggers and policies of a subscription run as the caller, too.  This file keeps them from running
+ * as a superuser.
+ */
+
+CREATE OR REPLACE FUNCTION ruststream.internal_owner()
+RETURNS name
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT pg_get_userbyid(n.nspowner) FROM pg_namespace AS n WHERE n.nspname = 'ruststream');
+END $$;
+
+-- Return true if a role is a superuser, or can become one with SET ROLE.
+CREATE OR REPLACE FUNCTION ruststream.internal_may_be_superuser(role name)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(role, r.oid, 'MEMBER'));
+END $$;
+
+/*
+ * Raise an error if this role is a superuser, and an ordinary role could choose the code that runs on these tables or
+ * in this handler.  The owner of a schema could do so, too, by renaming the schema between our check and our statement.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_check_superuser(role name, tables regclass[], handler oid)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	foreign_object record;
+BEGIN
+	IF NOT ruststream.internal_may_be_superuser(role) THEN
+		RETURN;
+	END IF;
+	FOR foreign_object IN
+		WITH RECURSIVE member (id) AS (
+			SELECT t::oid FROM unnest(tables) AS t
+			UNION SELECT i.inhrelid FROM member AS m JOIN pg_inherits AS i ON i.inhparent = m.id
+				WHERE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = m.id) = 'p'),
+		object AS (
+			SELECT c.tableoid AS catalog, c.oid AS id, c.relowner AS owner, c.relnamespace AS schema
+			FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT m.id FROM member AS m))
+			UNION ALL SELECT p.tableoid, p.oid, p.proowner, p.pronamespace FROM pg_proc AS p WHERE p.oid = handler)
+		SELECT o.catalog, o.id, pg_get_userbyid(o.owner) AS owner FROM (
+			SELECT o.catalog, o.id, o.owner FROM object AS o
+			UNION ALL
+			SELECT n.tableoid, n.oid, CASE n.nspowner WHEN 'pg_database_owner'::regrole
+				THEN (SELECT d.datdba FROM pg_database AS d WHERE d.datname = current_database()) ELSE n.nspowner END
+			FROM pg_namespace AS n WHERE n.nspname = 'ruststream' OR n.oid IN (SELECT o.schema FROM object AS o)) AS o
+	LOOP
+		CONTINUE WHEN foreign_object.owner = role OR ruststream.internal_may_be_superuser(foreign_object.owner);
+		RAISE insufficient_privilege USING
+			MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = format('Role %I is or can become a superuser, but %s belongs to %I.', role,
+				pg_describe_object(foreign_object.catalog, foreign_object.id, 0), foreign_object.owner),
+			HINT = CASE WHEN ruststream.internal_may_be_superuser(ruststream.internal_owner())
+				THEN 'Install ruststream as the role that owns your tables, not as a superuser.'
+				ELSE format('Connect as %I, the owner of ruststream.', ruststream.internal_owner()) END;
+	END LOOP;
+END $$;
+
+-- Return the role that has logged in.  Unlike session_user, SET SESSION AUTHORIZATION does not change it.
+CREATE OR REPLACE FUNCTION ruststream.internal_login()
+RETURNS name
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT pg_get_userbyid(a.usesysid) FROM pg_stat_get_activity(pg_backend_pid()) AS a);
+END $$;
+
+-- Run internal_check_superuser for the current user, and for the role that has logged in, to which user code could switch back.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_caller(tables regclass[], handler oid DEFAULT 0)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	login name := ruststream.internal_login();
+BEGIN
+	PERFORM ruststream.internal_check_superuser(current_user, tables, handler);
+	IF login <> current_user THEN
+		PERFORM ruststream.internal_check_superuser(login, tables, handler);
+	END IF;
+END $$;
+
+-- Give a function that a member has created to the owner, and revoke the privileges that other roles got by default.
+CREATE OR REPLACE FUNCTION ruststream.internal_adopt(function regprocedure)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	grantee text;
+BEGIN
+	EXECUTE format('ALTER FUNCTION %s OWNER TO %I', function, ruststream.internal_owner());
+	FOR grantee IN SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC')
+		FROM pg_proc AS p CROSS JOIN aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) AS g
+		WHERE p.oid = function AND g.grantee <> p.proowner
+	LOOP
+		EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s CASCADE', function, grantee);
+	END LOOP;
+END $$;

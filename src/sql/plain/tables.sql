@@ -1,0 +1,111 @@
+/*
+ * The types and tables that only the plain SQL edition has.
+ */
+
+CREATE TYPE ruststream.internal_error AS (
+	code text, -- the SQLSTATE
+	message text,
+	detail text,
+	hint text,
+	context text
+);
+
+-- A claimed row, and the result of its handler.
+CREATE TYPE ruststream.internal_delivery AS (
+	id text,
+	attempt bigint, -- as it was before the claim
+	priority bigint,
+	due timestamptz,
+	series text, -- its FIFO group or partition key
+	others text[], -- with coalescing, the ids of the older rows of its run
+	version tid, -- row lock form: the place of the claimed row version
+	lease timestamptz, -- lease form
+	keys bigint[], -- advisory lock form: its key, and the guard of its partition key
+	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
+	answer ruststream.outcome,
+	error ruststream.internal_error,
+	outcome text -- how it was settled; 'lost', 'set_aside' or 'unsettled' if it was not
+);
+
+-- A position in claim order, and the time until which claims skip it.
+CREATE TYPE ruststream.internal_position AS (
+	id text,
+	priority bigint,
+	due timestamptz,
+	until timestamptz
+);
+
+-- Where a session's next claim begins, and which rows it skips.  cursor.sql explains the fields.
+CREATE TYPE ruststream.internal_cursor AS (
+	skipped ruststream.internal_position[],
+	floor ruststream.internal_position,
+	round bigint,
+	round_began timestamptz,
+	mark ruststream.internal_position,
+	streak bigint,
+	claims bigint,
+	failed_retries bigint,
+	series text -- the FIFO group or partition key that had the last turn
+);
+
+-- What a CALL of drain or work remembers about a subscription between its transactions.
+CREATE TYPE ruststream.internal_state AS (
+	subscription_id integer,
+	is_work boolean,
+	traces boolean,
+	session_path text, -- the caller's search path
+	path text, -- the search path of the handler, and of the table's triggers and policies
+	step text, -- the next transaction: see deliver.sql
+	level text, -- its isolation level
+	is_undone boolean, -- the last transaction must be rolled back
+	is_idle boolean, -- the last claim has found nothing
+	has_claimed boolean, -- in this turn
+	has_delivered boolean, -- in the last turn
+	remaining bigint, -- the deliveries until drain ends
+	single_rows integer, -- claim this many rows one at a time, because a shared commit has failed
+	deliveries ruststream.internal_delivery[], -- the rows that wait for the next step
+	reserved_until timestamptz, -- see keys.sql
+	cursor ruststream.internal_cursor,
+	transients jsonb, -- the numbers of consecutive transient failures, by id
+	acked bigint, -- the counts that are not in the counters yet
+	events text[],
+	error ruststream.internal_error, -- the reason why the subscription cannot deliver, or a cancel
+	broken_at timestamptz
+);
+
+/*
+ * What sessions tell each other about a subscription.  The newest row of each kind counts.  Sessions insert rows, and
+ * never update one, so they never wait for each other.
+ *
+ *	checked		the fingerprint for which the subscription was checked, and its functions were generated
+ *	problem		the error of its last claim in ruststream.work
+ *	cursor		the cursor that a CALL of ruststream.work has left for the next one
+ *	key			a row whose lock is the key of a schedule
+ *	deleted		the table of a deleted subscription whose functions still exist
+ */
+CREATE TABLE ruststream.internal_memo (
+	subscription_id integer,
+	kind text,
+	number bigint GENERATED ALWAYS AS IDENTITY,
+	value text NOT NULL,
+	PRIMARY KEY (subscription_id, kind, number)
+);
+
+-- The keys of the advisory lock form that a session carries from one transaction to the next.  See keys.sql.
+CREATE UNLOGGED TABLE ruststream.internal_reservation (
+	pid integer NOT NULL,
+	keys bigint[] NOT NULL,
+	until timestamptz NOT NULL
+);
+
+/*
+ * Counters of outcomes and failures, by name.  Each session inserts its own rows, so counting never
+ * waits for a lock.  Occasionally a session merges the rows that are not locked.
+ */
+CREATE TABLE ruststream.internal_counter (
+	subscription_id integer NOT NULL,
+	counts jsonb NOT NULL,
+	since timestamptz NOT NULL
+);
+-- A publication FOR ALL TABLES would otherwise refuse deletes.
+ALTER TABLE ruststream.internal_counter REPLICA IDENTITY FULL;

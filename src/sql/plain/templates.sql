@@ -1,0 +1,469 @@
+/*
+ * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
+ *
+ *	internal_look_N		returns false if no row can be due; much cheaper than a claim
+ *	internal_claim_N	returns the next rows, locked
+ *	internal_scan_N		partition keys: returns the first due rows, whatever their keys are
+ *	internal_head_N		locks the next row of one FIFO group or partition key
+ *	internal_operate_N	executes one statement on a claimed row
+ *	internal_find_N		returns the delivery of the row with an id, whether it is due or not
+ *	internal_read_N		returns a claimed row
+ *	internal_show_N		returns claimed rows as ruststream.claim does
+ *	internal_handle_N	calls the handler
+ *
+ * They run with the search path that the table's policies and triggers expect, which they get in "path".
+ */
+
+/*
+ * Return the rows after the position "start" in claim order.
+ *
+ * This reads the index one range after another: for each priority the rows without a delay, then those whose delay is
+ * over.  So it never reads rows that wait.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_scan_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+WITH range (template) AS (SELECT $template$
+			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} AND q.{id} <> ALL (skipped)
+				ORDER BY {order} LIMIT max_rows - taken [[!series: FOR UPDATE SKIP LOCKED]];
+			GET DIAGNOSTICS found_now=ROW_COUNT;
+			taken := taken + found_now;
+			EXIT WHEN taken >= max_rows;$template$),
+level (template) AS (SELECT $template$
+		IF after_id IS NULL THEN $template$ || format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]]') || $template$
+		ELSIF after_due IS NULL THEN $template$ || format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]] AND q.{id} > after_id') || $template$
+		END IF;
+		[[retry_after: $template$ || format(r.template, $template$%1$s AND q.{retry_after} >= COALESCE(after_due, '-infinity') AND q.{retry_after} <= now
+				AND (after_due IS NULL OR q.{retry_after} > after_due OR q.{id} > after_id)$template$) || ']]'
+	FROM range AS r)
+SELECT $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	skipped {id_type}[] := skipped_ids || aside_ids;
+	level bigint := start.priority;
+	after_due timestamptz := start.due;
+	after_id {id_type} := start.id;
+	taken integer := 0;
+	found_now integer;
+BEGIN
+	{use_path}
+	LOOP
+		IF level IS NULL THEN $template$ || format(l.template, '[[priority: AND q.{priority} IS NULL]]') || $template$
+		[[priority: ELSE $template$ || format(l.template, 'AND q.{priority} = level') || $template$ ]]
+		END IF;
+		[[priority:
+		IF level IS NULL THEN
+			SELECT q.{priority} INTO level FROM {table} AS q WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1;
+		ELSE
+			SELECT q.{priority} INTO level FROM {table} AS q WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;
+		END IF;]]
+		EXIT WHEN level IS NULL;
+		after_due := NULL;
+		after_id := NULL;
+	END LOOP;
+END$template$
+FROM level AS l;
+$$;
+
+/*
+ * Lock the head of a FIFO group or partition key, unless another session is processing that series.
+ *
+ * Lock the guard first, so that the next statement sees the commits of the guard's previous holder.  Find the head
+ * without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the guard.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_head_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	series {series_type} := series_text;
+	skipped {id_type}[] := skipped_ids;
+	aside {id_type}[] := aside_ids;
+	head {id_type};
+	run {id_type}[];
+	result ruststream.internal_delivery;
+BEGIN
+	{use_path}
+	IF [[advisory_lock: hashtextextended(concat({guard}, series), 0) <> ALL (busy)]]
+		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))]]
+		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
+	THEN
+		SELECT q.{id} INTO head FROM {table} AS q WHERE {own_rows} AND q.{series} = series [[!fifo: {due}]] AND q.{id} <> ALL (aside)
+			ORDER BY {order} LIMIT 1;
+	END IF;
+	[[lease:
+	-- No row of the series may have a live lease.  An expired one is revoked, unless its delivery is settling.
+	IF head IS NOT NULL AND (SELECT count(*) FROM {table} AS q WHERE {leased_of_series}) > (
+		SELECT count(*) FROM (SELECT FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
+	THEN
+		head := NULL;
+	END IF;]]
+	[[coalescing:
+	-- A parked row shows when its key has failed last.  A new row gives the key a new chance only after retry_delay.
+	IF head IS NOT NULL AND (
+		NOT EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})))
+		OR EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 {due}))
+	THEN
+		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} FOR UPDATE SKIP LOCKED);
+	END IF;
+	IF cardinality(run) > 0 THEN
+		run := run || ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > now);
+	END IF;
+	head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);]]
+	SELECT ({delivery}).* INTO result FROM {table} AS q
+		WHERE q.{id} = head AND {own_rows} AND q.{series} = series [[!coalescing: {due}]] {free} AND q.{id} <> ALL (skipped) FOR UPDATE SKIP LOCKED;
+	IF NOT FOUND THEN
+		RAISE SQLSTATE 'RS000';
+	END IF;
+	IF cardinality(run) > 1 THEN
+		result.others := array_remove(run, head);
+	END IF;
+	RETURN result;
+EXCEPTION
+	WHEN SQLSTATE 'RS000' THEN
+		RETURN NULL;
+END$template$::pg_catalog.text;
+$$;
+
+/*
+ * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
+ * or the queue has FIFO groups, give each series a turn, beginning after last_series.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_series_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	skipped {id_type}[] := skipped_ids || aside_ids;
+	first {series_type} := last_series;
+	series {series_type} := first;
+	tried text[] := ARRAY[]::text[];
+	candidate ruststream.internal_delivery;
+	candidates integer := 0;
+	taken integer := 0;
+	misses integer := 0;
+	has_wrapped boolean := false;
+BEGIN
+	{use_path}
+	[[!fifo:
+	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, false, busy, path) LOOP
+		candidates := candidates + 1;
+		CONTINUE WHEN candidate.series = ANY (tried);
+		IF candidate.series IS NULL THEN
+			skipped := array_append(skipped, candidate.id::{id_type});
+			SELECT ({delivery}).* INTO candidate FROM {table} AS q
+				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free} FOR UPDATE SKIP LOCKED;
+		ELSE
+			tried := array_append(tried, candidate.series);
+			candidate := ruststream.internal_head_{subscription}(candidate.series, skipped_ids, aside_ids, busy, path);
+		END IF;
+		CONTINUE WHEN candidate.id IS NULL;
+		RETURN NEXT candidate;
+		taken := taken + 1;
+		EXIT WHEN taken = max_rows;
+	END LOOP;
+	IF taken = max_rows OR candidates < (max_rows + 9) THEN
+		RETURN;
+	END IF;]]
+	LOOP
+		SELECT q.{series} INTO series FROM {table} AS q WHERE {own_rows} AND q.{series} > series ORDER BY q.{series} LIMIT 1;
+		IF series IS NULL THEN
+			[[!fifo:
+			-- The rows without a key have their turn after the last key.
+			IF NOT has_wrapped THEN
+				FOR candidate IN SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} AND q.{series} IS NULL {due} {free} AND q.{id} <> ALL (skipped)
+					ORDER BY q.{series}, {order} LIMIT max_rows - taken FOR UPDATE SKIP LOCKED
+				LOOP
+					RETURN NEXT candidate;
+					taken := taken + 1;
+				END LOOP;
+			END IF;]]
+			EXIT WHEN has_wrapped OR NOT may_wrap OR taken = max_rows;
+			has_wrapped := true;
+			SELECT q.{series} INTO series FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series} LIMIT 1;
+		END IF;
+		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
+		CONTINUE WHEN concat(series) = ANY (tried);
+		candidate := ruststream.internal_head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path);
+		IF candidate.id IS NULL THEN
+			misses := misses + 1;
+		ELSE
+			RETURN NEXT candidate;
+			taken := taken + 1;
+			misses := 0;
+		END IF;
+		-- There may be a million series that wait, so a claim that has a row gives up early.
+		EXIT WHEN taken = max_rows OR taken > 0 AND misses = 100;
+	END LOOP;
+END$template$::pg_catalog.text;
+$$;
+
+/*
+ * Execute the statement of an operation on the row of the delivery "d", and return the number of rows.  "until" is the
+ * time at which a retried row is due, and "origin" has the headers that a dead letter gets.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_operate_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	id {id_type} := d.id;
+	others {id_type}[] := d.others;
+	aside {id_type}[] := aside_ids;
+	[[series: series {series_type} := d.series;]]
+	row_count bigint;
+BEGIN
+	CASE operation $template$ || string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$
+	END CASE;
+	GET DIAGNOSTICS row_count=ROW_COUNT;
+	RETURN row_count;
+END$template$
+FROM (VALUES
+	-- Lock a candidate if it is unchanged, and still the next row of its partition key.
+	('take', $template$[[advisory_lock: PERFORM FROM {table} AS q
+			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1] [[attempt: AND {counted} = d.attempt]]
+				[[series: AND (q.{series} IS NULL AND series IS NULL OR q.{id} = (SELECT q.{id} FROM {table} AS q
+					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (aside) ORDER BY {order} LIMIT 1))]]
+			FOR UPDATE SKIP LOCKED;]]$template$),
+	-- Write the lease, and count the attempt.
+	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]] WHERE {is_named} AND q.{id} = id;]]
+		[[!lease: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {is_named} AND q.{id} = id;]] ]]$template$),
+	('revoke', $template$[[lease: [[series: UPDATE {table} AS q SET {locked_until}=NULL WHERE {leased_of_series} AND q.{id} <> id;]] ]]$template$),
+	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
+	-- Find the row if another session has the guard of its series, and find a live lease of another row.
+	('contested', $template$[[series: PERFORM WHERE NOT (pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))
+			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]);]]$template$),
+	('overtaken', $template$[[lease: [[series: PERFORM FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
+	-- Lock the row again after a rollback, unless another session has delivered it meanwhile.
+	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
+			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] FOR UPDATE SKIP LOCKED;$template$),
+	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows} [[attempt: AND {counted} = {next_attempt}]]
+			[[retry_after: AND COALESCE(q.{retry_after}, '-infinity') = COALESCE(d.due, '-infinity')]];$template$),
+	('check', 'SET CONSTRAINTS ALL IMMEDIATE;'),
+	('end', $template${end} WHERE {this_row};$template$),
+	-- In the other forms, the claim has counted the attempt.
+	('retry', $template$[[lease: UPDATE {table} AS q SET {locked_until}=NULL WHERE {this_row};]]
+		[[row_lock: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {this_row};]] [[!attempt: PERFORM;]] ]] [[advisory_lock: PERFORM;]]$template$),
+	('delay', $template$[[retry_after: UPDATE {table} AS q SET {retry_after}=until [[lease: , {locked_until}=NULL]]
+			[[row_lock: [[attempt: , {count_attempt}]] ]] WHERE {this_row};]]$template$),
+	('move', $template$[[dead_letter_group: UPDATE {table} AS q SET {group}={dead_letter_group} [[headers: , {headers}={dead_headers}]]
+			[[lease: , {locked_until}=NULL]] WHERE {this_row};]]
+		[[dead_letter_table: WITH q AS (DELETE FROM {table} AS q WHERE {this_row} AND {dead_letter_is_named} RETURNING q.*)
+			INSERT INTO {dead_letter_table} ({moved_columns}) OVERRIDING SYSTEM VALUE
+			SELECT {moved_values} FROM q [[headers: , LATERAL (SELECT {dead_headers}) AS h (value)]];]]$template$),
+	('end_others', $template$[[coalescing: {end} WHERE {is_named} AND q.{id} = ANY (ARRAY({others} FOR UPDATE SKIP LOCKED));]]$template$),
+	-- The older rows of a failed run wait until its newest row has ended, so later failures need not write them again.
+	('park_others', $template$[[coalescing: UPDATE {table} AS q SET {retry_after}=GREATEST(until, {parked}), {attempt}={next_attempt}
+			WHERE {is_named} AND q.{id} = ANY (ARRAY({others}
+				AND (q.{retry_after} IS NULL OR q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds})))
+				FOR UPDATE SKIP LOCKED));]]$template$),
+	('unsettled', $template$PERFORM WHERE NOT {is_named} OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
+	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {own_rows}
+			[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= until)]] LIMIT 1;$template$),
+	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
+$$;
+
+/*
+ * Decode the rows of some deliveries, and call the handler with them below a savepoint.  Return the deliveries with
+ * their causes, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_handle_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	d ruststream.internal_delivery;
+	task {row_type};
+	tasks {row_type}[];
+	input record;
+	headers text;
+	context text;
+	first_context text;
+	contexts ruststream.delivery[];
+	called integer[];
+	answers ruststream.outcome[];
+	acks ruststream.outcome[] := array_fill(ruststream.ack(), ARRAY[ cardinality(deliveries) ]);
+	error ruststream.internal_error;
+	is_undoing boolean := false;
+	login text := current_setting('session_authorization');
+	role text := current_setting('role');
+BEGIN
+	{use_path}
+	FOR i IN 1 .. cardinality(deliveries) LOOP
+		d := deliveries[i];
+		task := ruststream.internal_read_{subscription}(task, d, path);
+		d.cause := 'lost';
+		IF task.{id} IS NOT NULL THEN
+			BEGIN
+				-- The handler gets the row as it was before the claim.
+				[[!row_lock: [[attempt: task.{attempt} := d.attempt;]] [[lease: task.{locked_until} := NULL;]] ]]
+				[[input: SELECT {input} INTO input;
+				[[strict: IF input.f1::text IS NULL THEN
+					RAISE null_value_not_allowed USING MESSAGE='the payload is null, and the handler is declared STRICT';
+				END IF;]] ]]
+				[[headers: headers := task.{headers};]]
+				-- Times in JSON do not depend on DateStyle.
+				context := ROW({name}, {queue}, d.id, LEAST(d.attempt, 2147483647), headers, to_json(clock_timestamp()), to_json(d.lease));
+				[[takes_delivery: contexts := array_append(contexts, context::ruststream.delivery);]]
+				[[batch: tasks := array_append(tasks, task);]]
+				first_context := COALESCE(first_context, context);
+				called := array_append(called, i);
+			EXCEPTION
+				WHEN OTHERS OR assert_failure THEN
+					{take_error}
+					d.cause := 'decode_error';
+					d.error := error;
+			END;
+		END IF;
+		deliveries[i] := d;
+	END LOOP;
+	IF called IS NULL THEN
+		RETURN deliveries;
+	END IF;
+
+	error := NULL;
+	BEGIN
+		PERFORM set_config('ruststream_session.delivery', first_context, true),
+			set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
+		PERFORM ruststream.internal_trace('HANDLER') WHERE traces;
+		[[source:
+		PERFORM set_config('ruststream_session.key_{subscription}', concat('=', task.key), true);
+		-- A row without a key is a backfill task.
+		IF task.key IS NULL THEN
+			PERFORM ruststream.internal_backfill({name}, task.transaction_id, task.headers);
+			answers := acks;
+		ELSE]]
+		[[returns_void: PERFORM {handler}({arguments}); answers := acks;]]
+		[[returns_one: answers := array_fill({handler}({arguments}), ARRAY[ cardinality(called) ]);]]
+		[[returns_each: answers := {handler}({arguments});]]
+		[[source: END IF; PERFORM set_config('ruststream_session.key_{subscription}', '', true);]]
+		PERFORM set_config('ruststream_session.delivery', '', true), set_config('ruststream_session.attempt', '', true);
+		IF login <> current_setting('session_authorization') OR role <> current_setting('role') THEN
+			PERFORM set_config('session_authorization', login, false), set_config('role', role, false);
+		END IF;
+		[[!returns_void: answers := ruststream.internal_check_answers(answers, cardinality(called));]]
+		[[transactional: IF (answers[1]).action <> 'ack' THEN
+			is_undoing := true;
+			RAISE SQLSTATE 'RS000';
+		END IF;]]
+		-- The constraints stay immediate for the rest of the transaction.
+		SET CONSTRAINTS ALL IMMEDIATE;
+	EXCEPTION
+		WHEN OTHERS OR assert_failure OR query_canceled THEN
+			IF NOT is_undoing OR SQLSTATE <> 'RS000' THEN
+				{take_error}
+			END IF;
+	END;
+	FOR i IN 1 .. cardinality(called) LOOP
+		d := deliveries[ called[i] ];
+		d.cause := CASE WHEN error.code IS NULL THEN 'answer' ELSE 'error' END;
+		d.answer := answers[i];
+		d.error := error;
+		deliveries[ called[i] ] := d;
+	END LOOP;
+	RETURN deliveries;
+END$template$::pg_catalog.text;
+$$;
+
+-- Return the functions of a subscription.  It has a function if it has the part that "needs" names.
+CREATE OR REPLACE FUNCTION ruststream.internal_templates()
+RETURNS TABLE (name text, needs text, signature text, body text)
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	-- No statement may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
+	-- needs a disabled node has a cost that would trigger it.
+	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
+		SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
+	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream.internal_position, last_series text,
+		may_wrap boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
+	-- The pieces that several templates use.  A piece may use later ones.
+	pieces text[] := ARRAY[
+		['use_path', $template$path := set_config('search_path', path, true);$template$],
+		['take_error', 'GET STACKED DIAGNOSTICS error.code=RETURNED_SQLSTATE, error.message=MESSAGE_TEXT,
+			error.detail=PG_EXCEPTION_DETAIL, error.hint=PG_EXCEPTION_HINT, error.context=PG_EXCEPTION_CONTEXT;'],
+		['delivery', 'ROW(q.{id}::text, [[attempt: {counted}]] [[!attempt: 1]], [[priority: q.{priority}]] [[!priority: NULL]],
+			[[retry_after: q.{retry_after}]] [[!retry_after: NULL]], [[series: CASE WHEN q.{series} IS NOT NULL THEN concat(q.{series}) END]] [[!series: NULL]],
+			NULL, [[row_lock: q.ctid]] [[!row_lock: NULL]], [[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
+			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
+				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]] ], NULL)]] [[!advisory_lock: NULL]],
+			NULL, NULL, NULL, NULL)::ruststream.internal_delivery'],
+		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
+		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
+		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]] [[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
+		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
+		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (aside)'],
+		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
+		['this_row', '{is_named} AND q.{id} = id [[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]'],
+		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
+		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]] [[!processed_at: DELETE FROM {table} AS q]]'],
+		['count_attempt', '{attempt}=LEAST({counted}, {last_counted}) + 1'],
+		['next_attempt', '(LEAST(d.attempt, {last_counted}) + 1)'],
+		['counted', 'GREATEST(q.{attempt}, 1)'],
+		['dead_headers', $template$ruststream.internal_change_headers(q.{headers}::json, NULL,
+			(origin [[group: || jsonb_build_object('ruststream-origin-group', q.{group})]])::json)::{headers_type}$template$]];
+	piece text[];
+BEGIN
+	FOR name, needs, signature, body IN VALUES
+		('look', 'id', '(path text) RETURNS boolean' || planned, $template$
+BEGIN
+	{use_path}
+	-- The first row is the first one that is due, unless there are priorities or several groups.
+	RETURN NOT {is_named} OR COALESCE((SELECT [[!priority: [[!fifo: [[retry_after: (q.{retry_after} <= clock_timestamp()) IS NOT FALSE AND]] ]] ]] true
+		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
+END$template$),
+		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]', ruststream.internal_series_template(), ruststream.internal_scan_template())),
+		('scan', 'partition_key', claiming, ruststream.internal_scan_template()),
+		('head', 'series', '(series_text text, skipped_ids text[], aside_ids text[], busy bigint[], path text)
+			RETURNS ruststream.internal_delivery' || planned, ruststream.internal_head_template()),
+		('operate', 'id', '(operation text, d ruststream.internal_delivery, until timestamptz, origin jsonb, aside_ids text[], path text)
+			RETURNS bigint' || planned, ruststream.internal_operate_template()),
+		('read', 'id', '(INOUT task anyelement, d ruststream.internal_delivery, path text)' || planned, $template$
+BEGIN
+	{use_path}
+	SELECT q.* INTO task FROM {table} AS q WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
+END$template$),
+		('find', 'id', '(row_id text, locks boolean, path text) RETURNS ruststream.internal_delivery' || planned, $template$
+DECLARE
+	now timestamptz := clock_timestamp();
+	result ruststream.internal_delivery;
+BEGIN
+	{use_path}
+	PERFORM FROM {table} AS q WHERE locks AND q.{id} = row_id::{id_type} FOR UPDATE SKIP LOCKED;
+	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
+	RETURN result;
+END$template$),
+		('show', 'id', '(deliveries ruststream.internal_delivery[], path text)
+			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)' || planned, $template$
+DECLARE
+	d ruststream.internal_delivery;
+BEGIN
+	{use_path}
+	FOREACH d IN ARRAY deliveries LOOP
+		RETURN QUERY SELECT d.id, LEAST(d.attempt, 2147483647)::integer,
+				[[payload: ruststream.internal_as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
+				[[headers: ruststream.internal_as_json(q.{headers})]] [[!headers: NULL::jsonb]],
+				ruststream.internal_as_json(q.*), ruststream.internal_lease_text(d.lease)
+			FROM {table} AS q WHERE {is_named} AND q.{id} = d.id::{id_type};
+	END LOOP;
+END$template$),
+		('handle', 'handler', '(deliveries ruststream.internal_delivery[], traces boolean, path text)
+			RETURNS ruststream.internal_delivery[] SET search_path = pg_catalog, pg_temp', ruststream.internal_handle_template())
+	LOOP
+		FOREACH piece SLICE 1 IN ARRAY pieces LOOP
+			body := replace(body, '{' || piece[1] || '}', piece[2]);
+		END LOOP;
+		RETURN NEXT;
+	END LOOP;
+END $$;

@@ -1,0 +1,277 @@
+/*
+ * The procedures drain and work.  A procedure that commits cannot have a SET clause, so these qualify all names.
+ */
+
+-- End the transaction, and set the isolation level of the next one before any other statement runs.
+CREATE OR REPLACE PROCEDURE ruststream.internal_end_transaction(undo boolean, level text)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF undo THEN
+		ROLLBACK;
+	END IF;
+	IF level OPERATOR(pg_catalog.=) 'serializable' THEN
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL SERIALIZABLE;
+	ELSIF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL REPEATABLE READ;
+	ELSE
+		COMMIT;
+		SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+	END IF;
+END $$;
+
+-- Return the state with which a CALL begins to deliver for a subscription.  work continues where its last CALL ended.
+CREATE OR REPLACE FUNCTION ruststream.internal_new_state(subscription_id integer, is_work boolean, path text)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	state ruststream.internal_state;
+BEGIN
+	state.subscription_id := subscription_id;
+	state.is_work := is_work;
+	state.session_path := path;
+	state.traces := coalesce(nullif(current_setting('ruststream.trace', true), '')::boolean, false);
+	state.step := 'claim';
+	state.level := 'read committed';
+	state.has_claimed := false;
+	IF is_work THEN
+		state.cursor := jsonb_populate_record(state.cursor, ruststream.internal_recall(subscription_id, 'cursor')::jsonb);
+	END IF;
+	RETURN state;
+END $$;
+
+-- Store the counts of a turn.  For work, also store the cursor, and a problem that status should show.
+CREATE OR REPLACE FUNCTION ruststream.internal_end_turn(state ruststream.internal_state)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	id integer := state.subscription_id;
+	cursor ruststream.internal_cursor := state.cursor;
+	problem text := CASE WHEN NOT ruststream.internal_is_cancel(state.error) THEN (state.error).message END;
+BEGIN
+	IF state.is_work AND problem IS NOT NULL THEN
+		IF state.broken_at IS NULL THEN
+			RAISE WARNING 'subscription "%" cannot deliver: %', (SELECT s.name FROM ruststream.subscription AS s WHERE s.id = state.subscription_id), problem;
+		END IF;
+		-- If this caller is refused, other roles can still deliver.
+		PERFORM ruststream.internal_remember(id, 'problem', problem)
+			WHERE problem IS DISTINCT FROM ruststream.internal_recall(id, 'problem') AND problem NOT LIKE '%must not run as a superuser';
+		state.broken_at := clock_timestamp();
+		state.error := NULL;
+	ELSIF problem IS NULL AND state.has_claimed AND ruststream.internal_recall(id, 'problem') IS NOT NULL THEN
+		PERFORM ruststream.internal_remember(id, 'problem', NULL);
+	END IF;
+	-- Without failures, the next CALL only needs the turn of the series, and only if rows are left.
+	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR (state.error).code IS NOT NULL) THEN
+		PERFORM ruststream.internal_remember(id, 'cursor', CASE WHEN ruststream.internal_skipped_until(cursor) IS NOT NULL
+			OR cursor.failed_retries > 0 OR cursor.series IS NOT NULL AND NOT state.is_idle THEN to_jsonb(cursor)::text END);
+	END IF;
+	IF state.events IS NOT NULL OR state.acked > 0 THEN
+		PERFORM ruststream.internal_count(id, state.events, state.acked);
+	END IF;
+	state.has_delivered := state.events IS NOT NULL OR state.acked IS NOT NULL;
+	state.events := NULL;
+	state.acked := NULL;
+	state.has_claimed := false;
+	RETURN state;
+END $$;
+
+-- Give a subscription a turn: deliver until nothing is due, or until the given time.  Raise the state's error, if any.
+CREATE OR REPLACE PROCEDURE ruststream.internal_run(INOUT state ruststream.internal_state, until pg_catalog.timestamptz)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	CALL ruststream.internal_end_transaction(false, state.level);
+	LOOP
+		state := ruststream.internal_step(state);
+		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
+			AND ((state.error).code IS NOT NULL OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
+		CALL ruststream.internal_end_transaction(state.is_undone, state.level);
+	END LOOP;
+	CALL ruststream.internal_end_transaction(state.is_undone, 'read committed');
+	state := ruststream.internal_end_turn(state);
+	COMMIT;
+	IF pg_catalog.current_setting('search_path') OPERATOR(pg_catalog.<>) state.session_path THEN
+		PERFORM pg_catalog.set_config('search_path', state.session_path, false);
+		COMMIT;
+	END IF;
+	IF (state.error).hint OPERATOR(pg_catalog.<>) '' THEN
+		RAISE USING ERRCODE = (state.error).code, MESSAGE = (state.error).message, HINT = (state.error).hint,
+			DETAIL = COALESCE(NULLIF((state.error).detail, ''), 'The subscription cannot deliver.');
+	ELSIF (state.error).code IS NOT NULL THEN
+		RAISE USING ERRCODE = (state.error).code, MESSAGE = (state.error).message;
+	END IF;
+END $$;
+
+-- Refuse a subscription that was copied from another database.
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_copied(s ruststream.subscription)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" waits for resume', s.name),
+			DETAIL = 'It was made in another database, of which this is a copy.',
+			HINT = 'Run SELECT ruststream.resume() to start all your copied subscriptions here.';
+	END IF;
+END $$;
+
+-- Refuse a subscription whose handler cannot be called.
+CREATE OR REPLACE FUNCTION ruststream.internal_require_handler(s ruststream.subscription)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream.internal_refuse_copied(s);
+	IF s.handler_oid = 0 THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" has no handler', s.name), HINT = 'Claim its rows with ruststream.claim.';
+	END IF;
+END $$;
+
+-- Check the arguments of drain, and return its first state.
+CREATE OR REPLACE FUNCTION ruststream.internal_begin_drain(subscription text, max_deliveries bigint, path text)
+RETURNS ruststream.internal_state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
+	state ruststream.internal_state := ruststream.internal_new_state(s.id, false, path);
+BEGIN
+	PERFORM ruststream.internal_require('max_deliveries', coalesce(max_deliveries, 0), 0), ruststream.internal_require_handler(s);
+	IF s.paused THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('subscription "%s" is paused', s.name), HINT = format('Run SELECT ruststream.resume(%L) first.', s.name);
+	END IF;
+	state.remaining := max_deliveries;
+	RETURN state;
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	state ruststream.internal_state := ruststream.internal_begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
+BEGIN
+	LOOP
+		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
+		CONTINUE WHEN NOT state.is_idle;
+		EXIT WHEN ruststream.internal_skipped_until(state.cursor) IS NULL;
+		-- pg_sleep holds a snapshot, so sleep only briefly.
+		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream.internal_skipped_until(state.cursor), pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
+	END LOOP;
+END $$;
+
+/*
+ * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those whose
+ * table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_look(path text, OUT due integer[], OUT poll_interval interval)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '1 ms'
+AS $$
+DECLARE
+	is_superuser boolean := ruststream.internal_may_be_superuser(coalesce(ruststream.internal_login(), current_user));
+	s record;
+	is_due boolean;
+BEGIN
+	due := '{}';
+	FOR s IN
+		WITH origin AS MATERIALIZED (
+			SELECT o.* FROM (SELECT DISTINCT u.database, u.catalog, u.system_identifier FROM ruststream.subscription AS u OFFSET 0) AS o
+			WHERE ruststream.internal_is_here(o.database, o.catalog, o.system_identifier))
+		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path, m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
+		FROM ruststream.subscription AS u JOIN origin USING (database, catalog, system_identifier)
+			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream.internal_memo AS o
+				WHERE o.subscription_id = u.id AND o.kind <> 'key' ORDER BY o.kind) AS kinds OFFSET 0) AS m
+		WHERE u.workers > 0 AND u.handler_oid <> 0 AND NOT u.paused
+		ORDER BY 'cursor' = ANY (m.kinds), u.name
+	LOOP
+		poll_interval := least(poll_interval, s.poll_interval);
+		is_due := true;
+		BEGIN
+			IF is_superuser THEN
+				PERFORM ruststream.internal_check_caller(ARRAY[s.queue]);
+			END IF;
+			IF s.is_current THEN
+				EXECUTE 'SELECT ruststream.internal_look_' || s.id || '($1)' INTO is_due USING s.path;
+			END IF;
+		EXCEPTION
+			WHEN lock_not_available THEN
+				is_due := false;
+			WHEN OTHERS OR assert_failure THEN
+				-- The subscription's turn finds and reports the cause.  A dropped table needs no report.
+				is_due := EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue);
+		END;
+		IF is_due THEN
+			due := due || s.id;
+		END IF;
+	END LOOP;
+END $$;
+
+/*
+ * Return the time of the next look after an empty one that began at "began".  Looks take at most a fortieth of the time,
+ * unless poll_interval demands more.  pg_sleep holds a snapshot, so it never lasts more than a second.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_next_look(began timestamptz, poll_interval interval)
+RETURNS timestamptz
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN clock_timestamp() + least(greatest((clock_timestamp() - began) * 45, '100 ms'), poll_interval, '1 s');
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.work(duration interval)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) duration;
+	path pg_catalog.text := pg_catalog.current_setting('search_path');
+	version pg_catalog.text := ruststream.version();
+	ids integer[] := '{}';
+	states ruststream.internal_state[];
+	state ruststream.internal_state;
+	look pg_catalog.record;
+	began pg_catalog.timestamptz;
+	id integer;
+	is_idle boolean;
+BEGIN
+	PERFORM ruststream.internal_require('duration', duration, interval '0'), ruststream.internal_check_caller('{}');
+	LOOP
+		CALL ruststream.internal_end_transaction(false, 'read committed');
+		-- After an upgrade, the next CALL runs the new code.
+		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
+		began := pg_catalog.clock_timestamp();
+		look := ruststream.internal_look(path);
+		is_idle := true;
+		FOREACH id IN ARRAY look.due LOOP
+			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
+				ids := pg_catalog.array_append(ids, id);
+				states := pg_catalog.array_append(states, ruststream.internal_new_state(id, true, path));
+			END IF;
+			state := states[pg_catalog.array_position(ids, id)];
+			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
+			CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+			states[pg_catalog.array_position(ids, id)] := state;
+			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered OR COALESCE(state.broken_at OPERATOR(pg_catalog.>) began, false));
+		END LOOP;
+		COMMIT;
+		IF is_idle THEN
+			PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream.internal_next_look(began, look.poll_interval)));
+		END IF;
+		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+	END LOOP;
+END $$;
