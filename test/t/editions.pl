@@ -90,7 +90,10 @@ sub run_test
 	my ($log_size, $results, $output) = (-s $node->logfile, "$directory/@{[ $node->name ]}-$file");
 
 	$input =~ s/$_// or die "$file lacks the part $_" for @{ $cuts{$file} };
-	$input =~ s/^(?:CREATE EXTENSION.* ruststream|\\set (?:VERBOSITY|SHOW_CONTEXT)).*\n//mg;
+	$input =~ s/^(?:CREATE EXTENSION.* ruststream|\\set (?:VERBOSITY|SHOW_CONTEXT)|\\pset format).*\n//mg;
+	# If a test catches an error and prints it, let it print only the SQLSTATE.
+	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
+	$input =~ s/\bSQLERRM\b/SQLSTATE/g;
 	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression';
 	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
@@ -111,7 +114,7 @@ for my $file (grep { !$is_left_out{$_} } @files)
 		defined $place ? splice @listed, $place, 1 : push @unlisted, $hunk;
 	}
 	ok(!@unlisted && !@listed, "$file has the same results")
-	  or diag((map { "listed, but not found:\n$_" } @listed), scalar `diff -U 5 @results`);
+	  or diag((map { "listed, but not found:\n$_" } @listed), scalar `diff -U 3 @results`);
 }
 
 done_testing();
