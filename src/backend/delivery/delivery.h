@@ -253,6 +253,10 @@ extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_d
 extern RsPosition rs_position_of(const RsClaimedRow *row);
 extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
 
+/* Copy a position into the engine's memory.  Free *row, if there is one, and set it to NULL. */
+extern RsSkipped *rs_skipped_create(RsEngine *engine, RsPosition position, TimestampTz until);
+extern void rs_skipped_free(const RsEngine *engine, RsSkipped **row);
+
 /*
  * rs_skip_row makes this worker skip a row for retry_delay, and until the round ends.
  * rs_skipped_until returns the earliest end of such a delay, or 0 if the worker skips no row.
@@ -270,10 +274,15 @@ extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 /* Call this for a failed row that was delayed.  The next claim may take less urgent rows first. */
 extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery);
 
+/* A floor that was handed over ends after this many claims without a failure, or by this call. */
+#define RS_HANDOVER_CLAIMS 100
+extern void rs_end_handed_floor(RsEngine *engine);
+
+/* -------------------------------------------------------------- handover.c */
+
 /* Leave the position to the next worker, and, in a transaction, continue from an earlier one's. */
 extern void rs_hand_over(const RsEngine *engine);
 extern void rs_take_over(RsEngine *engine);
-extern void rs_end_handed_floor(RsEngine *engine); /* stop skipping what the earlier one tried */
 
 /* ----------------------------------------------------------------- place.c */
 

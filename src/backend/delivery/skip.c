@@ -20,16 +20,11 @@
  * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
  * such failure yields one claim to the less urgent rows.  If that row fails too, it yields in turn.
  *
- * A worker that exits hands over its position, or workers that take turns would all fail on the
- * same rows.  Its last failed row becomes the floor of the next worker, which also continues the
- * walk.  This floor can hide urgent new rows, so it ends soon after the failures do.
- *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
-#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/datum.h"
@@ -40,9 +35,6 @@
 
 /* With a longer list, it is too expensive to begin each claim at the first row. */
 #define LONG_LIST 100
-
-/* A floor that was handed over ends after this many claims without a failure. */
-#define HANDOVER_CLAIMS 100
 
 /* Retries begin to yield when this many have failed since a claim last found nothing. */
 #define FAILED_RETRIES 10
@@ -79,8 +71,8 @@ compare(const RsEngine *engine, const RsSkipped *left, const RsSkipped *right)
 	return rs_compare_positions(&engine->subscription->queue, left->position, right->position);
 }
 
-static RsSkipped *
-create(RsEngine *engine, RsPosition position, TimestampTz until)
+RsSkipped *
+rs_skipped_create(RsEngine *engine, RsPosition position, TimestampTz until)
 {
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 	RsSkipped *row = palloc(sizeof(RsSkipped));
@@ -91,9 +83,8 @@ create(RsEngine *engine, RsPosition position, TimestampTz until)
 	return row;
 }
 
-/* Free *row, if there is one. */
-static void
-discard(const RsEngine *engine, RsSkipped **row)
+void
+rs_skipped_free(const RsEngine *engine, RsSkipped **row)
 {
 	if (*row == NULL)
 		return;
@@ -119,8 +110,8 @@ rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery)
 		(!yield->was_used && rs_steady_now() < yield->rests_until))
 		return;
 	position.due = DT_NOEND;
-	discard(engine, &yield->floor);
-	yield->floor = create(engine, position, rs_steady_now());
+	rs_skipped_free(engine, &yield->floor);
+	yield->floor = rs_skipped_create(engine, position, rs_steady_now());
 }
 
 /* Call this after a claim's search.  Return true if the claim was yielded. */
@@ -136,7 +127,7 @@ end_yield(RsEngine *engine)
 
 		yield->rests_until =
 			Max(yield->rests_until, now) + (now - yield->floor->until) * YIELD_REST;
-		discard(engine, &yield->floor);
+		rs_skipped_free(engine, &yield->floor);
 	}
 	return yield->was_used;
 }
@@ -146,15 +137,15 @@ end_yield(RsEngine *engine)
 void
 rs_skip_row(RsEngine *engine, const RsDelivery *delivery)
 {
-	RsSkipped *row = create(engine, rs_position_of(&delivery->row),
-							rs_steady_now() + engine->subscription->policy.retry_delay);
+	RsSkipped *row = rs_skipped_create(engine, rs_position_of(&delivery->row),
+									   rs_steady_now() + engine->subscription->policy.retry_delay);
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 
 	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
 	engine->skipped.rows = lappend(engine->skipped.rows, row);
 	MemoryContextSwitchTo(save);
 	if (engine->skipped.floor_claims > 0)
-		engine->skipped.floor_claims = HANDOVER_CLAIMS;
+		engine->skipped.floor_claims = RS_HANDOVER_CLAIMS;
 	if (row->waits_for_round && !delivery->row.was_delayed &&
 		list_length(engine->skipped.rows) > LONG_LIST)
 		rs_claim_mark(engine, delivery);
@@ -174,7 +165,7 @@ release(RsEngine *engine, TimestampTz time, bool ends_round)
 
 		if (row->until > time || (row->waits_for_round && !ends_round))
 			continue;
-		discard(engine, &row);
+		rs_skipped_free(engine, &row);
 		skipped->rows = foreach_delete_current(skipped->rows, cell);
 	}
 	return list_length(skipped->rows) < before;
@@ -193,10 +184,10 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	has_released = release(engine, time, true);
 	if (skipped->floor != NULL && skipped->floor->until <= time)
 	{
-		discard(engine, &skipped->floor);
+		rs_skipped_free(engine, &skipped->floor);
 		has_released = true;
 	}
-	discard(engine, &skipped->last);
+	rs_skipped_free(engine, &skipped->last);
 	if (has_released)
 		engine->mark.is_set = false;
 	return has_released;
@@ -251,7 +242,7 @@ shorten(RsEngine *engine)
 		skipped->floor->until = until;
 		skipped->floor_claims = 0;
 	}
-	discard(engine, &first);
+	rs_skipped_free(engine, &first);
 }
 
 /* ------------------------------------------------------------------- rounds */
@@ -272,7 +263,7 @@ find_last(RsEngine *engine, TimestampTz now)
 		row.priority = DatumGetInt64(rs_fetch(0, 2, INT8OID, &row.priority_isnull));
 		row.due = DatumGetTimestampTz(rs_fetch(0, 3, TIMESTAMPTZOID, &isnull));
 		row.was_delayed = !isnull;
-		engine->skipped.last = create(engine, rs_position_of(&row), now);
+		engine->skipped.last = rs_skipped_create(engine, rs_position_of(&row), now);
 	}
 	SPI_freetuptable(SPI_tuptable);
 }
@@ -289,7 +280,7 @@ rs_skip_before_claim(RsEngine *engine)
 	if (engine->skipped.yield.was_used)
 		engine->mark.is_set = false;
 	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
-		discard(engine, &engine->skipped.floor);
+		rs_skipped_free(engine, &engine->skipped.floor);
 	if (until == 0)
 		return;
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
@@ -312,102 +303,10 @@ rs_skip_after_claim(const RsClaim *claim)
 		(void) rs_end_round(engine, last->until);
 }
 
-/* ---------------------------------------------------------------- handovers */
-
-/* What a worker leaves to the next one. */
-typedef struct Handover
-{
-	Oid id_type;
-	int floor_claims;
-	int failures;        /* see RsYield */
-	RsPosition floor[2]; /* of the round and of a yield.  A NULL id in "values" means none */
-	Oid series_type;     /* InvalidOid: the walk begins with the first series */
-	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
-} Handover;
-
-void
-rs_hand_over(const RsEngine *engine)
-{
-	const RsSkipList *skipped = &engine->skipped;
-	const RsIdType *id_type = &engine->id_type;
-	const RsSkipped *floor[2] = {skipped->floor, skipped->yield.floor};
-	int floor_claims = skipped->floor_claims > 0 ? skipped->floor_claims : HANDOVER_CLAIMS;
-	RsIdType series_type = {.oid = InvalidOid};
-	NullableDatum series = rs_walk_position(engine, &series_type);
-	Size size =
-		offsetof(Handover, values) +
-		datumEstimateSpace(series.value, series.isnull, series_type.byval, series_type.length);
-	RsPosition position[2] = {{0}};
-	Handover *handover;
-	ListCell *cell;
-	char *values;
-
-	foreach (cell, skipped->rows)
-	{
-		if (((RsSkipped *) lfirst(cell))->waits_for_round)
-			floor[0] = lfirst(cell);
-	}
-	if (floor[0] == NULL && skipped->yield.failures == 0 && !OidIsValid(series_type.oid))
-		return;
-	for (int i = 0; i < 2; i++)
-	{
-		if (floor[i] != NULL)
-			position[i] = floor[i]->position;
-		size +=
-			datumEstimateSpace(position[i].id, floor[i] == NULL, id_type->byval, id_type->length);
-	}
-	handover = palloc(Max(size, sizeof(Handover)));
-	*handover = (Handover){.id_type = id_type->oid,
-						   .floor_claims = floor_claims,
-						   .failures = skipped->yield.failures,
-						   .floor = {position[0], position[1]},
-						   .series_type = series_type.oid};
-	values = handover->values;
-	for (int i = 0; i < 2; i++)
-		datumSerialize(position[i].id, floor[i] == NULL, id_type->byval, id_type->length, &values);
-	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
-	rs_duty_leave_handover(engine->subscription_id, handover, size);
-}
-
-void
-rs_take_over(RsEngine *engine)
-{
-	RsSkipList *skipped = &engine->skipped;
-	RsSkipped **floor[2] = {&skipped->floor, &skipped->yield.floor};
-	Handover *handover;
-	NullableDatum series;
-	char *values;
-
-	if (rs_skipped_until(engine) != 0)
-		return;
-	handover = rs_duty_take_handover(engine->subscription_id);
-	if (handover == NULL || handover->id_type != engine->id_type.oid)
-		return;
-	values = handover->values;
-	for (int i = 0; i < 2; i++)
-	{
-		bool isnull;
-
-		handover->floor[i].id = datumRestore(&values, &isnull);
-		discard(engine, floor[i]);
-		if (!isnull)
-			*floor[i] = create(engine, handover->floor[i], rs_steady_now());
-	}
-	if (skipped->floor != NULL)
-	{
-		/* The floor has no delay, so it ends as soon as a claim finds nothing. */
-		skipped->floor->until = DT_NOBEGIN;
-		skipped->floor_claims = handover->floor_claims;
-	}
-	skipped->yield.failures = handover->failures;
-	series.value = datumRestore(&values, &series.isnull);
-	rs_continue_walk(engine, handover->series_type, series);
-}
-
 void
 rs_end_handed_floor(RsEngine *engine)
 {
 	if (engine->skipped.floor_claims > 0)
-		discard(engine, &engine->skipped.floor);
+		rs_skipped_free(engine, &engine->skipped.floor);
 	engine->skipped.floor_claims = 0;
 }

@@ -120,6 +120,14 @@ watch_leases(rs_claim *claim, rs_binding *with)
 									   "no thread could be started to extend leases"));
 }
 
+/* Return the delay of a row that is parked now, in microseconds. */
+int64_t
+rs_parking_delay(const rs_policy *policy)
+{
+	return RS_PARKING + (policy->retry_delay > policy->max_retry_delay ? policy->retry_delay
+																	   : policy->max_retry_delay);
+}
+
 /*
  * Bind the range of due times that rows have if they were parked within retry_delay.  These rows
  * show all workers that their key has just failed.  A column may round a time up to a second.

@@ -168,6 +168,9 @@ struct ruststream_worker
 	char name[]; /* of the subscription */
 };
 
+/* How long after the latest possible retry a parked row comes due. */
+#define RS_PARKING (24 * 3600 * RS_SECOND)
+
 /* The result of an attempt to deliver. */
 typedef enum rs_progress
 {
@@ -197,6 +200,7 @@ extern bool rs_undo(ruststream_worker *worker);
 
 /* claim.c */
 extern rs_binding rs_binding_of_row(rs_row *row);
+extern int64_t rs_parking_delay(const rs_policy *policy);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);
 extern bool rs_holds_keys(const rs_row *row);
@@ -212,7 +216,6 @@ extern bool rs_is_beyond_rollback(const ruststream_worker *worker);
 extern rs_error *rs_error_of(rs_row *row);
 #define rs_fail_row(row, ...)                                                                      \
 	(void) rs_error_set(rs_error_of(row), RUSTSTREAM_DATABASE, __VA_ARGS__)
-extern int64_t rs_parking_delay(const rs_policy *policy);
 extern void rs_decide(rs_row *row);
 extern bool rs_write_settlement(rs_row *row);
 extern bool rs_record_failure(const rs_row *row);
@@ -235,7 +238,6 @@ extern bool rs_watch_is_cancelled(rs_watch *watch);
 /* skip.c */
 extern void rs_skip_row(const rs_row *row);
 extern void rs_yield_after_failure(const rs_row *row);
-extern rs_progress rs_deliver_yielding(ruststream_worker *worker);
 extern int64_t rs_skipped_until(const rs_skip_list *skipped);
 extern bool rs_end_round(rs_skip_list *skipped, int64_t time);
 extern void rs_end_long_round(ruststream_worker *worker, int64_t now);

@@ -9,9 +9,6 @@
 
 #include <jansson.h>
 
-/* How long after the latest possible retry a parked row comes due. */
-#define PARKING (24 * 3600 * RS_SECOND)
-
 /* Mark a row as failed, and return the error for the caller to set. */
 rs_error *
 rs_error_of(rs_row *row)
@@ -140,14 +137,6 @@ delay_of(const rs_row *row)
 							row->attempt, rs_random());
 }
 
-/* Return the delay of a row that is parked now, in microseconds. */
-int64_t
-rs_parking_delay(const rs_policy *policy)
-{
-	return PARKING + (policy->retry_delay > policy->max_retry_delay ? policy->retry_delay
-																	: policy->max_retry_delay);
-}
-
 /*
  * Finish the older rows of a coalesced run, or park them: give them a due time far ahead, so that
  * later failures need not write them again.  They join the retry of the newest row.
@@ -164,7 +153,7 @@ settle_others(const rs_row *row, rs_binding *with, bool ends, int64_t delay)
 			return false;
 		parked = with->until_text;
 		with->value[RS_PARAM_PARKED] = rs_text(parked.text);
-		(void) rs_bind_until(with, delay > parking - PARKING ? delay : parking - PARKING);
+		(void) rs_bind_until(with, delay > parking - RS_PARKING ? delay : parking - RS_PARKING);
 	}
 	for (int i = 0; i < row->others.count; i++)
 	{

@@ -97,27 +97,9 @@ rs_yield_after_failure(const rs_row *row)
 	if (skipped->failed_retries < FAILED_RETRIES || (text = malloc(row->id.length + 1)) == NULL)
 		return;
 	free((char *) skipped->next_yield.text);
+	memcpy(text, row->id.text, row->id.length + 1);
 	skipped->next_yield = row->id;
-	skipped->next_yield.text = memcpy(text, row->id.text, row->id.length + 1);
-}
-
-/* Like rs_deliver, but if a failed retry has yielded this claim, try less urgent rows first. */
-rs_progress
-rs_deliver_yielding(ruststream_worker *worker)
-{
-	rs_skip_list *skipped = &worker->skipped;
-	bool is_yielded = skipped->next_yield.kind != RS_NULL;
-	rs_progress progress;
-
-	skipped->yield = skipped->next_yield;
-	skipped->next_yield = RS_VALUE_NULL;
-	progress = rs_deliver(worker);
-	free((char *) skipped->yield.text);
-	skipped->yield = RS_VALUE_NULL;
-	if (progress != RS_PROGRESS_NOTHING && progress != RS_PROGRESS_SKIPPED)
-		return progress;
-	skipped->failed_retries = 0;
-	return is_yielded ? rs_deliver(worker) : progress;
+	skipped->next_yield.text = text;
 }
 
 /* End the round if the worker has had enough deliveries.  No transaction may be open. */

@@ -384,6 +384,25 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 
 /* ---------------------------------------------------------------- running */
 
+/* Like rs_deliver, but if a failed retry has yielded this claim, try less urgent rows first. */
+static rs_progress
+deliver_yielding(ruststream_worker *worker)
+{
+	rs_skip_list *skipped = &worker->skipped;
+	bool is_yielded = skipped->next_yield.kind != RS_NULL;
+	rs_progress progress;
+
+	skipped->yield = skipped->next_yield;
+	skipped->next_yield = RS_VALUE_NULL;
+	progress = rs_deliver(worker);
+	free((char *) skipped->yield.text);
+	skipped->yield = RS_VALUE_NULL;
+	if (progress != RS_PROGRESS_NOTHING && progress != RS_PROGRESS_SKIPPED)
+		return progress;
+	skipped->failed_retries = 0;
+	return is_yielded ? rs_deliver(worker) : progress;
+}
+
 /* Deliver one claim, with pauses for other writers.  The handle's other calls do not pause. */
 static rs_progress
 deliver_in_turn(ruststream_worker *worker)
@@ -391,7 +410,7 @@ deliver_in_turn(ruststream_worker *worker)
 	rs_progress progress;
 
 	worker->handle->session->pauses = true;
-	progress = rs_deliver_yielding(worker);
+	progress = deliver_yielding(worker);
 	if (worker->handle->session != NULL)
 		worker->handle->session->pauses = false;
 	return progress;
