@@ -62,9 +62,12 @@ for my $name (sort keys %ENGINE)
 		}
 		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: a row waits behind the failing row of its key");
 
+		# Whole seconds would leave pauses between the retries, in which the good row could pass.
+		$sql->('ALTER TABLE jobs MODIFY due DATETIME(6)') if $name eq 'mysql';
 		$prepare->([qw(--priority urgency --retry-after due)], qw(--retry-delay 1ms --backoff constant));
 		$sql->('INSERT INTO jobs (id, payload, urgency) VALUES ' . join(', ', map { "($_, NULL, $_ % 2)" } 1 .. 60) . ", (5000, 'x', 2)");
 		$works_until->('EXISTS (SELECT 1 FROM seen)', 'a good row passes the retries of urgent bad rows');
+		$sql->("ALTER TABLE jobs MODIFY due $engine->{time}") if $name eq 'mysql';
 
 		$prepare->([], qw(--retry-delay 1ms));
 		$sql->("INSERT INTO jobs (id, payload, attempt) VALUES (1, NULL, $engine->{most}), (2, 'x', $engine->{most})");
