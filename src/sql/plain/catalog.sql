@@ -164,23 +164,21 @@ BEGIN
 	INSERT INTO ruststream.internal_memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
 END $$;
 
--- Insert or replace the description of a queue, and return the names of its subscriptions.
+-- Insert or replace the description of a queue.
 CREATE OR REPLACE FUNCTION ruststream.internal_store_queue(queue ruststream.queue)
-RETURNS text[]
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	existing ruststream.queue;
-	names text[];
 BEGIN
 	SELECT q.* INTO existing FROM ruststream.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
 	IF NOT FOUND THEN
 		INSERT INTO ruststream.queue SELECT ($1).*;
-		RETURN '{}';
+		RETURN;
 	END IF;
-	names := ARRAY(SELECT s.name FROM ruststream.subscription AS s WHERE s.queue = existing.relation ORDER BY s.name);
-	IF names <> '{}' AND (existing.id_column, existing.locked_until_column, existing.lock_key)
+	IF EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = existing.relation) AND (existing.id_column, existing.locked_until_column, existing.lock_key)
 		IS DISTINCT FROM (queue.id_column, queue.locked_until_column, queue.lock_key)
 	THEN
 		RAISE object_in_use USING
@@ -192,8 +190,7 @@ BEGIN
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
 			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, wake, published_at_column) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
-	PERFORM ruststream.internal_remember(s.id, 'checked', NULL) FROM ruststream.subscription AS s WHERE s.queue = existing.relation AND existing <> $1;
-	RETURN names;
+	PERFORM ruststream.internal_remember(s.id, 'checked', NULL) FROM ruststream.subscription AS s WHERE s.queue = existing.relation;
 END $$;
 
 -- Insert or replace a subscription, and return it with its id.

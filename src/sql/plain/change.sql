@@ -282,7 +282,7 @@ DECLARE
 	queue ruststream.queue;
 BEGIN
 	WHILE EXISTS (SELECT FROM pg_class AS c WHERE c.relnamespace = schema AND c.relname = name
-		AND NOT (c.relkind = 'r' AND c.relowner = quote_ident(current_user)::regrole AND (ruststream.internal_queue_of(c.oid)).relation IS NULL
+		AND NOT (c.relkind = 'r' AND ruststream.internal_owns_table(c.oid) AND (ruststream.internal_queue_of(c.oid)).relation IS NULL
 			AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attname = 'transaction_id' AND a.atttypid = 'xid8'::regtype)))
 	LOOP
 		number := number + 1;

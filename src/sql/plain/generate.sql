@@ -70,10 +70,13 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN EXISTS (SELECT FROM pg_attribute AS a
-		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column) AND (NOT a.attnotnull OR EXISTS (
-			SELECT FROM pg_index AS i CROSS JOIN unnest(i.indkey, i.indoption) AS k (number, option)
-			WHERE i.indrelid = a.attrelid AND i.indisvalid AND k.number = a.attnum AND k.option = 2)));
+	IF EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column) AND NOT a.attnotnull)
+	THEN
+		RETURN true;
+	END IF;
+	RETURN num_nonnulls(queue.priority_column, queue.retry_after_column) > 0
+		AND (SELECT i.is_present FROM ruststream.internal_indexes(queue, true) AS i WHERE i.number = 1);
 END $$;
 
 -- Return the order of claims, for row "q".
@@ -295,9 +298,8 @@ DECLARE
 	parts jsonb;
 	function record;
 BEGIN
-	IF s.handler_oid <> ruststream.internal_handler_of(s) THEN
-		s.handler_oid := ruststream.internal_handler_of(s);
-		s := ruststream.internal_store_subscription(s);
+	IF s <> ruststream.internal_set_handler(s, ruststream.internal_handler_of(s)) THEN
+		s := ruststream.internal_store_subscription(ruststream.internal_set_handler(s, ruststream.internal_handler_of(s)));
 	END IF;
 	PERFORM ruststream.internal_check_deliverable(s, queue);
 	parts := ruststream.internal_queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream.internal_handler_parts(s, queue) ELSE '{}' END;

@@ -25,45 +25,105 @@ BEGIN
 END $$;
 
 /*
- * Return CREATE INDEX commands for the missing indexes that claims need.  With these indexes, a
- * claim never sorts, and never reads finished rows.
+ * Return true if a table has a valid B-tree index on exactly these columns, which compares them as our statements do.
+ * "options" are the values of pg_index.indoption, and NULL allows any order.  If "tested" names a column, the index's
+ * predicate is that this column is null, or is not null.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
-RETURNS SETOF text
+CREATE OR REPLACE FUNCTION ruststream.internal_has_index(
+	relation regclass, columns name[], options integer[], tested name, is_null boolean, is_unique boolean)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_index AS i
+		WHERE i.indrelid = relation AND i.indisvalid AND i.indnkeyatts = cardinality(columns) AND (i.indisunique AND i.indimmediate OR NOT is_unique)
+			-- pg_get_expr would wait for a lock on the table.
+			AND CASE WHEN tested IS NULL THEN i.indpred IS NULL ELSE i.indpred::text ~ (
+				SELECT format('^[{]NULLTEST :arg [{]VAR :varno 1 :varattno %s [^{}]*[}] :nulltesttype %s ', a.attnum, (NOT is_null)::integer)
+				FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = tested) END
+			AND i.indnkeyatts = (SELECT count(*) FROM generate_subscripts(columns, 1) AS n
+				JOIN pg_attribute AS a ON a.attrelid = relation AND a.attname = columns[n]
+				WHERE a.attnum = i.indkey[n - 1] AND a.attcollation = i.indcollation[n - 1] AND (options[n] = i.indoption[n - 1]) IS NOT FALSE
+					AND (SELECT o.opcfamily FROM pg_opclass AS o WHERE o.oid = i.indclass[n - 1]) = (
+						SELECT o.opcfamily FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
+						WHERE m.amname = 'btree' AND o.opcdefault
+							AND o.opcintype = (SELECT coalesce(nullif(ruststream.internal_column_type(relation, a.attname), 'varchar'::regtype), 'text'::regtype)))));
+END $$;
+
+-- Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
+CREATE OR REPLACE FUNCTION ruststream.internal_indexes(queue ruststream.queue, nulls_first boolean)
+RETURNS TABLE (number integer, statement text, is_present boolean)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	order_columns name[] := ARRAY[queue.priority_column, queue.retry_after_column, queue.id_column];
-	unprocessed text := quote_ident(queue.processed_at_column) || ' IS NULL';
-	wanted record;
+	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 BEGIN
-	FOR wanted IN
-		SELECT array_remove(v.columns, NULL) AS columns, v.condition
-		FROM (VALUES
-				(true, ARRAY[queue.group_column] || order_columns, unprocessed),
-				(queue.partition_key_column IS NOT NULL,
-					ARRAY[queue.group_column, queue.partition_key_column] || order_columns, unprocessed),
-				(queue.locked_until_column IS NOT NULL AND (queue.fifo OR queue.partition_key_column IS NOT NULL),
-					ARRAY[CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END, queue.locked_until_column],
-					quote_ident(queue.locked_until_column) || ' IS NOT NULL')) AS v (is_needed, columns, condition)
-		WHERE v.is_needed
-	LOOP
-		CONTINUE WHEN EXISTS (
-			SELECT FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid JOIN pg_am AS m ON m.oid = c.relam
-			WHERE i.indrelid = queue.relation AND i.indisvalid AND m.amname = 'btree'
-				AND i.indnkeyatts = cardinality(wanted.columns)
-				AND pg_get_expr(i.indpred, i.indrelid) IS NOT DISTINCT FROM '(' || wanted.condition || ')'
-				AND (SELECT bool_and(a.attname IS NOT DISTINCT FROM wanted.columns[k.n] AND i.indoption[k.n - 1]
-						= CASE WHEN a.attname IN (queue.priority_column, queue.retry_after_column) THEN 2 ELSE 0 END)
-					 FROM generate_series(1, i.indnkeyatts) AS k (n)
-						LEFT JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[k.n - 1]));
-		RETURN NEXT format('CREATE INDEX ON %s (%s)%s', ruststream.internal_label(queue.relation),
-			(SELECT string_agg(quote_ident(c.name) || CASE WHEN c.name IN (queue.priority_column, queue.retry_after_column)
-				THEN ' NULLS FIRST' ELSE '' END, ', ' ORDER BY c.n)
-			 FROM unnest(wanted.columns) WITH ORDINALITY AS c (name, n)),
-			' WHERE (' || wanted.condition || ')');
-	END LOOP;
+	RETURN QUERY
+	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
+			' WHERE (' || quote_ident(v.tested) || CASE WHEN v.is_null THEN ' IS NULL)' ELSE ' IS NOT NULL)' END),
+		ruststream.internal_has_index(queue.relation, k.columns, k.options, v.tested, v.is_null, false)
+	FROM (VALUES
+			(1, true, queue.group_column || order_columns, queue.processed_at_column, true),
+			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns, queue.processed_at_column, true),
+			(3, num_nulls(series, queue.locked_until_column) = 0, ARRAY[series, queue.locked_until_column], queue.locked_until_column, false))
+		AS v (number, is_needed, columns, tested, is_null),
+		LATERAL (SELECT array_agg(c.name ORDER BY c.n) AS columns, array_agg(o.option ORDER BY c.n) AS options,
+				string_agg(quote_ident(c.name) || CASE o.option WHEN 2 THEN ' NULLS FIRST' ELSE '' END, ', ' ORDER BY c.n) AS list
+			FROM unnest(array_remove(v.columns, NULL)) WITH ORDINALITY AS c (name, n), LATERAL (SELECT CASE
+				WHEN c.name = queue.group_column AND NOT queue.fifo THEN NULL -- a claim reads only one group
+				WHEN c.name IN (queue.priority_column, queue.retry_after_column) AND nulls_first THEN 2 ELSE 0 END) AS o (option)) AS k
+	WHERE v.is_needed
+	ORDER BY v.number;
+END $$;
+
+-- Return CREATE INDEX commands for the indexes that claims need, and that the table lacks.
+CREATE OR REPLACE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
+RETURNS SETOF text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY SELECT i.statement FROM ruststream.internal_indexes(queue, ruststream.internal_nulls_first(queue)) AS i WHERE NOT i.is_present;
+END $$;
+
+-- Return the parts of a name that is written as in SQL, or NULL if it is invalid.  Unlike parse_ident, accept my-queue.
+CREATE OR REPLACE FUNCTION ruststream.internal_split_name(name text)
+RETURNS name[]
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT array_agg(coalesce(replace(p.part[1], '""', '"'), lower(p.part[2] COLLATE "C"))::name ORDER BY p.n)
+FROM (VALUES (E'\\s*(?:"((?:[^"]|"")+)"|([^".\\s][^.\\s]*))\\s*[.]')) AS v (pattern),
+	regexp_matches(name || '.', v.pattern, 'g') WITH ORDINALITY AS p (part, n)
+WHERE name || '.' ~ ('^(?:' || v.pattern || ')+$');
+$$;
+
+-- Return the table that a user's text names in the user's search path, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_find_table(path text, name text)
+RETURNS regclass
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM set_config('search_path', path, true);
+	RETURN pg_catalog.to_regclass(name);
+END $$;
+
+-- Refuse a table that does not exist, or that the caller does not own.
+CREATE OR REPLACE FUNCTION ruststream.internal_require_owner(relation regclass)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation) THEN
+		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', relation::oid);
+	ELSIF NOT ruststream.internal_owns_table(relation) THEN
+		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', relation);
+	END IF;
 END $$;
 
 -- Return a table's qualified name, regardless of the search path.
@@ -98,105 +158,120 @@ VALUES
 	('payload', NULL);
 $$;
 
+-- Refuse a description that contradicts itself.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_description(queue ruststream.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	twice name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream.internal_roles() AS r, ruststream.internal_role(queue, r.name) AS c (name)
+		GROUP BY c.name HAVING count(*) > 1) AS c);
+	problem text[] := CASE
+		WHEN queue.id_column IS NULL THEN ARRAY['a queue needs an id column', 'Name it in id_column.']
+		WHEN twice IS NOT NULL THEN ARRAY[format('column "%s" cannot have two roles', twice), 'Name another column for one of them.']
+		WHEN queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL
+			THEN ARRAY['a queue cannot have both a lease column and a lock key', 'Leave out locked_until_column or lock_key.']
+		WHEN queue.fifo AND queue.group_column IS NULL THEN ARRAY['fifo needs a group column', 'Name it in group_column.']
+		WHEN queue.fifo AND queue.lock_key IS NOT NULL
+			THEN ARRAY['fifo cannot be combined with the advisory lock form', 'Leave out fifo, and put the group''s column into the lock key.']
+		WHEN queue.fifo AND queue.partition_key_column IS NOT NULL THEN ARRAY['fifo cannot be combined with partition keys', 'Leave out one of them.'] END;
+BEGIN
+	IF problem IS NOT NULL THEN
+		RAISE invalid_parameter_value USING MESSAGE = problem[1], HINT = problem[2];
+	ELSIF queue.isolation NOT IN ('read committed', 'repeatable read', 'serializable') THEN
+		RAISE USING ERRCODE = CASE queue.isolation WHEN 'read uncommitted' THEN 'feature_not_supported' ELSE 'invalid_parameter_value' END,
+			MESSAGE = format('a queue cannot be served at "%s"', queue.isolation),
+			DETAIL = 'PostgreSQL has no such level, or treats it as read committed.',
+			HINT = 'Use ''read committed'', ''repeatable read'' or ''serializable''.';
+	END IF;
+END $$;
+
+-- Refuse a column that cannot have its role.  "types" are those of internal_roles.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_column(queue ruststream.queue, role text, types regtype[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	name name := ruststream.internal_role(queue, role);
+	refusal text := format('column "%s" of table %s cannot be the %s column: ', name, queue.relation, role);
+	a record;
+	base oid;
+	typmod integer;
+BEGIN
+	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.attnotnull, c.attcollation INTO a
+		FROM pg_attribute AS c WHERE c.attrelid = queue.relation AND c.attname = name AND c.attnum > 0 AND NOT c.attisdropped;
+	IF NOT FOUND THEN
+		RAISE undefined_column USING
+			MESSAGE = format('column "%s" of table %s does not exist', name, queue.relation),
+			HINT = format('Name a column of the table in %s_column.', role);
+	END IF;
+	-- A domain counts as its base type, except for headers.
+	base := a.atttypid;
+	typmod := a.atttypmod;
+	WHILE role <> 'headers' AND EXISTS (SELECT FROM pg_type AS t WHERE t.oid = base AND t.typtype = 'd') LOOP
+		SELECT t.typbasetype, t.typtypmod INTO base, typmod FROM pg_type AS t WHERE t.oid = base;
+	END LOOP;
+
+	IF base <> ALL (types) THEN
+		RAISE datatype_mismatch USING
+			MESSAGE = refusal || 'it is of type ' || a.atttypid::regtype, HINT = format('Use a column of type %s.', array_to_string(types, ', '));
+	ELSIF role = 'locked_until' AND typmod BETWEEN 0 AND 5 THEN
+		RAISE datatype_mismatch USING
+			MESSAGE = refusal || 'it is of type ' || format_type(a.atttypid, a.atttypmod),
+			DETAIL = 'It rounds stored times, and a lease is recognized by its exact time.',
+			HINT = 'Use a column of type timestamp with time zone, without a precision.';
+	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until') AND (a.attgenerated <> '' OR a.attidentity = 'a') THEN
+		RAISE generated_always USING MESSAGE = refusal || 'it is a generated column', HINT = 'Use a column that can be written.';
+	ELSIF role IN ('processed_at', 'locked_until') AND a.attnotnull THEN
+		RAISE not_null_violation USING
+			MESSAGE = refusal || 'it is NOT NULL', HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
+	ELSIF role = 'id' AND NOT a.attnotnull THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
+			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I SET NOT NULL.', queue.relation, name);
+	ELSIF role = 'id' AND NOT ruststream.internal_has_index(queue.relation, ARRAY[name], NULL, NULL, NULL, true) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('id column %I of table %s is not unique on its own', name, queue.relation),
+			DETAIL = 'It must be the only column of a valid unique index. The index must use the column''s collation, and be neither partial nor deferrable.',
+			HINT = format('Run CREATE UNIQUE INDEX ON %s (%I).', queue.relation, name);
+	ELSIF (role = 'partition_key' OR role = 'group' AND queue.fifo)
+		AND EXISTS (SELECT FROM pg_collation AS c WHERE c.oid = a.attcollation AND NOT c.collisdeterministic)
+	THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('column "%s" cannot be the %s column: its collation is not deterministic', name, role),
+			DETAIL = 'Equal values can have different spellings, and so different locks.',
+			HINT = 'Give the column a deterministic collation.';
+	END IF;
+END $$;
+
 -- Refuse a description that contradicts itself or its table.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_queue(queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	label text := ruststream.internal_label(queue.relation);
-	class pg_class;
-	role record;
-	key_column text;
 BEGIN
-	SELECT c.* INTO class FROM pg_class AS c WHERE c.oid = queue.relation;
-	IF class.relkind NOT IN ('r', 'p') OR class.relpersistence = 't'
-		OR class.relnamespace IN ('pg_catalog'::regnamespace, 'ruststream'::regnamespace)
+	PERFORM ruststream.internal_check_description(queue);
+	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
+		RAISE undefined_table USING
+			MESSAGE = format('the table of the queue with OID %s does not exist', queue.relation::oid),
+			HINT = format('Run SELECT ruststream.detach_queue(%s).', queue.relation::oid);
+	-- System tables have OIDs below 16384.
+	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+		AND c.oid >= 16384 AND (c.relnamespace <> 'ruststream'::regnamespace OR c.relname = 'schedule'))
 	THEN
 		RAISE wrong_object_type USING
-			MESSAGE = format('%s cannot be a queue', label),
+			MESSAGE = format('%s cannot be a queue', queue.relation),
 			HINT = 'Use an ordinary or partitioned table of your own that is not temporary.';
+	ELSIF ruststream.internal_column_type(queue.relation, 'ruststream_row') IS NOT NULL THEN
+		RAISE reserved_name USING
+			MESSAGE = format('table %s has a column "ruststream_row"', queue.relation), HINT = 'Rename the column, because ruststream uses this name.';
 	END IF;
-	IF queue.id_column IS NULL THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'a queue needs an id column', HINT = 'Name it in id_column.';
-	END IF;
-	IF queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'a queue cannot have both a lease column and a lock key',
-			HINT = 'Leave out locked_until_column or lock_key.';
-	END IF;
-	IF queue.fifo AND queue.group_column IS NULL THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'fifo needs a group column', HINT = 'Name it in group_column.';
-	END IF;
-	IF queue.fifo AND queue.lock_key IS NOT NULL THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'fifo cannot be combined with the advisory lock form',
-			HINT = 'Leave out fifo, and put the group''s column into the lock key.';
-	END IF;
-	IF queue.fifo AND queue.partition_key_column IS NOT NULL THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'fifo cannot be combined with partition keys', HINT = 'Leave out one of them.';
-	END IF;
-	IF queue.isolation NOT IN ('read committed', 'repeatable read', 'serializable') THEN
-		RAISE feature_not_supported USING
-			MESSAGE = format('a queue cannot be served at %s', queue.isolation),
-			DETAIL = 'PostgreSQL has no such level, or treats it as read committed.',
-			HINT = 'Use ''read committed'', ''repeatable read'' or ''serializable''.';
-	END IF;
-
-	FOR role IN
-		SELECT r.name, ruststream.internal_role(queue, r.name) AS column_name, r.types, a.*,
-			ruststream.internal_column_type(queue.relation, a.attname)::oid AS base
-		FROM ruststream.internal_roles() AS r
-			LEFT JOIN pg_attribute AS a ON a.attrelid = queue.relation AND NOT a.attisdropped
-				AND a.attname = ruststream.internal_role(queue, r.name)
-		WHERE ruststream.internal_role(queue, r.name) IS NOT NULL
-	LOOP
-		IF role.attname IS NULL THEN
-			RAISE undefined_column USING
-				MESSAGE = format('column "%s" of table %s does not exist', role.column_name, label),
-				HINT = format('Name a column of the table in %s_column.', role.name);
-		END IF;
-		IF role.base <> ALL (role.types) THEN
-			RAISE datatype_mismatch USING
-				MESSAGE = format('column "%s" cannot be the %s column: it is of type %s',
-					role.column_name, role.name, format_type(role.atttypid, role.atttypmod)),
-				HINT = format('Use a column of type %s.', array_to_string(role.types, ', '));
-		END IF;
-		IF role.attgenerated <> '' AND role.name IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until') THEN
-			RAISE generated_always USING
-				MESSAGE = format('column "%s" cannot be the %s column: it is a generated column', role.column_name, role.name),
-				HINT = 'Use a column that can be written.';
-		END IF;
-		IF role.attnotnull AND role.name IN ('processed_at', 'locked_until') THEN
-			RAISE not_null_violation USING
-				MESSAGE = format('column "%s" cannot be the %s column: it is NOT NULL', role.column_name, role.name),
-				HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', label, role.column_name);
-		END IF;
-		IF role.name = 'id' AND NOT (role.attnotnull AND EXISTS (
-				SELECT FROM pg_index AS i WHERE i.indrelid = queue.relation AND i.indisunique AND i.indimmediate
-					AND i.indisvalid AND i.indpred IS NULL AND i.indnkeyatts = 1 AND i.indkey[0] = role.attnum))
-		THEN
-			RAISE object_not_in_prerequisite_state USING
-				MESSAGE = format('id column %I of table %s is not unique on its own, or may be null', role.column_name, label),
-				HINT = format('Run CREATE UNIQUE INDEX ON %s (%I) and ALTER TABLE %1$s ALTER COLUMN %2$I SET NOT NULL.',
-					label, role.column_name);
-		END IF;
-	END LOOP;
-
-	IF queue.lock_key IS NOT NULL THEN
-		PERFORM ruststream.internal_lock_key(queue);
-	END IF;
-	IF EXISTS (SELECT FROM unnest(ARRAY[queue.id_column, queue.group_column, queue.priority_column,
-			queue.partition_key_column, queue.retry_after_column, queue.attempt_column, queue.processed_at_column,
-			queue.locked_until_column, queue.headers_column, queue.payload_column, queue.published_at_column]) AS c (name)
-			WHERE c.name IS NOT NULL GROUP BY c.name HAVING count(*) > 1)
-	THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'one column cannot have two roles', HINT = 'Name another column for one of them.';
-	END IF;
+	PERFORM ruststream.internal_check_column(queue, r.name, r.types) FROM ruststream.internal_roles() AS r
+		WHERE ruststream.internal_role(queue, r.name) IS NOT NULL;
+	PERFORM ruststream.internal_lock_key(queue) WHERE queue.lock_key IS NOT NULL;
 END $$;
 
 /*
@@ -256,13 +331,20 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names text[] := parse_ident(name);
+	names name[] := ruststream.internal_split_name(name);
 	label text;
 	queue ruststream.queue;
 BEGIN
-	PERFORM ruststream.internal_require('name', name);
-	IF cardinality(names) > 2 THEN
-		RAISE invalid_name USING MESSAGE = format('"%s" is not the name of a table', name), HINT = 'Write table or schema.table.';
+	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
+		RAISE null_value_not_allowed USING MESSAGE = 'only the arguments lock_key and isolation may be null';
+	ELSIF names IS NULL OR cardinality(names) > 3 THEN
+		RAISE USING ERRCODE = CASE WHEN names IS NULL THEN 'invalid_name' ELSE 'syntax_error' END,
+			MESSAGE = format('"%s" is not the name of a table', name), HINT = 'Write table or schema.table.';
+	ELSIF cardinality(names) = 3 AND names[1] <> current_database() THEN
+		RAISE feature_not_supported USING MESSAGE = 'a queue cannot be created in another database';
+	ELSIF NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = payload_type) THEN
+		RAISE undefined_object USING
+			MESSAGE = format('type with OID %s does not exist', payload_type), HINT = 'Name the type of the payload, for example ''jsonb''.';
 	ELSIF fifo AND NOT groups THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'fifo needs groups',
@@ -274,12 +356,26 @@ BEGIN
 	END IF;
 	IF cardinality(names) = 1 THEN
 		PERFORM set_config('search_path', path, true);
-		names := ARRAY[current_schema::pg_catalog.text, names[1]];
+		names := ARRAY[pg_catalog.current_schema(), names[1]];
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		IF names[1] IS NULL THEN
+			RAISE invalid_schema_name USING MESSAGE = 'no schema has been selected to create in', HINT = 'Write schema.table.';
+		END IF;
 	END IF;
-	label := format('%I.%I', names[1], names[2]);
+	label := format('%I.%I', VARIADIC names[cardinality(names) - 1:]);
 
-	IF to_regclass(label) IS NOT NULL AND EXISTS (
+	IF to_regclass(label) IS NULL THEN
+		EXECUTE format('CREATE TABLE %s (id bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY', label)
+			|| CASE WHEN groups THEN ', group_name text NOT NULL' ELSE '' END
+			|| CASE WHEN partition_key THEN ', partition_key text' ELSE '' END
+			|| ', priority integer, retry_after timestamptz, attempt integer NOT NULL DEFAULT 1'
+			|| CASE WHEN form = 'lease' THEN ', locked_until timestamptz' ELSE '' END
+			|| CASE WHEN keep_processed THEN ', processed_at timestamptz' ELSE '' END
+			|| ', published_at timestamptz DEFAULT clock_timestamp(), headers jsonb NOT NULL DEFAULT ''{}'''
+			|| format(', payload %s)', payload_type);
+	END IF;
+	PERFORM ruststream.internal_require_owner(label::regclass);
+	IF EXISTS (
 		SELECT FROM (VALUES ('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
 			('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'), ('locked_until', form = 'lease', 'timestamptz'),
 			('processed_at', keep_processed, 'timestamptz'), ('published_at', true, 'timestamptz'), ('headers', true, 'jsonb'),
@@ -291,14 +387,6 @@ BEGIN
 			MESSAGE = format('table %s already exists with other columns', label),
 			HINT = 'Pass the arguments that created the table, or use ruststream.attach_queue.';
 	END IF;
-	EXECUTE format('CREATE TABLE IF NOT EXISTS %s (id bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY', label)
-		|| CASE WHEN groups THEN ', group_name text NOT NULL' ELSE '' END
-		|| CASE WHEN partition_key THEN ', partition_key text' ELSE '' END
-		|| ', priority integer, retry_after timestamptz, attempt integer NOT NULL DEFAULT 1'
-		|| CASE WHEN form = 'lease' THEN ', locked_until timestamptz' ELSE '' END
-		|| CASE WHEN keep_processed THEN ', processed_at timestamptz' ELSE '' END
-		|| ', published_at timestamptz DEFAULT clock_timestamp(), headers jsonb NOT NULL DEFAULT ''{}'''
-		|| format(', payload %s)', payload_type);
 
 	queue.relation := label::regclass;
 	queue.priority_column := 'priority';
@@ -313,7 +401,7 @@ BEGIN
 	RETURN ruststream.internal_attach_new(queue);
 END $$;
 
--- Attach a table that has the standard columns, and create its missing indexes.
+-- Attach a table that has the standard columns, and create its missing indexes.  A member gives its table to the owner.
 CREATE OR REPLACE FUNCTION ruststream.internal_attach_new(queue ruststream.queue)
 RETURNS regclass
 LANGUAGE plpgsql
@@ -329,6 +417,12 @@ BEGIN
 	queue.headers_column := 'headers';
 	queue.fifo := coalesce(queue.fifo, false);
 	queue.wake := true;
+	PERFORM ruststream.internal_check_queue(queue);
+	IF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND pg_get_userbyid(c.relowner) = current_user
+		AND current_user <> ruststream.internal_owner() AND NOT has_table_privilege(ruststream.internal_owner(), c.oid, 'DELETE'))
+	THEN
+		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream.internal_owner());
+	END IF;
 	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
 		EXECUTE missing;
 	END LOOP;
@@ -336,6 +430,7 @@ BEGIN
 	RETURN queue.relation;
 END $$;
 
+-- Check a description and store it.  A subscription that does not fit the new description becomes broken.
 CREATE OR REPLACE FUNCTION ruststream.internal_attach(queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql
@@ -344,13 +439,18 @@ AS $$
 DECLARE
 	missing text;
 BEGIN
-	IF NOT ruststream.internal_owns_table(queue.relation) THEN
-		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', queue.relation);
+	PERFORM ruststream.internal_require_owner(queue.relation), ruststream.internal_check_queue(queue);
+	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid WHERE c.oid = queue.relation AND c.relkind = 'r') THEN
+		RAISE wrong_object_type USING
+			MESSAGE = format('table %s has inheritance children', queue.relation),
+			HINT = 'Use a partitioned table, or use each child table separately.';
 	END IF;
-	PERFORM ruststream.internal_check_queue(queue);
 	PERFORM ruststream.internal_sweep();
-	-- Check each subscription against the new description, and generate its functions again.
-	PERFORM ruststream.alter_subscription(s.name) FROM unnest(ruststream.internal_store_queue(queue)) AS s (name);
+	IF ruststream.internal_queue_of(queue.relation) IS DISTINCT FROM queue THEN
+		-- Sessions that attach the same table wait for each other.
+		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
+		PERFORM ruststream.internal_store_queue(queue);
+	END IF;
 	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
 		RAISE NOTICE USING
 			MESSAGE = format('queue %s has no index that serves its claims', ruststream.internal_label(queue.relation)),
@@ -421,7 +521,7 @@ AS $$
 DECLARE
 	name text;
 BEGIN
-	PERFORM ruststream.internal_queue_found(queue);
+	PERFORM ruststream.internal_require('queue', queue), ruststream.internal_queue_found(queue);
 	FOREACH name IN ARRAY ruststream.internal_delete_queue(queue) LOOP
 		RAISE NOTICE 'subscription "%" was deleted with its queue', name;
 	END LOOP;

@@ -124,36 +124,7 @@ BEGIN
 	RETURN row_of;
 END $$;
 
--- Attach the table of schedules as a queue, unless it is attached already.
-CREATE OR REPLACE FUNCTION ruststream.internal_attach_schedules()
-RETURNS void
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
-	processed_at_column, payload_column, lock_key, isolation, wake)
-VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt',
-	'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed', false)
-ON CONFLICT DO NOTHING;
-$$;
-
-CREATE OR REPLACE FUNCTION ruststream.internal_store_schedule(
-	name text, schedule text, time_zone text, catch_up boolean)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	next_time timestamptz := ruststream.internal_next_time(schedule, time_zone, clock_timestamp());
-BEGIN
-	PERFORM ruststream.internal_schedule_found(name);
-	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
-		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
-		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
-		USING name, schedule, time_zone, catch_up, next_time;
-END $$;
-
--- Raise an error unless the schedule exists and the caller may manage it.
+-- Raise an error unless the schedule exists.
 CREATE OR REPLACE FUNCTION ruststream.internal_schedule_found(name text)
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -162,6 +133,7 @@ AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_of(name);
 BEGIN
+	PERFORM ruststream.internal_require('name', name);
 	IF s.queue IS DISTINCT FROM 'ruststream.schedule'::regclass THEN
 		RAISE undefined_object USING
 			MESSAGE = format('schedule "%s" does not exist', name),
@@ -185,19 +157,25 @@ BEGIN
 			HINT = 'Use a name from the view pg_timezone_names, such as "Europe/Berlin".';
 	END IF;
 	PERFORM ruststream.internal_next_time(schedule, time_zone, now());
-	PERFORM ruststream.internal_attach_schedules();
+	INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
+		processed_at_column, payload_column, lock_key, isolation, wake)
+	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed', true)
+	ON CONFLICT DO NOTHING;
 	PERFORM ruststream.internal_subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
-	PERFORM ruststream.internal_store_schedule(name, schedule, time_zone, catch_up);
+	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.
+	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
+		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
+		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
+		USING name, schedule, time_zone, catch_up, ruststream.internal_next_time(schedule, time_zone, clock_timestamp());
 END $$;
 
 -- If the subscription belongs to a schedule, record its pause or resumption.  Runs in between are skipped.
-CREATE OR REPLACE FUNCTION ruststream.internal_note_pause(name text, pause boolean)
+CREATE OR REPLACE FUNCTION ruststream.internal_note_pause(s ruststream.subscription, pause boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(name);
 	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 BEGIN
 	IF s.paused <> pause OR is_copied THEN
@@ -205,7 +183,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_add_run(name text)
+CREATE OR REPLACE FUNCTION ruststream.run_now(name text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -354,16 +332,8 @@ LANGUAGE sql
 AS $$
 SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
 	name, schedule, handler, time_zone, catch_up, pg_catalog.jsonb_build_object(
-		'transactional', transactional, 'workers', 1, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error,
-		'retry_delay', retry_delay, 'backoff', backoff, 'max_retry_delay', max_retry_delay, 'lease', '30 s', 'timeout', timeout,
-		'poll_interval', '1 min', 'deliveries_per_commit', 1, 'max_commit_wait', '10 ms', 'coalescing', false));
-$$;
-
-CREATE OR REPLACE FUNCTION ruststream.run_now(name text)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream.internal_add_run(name);
+		'transactional', transactional, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error, 'retry_delay', retry_delay,
+		'backoff', backoff, 'max_retry_delay', max_retry_delay, 'timeout', timeout, 'poll_interval', '1 min', 'coalescing', false));
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)

@@ -11,7 +11,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	type regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND NOT a.attisdropped);
+	type regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
 	base regtype;
 BEGIN
 	-- The base type of a domain can be another domain.
@@ -65,6 +65,8 @@ BEGIN
 	END IF;
 	RETURN CASE
 		WHEN p.prokind <> 'f' OR p.proretset OR p.provariadic <> 0 THEN 'It is not a plain function.'
+		WHEN NOT batch AND p.proargtypes[0] = (SELECT t.typarray FROM pg_type AS t WHERE t.oid = row_type)
+			THEN 'It takes a batch of rows, but batch_size is not set.'
 		WHEN p.prorettype <> ALL (answers::oid[]) THEN format('It returns %s.', p.prorettype::regtype)
 		WHEN p.pronargs = 0 AND queue.relation = 'ruststream.schedule'::regclass THEN NULL
 		WHEN p.pronargs NOT BETWEEN taken AND taken + 1 THEN format('It takes %s arguments.', p.pronargs)
@@ -76,6 +78,7 @@ BEGIN
 			WHERE NOT ruststream.internal_fits(k.type, p.proargtypes[k.i - 1]) ORDER BY k.i LIMIT 1)
 		WHEN p.proargtypes[0] = row_type THEN NULL
 		WHEN NOT batch AND (p.proargtypes[0] = payload
+				OR p.proargtypes[0] = (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = queue.relation AND a.attname = queue.payload_column)
 				OR p.proargtypes[0] = ANY (documents::oid[]) AND payload = ANY (documents)) THEN NULL
 		ELSE format('Its first argument is of type %s.', p.proargtypes[0]::regtype)
 	END;
@@ -83,18 +86,31 @@ END $$;
 
 -- Return the parts of the name in a handler's text.
 CREATE OR REPLACE FUNCTION ruststream.internal_handler_names(handler text)
-RETURNS text[]
+RETURNS name[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	names name[] := ruststream.internal_split_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
 BEGIN
-	RETURN parse_ident(substring(handler FROM '^(?:[^"(]|"[^"]*")*'));
-EXCEPTION
-	WHEN invalid_parameter_value THEN
+	IF handler = '' THEN
+		RAISE undefined_function USING
+			MESSAGE = 'function "" does not exist', HINT = 'Pass NULL for a subscription without a handler. Its workers call ruststream.claim.';
+	ELSIF names IS NULL THEN
 		RAISE invalid_name USING
 			MESSAGE = format('"%s" is not the name of a function', handler),
 			HINT = 'Write only the function''s name. To run a statement, put it into a function.';
+	END IF;
+	RETURN names;
 END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_functions_named(schema name, name name)
+RETURNS oid[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY(SELECT p.oid FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace WHERE n.nspname = schema AND p.proname = name);
+$$;
 
 -- Return the function that a handler's text names, with the search path of the subscriber.
 CREATE OR REPLACE FUNCTION ruststream.internal_find_handler(
@@ -104,25 +120,22 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names text[] := ruststream.internal_handler_names(handler);
+	names name[] := ruststream.internal_handler_names(handler);
 	candidates oid[];
 	fitting oid[];
 BEGIN
-	IF handler ~ '\(' THEN
-		PERFORM pg_catalog.set_config('search_path', path, true);
-		candidates := ARRAY[pg_catalog.to_regprocedure(handler)];
-		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
-		candidates := array_remove(candidates, NULL);
+	IF handler ~ '^([^"]|"[^"]*")*[(]' THEN
+		PERFORM set_config('search_path', path, true);
+		candidates := pg_catalog.array_remove(ARRAY[pg_catalog.to_regprocedure(handler)], NULL);
+	ELSIF cardinality(names) > 1 THEN
+		candidates := ruststream.internal_functions_named(names[cardinality(names) - 1], names[cardinality(names)]);
 	ELSE
-		PERFORM pg_catalog.set_config('search_path', path, true);
-		candidates := ARRAY(SELECT p.oid FROM pg_catalog.pg_proc AS p
-			WHERE p.proname OPERATOR(pg_catalog.=) names[pg_catalog.cardinality(names)]
-				AND CASE WHEN pg_catalog.cardinality(names) OPERATOR(pg_catalog.>) 1
-					THEN p.pronamespace OPERATOR(pg_catalog.=)
-						(SELECT n.oid FROM pg_catalog.pg_namespace AS n WHERE n.nspname OPERATOR(pg_catalog.=) names[1])
-					ELSE pg_catalog.pg_function_is_visible(p.oid) END);
-		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		-- A call finds no temporary function by its bare name, and pg_function_is_visible follows that rule.
+		candidates := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.proname = names[1]);
+		PERFORM set_config('search_path', path, true);
+		candidates := ARRAY(SELECT c FROM pg_catalog.unnest(candidates) AS c WHERE pg_catalog.pg_function_is_visible(c));
 	END IF;
+	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	IF candidates = '{}' THEN
 		RAISE undefined_function USING
 			MESSAGE = format('function "%s" does not exist', handler),
@@ -167,7 +180,6 @@ AS $$
 DECLARE
 	label text := ruststream.internal_label(queue.relation);
 	form ruststream.form := ruststream.internal_form(queue);
-	level text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
 	group_name text := coalesce(s.group_name, s.name);
 	problem text;
@@ -185,9 +197,10 @@ BEGIN
 		hint := format('Use a number from %s to %s.', setting.min, setting.max);
 	END LOOP;
 	FOR setting IN SELECT * FROM (VALUES
-			('retry_delay', s.retry_delay, interval '0', interval '100 years'),
-			('max_retry_delay', s.max_retry_delay, '0', '100 years'),
-			('lease', s.lease, '1 us', '100 years'),
+			('retry_delay', s.retry_delay, interval '0', interval '36500 days'),
+			('max_retry_delay', s.max_retry_delay, '0', '36500 days'),
+			('lease', s.lease, '1 us', '36500 days'),
+			('timeout', s.timeout, '1 us', '36500 days'),
 			('poll_interval', s.poll_interval, '10 ms', '1 day'),
 			('max_commit_wait', s.max_commit_wait, '0', '60 s')) AS v (name, value, min, max)
 		WHERE v.value NOT BETWEEN v.min AND v.max
@@ -215,6 +228,12 @@ BEGIN
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';
 		hint := 'Attach the queue with attempt_column.';
+	ELSIF s.queue = 'ruststream.schedule'::regclass AND (s.group_name IS NOT NULL OR s.dead_letter_group IS DISTINCT FROM '' OR s.handler = '') THEN
+		problem := 'a schedule needs a handler, and has no group_name or dead_letter';
+		hint := 'Create the schedule with ruststream.schedule, and do not change these settings.';
+	ELSIF s.dead_letter_group IS NOT NULL AND queue.group_column IS NULL THEN
+		problem := format('dead_letter is a group, but queue %s has no groups', label);
+		hint := 'Set dead_letter to a table, or attach the queue with group_column.';
 	ELSIF s.group_name IS NOT NULL AND queue.group_column IS NULL THEN
 		problem := format('queue %s has no groups', label);
 		hint := 'Leave out group_name, or attach the queue with group_column.';
@@ -224,6 +243,12 @@ BEGIN
 	ELSIF s.dead_letter_group IN (group_name, '*') THEN
 		problem := format('dead_letter cannot be the group "%s"', s.dead_letter_group);
 		hint := 'Name a group that the subscription does not read.';
+	ELSIF s.deliveries_per_commit > 1 AND s.batch_size IS NOT NULL THEN
+		problem := 'batch_size and deliveries_per_commit cannot be combined';
+		hint := 'Leave out deliveries_per_commit. If the handler takes one row at a time, leave out batch_size instead.';
+	ELSIF s.deliveries_per_commit > 1 AND form <> 'row_lock' THEN
+		problem := 'deliveries_per_commit needs a queue of the row lock form';
+		hint := 'Leave out deliveries_per_commit.';
 	ELSIF s.batch_size IS NOT NULL AND s.source IS NOT NULL THEN
 		problem := 'a function that is called after a change cannot take batches';
 		hint := 'Leave out batch_size.';
@@ -246,34 +271,99 @@ BEGIN
 			MESSAGE = 'timeout needs the extension',
 			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',
 			HINT = 'Leave out timeout. statement_timeout limits the whole CALL.';
-	ELSIF form = 'lease' AND level NOT LIKE 'read %' AND coalesce(s.transactional, true) THEN
-		RAISE feature_not_supported USING
-			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
-			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
-	END IF;
-	IF s.dead_letter_table IS NOT NULL THEN
-		PERFORM ruststream.internal_check_dead_letter_columns(s.dead_letter_table, queue);
-	END IF;
-	IF level NOT LIKE 'read %' AND form <> 'lease' THEN
-		RAISE WARNING 'deliveries of queue % at % can fail with serialization errors', label, level
-			USING DETAIL = 'Such deliveries are rolled back and tried again. No row is lost.';
 	END IF;
 END $$;
 
+-- Return the subscription with this function as its handler.  If the function does not exist, change nothing.
+CREATE OR REPLACE FUNCTION ruststream.internal_set_handler(s ruststream.subscription, function oid)
+RETURNS ruststream.subscription
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = function) THEN
+		SELECT p.oid, (pg_identify_object(p.tableoid, p.oid, 0)).identity, p.proowner INTO s.handler_oid, s.handler, s.handler_owner
+			FROM pg_proc AS p WHERE p.oid = function;
+	END IF;
+	RETURN s;
+END $$;
+
 /*
- * Return the OID of a subscription's handler.  If the same role has dropped it and created it again, return the new
- * function.  If it is missing, return the stored OID.
+ * Return the OID of a subscription's handler, which may have been dropped and created again.  If it is missing, return
+ * the stored OID.  Errors: 42501 a role that we do not trust has created the new function.
+ *
+ * The types in the signature may have been renamed, especially that of the table.  So if only one function with the
+ * name fits, and it takes no payload, use that function.  Otherwise, look for the exact signature.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_handler_of(s ruststream.subscription)
 RETURNS oid
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	queue ruststream.queue;
+	names name[];
+	candidates oid[];
+	fitting oid[];
+	successor record;
 BEGIN
-	RETURN coalesce(
-		(SELECT p.oid FROM pg_proc AS p WHERE p.oid = s.handler_oid),
-		(SELECT p.oid FROM pg_proc AS p WHERE s.handler <> '' AND p.proowner = s.handler_owner AND p.oid::regprocedure::text = s.handler),
-		s.handler_oid);
+	IF s.handler_oid = 0 OR EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
+		RETURN s.handler_oid;
+	END IF;
+	queue := ruststream.internal_queue_of(s.queue);
+	names := ruststream.internal_handler_names(s.handler);
+	candidates := ruststream.internal_functions_named(names[1], names[2]);
+	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream.internal_handler_problem(c, s, queue) IS NULL);
+	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
+		WHERE p.oid = ANY (candidates) AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler OR fitting = ARRAY[p.oid]
+			AND (s.source IS NOT NULL OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
+		ORDER BY p.oid = ANY (fitting) DESC;
+	IF FOUND AND successor.proowner IS DISTINCT FROM s.handler_owner AND successor.owner <> ruststream.internal_owner()
+		AND NOT ruststream.internal_may_be_superuser(successor.owner)
+	THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, s.handler),
+			DETAIL = 'The new function would run with the privileges of the role that delivers.',
+			HINT = format('To accept it, call ruststream.alter_subscription(.., handler => %L).', successor.oid::regprocedure);
+	END IF;
+	RETURN coalesce(successor.oid, s.handler_oid);
+END $$;
+
+-- Refuse a dead-letter table that could lose the rows of the queue.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_dead_letter_table(s ruststream.subscription, queue ruststream.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	dead record;
+BEGIN
+	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
+	IF NOT FOUND THEN
+		RAISE undefined_table USING
+			MESSAGE = format('the dead-letter table of subscription "%s" does not exist any more', s.name),
+			HINT = (SELECT format('Run CREATE TABLE %s (LIKE %s); SELECT ruststream.alter_subscription(%L, dead_letter => %1$L).',
+					format('%s.%I', c.relnamespace::regnamespace, left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, '')), s.queue, s.name)
+				FROM pg_class AS c, generate_series(0, 99) AS n
+				WHERE c.oid = s.queue AND NOT EXISTS (SELECT FROM pg_class AS o
+					WHERE o.relnamespace = c.relnamespace AND o.relname = left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, ''))
+				ORDER BY n LIMIT 1);
+	ELSIF s.dead_letter_table = s.queue THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'a queue cannot be its own dead-letter table', HINT = 'Name another table with the same columns.';
+	ELSIF dead.relkind NOT IN ('r', 'p') THEN
+		RAISE wrong_object_type USING
+			MESSAGE = format('%s is not a table', s.dead_letter_table), HINT = 'Use an ordinary or partitioned table.';
+	ELSIF dead.relpersistence NOT IN ('p', (SELECT c.relpersistence FROM pg_class AS c WHERE c.oid = s.queue)) THEN
+		RAISE wrong_object_type USING
+			MESSAGE = format('dead-letter table %s is not permanent', s.dead_letter_table),
+			HINT = CASE dead.relpersistence WHEN 'u' THEN format('Run ALTER TABLE %s SET LOGGED.', s.dead_letter_table)
+				ELSE 'Use a permanent table, so that no dead letter is lost.' END;
+	ELSIF EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attname = queue.id_column AND a.attgenerated <> '') THEN
+		RAISE generated_always USING
+			MESSAGE = format('id column "%s" is a generated column', queue.id_column),
+			DETAIL = 'A dead-letter table cannot store the value of a generated column.', HINT = 'Subscribe without dead_letter.';
+	END IF;
 END $$;
 
 /*
@@ -289,8 +379,19 @@ DECLARE
 	owner name := ruststream.internal_owner();
 	missing record;
 BEGIN
-	PERFORM ruststream.internal_check_queue(queue) WHERE s.queue <> 'ruststream.schedule'::regclass;
+	PERFORM ruststream.internal_check_queue(queue);
 	PERFORM ruststream.internal_check_superuser(owner, ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	PERFORM ruststream.internal_check_subscription(s, queue);
+	PERFORM ruststream.internal_check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
+	IF s.source IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.source) THEN
+		RAISE undefined_table USING
+			MESSAGE = format('the table that subscription "%s" follows does not exist', s.name),
+			HINT = format('Run SELECT ruststream.unsubscribe(%L).', s.name);
+	ELSIF EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.source AND a.attnum = ANY (s.source_key_numbers) AND a.attisdropped) THEN
+		RAISE undefined_column USING
+			MESSAGE = format('table %s has lost a column of the key that subscription "%s" follows', s.source, s.name),
+			HINT = 'Run ruststream.unsubscribe, then ruststream.on_change with another key.';
+	END IF;
 	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
@@ -299,8 +400,13 @@ BEGIN
 	END LOOP;
 	IF s.handler_oid <> 0 AND NOT EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
 		RAISE undefined_function USING
-			MESSAGE = format('the handler of subscription "%s" does not exist: %s', s.name, s.handler),
-			HINT = 'Create the function again, or name another handler with ruststream.alter_subscription(.., handler => ..).';
+			MESSAGE = format('function "%s" does not exist', s.handler),
+			HINT = 'Create it again, or name another with ruststream.alter_subscription(.., handler => ..).';
+	ELSIF s.handler_oid <> 0 AND ruststream.internal_handler_problem(s.handler_oid, s, queue) IS NOT NULL THEN
+		RAISE invalid_function_definition USING
+			MESSAGE = format('function %s cannot be a handler of queue %s', s.handler, s.queue),
+			DETAIL = ruststream.internal_handler_problem(s.handler_oid, s, queue),
+			HINT = 'Name another handler with ruststream.alter_subscription(.., handler => ..).';
 	END IF;
 	FOR missing IN
 		SELECT format('role "%s" lacks the privilege to %s on table %s', owner, v.privilege, v.relation) AS problem,
@@ -320,31 +426,55 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Check that the dead-letter table has each column of the queue that is not generated, because a move copies them by
--- name.
+-- Check that the dead-letter table can store a row of the queue.  A move copies the columns that are not generated, by name.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_dead_letter_columns(dead_letter_table regclass, queue ruststream.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	missing name;
+	c record;
+	change text := format('Run ALTER TABLE %s', dead_letter_table);
 BEGIN
-	IF dead_letter_table = queue.relation THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'a queue cannot be its own dead-letter table', HINT = 'Name another table with the same columns.';
-	END IF;
-	SELECT a.attname INTO missing FROM pg_attribute AS a
-		WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
-			AND NOT EXISTS (SELECT FROM pg_attribute AS b WHERE b.attrelid = dead_letter_table
-				AND b.attname = a.attname AND b.atttypid = a.atttypid AND b.atttypmod IN (-1, a.atttypmod)
-				AND b.attgenerated = '' AND NOT b.attisdropped);
-	IF FOUND THEN
-		RAISE undefined_column USING
-			MESSAGE = format('dead-letter table %s has no column "%s" of the queue''s type', dead_letter_table, missing),
-			HINT = format('Create the table with CREATE TABLE .. (LIKE %s).', queue.relation);
-	END IF;
+	FOR c IN SELECT coalesce(a.attname, b.attname) AS name, a.attnum IS NOT NULL AS is_moved, b.attnum IS NULL AS is_missing, b.attgenerated,
+			a.atttypid, format_type(a.atttypid, a.atttypmod) AS type, format_type(b.atttypid, b.atttypmod) AS dead_type,
+			b.atttypid = a.atttypid AND b.atttypmod IN (-1, a.atttypmod) AS fits,
+			b.attnotnull AND NOT b.atthasdef AND b.attidentity = '' AND (SELECT t.typdefault IS NULL FROM pg_type AS t WHERE t.oid = b.atttypid) AS needs_value
+		FROM (SELECT * FROM pg_attribute WHERE attrelid = queue.relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS a
+			FULL JOIN (SELECT * FROM pg_attribute WHERE attrelid = dead_letter_table AND attnum > 0 AND NOT attisdropped) AS b ON b.attname = a.attname
+		ORDER BY a.attnum, b.attnum
+	LOOP
+		IF c.is_missing THEN
+			RAISE undefined_column USING
+				MESSAGE = format('dead-letter table %s has no column "%s"', dead_letter_table, c.name),
+				HINT = format('%s ADD COLUMN %I %s.', change, c.name, c.type);
+		ELSIF c.is_moved AND c.attgenerated <> '' THEN
+			RAISE generated_always USING
+				MESSAGE = format('column "%s" of dead-letter table %s is a generated column', c.name, dead_letter_table),
+				HINT = format('%s ALTER COLUMN %I DROP EXPRESSION.', change, c.name);
+		ELSIF c.is_moved AND NOT c.fits THEN
+			RAISE datatype_mismatch USING
+				MESSAGE = format('column "%s" of dead-letter table %s is of type %s, but the queue''s is of type %s', c.name, dead_letter_table, c.dead_type, c.type),
+				HINT = format('%s ALTER COLUMN %I TYPE %s USING %2$I::%4$s.', change, c.name, c.type, format_type(c.atttypid, -1));
+		ELSIF NOT c.is_moved AND c.needs_value THEN
+			RAISE not_null_violation USING
+				MESSAGE = format('column "%s" of dead-letter table %s is NOT NULL and has no default', c.name, dead_letter_table),
+				HINT = format('%s ALTER COLUMN %I DROP NOT NULL.', change, c.name);
+		END IF;
+	END LOOP;
 END $$;
+
+-- Return the settings that subscribe and alter_subscription take, with their defaults.
+CREATE OR REPLACE FUNCTION ruststream.internal_defaults()
+RETURNS jsonb
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
+	"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
+	"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
+	"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms", "coalescing": null}'::jsonb;
+$$;
 
 /*
  * Apply settings to a subscription, check it, store it, and return it.  A session that has set its search
@@ -358,7 +488,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	function regprocedure;
+	level text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 BEGIN
 	IF settings ? 'dead_letter' THEN
 		s.dead_letter_group := NULL;
@@ -366,9 +496,7 @@ BEGIN
 		IF queue.group_column IS NOT NULL THEN
 			s.dead_letter_group := settings ->> 'dead_letter';
 		ELSIF settings ->> 'dead_letter' IS NOT NULL THEN
-			PERFORM pg_catalog.set_config('search_path', path, true);
-			s.dead_letter_table := pg_catalog.to_regclass(settings OPERATOR(pg_catalog.->>) 'dead_letter');
-			PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+			s.dead_letter_table := ruststream.internal_find_table(path, settings ->> 'dead_letter');
 			IF s.dead_letter_table IS NULL THEN
 				RAISE undefined_table USING
 					MESSAGE = format('dead_letter is not a table: "%s" does not exist', settings ->> 'dead_letter'),
@@ -379,20 +507,26 @@ BEGIN
 	END IF;
 	s := jsonb_populate_record(s, settings);
 	IF handler IS NOT NULL THEN
-		function := ruststream.internal_find_handler(path, handler, s, queue);
+		-- Report a wrong table or setting first, because the handler may not fit for that reason.
+		s.handler := handler;
+		PERFORM ruststream.internal_check_queue(queue), ruststream.internal_check_subscription(s, queue);
+		s := ruststream.internal_set_handler(s, ruststream.internal_find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
-		s.handler := function;
-		s.handler_oid := function;
-		s.handler_owner := (SELECT p.proowner FROM pg_proc AS p WHERE p.oid = function);
-	ELSIF s.handler_oid <> 0 AND ruststream.internal_handler_problem(s.handler_oid, s, queue) IS NOT NULL THEN
-		RAISE invalid_function_definition USING
-			MESSAGE = format('function %s cannot be the handler with these settings', s.handler),
-			DETAIL = ruststream.internal_handler_problem(s.handler_oid, s, queue),
-			HINT = 'Name another handler in the same call.';
 	END IF;
-	PERFORM ruststream.internal_check_subscription(s, queue);
 	PERFORM ruststream.internal_store_subscription(s);
-	RETURN ruststream.internal_generate(s.name);
+	s := ruststream.internal_generate(s.name);
+
+	-- The remaining checks do not make a subscription broken.
+	PERFORM ruststream.internal_check_dead_letter_columns(s.dead_letter_table, queue) WHERE s.dead_letter_table IS NOT NULL;
+	IF level NOT LIKE 'read %' AND ruststream.internal_form(queue) = 'lease' AND coalesce(s.transactional, true) THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
+			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
+	ELSIF queue.isolation <> 'read committed' AND ruststream.internal_form(queue) <> 'lease' AND s.handler_oid <> 0 THEN
+		RAISE WARNING 'deliveries of queue % at % can fail with serialization errors', s.queue, level
+			USING DETAIL = 'Such deliveries are rolled back and tried again. No row is lost.';
+	END IF;
+	RETURN s;
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.internal_subscribe(
@@ -435,17 +569,19 @@ DECLARE
 	existing ruststream.subscription;
 BEGIN
 	IF s.name = '' OR octet_length(s.name) > 63 THEN
-		RAISE invalid_name USING MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
+		RAISE USING ERRCODE = CASE s.name WHEN '' THEN 'invalid_name' ELSE 'name_too_long' END,
+			MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
 	ELSIF (ruststream.internal_subscription_of(s.name)).id IS NOT NULL THEN
 		existing := ruststream.internal_subscription_locked(s.name);
-		PERFORM ruststream.internal_note_pause(s.name, false) WHERE NOT existing.paused;
+		PERFORM ruststream.internal_note_pause(existing, false) WHERE NOT existing.paused;
 	END IF;
 	s.paused := coalesce(existing.paused, false);
 	s.set_aside := existing.set_aside;
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream.internal_apply(ruststream.internal_set_origin(s), path, path_is_set, handler, settings);
+	RETURN ruststream.internal_apply(ruststream.internal_set_origin(s), path, path_is_set, handler,
+		ruststream.internal_defaults() || jsonb_strip_nulls(settings));
 END $$;
 
 -- Mark a subscription as made in this database.  Only the extension reads the stored owner, after a move to it.
@@ -479,51 +615,19 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	defaults jsonb := '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
-		"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
-		"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
-		"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms", "coalescing": null}';
+	s ruststream.subscription := ruststream.internal_subscription_locked(name);
 	word text;
 BEGIN
+	PERFORM ruststream.internal_refuse_copied(s);
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
-		IF word IS NULL OR NOT defaults ? word OR settings ? word THEN
+		IF word IS NULL OR NOT ruststream.internal_defaults() ? word THEN
 			RAISE invalid_parameter_value USING
-				MESSAGE = format('setting "%s" cannot be reset', word),
-				HINT = 'In "reset", list only existing settings that this call does not also set.';
+				MESSAGE = format('a subscription has no setting "%s"', word),
+				HINT = 'In "reset", list only optional arguments of ruststream.subscribe.';
 		END IF;
-		settings := settings || jsonb_build_object(word, defaults -> word);
+		settings := jsonb_build_object(word, ruststream.internal_defaults() -> word) || settings;
 	END LOOP;
-	PERFORM ruststream.internal_apply(ruststream.internal_subscription_locked(name), path, path_is_set, handler, settings);
-END $$;
-
-/*
- * In a copy of the database, resuming a subscription starts it there.  The role with the original owner's
- * name becomes its owner.
- */
-CREATE OR REPLACE FUNCTION ruststream.internal_pause(name text, pause boolean)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_locked(name);
-	is_copied boolean := false;
-BEGIN
-	IF NOT pause AND NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
-		-- In a copy, the stored OID and column numbers may belong to other objects.
-		s.handler_oid := CASE WHEN s.handler = '' THEN 0 ELSE s.handler::regprocedure END;
-		s.handler_owner := (SELECT p.proowner FROM pg_proc AS p WHERE p.oid = s.handler_oid);
-		IF s.source IS NOT NULL THEN
-			s := ruststream.internal_find_columns(s);
-		END IF;
-		s := ruststream.internal_set_origin(s);
-		is_copied := true;
-	END IF;
-	PERFORM ruststream.internal_note_pause(name, pause);
-	s.paused := pause;
-	s.set_aside := CASE WHEN pause THEN s.set_aside END;
-	s := ruststream.internal_store_subscription(s);
-	PERFORM ruststream.internal_generate(name) WHERE is_copied;
+	PERFORM ruststream.internal_apply(s, path, path_is_set, handler, settings);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.subscribe(
@@ -609,14 +713,34 @@ END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.pause(name text)
 RETURNS void
-LANGUAGE sql
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_pause(name, true);
-$$;
+BEGIN
+	PERFORM ruststream.internal_note_pause(ruststream.internal_subscription_locked(name), true);
+	UPDATE ruststream.subscription AS s SET paused = true WHERE s.name = $1;
+END $$;
 
+-- In a copy of the database, resuming a subscription starts it there, whatever the owner is called.
 CREATE OR REPLACE FUNCTION ruststream.resume(name text)
 RETURNS void
-LANGUAGE sql
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_pause(name, false);
-$$;
+DECLARE
+	s ruststream.subscription := ruststream.internal_subscription_locked(name);
+BEGIN
+	PERFORM ruststream.internal_note_pause(s, false);
+	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+		-- The stored OID and column numbers may belong to other objects.
+		IF s.source IS NOT NULL THEN
+			s := ruststream.internal_find_columns(s);
+		END IF;
+		IF s.handler <> '' THEN
+			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_found(s.queue)));
+		END IF;
+	END IF;
+	s.paused := false;
+	s.set_aside := NULL;
+	PERFORM ruststream.internal_apply(ruststream.internal_set_origin(s), NULL, NULL, NULL, '{}');
+END $$;
