@@ -14,9 +14,9 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy headers)
-SQL_AFTER = $(call sql_files,shared,publish schedule views dump comments privileges)
+SQL_AFTER = $(call sql_files,shared,publish schedule views dump comments)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
-	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/extension/end.sql
+	handler deliver claim operate redrive status why) $(SQL_AFTER) $(call sql_files,extension,privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription change templates generate keys \
 	cursor settle deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) \
 	src/sql/plain/end.sql
@@ -82,7 +82,7 @@ client:
 # The edition in plain SQL: one file for servers that cannot load an extension.
 plain: $(PLAIN_SCRIPT)
 
-$(PLAIN_SCRIPT): src/sql/plain/begin.sql $(SQL_TABLES) src/sql/plain/tables.sql $(SQL_PLAIN)
+$(PLAIN_SCRIPT): src/sql/plain/begin.sql $(SQL_TABLES) $(call sql_files,plain,tables upgrade) $(SQL_PLAIN)
 $(EXTENSION_SCRIPT): src/sql/extension/begin.sql $(SQL_TABLES) $(SQL_EXTENSION)
 $(FROM_PLAIN_SCRIPT): src/sql/extension/from_plain_begin.sql $(SQL_EXTENSION) src/sql/extension/from_plain_end.sql
 $(PLAIN_SCRIPT) $(DATA_built):

@@ -50,7 +50,7 @@ FROM (
 		(SELECT string_agg(r::text, ',' ORDER BY r::text) FROM unnest(CASE d.classid
 			WHEN 'pg_proc'::regclass THEN (SELECT proacl FROM pg_proc WHERE oid = d.objid)
 			WHEN 'pg_class'::regclass THEN (SELECT relacl FROM pg_class WHERE oid = d.objid)
-			WHEN 'pg_type'::regclass THEN (SELECT typacl FROM pg_type WHERE oid = d.objid)
+			WHEN 'pg_type'::regclass THEN (SELECT coalesce(typacl, acldefault('T', typowner)) FROM pg_type WHERE oid = d.objid)
 			WHEN 'pg_namespace'::regclass THEN (SELECT nspacl FROM pg_namespace WHERE oid = d.objid)
 		END) AS r) AS rights
 	FROM pg_depend AS d JOIN pg_extension AS e ON e.oid = d.refobjid AND d.refclassid = 'pg_extension'::regclass
@@ -123,9 +123,8 @@ $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 $node->safe_psql('postgres', 'CREATE DATABASE from_plain OWNER app');
 $node->safe_psql('from_plain', $script, extra_params => [ '-U', 'app' ]);
 
-# The interfaces differ twice: only C can take "any", and subscriptions of the plain edition share commits by default.
+# Only C can take "any".
 $extension_interface =~ s/^f autonomous .*"any".*\n//m;
-$extension_interface =~ s/^f subscribe .*deliveries_per_commit integer DEFAULT \K1\b/20/m;
 is_deeply([ split /\n/, $node->safe_psql('from_plain', $interface) ], [ split /\n/, $extension_interface ],
 	'both editions have the same signatures, defaults, strictness, types and columns');
 
@@ -148,6 +147,8 @@ CREATE FUNCTION index_article(changed int) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO indexed SELECT * FROM article WHERE id = changed ON CONFLICT (id) DO UPDATE SET title = excluded.title $$;
 SELECT ruststream.on_change('article', 'index_article'), ruststream.on_change('article', 'index_article', name => 'paused');
 SELECT ruststream.pause('paused');
+-- The names of their triggers must be cut.
+SELECT ruststream.on_change('article', 'index_article', name => repeat('long', 12) || n, workers => 0) FROM generate_series(1, 2) AS n;
 INSERT INTO article VALUES (1, 'waits');
 
 -- Rows that share a run, a schedule, and a queue for workers in other languages.
@@ -161,6 +162,17 @@ CREATE TABLE tick (at timestamptz);
 CREATE FUNCTION tick(at timestamptz) RETURNS void LANGUAGE sql AS 'INSERT INTO tick VALUES (at)';
 SELECT ruststream.schedule('tick', '1 s', 'tick');
 SQL
+like(($node->psql('from_plain', <<'SQL'))[2], qr/the plain SQL edition has version 0\.1, but/, 'the move needs the same version');
+BEGIN;
+CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text RETURN '0.1';
+CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
+SQL
+like(($node->psql('from_plain', "BEGIN; DROP FUNCTION app.index_article; CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE"))[2],
+	qr/could not record changes/, 'the move is refused if changes would be lost');
+like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extension ruststream/, 'the plain SQL edition does not replace the extension');
+
+# The subscriptions have the owner of the schema, even if that has changed.
+$node->safe_psql('from_plain', 'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
 my $plan = 'SELECT * FROM ruststream.transaction_plan ORDER BY 1, 2, 3, 4';
 my $plain_plan = $node->safe_psql('from_plain', $plan);
 $node->safe_psql('from_plain', "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
@@ -173,6 +185,7 @@ from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET t
 from_plain(q{CALL ruststream.wait_for('index_article')});
 is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new', 'changes from before and after the replacement are handled');
 is(from_plain(q{SELECT state, ready > 0 FROM ruststream.status WHERE subscription = 'paused'}), 'paused|t', 'a paused subscription stays paused');
+is(from_plain(q{SELECT owner, ready > 1 FROM ruststream.status WHERE subscription LIKE 'long%'}), "app|t\napp|t", 'subscriptions with long names record changes');
 wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
 wait_for($node, q{SELECT string_agg(id::text, ',') = '3' FROM app.run}, 'rows that coalesce share a run', 't', 'from_plain');
 is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "\n0",

@@ -8,10 +8,6 @@
 
 \echo Use "ALTER EXTENSION ruststream UPDATE" to load this file. \quit
 
--- The extension needs no policy, because it gives users no privileges on this table.
-DROP POLICY own_schedules ON ruststream.schedule;
-ALTER TABLE ruststream.schedule DISABLE ROW LEVEL SECURITY;
-
 -- ../shared/schedule.sql creates this trigger again.
 DROP TRIGGER settle ON ruststream.schedule;
 
@@ -19,6 +15,12 @@ DO $$
 DECLARE
 	routine text;
 BEGIN
+	IF ruststream.version() <> '@VERSION@' THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('the plain SQL edition has version %s, but the extension has version @VERSION@', ruststream.version()),
+			HINT = 'Upgrade the older one first.';
+	END IF;
+
 	-- Drop the functions that record changes, with their triggers.
 	FOR routine IN SELECT p.oid::regprocedure FROM pg_proc AS p JOIN ruststream.subscription AS s ON p.proname = 'ruststream_record_' || s.id
 		WHERE s.source IS NOT NULL AND p.prorettype = 'trigger'::regtype
@@ -35,8 +37,9 @@ BEGIN
 				SELECT FROM pg_depend AS d JOIN pg_rewrite AS r ON r.oid = d.objid JOIN pg_class AS v ON v.oid = r.ev_class
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
 					AND v.relnamespace = p.pronamespace));
-END $$;
 
-DROP TABLE ruststream.internal_counter;
-DROP TYPE ruststream.internal_role, ruststream.internal_state, ruststream.internal_row, ruststream.internal_report,
-	ruststream.internal_settlement, ruststream.internal_task;
+	EXECUTE (SELECT 'DROP TABLE ' || string_agg(c.oid::regclass::text, ', ') FROM pg_class AS c
+		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');
+	EXECUTE (SELECT 'DROP TYPE ' || string_agg(c.reltype::regtype::text, ', ') FROM pg_class AS c
+		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'c');
+END $$;

@@ -15,31 +15,29 @@ BEGIN
 	FOR queue IN SELECT relation FROM ruststream.queue JOIN pg_class ON oid = relation WHERE wake LOOP
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
+
+	-- Every role may use the row types of the extension's tables and views.
+	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', ')) FROM pg_class AS c
+		WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v'));
 END $$;
 
--- Changes are recorded from now on, even for a subscription that is broken.  If it is not broken, resume also
--- records the dependencies between the followed table, its triggers and the change queue.
+-- Create the triggers that record changes.  resume does so for a subscription that seems to be copied.
 DO $$
 DECLARE
-	s ruststream.subscription;
-	event text[];
+	s record;
 BEGIN
-	FOR s IN SELECT o.* FROM ruststream.subscription AS o JOIN pg_class AS c ON c.oid = o.source LOOP
-		FOREACH event SLICE 1 IN ARRAY ARRAY[
-			['changes', 'AFTER INSERT OR UPDATE OR DELETE', 'ROW'], ['truncate', 'BEFORE TRUNCATE', 'STATEMENT']]
-		LOOP
-			EXECUTE format('CREATE TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream.record_change(%L)',
-				left(format('ruststream_%s', s.name), 54) || '_' || event[1], event[2], s.source, event[3], s.name);
-		END LOOP;
+	FOR s IN SELECT v.id, v.name, v.paused, v.copied FROM ruststream.internal_subscription AS v
+		JOIN ruststream.subscription AS o ON o.id = v.id JOIN pg_class AS c ON c.oid = o.source
+	LOOP
 		BEGIN
 			UPDATE ruststream.subscription SET database = 0 WHERE id = s.id;
 			PERFORM ruststream.resume(s.name);
-			IF s.paused THEN
-				PERFORM ruststream.pause(s.name);
-			END IF;
+			PERFORM ruststream.pause(s.name) WHERE s.paused;
+			UPDATE ruststream.subscription SET database = 0 WHERE id = s.id AND s.copied;
 		EXCEPTION
 			WHEN OTHERS THEN
-				RAISE WARNING 'subscription "%" cannot deliver: %', s.name, SQLERRM;
+				RAISE USING ERRCODE = SQLSTATE, MESSAGE = format('subscription "%s" could not record changes: %s', s.name, SQLERRM),
+					HINT = 'Fix the subscription, or unsubscribe it. Then move to the extension again.';
 		END;
 	END LOOP;
 END $$;

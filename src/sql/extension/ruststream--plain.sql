@@ -13,11 +13,15 @@ DECLARE
 	object text;
 	follows boolean;
 BEGIN
-	IF to_regclass('ruststream.internal_counter') IS NULL THEN
+	IF to_regclass('ruststream.internal_memo') IS NULL THEN
 		RAISE undefined_table USING
 			MESSAGE = 'this database does not have the plain SQL edition of ruststream',
 			HINT = 'Use CREATE EXTENSION ruststream, without a version.';
 	END IF;
+
+	-- The extension runs each subscription as its own owner.
+	UPDATE ruststream.subscription SET owner = n.nspowner, owner_name = pg_get_userbyid(n.nspowner)
+	FROM pg_namespace AS n WHERE n.nspname = 'ruststream';
 
 	-- The functions of each subscription.
 	FOR object IN

@@ -1,12 +1,56 @@
 /*
  * ruststream, the plain SQL edition: any table a transactional task queue, on a PostgreSQL
- * server (13 or later) that cannot load a C extension.
+ * server (15 or later) that cannot load a C extension.
  *
- * Install it as a role that may create a schema: psql -f ruststream.sql
+ * Install or upgrade it as a role that may create a schema: psql -v ON_ERROR_STOP=1 -f ruststream.sql
+ *
+ * The file is a single statement, so it is atomic, and it can be part of a larger transaction.  The function
+ * internal_install does the work, because it runs as the schema's owner, and its settings end with it.
  *
  * "make plain" concatenates the script from the files of src/sql.
  */
-BEGIN;
-SET LOCAL search_path = pg_catalog;
-SET LOCAL client_min_messages = warning;
-SET LOCAL check_function_bodies = off;
+DO $file$
+DECLARE
+	owner pg_catalog.regrole;
+BEGIN
+	-- Several instances of an application may run this file at the same time.
+	PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('ruststream'), pg_catalog.hashtext('install'));
+	SELECT n.nspowner INTO owner FROM pg_catalog.pg_namespace AS n WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream';
+	IF owner IS NULL THEN
+		CREATE SCHEMA ruststream;
+	ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.relname OPERATOR(pg_catalog.=) 'internal_memo'
+		AND c.relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream'))
+	THEN
+		IF EXISTS (SELECT FROM pg_catalog.pg_extension AS e WHERE e.extname OPERATOR(pg_catalog.=) 'ruststream') THEN
+			RAISE duplicate_object USING
+				MESSAGE = 'this database has the extension ruststream', HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
+		END IF;
+		RAISE duplicate_schema USING
+			MESSAGE = 'schema "ruststream" exists, but does not contain the plain SQL edition', HINT = 'Rename or drop that schema.';
+	ELSIF NOT pg_catalog.pg_has_role(owner, 'USAGE') THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = 'must be owner of schema ruststream', HINT = pg_catalog.format('Connect as %s to upgrade ruststream.', owner);
+	END IF;
+
+CREATE FUNCTION ruststream.internal_install(is_new boolean)
+RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET client_min_messages = warning
+SET check_function_bodies = off
+SET lock_timeout FROM CURRENT
+AS $install$
+DECLARE
+	installed integer[]; -- the numbers of the version
+	installing integer[] := string_to_array(substring('@VERSION@' FROM '\d+(?:\.\d+)*'), '.');
+	namespace oid := 'ruststream'::regnamespace;
+	old_objects oid[] := '{}';
+	old_routines tid[]; -- a routine gets a new place in pg_proc when it is replaced
+	executors text; -- the roles that may execute all routines
+	patience text := current_setting('lock_timeout');
+	awaited regclass := to_regclass('ruststream.subscription');
+	views_first boolean := false;
+	locking record;
+	command text;
+BEGIN
+IF is_new THEN

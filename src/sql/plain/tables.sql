@@ -73,6 +73,24 @@ CREATE TYPE ruststream.internal_state AS (
 	broken_at timestamptz
 );
 
+-- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
+-- group or key.  The last three fields are pids: "holder" has locked the task's row, series_holder has locked its group
+-- or partition key, and key_holder has locked its lock key.
+CREATE TYPE ruststream.internal_task AS (
+	id text,
+	is_found boolean,
+	group_name text,
+	series text,
+	first_id text,
+	retry_after timestamptz,
+	processed_at timestamptz,
+	locked_until timestamptz,
+	headers json,
+	holder integer,
+	series_holder integer,
+	key_holder integer
+);
+
 /*
  * What sessions tell each other about a subscription.  The newest row of each kind counts.  Sessions insert rows, and
  * never update one, so they never wait for each other.

@@ -5,24 +5,6 @@
  * names and explanations as in src/backend/api/observe/why_causes.c.
  */
 
--- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
--- group or key.  The last three fields are pids: "holder" has locked the task's row, series_holder has locked its group
--- or partition key, and key_holder has locked its lock key.
-CREATE TYPE ruststream.internal_task AS (
-	id text,
-	is_found boolean,
-	group_name text,
-	series text,
-	first_id text,
-	retry_after timestamptz,
-	processed_at timestamptz,
-	locked_until timestamptz,
-	headers json,
-	holder integer,
-	series_holder integer,
-	key_holder integer
-);
-
 -- Return the pid of another session that runs the given transaction or holds the named advisory lock, or NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
 RETURNS integer

@@ -7,7 +7,7 @@
  * Make pg_dump include the rows of these tables.  The plain edition needs this only if pg_tle installs it as an
  * extension.  Otherwise the calls raise feature_not_supported.
  *
- * The owner of the database may read these tables (privileges.sql).  They must not have row-level security, because
+ * The owner of the database may read these tables (extension/end.sql).  They must not have row-level security, because
  * pg_dump would fail for that role.
  */
 DO $$

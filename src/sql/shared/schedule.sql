@@ -28,6 +28,6 @@ WHERE id = $1 AND NOT pause AND paused_at IS NOT NULL;
 $$;
 
 -- Set the next time when a run ends.
-CREATE TRIGGER settle BEFORE UPDATE ON ruststream.schedule
+CREATE OR REPLACE TRIGGER settle BEFORE UPDATE ON ruststream.schedule
 	FOR EACH ROW WHEN (old.run_at = new.run_at) EXECUTE FUNCTION ruststream.internal_settle_schedule();
 ALTER TABLE ruststream.schedule ENABLE ALWAYS TRIGGER settle;

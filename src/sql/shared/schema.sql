@@ -1,16 +1,14 @@
 /*
- * The schema and its types.
+ * The types of the schema, which each edition's begin.sql has created.
  *
- * CREATE SCHEMA fails if the schema exists.  So the later files never take over another role's object, although
- * they use CREATE OR REPLACE, which the move from the plain edition needs.  The search path is pg_catalog while
- * the scripts run.
+ * Only a new installation runs this file and tables.sql.  The later files also run in an upgrade of the plain edition,
+ * and in the move from it, so they use CREATE OR REPLACE.  The search path is pg_catalog while the scripts run.
  *
- * Functions whose names begin with internal_ are not part of the interface.  Any role can execute those that the
+ * Functions whose names begin with internal_ are not part of the interface.  Other roles can execute those that the
  * views call, because a function in a view runs with the privileges of the role that reads the view.  These
  * functions return only what their caller may see.
  */
 
-CREATE SCHEMA ruststream;
 COMMENT ON SCHEMA ruststream IS 'ruststream: makes any table a transactional task queue';
 
 -- The way in which workers claim the rows of a queue.
