@@ -112,8 +112,8 @@ SELECT ruststream.subscribe('first', 'bare', 'handle', workers => 0);
 \set VERBOSITY default
 CALL ruststream.drain('first');
 \set VERBOSITY terse
-SELECT current_setting('shared_preload_libraries') !~ 'ruststream' AS plain \gset
-\if :plain
+SELECT current_setting('shared_preload_libraries') !~ 'ruststream' AND to_regclass('ruststream.internal_memo') IS NULL AS lacks_heartbeat \gset
+\if :lacks_heartbeat
 SET client_min_messages = error;
 DROP SCHEMA rs_lease CASCADE;
 \quit

@@ -314,4 +314,4 @@ SELECT count(*) AS messages, count(DISTINCT xmin::text) AS transactions FROM eff
 
 SET client_min_messages = error;
 DROP SCHEMA rs_row_lock CASCADE;
-SELECT count(*) FROM ruststream.subscription WHERE name IN ('full', 'kept', 'plain', 'counted', 'delayed', 'bare');
+SELECT count(*) FROM ruststream.subscriptions WHERE name IN ('full', 'kept', 'plain', 'counted', 'delayed', 'bare');

@@ -149,12 +149,12 @@ BEGIN
 			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
 	END IF;
 	s := ruststream.internal_prepare(s, queue);
-	-- With coalescing, claim no more rows, because a later run would include rows of its key that are already claimed.
-	IF max_rows = 0 OR s.paused OR ruststream.internal_coalesces(s) AND jsonb_strip_nulls(claimed) <> '{}' THEN
+	IF max_rows = 0 OR s.paused THEN
 		RETURN;
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.
-	state := ruststream.internal_claim(state, s, queue, max_rows, ARRAY(SELECT jsonb_object_keys(claimed)));
+	state := ruststream.internal_claim(state, s, queue, max_rows, ARRAY(
+		SELECT jsonb_populate_record(NULL::ruststream.internal_delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series')) FROM jsonb_each(claimed) AS c));
 	IF state.deliveries IS NULL THEN
 		RETURN;
 	END IF;
@@ -162,7 +162,7 @@ BEGIN
 	IF only_looks THEN
 		RETURN;
 	ELSIF queue.locked_until_column IS NOT NULL THEN
-		PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_flush_commit();
+		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_flush_commit();
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor, jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
 	END IF;
@@ -224,7 +224,7 @@ BEGIN
 		d.error := ROW(coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001'), outcome.reason, NULL, NULL, NULL);
 	ELSE
 		d.cause := 'answer';
-		d.answer := (ruststream.internal_check_answers(ARRAY[outcome], 1))[1];
+		d.answer := ruststream.internal_check_answer('outside the server', outcome);
 	END IF;
 
 	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,

@@ -66,11 +66,12 @@ BEGIN
 END $$;
 
 /*
- * Lock up to max_rows due rows, except those with the ids in "claimed".  Return the state with the rows in its field
- * "deliveries", which is NULL if there are none.  In the advisory lock form, they are candidates whose keys are free.
+ * Lock up to max_rows due rows, apart from the rows, series and keys that the session has in "held".  Return the state
+ * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
+ * candidates whose keys are free.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_claim(
-	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, max_rows integer, claimed text[] DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream.internal_claim(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue,
+	max_rows integer, held ruststream.internal_delivery[] DEFAULT NULL)
 RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -79,8 +80,20 @@ DECLARE
 	now timestamptz := clock_timestamp();
 	cursor ruststream.internal_cursor := state.cursor;
 	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_busy_keys(s) END;
+	held_ids text[] := '{}';
+	running text[] := '{}';
 	skipped text[];
+	d ruststream.internal_delivery;
 BEGIN
+	FOREACH d IN ARRAY coalesce(held, '{}') LOOP
+		held_ids := held_ids || d.id;
+		running := array_remove(running || d.series, NULL);
+		busy := busy || d.keys;
+	END LOOP;
+	-- Each guard and key takes an entry in the server's lock table.
+	IF queue.fifo OR queue.partition_key_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
+		max_rows := least(max_rows, 100);
+	END IF;
 	cursor.claims := coalesce(cursor.claims, 0) + 1;
 	IF ruststream.internal_skipped_until(cursor) <= now THEN
 		IF queue.fifo THEN
@@ -94,14 +107,14 @@ BEGIN
 		END IF;
 	END IF;
 	LOOP
-		skipped := coalesce(claimed, '{}');
+		skipped := held_ids;
 		IF cursor.skipped IS NOT NULL THEN
 			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
 		END IF;
 		-- Visiting all series again would reach the rows that the floor hides.
-		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8) AS d', s.id)
+		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9) AS d', s.id)
 			INTO state.deliveries USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
-				(cursor.floor).id IS NULL, busy, state.path;
+				running, (cursor.floor).id IS NULL, busy, state.path;
 		EXIT WHEN state.deliveries IS NOT NULL;
 		IF (cursor.mark).id IS NOT NULL THEN
 			cursor.mark := NULL;
@@ -119,7 +132,8 @@ BEGIN
 END $$;
 
 -- Write the leases of the claimed rows, and count their attempts.
-CREATE OR REPLACE FUNCTION ruststream.internal_stamp(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream.internal_stamp(
+	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, deliveries ruststream.internal_delivery[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -127,7 +141,7 @@ AS $$
 DECLARE
 	d ruststream.internal_delivery;
 BEGIN
-	FOREACH d IN ARRAY state.deliveries LOOP
+	FOREACH d IN ARRAY deliveries LOOP
 		EXIT WHEN queue.locked_until_column IS NULL AND queue.attempt_column IS NULL;
 		PERFORM ruststream.internal_operate(state, s, 'revoke', d) WHERE d.lease IS NOT NULL AND d.series IS NOT NULL;
 		IF ruststream.internal_operate(state, s, 'stamp', d) = 0 THEN

@@ -22,15 +22,22 @@ BEGIN
 	RAISE NOTICE '%', step;
 END $$;
 
--- Return the number of rows for the next claim.
-CREATE OR REPLACE FUNCTION ruststream.internal_claim_limit(state ruststream.internal_state, s ruststream.subscription)
+/*
+ * Return the number of rows for the next claim.  Each delivery of a shared commit uses a subtransaction, and more than
+ * 64 of these would slow down all sessions.  With one snapshot, the guard of a second series would come too late.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_claim_limit(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
 RETURNS integer
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	-- Each delivery uses a subtransaction, and more than 64 of these would slow down all sessions.
-	RETURN least(CASE WHEN state.single_rows > 0 THEN 1 ELSE coalesce(s.batch_size, least(s.deliveries_per_commit, 60)) END, state.remaining);
+	IF state.single_rows > 0 OR s.batch_size IS NULL AND s.max_commit_wait = '0'
+		OR state.level NOT LIKE 'read %' AND (queue.fifo OR queue.partition_key_column IS NOT NULL)
+	THEN
+		RETURN 1;
+	END IF;
+	RETURN least(coalesce(s.batch_size, least(s.deliveries_per_commit, 60)), state.row_limit, state.remaining);
 END $$;
 
 -- Call the handler for some deliveries, and return them with their results.  Then remove what would harm the transaction.
@@ -135,6 +142,8 @@ BEGIN
 		RETURN ruststream.internal_release(state);
 	END IF;
 	IF NOT is_in_handler THEN
+		-- The other rows of a batch run again, in smaller batches.
+		state.row_limit := nullif(cardinality(state.deliveries) / 2, 0);
 		failed[1] := ruststream.internal_fail_settlement(failed[1], error);
 	END IF;
 	state.deliveries := failed;
@@ -166,7 +175,7 @@ DECLARE
 BEGIN
 	BEGIN
 		IF locks_rows THEN
-			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s));
+			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s, queue));
 			PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
 			state.is_idle := state.deliveries IS NULL;
 		END IF;
@@ -233,6 +242,10 @@ BEGIN
 	FOREACH d IN ARRAY done LOOP
 		state := ruststream.internal_report(state, s, d);
 	END LOOP;
+	IF locks_rows AND NOT state.is_idle THEN
+		state.row_limit := CASE WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
+			THEN cardinality(done) + 1 WHEN state.row_limit < 5000 THEN state.row_limit * 2 END;
+	END IF;
 	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 	RETURN state;
 END $$;
@@ -243,8 +256,26 @@ RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	wanted integer := least(ruststream.internal_claim_limit(state, s, queue), CASE WHEN queue.lock_key IS NOT NULL THEN 100 END);
+	d ruststream.internal_delivery;
+	chosen ruststream.internal_delivery[] := '{}';
+	keys bigint[] := '{}';
+	has_duplicates boolean;
 BEGIN
-	state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s));
+	-- A batch has each key only once.
+	LOOP
+		state := ruststream.internal_claim(state, s, queue, wanted - cardinality(chosen), chosen);
+		has_duplicates := false;
+		FOREACH d IN ARRAY coalesce(state.deliveries, '{}') LOOP
+			has_duplicates := has_duplicates OR d.keys && keys;
+			CONTINUE WHEN d.keys && keys;
+			keys := keys || d.keys;
+			chosen := chosen || d;
+		END LOOP;
+		EXIT WHEN has_duplicates IS NOT true;
+	END LOOP;
+	state.deliveries := CASE WHEN cardinality(chosen) > 0 THEN chosen END;
 	PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
 	IF state.deliveries IS NULL THEN
 		state.is_idle := true;
@@ -253,14 +284,14 @@ BEGIN
 		PERFORM set_config('synchronous_commit', 'off', true);
 		state.step := 'take';
 	ELSE
-		PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_operate(state, s, 'check', NULL);
+		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_operate(state, s, 'check', NULL);
 		state.step := 'handle';
 	END IF;
 	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
 	RETURN state;
 END $$;
 
--- The step "take".  A batch has each key only once.
+-- The step "take".
 CREATE OR REPLACE FUNCTION ruststream.internal_take_candidates(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
 RETURNS ruststream.internal_state
 LANGUAGE plpgsql
@@ -269,11 +300,10 @@ AS $$
 DECLARE
 	d ruststream.internal_delivery;
 	taken ruststream.internal_delivery[];
-	keys bigint[] := '{}';
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
-		CONTINUE WHEN d.keys && keys OR NOT ruststream.internal_take(state, s, d);
-		keys := keys || d.keys;
+		CONTINUE WHEN NOT ruststream.internal_take(state, s, d);
+		PERFORM ruststream.internal_stamp(state, s, queue, ARRAY[d]);
 		taken := taken || d;
 	END LOOP;
 	state.deliveries := taken;
@@ -283,7 +313,7 @@ BEGIN
 		state.is_idle := s.queue = 'ruststream.schedule'::regclass;
 		RETURN state;
 	END IF;
-	PERFORM ruststream.internal_stamp(state, s, queue), ruststream.internal_operate(state, s, 'check', NULL);
+	PERFORM ruststream.internal_operate(state, s, 'check', NULL);
 	PERFORM ruststream.internal_trace(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
 		|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step) WHERE state.traces;
 	state.step := 'handle';
@@ -320,10 +350,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
-	level text := replace(coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END,
-		current_setting('default_transaction_isolation')), 'uncommitted', 'committed');
+	level text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END, current_setting('default_transaction_isolation'));
 BEGIN
-	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level <> 'read committed' THEN
+	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level NOT LIKE 'read %' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';

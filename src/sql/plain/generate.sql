@@ -220,6 +220,7 @@ DECLARE
 BEGIN
 	RETURN jsonb_build_object(
 		'handler', handler.pronamespace::regnamespace || '.' || quote_ident(handler.proname),
+		'handler_name', quote_literal((pg_identify_object('pg_proc'::regclass, handler.oid, 0)).identity),
 		'arguments', (SELECT string_agg(CASE
 				WHEN i > inputs AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
 				WHEN i > inputs THEN 'contexts'

@@ -40,34 +40,48 @@ BEGIN
 		AND (error.message LIKE 'canceling statement%' OR current_setting('lc_messages') !~ '^(C|POSIX|en_|$)');
 END $$;
 
--- Return a handler's answers, numbered from 1, unless one is missing or invalid.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_answers(answers ruststream.outcome[], expected integer)
+-- Return a handler's answer, unless it is invalid.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_answer(handler text, answer ruststream.outcome)
+RETURNS ruststream.outcome
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF num_nulls(answer) = 1 THEN
+		RAISE null_value_not_allowed USING MESSAGE = format('the handler %s returned NULL', handler), HINT = 'Return ruststream.ack(), or another outcome.';
+	ELSIF answer.action IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') IS NOT TRUE THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = format('the handler %s returned an unknown outcome "%s"', handler, coalesce(answer.action, 'NULL')),
+			HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), discard() or dead_letter().';
+	ELSIF abs(ruststream.internal_seconds(answer.delay)) > 9223372036854 THEN
+		RAISE datetime_field_overflow USING MESSAGE = 'the delay that the handler returned is out of range';
+	END IF;
+	RETURN answer;
+END $$;
+
+-- Return a batch handler's answers for the rows with these ids, numbered from 1, unless one is missing or invalid.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_answers(handler text, answers ruststream.outcome[], ids text[])
 RETURNS ruststream.outcome[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	answer ruststream.outcome;
-	result ruststream.outcome[];
 BEGIN
-	IF array_ndims(answers) > 1 OR cardinality(answers) <> expected THEN
-		RAISE array_subscript_error USING
-			MESSAGE = format('the handler returned %s outcomes for %s rows', cardinality(answers), expected),
-			HINT = 'Return an array of one dimension, with one outcome for each row, in the order of the rows.';
-	ELSIF answers IS NULL OR array_position(answers, NULL) IS NOT NULL THEN
-		RAISE null_value_not_allowed USING MESSAGE = 'the handler returned NULL', HINT = 'Return ruststream.ack(), or another outcome.';
+	IF answers IS NULL THEN
+		PERFORM ruststream.internal_check_answer(handler, NULL);
+	ELSIF array_ndims(answers) > 1 THEN
+		RAISE array_subscript_error USING MESSAGE = format('the handler %s returned an array of %s dimensions', handler, array_ndims(answers)),
+			HINT = 'Return an array of one dimension, with one outcome for each row.';
+	ELSIF cardinality(answers) <> cardinality(ids) THEN
+		RAISE array_subscript_error USING MESSAGE = format('the handler %s returned %s outcomes for %s rows', handler, cardinality(answers), cardinality(ids)),
+			HINT = 'Return one outcome for each row, in the order of the rows, or declare it to return one ruststream.outcome for all.';
 	END IF;
-	FOREACH answer IN ARRAY answers LOOP
-		IF answer.action IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') IS NOT TRUE THEN
-			RAISE invalid_parameter_value USING
-				MESSAGE = format('the handler returned an unknown outcome "%s"', coalesce(answer.action, 'NULL')),
-				HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), discard() or dead_letter().';
-		ELSIF abs(ruststream.internal_seconds(answer.delay)) > 9223372036854 THEN
-			RAISE datetime_field_overflow USING MESSAGE = 'the delay that the handler returned is out of range';
-		END IF;
-		result := result || answer;
-	END LOOP;
-	RETURN result;
+	answers := answers[:];
+	IF array_position(answers, NULL) IS NOT NULL THEN
+		RAISE null_value_not_allowed USING MESSAGE = format('the handler %s returned NULL for row %s', handler, ids[array_position(answers, NULL)]),
+			HINT = 'Return ruststream.ack(), or another outcome, for each row.';
+	END IF;
+	PERFORM ruststream.internal_check_answer(handler, answers[i]) FROM generate_subscripts(answers, 1) AS i;
+	RETURN answers;
 END $$;
 
 /*

@@ -63,6 +63,7 @@ CREATE TYPE ruststream.internal_state AS (
 	has_delivered boolean, -- in the last turn
 	remaining bigint, -- the deliveries until drain ends
 	single_rows integer, -- claim this many rows one at a time, because a shared commit has failed
+	row_limit integer, -- claim no more rows, because recent claims could not deliver more
 	deliveries ruststream.internal_delivery[], -- the rows that wait for the next step
 	reserved_until timestamptz, -- see keys.sql
 	cursor ruststream.internal_cursor,

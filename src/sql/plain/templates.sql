@@ -131,7 +131,8 @@ $$;
 
 /*
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
- * or the queue has FIFO groups, give each series a turn, beginning after last_series.
+ * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
+ * transaction from the series that it has claimed already, so "running" lists these.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_series_template()
 RETURNS text
@@ -143,7 +144,7 @@ DECLARE
 	skipped {id_type}[] := skipped_ids || aside_ids;
 	first {series_type} := last_series;
 	series {series_type} := first;
-	tried text[] := ARRAY[]::text[];
+	tried text[] := running;
 	candidate ruststream.internal_delivery;
 	candidates integer := 0;
 	taken integer := 0;
@@ -152,7 +153,7 @@ DECLARE
 BEGIN
 	{use_path}
 	[[!fifo:
-	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, false, busy, path) LOOP
+	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, busy, path) LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
 		IF candidate.series IS NULL THEN
@@ -295,8 +296,7 @@ DECLARE
 	acks ruststream.outcome[] := array_fill(ruststream.ack(), ARRAY[ cardinality(deliveries) ]);
 	error ruststream.internal_error;
 	is_undoing boolean := false;
-	login text := current_setting('session_authorization');
-	role text := current_setting('role');
+	settings text[] := {settings};
 BEGIN
 	{use_path}
 	FOR i IN 1 .. cardinality(deliveries) LOOP
@@ -344,14 +344,17 @@ BEGIN
 			answers := acks;
 		ELSE]]
 		[[returns_void: PERFORM {handler}({arguments}); answers := acks;]]
-		[[returns_one: answers := array_fill({handler}({arguments}), ARRAY[ cardinality(called) ]);]]
+		[[returns_one: answers := ARRAY[ {handler}({arguments}) ];]]
 		[[returns_each: answers := {handler}({arguments});]]
 		[[source: END IF; PERFORM set_config('ruststream_session.key_{subscription}', '', true);]]
 		PERFORM set_config('ruststream_session.delivery', '', true), set_config('ruststream_session.attempt', '', true);
-		IF login <> current_setting('session_authorization') OR role <> current_setting('role') THEN
-			PERFORM set_config('session_authorization', login, false), set_config('role', role, false);
+		-- Restore the settings on which later steps rely.  The handler's role may not be allowed to call our functions.
+		IF settings <> {settings} THEN
+			PERFORM set_config('session_authorization', settings[1], false), set_config('role', settings[2], false),
+				set_config('default_transaction_isolation', settings[3], false), set_config('default_transaction_read_only', settings[4], false);
 		END IF;
-		[[!returns_void: answers := ruststream.internal_check_answers(answers, cardinality(called));]]
+		[[returns_one: answers := array_fill(ruststream.internal_check_answer({handler_name}, answers[1]), ARRAY[ cardinality(called) ]);]]
+		[[returns_each: answers := ruststream.internal_check_answers({handler_name}, answers, ARRAY(SELECT (deliveries[c]).id FROM unnest(called) AS c));]]
 		[[transactional: IF (answers[1]).action <> 'ack' THEN
 			is_undoing := true;
 			RAISE SQLSTATE 'RS000';
@@ -387,10 +390,12 @@ DECLARE
 	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
 		SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
 	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream.internal_position, last_series text,
-		may_wrap boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
+		running text[], may_wrap boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
+		['settings', $template$ARRAY[ current_setting('session_authorization'), current_setting('role'),
+			current_setting('default_transaction_isolation'), current_setting('default_transaction_read_only') ]$template$],
 		['take_error', 'GET STACKED DIAGNOSTICS error.code=RETURNED_SQLSTATE, error.message=MESSAGE_TEXT,
 			error.detail=PG_EXCEPTION_DETAIL, error.hint=PG_EXCEPTION_HINT, error.context=PG_EXCEPTION_CONTEXT;'],
 		['delivery', 'ROW(q.{id}::text, [[attempt: {counted}]] [[!attempt: 1]], [[priority: q.{priority}]] [[!priority: NULL]],

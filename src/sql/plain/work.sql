@@ -10,7 +10,9 @@ BEGIN
 	IF undo THEN
 		ROLLBACK;
 	END IF;
-	IF level OPERATOR(pg_catalog.=) 'serializable' THEN
+	IF level OPERATOR(pg_catalog.=) pg_catalog.current_setting('default_transaction_isolation') THEN
+		COMMIT;
+	ELSIF level OPERATOR(pg_catalog.=) 'serializable' THEN
 		COMMIT;
 		SET TRANSACTION ISOLATION LEVEL SERIALIZABLE;
 	ELSIF level OPERATOR(pg_catalog.=) 'repeatable read' THEN
