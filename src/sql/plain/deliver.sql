@@ -40,8 +40,9 @@ BEGIN
 	RETURN least(coalesce(s.batch_size, least(s.deliveries_per_commit, 60)), state.row_limit, state.remaining);
 END $$;
 
--- Call the handler for some deliveries, and return them with their results.  Then remove what would harm the transaction.
-CREATE OR REPLACE FUNCTION ruststream.internal_handle(state ruststream.internal_state, s ruststream.subscription, deliveries ruststream.internal_delivery[])
+-- Call the handler for some deliveries, and return them with their results.  With "ends", they may be acked already.
+CREATE OR REPLACE FUNCTION ruststream.internal_handle(
+	state ruststream.internal_state, subscription_id integer, deliveries ruststream.internal_delivery[], ends boolean)
 RETURNS ruststream.internal_delivery[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -49,9 +50,9 @@ AS $$
 DECLARE
 	cursor text;
 BEGIN
-	EXECUTE format('SELECT ruststream.internal_handle_%s($1, $2, $3)', s.id) INTO deliveries USING deliveries, state.traces, state.path;
+	EXECUTE format('SELECT ruststream.internal_handle_%s($1, $2, $3, $4)', subscription_id) INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.
-	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+	cursor := pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	-- The COMMIT would run the query of a cursor WITH HOLD, and nothing could catch its error.
 	FOR cursor IN SELECT c.name FROM pg_cursors AS c WHERE c.is_holdable AND c.creation_time >= statement_timestamp() LOOP
 		EXECUTE format('CLOSE %I', cursor);
@@ -167,6 +168,7 @@ DECLARE
 	locks_rows boolean := state.step = 'claim';
 	is_transactional boolean := s.transactional IS NOT false;
 	began timestamptz := clock_timestamp();
+	version tid := (SELECT o.ctid FROM ruststream.subscription AS o WHERE o.id = s.id);
 	stage text := 'claim';
 	call ruststream.internal_delivery[];
 	d ruststream.internal_delivery;
@@ -176,14 +178,18 @@ BEGIN
 	BEGIN
 		IF locks_rows THEN
 			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s, queue));
-			PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
+			IF state.traces THEN
+				PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+			END IF;
 			state.is_idle := state.deliveries IS NULL;
 		END IF;
 		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) BY coalesce(s.batch_size, 1) LOOP
 			stage := 'handler';
 			call := state.deliveries[i : i + coalesce(s.batch_size, 1) - 1];
-			PERFORM ruststream.internal_trace('SAVEPOINT ruststream_claim') WHERE state.traces AND locks_rows;
-			call := ruststream.internal_handle(state, s, call);
+			IF state.traces AND locks_rows THEN
+				PERFORM ruststream.internal_trace('SAVEPOINT ruststream_claim');
+			END IF;
+			call := ruststream.internal_handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
 			error := d.error;
 			-- An earlier handler has changed this row, so the next claim must read it again.
@@ -195,18 +201,23 @@ BEGIN
 				EXIT WHEN i > 1 AND ruststream.internal_may_need_deferral(error);
 			END IF;
 			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
-				PERFORM ruststream.internal_trace('ROLLBACK') WHERE state.traces AND is_transactional;
+				IF state.traces AND is_transactional THEN
+					PERFORM ruststream.internal_trace('ROLLBACK');
+				END IF;
 				state.deliveries := call;
 				state.step := 'settle';
 				RETURN state;
 			END IF;
-			PERFORM ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim')
-				WHERE state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack');
+			IF state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack') THEN
+				PERFORM ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
+			END IF;
 
 			stage := 'settlement';
 			FOREACH d IN ARRAY call LOOP
 				CONTINUE WHEN d.cause = 'lost';
-				d := ruststream.internal_settle(state, s, queue, d);
+				IF d.outcome IS NULL THEN
+					d := ruststream.internal_settle(state, s, queue, d);
+				END IF;
 				IF d.outcome = 'lost' THEN
 					RAISE SQLSTATE 'RS000';
 				END IF;
@@ -214,7 +225,7 @@ BEGIN
 			END LOOP;
 			-- A row that is retried immediately is next in claim order.
 			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer' OR clock_timestamp() - began >= s.max_commit_wait;
-			EXIT WHEN s IS DISTINCT FROM ruststream.internal_subscription_of(s.name);
+			EXIT WHEN NOT EXISTS (SELECT FROM ruststream.subscription AS o WHERE o.id = s.id AND o.ctid = version);
 		END LOOP;
 	EXCEPTION
 		WHEN OTHERS OR assert_failure OR query_canceled THEN
@@ -224,11 +235,17 @@ BEGIN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 			END IF;
-			-- If our own code around the handler has failed, no row is at fault.
 			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
-				RAISE;
+				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
+				IF error.context !~ ('internal_operate_' || s.id) THEN
+					RAISE;
+				END IF;
+				stage := 'settlement';
+				d := call[1];
 			END IF;
-			PERFORM ruststream.internal_trace('ROLLBACK') WHERE state.traces;
+			IF state.traces THEN
+				PERFORM ruststream.internal_trace('ROLLBACK');
+			END IF;
 			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
 			state.is_undone := state.level = 'serializable';
 			IF d.outcome = 'lost' THEN
@@ -238,7 +255,9 @@ BEGIN
 			END IF;
 			RETURN ruststream.internal_recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
 	END;
-	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream.internal_trace('COMMIT');
+	END IF;
 	FOREACH d IN ARRAY done LOOP
 		state := ruststream.internal_report(state, s, d);
 	END LOOP;
@@ -276,7 +295,9 @@ BEGIN
 		EXIT WHEN has_duplicates IS NOT true;
 	END LOOP;
 	state.deliveries := CASE WHEN cardinality(chosen) > 0 THEN chosen END;
-	PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0)) WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+	END IF;
 	IF state.deliveries IS NULL THEN
 		state.is_idle := true;
 	ELSIF queue.lock_key IS NOT NULL THEN
@@ -287,7 +308,9 @@ BEGIN
 		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_operate(state, s, 'check', NULL);
 		state.step := 'handle';
 	END IF;
-	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream.internal_trace('COMMIT');
+	END IF;
 	RETURN state;
 END $$;
 
@@ -337,13 +360,15 @@ BEGIN
 			state := ruststream.internal_report(state, s, d);
 		END IF;
 	END LOOP;
-	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream.internal_trace('COMMIT');
+	END IF;
 	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 	RETURN state;
 END $$;
 
--- Return the isolation level of the state's next step.  Errors: 0A000 if the handler's level does not fit a lease.
-CREATE OR REPLACE FUNCTION ruststream.internal_level(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+-- Return the isolation level of the handler's transaction.  Errors: 0A000 if it does not fit a lease.
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_level(s ruststream.subscription, queue ruststream.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -357,7 +382,23 @@ BEGIN
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
 	END IF;
-	RETURN CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows THEN level ELSE 'read committed' END;
+	RETURN level;
+END $$;
+
+-- Call internal_watch_N.  Return NULL if it is missing, or names an object that was renamed or dropped.
+CREATE OR REPLACE FUNCTION ruststream.internal_watch(subscription_id integer, waits boolean)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	watched text;
+BEGIN
+	EXECUTE format('SELECT ruststream.internal_watch_%s($1)', subscription_id) INTO watched USING waits;
+	RETURN watched;
+EXCEPTION
+	WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
+		RETURN NULL;
 END $$;
 
 /*
@@ -372,6 +413,9 @@ AS $$
 DECLARE
 	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = state.subscription_id);
 	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
+	watched text;
+	level text;
 	is_open boolean := false;
 	result ruststream.internal_state;
 	error ruststream.internal_error;
@@ -384,8 +428,8 @@ BEGIN
 		state.step := 'claim';
 		state.reserved_until := NULL;
 		RETURN state;
-	ELSIF s.id IS NULL OR state.step = 'claim' AND (s.paused OR s.handler_oid = 0 OR state.remaining <= 0
-		OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier))
+	ELSIF s.id IS NULL OR state.step = 'claim' AND (s.paused OR s.handler_oid = 0 OR state.remaining <= 0)
+		OR state.watched IS NULL AND NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier)
 	THEN
 		state.step := 'claim';
 		state.is_idle := true;
@@ -393,14 +437,27 @@ BEGIN
 		RETURN state;
 	END IF;
 
-	state.path := coalesce(s.search_path, state.session_path);
-	IF NOT ruststream.internal_open(s, queue, waits => NOT state.is_work) THEN
-		-- Generate the functions in a short transaction of their own, which sees all earlier commits.
-		PERFORM ruststream.internal_generate(s.name) WHERE state.level = 'read committed';
-		state.level := 'read committed';
-		RETURN state;
-	ELSIF state.level <> ruststream.internal_level(state, s, queue) THEN
-		state.level := ruststream.internal_level(state, s, queue);
+	-- Watch before the check, so that no change is missed.
+	watched := ruststream.internal_watch(s.id, waits => NOT state.is_work);
+	IF (watched = state.watched) IS NOT true THEN
+		-- The subscription may have changed while we waited for the lock.
+		s := (SELECT o FROM ruststream.subscription AS o WHERE o.id = s.id);
+		queue := ruststream.internal_queue_of(s.queue);
+		IF s.id IS NULL OR state.step = 'claim' AND s.paused THEN
+			RETURN state;
+		ELSIF NOT ruststream.internal_open(s, queue, waits => NOT state.is_work) THEN
+			-- Generate the functions in a short transaction of their own, which sees all earlier commits.
+			PERFORM ruststream.internal_generate(s.name) WHERE state.level = 'read committed';
+			state.level := 'read committed';
+			RETURN state;
+		END IF;
+		state.watched := watched;
+		state.path := coalesce(s.search_path, state.session_path);
+		state.handler_level := ruststream.internal_handler_level(s, queue);
+	END IF;
+	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
+	IF state.level <> level THEN
+		state.level := level;
 		RETURN state;
 	END IF;
 	is_open := true;
@@ -411,16 +468,18 @@ BEGIN
 		END IF;
 	END IF;
 
-	PERFORM ruststream.internal_trace('BEGIN') WHERE state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false);
+	IF state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false) THEN
+		PERFORM ruststream.internal_trace('BEGIN');
+	END IF;
 	result := CASE
 		WHEN state.step = 'settle' THEN ruststream.internal_settle_all(state, s, queue)
 		WHEN state.step = 'take' THEN ruststream.internal_take_candidates(state, s, queue)
-		WHEN state.step = 'handle' OR queue.locked_until_column IS NULL AND queue.lock_key IS NULL THEN ruststream.internal_deliver(state, s, queue)
+		WHEN state.step = 'handle' OR locks_rows THEN ruststream.internal_deliver(state, s, queue)
 		ELSE ruststream.internal_claim_ahead(state, s, queue) END;
 	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
 		result := ruststream.internal_reserve(result);
 	END IF;
-	result.level := ruststream.internal_level(result, s, queue);
+	result.level := CASE WHEN result.step = 'handle' OR result.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
 	result.has_claimed := true;
 	RETURN result;
 EXCEPTION

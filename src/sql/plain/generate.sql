@@ -4,8 +4,9 @@
  * Each subscription has its own functions, because PostgreSQL keeps plans only for statements that name the queue's
  * table directly.  Their signatures do not use the table's row type, so the table can still be altered and dropped.
  *
- * Nothing tells this edition of a changed table or handler.  So each transaction compares a fingerprint of everything
- * that the check and the functions depend on, before it claims or settles a row.
+ * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
+ * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
+ * do it once per turn, and again whenever internal_watch_N shows a change.
  */
 
 /*
@@ -149,6 +150,16 @@ BEGIN
 	RETURN (SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type);
 END $$;
 
+-- Return true if a trigger or a rule may undo a settlement.  The ack of a schedule leaves its row in the table anyway.
+CREATE OR REPLACE FUNCTION ruststream.internal_may_undo(queue regclass)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhastriggers OR c.relhasrules OR c.relkind = 'p') FROM pg_class AS c WHERE c.oid = queue);
+END $$;
+
 -- Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.
 CREATE OR REPLACE FUNCTION ruststream.internal_queue_parts(s ruststream.subscription, queue ruststream.queue)
 RETURNS jsonb
@@ -231,6 +242,10 @@ BEGIN
 		'strict', handler.proisstrict AND s.source IS NULL,
 		'takes_delivery', handler.pronargs > inputs,
 		'batch', s.batch_size IS NOT NULL,
+		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND NOT ruststream.internal_coalesces(s)
+			AND queue.locked_until_column IS NULL AND NOT ruststream.internal_may_undo(s.queue),
+		'null_arguments', (SELECT string_agg('NULL::' || ruststream.internal_type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
+			FROM generate_series(1, handler.pronargs) AS i),
 		'source', s.source IS NOT NULL,
 		'transactional', coalesce(s.transactional, true),
 		CASE handler.prorettype WHEN 'void'::regtype THEN 'returns_void' WHEN 'ruststream.outcome'::regtype THEN 'returns_one' ELSE 'returns_each' END, true);
@@ -272,7 +287,7 @@ BEGIN
 	s.paused := NULL;
 	s.set_aside := NULL;
 	RETURN encode(sha256(convert_to(concat(ruststream.version(), s, queue, s.queue::oid, owner,
-		ARRAY(SELECT (c.relkind, c.relpersistence, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
+		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
 				ARRAY(SELECT (a.xmin, a.ctid) FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
@@ -346,6 +361,15 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_check_caller(ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
 	RETURN coalesce(ruststream.internal_recall(s.id, 'checked') = ruststream.internal_fingerprint(s, queue), false);
+END $$;
+
+-- Return the current time.  This function claims to be immutable, so a statement gets the time at which it was planned.
+CREATE OR REPLACE FUNCTION ruststream.internal_planned_at()
+RETURNS timestamptz
+LANGUAGE plpgsql IMMUTABLE
+AS $$
+BEGIN
+	RETURN pg_catalog.clock_timestamp();
 END $$;
 
 -- Return a subscription that is ready for this transaction.  Errors: those of internal_open and internal_generate.

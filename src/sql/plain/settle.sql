@@ -258,10 +258,7 @@ BEGIN
 		PERFORM ruststream.internal_operate(state, s, CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
 	END IF;
 
-	-- The ack of a schedule leaves its row in the table, and the next run may be due.
-	IF s.queue <> 'ruststream.schedule'::regclass AND (d.outcome = 'dead_letter'
-		OR (SELECT c.relhastriggers OR c.relhasrules OR c.relkind = 'p' FROM pg_class AS c WHERE c.oid = s.queue))
-	THEN
+	IF ruststream.internal_may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream.internal_operate(state, s, 'check', d);
 		IF coalesce(due > now + interval '1 ms', true)
 			AND ruststream.internal_operate(state, s, 'claimable', d, CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0

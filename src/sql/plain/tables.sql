@@ -55,8 +55,10 @@ CREATE TYPE ruststream.internal_state AS (
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
+	watched text, -- the result of internal_watch_N when the subscription was last checked in this turn
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
+	handler_level text,
 	is_undone boolean, -- the last transaction must be rolled back
 	is_idle boolean, -- the last claim has found nothing
 	has_claimed boolean, -- in this turn

@@ -2,6 +2,7 @@
  * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
  *
  *	internal_look_N		returns false if no row can be due; much cheaper than a claim
+ *	internal_watch_N	locks the table, and returns a text that changes with the subscription, its tables or its handler
  *	internal_claim_N	returns the next rows, locked
  *	internal_scan_N		partition keys: returns the first due rows, whatever their keys are
  *	internal_head_N		locks the next row of one FIFO group or partition key
@@ -275,7 +276,8 @@ $$;
 
 /*
  * Decode the rows of some deliveries, and call the handler with them below a savepoint.  Return the deliveries with
- * their causes, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.
+ * their causes, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  With
+ * "ends", the function may also write that ack, and then sets the outcome.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_handle_template()
 RETURNS text
@@ -333,9 +335,11 @@ BEGIN
 
 	error := NULL;
 	BEGIN
-		PERFORM set_config('ruststream_session.delivery', first_context, true),
-			set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
-		PERFORM ruststream.internal_trace('HANDLER') WHERE traces;
+		context := set_config('ruststream_session.delivery', first_context, true);
+		context := set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
+		IF traces THEN
+			PERFORM ruststream.internal_trace('HANDLER');
+		END IF;
 		[[source:
 		PERFORM set_config('ruststream_session.key_{subscription}', concat('=', task.key), true);
 		-- A row without a key is a backfill task.
@@ -347,7 +351,7 @@ BEGIN
 		[[returns_one: answers := ARRAY[ {handler}({arguments}) ];]]
 		[[returns_each: answers := {handler}({arguments});]]
 		[[source: END IF; PERFORM set_config('ruststream_session.key_{subscription}', '', true);]]
-		PERFORM set_config('ruststream_session.delivery', '', true), set_config('ruststream_session.attempt', '', true);
+		context := set_config('ruststream_session.delivery', '', true) || set_config('ruststream_session.attempt', '', true);
 		-- Restore the settings on which later steps rely.  The handler's role may not be allowed to call our functions.
 		IF settings <> {settings} THEN
 			PERFORM set_config('session_authorization', settings[1], false), set_config('role', settings[2], false),
@@ -372,6 +376,11 @@ BEGIN
 		d.cause := CASE WHEN error.code IS NULL THEN 'answer' ELSE 'error' END;
 		d.answer := answers[i];
 		d.error := error;
+		[[simple_ack:
+		-- The common ack needs none of the decisions of internal_settle, unless the handler has changed its row.
+		IF ends AND d.cause = 'answer' AND (d.answer).action = 'ack' THEN
+			d.outcome := CASE WHEN ruststream.internal_operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1 THEN 'ack' END;
+		END IF;]]
 		deliveries[ called[i] ] := d;
 	END LOOP;
 	RETURN deliveries;
@@ -428,6 +437,19 @@ BEGIN
 	RETURN NOT {is_named} OR COALESCE((SELECT [[!priority: [[!fifo: [[retry_after: (q.{retry_after} <= clock_timestamp()) IS NOT FALSE AND]] ]] ]] true
 		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
 END$template$),
+		-- PostgreSQL plans a statement again after any change of an object that the statement names.
+		('watch', 'handler', '(waits boolean) RETURNS text SET search_path = pg_catalog, pg_temp', $template$
+BEGIN
+	IF waits THEN
+		LOCK {table} IN ROW EXCLUSIVE MODE;
+	ELSE
+		LOCK {table} IN ROW EXCLUSIVE MODE NOWAIT;
+	END IF;
+	RETURN (SELECT concat(ruststream.internal_planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
+		FROM ruststream.subscription AS s, ruststream.queue AS q
+		WHERE s.id = {subscription} AND q.relation = s.queue
+			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]] OR {handler}({null_arguments}) IS NULL));
+END$template$),
 		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]', ruststream.internal_series_template(), ruststream.internal_scan_template())),
 		('scan', 'partition_key', claiming, ruststream.internal_scan_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], aside_ids text[], busy bigint[], path text)
@@ -463,7 +485,7 @@ BEGIN
 			FROM {table} AS q WHERE {is_named} AND q.{id} = d.id::{id_type};
 	END LOOP;
 END$template$),
-		('handle', 'handler', '(deliveries ruststream.internal_delivery[], traces boolean, path text)
+		('handle', 'handler', '(deliveries ruststream.internal_delivery[], ends boolean, traces boolean, path text)
 			RETURNS ruststream.internal_delivery[] SET search_path = pg_catalog, pg_temp', ruststream.internal_handle_template())
 	LOOP
 		FOREACH piece SLICE 1 IN ARRAY pieces LOOP

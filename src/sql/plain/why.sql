@@ -414,7 +414,7 @@ BEGIN
 	END IF;
 	rows_before := ruststream.internal_changed_rows('{}');
 	began := clock_timestamp();
-	d := (ruststream.internal_handle(state, s, ARRAY[d]))[1];
+	d := (ruststream.internal_handle(state, s.id, ARRAY[d], ends => false))[1];
 	duration := clock_timestamp() - began;
 	IF ruststream.internal_is_cancel(d.error) THEN
 		RAISE query_canceled USING MESSAGE = (d.error).message;

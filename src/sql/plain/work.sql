@@ -81,6 +81,7 @@ BEGIN
 	state.events := NULL;
 	state.acked := NULL;
 	state.has_claimed := false;
+	state.watched := NULL;
 	RETURN state;
 END $$;
 
@@ -94,7 +95,11 @@ BEGIN
 		state := ruststream.internal_step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
 			AND ((state.error).code IS NOT NULL OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
-		CALL ruststream.internal_end_transaction(state.is_undone, state.level);
+		IF state.is_undone OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation') THEN
+			CALL ruststream.internal_end_transaction(state.is_undone, state.level);
+		ELSE
+			COMMIT;
+		END IF;
 	END LOOP;
 	CALL ruststream.internal_end_transaction(state.is_undone, 'read committed');
 	state := ruststream.internal_end_turn(state);

@@ -27,27 +27,17 @@ sub available
 	my ($self) = @_;
 	return "there is no $self->{script}: run \"make plain\"" unless -f $self->{script};
 	$self->{server} = PostgresServer->new or return 'there is no PostgreSQL server';
-	$self->sql('CREATE ROLE installer', 'GRANT CREATE ON DATABASE postgres TO installer', 'SET SESSION AUTHORIZATION installer', "\\i $self->{script}");
+	$self->sql("\\i $self->{script}");
 	return '';
 }
 
-# The scenarios expect one commit per delivery.  Their short leases rely on a heartbeat, which this edition
-# lacks, so use longer leases.
+# The short leases of the scenarios rely on a heartbeat, which this edition lacks, so use longer leases.
 sub subscribe
 {
 	my ($self, $scenario) = @_;
 	my %settings = %{ $scenario->{settings} };
-	$settings{deliveries_per_commit} //= 1 unless $settings{batch_size};
 	$settings{lease} =~ s/^(\d+)s$/($1 + 4) . 's'/e if $settings{lease};
 	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
-}
-
-# The scenarios run as a superuser, who may only create a schedule if a superuser owns the queue of schedules.
-sub setup
-{
-	my ($self, $scenario) = @_;
-	$self->sql('ALTER ROLE installer ' . ($scenario->{schedule} ? 'SUPERUSER' : 'NOSUPERUSER'));
-	return $self->SUPER::setup($scenario);
 }
 
 sub can_stop { return 1; }
@@ -59,7 +49,7 @@ sub start
 	my $steps = $STEPS{ $point // '' } // 'none';
 
 	$self->sql(<<"SQL");
-CREATE OR REPLACE FUNCTION ruststream.internal_trace(step text) RETURNS boolean LANGUAGE plpgsql AS \$\$
+CREATE OR REPLACE FUNCTION ruststream.internal_trace(step text) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
 	PERFORM set_config('test.steps', concat(current_setting('test.steps', true), ',', step), false);
 	IF current_setting('test.steps') ~ '$steps' AND current_setting('test.stopped', true) IS DISTINCT FROM 'yes' THEN
@@ -67,7 +57,6 @@ BEGIN
 		PERFORM pg_advisory_lock_shared(20), pg_advisory_unlock_shared(20);
 	END IF;
 	RAISE NOTICE '%', step;
-	RETURN true;
 END \$\$
 SQL
 	$self->{offset} = delete $self->{killed_at} // $self->{server}->log_size;
