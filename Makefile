@@ -66,7 +66,7 @@ endif
 
 # src/client/Makefile builds the client library and the command line.  These goals do not need
 # PGXS, so they also work on a machine without PostgreSQL.
-CLIENT_GOALS = client install-client uninstall-client clean-client deb pgxn plain
+CLIENT_GOALS = client install-client uninstall-client clean-client deb pgxn plain print-plain
 .PHONY: $(CLIENT_GOALS)
 ifneq ($(filter-out $(CLIENT_GOALS),$(or $(MAKECMDGOALS),all)),)
 include $(PGXS)
@@ -82,12 +82,17 @@ client:
 # The edition in plain SQL: one file for servers that cannot load an extension.
 plain: $(PLAIN_SCRIPT)
 
-$(PLAIN_SCRIPT): src/sql/plain/begin.sql $(SQL_TABLES) $(call sql_files,plain,tables upgrade) $(SQL_PLAIN)
+$(PLAIN_SCRIPT) print-plain: src/sql/plain/begin.sql $(SQL_TABLES) $(call sql_files,plain,tables upgrade) $(SQL_PLAIN)
 $(EXTENSION_SCRIPT): src/sql/extension/begin.sql $(SQL_TABLES) $(SQL_EXTENSION)
 $(FROM_PLAIN_SCRIPT): src/sql/extension/from_plain_begin.sql $(SQL_EXTENSION) src/sql/extension/from_plain_end.sql
+concatenate = sed 's/@VERSION@/$(EXTVERSION)/' $^
 $(PLAIN_SCRIPT) $(DATA_built):
-	sed 's/@VERSION@/$(EXTVERSION)/' $^ >$@.new
+	$(concatenate) >$@.new
 	mv $@.new $@
+
+# For the copy in the command line.
+print-plain:
+	@$(concatenate)
 
 install-client uninstall-client clean-client:
 	$(MAKE) -C src/client $(@:-client=)

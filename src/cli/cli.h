@@ -63,8 +63,8 @@ typedef struct command
 	const option_text *options;
 	int (*run)(const request *asked, ruststream *db);
 	ruststream_code (*apply)(ruststream *db, const char *name); /* replaces run if it is set */
-	/* The SQL to use instead on PostgreSQL.  If NULL, run() gets no db and connects itself. */
-	const char *sql;
+	bool connects;   /* run() gets no db, and connects itself, also to PostgreSQL */
+	const char *sql; /* if set, PostgreSQL is refused, and this is the SQL to use instead */
 } command;
 
 /* options.c */
@@ -77,6 +77,8 @@ extern int64_t option_duration(const request *asked, const char *name, int64_t l
 extern int64_t option_number(const request *asked, const char *name, int64_t least, int64_t most,
 							 int64_t otherwise);
 extern const char *option_program(const request *asked); /* --exec or --url */
+/* Return the payload of publish, or NULL.  For "-", read standard input, or exit. */
+extern const char *read_payload(const request *asked, size_t *length);
 extern bool is_postgres(const request *asked);
 
 /* output.c */
@@ -87,13 +89,16 @@ extern int exit_code(ruststream_code code);
 /* Print the handle's error and return its exit code. */
 extern int show_error(const request *asked, const ruststream *db);
 extern void show_notice(void *arg, const char *text);
-extern int show_status(const request *asked, ruststream *db);
 /*
  * Copy a text for people to read.  Ids, names and messages of programs and databases may contain
  * any characters.  Control characters become \xNN, so that they do not affect the terminal.
  */
 extern const char *printable(const char *text, char *shown, size_t size);
 extern void show_id(const request *asked, const char *id);
+extern void show_moved(const request *asked, int64_t moved);
+/* Print what install did on PostgreSQL: the text, or as JSON the action and the version. */
+extern void show_installation(const request *asked, const char *text, const char *action,
+							  const char *version);
 extern void show_counts(const request *asked, int64_t delivered, int64_t failed);
 /* Print an error of the command line itself, and return code. */
 extern int fail_with(const request *asked, int code, const char *format, ...)
@@ -101,6 +106,24 @@ extern int fail_with(const request *asked, int code, const char *format, ...)
 /* Report wrong usage and where to read more, and exit. */
 extern void complain(const request *asked, const char *format, ...)
 	__attribute__((noreturn, format(printf, 2, 3)));
+
+/* The output of status.  Set "asked", pass it to show_status_row for each row, and end it. */
+typedef struct status_output
+{
+	const request *asked;
+	struct json_t *rows;
+	int count;
+} status_output;
+
+extern void show_status_row(void *arg, const ruststream_status *row);
+extern void end_status(status_output *output);
+extern int show_status(const request *asked, ruststream *db);
+
+/* commands_postgres.c: run a command that has neither "connects" nor "sql".  Return an exit code.
+ */
+extern int run_on_postgres(const request *asked);
+#define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
+#define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."
 
 /* work_thread.c */
 typedef enum work_stage
@@ -134,7 +157,7 @@ extern int run_work(const request *asked, ruststream *db);
 /* work_postgres.c: connect, and deliver until the stage changes.  Return an exit code. */
 extern int work_postgres(work_thread *thread, bool only_checks);
 extern void check_postgres_url(const request *asked); /* exit if it is invalid */
-/* Connect to the URL.  The caller checks PQstatus, and calls PQfinish. */
+/* Connect to the URL, and print its notices.  The caller checks PQstatus, and calls PQfinish. */
 extern struct pg_conn *connect_postgres(const request *asked);
 
 /* serve/ */

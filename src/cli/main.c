@@ -114,7 +114,7 @@ run_subscribe(const request *asked, ruststream *db)
 }
 
 static const option_text subscribe_options[] = {
-	{"handler", "SQL", "SQL that runs for each row; on MySQL also the name of a procedure"},
+	{"handler", "SQL", "SQL for each row; MySQL: or a procedure; PostgreSQL: only a function"},
 	{"exec", "COMMAND", "a program that gets the payload as input and returns an exit status"},
 	{"url", "URL", "send each row in a POST request, signed with RUSTSTREAM_HTTP_SECRET"},
 	{"group", "NAME", "the group to read; by default the subscription's name"},
@@ -148,25 +148,8 @@ run_redrive(const request *asked, ruststream *db)
 
 	if (ruststream_redrive(db, asked->words[0], id, &moved) != RUSTSTREAM_OK)
 		return show_error(asked, db);
-	printf(asked->json ? "{\"moved\": %lld}\n" : "%lld\n", (long long) moved);
+	show_moved(asked, moved);
 	return EXIT_DONE;
-}
-
-/* Return all of standard input, which the caller frees. */
-static char *
-read_input(const request *asked, size_t *length)
-{
-	char *text = NULL;
-	FILE *copy = open_memstream(&text, length);
-	char buffer[65536];
-	size_t got;
-
-	do
-		got = fread(buffer, 1, sizeof(buffer), stdin);
-	while (got > 0 && copy != NULL && fwrite(buffer, 1, got, copy) == got);
-	if (got > 0 || ferror(stdin) || copy == NULL || fclose(copy) != 0)
-		complain(asked, "standard input cannot be read");
-	return text;
 }
 
 static int
@@ -174,7 +157,6 @@ run_publish(const request *asked, ruststream *db)
 {
 	ruststream_task task = {
 		.table = asked->words[0],
-		.payload = asked->word_count > 1 ? asked->words[1] : NULL,
 		.group_name = option_value(asked, "group"),
 		.headers = option_value(asked, "headers"),
 		.partition_key = option_value(asked, "partition-key"),
@@ -183,17 +165,12 @@ run_publish(const request *asked, ruststream *db)
 		.delay = option_duration(asked, "delay", 0, 0),
 	};
 	char id[256];
-	char *input = NULL;
 	int result;
 
-	if (task.payload != NULL && strcmp(task.payload, "-") == 0)
-		task.payload = input = read_input(asked, &task.payload_length);
-	else if (task.payload != NULL)
-		task.payload_length = strlen(task.payload);
+	task.payload = read_payload(asked, &task.payload_length);
 	result = finish(asked, db, ruststream_publish(db, &task, id, sizeof(id)));
 	if (result == EXIT_DONE)
 		show_id(asked, id);
-	free(input);
 	return result;
 }
 
@@ -237,9 +214,9 @@ static const option_text serve_options[] = {
 static const option_text no_options[] = {{NULL, NULL, NULL}};
 
 static const command commands[] = {
-	{"install", "", 0, 0, "create or upgrade ruststream's tables in a database",
-	 "install sqlite:app.db --wal", install_options, .run = run_install,
-	 .sql = "CREATE EXTENSION ruststream, or psql -f ruststream.sql"},
+	{"install", "", 0, 0, "create or upgrade our tables, or on PostgreSQL the plain SQL edition",
+	 "install sqlite:app.db --wal\n  ruststream install postgres://app@db.example/shop",
+	 install_options, .run = run_install},
 	{"attach", "TABLE", 1, 1, "make a table a queue, and name its columns",
 	 "attach sqlite:app.db email --id id --payload payload --attempt attempt \\\n"
 	 "      --retry-after retry_after --locked-until locked_until --delete-finished --create-index",
@@ -254,37 +231,32 @@ static const command commands[] = {
 	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
 	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",
-	 subscribe_options, .run = run_subscribe,
-	 .sql = "SELECT ruststream.subscribe('NAME', 'TABLE', 'FUNCTION' or NULL), or "
-			"ruststream.schedule(..)"},
+	 subscribe_options, .run = run_subscribe},
 	{"unsubscribe", "NAME", 1, 1, "delete a subscription; the rows remain",
-	 "unsubscribe sqlite:app.db mailer", no_options, .apply = ruststream_unsubscribe,
-	 .sql = "SELECT ruststream.unsubscribe('NAME')"},
+	 "unsubscribe sqlite:app.db mailer", no_options, .apply = ruststream_unsubscribe},
 	{"pause", "NAME", 1, 1, "stop the deliveries of a subscription", "pause sqlite:app.db mailer",
-	 no_options, .apply = ruststream_pause, .sql = "SELECT ruststream.pause('NAME')"},
+	 no_options, .apply = ruststream_pause},
 	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
-	 "resume sqlite:app.db mailer", no_options, .apply = ruststream_resume,
-	 .sql = "SELECT ruststream.resume('NAME')"},
+	 "resume sqlite:app.db mailer", no_options, .apply = ruststream_resume},
 	{"redrive", "NAME [ID]", 1, 2,
 	 "move one or all dead letters of a subscription back into its queue",
-	 "redrive sqlite:app.db mailer", no_options, .run = run_redrive,
-	 .sql = "SELECT ruststream.redrive('DEAD LETTER', subscription => 'NAME')"},
+	 "redrive sqlite:app.db mailer", no_options, .run = run_redrive},
 	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
 	 "work @/etc/shop/database-url mailer --grace 1m\n"
 	 "  ruststream work postgres://app@/shop mailer --exec ./send-mail --workers 4",
-	 work_options, .run = run_work},
+	 work_options, .run = run_work, .connects = true},
 	{"publish", "TABLE [PAYLOAD]", 1, 2, "insert a row (- reads the payload from standard input)",
 	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
-	 .run = run_publish, .sql = "SELECT ruststream.publish('TABLE', 'PAYLOAD')"},
+	 .run = run_publish},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
-	 "status sqlite:app.db", no_options, .run = show_status,
-	 .sql = "SELECT * FROM ruststream.status"},
+	 "status sqlite:app.db", no_options, .run = show_status},
 	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
-	 "why sqlite:app.db email 42", no_options, .run = run_why},
+	 "why sqlite:app.db email 42", no_options, .run = run_why, .connects = true},
 	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
-	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve},
+	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve,
+	 .connects = true},
 	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
-	 no_options, .run = run_top},
+	 no_options, .run = run_top, .connects = true},
 };
 
 #define COMMAND_COUNT ((int) (sizeof(commands) / sizeof(commands[0])))
@@ -344,7 +316,8 @@ print_command_help(const command *one)
 			"  payload. A program gets one line per row, and may print one outcome per row.\n"
 			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
 			"  such as \"30\" on its output is the delay in seconds), 12 discard, 13 dead_letter,\n"
-			"  14 the payload does not decode; anything else is a failure.\n");
+			"  14 the payload does not decode; anything else is a failure.\n"
+			"On PostgreSQL, omit --handler to run a program, and give --exec or --url to work.\n");
 }
 
 static const command *
@@ -464,13 +437,16 @@ run(request *asked)
 					asked->command->sql, "");
 		return EXIT_USAGE;
 	}
-#ifndef RS_WITH_POSTGRES
+#ifdef RS_WITH_POSTGRES
+	if (is_postgres(asked) && !asked->command->connects)
+		return run_on_postgres(asked);
+#else
 	if (is_postgres(asked))
 		return fail_with(
 			asked, EXIT_NO_DATABASE,
 			"this program was built without libpq: install libpq-dev and build it again");
 #endif
-	if (asked->command->sql == NULL)
+	if (asked->command->connects)
 		return asked->command->run(asked, NULL);
 	if (ruststream_open(asked->url, &db) != RUSTSTREAM_OK)
 		result = show_error(asked, db);

@@ -89,6 +89,26 @@ option_program(const request *asked)
 	return url;
 }
 
+const char *
+read_payload(const request *asked, size_t *length)
+{
+	static char *text; /* lasts until the program ends */
+	FILE *copy;
+	char buffer[65536];
+	size_t got;
+
+	*length = asked->word_count > 1 ? strlen(asked->words[1]) : 0;
+	if (asked->word_count < 2 || strcmp(asked->words[1], "-") != 0)
+		return asked->word_count > 1 ? asked->words[1] : NULL;
+	copy = open_memstream(&text, length);
+	do
+		got = fread(buffer, 1, sizeof(buffer), stdin);
+	while (got > 0 && copy != NULL && fwrite(buffer, 1, got, copy) == got);
+	if (got > 0 || ferror(stdin) || copy == NULL || fclose(copy) != 0)
+		complain(asked, "standard input cannot be read");
+	return text;
+}
+
 bool
 is_postgres(const request *asked)
 {

@@ -154,6 +154,24 @@ show_id(const request *asked, const char *id)
 }
 
 void
+show_moved(const request *asked, int64_t moved)
+{
+	printf(asked->json ? "{\"moved\": %lld}\n" : "%lld\n", (long long) moved);
+}
+
+void
+show_installation(const request *asked, const char *text, const char *action, const char *version)
+{
+	char shown[MOST_SHOWN];
+
+	if (asked->json)
+		print_json(stdout,
+				   json_pack("{s:s, s:o}", "action", action, "version", text_value(version)));
+	else
+		printf("%s\n", printable(text, shown, sizeof(shown)));
+}
+
+void
 show_counts(const request *asked, int64_t delivered, int64_t failed)
 {
 	if (asked->json)
@@ -173,7 +191,7 @@ count_value(int64_t count)
 }
 
 static void
-add_row(void *rows, const ruststream_status *row)
+add_row(json_t *rows, const ruststream_status *row)
 {
 	json_t *object = json_object();
 
@@ -206,14 +224,13 @@ print_count(int64_t count)
 }
 
 static void
-show_row(void *arg, const ruststream_status *row)
+print_row(const ruststream_status *row, bool is_first)
 {
-	int *count = arg;
 	char name[256];
 	char queue[256];
 	char shown[MOST_SHOWN];
 
-	if ((*count)++ == 0)
+	if (is_first)
 		printf("%-20s %-20s %-10s %9s%9s%9s%9s%10s%9s\n", "subscription", "queue", "state", "ready",
 			   "waiting", "running", "dead", "delivered", "failed");
 	printf("%-20s %-20s %-10s ", printable(row->subscription, name, sizeof(name)),
@@ -231,19 +248,40 @@ show_row(void *arg, const ruststream_status *row)
 			   printable(row->last_error, shown, sizeof(shown)));
 }
 
+void
+show_status_row(void *arg, const ruststream_status *row)
+{
+	status_output *output = arg;
+
+	if (output->asked->json && output->rows == NULL)
+		output->rows = json_array();
+	if (output->asked->json)
+		add_row(output->rows, row);
+	else
+		print_row(row, output->count == 0);
+	output->count++;
+}
+
+void
+end_status(status_output *output)
+{
+	if (output->asked->json)
+		print_json(stdout, output->count > 0 ? output->rows : json_array());
+	else if (output->count == 0)
+		printf("no subscriptions\n");
+}
+
 int
 show_status(const request *asked, ruststream *db)
 {
 	const char *name = asked->word_count > 0 ? asked->words[0] : NULL;
-	json_auto_t *rows = json_array();
-	int count = 0;
+	status_output output = {.asked = asked};
 
-	if ((asked->json ? ruststream_look(db, name, add_row, rows)
-					 : ruststream_look(db, name, show_row, &count)) != RUSTSTREAM_OK)
+	if (ruststream_look(db, name, show_status_row, &output) != RUSTSTREAM_OK)
+	{
+		json_decref(output.rows);
 		return show_error(asked, db);
-	if (asked->json)
-		print_json(stdout, json_incref(rows));
-	else if (count == 0)
-		printf("no subscriptions\n");
+	}
+	end_status(&output);
 	return EXIT_DONE;
 }

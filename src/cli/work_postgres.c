@@ -45,7 +45,8 @@ typedef struct worker
 	const char *program; /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;  /* 0: one task at a time */
 	int64_t timeout_option;
-	void *connections; /* the HTTP connections, if the handler is a URL */
+	void *connections;   /* the HTTP connections, if the handler is a URL */
+	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
 
 	/* The subscription's settings; times are in microseconds. */
 	PGresult *settings;
@@ -149,10 +150,23 @@ keep_result(worker *me)
 	return result;
 }
 
+/*
+ * Print a notice.  arg is the worker, or NULL.  In the plain SQL edition, each CALL of work warns
+ * of each broken subscription, so skip such a warning if the previous CALL gave it too.
+ */
 static void
 print_notice(void *arg, const PGresult *notice)
 {
-	show_notice(arg, PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY));
+	const worker *me = arg;
+	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
+
+	if (me != NULL && strstr(message, "\" cannot deliver: ") != NULL)
+	{
+		(void) json_object_set_new_nocheck(me->problems[0], message, json_true());
+		if (json_object_get(me->problems[1], message) != NULL)
+			return;
+	}
+	show_notice(NULL, message);
 }
 
 PGconn *
@@ -162,13 +176,16 @@ connect_postgres(const request *asked)
 	 * Later values override earlier ones.  libpq ignores NULL values.  The TCP settings detect an
 	 * unreachable server within a minute.
 	 */
-	return PQconnectdbParams(PARAMETERS("keepalives_idle", "keepalives_interval",
-										"keepalives_count", "tcp_user_timeout",
-										"fallback_application_name", "connect_timeout", "password",
-										"dbname", "client_encoding"),
-							 PARAMETERS("30", "10", "3", "60000", "ruststream", "10",
-										getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"),
-							 1);
+	PGconn *connection =
+		PQconnectdbParams(PARAMETERS("keepalives_idle", "keepalives_interval", "keepalives_count",
+									 "tcp_user_timeout", "fallback_application_name",
+									 "connect_timeout", "password", "dbname", "client_encoding"),
+						  PARAMETERS("30", "10", "3", "60000", "ruststream", "10",
+									 getenv("RUSTSTREAM_PASSWORD"), asked->url, "UTF8"),
+						  1);
+
+	(void) PQsetNoticeReceiver(connection, print_notice, NULL);
+	return connection;
 }
 
 static bool
@@ -177,13 +194,11 @@ open_session(worker *me)
 	me->connection = connect_postgres(me->thread->asked);
 	if (PQstatus(me->connection) != CONNECTION_OK)
 		return store_error(me);
-	(void) PQsetNoticeReceiver(me->connection, print_notice, NULL);
+	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 	if (run(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
 	if (has_state(me, "42P01"))
-		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "",
-					 "Run CREATE EXTENSION ruststream, or psql -f ruststream.sql.",
-					 "ruststream 0.3 or later is not installed in this database");
+		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "", NOT_INSTALLED_HINT, NOT_INSTALLED);
 	return false;
 }
 
@@ -306,8 +321,15 @@ serve_all_functions(worker *me)
 
 	if (!me->drains)
 	{
-		while (stage == STAGE_RUNNING && (is_done = run(me, "CALL ruststream.work('1 s')", NULL)))
-			me->thread->problem[0] = '\0';
+		while (stage == STAGE_RUNNING && is_done)
+		{
+			json_decref(me->problems[1]);
+			me->problems[1] = me->problems[0];
+			me->problems[0] = json_object();
+			is_done = run(me, "CALL ruststream.work('1 s')", NULL);
+			if (is_done)
+				me->thread->problem[0] = '\0';
+		}
 		return is_done;
 	}
 	if (!run(me,
@@ -707,6 +729,8 @@ work_postgres(work_thread *thread, bool only_checks)
 			print_error(thread->asked, result, me.error.message, me.error.hint, me.error.state);
 	}
 	rs_http_close(me.connections);
+	json_decref(me.problems[0]);
+	json_decref(me.problems[1]);
 	rs_arena_free(&me.arena);
 	PQclear(me.settings);
 	PQclear(me.result);

@@ -89,9 +89,19 @@ $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
 
 # Embed a file as an array of bytes, because C limits the length of string literals.  page.css becomes rs_page_css.
+embed = { echo 'static const char rs_$(subst .,_,$(<F))[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
 $(schemas) $(pages): $(BUILD)/%.h: $(source)/%
 	@mkdir -p $(@D)
-	{ echo 'static const char rs_$(subst .,_,$(<F))[] = {'; od -An -v -tx1 $< | sed 's/ \(..\)/(char)0x\1,/g'; echo '0};'; } > $@
+	$(embed)
+
+# "ruststream install" has a copy of the plain SQL edition.  The top Makefile knows its files.
+$(BUILD)/cli/commands_postgres.o: $(BUILD)/cli/ruststream.sql.h
+$(BUILD)/cli/ruststream.sql.h: $(BUILD)/cli/ruststream.sql
+	$(embed)
+$(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(top)/Makefile $(top)/ruststream.control
+	@mkdir -p $(@D)
+	MAKEFLAGS= $(MAKE) -s --no-print-directory -C $(top) PG_CONFIG=true print-plain > $@.new
+	mv $@.new $@
 
 $(BUILD)/$(shared): $(objects) $(here)/exports.txt
 	$(CC) $(CFLAGS) $(CLIENT_CFLAGS) -shared -Wl,-soname,libruststream.so.$(SOVERSION) \

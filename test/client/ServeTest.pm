@@ -1,12 +1,11 @@
 # Helpers for tests on PostgreSQL: a private server with ruststream, and "ruststream serve".  With
-# TEMP_CONFIG, the server has the extension; otherwise it has the plain SQL edition.
+# TEMP_CONFIG, the server has the extension; otherwise it has the plain SQL edition, which app owns.
 package ServeTest;
 use strict;
 use warnings;
 
-use ClientTest qw(start finish);
+use ClientTest qw(must start finish);
 use Exporter 'import';
-use FindBin;
 use PostgresServer;
 use Test::More;
 use Time::HiRes qw(sleep time);
@@ -14,7 +13,6 @@ use Time::HiRes qw(sleep time);
 our @EXPORT = qw(has_extension server app serve stop becomes);
 
 my $server = PostgresServer->new(preload => has_extension()) or plan skip_all => 'there is no PostgreSQL server';
-my $top = "$FindBin::Bin/../..";
 my %running; # the pids of running programs
 
 # Stop the programs even if a test dies.
@@ -23,16 +21,17 @@ END
 	kill 'TERM', keys %running if $running{owner} && delete $running{owner} == $$;
 }
 
+$server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATION app', 'ALTER ROLE app SET search_path = app',
+	'ALTER ROLE app SET client_min_messages = warning');
 if (has_extension())
 {
 	$server->sql('postgres', 'CREATE EXTENSION ruststream');
 }
 else
 {
-	system($server->psql('postgres', '-v', 'ON_ERROR_STOP=1', '-o', '/dev/null', '-f', "$top/ruststream.sql")) == 0 or die "psql failed\n";
+	$server->sql('postgres', 'GRANT CREATE ON DATABASE postgres TO app');
+	must('install', $server->url =~ s/postgres@/app@/r);
 }
-$server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATION app', 'ALTER ROLE app SET search_path = app',
-	'ALTER ROLE app SET client_min_messages = warning');
 
 sub has_extension { return defined $ENV{TEMP_CONFIG}; }
 sub server { return $server; }

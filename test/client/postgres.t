@@ -46,9 +46,7 @@ my $gate = server()->session('postgres');
 # ---------------------------------------------------------------------- usage
 
 fresh('row_lock', 'NULL');
-exits(2, qr/hint: .*CREATE EXTENSION/, 'install', $url);
-exits(2, qr/hint: .*ruststream\.attach_queue\(/, 'attach', $url, 'jobs');
-exits(2, qr/hint: .*ruststream\.$_\(/, $_, $url, 's') for qw(pause publish);
+exits(2, qr/hint: .*ruststream\.${_}_queue\(/, $_, $url, 'jobs') for qw(attach detach);
 exits(2, qr/need the name/, 'work', $url, '--exec', 'true');
 exits(2, qr/\A(?!.*s3cret).*invalid database URL/s, 'work', $_) for 'postgres://app:s3cret%@/d', 'postgres://app:a@s3cret@localhost/d';
 exits(2, qr/option of subscribe/, 'work', 'sqlite:none', '--exec', 'true');

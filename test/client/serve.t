@@ -127,14 +127,21 @@ is(status('POST', "${place}api/pause?name=none", %page), 409, 'a failed action r
 stop($child);
 
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
-like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner/, "a retry does not run the queue's triggers as a superuser");
+like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner|must not run as a superuser/, "a retry does not run the queue's triggers as a superuser");
 stop($child);
 
 # A role that owns nothing sees nothing.
-($child, $place) = serve({}, 'stranger', '--allow-actions');
-is_deeply((ask('GET', "${place}api/overview"))[1]{subscriptions}, [], 'another role sees no subscription');
-like((ask('POST', "${place}api/pause?name=jobs", %page))[1]{error}, qr/owner of subscription|permission denied/, '.. and cannot pause one');
-stop($child);
+if (has_extension())
+{
+	($child, $place) = serve({}, 'stranger', '--allow-actions');
+	is_deeply((ask('GET', "${place}api/overview"))[1]{subscriptions}, [], 'another role sees no subscription');
+	like((ask('POST', "${place}api/pause?name=jobs", %page))[1]{error}, qr/owner of subscription|permission denied/, '.. and cannot pause one');
+	stop($child);
+}
+else
+{
+	like((run('top', server->url =~ s/postgres@/stranger@/r))[2], qr/permission denied/, 'another role cannot read the plain SQL edition');
+}
 
 # ------------------------------------------------------------ other machines
 

@@ -1,0 +1,359 @@
+/*-------------------------------------------------------------------------
+ *
+ * commands_postgres.c
+ *	  The commands that manage queues on PostgreSQL, with the extension or the plain SQL edition.
+ *
+ * Except for install, each command is one statement.  Its words and options are bound parameters,
+ * and the SQL functions check them.  The user's search_path finds tables and handlers, so the
+ * statements qualify all other names.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "cli/cli.h"
+
+#include "cli/ruststream.sql.h"
+
+#include <libpq-fe.h>
+
+#define ISO_TIME(value)                                                                            \
+	"pg_catalog.to_char(" value " AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')"
+
+typedef struct statement
+{
+	const char *command;
+	int words; /* the first parameters are this many words of the command; NULL if omitted */
+	const char *sql;
+	/* If this is set, sql ends inside a call.  These options become its named arguments. */
+	const char *options;
+	int (*show)(const request *asked, const PGresult *result); /* NULL: print nothing */
+} statement;
+
+/* ---------------------------------------------------------------- results */
+
+/* Return a value, or NULL for a null. */
+static const char *
+text_at(const PGresult *result, int row, const char *column)
+{
+	int number = PQfnumber(result, column);
+
+	return PQgetisnull(result, row, number) ? NULL : PQgetvalue(result, row, number);
+}
+
+/* Return a number, or -1 for a null. */
+static int64_t
+count_at(const PGresult *result, int row, const char *column)
+{
+	const char *text = text_at(result, row, column);
+
+	return text != NULL ? atoll(text) : -1;
+}
+
+static int
+report_not_found(const request *asked)
+{
+	return fail_with(asked, EXIT_NOT_FOUND, "there is no subscription \"%s\"", asked->words[0]);
+}
+
+static int
+show_published(const request *asked, const PGresult *result)
+{
+	show_id(asked, PQgetvalue(result, 0, 0));
+	return EXIT_DONE;
+}
+
+static int
+show_redriven(const request *asked, const PGresult *result)
+{
+	if (PQntuples(result) == 0)
+		return report_not_found(asked);
+	if (PQgetisnull(result, 0, 0))
+		return fail_with(asked, EXIT_REFUSED, "subscription \"%s\" has no dead_letter setting",
+						 asked->words[0]);
+	show_moved(asked, count_at(result, 0, "moved"));
+	return EXIT_DONE;
+}
+
+static int
+show_subscriptions(const request *asked, const PGresult *result)
+{
+	status_output output = {.asked = asked};
+
+	if (asked->word_count > 0 && PQntuples(result) == 0)
+		return report_not_found(asked);
+	for (int i = 0; i < PQntuples(result); i++)
+	{
+		const ruststream_status row = {
+			.subscription = text_at(result, i, "subscription"),
+			.queue = PQgetvalue(result, i, PQfnumber(result, "queue")),
+			.state = text_at(result, i, "state"),
+			.explanation = text_at(result, i, "explanation"),
+			.workers = count_at(result, i, "workers"),
+			.workers_wanted = count_at(result, i, "workers_wanted"),
+			.ready = count_at(result, i, "ready"),
+			.waiting = count_at(result, i, "waiting"),
+			.running = count_at(result, i, "running"),
+			.dead = count_at(result, i, "dead"),
+			.capped = count_at(result, i, "is_capped") == 1,
+			.oldest = text_at(result, i, "due_since"),
+			.delivered = count_at(result, i, "delivered"),
+			.failed = count_at(result, i, "failed"),
+			.last_error = text_at(result, i, "last_error"),
+			.last_error_at = text_at(result, i, "failed_at"),
+		};
+
+		show_status_row(&output, &row);
+	}
+	end_status(&output);
+	return EXIT_DONE;
+}
+
+/* ------------------------------------------------------------- statements */
+
+/* clang-format off */
+#define SETTINGS " handler transactional max-attempts on-error retry-delay backoff max-retry-delay timeout "
+
+static const statement statements[] = {
+	{"publish", 2, "SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb",
+	 " group priority delay headers partition-key ", show_published},
+	{"subscribe", 2, "SELECT ruststream.subscribe($1, $2",
+	 SETTINGS "group workers batch-size coalescing dead-letter on-decode-error lease poll-interval ",
+	 NULL},
+	{"subscribe --schedule", 1, "SELECT ruststream.schedule($1", SETTINGS "schedule catch-up ", NULL},
+	{"unsubscribe", 1, "SELECT ruststream.unsubscribe($1)", NULL, NULL},
+	{"pause", 1, "SELECT ruststream.pause($1)", NULL, NULL},
+	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
+	{"redrive", 2,
+	 "SELECT CASE WHEN dead_letter IS NOT NULL"
+	 " THEN ruststream.redrive(dead_letter, NULL, name, $2) END AS moved"
+	 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
+	 NULL, show_redriven},
+	{"status", 1,
+	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "
+	 ISO_TIME("(pg_catalog.now() OPERATOR(pg_catalog.-) oldest)") " AS due_since"
+	 " FROM ruststream.status"
+	 " WHERE $1::pg_catalog.text IS NULL OR subscription OPERATOR(pg_catalog.=) $1"
+	 " ORDER BY subscription",
+	 NULL, show_subscriptions},
+};
+/* clang-format on */
+
+/* A statement with its parameters. */
+typedef struct call
+{
+	const statement *statement;
+	char sql[2048];
+	const char *values[2 + MAX_OPTIONS];
+	char numbers[2 + MAX_OPTIONS][32];
+	int count;
+} call;
+
+/* Exit with a usage error if an option is given that is not among the names. */
+static void
+refuse_other_options(const request *asked, const char *use, const char *names)
+{
+	for (const option_text *option = asked->command->options; option->name != NULL; option++)
+	{
+		bool is_program = strcmp(option->name, "exec") == 0 || strcmp(option->name, "url") == 0;
+		char word[64];
+
+		(void) snprintf(word, sizeof(word), " %s ", option->name);
+		if (option_flag(asked, option->name) && strstr(names, word) == NULL)
+			complain(asked, "on PostgreSQL, %s does not take --%s%s", use, option->name,
+					 is_program ? ": subscribe without a handler, and give it to work" : "");
+	}
+}
+
+/* Add an option as a named argument.  --group is group_name, and --retry-delay is retry_delay. */
+static void
+add_argument(call *me, const request *asked, const option_text *option)
+{
+	char *end = strchr(me->sql, '\0');
+	char *number = me->numbers[me->count];
+	const char *value = option->argument != NULL ? option_value(asked, option->name) : "true";
+
+	if (option->argument != NULL && strcmp(option->argument, "TIME") == 0)
+	{
+		(void) snprintf(number, sizeof(me->numbers[0]), "%lld ms",
+						(long long) option_duration(asked, option->name, 0, 0));
+		value = number;
+	}
+	me->values[me->count++] = value;
+	(void) snprintf(end, sizeof(me->sql) - (size_t) (end - me->sql), ", %s => $%d",
+					strcmp(option->name, "group") == 0 ? "group_name" : option->name, me->count);
+	while ((end = strchr(end, '-')) != NULL)
+		*end = '_';
+}
+
+/* Build the statement of a command other than install.  Exit if the usage is wrong. */
+static void
+prepare(call *me, const request *asked)
+{
+	const char *use =
+		option_flag(asked, "schedule") ? "subscribe --schedule" : asked->command->name;
+	const statement *one = statements;
+
+	while (strcmp(one->command, use) != 0)
+		one++;
+	me->statement = one;
+	(void) snprintf(me->sql, sizeof(me->sql), "%s", one->sql);
+	for (; me->count < one->words; me->count++)
+		me->values[me->count] = me->count < asked->word_count ? asked->words[me->count] : NULL;
+	if (one->options == NULL)
+		return;
+
+	refuse_other_options(asked, use, one->options);
+	if (strcmp(asked->command->name, "subscribe") == 0 && asked->word_count != one->words)
+		complain(asked, "subscribe needs either a table or --schedule");
+	if (strcmp(use, "publish") == 0)
+	{
+		size_t length;
+
+		me->values[1] = read_payload(asked, &length);
+		if (me->values[1] != NULL && strlen(me->values[1]) != length)
+			complain(asked, "on PostgreSQL, the payload must be JSON, which has no zero byte");
+	}
+	/* The argument handler has no default, so it is passed even if it is NULL. */
+	for (const option_text *option = asked->command->options; option->name != NULL; option++)
+	{
+		if (option_flag(asked, option->name) || strcmp(option->name, "handler") == 0)
+			add_argument(me, asked, option);
+	}
+	strcat(me->sql, ")");
+}
+
+/* -------------------------------------------------------------- execution */
+
+static const char *
+error_field(const PGresult *result, int field)
+{
+	const char *text = PQresultErrorField(result, field);
+
+	return text != NULL ? text : "";
+}
+
+/* Return the exit code for an SQLSTATE.  The first matching prefix counts. */
+static int
+exit_code_of(const char *state)
+{
+	static const struct
+	{
+		const char *prefix;
+		int code;
+	} codes[] = {{"42704", EXIT_NOT_FOUND},  {"42P01", EXIT_NOT_FOUND}, {"3F000", EXIT_NOT_FOUND},
+				 {"55P03", EXIT_STILL_BUSY}, {"42501", EXIT_FAILED},    {"42", EXIT_REFUSED},
+				 {"22", EXIT_REFUSED},       {"0A", EXIT_REFUSED},      {"55", EXIT_REFUSED}};
+
+	for (size_t i = 0; i < sizeof(codes) / sizeof(codes[0]); i++)
+	{
+		if (strncmp(state, codes[i].prefix, strlen(codes[i].prefix)) == 0)
+			return codes[i].code;
+	}
+	return EXIT_FAILED;
+}
+
+/* Return the exit code for a result, which may be NULL, and print its error. */
+static int
+check(const request *asked, const PGconn *connection, const PGresult *result)
+{
+	const char *state = error_field(result, PG_DIAG_SQLSTATE);
+	const char *detail = error_field(result, PG_DIAG_MESSAGE_DETAIL);
+	const char *lost = PQerrorMessage(connection);
+	int code = PQstatus(connection) != CONNECTION_OK ? EXIT_NO_DATABASE : exit_code_of(state);
+	char message[2048];
+
+	if (PQresultStatus(result) == PGRES_TUPLES_OK || PQresultStatus(result) == PGRES_COMMAND_OK)
+		return EXIT_DONE;
+	if (state[0] == '\0')
+		(void) snprintf(message, sizeof(message), "%.*s", (int) strcspn(lost, "\n"), lost);
+	else
+		(void) snprintf(message, sizeof(message), "%s%s%s",
+						error_field(result, PG_DIAG_MESSAGE_PRIMARY), detail[0] != '\0' ? ". " : "",
+						detail);
+	print_error(asked, code, message, error_field(result, PG_DIAG_MESSAGE_HINT), state);
+	return code;
+}
+
+/* Install or upgrade the plain SQL edition, unless this version or the extension is installed. */
+static int
+install(const request *asked, PGconn *connection, const char *plain, const char *extension)
+{
+	const char *version = extension != NULL ? extension : RUSTSTREAM_VERSION;
+	const char *action = extension != NULL             ? "extension"
+						 : plain == NULL               ? "installed"
+						 : strcmp(plain, version) != 0 ? "upgraded"
+													   : "current";
+	char text[256];
+
+	if (extension != NULL)
+		(void) snprintf(text, sizeof(text), "the extension %s is installed, so nothing was changed",
+						version);
+	else if (plain != NULL && strcmp(plain, version) == 0)
+		(void) snprintf(text, sizeof(text), "the plain SQL edition %s is already current", version);
+	else
+	{
+		/* The server runs the statements of one message in one transaction. */
+		PGresult *result = PQexec(connection, rs_ruststream_sql);
+		int code = check(asked, connection, result);
+
+		PQclear(result);
+		if (code != EXIT_DONE)
+			return code;
+		(void) snprintf(text, sizeof(text), "%s the plain SQL edition %s%s%s%s", action,
+						plain != NULL ? "from " : "", plain != NULL ? plain : "",
+						plain != NULL ? " to " : "", version);
+	}
+	show_installation(asked, text, action, version);
+	return EXIT_DONE;
+}
+
+static int
+execute(const request *asked, PGconn *connection, const call *me)
+{
+	PGresult *result =
+		PQexecParams(connection, me->sql, me->count, NULL, me->values, NULL, NULL, 0);
+	int code = check(asked, connection, result);
+
+	if (code == EXIT_DONE && me->statement->show != NULL)
+		code = me->statement->show(asked, result);
+	PQclear(result);
+	return code;
+}
+
+int
+run_on_postgres(const request *asked)
+{
+	/* Read the function instead of calling it, because its owner can change what it does. */
+	static const char versions_sql[] =
+		"SET LOCAL search_path = pg_catalog, pg_temp;"
+		" SELECT (SELECT split_part(p.prosrc, '''', 2) FROM pg_proc AS p"
+		"  JOIN pg_namespace AS n ON n.oid = p.pronamespace"
+		"  WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0) AS schema,"
+		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream') AS extension";
+	bool installs = strcmp(asked->command->name, "install") == 0;
+	call me = {0};
+	PGconn *connection;
+	PGresult *versions;
+	int code;
+
+	check_postgres_url(asked);
+	if (installs)
+		refuse_other_options(asked, "install", "");
+	else
+		prepare(&me, asked);
+	connection = connect_postgres(asked);
+	versions = PQstatus(connection) == CONNECTION_OK ? PQexec(connection, versions_sql) : NULL;
+	code = check(asked, connection, versions);
+	if (code == EXIT_DONE && installs)
+		code = install(asked, connection, text_at(versions, 0, "schema"),
+					   text_at(versions, 0, "extension"));
+	else if (code == EXIT_DONE && text_at(versions, 0, "schema") != NULL)
+		code = execute(asked, connection, &me);
+	else if (code == EXIT_DONE)
+	{
+		code = EXIT_NO_DATABASE;
+		print_error(asked, code, NOT_INSTALLED, NOT_INSTALLED_HINT, "");
+	}
+	PQclear(versions);
+	PQfinish(connection);
+	return code;
+}

@@ -1,0 +1,113 @@
+# The commands that manage queues on PostgreSQL.  With TEMP_CONFIG, the database postgres has the
+# extension.  The database fresh gets the plain SQL edition.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest qw(run must start finish eventually program);
+use JSON::PP;
+use ServeTest;
+use Test::More;
+
+my ($version) = must('--version') =~ /^ruststream (\S+)/;
+my $TIME = qr/\A\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z\z/;
+my ($database, $url);
+
+sub use_database { ($database) = @_; $url = server()->url($database) =~ s/postgres@/app@/r; return; }
+sub sql { return join "\n", server()->sql("dbname=$database user=app", @_); }
+
+# Run a command on the current database, and check its exit code and all of its output.
+sub gives
+{
+	my ($expected, $output, $command, @arguments) = @_;
+	my ($code, $out, $err) = run($command, $url, @arguments);
+	return ok($code == $expected && "$out$err" =~ $output, "$database: $command @arguments") || diag("$code: $out$err");
+}
+
+# -------------------------------------------------------------------- install
+
+use_database('postgres');
+gives(0, qr/\Athe extension \Q$version\E is installed, so nothing was changed\n\z/, 'install') if has_extension();
+
+server()->sql('postgres', 'CREATE DATABASE fresh OWNER app', 'CREATE ROLE stranger LOGIN');
+use_database('fresh');
+sql('CREATE SCHEMA app');
+gives(5, qr/not installed.*\nhint: .*ruststream install/, 'status');
+gives(2, qr/does not take --wal/, 'install', '--wal');
+like((run('install', $url =~ s/app@/stranger@/r))[2], qr/permission denied/, 'install needs the privilege to create a schema');
+is((run('status', server()->url('none')))[0], 5, 'a failed connection has its exit code');
+
+server()->sql('fresh', q{CREATE FUNCTION public.refuse() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no views'; END $$},
+	q{CREATE EVENT TRIGGER refuse ON ddl_command_start WHEN TAG IN ('CREATE VIEW') EXECUTE FUNCTION public.refuse()});
+gives(1, qr/\Aruststream: no views\n\z/, 'install');
+is(sql(q{SELECT to_regnamespace('ruststream') IS NULL}), 't', 'a failed installation leaves nothing');
+server()->sql('fresh', 'DROP EVENT TRIGGER refuse');
+
+gives(0, qr/\Ainstalled the plain SQL edition \Q$version\E\n\z/, 'install');
+gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '--json');
+
+# ------------------------------------------------------------------- commands
+
+for (has_extension() ? 'postgres' : (), 'fresh')
+{
+	use_database($_);
+	sql(q{SELECT ruststream.create_queue('jobs')}, 'CREATE TABLE dead (LIKE jobs)',
+		'CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer, part integer, due timestamptz, headers jsonb, payload jsonb)',
+		map({ qq{CREATE INDEX ON "o'dd" ($_, urgency NULLS FIRST, due NULLS FIRST, id)} } 'grp', 'grp, part'),
+		q{SELECT ruststream.attach_queue('"o''dd"', 'id', group_column => 'grp', priority_column => 'urgency', partition_key_column => 'part',
+			retry_after_column => 'due', headers_column => 'headers', payload_column => 'payload', delete_finished => true)},
+		q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql AS 'SELECT 1 / payload::integer'},
+		q{CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS ''});
+	gives(0, qr/\Ano subscriptions\n\z/, 'status');
+	gives(0, qr/\A\[\]\n\z/, 'status', '--json');
+
+	gives(0, qr/\A1\n\z/, 'publish', '"o\'dd"', q{["'); --"]}, qw(--group g --priority -3 --partition-key 7 --delay 2h --headers {"a":"b"}));
+	is(sql(q{SELECT grp, urgency, part, date_trunc('hour', due - now() + '30 min'), headers, payload FROM "o'dd"}), q{g|-3|7|02:00:00|{"a": "b"}|["'); --"]}, '.. stores each option');
+	is(`echo 0 | '@{[program()]}' publish '$url' jobs - --json`, qq({"id":"1"}\n), '.. or reads standard input');
+	like(`printf '1\\0002' | '@{[program()]}' publish '$url' jobs - 2>&1`, qr/zero byte/, '.. all of it');
+	gives(4, qr/json/, qw(publish jobs text));
+	gives(4, qr/group.*\nhint: \w/, 'publish', '"o\'dd"', 1);
+	gives(3, qr/"none" does not exist/, qw(publish none 1));
+
+	gives(0, qr/\A\z/, qw(subscribe s jobs --handler handle --workers 2 --max-attempts 1 --dead-letter dead --on-error retry --on-decode-error discard
+		  --retry-delay 1.5s --backoff linear --max-retry-delay 1d --lease 1m --poll-interval 200ms --transactional on));
+	is(sql('SELECT workers, max_attempts, dead_letter, on_error, on_decode_error, retry_delay, backoff, max_retry_delay, lease, poll_interval FROM ruststream.subscriptions'),
+		'2|1|dead|retry|discard|00:00:01.5|linear|24:00:00|00:01:00|00:00:00.2', '.. stores each option');
+	gives(0, qr//, 'subscribe', 'p', '"o\'dd"', qw(--group g));
+	is(sql(q{SELECT handler IS NULL, group_name FROM ruststream.subscriptions WHERE name = 'p'}), 't|g', '.. needs no handler');
+	gives(0, qr/\A\z/, qw(subscribe t --schedule @yearly --catch-up --handler tick));
+	is((server()->sql($database, 'SELECT schedule, catch_up FROM ruststream.schedule'))[0], '@yearly|t', '.. or makes a schedule');
+	gives(2, qr/does not take --exec: .* work/, qw(subscribe x jobs --exec true));
+	gives(2, qr/does not take --catch-up/, qw(subscribe x jobs --catch-up));
+	gives(2, qr/--schedule does not take --workers/, qw(subscribe x --schedule 1h --workers 2));
+	gives(2, qr/either a table or --schedule/, 'subscribe', 'x', @$_) for [], [qw(jobs --schedule 1h)];
+	gives(4, qr/"hint":"\w.*"state":"22023"/, qw(subscribe x jobs --backoff none --json));
+
+	run('work', $url, qw(s --drain));
+	eventually { sql('SELECT dead, failed FROM ruststream.status WHERE dead > 0') eq '1|1' };
+	gives(0, qr/\A\z/, qw(pause s));
+	gives(0, qr/\Asubscription .*\ns +jobs +paused +0 +0 +0 +1 +0 +1\n    last error, \S+Z: division by zero\n\z/, qw(status s));
+	gives(0, qr/\A0\n\z/, qw(redrive s 2));
+	gives(0, qr/\A\{"moved": 1\}\n\z/, qw(redrive s --json));
+	gives(4, qr/no dead_letter setting/, qw(redrive p));
+	my $rows = decode_json(must('status', $url, '--json'));
+	is(join(' ', map { "$_->{subscription}:$_->{ready}:" . ($_->{dead} // '-') } @$rows), 'p:0:- s:1:0 t:0:0', 'status --json has all subscriptions');
+	like($rows->[1]{$_}, $TIME, ".. and $_ is a time") for qw(oldest last_error_at);
+	gives(0, qr/\A\z/, qw(resume s));
+	unlike(must('status', $url, 's'), qr/paused/, '.. ends the pause');
+	gives(0, qr/\A\z/, qw(unsubscribe t));
+	gives(3, qr/subscription "t"/, $_, 't') for qw(status pause resume redrive unsubscribe);
+}
+
+sql(q{CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE AS $$ SELECT '0.2.9'::text $$});
+gives(0, qr/\Aupgraded the plain SQL edition from 0\.2\.9 to \Q$version\E\n\z/, 'install');
+is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'), "$version|2", '.. and keeps the subscriptions');
+
+# Each CALL of work warns of the broken subscription.
+sql('DROP FUNCTION handle CASCADE');
+my $worker = start({}, 'work', $url, '--trace');
+eventually { (() = `cat $worker->{files}.out` =~ /CALL ruststream\.work/g) >= 2 };
+kill 'TERM', $worker->{pid};
+is(scalar(() = (finish($worker))[2] =~ /"s" cannot deliver/g), 1, 'work reports a broken subscription once');
+
+done_testing();
