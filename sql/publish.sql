@@ -1,7 +1,8 @@
 -- ruststream.publish: the columns that it writes, and the role as which it runs.
 SET client_min_messages = warning;
 CREATE EXTENSION IF NOT EXISTS ruststream;
-CREATE ROLE pub_owner;
+SELECT current_user AS superuser \gset
+CREATE ROLE pub_owner LOGIN;
 CREATE ROLE pub_client;
 CREATE SCHEMA pub_test AUTHORIZATION pub_owner;
 GRANT USAGE ON SCHEMA pub_test TO pub_client;
@@ -20,7 +21,8 @@ EXCEPTION WHEN OTHERS THEN
     RETURN format(E'%s %s%s\n-> %s', code, message, E'\n   ' || nullif(detail, ''), hint);
 END $$;
 
-SET ROLE pub_owner;
+\c - pub_owner
+SET search_path = pub_test;
 SELECT ruststream.create_queue('jobs', groups => true, partition_key => true);
 -- Only the required arguments.  The other columns get their defaults.
 SELECT ruststream.publish('jobs', '{"n": 1}', 'mail');
@@ -194,6 +196,8 @@ SELECT oldest('bare_waits'), ready, waiting FROM ruststream.status WHERE subscri
 --
 -- Privileges of the caller
 --
+\c - :superuser
+SET search_path = pub_test;
 SET ROLE pub_client;
 SELECT refused($$SELECT ruststream.publish('jobs', '1', 'mail')$$);
 SET ROLE pub_owner;

@@ -24,7 +24,7 @@ my @files = $ENV{FILES} ? split ' ', $ENV{FILES}
 
 # ------------------------------------------------------- the list of differences
 
-my ($table, %is_left_out, %cuts, %hunks);
+my ($table, %is_left_out, %owners, %cuts, %hunks);
 for (split /^== /m, slurp_file("$source/test/plain-differences.txt") =~ s/\A.*?^== //msr)
 {
 	my ($head, @items) = split /^-- /m;
@@ -33,6 +33,8 @@ for (split /^== /m, slurp_file("$source/test/plain-differences.txt") =~ s/\A.*?^
 	$table .= "| $topic | @{[ split ' ', $reason ]} |\n";
 	for (@items)
 	{
+		if (/\A(\S+) as (\w+)\s*\z/) { $owners{$1} = $2; next; }
+
 		my ($file, $from, $to, $hunk) = /\A(\S+)(?: from "(.*)" to "(.*)")?\n((?:[<>].*\n)*)\s*\z/ or die "invalid difference: $_";
 
 		if ($from) { push @{ $cuts{$file} }, qr/^\Q$from\E.*?(?=^\Q$to\E)/ms; }
@@ -80,6 +82,18 @@ sub isolation_results
 	return $output;
 }
 
+# Let a role of a test install the plain edition, as soon as the test has created that role.
+sub with_owner
+{
+	my ($input, $owner) = @_;
+	my $unseen = sub { "\\set ECHO none\n$_[0]\n\\echo end of setup\n\\set ECHO all\n" };
+
+	$input =~ s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
+		SET ROLE $owner;\n\\i $source/ruststream.sql\nRESET ROLE;")}me or die "the test does not create $owner";
+	$input =~ s{^(?=DROP ROLE (?!IF).*\b$owner\b)}{$unseen->("DROP OWNED BY $owner CASCADE;")}me;
+	return $input;
+}
+
 # Run a test in a new database, and keep its output beside the logs.  Return a file with the comparable results.
 sub run_test
 {
@@ -94,9 +108,11 @@ sub run_test
 	# If a test catches an error and prints it, let it print only the SQLSTATE.
 	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
 	$input =~ s/\bSQLERRM\b/SQLSTATE/g;
+	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';
 	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression';
 	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
+	$output =~ s/^\\set ECHO none\n.*?^end of setup\n//msg;
 	append_to_file($results, $is_spec ? isolation_results($output, slurp_file($node->logfile, $log_size)) : regress_results($output));
 	append_to_file("$PostgreSQL::Test::Utils::log_path/@{[ $node->name ]}-$file.out", $output);
 	return $results;

@@ -11,17 +11,15 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plain_why', preload => 0, extension => 0);
-my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
-$node->safe_psql('postgres', slurp_file($script) . 'CREATE ROLE app LOGIN; CREATE ROLE other LOGIN; GRANT CREATE ON SCHEMA public TO app');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app; GRANT CREATE ON DATABASE postgres TO app');
 
 my $database = 'postgres';
-sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', $_[1] // 'app' ]) }
+sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) }
 
+sql(slurp_file(source_dir() . '/ruststream.sql'));
 sql(<<'SQL');
 CREATE TABLE started (subscription text, id text);
 CREATE TABLE broken ();
-GRANT ALL ON started, broken TO other;
 CREATE FUNCTION handler(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_advisory_xact_lock_shared(1);
@@ -62,16 +60,16 @@ sub remedy
 # Drain, and return how often the task has started since the last call.
 sub starts
 {
-	my ($name, $id, $role) = @_;
+	my ($name, $id) = @_;
 
-	$node->psql($database, "SET lock_timeout = '100ms';\nCALL ruststream.drain('$name')", extra_params => [ '-U', $role // 'app' ], stderr => \my $error);
+	$node->psql($database, "SET lock_timeout = '100ms';\nCALL ruststream.drain('$name')", extra_params => [ '-U', 'app' ], stderr => \my $error);
 	return sql("WITH d AS (DELETE FROM started WHERE subscription = '$name' AND id = '$id' RETURNING 1) SELECT count(*) FROM d");
 }
 
 sub is_cured
 {
 	my ($name, $id, $like, %option) = @_;
-	my @task = ($option{subscription} // $name, $id, $option{role});
+	my @task = ($option{subscription} // $name, $id);
 	my $before = starts(@task);
 	my $remedy = remedy($name, $id, $like);
 
@@ -97,8 +95,8 @@ session('BEGIN; SELECT FROM kept FOR UPDATE');
 is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
 make('closed', undef, "dead_letter => 'closed_dead'");
 my $locker = session('BEGIN; LOCK TABLE closed_dead');
-like(($node->psql('postgres', "SET statement_timeout = '1 min'; SELECT ruststream.dead_letters('closed')"))[2], qr/lock timeout/,
-	'dead_letters does not wait for a lock');
+like(($node->psql('postgres', "SET statement_timeout = '1 min'; SELECT ruststream.dead_letters('closed')", extra_params => [ '-U', 'app' ]))[2],
+	qr/lock timeout/, 'dead_letters does not wait for a lock');
 $locker->query_safe('COMMIT');
 session('BEGIN; LOCK TABLE closed');
 like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked\|/, 'status does not wait for the lock');
@@ -179,16 +177,15 @@ is(starts('aside', 2), 1, 'its FIFO group continues');
 is_cured('aside', 1, qr/^set_aside: /);
 
 make('secret');
-sql("SELECT ruststream.unsubscribe('secret'); ALTER TABLE secret ENABLE ROW LEVEL SECURITY; GRANT ALL ON secret TO other");
-sql("SELECT ruststream.subscribe('secret', 'secret', 'handler')", 'other');
+sql('ALTER TABLE secret ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
 sql('CREATE POLICY reading ON secret FOR SELECT USING (true)');
-sql('CREATE POLICY secret ON secret AS RESTRICTIVE USING (false) WITH CHECK (false)');
-is_cured('secret', 1, qr/^hidden: /, role => 'other');
-sql("CREATE POLICY never ON secret AS RESTRICTIVE USING (false); SELECT ruststream.publish('secret', '{}')");
+sql('CREATE POLICY secret ON secret AS RESTRICTIVE FOR UPDATE USING (false) WITH CHECK (false)');
+is_cured('secret', 1, qr/^hidden: /);
+sql("CREATE POLICY never ON secret AS RESTRICTIVE FOR UPDATE USING (false); SELECT ruststream.publish('secret', '{}')");
 like(sql("SELECT cause, explanation FROM ruststream.why('secret', '2') WHERE remedy IS NULL"), qr/^ready\|.* unless a row-level/,
 	'no remedy weakens the policies for a task that may be visible');
 
-sql('CREATE SCHEMA private AUTHORIZATION app', 'postgres');
+sql('CREATE SCHEMA private');
 make('denied');
 sql("CREATE FUNCTION private.run(jsonb, ruststream.delivery) RETURNS void LANGUAGE sql AS 'SELECT handler(\$1, \$2)';
 	SELECT ruststream.alter_subscription('denied', 'private.run')");
@@ -209,7 +206,11 @@ CREATE CAST (bait AS text) WITH FUNCTION spy;
 ALTER TABLE trap_dead ALTER payload TYPE bait USING '1', DROP headers;
 INSERT INTO trap_dead (id, attempt, payload) VALUES (7, 1, '1');
 SQL
-is($node->safe_psql('postgres', "SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
+is(sql("SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
+for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap_dead')", "purge('kept', '0')", "rehearse('trap', '1')")
+{
+	like(($node->psql('postgres', "SELECT ruststream.$call"))[2], qr/must not run as a superuser/, "$call refuses a superuser");
+}
 remedy('trap', 7, qr/^dead_letter: /);
 sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bait USING '1'");
 remedy('trap', 1, qr/^broken: Column "id"/);

@@ -29,19 +29,17 @@ BEGIN
 	RETURN extract(epoch FROM span) - extract(year FROM span) * 5.25 * 86400;
 END $$;
 
--- Change a user's table with the search path that its triggers expect, and return the number of rows.
-CREATE OR REPLACE FUNCTION ruststream.internal_execute(path text, statement text)
-RETURNS bigint
-LANGUAGE plpgsql
+-- Return a delay or an age without days and months, whose lengths vary.  Errors: 22023 it is negative or too long.
+CREATE OR REPLACE FUNCTION ruststream.internal_duration(argument text, span interval)
+RETURNS interval
+LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	changed bigint;
 BEGIN
-	PERFORM set_config('search_path', path, true);
-	EXECUTE statement;
-	GET DIAGNOSTICS changed = ROW_COUNT;
-	RETURN changed;
+	IF span NOT BETWEEN '0' AND '36500 days' THEN
+		RAISE invalid_parameter_value USING MESSAGE = format('%s is out of range', argument), HINT = 'Use an interval from 0 to 36500 days.';
+	END IF;
+	RETURN make_interval(secs => ruststream.internal_seconds(span));
 END $$;
 
 -- Return 0 if the server does not show its identifier to the caller.
@@ -259,7 +257,9 @@ BEGIN
 		PERFORM ruststream.internal_delete_queue(dropped);
 	END LOOP;
 	FOR deleted IN SELECT m.subscription_id FROM ruststream.internal_memo AS m
-		WHERE m.kind = 'deleted' AND m.value NOT IN (SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
+		-- A handler can delete its own subscription.
+		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''
+			AND m.value NOT IN (SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
 		FOR UPDATE SKIP LOCKED
 	LOOP
 		DELETE FROM ruststream.internal_memo AS m WHERE m.subscription_id = deleted;

@@ -2,30 +2,88 @@
  * Operating a queue.
  */
 
--- Check the arguments of purge, and return its statement.
-CREATE OR REPLACE FUNCTION ruststream.internal_purging(queue regclass, older_than interval)
-RETURNS text
+-- Run the query "finding" of internal_change_rows.  Use an index if there is one, whatever the statistics say.
+CREATE OR REPLACE FUNCTION ruststream.internal_lock_rows(path text, finding text, OUT places tid[], OUT tables oid[], OUT destinations text[])
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET jit = off
+AS $$
+BEGIN
+	finding := format('SELECT pg_catalog.array_agg(f.a), pg_catalog.array_agg(f.b), pg_catalog.array_agg(f.c)
+		FROM (%s FOR UPDATE OF q SKIP LOCKED) AS f (a, b, c)', finding);
+	PERFORM set_config('search_path', path, true);
+	EXECUTE finding INTO places, tables, destinations;
+END $$;
+
+/*
+ * Lock rows of a table, change them with one statement, and return their number.  Both statements run with the search
+ * path that the table's triggers and policies expect.
+ *
+ *	finding		returns the ctid, the tableoid and the destination of each row
+ *	changing	has {found} in place of a FROM item "f" with these columns and a WHERE clause that joins it to "q"
+ *
+ * Errors: 55000 a row has no destination, or a trigger or policy has kept a row.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_change_rows(path text, relation regclass, finding text, changing text, parts jsonb)
+RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	places tid[];
+	tables oid[];
+	destinations text[];
+	changed bigint;
+BEGIN
+	parts := parts || jsonb_build_object('table', ruststream.internal_only(relation), 'is_named', ruststream.internal_is_named(relation));
+	SELECT * INTO places, tables, destinations FROM ruststream.internal_lock_rows(path, ruststream.internal_fill(finding, parts));
+	IF places IS NULL THEN
+		RETURN 0;
+	ELSIF array_position(destinations, NULL) IS NOT NULL THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('the headers of a row of %s do not name an origin that uses this dead_letter', relation),
+			HINT = 'Choose the subscription that gets such rows: subscription => ..';
+	END IF;
+	changing := ruststream.internal_fill(replace(changing, '{found}', 'ROWS FROM (unnest($1), unnest($2), unnest($3)) AS f (place, relation, destination)
+		WHERE {is_named} AND q.ctid = f.place AND q.tableoid = f.relation'), parts);
+	PERFORM set_config('search_path', path, true);
+	EXECUTE changing USING places, tables, destinations;
+	GET DIAGNOSTICS changed = ROW_COUNT;
+	IF changed OPERATOR(pg_catalog.<>) pg_catalog.cardinality(places) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = pg_catalog.format('only %s of %s rows of table %s could be changed', changed, pg_catalog.cardinality(places), relation),
+			HINT = 'Check whether a trigger or a row-level security policy keeps you from changing them.';
+	END IF;
+	RETURN changed;
+END $$;
+
+-- Implement purge.
+CREATE OR REPLACE FUNCTION ruststream.internal_purge(path text, queue regclass, older_than interval)
+RETURNS bigint
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	until timestamptz := clock_timestamp() - ruststream.internal_duration('older_than', older_than);
 	q ruststream.queue := ruststream.internal_queue_found(queue);
 BEGIN
-	IF NOT ruststream.internal_owns_table(queue) THEN
-		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', queue);
-	ELSIF q.processed_at_column IS NULL THEN
+	PERFORM ruststream.internal_check_queue(q), ruststream.internal_require_owner(queue), ruststream.internal_check_caller(ARRAY[queue]);
+	IF q.processed_at_column IS NULL THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('queue %s keeps no processed rows', ruststream.internal_label(queue)),
+			MESSAGE = format('queue %s keeps no processed rows', queue),
 			HINT = 'Attach the queue with processed_at_column to keep them.';
 	END IF;
-	RETURN format('DELETE FROM %s AS q WHERE q.%I OPERATOR(pg_catalog.=) ANY (ARRAY(
-			SELECT p.%2$I FROM %1$s AS p WHERE p.%3$I OPERATOR(pg_catalog.<=) %4$L FOR UPDATE SKIP LOCKED))',
-		ruststream.internal_label(queue), q.id_column, q.processed_at_column, to_json(clock_timestamp() - older_than) #>> '{}');
+	RETURN ruststream.internal_change_rows(path, queue,
+		$sql$SELECT q.ctid, q.tableoid, ''::text FROM {table} AS q WHERE {is_named} AND q.{processed_at} <= '{until}'$sql$,
+		'DELETE FROM {table} AS q USING {found}',
+		jsonb_build_object('processed_at', quote_ident(q.processed_at_column), 'until', until));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.purge(queue regclass, older_than interval)
 RETURNS bigint
 LANGUAGE sql STRICT
 AS $$
-SELECT ruststream.internal_execute(pg_catalog.current_setting('search_path'), ruststream.internal_purging(queue, older_than));
+SELECT ruststream.internal_purge(pg_catalog.current_setting('search_path'), queue, older_than);
 $$;

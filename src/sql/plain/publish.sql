@@ -10,10 +10,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	q ruststream.queue := ruststream.internal_queue_found(queue);
-	payload_type regtype := ruststream.internal_column_type(queue, q.payload_column);
+	q ruststream.queue;
+	payload_type regtype;
 	missing text;
 BEGIN
+	PERFORM ruststream.internal_require('queue', queue);
+	q := ruststream.internal_queue_found(queue);
+	payload_type := ruststream.internal_column_type(queue, q.payload_column);
 	SELECT a.argument INTO missing
 		FROM (VALUES
 				('group_name', group_name, q.group_column),
@@ -25,34 +28,39 @@ BEGIN
 		WHERE a.value IS NOT NULL AND a.column_name IS NULL;
 	IF FOUND THEN
 		RAISE invalid_parameter_value USING
-			MESSAGE = format('queue %s has no column for %s', ruststream.internal_label(queue), missing),
+			MESSAGE = format('queue %s has no column for %s', queue, missing),
 			HINT = format('Leave out %s, or attach the queue with such a column.', missing);
 	ELSIF q.group_column IS NOT NULL AND group_name IS NULL THEN
 		RAISE null_value_not_allowed USING
-			MESSAGE = format('queue %s has groups, so group_name is needed', ruststream.internal_label(queue)),
+			MESSAGE = format('queue %s has groups, so group_name is needed', queue),
 			HINT = 'Name the group that the task is for.';
 	ELSIF jsonb_typeof(headers) <> 'object' OR EXISTS (
 		SELECT FROM jsonb_each(CASE WHEN jsonb_typeof(headers) = 'object' THEN headers END) AS h WHERE jsonb_typeof(h.value) <> 'string')
 	THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'headers must be an object of strings', HINT = 'Write them as {"name": "value"}.';
-	ELSIF payload_type <> ALL ('{jsonb,json,text,varchar,bytea}'::regtype[]) THEN
+	ELSIF payload IS NOT NULL AND payload_type <> ALL ('{jsonb,json,text,varchar,bytea}'::regtype[]) THEN
 		RAISE datatype_mismatch USING
-			MESSAGE = format('the payload column of queue %s is of type %s', ruststream.internal_label(queue), payload_type),
+			MESSAGE = format('the payload column of queue %s is of type %s', queue, payload_type),
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
+	-- A task without headers gets the column's default, or else an empty object.
+	IF headers IS NULL AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = queue AND a.attname = q.headers_column AND NOT a.atthasdef) THEN
+		headers := '{}';
+	END IF;
 	RETURN (
-		SELECT format('INSERT INTO %s AS q (%s) VALUES (%s) RETURNING q.%I::pg_catalog.text', ruststream.internal_label(queue),
-			string_agg(quote_ident(v.column_name), ', '), string_agg(coalesce(quote_literal(v.value), 'DEFAULT'), ', '), q.id_column)
+		SELECT format('INSERT INTO %s AS q %s RETURNING q.%I::pg_catalog.text', queue,
+			coalesce('(' || string_agg(quote_ident(v.column_name), ', ') || ') VALUES (' || string_agg(quote_literal(v.value), ', ') || ')', 'DEFAULT VALUES'),
+			q.id_column)
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
-				(q.retry_after_column, to_json(clock_timestamp() + delay) #>> '{}'),
-				(q.headers_column, coalesce(headers, '{}')::text),
+				(q.retry_after_column, to_json(clock_timestamp() + ruststream.internal_duration('delay', delay)) #>> '{}'),
+				(q.headers_column, headers::text),
 				(q.partition_key_column, partition_key),
 				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text
 					ELSE payload END)) AS v (column_name, value)
-		WHERE v.column_name IS NOT NULL);
+		WHERE v.value IS NOT NULL);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.publish(
@@ -70,7 +78,7 @@ DECLARE
 	id pg_catalog.text;
 BEGIN
 	-- The queue's triggers run with the caller's search path.
-	EXECUTE ruststream.internal_publishing(queue::pg_catalog.regclass, payload::pg_catalog.text, group_name, priority, delay, headers,
-		partition_key::pg_catalog.text) INTO id;
+	EXECUTE ruststream.internal_publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
+		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END) INTO id;
 	RETURN id;
 END $$;

@@ -500,7 +500,7 @@ AS $$
 BEGIN
 	IF queue IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'argument "queue" must not be null';
-	ELSIF (processed_at_column IS NULL) <> delete_finished THEN
+	ELSIF (processed_at_column IS NULL) <> coalesce(delete_finished, false) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = CASE WHEN delete_finished THEN 'processed_at_column and delete_finished cannot be combined'
 				ELSE 'attach_queue needs processed_at_column or delete_finished' END,

@@ -159,7 +159,7 @@ BEGIN
 	PERFORM ruststream.internal_next_time(schedule, time_zone, now());
 	INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
 		processed_at_column, payload_column, lock_key, isolation, wake)
-	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed', true)
+	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed', false)
 	ON CONFLICT DO NOTHING;
 	PERFORM ruststream.internal_subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
 	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.
@@ -197,10 +197,12 @@ BEGIN
 		VALUES (ruststream.internal_single_run_id($1, now), $1, false, now, now);
 END $$;
 
+-- Return the first time of a schedule that is later than the given one.
 CREATE OR REPLACE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
+SET TimeZone = 'UTC'
 AS $$
 DECLARE
 	general_problem text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), such as "30 3 * * *", or is an interval such as "30 s".';
@@ -211,13 +213,16 @@ DECLARE
 	months integer[];
 	weekdays integer[];
 	problem text;
-	day date := (after AT TIME ZONE time_zone)::date - 1;
+	day date;
 	either_day boolean;
 	fits_month boolean;
 	fits_week boolean;
 	result timestamptz;
 	length bigint;
 BEGIN
+	-- AT TIME ZONE would take a name such as CET for an abbreviation, which has no summer time.
+	PERFORM set_config('TimeZone', time_zone, true);
+	day := after::date - 1;
 	IF schedule ~* '^\s*[0-9]+\s*[a-z]' THEN
 		length := ruststream.internal_read_interval(schedule, general_problem);
 		RETURN to_timestamp((floor(extract(epoch FROM after) / length) + 1) * length);
@@ -248,9 +253,9 @@ BEGIN
 		IF extract(month FROM day) = ANY (months) AND (fits_month AND fits_week OR either_day AND (fits_month OR fits_week)) THEN
 			IF hours @> ARRAY(SELECT generate_series(0, 23)) THEN
 				-- An expression that includes every hour means an interval, so test the local time of each real minute.
-				result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamp AT TIME ZONE time_zone - interval '3 h');
-				WHILE result < (day + 1)::timestamp AT TIME ZONE time_zone + interval '3 h' LOOP
-					IF (result AT TIME ZONE time_zone)::date = day AND extract(minute FROM result AT TIME ZONE time_zone) = ANY (minutes) THEN
+				result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamptz - interval '3 h');
+				WHILE result < (day + 1)::timestamptz + interval '3 h' LOOP
+					IF result::date = day AND extract(minute FROM result) = ANY (minutes) THEN
 						RETURN result;
 					END IF;
 					result := result + interval '1 min';
@@ -259,7 +264,7 @@ BEGIN
 				-- Other expressions mean times of the day, so convert each local time to exactly one real time.
 				SELECT min(t.at) INTO result
 					FROM unnest(hours) AS h, unnest(minutes) AS m, LATERAL (
-						SELECT (day + make_interval(hours => h, mins => m)) AT TIME ZONE time_zone AS at) AS t
+						SELECT (day + make_interval(hours => h, mins => m))::timestamptz AS at) AS t
 					WHERE t.at > after;
 				IF result IS NOT NULL THEN
 					RETURN result;

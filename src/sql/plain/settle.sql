@@ -149,12 +149,27 @@ BEGIN
 			RETURN;
 		END IF;
 		error := ROW('00000', (d.answer).reason, NULL, NULL, 'answered ' || (d.answer).action);
+	ELSE
+		error.context := concat_ws(E'\n', ruststream.internal_user_context(error.context),
+			CASE WHEN error.context ~ 'internal_handle_' THEN format('delivery of row %s (attempt %s) by subscription "%s"', d.id, d.attempt, s.name) END);
+	END IF;
+	IF error.code = '2D000' AND error.hint = '' THEN
+		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
 	END IF;
 	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
 	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code, ruststream.internal_clip(error.message, 8192),
 		ruststream.internal_clip(nullif(error.detail, ''), 8192), ruststream.internal_clip(nullif(error.hint, ''), 8192),
 		ruststream.internal_clip(nullif(error.context, ''), 8192));
 END $$;
+
+-- Return the context of an error without the calls that have led to a subscription's functions.
+CREATE OR REPLACE FUNCTION ruststream.internal_user_context(context text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT nullif(regexp_replace(context, E'(^|\n)PL/pgSQL function ruststream[.]internal_[a-z]+_[0-9]+[(].*', ''), '');
+$$;
 
 -- Return as many characters of a text as fit into this number of bytes.
 CREATE OR REPLACE FUNCTION ruststream.internal_clip(value text, bytes integer)

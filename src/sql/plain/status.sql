@@ -93,7 +93,7 @@ DECLARE
 	query text;
 	since timestamptz;
 BEGIN
-	IF s.id IS NULL THEN
+	IF s.id IS NULL OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
 	END IF;
 	problem := (ruststream.internal_problem(s, queue)).problem;

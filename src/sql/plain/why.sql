@@ -44,9 +44,8 @@ SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.quer
 $$;
 
 /*
- * Return true if row-level security hides all rows of a queue from the subscription's owner.  Return false if the
- * owner is not subject to row-level security.  Return NULL if a policy decides, because only the owner could evaluate
- * the policy.
+ * Return true if row-level security hides all rows of a queue from the owner.  Return false if the
+ * owner is not subject to row-level security.  Return NULL if a policy decides.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
 RETURNS boolean
@@ -60,7 +59,7 @@ SELECT CASE
 		WHERE p.polrelid = c.oid AND p.polpermissive AND p.polcmd IN ('*', 'w')
 			AND CASE WHEN m.id = 0 THEN true ELSE pg_has_role(r.oid, m.id, 'USAGE') END) THEN true END
 FROM pg_class AS c, pg_roles AS r
-WHERE c.oid = s.queue AND r.rolname = s.owner_name;
+WHERE c.oid = s.queue AND r.rolname = ruststream.internal_owner();
 $$;
 
 -- Return an unused subscription name, because subscribe would replace an existing subscription of the same name.
@@ -82,7 +81,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream.internal_label(queue.relation);
+	relation regclass := queue.relation;
+	own_rows text := format('%s AS q WHERE %s', ruststream.internal_only(relation), ruststream.internal_is_named(relation));
 	series_column text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
 	due text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
@@ -90,29 +90,29 @@ DECLARE
 	locker xid;
 	lock_key text;
 BEGIN
-	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AS q WHERE q.%1$I = %9$L', queue.id_column,
+	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L', queue.id_column,
 		coalesce('q.' || quote_ident(queue.group_column), 'NULL'), coalesce('q.' || series_column, 'NULL'),
 		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'), coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'), coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
-		label, id) INTO task;
+		own_rows, id) INTO task;
 	IF task.is_found IS NULL THEN
 		task.id := id;
 		task.is_found := false;
 		RETURN task;
 	END IF;
-	EXECUTE format('SELECT q.xmax, %s FROM %s AS q WHERE q.%I = %L',
-		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END, label, queue.id_column, id) INTO locker, lock_key;
+	EXECUTE format('SELECT q.xmax, %s FROM %s AND q.%I = %L',
+		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END, own_rows, queue.id_column, id) INTO locker, lock_key;
 	task.holder := CASE WHEN locker <> '0' THEN ruststream.internal_holder(locker, NULL) END;
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream.internal_holder(NULL, lock_key) END;
 	IF task.series IS NOT NULL THEN
 		task.series_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.series)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
-		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AS q WHERE %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
+		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AND %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
 				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY ($1 IS NOT NULL AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
-			queue.id_column, label, series_column, task.series, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
+			queue.id_column, own_rows, series_column, task.series, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
-			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.internal_subscriptions_to(queue.relation) AS s);
+			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.subscription AS s WHERE s.queue = relation);
 	END IF;
 	RETURN task;
 END $$;
@@ -142,12 +142,12 @@ BEGIN
 	ELSIF s.paused THEN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
 	ELSIF broken.problem IS NOT NULL THEN
-		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), substring(broken.hint FROM '^Run (.*)\.$')];
+		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), substring(broken.hint FROM '^Run (.*)[.]$')];
 	ELSIF ruststream.internal_is_hidden(s) THEN
 		RETURN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.',
-				ruststream.internal_label(s.queue), id, s.owner_name, s.name),
-			ruststream.internal_policy_remedy(s.queue, s.owner_name)];
+				ruststream.internal_label(s.queue), id, ruststream.internal_owner(), s.name),
+			ruststream.internal_policy_remedy(s.queue, ruststream.internal_owner())];
 	ELSIF id = ANY (s.set_aside) THEN
 		RETURN ARRAY['set_aside',
 			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', id), resume];
@@ -199,7 +199,7 @@ BEGIN
 			WHEN task.group_name IS NULL AND queue.group_column IS NOT NULL THEN ARRAY['no_subscription',
 				format('Task %s has no group, so no subscription reads it.', task.id),
 				change || quote_ident(queue.group_column) || ' = '
-					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream.internal_subscriptions_to(queue.relation) AS o) || this_row]
+					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream.subscription AS o WHERE o.queue = ($1).relation) || this_row]
 			ELSE ARRAY['no_subscription', format('No subscription reads %s. Write your function in place of "handler".', coalesce('group ' || task.group_name, label)),
 				format('SELECT ruststream.subscribe(%L, %L, ''handler''%s)',
 					ruststream.internal_unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
@@ -249,7 +249,7 @@ BEGIN
 		RETURN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain];
 	ELSIF ruststream.internal_is_hidden(s) IS NULL THEN
-		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, s.owner_name), NULL];
+		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, ruststream.internal_owner()), NULL];
 	ELSIF s.handler_oid = 0 THEN
 		RETURN ARRAY['ready', format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL];
 	END IF;
@@ -278,7 +278,7 @@ AS $$
 DECLARE
 	s ruststream.subscription;
 BEGIN
-	FOR s IN SELECT * FROM ruststream.internal_subscriptions_to(queue.relation) LOOP
+	FOR s IN SELECT * FROM ruststream.subscription AS o WHERE o.queue = ($1).relation LOOP
 		IF s.dead_letter_group = task.group_name THEN
 			source := task.group_name;
 			place := format('group "%s"', source);
@@ -297,31 +297,22 @@ BEGIN
 			END IF;
 			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
 			-- If the named table does not exist, accept the row, because this queue may have been renamed.
-			EXECUTE format($query$SELECT %L, %s FROM %1$s AS q, ruststream.internal_header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
-				WHERE q.%3$I = %4$L AND (o.origin <> $1
+			EXECUTE format($query$SELECT %L, %s FROM %5$s AS q, ruststream.internal_header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
+				WHERE %6$s AND q.%3$I = %4$L AND (o.origin <> $1
 					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
 				ruststream.internal_label(s.dead_letter_table), ruststream.internal_as_text(s.dead_letter_table, queue.headers_column),
-				queue.id_column, task.id) INTO source, headers USING queue.relation::text;
+				queue.id_column, task.id, ruststream.internal_only(s.dead_letter_table), ruststream.internal_is_named(s.dead_letter_table))
+				INTO source, headers USING queue.relation::text;
 			place := 'table ' || source;
 		END IF;
 		CONTINUE WHEN source IS NULL;
-		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream.internal_subscriptions_to(queue.relation) AS o
-			WHERE o.name = coalesce(ruststream.internal_header(headers, 'ruststream-origin-subscription'),
+		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream.subscription AS o
+			WHERE o.queue = s.queue AND o.name = coalesce(ruststream.internal_header(headers, 'ruststream-origin-subscription'),
 				(SELECT f.subscription FROM ruststream.failure AS f
 				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
 		RETURN;
 	END LOOP;
 END $$;
-
--- Return a queue's subscriptions: all if the caller may read the table, otherwise those that the caller may manage.
-CREATE OR REPLACE FUNCTION ruststream.internal_subscriptions_to(queue regclass)
-RETURNS SETOF ruststream.subscription
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT s.* FROM ruststream.subscription AS s
-WHERE s.queue = $1;
-$$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
 CREATE OR REPLACE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text)
@@ -331,7 +322,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT c.cause
 FROM ruststream.internal_read_task($1, $2) AS task
-	LEFT JOIN ruststream.internal_subscriptions_to(queue.relation) AS s ON task.is_found AND (queue.group_column IS NULL
+	LEFT JOIN ruststream.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, false) AS c (cause)
@@ -369,7 +360,18 @@ DECLARE
 	found_queue ruststream.queue := ruststream.internal_queue_found(queue);
 	holder integer;
 	answer text[];
+	hint text;
 BEGIN
+	BEGIN
+		PERFORM ruststream.internal_check_queue(found_queue);
+	EXCEPTION
+		WHEN OTHERS THEN
+			GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+			cause := 'broken';
+			explanation := upper(left(SQLERRM, 1)) || substr(SQLERRM, 2) || '.';
+			remedy := substring(hint FROM '^Run (.*)[.]$');
+			RETURN;
+	END;
 	PERFORM pg_stat_clear_snapshot();
 	SELECT l.pid INTO holder FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
 		WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.relation = queue AND l.pid <> pg_backend_pid()
@@ -421,7 +423,7 @@ BEGIN
 	END IF;
 	changes := CASE WHEN d.cause = 'answer' THEN ruststream.internal_changed_rows(rows_before) END;
 	error := (d.error).message;
-	context := (d.error).context;
+	context := ruststream.internal_user_context((d.error).context);
 	outcome := (ruststream.internal_decide(s, queue, d)).outcome;
 	RAISE SQLSTATE 'RS000';
 EXCEPTION
