@@ -209,17 +209,11 @@ END $body$, s.queue::oid, s.queue, followed.number, s.source::oid, coalesce(foll
 			RAISE duplicate_function USING
 				MESSAGE = format('function %I.%I() belongs to role %s', schema, function, defined.proowner::regrole), HINT = 'Drop that function.';
 		END IF;
-		EXECUTE format('CREATE TRIGGER %I %s WHEN (ruststream.internal_depends_on(%L::regclass)) EXECUTE FUNCTION %I.%I()',
+		-- The condition makes the trigger depend on these tables.  It calls no function, on which writers would need a privilege.
+		EXECUTE format('CREATE TRIGGER %I %s WHEN ((%L::regclass, ''ruststream.subscription''::regclass) IS NOT NULL) EXECUTE FUNCTION %I.%I()',
 			followed.name, format(followed.events, ruststream.internal_label(s.source)), ruststream.internal_label(s.queue), schema, function);
 	END LOOP;
 END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.internal_depends_on(queue regclass)
-RETURNS boolean
-LANGUAGE sql IMMUTABLE PARALLEL SAFE
-AS $$
-SELECT true;
-$$;
 
 -- Drop the change queue, and the triggers and function that internal_follow has created.
 CREATE OR REPLACE FUNCTION ruststream.internal_unfollow(s ruststream.subscription)
