@@ -259,7 +259,8 @@ BEGIN
 	PERFORM ruststream.internal_require('duration', duration, interval '0'), ruststream.internal_check_caller('{}');
 	LOOP
 		CALL ruststream.internal_end_transaction(false, 'read committed');
-		-- After an upgrade, the next CALL runs the new code.
+		-- Wait for an upgrade here, because a look waits for no lock.  After an upgrade, the next CALL runs the new code.
+		LOCK ruststream.subscription, ruststream.internal_memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		began := pg_catalog.clock_timestamp();
 		look := ruststream.internal_look(path);
