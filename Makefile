@@ -14,12 +14,12 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy headers)
-SQL_AFTER = $(call sql_files,shared,publish schedule views dump comments)
+SQL_AFTER = $(call sql_files,shared,publish schedule views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
-	handler deliver claim operate redrive status why) $(SQL_AFTER) $(call sql_files,extension,privileges end)
+	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/shared/comments.sql $(call sql_files,extension,privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription change templates generate keys \
 	cursor settle deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) \
-	src/sql/plain/end.sql
+	src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
 
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql

@@ -205,6 +205,7 @@ sub install_next_version
 	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
 LOCK TABLE ruststream.subscription, ruststream.queue;
 ALTER TABLE ruststream.queue ADD COLUMN invented text;
+CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS $$ SELECT '99'::pg_catalog.text $$;
 SQL
 	# To save time, compile only the file that compares the library with the tables.
 	system_or_bail(@make, '--assume-old=ruststream.control', '--assume-old=src/backend/catalog/catalog.h',

@@ -3,14 +3,6 @@
  * Complete the installation.
  */
 
--- Drop the routines that this version has not replaced.  Keep those of users: a role named ruststream creates them here.
-command := (SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ') FROM pg_proc AS p
-	WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects) AND (starts_with(p.proname, 'internal_')
-		OR p.proname IN (SELECT o.proname FROM pg_proc AS o WHERE o.pronamespace = namespace AND o.ctid <> ALL (old_routines))));
-IF command IS NOT NULL THEN
-	EXECUTE command;
-END IF;
-
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
 FOR command IN
 	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
