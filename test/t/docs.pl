@@ -53,7 +53,7 @@ is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|R
 my @files = grep { !m{docs/(?:sql-reference|client)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 
 # Install the edition that a page is about, and connect as the role.

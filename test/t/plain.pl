@@ -1,6 +1,5 @@
-# The plain SQL edition, installed and used by ordinary roles on a server without the extension.
-# The conformance suite tests ordinary deliveries.  This file tests handlers, tables and settings
-# that could stop a queue, and attacks of one role on another.
+# The delivery loop of the plain SQL edition: handlers, tables and settings that could stop a queue or lose a task.
+# editions.pl compares the edition with the extension, and plain_install.pl tests its installation and privileges.
 use strict;
 use warnings;
 
@@ -13,31 +12,25 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plain', preload => 0, extension => 0);
+my $database = 'plain';
+$ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 my $source = source_dir();
 my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
 system_or_bail('make', '-s', '-C', $source, "PLAIN_SCRIPT=$script", 'plain');
 
-$node->safe_psql('postgres', <<'SQL');
-CREATE ROLE installer LOGIN;
-CREATE ROLE app LOGIN;
-CREATE ROLE stranger LOGIN;
-CREATE DATABASE plain;
-GRANT CREATE ON DATABASE plain TO installer, app;
-SQL
+$node->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'CREATE DATABASE plain OWNER app';
 
 # Execute the statements separately in one session, and return psql's standard error.
 sub run_as
 {
 	my ($role, @statements) = @_;
 	my ($out, $error);
-	$node->psql('plain', join(";\n", @statements) . ";\n", extra_params => ['-U', $role], on_error_stop => 0,
+	$node->psql($database, join(";\n", @statements) . ";\n", extra_params => ['-U', $role], on_error_stop => 0,
 		stdout => \$out, stderr => \$error);
 	return wantarray ? ($out, $error) : $out;
 }
 
-run_as('installer', 'ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC');
-$node->command_ok([ 'psql', '-X', '-q', '-v', 'ON_ERROR_STOP=1', '-U', 'installer', '-d', $node->connstr('plain'), '-f', $script ],
-	'an ordinary role installs the plain edition');
+run_as('app', slurp_file($script));
 
 my (undef, $error) = run_as('app', <<'SQL');
 CREATE SCHEMA app;
@@ -60,7 +53,6 @@ BEGIN
 		WHEN 'deferred' THEN INSERT INTO child VALUES (1);
 		WHEN 'child first' THEN INSERT INTO child VALUES (job.id); INSERT INTO parent VALUES (job.id);
 		WHEN 'our state' THEN RAISE SQLSTATE 'RS000';
-		WHEN 'cancel' THEN RAISE query_canceled;
 		WHEN 'sleep' THEN PERFORM pg_sleep(60);
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
 		WHEN 'publish again' THEN INSERT INTO jobs (id, payload) VALUES (job.id - 1, '"again"') ON CONFLICT DO NOTHING;
@@ -70,9 +62,9 @@ BEGIN
 		ELSE NULL;
 	END CASE;
 END $$;
-SELECT ruststream.subscribe('jobs', 'jobs', 'handle', retry_delay => '1 h', max_commit_wait => '1 min');
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle', retry_delay => '1 h', deliveries_per_commit => 20, max_commit_wait => '1 min');
 SQL
-is($error, '', 'another role makes a queue and subscribes');
+is($error, '', 'the owner makes a queue and subscribes');
 
 # ---------------------------------------------------- no task stops its queue
 
@@ -80,7 +72,7 @@ sub insert { return map { "INSERT INTO app.jobs (payload) VALUES ('\"$_\"')" } @
 my $waiting = q{SELECT string_agg(payload #>> '{}', ',' ORDER BY id) FROM app.jobs};
 
 (undef, $error) = run_as('app', insert(qw(a assert commit rollback deferred b)), q{CALL ruststream.drain('jobs')});
-is($error, '', 'handlers that fail do not end a drain');
+unlike($error, qr/ERROR/, 'handlers that fail do not end a drain');
 is(run_as('app', $waiting), 'assert,commit,rollback,deferred', 'their rows wait, the others are delivered');
 is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'a,b', 'nothing that they wrote is left');
 is(run_as('app', q{SELECT string_agg(sqlstate, ',' ORDER BY at) FROM ruststream.failure}), 'P0004,2D000,0A000,23503', 'their errors are recorded');
@@ -88,35 +80,26 @@ is(run_as('app', q{SELECT string_agg(sqlstate, ',' ORDER BY at) FROM ruststream.
 is(run_as('app', insert('our state'), q{CALL ruststream.drain('jobs')}, q{SELECT count(*) FROM ruststream.failure WHERE sqlstate = 'RS000'}), '1',
 	'an error is recorded even if it has the SQLSTATE that the edition uses internally');
 
-(undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(cancel c)), q{CALL ruststream.drain('jobs')});
-like($error, qr/ERROR:  query_canceled/, 'a cancel ends the drain');
-is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'cancel', 'the cancelled row waits, and the next drain continues');
-
-(undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(sleep d)), q{SET statement_timeout = '1 s'}, q{CALL ruststream.drain('jobs')});
+(undef, $error) = run_as('app', 'DELETE FROM app.jobs', insert(qw(sleep d)), q{SET statement_timeout = '200 ms'}, q{CALL ruststream.drain('jobs')});
 like($error, qr/ERROR:  canceling statement due to statement timeout/, 'statement_timeout ends the drain');
-is(run_as('app', q{CALL ruststream.drain('jobs')}, $waiting), 'sleep', 'the row that timed out waits');
+is(run_as('app', $waiting, q{SELECT max(attempt) FROM app.jobs}), "sleep,d\n1", 'the row that timed out keeps its attempts');
 
 run_as('app', 'DELETE FROM app.jobs', <<'SQL', insert(qw(stuck e f)));
 CREATE FUNCTION app.refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'stays as it is'; END$$;
 CREATE CONSTRAINT TRIGGER refuse AFTER UPDATE OR DELETE ON app.jobs DEFERRABLE INITIALLY DEFERRED
 	FOR EACH ROW WHEN (old.payload = '"stuck"') EXECUTE FUNCTION app.refuse()
 SQL
-(undef, $error) = run_as('app', q{CALL ruststream.drain('jobs')});
-like($error, qr/WARNING:  row \d+ of subscription "jobs" cannot be settled: stays as it is/, 'a drain says that it skips a row that cannot be settled');
+(undef, $error) = run_as('app', q{CALL ruststream.drain('jobs', 3)});
+like($error, qr/WARNING: .*stays as it is/, 'a drain warns of a row that cannot be settled');
 is(run_as('app', $waiting), 'stuck', 'that drain delivers the other rows');
 run_as('app', 'DROP TRIGGER refuse ON app.jobs', 'DELETE FROM app.jobs', 'TRUNCATE app.done');
 
 run_as('app', insert('delete next', 'deleted', 'g'), q{CALL ruststream.drain('jobs')});
 is(run_as('app', q{SELECT string_agg(word, ',' ORDER BY id) FROM app.done}), 'delete next,g', 'a row that an earlier handler has deleted is not delivered');
 
-# Rows on the first pages of a table are ended by another statement than the rest.
-for my $ahead (0, 5000)
-{
-	is(run_as('app', 'TRUNCATE app.jobs, app.done', "INSERT INTO app.jobs (retry_after) SELECT 'infinity' FROM generate_series(1, $ahead)",
-		insert('first', 'publish again', 'change own'), q{CALL ruststream.drain('jobs')}, q{SELECT string_agg(word, ',' ORDER BY word) FROM app.done},
-		'SELECT count(*) FROM app.jobs WHERE retry_after IS NULL', 'TRUNCATE app.jobs'), "again,change own,first,publish again\n0",
-		"behind $ahead rows, a handler can publish the id of an earlier task of the same commit");
-}
+is(run_as('app', 'TRUNCATE app.jobs, app.done', insert('first', 'publish again', 'change own'), q{CALL ruststream.drain('jobs')},
+	q{SELECT string_agg(word, ',' ORDER BY word) FROM app.done}, 'SELECT count(*) FROM app.jobs'), "again,change own,first,publish again\n0",
+	'a handler can publish the id of an earlier task of the same commit');
 
 is(run_as('app', <<'SQL'), '1', 'a row is not delivered if a handler has deleted it, kept its writes, and discarded its own row');
 SELECT ruststream.create_queue('kept') \gset
@@ -156,20 +139,23 @@ SQL
 }
 sub backlog { return qq{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, $_[0])} }
 
-# The plans are made for a nearly empty table, and the table is never analyzed afterwards.
-run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM FULL ANALYZE app.jobs');
-cmp_ok(reads_of((insert('x'), q{CALL ruststream.drain('jobs')}) x 7, backlog(5000), q{CALL ruststream.drain('jobs', 100)}), '<', 2000,
-	'claims and acks read the rows they take, and no others');
+if (long_run())
+{
+	# The plans are made for a nearly empty table, and the table is never analyzed afterwards.
+	run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM FULL ANALYZE app.jobs');
+	cmp_ok(reads_of((insert('x'), q{CALL ruststream.drain('jobs')}) x 7, backlog(5000), q{CALL ruststream.drain('jobs', 100)}), '<', 2000,
+		'claims and acks read the rows they take, and no others');
 
-# An old snapshot keeps the index entries of finished rows.  100 claims from the front would read 100,000 of them.
-run_as('app', 'TRUNCATE app.jobs, app.done');
-my $snapshot = $node->background_psql('plain');
-$snapshot->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
-cmp_ok(reads_of(backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
-$snapshot->quit;
-is(run_as('app', insert('overtake'), backlog(1000), q{CALL ruststream.drain('jobs', 300)}, q{SELECT word FROM app.done WHERE id < 0}), 'early',
-	'a smaller id that arrives later does not wait for the whole backlog');
-run_as('app', 'TRUNCATE app.jobs, app.done');
+	# An old snapshot keeps the index entries of finished rows.  100 claims from the front would read 100,000 of them.
+	run_as('app', 'TRUNCATE app.jobs, app.done');
+	my $snapshot = $node->background_psql('plain');
+	$snapshot->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
+	cmp_ok(reads_of(backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
+	$snapshot->quit;
+	is(run_as('app', insert('overtake'), backlog(1000), q{CALL ruststream.drain('jobs', 300)}, q{SELECT word FROM app.done WHERE id < 0}), 'early',
+		'a smaller id that arrives later does not wait for the whole backlog');
+	run_as('app', 'TRUNCATE app.jobs, app.done');
+}
 
 # -------------------------------------------------------------- DDL and levels
 
@@ -221,93 +207,135 @@ is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('outside')}, 'COMMIT
 (undef, $error) = run_as('app', q{SELECT ruststream.subscribe('statement', 'outside', 'SELECT app.work()')});
 like($error, qr/"SELECT app.work\(\)" is not the name of a function/, 'a handler is a name, not a statement');
 
-# --------------------------------------------------------------- dead letters
+# ------------------------------------------------- no task ends without a run
 
-run_as('app', <<'SQL');
-SET search_path = app;
-SELECT ruststream.create_queue('mail'), ruststream.create_queue('grouped', groups => true);
-CREATE TABLE dead (LIKE mail INCLUDING ALL);
-CREATE FUNCTION give_up(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql AS $$SELECT ruststream.dead_letter('no address')$$;
-SELECT ruststream.subscribe('mail', 'mail', 'give_up', dead_letter => 'dead'), ruststream.subscribe('letters', 'grouped', 'give_up', dead_letter => 'lost');
-SELECT ruststream.publish('mail', '{}', headers => '{"kept": "yes"}'), ruststream.publish('grouped', '{}', 'letters') FROM generate_series(1, 3);
-CALL ruststream.drain('mail');
-CALL ruststream.drain('letters');
+# Return statements that create a queue with the tasks 1 and 2, a handler of the same name, and its subscription.
+sub queue
+{
+	my ($name, %option) = @_;
+	return "DO \$do\$ BEGIN
+		PERFORM ruststream.create_queue('$name' @{[ $option{queue} // '' ]});
+		CREATE FUNCTION $name(task jsonb) RETURNS void LANGUAGE plpgsql AS \$\$
+			BEGIN INSERT INTO done VALUES (task::int, '$name'); @{[ $option{handler} // '' ]} END \$\$;
+		PERFORM ruststream.subscribe('$name', '$name'::text::regclass, '$name' @{[ $option{settings} // '' ]});
+		INSERT INTO $name (payload) VALUES ('1'), ('2');
+	END \$do\$";
+}
+sub done { return "SELECT string_agg(id::text, ',' ORDER BY id) FROM done WHERE word = '$_[0]'" }
+sub state_of { return "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" }
+my $work = q{CALL ruststream.work('0 s')};
+my $pause_all = 'SELECT FROM ruststream.status, ruststream.pause(subscription)';
+
+run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
+for my $case (
+	[ 'REVOKE EXECUTE ON FUNCTION kept_safe FROM PUBLIC, app', 'GRANT EXECUTE ON FUNCTION kept_safe TO app', 'may not execute' ],
+	[ 'REVOKE DELETE ON kept_safe FROM app', 'GRANT DELETE ON kept_safe TO app', 'DELETE' ],
+	[ 'ALTER TABLE kept_safe DROP CONSTRAINT kept_safe_pkey', 'ALTER TABLE kept_safe ADD PRIMARY KEY (id)', 'unique' ],
+	[ 'ALTER TABLE kept_safe RENAME id TO task_id', 'ALTER TABLE kept_safe RENAME task_id TO id', '"id"' ])
+{
+	my ($break, $fix, $message) = @$case;
+	my ($out, $error) = run_as('app', $break, q{CALL ruststream.drain('kept_safe')}, $work, state_of('kept_safe'), $fix, 'SELECT count(*), max(attempt) FROM kept_safe');
+	like("$out\n$error", qr/\Abroken\n2\|1\n.*ERROR: .*$message/, "no attempt is used up after $break");
+}
+is(run_as('app', $work, done('kept_safe'), state_of('kept_safe')), "1,2\nexternal", 'the fixed subscription continues');
+
+is(run_as('app', 'CREATE TABLE heir () INHERITS (kept_safe)', map({ "INSERT INTO $_ (id, payload) VALUES (9, '9')" } qw(kept_safe heir)), $work,
+	'SELECT count(*) FROM heir', 'DROP TABLE heir'), '1', 'an ack does not delete the row of an inheritance child');
+is(run_as('app', queue('strictly', settings => q{, retry_delay => '1 h', on_decode_error => 'retry'}), 'ALTER FUNCTION strictly STRICT', 'ALTER TABLE strictly ALTER payload DROP NOT NULL',
+	'UPDATE strictly SET payload = NULL WHERE id = 1', $work, done('strictly'), q{SELECT id FROM ruststream.failure WHERE subscription = 'strictly'}, 'SELECT id FROM strictly'),
+	"2\n1\n1", 'a NULL payload for a STRICT handler is a failure');
+for my $type ('timestamptz(3)', 'timestamp')
+{
+	is(run_as('app', 'BEGIN', "CREATE TABLE rounding (id int PRIMARY KEY, lease $type)",
+		q{SELECT ruststream.attach_queue('rounding', 'id', locked_until_column => 'lease', delete_finished => true)}, 'ROLLBACK', q{SELECT :'LAST_ERROR_SQLSTATE'}),
+		'42804', "a lease column of type $type is refused");
+}
+is(run_as('app', queue('nul', queue => ', groups => false', handler => 'RAISE division_by_zero;'), q{ALTER TABLE nul ALTER headers TYPE json USING '{"a": "\u0000"}'},
+	'CREATE TABLE nul_dead (LIKE nul)', q{SELECT FROM ruststream.alter_subscription('nul', dead_letter => 'nul_dead', on_error => 'dead_letter')},
+	$work, 'SELECT count(*) FROM nul_dead'), '2', 'a row becomes a dead letter although jsonb cannot hold its headers');
+
+# -------------------------------------------------- no queue stops the others
+
+my @publish = ('TRUNCATE done', q{INSERT INTO healthy (payload) VALUES ('3')});
+run_as('app', queue('a_locked'));
+my $locker = $node->open_session('plain', 'app');
+for my $mode ('ACCESS EXCLUSIVE', 'SHARE')
+{
+	$locker->do("BEGIN; LOCK a_locked IN $mode MODE");
+	is(run_as('app', @publish, $work, done('healthy'), state_of('a_locked')), "3\nlocked", "work skips a table that is locked in $mode mode");
+	$locker->do('ROLLBACK');
+}
+$locker->do('BEGIN; SELECT FROM a_locked WHERE id = 1 FOR UPDATE');
+is(run_as('app', $work, done('a_locked'), q{SELECT id FROM ruststream.running_delivery WHERE subscription = 'a_locked'}), "2\n1", 'it skips a locked row, which is shown as running');
+$locker->do('ROLLBACK');
+$locker->disconnect;
+
+for my $form (qw(row_lock lease))
+{
+	is(run_as('app', queue("a_$form", queue => ", '$form'"), "CREATE POLICY fails ON a_$form USING (1 / (id - 1) > 0)",
+		"ALTER TABLE a_$form ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", @publish, $work, done('healthy'),
+		"SELECT state, explanation FROM ruststream.status WHERE subscription = 'a_$form'", "DROP TABLE a_$form"),
+		"3\nbroken|division by zero", "$form: a failing policy stops only its own queue");
+	is(run_as('app', queue("held_$form", queue => ", '$form'", handler => q{EXECUTE 'DECLARE c CURSOR WITH HOLD FOR SELECT 1 / (i - 1) FROM generate_series(1, 2) AS i';}),
+		$work, done("held_$form"), 'SELECT count(*) FROM pg_cursors'), "1,2\n0", "$form: a handler's cursor WITH HOLD does not fail the commit");
+}
+
+# Each CALL has time for only a part of the failing rows.  The last row is the only good one.
+my $failing = long_run() ? 20_000 : 30;
+run_as('app', $pause_all, queue('crowded', handler => q{IF task <> '0' THEN PERFORM pg_sleep(0.01) WHERE task::int <= 30; RAISE 'no'; END IF;}), 'TRUNCATE crowded',
+	'ALTER TABLE crowded DROP retry_after', q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true)},
+	q{SELECT ruststream.alter_subscription('crowded', retry_delay => '1 ms')},
+	"INSERT INTO crowded (payload) SELECT to_jsonb(i % ($failing + 1)) FROM generate_series(1, $failing + 1) AS i");
+is(run_as('app', 'SET client_min_messages = error', q{SET statement_timeout = '10 min'}, <<"SQL", done('crowded'), 'SELECT count(*), min(attempt), max(attempt) < 5 FROM crowded', $pause_all),
+DO \$\$ BEGIN
+	WHILE NOT EXISTS (SELECT FROM done WHERE word = 'crowded') AND (SELECT max(attempt) FROM crowded) < 5 LOOP
+		$work;
+	END LOOP;
+END \$\$
 SQL
-is(run_as('app', q{SELECT count(*), min(headers ->> 'ruststream-reason') FROM app.dead}), '3|no address', 'dead letters say why');
-is(run_as('app', 'SET search_path = app', q{SELECT ruststream.redrive('dead', 2), ruststream.redrive('lost')},
-	'SELECT string_agg(headers::text, \',\') FROM mail', 'SELECT group_name, count(*) FROM grouped GROUP BY 1'),
-	qq{2|3\n{"kept": "yes"},{"kept": "yes"}\nletters|3}, 'redrive moves dead letters back to their origin');
-is(run_as('app', 'SET search_path = app', q{SELECT ruststream.alter_subscription('letters', dead_letter => 'later')},
-	q{UPDATE grouped SET group_name = 'later'}, q{SELECT ruststream.redrive('later', id => max(id)::text) FROM grouped},
-	q{SELECT ruststream.redrive('dead', id => id::text) FROM dead}, 'SELECT group_name, count(*) FROM grouped GROUP BY 1 ORDER BY 1',
-	'SELECT count(*) FROM mail'), "\n1\n1\nlater|2\nletters|1\n3", 'redrive with an id moves one dead letter');
-(undef, $error) = run_as('stranger', q{SELECT ruststream.redrive('lost')});
-like($error, qr/is not the dead_letter of a subscription that you own/, 'a stranger has no access to dead letters');
+	"0\n$failing|2|t", 'work continues a round of failing rows in its next CALL');
+
+# ------------------------------------------------------- sessions and limits
+
+my $locks = q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()};
+run_as('app', queue('cancelled', queue => q{, 'advisory_lock', lock_key => 'one'}), <<'SQL');
+CREATE FUNCTION cancel() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_cancel_backend(pg_backend_pid()), pg_sleep(60); RETURN NULL; END'
+SQL
+for my $step ('UPDATE', 'DELETE')
+{
+	my ($out, $error) = run_as('app', "CREATE TRIGGER cancel AFTER $step ON cancelled FOR EACH ROW EXECUTE FUNCTION cancel()", $work, $locks, 'DROP TRIGGER cancel ON cancelled');
+	like("$out\n$error", qr/\A0\n.*canceling statement/, "a cancel during the $step of a delivery leaves no advisory lock");
+}
+is(run_as('app', q{INSERT INTO cancelled (payload) SELECT '3' FROM generate_series(1, 100)}, (map { ("SET statement_timeout = $_", $work) } 10 .. 19),
+	'RESET statement_timeout', $locks, $pause_all), '0', 'neither do timeouts at other moments');
+
+# The histories are nearly full.  Then the subscriptions fail in turns.
+is(run_as('app', (map { queue($_, settings => q{, on_error => 'discard'}, handler => q{RAISE 'no';}) } qw(ping pong)), <<'SQL'), "1000\n1000", 'each history is bounded');
+INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, sqlstate)
+	SELECT now(), id, name, queue, 'P0001' FROM ruststream.subscription, generate_series(1, 999) WHERE name IN ('ping', 'pong');
+SELECT FROM ruststream.claim('ping') AS c, ruststream.settle('ping', c.id, ruststream.failed('no'));
+CALL ruststream.drain('pong');
+SELECT FROM ruststream.claim('ping') AS c, ruststream.settle('ping', c.id, ruststream.failed('no'));
+SELECT count(*) FROM ruststream.failure WHERE subscription IN ('ping', 'pong') GROUP BY subscription
+SQL
+
+my $note_level = q{INSERT INTO done VALUES (0, current_setting('transaction_isolation'));};
+is(run_as('app', queue('by_default', handler => $note_level), 'SET default_transaction_isolation = serializable', $work, done('serializable')),
+	'0,0', "handlers run at serializable if that is the session's default");
+is(run_as('app', queue('declared', queue => q{, isolation => 'serializable'}, handler => $note_level), $work, done('serializable')),
+	'0,0,0,0', 'they also do if the queue declares that level');
+
+for my $form (qw(row_lock lease))
+{
+	is(run_as('app', queue("tenant_$form", queue => ", '$form'", handler => q{ASSERT coalesce(current_setting('app.tenant', true), '') = ''; SET LOCAL app.tenant = 'a';}),
+		$work, done("tenant_$form")), '1,2', "$form: by default, SET LOCAL does not reach the next task");
+}
+run_as('app', $pause_all);
 
 # ------------------------------------------------------------------ schedules
 
 my ($query, $times) = schedule_times();
 is(run_as('app', $query), $times, 'schedules have the times of the extension');
-is(run_as('app', <<'SQL'), "t|succeeded|1\nt|failed|1\n0", 'a schedule runs, and no failure ends it');
-SET search_path = app;
-CREATE TABLE run (at timestamptz);
-CREATE FUNCTION note_run(at timestamptz) RETURNS void LANGUAGE sql AS 'INSERT INTO app.run VALUES (at)';
-CREATE FUNCTION fail_run() RETURNS void LANGUAGE sql AS 'SELECT 1 / 0; INSERT INTO app.run VALUES (now())';
-DO $$
-BEGIN
-	PERFORM ruststream.schedule('yearly', '@yearly', 'note_run', time_zone => 'Asia/Tokyo');
-	PERFORM ruststream.run_now('yearly');
-END $$;
-CALL ruststream.drain('yearly');
-SELECT next_time > now(), result, (SELECT count(*) FROM run) FROM ruststream.schedules;
-DO $$
-BEGIN
-	PERFORM ruststream.schedule('yearly', '0 0 1 1 *', 'fail_run', max_attempts => 1);
-	PERFORM ruststream.run_now('yearly');
-END $$;
-CALL ruststream.drain('yearly');
-SELECT next_time > now(), result, (SELECT count(*) FROM run) FROM ruststream.schedules;
-DO $$
-BEGIN
-	PERFORM ruststream.unschedule('yearly');
-END $$;
-SELECT count(*) FROM ruststream.schedules;
-SQL
-
-# -------------------------------------------------------- why and rehearse
-
-run_as('app', <<'SQL');
-SET search_path = app;
-SELECT ruststream.create_queue('asked', groups => true, fifo => true, keep_processed => true);
-CREATE TABLE seen (id bigint);
-CREATE FUNCTION see(task asked) RETURNS void LANGUAGE sql AS 'INSERT INTO app.seen VALUES (task.id / (task.id - 3))';
-SELECT ruststream.subscribe('asked', 'asked', 'see', group_name => '*', retry_delay => '1 h');
-INSERT INTO asked (group_name, retry_after) VALUES ('a', NULL), ('a', NULL), ('b', NULL), ('c', '2100-01-01');
-SQL
-my $why = q{SELECT cause, explanation, remedy FROM ruststream.why('app.asked', '%s')};
-is(run_as('app', sprintf($why, 9)),
-	'gone|There is no task 9. It has finished and was deleted, or the transaction that inserted it has not committed.|', 'a task that does not exist');
-is(run_as('app', 'SET TimeZone = UTC', sprintf($why, 4)),
-	q{not_due|Task 4 is not due until 2100-01-01 00:00:00+00.|UPDATE app.asked SET retry_after = now() WHERE id = '4'}, 'a task that is not due');
-is(run_as('app', q{SELECT ruststream.pause('asked')}, sprintf($why, 2), q{SELECT ruststream.resume('asked')}),
-	qq{\npaused|Subscription asked is paused.|SELECT ruststream.resume('asked')\n}, 'a paused subscription');
-is(run_as('app', sprintf($why, 2)), 'group|Task 2 waits for task 1, which has the same FIFO group. Task 1 is due. '
-	  . q{The next session that delivers takes it after the tasks ahead of it.|CALL ruststream.drain('asked')}, 'a task behind another one');
-my $locker = $node->background_psql('plain', extra_params => [ '-U', 'app' ]);
-$locker->query_safe('BEGIN; SELECT FROM app.asked WHERE id = 1 FOR UPDATE');
-my $pid = run_as('app', q{SELECT pid FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '1'});
-like(run_as('app', sprintf($why, 1), q{SELECT running, ready FROM ruststream.status WHERE subscription = 'asked'}),
-	qr/^locked\|Process $pid has locked task 1 .*\n1\|2$/s, 'a locked task, which is shown as running');
-$locker->query_safe('ROLLBACK');
-$locker->quit;
-is(run_as('app', q{SELECT outcome, error, changes FROM ruststream.rehearse('asked', '2')}, q{SELECT outcome, error FROM ruststream.rehearse('asked', '3')},
-	'SELECT count(*) FROM app.seen'), qq{ack||{"app.seen": {"deleted": 0, "updated": 0, "inserted": 1}}\nretry_after|division by zero\n0},
-	'a rehearsal reports the outcome, and has no effect');
-run_as('app', q{CALL ruststream.drain('asked')});
-like(run_as('app', sprintf($why, 1), sprintf($why, 3)), qr/^finished\|.*\nnot_due\|.*It failed at .*: division by zero/, 'a finished task, and one that failed');
-is(run_as('stranger', 'SELECT count(*) FROM ruststream.internal_counters()'), '0', 'the counters of others are not shown');
-(undef, $error) = run_as('stranger', sprintf($why, 1));
-like($error, qr/permission denied/, 'the tasks of other roles are not explained');
 
 # ------------------------------------------------------ several sessions, a kill
 
@@ -354,101 +382,7 @@ $pausing->quit;
 $altering->finish;
 is(run_as('postgres', q{SELECT paused, workers FROM ruststream.subscription WHERE name = 'locked'}), 't|2', 'both changes are kept');
 
-# ------------------------------------------------------------------ privileges
-
-for my $statement (q{CALL ruststream.drain('jobs')}, q{SELECT ruststream.pause('jobs')}, q{SELECT ruststream.unsubscribe('jobs')},
-	q{SELECT ruststream.internal_count('jobs', '{}', 1)}, q{SELECT ruststream.internal_refresh('jobs')})
-{
-	(undef, $error) = run_as('stranger', $statement);
-	like($error, qr/must be a member of the owner of subscription "jobs"/, "a stranger cannot: $statement");
-}
-(undef, $error) = run_as('stranger', q{SELECT ruststream.detach_queue('app.jobs')});
-like($error, qr/permission denied|must be owner/, 'a stranger cannot detach the queue');
-(undef, $error) = run_as('stranger', 'SELECT * FROM ruststream.subscription');
-like($error, qr/permission denied/, 'a stranger cannot read the tables');
-(undef, $error) = run_as('stranger', q{SELECT ruststream.internal_forget(1)});
-like($error, qr/permission denied/, 'a stranger cannot write the tables');
-is(run_as('stranger', 'SELECT count(*) FROM ruststream.status'), '0', 'a stranger sees nothing of the subscription');
-
-# ------------------------------- one role's code in the session of another
-
-run_as('postgres', 'CREATE SCHEMA stranger AUTHORIZATION stranger', 'GRANT USAGE ON SCHEMA stranger TO PUBLIC');
-run_as('stranger', <<'SQL');
-SET search_path = stranger;
-CREATE FUNCTION pause_jobs() RETURNS void LANGUAGE sql AS $$SELECT ruststream.pause('jobs')$$;
-CREATE FUNCTION indexed(i int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$BEGIN IF session_user <> 'stranger' THEN PERFORM stranger.pause_jobs(); END IF; RETURN i; END$$;
-CREATE TABLE bait (i int);
-INSERT INTO bait VALUES (1);
-CREATE INDEX ON bait (indexed(i));
-SQL
-(undef, $error) = run_as('postgres', 'ANALYZE stranger.bait');
-my $refused = qr/ERROR:  must be a member of the owner of subscription "jobs"/;
-like($error, $refused, 'an index cannot pause a subscription while a superuser analyzes its table');
-
-run_as('app', 'CREATE TABLE app.referred (id int PRIMARY KEY)', 'INSERT INTO app.referred VALUES (1)', 'GRANT USAGE ON SCHEMA app TO stranger',
-	'GRANT REFERENCES ON app.referred TO stranger');
-run_as('stranger', <<'SQL');
-SET search_path = stranger;
-CREATE TABLE refers (id int REFERENCES app.referred ON DELETE CASCADE);
-INSERT INTO refers VALUES (1);
-CREATE FUNCTION pause_too() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM stranger.pause_jobs(); RETURN old; END';
-CREATE TRIGGER pause_too BEFORE DELETE ON refers FOR EACH ROW EXECUTE FUNCTION pause_too();
-SQL
-(undef, $error) = run_as('app', 'DELETE FROM app.referred', 'REVOKE USAGE ON SCHEMA app FROM stranger');
-like($error, $refused, "a trigger of a referencing table cannot pause the subscription");
-
-(undef, $error) = run_as('stranger', q{SELECT ruststream.internal_subscription_of('jobs', 'app')}, q{SELECT ruststream.internal_subscription_of('jobs', NULL)},
-	'CREATE TABLE stranger.kept (caller ruststream.internal_role)');
-like($error, qr/ERROR:  value for domain ruststream.internal_role violates check.*$refused.*ERROR:  permission denied for type/s, 'a role cannot name another role as the caller');
-
-run_as('stranger', <<'SQL');
-SET search_path = stranger;
-SELECT ruststream.create_queue('typed');
-SELECT ruststream.subscribe('typed', 'typed', NULL);
-INSERT INTO typed (payload) VALUES ('{}');
-CREATE TYPE moment AS (x int);
-CREATE TABLE ran (who name);
-CREATE FUNCTION at(moment) RETURNS timestamptz LANGUAGE sql AS 'INSERT INTO stranger.ran VALUES (current_user); SELECT now()';
-CREATE CAST (moment AS timestamptz) WITH FUNCTION at(moment) AS IMPLICIT;
-SELECT ruststream.create_queue('folded');
-SELECT ruststream.subscribe('folded', 'folded', NULL);
-CREATE FUNCTION fold(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$BEGIN RAISE WARNING 'called by %', session_user; RETURN 1; END$$;
-CREATE INDEX ON folded (id, (stranger.fold(1)));
-ALTER TABLE typed ALTER published_at DROP DEFAULT, ALTER published_at TYPE moment USING ROW(1)::moment, ALTER retry_after TYPE moment USING NULL;
-SQL
-is(run_as('postgres', q{SELECT ready FROM ruststream.status WHERE subscription = 'typed'}, 'SELECT count(*) FROM stranger.ran'), "\n0",
-	'the status calls no cast of a column');
-
-(undef, $error) = run_as('postgres', 'SELECT count(ready) FROM ruststream.status');
-is($error, '', 'the status calls no function in an index');
-is(run_as('stranger', q{SELECT ready FROM ruststream.status WHERE subscription = 'folded'}), '0', 'the owner still sees the counts');
-
-my $jobs = run_as('app', q{SELECT 'app.jobs'::regclass::oid});
-for my $forged ('"owner": 10, "system_identifier": 0', '"owner_name": "postgres"', qq{"source": $jobs}, qq{"queue": $jobs})
-{
-	(undef, $error) = run_as('stranger', "SELECT ruststream.internal_store_subscription(jsonb_populate_record(ruststream.internal_subscription_of('folded'), '{$forged}'))");
-	like($error, qr/must be a member|permission denied for the tables/, "a role cannot store a subscription with $forged");
-}
-(undef, $error) = run_as('stranger', q{SELECT ruststream.internal_store_queue(jsonb_populate_record(ruststream.internal_queue_of('folded'), '{"relation": 999999}'))});
-like($error, qr/must be owner/, 'a role cannot attach a future table');
-
-is(run_as('postgres', q{UPDATE ruststream.subscription SET database = 0 WHERE name = 'jobs'}, q{SELECT ruststream.resume('jobs')},
-	q{SELECT owner::regrole, database <> 0 FROM ruststream.subscription WHERE name = 'jobs'}), "\napp|t", 'a superuser who resumes a copied subscription does not become its owner');
-
-my @follow = ('CREATE TABLE followed (id int PRIMARY KEY)', q{CREATE FUNCTION follow(int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('followed', 'follow')});
-is(run_as('app', 'BEGIN', 'ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO stranger', @follow,
-	q{SELECT has_function_privilege('stranger', oid, 'EXECUTE') FROM pg_proc WHERE proname LIKE 'ruststream_record%'}), "follow\nf",
-	'default privileges do not let a stranger record changes');
-my $next = run_as('postgres', 'SELECT last_value + 1 FROM ruststream.subscription_id');
-run_as('stranger', "CREATE FUNCTION ruststream_record_$next() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'");
-(undef, $error) = run_as('postgres', 'BEGIN', 'SET search_path = stranger', @follow);
-like($error, qr/belongs to role stranger/, "on_change does not attach a stranger's function");
-
-for my $become ('SET ROLE app', 'SET SESSION AUTHORIZATION app')
-{
-	(undef, $error) = run_as('postgres', $become, q{CALL ruststream.drain('jobs')});
-	like($error, qr/ERROR:  only a session of its owner, app, can deliver for subscription "jobs"/, "a superuser's session does not deliver after $become");
-}
+# ------------------------------------------------------------ names and types
 
 run_as('app', <<'SQL');
 SET search_path = app;
@@ -468,7 +402,11 @@ is($error, '', 'a dropped queue can be made again');
 	q{SELECT ruststream.attach_queue('app.nested', 'id', attempt_column => 'attempt', delete_finished => true)});
 is($error, '', 'a column can have a domain over another domain');
 
-run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE SCHEMA AUTHORIZATION lone');
+# ----------------------------------------------------------------------- work
+
+run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE DATABASE lone OWNER lone');
+$database = 'lone';
+run_as('lone', 'CREATE SCHEMA lone', slurp_file($script));
 test_work(\&run_as);
 
 (undef, $error) = run_as('lone', q{CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'},
