@@ -11,7 +11,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plain_why', preload => 0, extension => 0);
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app; GRANT CREATE ON DATABASE postgres TO app');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE member LOGIN IN ROLE app;
+	GRANT CREATE ON SCHEMA public TO app; GRANT CREATE ON DATABASE postgres TO app');
 
 my $database = 'postgres';
 sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) }
@@ -170,7 +171,7 @@ DELETE FROM broken;
 SELECT ruststream.publish('aside', '{}', 'a');
 SQL
 is(sql("SELECT attempt, detail FROM ruststream.failure WHERE subscription = 'aside' ORDER BY at"),
-	"1|\n2|The row is set aside: no worker claims it any more. The delivery had failed before: the handler is broken",
+	"1|The delivery had failed before: the handler is broken\n2|The row is set aside: no worker claims it any more. The delivery had failed before: the handler is broken",
 	'a row that cannot become a dead letter is set aside, unless the cause may be temporary');
 remedy('aside', 2, qr/^ready: /);
 is(starts('aside', 2), 1, 'its FIFO group continues');
@@ -215,6 +216,11 @@ remedy('trap', 7, qr/^dead_letter: /);
 sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bait USING '1'");
 remedy('trap', 1, qr/^broken: Column "id"/);
 
+$node->safe_psql('postgres', "SELECT ruststream.create_queue('given')", extra_params => [ '-U', 'member' ]);
+make('given');
+is(starts('given', 1), 1, 'the owner can deliver from a queue that a member has created');
+
+local $ENV{PGUSER} = 'app';    # for wait_for
 make('slow');
 is(sql("SELECT cause IS NULL FROM ruststream.why('slow', NULL)"), 't', 'why returns NULL for a NULL id, like the extension');
 my $gate = session('SELECT pg_advisory_lock(1)');

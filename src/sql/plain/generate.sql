@@ -311,11 +311,14 @@ DECLARE
 	-- The lock keeps two sessions from replacing one function, and from generating outdated code.
 	s ruststream.subscription := ruststream.internal_subscription_locked(name);
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	followed ruststream.subscription := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
 	parts jsonb;
 	function record;
 BEGIN
-	IF s <> ruststream.internal_set_handler(s, ruststream.internal_handler_of(s)) THEN
-		s := ruststream.internal_store_subscription(ruststream.internal_set_handler(s, ruststream.internal_handler_of(s)));
+	-- Keep the stored name, because a migration may rename the handler, create its successor, and then drop it.
+	followed.handler := s.handler;
+	IF followed <> s THEN
+		s := ruststream.internal_store_subscription(followed);
 	END IF;
 	PERFORM ruststream.internal_check_deliverable(s, queue);
 	parts := ruststream.internal_queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream.internal_handler_parts(s, queue) ELSE '{}' END;

@@ -84,24 +84,18 @@ BEGIN
 	END;
 END $$;
 
--- Return the parts of the name in a handler's text.
+-- Return the schema, if it is given, and the name in a handler's text.
 CREATE OR REPLACE FUNCTION ruststream.internal_handler_names(handler text)
 RETURNS name[]
-LANGUAGE plpgsql IMMUTABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	names name[] := ruststream.internal_split_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
 BEGIN
 	IF handler = '' THEN
 		RAISE undefined_function USING
 			MESSAGE = 'function "" does not exist', HINT = 'Pass NULL for a subscription without a handler. Its workers call ruststream.claim.';
-	ELSIF names IS NULL THEN
-		RAISE invalid_name USING
-			MESSAGE = format('"%s" is not the name of a function', handler),
-			HINT = 'Write only the function''s name. To run a statement, put it into a function.';
 	END IF;
-	RETURN names;
+	RETURN ruststream.internal_parse_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.internal_functions_named(schema name, name name)
@@ -128,7 +122,7 @@ BEGIN
 		PERFORM set_config('search_path', path, true);
 		candidates := pg_catalog.array_remove(ARRAY[pg_catalog.to_regprocedure(handler)], NULL);
 	ELSIF cardinality(names) > 1 THEN
-		candidates := ruststream.internal_functions_named(names[cardinality(names) - 1], names[cardinality(names)]);
+		candidates := ruststream.internal_functions_named(names[1], names[2]);
 	ELSE
 		-- A call finds no temporary function by its bare name, and pg_function_is_visible follows that rule.
 		candidates := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.proname = names[1]);
@@ -512,6 +506,8 @@ BEGIN
 		PERFORM ruststream.internal_check_queue(queue), ruststream.internal_check_subscription(s, queue);
 		s := ruststream.internal_set_handler(s, ruststream.internal_find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
+	ELSE
+		s := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
 	END IF;
 	PERFORM ruststream.internal_store_subscription(s);
 	s := ruststream.internal_generate(s.name);

@@ -1,0 +1,45 @@
+-- The defining and operating functions with unusual names, and with objects that hide built-in ones.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_names;
+SET search_path = rs_names, pg_catalog;
+
+CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'failed'; END $$;
+CREATE FUNCTION trap(text, text) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE 'trapped'; END $$;
+CREATE OPERATOR = (FUNCTION = trap, LEFTARG = text, RIGHTARG = text);
+CREATE TEMP TABLE text ();
+CREATE TEMP TABLE jsonb ();
+CREATE TEMP TABLE regclass ();
+CREATE TEMP TABLE oid ();
+
+SELECT ruststream.create_queue('my-queue', groups => true, keep_processed => true, form => 'advisory_lock', lock_key => 'k{id}');
+SELECT ruststream.create_queue(' RS_names . "o''{x}[[y]]" ', isolation => 'default');
+SELECT ruststream.create_queue('a b');
+SELECT ruststream.create_queue('a.b.c.d');
+SELECT ruststream.subscribe('group', '"my-queue"', 'elsewhere.rs_names.fail', workers => 0);
+
+CREATE TABLE "dead-1" (LIKE "o'{x}[[y]]");
+SELECT ruststream.subscribe('table', '"o''{x}[[y]]"', 'fail', workers => 0, dead_letter => 'dead-1', max_attempts => 1, retry_delay => NULL);
+SELECT ruststream.subscribe('group', '"my-queue"', 'FAIL', workers => 0, dead_letter => 'de''a{d}', max_attempts => 1);
+SELECT ruststream.publish('"o''{x}[[y]]"', '{}'), ruststream.publish('"my-queue"', '{}', 'group', delay => '0');
+CALL ruststream.drain('table');
+CALL ruststream.drain('group');
+SELECT id, attempt, payload FROM ruststream.dead_letters('table');
+SELECT cause FROM ruststream.why('"o''{x}[[y]]"', '1');
+SELECT ruststream.redrive('dead-1'), ruststream.redrive('de''a{d}');
+SELECT id, group_name, headers, attempt FROM "my-queue";
+SELECT ruststream.purge('"my-queue"', '1 month');
+
+-- A migration renames the handler, creates its successor, and drops the old function later.
+ALTER FUNCTION fail RENAME TO old_fail;
+CREATE FUNCTION fail(pg_catalog.jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT outcome FROM ruststream.rehearse('group', '1');
+DROP FUNCTION old_fail;
+SELECT outcome FROM ruststream.rehearse('group', '1');
+
+-- CET is also an abbreviation, but it means the zone with summer time.
+SELECT ruststream.internal_next_time('0 3 * * *', 'CET', '2030-07-01 00:00+00') = '2030-07-01 01:00+00' AS is_summer_time;
+SELECT ruststream.internal_next_time('0 3 * * *', 'CEST', now());
+
+DROP SCHEMA rs_names CASCADE;
