@@ -159,7 +159,7 @@ if (long_run())
 
 # -------------------------------------------------------------- DDL and levels
 
-run_as('app', insert('h'), 'ALTER TABLE app.jobs ADD COLUMN more text', 'ALTER TABLE app.jobs RENAME COLUMN more TO less',
+run_as('app', 'TRUNCATE app.done', insert('h'), 'ALTER TABLE app.jobs ADD COLUMN more text', 'ALTER TABLE app.jobs RENAME COLUMN more TO less',
 	'ALTER TABLE app.jobs RENAME TO tasks', q{CALL ruststream.drain('jobs')}, 'ALTER TABLE app.tasks RENAME TO jobs');
 is(run_as('app', 'SELECT string_agg(word, \',\') FROM app.done'), 'h', 'a changed table is served');
 
@@ -190,7 +190,7 @@ SQL
 my $again = q{CREATE FUNCTION app.handle(job app.jobs) RETURNS void LANGUAGE sql AS $$INSERT INTO app.done VALUES (job.id, 'again')$$};
 (undef, $error) = run_as('app', insert('k'), 'DROP FUNCTION app.handle', q{CALL ruststream.drain('jobs')}, q{CALL ruststream.work('0 s')}, $again,
 	q{CALL ruststream.drain('jobs')});
-like($error, qr/\A[^\n]*the handler of subscription "jobs" does not exist/, 'a drain says that the handler is gone');
+like($error, qr/\A[^\n]*function "app.handle\(app.jobs\)" does not exist/, 'a drain says that the handler is gone');
 is(run_as('app', $waiting), '', 'a handler that is made again is called');
 
 (undef, $error) = run_as('app', insert('j'), 'BEGIN', q{CALL ruststream.drain('jobs')}, 'ROLLBACK');
@@ -224,6 +224,8 @@ sub queue
 sub done { return "SELECT string_agg(id::text, ',' ORDER BY id) FROM done WHERE word = '$_[0]'" }
 sub state_of { return "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" }
 my $work = q{CALL ruststream.work('0 s')};
+# A CALL may have time for only one task of each subscription.
+my @work = ($work) x 2;
 my $pause_all = 'SELECT FROM ruststream.status, ruststream.pause(subscription)';
 
 run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
@@ -237,12 +239,12 @@ for my $case (
 	my ($out, $error) = run_as('app', $break, q{CALL ruststream.drain('kept_safe')}, $work, state_of('kept_safe'), $fix, 'SELECT count(*), max(attempt) FROM kept_safe');
 	like("$out\n$error", qr/\Abroken\n2\|1\n.*ERROR: .*$message/, "no attempt is used up after $break");
 }
-is(run_as('app', $work, done('kept_safe'), state_of('kept_safe')), "1,2\nexternal", 'the fixed subscription continues');
+is(run_as('app', @work, done('kept_safe'), state_of('kept_safe')), "1,2\nexternal", 'the fixed subscription continues');
 
 is(run_as('app', 'CREATE TABLE heir () INHERITS (kept_safe)', map({ "INSERT INTO $_ (id, payload) VALUES (9, '9')" } qw(kept_safe heir)), $work,
 	'SELECT count(*) FROM heir', 'DROP TABLE heir'), '1', 'an ack does not delete the row of an inheritance child');
 is(run_as('app', queue('strictly', settings => q{, retry_delay => '1 h', on_decode_error => 'retry'}), 'ALTER FUNCTION strictly STRICT', 'ALTER TABLE strictly ALTER payload DROP NOT NULL',
-	'UPDATE strictly SET payload = NULL WHERE id = 1', $work, done('strictly'), q{SELECT id FROM ruststream.failure WHERE subscription = 'strictly'}, 'SELECT id FROM strictly'),
+	'UPDATE strictly SET payload = NULL WHERE id = 1', @work, done('strictly'), q{SELECT id FROM ruststream.failure WHERE subscription = 'strictly'}, 'SELECT id FROM strictly'),
 	"2\n1\n1", 'a NULL payload for a STRICT handler is a failure');
 for my $type ('timestamptz(3)', 'timestamp')
 {
@@ -250,9 +252,9 @@ for my $type ('timestamptz(3)', 'timestamp')
 		q{SELECT ruststream.attach_queue('rounding', 'id', locked_until_column => 'lease', delete_finished => true)}, 'ROLLBACK', q{SELECT :'LAST_ERROR_SQLSTATE'}),
 		'42804', "a lease column of type $type is refused");
 }
-is(run_as('app', queue('nul', queue => ', groups => false', handler => 'RAISE division_by_zero;'), q{ALTER TABLE nul ALTER headers TYPE json USING '{"a": "\u0000"}'},
+is(run_as('app', queue('nul', handler => 'RAISE division_by_zero;'), q{ALTER TABLE nul ALTER headers TYPE json USING '{"a": "\u0000"}'},
 	'CREATE TABLE nul_dead (LIKE nul)', q{SELECT FROM ruststream.alter_subscription('nul', dead_letter => 'nul_dead', on_error => 'dead_letter')},
-	$work, 'SELECT count(*) FROM nul_dead'), '2', 'a row becomes a dead letter although jsonb cannot hold its headers');
+	@work, 'SELECT count(*) FROM nul_dead'), '2', 'a row becomes a dead letter although jsonb cannot hold its headers');
 
 # -------------------------------------------------- no queue stops the others
 
@@ -277,7 +279,7 @@ for my $form (qw(row_lock lease))
 		"SELECT state, explanation FROM ruststream.status WHERE subscription = 'a_$form'", "DROP TABLE a_$form"),
 		"3\nbroken|division by zero", "$form: a failing policy stops only its own queue");
 	is(run_as('app', queue("held_$form", queue => ", '$form'", handler => q{EXECUTE 'DECLARE c CURSOR WITH HOLD FOR SELECT 1 / (i - 1) FROM generate_series(1, 2) AS i';}),
-		$work, done("held_$form"), 'SELECT count(*) FROM pg_cursors'), "1,2\n0", "$form: a handler's cursor WITH HOLD does not fail the commit");
+		@work, done("held_$form"), 'SELECT count(*) FROM pg_cursors'), "1,2\n0", "$form: a handler's cursor WITH HOLD does not fail the commit");
 }
 
 # Each CALL has time for only a part of the failing rows.  The last row is the only good one.
@@ -306,8 +308,9 @@ for my $step ('UPDATE', 'DELETE')
 	my ($out, $error) = run_as('app', "CREATE TRIGGER cancel AFTER $step ON cancelled FOR EACH ROW EXECUTE FUNCTION cancel()", $work, $locks, 'DROP TRIGGER cancel ON cancelled');
 	like("$out\n$error", qr/\A0\n.*canceling statement/, "a cancel during the $step of a delivery leaves no advisory lock");
 }
+# A RESET can time out, too.
 is(run_as('app', q{INSERT INTO cancelled (payload) SELECT '3' FROM generate_series(1, 100)}, (map { ("SET statement_timeout = $_", $work) } 10 .. 19),
-	'RESET statement_timeout', $locks, $pause_all), '0', 'neither do timeouts at other moments');
+	('RESET statement_timeout') x 3, $locks, $pause_all), '0', 'neither do timeouts at other moments');
 
 # The histories are nearly full.  Then the subscriptions fail in turns.
 is(run_as('app', (map { queue($_, settings => q{, on_error => 'discard'}, handler => q{RAISE 'no';}) } qw(ping pong)), <<'SQL'), "1000\n1000", 'each history is bounded');
@@ -320,15 +323,15 @@ SELECT count(*) FROM ruststream.failure WHERE subscription IN ('ping', 'pong') G
 SQL
 
 my $note_level = q{INSERT INTO done VALUES (0, current_setting('transaction_isolation'));};
-is(run_as('app', queue('by_default', handler => $note_level), 'SET default_transaction_isolation = serializable', $work, done('serializable')),
+is(run_as('app', queue('by_default', handler => $note_level), 'SET default_transaction_isolation = serializable', @work, done('serializable')),
 	'0,0', "handlers run at serializable if that is the session's default");
-is(run_as('app', queue('declared', queue => q{, isolation => 'serializable'}, handler => $note_level), $work, done('serializable')),
+is(run_as('app', queue('declared', queue => q{, isolation => 'serializable'}, handler => $note_level), @work, done('serializable')),
 	'0,0,0,0', 'they also do if the queue declares that level');
 
 for my $form (qw(row_lock lease))
 {
 	is(run_as('app', queue("tenant_$form", queue => ", '$form'", handler => q{ASSERT coalesce(current_setting('app.tenant', true), '') = ''; SET LOCAL app.tenant = 'a';}),
-		$work, done("tenant_$form")), '1,2', "$form: by default, SET LOCAL does not reach the next task");
+		@work, done("tenant_$form")), '1,2', "$form: by default, SET LOCAL does not reach the next task");
 }
 run_as('app', $pause_all);
 

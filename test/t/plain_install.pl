@@ -158,6 +158,8 @@ SELECT FROM ruststream.status, ruststream.definitions();
 ROLLBACK;
 CALL ruststream.drain('bait');
 CALL ruststream.work('0 s');
+CALL ruststream.drain('leased');
+CALL ruststream.drain('follow');
 SQL
 
 # ------------------------------------------------------------------ upgrading
