@@ -249,6 +249,7 @@ BEGIN
 			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
 			state.is_undone := state.level = 'serializable';
 			IF d.outcome = 'lost' THEN
+				PERFORM ruststream.internal_trace('LEASE LOST') WHERE state.traces;
 				state.deliveries := ARRAY[d];
 				state.step := 'settle';
 				RETURN state;
@@ -343,16 +344,17 @@ BEGIN
 	RETURN state;
 END $$;
 
--- The step "settle".
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_all(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+-- The step "settle", for the first row.  A very large batch settles several rows per step, because each step copies the rest.
+CREATE OR REPLACE FUNCTION ruststream.internal_settle_next(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
 RETURNS ruststream.internal_state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	count integer := 1 + cardinality(state.deliveries) / 101;
 	d ruststream.internal_delivery;
 BEGIN
-	FOREACH d IN ARRAY state.deliveries LOOP
+	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
 		CONTINUE WHEN d.cause = 'lost';
 		d := ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => true);
@@ -360,10 +362,15 @@ BEGIN
 			state := ruststream.internal_report(state, s, d);
 		END IF;
 	END LOOP;
-	IF state.traces THEN
-		PERFORM ruststream.internal_trace('COMMIT');
+	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	IF count = cardinality(state.deliveries) THEN
+		state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
+		RETURN state;
 	END IF;
-	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
+	state.deliveries := state.deliveries[count + 1:];
+	IF queue.lock_key IS NOT NULL THEN
+		PERFORM ruststream.internal_unreserve(), CASE WHEN state.traces THEN ruststream.internal_trace('UNLOCK') END;
+	END IF;
 	RETURN state;
 END $$;
 
@@ -472,7 +479,7 @@ BEGIN
 		PERFORM ruststream.internal_trace('BEGIN');
 	END IF;
 	result := CASE
-		WHEN state.step = 'settle' THEN ruststream.internal_settle_all(state, s, queue)
+		WHEN state.step = 'settle' THEN ruststream.internal_settle_next(state, s, queue)
 		WHEN state.step = 'take' THEN ruststream.internal_take_candidates(state, s, queue)
 		WHEN state.step = 'handle' OR locks_rows THEN ruststream.internal_deliver(state, s, queue)
 		ELSE ruststream.internal_claim_ahead(state, s, queue) END;

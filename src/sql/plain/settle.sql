@@ -356,8 +356,11 @@ BEGIN
 			-- A rollback has unlocked the row.
 			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL) AND ruststream.internal_operate(state, s, 'reclaim', d) = 0;
 			d := ruststream.internal_settle(state, s, queue, d);
-			EXIT WHEN d.outcome = 'lost';
-			RETURN d;
+			IF d.outcome <> 'lost' THEN
+				RETURN d;
+			END IF;
+			PERFORM ruststream.internal_trace(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
+			EXIT;
 		EXCEPTION
 			WHEN OTHERS OR assert_failure THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
@@ -373,14 +376,10 @@ BEGIN
 		ELSIF may_set_aside AND d.attempt >= s.max_attempts THEN
 			d := ruststream.internal_set_aside(s, d);
 		END IF;
-		IF d.outcome = 'set_aside' THEN
-			PERFORM ruststream.internal_operate(state, s, 'retry', d) WHERE d.lease IS NOT NULL;
-			EXIT;
-		END IF;
+		EXIT WHEN d.outcome = 'set_aside';
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;
-	PERFORM ruststream.internal_trace('LEASE LOST') WHERE state.traces AND d.outcome = 'lost' AND d.cause <> 'lost';
 	PERFORM ruststream.internal_record(s, d) WHERE d.cause <> 'release';
 	RETURN d;
 END $$;
