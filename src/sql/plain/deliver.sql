@@ -62,7 +62,7 @@ END $$;
 
 /*
  * Return true if a handler's error may come from a constraint that should have been deferred.  An earlier delivery of a
- * shared commit has made all constraints immediate.  A constraint trigger can raise any SQLSTATE.
+ * shared commit has made all constraints immediate.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_may_need_deferral(error ruststream.internal_error)
 RETURNS boolean
@@ -70,7 +70,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred AND (c.contype = 't' OR error.code IN ('23503', '23505', '23P01')));
+	RETURN error.code IN ('23503', '23505', '23P01') AND EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred);
 END $$;
 
 -- Count a delivery that has ended, and warn of its failure.
@@ -356,7 +356,10 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
-		CONTINUE WHEN d.cause = 'lost';
+		IF d.cause = 'lost' THEN
+			CONTINUE WHEN d.lease IS NULL;
+			d := ruststream.internal_lose(s, d);
+		END IF;
 		d := ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => true);
 		IF d.cause <> 'release' THEN
 			state := ruststream.internal_report(state, s, d);

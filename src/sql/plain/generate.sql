@@ -102,7 +102,7 @@ AS $$
 BEGIN
 	RETURN concat(ruststream.internal_is_named(queue.relation),
 		' AND q.' || quote_ident(queue.group_column) || CASE coalesce(s.group_name, s.name)
-			WHEN '*' THEN ' OPERATOR(pg_catalog.<>) ' || quote_literal(s.dead_letter_group)
+			WHEN '*' THEN coalesce(' OPERATOR(pg_catalog.<>) ' || quote_literal(s.dead_letter_group), ' IS NOT NULL')
 			ELSE ' OPERATOR(pg_catalog.=) ' || quote_literal(coalesce(s.group_name, s.name)) END,
 		' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL');
 END $$;

@@ -394,7 +394,7 @@ BEGIN
 	IF d.outcome = 'ack' THEN
 		state.acked := coalesce(state.acked, 0) + 1;
 	ELSE
-		state.events := state.events || ARRAY['deliveries', d.outcome, d.cause, CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
+		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.cause, 'lost'), CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
 	END IF;
 	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.cause = 'answer' THEN
 		RAISE WARNING 'row % is retried immediately: queue % has no retry_after column', d.id, s.queue
