@@ -216,7 +216,7 @@ INSERT INTO jobs SELECT generate_series(1, 3);
 CALL ruststream.drain('rls');
 SELECT id, attempt, retry_after > now() AS later FROM jobs ORDER BY id;
 SELECT id FROM effect ORDER BY id;
-SELECT id, attempt, sqlstate, message, hint FROM ruststream.failure;
+SELECT id, attempt, sqlstate, message, hint FROM ruststream.failure WHERE subscription = 'rls';
 -- a claim skips a row if the UPDATE policy does not let the owner lock it
 DROP POLICY change ON jobs;
 CREATE POLICY change ON jobs FOR UPDATE USING (id <> 4);
@@ -234,7 +234,7 @@ CALL ruststream.drain('rls', 2);
 SELECT clock_timestamp() - :'started' >= '10 s' AS waited;
 SELECT id, attempt, retry_after > now() AS later FROM jobs ORDER BY id;
 SELECT id FROM effect ORDER BY id;
-SELECT id, attempt, sqlstate FROM ruststream.failure;
+SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'rls';
 \connect - :superuser
 SET search_path = rs_settlement;
 SET ruststream.trace = on;

@@ -238,7 +238,8 @@ END $$;
 
 /*
  * Delete the queues of dropped tables, because an ordinary role cannot create an event trigger for that.  Also drop the
- * functions of deleted subscriptions, unless a session has locked the table, and so may still be delivering.
+ * functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so may
+ * still be delivering.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_sweep()
 RETURNS void

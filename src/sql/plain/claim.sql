@@ -263,7 +263,7 @@ BEGIN
 	s := ruststream.internal_prepare(s, queue);
 	d := ruststream.internal_leased(state, s, id, lease);
 	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream.internal_seconds(s.lease))), d.lease + interval '1 us');
-	IF ruststream.internal_series_is_lost(state, s, d) OR ruststream.internal_operate(state, s, 'extend', d, extended) = 0 THEN
+	IF ruststream.internal_operate(state, s, 'extend', d, extended) = 0 OR d.series IS NOT NULL AND ruststream.internal_operate(state, s, 'overtaken', d) > 0 THEN
 		RAISE SQLSTATE '55R01' USING MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
 	END IF;
 	PERFORM ruststream.internal_flush_commit();
@@ -304,6 +304,7 @@ DECLARE
 	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
 	is_due boolean;
 BEGIN
+	CALL ruststream.internal_refuse_block('wait');
 	PERFORM ruststream.internal_require('timeout', timeout, interval '0');
 	LOOP
 		CALL ruststream.internal_end_transaction(false, 'read committed');

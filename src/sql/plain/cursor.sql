@@ -7,6 +7,9 @@
  *
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
+ * FIFO groups and partition keys take turns.  There may be a million that wait, and a few with due rows.  So a claim
+ * that has visited many in vain tries the recent ones, and leaves the remaining visits to the next claims.
+ *
  * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks, nine
  * of ten claims begin at the mark, which is the last finished row.
  */
@@ -23,7 +26,10 @@ DECLARE
 	has_failed boolean := (d.error).code IS NOT NULL;
 BEGIN
 	cursor.round := cursor.round - 1;
-	cursor.series := coalesce(d.series, cursor.series);
+	IF d.series IS NOT NULL THEN
+		cursor.series := CASE WHEN d.is_out_of_turn THEN cursor.series ELSE d.series END;
+		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
+	END IF;
 	cursor.streak := CASE WHEN d.outcome = 'ack' AND d.series IS NULL THEN coalesce(cursor.streak, 0) + 1 END;
 	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
 	IF has_failed AND d.outcome IN ('retry', 'unsettled') THEN
@@ -112,9 +118,21 @@ BEGIN
 			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
 		END IF;
 		-- Visiting all series again would reach the rows that the floor hides.
-		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9) AS d', s.id)
+		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
 			INTO state.deliveries USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
-				running, (cursor.floor).id IS NULL, busy, state.path;
+				running, (cursor.floor).id IS NULL, cursor.recent IS NOT NULL, busy, state.path;
+		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
+			cursor.series := (state.deliveries[1]).series;
+			EXECUTE format('SELECT array_agg(d) FROM (SELECT d FROM unnest($1) AS r, ruststream.internal_head_%s(r, $2, $3, $4, $5) AS d
+					WHERE d.id IS NOT NULL LIMIT $6) AS c', s.id)
+				INTO state.deliveries USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), skipped,
+					coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
+			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
+				state.deliveries[i].is_out_of_turn := true;
+			END LOOP;
+			cursor.recent := CASE WHEN state.deliveries IS NOT NULL THEN cursor.recent END;
+			CONTINUE WHEN state.deliveries IS NULL;
+		END IF;
 		EXIT WHEN state.deliveries IS NOT NULL;
 		IF (cursor.mark).id IS NOT NULL THEN
 			cursor.mark := NULL;

@@ -264,7 +264,7 @@ BEGIN
 	END LOOP;
 	IF locks_rows AND NOT state.is_idle THEN
 		state.row_limit := CASE WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
-			THEN cardinality(done) + 1 WHEN state.row_limit < 5000 THEN state.row_limit * 2 END;
+			THEN greatest(cardinality(done), 1) WHEN state.row_limit < 5000 THEN state.row_limit * 2 END;
 	END IF;
 	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 	RETURN state;
@@ -521,7 +521,8 @@ CREATE OR REPLACE FUNCTION ruststream.delivery()
 RETURNS ruststream.delivery
 LANGUAGE sql
 AS $$
-SELECT NULLIF(pg_catalog.current_setting('ruststream_session.delivery', true), '')::ruststream.delivery;
+SELECT CASE WHEN pg_catalog.current_setting('ruststream_session.delivery', true) OPERATOR(pg_catalog.<>) ''
+	THEN pg_catalog.current_setting('ruststream_session.delivery')::ruststream.delivery END;
 $$;
 
 -- Read only the attempt, because jsonb may refuse the headers.
@@ -529,5 +530,6 @@ CREATE OR REPLACE FUNCTION ruststream.attempt()
 RETURNS integer
 LANGUAGE sql
 AS $$
-SELECT NULLIF(pg_catalog.current_setting('ruststream_session.attempt', true), '')::integer;
+SELECT CASE WHEN pg_catalog.current_setting('ruststream_session.attempt', true) OPERATOR(pg_catalog.<>) ''
+	THEN pg_catalog.current_setting('ruststream_session.attempt')::integer END;
 $$;

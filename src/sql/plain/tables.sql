@@ -24,6 +24,7 @@ CREATE TYPE ruststream.internal_delivery AS (
 	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
 	answer ruststream.outcome,
 	error ruststream.internal_error,
+	is_out_of_turn boolean, -- its series was not the next one
 	outcome text -- how it was settled; 'lost', 'set_aside' or 'unsettled' if it was not
 );
 
@@ -45,7 +46,8 @@ CREATE TYPE ruststream.internal_cursor AS (
 	streak bigint,
 	claims bigint,
 	failed_retries bigint,
-	series text -- the FIFO group or partition key that had the last turn
+	series text, -- the FIFO group or partition key that had the last turn
+	recent text[]
 );
 
 -- What a CALL of drain or work remembers about a subscription between its transactions.

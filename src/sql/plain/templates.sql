@@ -48,6 +48,7 @@ DECLARE
 	after_id {id_type} := start.id;
 	taken integer := 0;
 	found_now integer;
+	levels integer := 0;
 BEGIN
 	{use_path}
 	LOOP
@@ -61,11 +62,17 @@ BEGIN
 			SELECT q.{priority} INTO level FROM {table} AS q WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;
 		END IF;]]
 		EXIT WHEN level IS NULL;
+		[[priority:
+		-- If many priorities have only rows that wait, one scan of these rows is cheaper.
+		levels := levels + 1;
+		IF levels = 100 THEN $template$ || format(r.template, 'AND q.{priority} >= level {due}') || $template$
+			EXIT;
+		END IF;]]
 		after_due := NULL;
 		after_id := NULL;
 	END LOOP;
 END$template$
-FROM level AS l;
+FROM level AS l, range AS r;
 $$;
 
 /*
@@ -134,6 +141,8 @@ $$;
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
  * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
  * transaction from the series that it has claimed already, so "running" lists these.
+ *
+ * With may_pause, stop after many series without a due row, and return the last of them in a row without an id.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_series_template()
 RETURNS text
@@ -151,10 +160,11 @@ DECLARE
 	taken integer := 0;
 	misses integer := 0;
 	has_wrapped boolean := false;
+	is_due boolean;
 BEGIN
 	{use_path}
 	[[!fifo:
-	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, busy, path) LOOP
+	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path) LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
 		IF candidate.series IS NULL THEN
@@ -174,7 +184,7 @@ BEGIN
 		RETURN;
 	END IF;]]
 	LOOP
-		SELECT q.{series} INTO series FROM {table} AS q WHERE {own_rows} AND q.{series} > series ORDER BY q.{series} LIMIT 1;
+		SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
 		IF series IS NULL THEN
 			[[!fifo:
 			-- The rows without a key have their turn after the last key.
@@ -188,11 +198,11 @@ BEGIN
 			END IF;]]
 			EXIT WHEN has_wrapped OR NOT may_wrap OR taken = max_rows;
 			has_wrapped := true;
-			SELECT q.{series} INTO series FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series} LIMIT 1;
+			SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
 		END IF;
 		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
 		CONTINUE WHEN concat(series) = ANY (tried);
-		candidate := ruststream.internal_head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path);
+		candidate := CASE WHEN is_due THEN ruststream.internal_head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
@@ -202,6 +212,11 @@ BEGIN
 		END IF;
 		-- There may be a million series that wait, so a claim that has a row gives up early.
 		EXIT WHEN taken = max_rows OR taken > 0 AND misses = 100;
+		IF may_pause AND misses = 100 THEN
+			candidate.series := concat(series);
+			RETURN NEXT candidate;
+			EXIT;
+		END IF;
 	END LOOP;
 END$template$::pg_catalog.text;
 $$;
@@ -397,9 +412,9 @@ DECLARE
 	-- No statement may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
 	-- needs a disabled node has a cost that would trigger it.
 	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
-		SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
+		SET enable_indexscan = on SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
 	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream.internal_position, last_series text,
-		running text[], may_wrap boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
+		running text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
@@ -412,8 +427,9 @@ DECLARE
 			NULL, [[row_lock: q.ctid]] [[!row_lock: NULL]], [[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
 				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]] ], NULL)]] [[!advisory_lock: NULL]],
-			NULL, NULL, NULL, NULL)::ruststream.internal_delivery'],
+			NULL, NULL, NULL, NULL, NULL)::ruststream.internal_delivery'],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
+		['head_is_due', '(true [[fifo: {due} OR q.{id} = ANY (skipped)]])'],
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
 		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]] [[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
 		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],

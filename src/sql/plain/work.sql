@@ -24,6 +24,20 @@ BEGIN
 	END IF;
 END $$;
 
+-- Raise the extension's error if our procedure "name" cannot commit.  Otherwise this COMMIT fails with another message.
+CREATE OR REPLACE PROCEDURE ruststream.internal_refuse_block(name text)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	COMMIT;
+EXCEPTION
+	WHEN invalid_transaction_termination THEN
+		IF SQLERRM OPERATOR(pg_catalog.=) 'invalid transaction termination' THEN
+			RAISE active_sql_transaction USING MESSAGE = pg_catalog.format('ruststream.%s cannot be called inside a transaction block', name),
+				HINT = 'CALL it outside of BEGIN .. COMMIT and functions.';
+		END IF;
+END $$;
+
 -- Return the state with which a CALL begins to deliver for a subscription.  work continues where its last CALL ended.
 CREATE OR REPLACE FUNCTION ruststream.internal_new_state(subscription_id integer, is_work boolean, path text)
 RETURNS ruststream.internal_state
@@ -168,8 +182,10 @@ CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries b
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	state ruststream.internal_state := ruststream.internal_begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
+	state ruststream.internal_state;
 BEGIN
+	CALL ruststream.internal_refuse_block('drain');
+	state := ruststream.internal_begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	LOOP
 		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		CONTINUE WHEN NOT state.is_idle;
@@ -256,6 +272,7 @@ DECLARE
 	id integer;
 	is_idle boolean;
 BEGIN
+	CALL ruststream.internal_refuse_block('work');
 	PERFORM ruststream.internal_require('duration', duration, interval '0'), ruststream.internal_check_caller('{}');
 	LOOP
 		CALL ruststream.internal_end_transaction(false, 'read committed');

@@ -48,6 +48,10 @@ sub start
 	my ($self, $scenario, $point) = @_;
 	my $steps = $STEPS{ $point // '' } // 'none';
 
+	# A step reports BEGIN after its snapshot was taken, but before it reads the row.
+	$steps = 'TAKE,COMMIT$' if $steps eq $STEPS{after_take} && $scenario->{isolation};
+	$steps = 'CLAIM 1,COMMIT,BEGIN,HANDLER$' if $steps eq $STEPS{after_claim_commit} && $scenario->{name} =~ /another has claimed since/;
+
 	$self->sql(<<"SQL");
 CREATE OR REPLACE FUNCTION ruststream.internal_trace(step text) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
