@@ -250,7 +250,7 @@ CREATE FUNCTION sleep(p jsonb, d ruststream.delivery) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO rs_hygiene.effect VALUES (d.id);
-	CREATE TEMP TABLE hygiene_sleep (id int);
+	CREATE TEMP TABLE IF NOT EXISTS hygiene_sleep (id int);
 	PERFORM pg_advisory_lock(9), set_config('work_mem', '9MB', false);
 	IF p->>'do' = 'sleep' THEN
 		PERFORM pg_sleep(1000);

@@ -73,7 +73,7 @@ sub regress_results
 sub isolation_results
 {
 	my ($output, $log) = @_;
-	my %sqlstate = reverse $log =~ /^(\w{5}) client backend ERROR:  (.*)$/mg;
+	my %sqlstate = reverse $log =~ /^(\w{5}) client backend ERROR:  (.*?)(?: at character \d+)?$/mg;
 
 	$output =~ s/^ERROR:  (.*)/ERROR $sqlstate{$1}/mg;
 	$output =~ s/^(?:\w+: (?:NOTICE|WARNING)|DETAIL|HINT):  .*\n//mg;
@@ -107,7 +107,6 @@ sub run_test
 	$input =~ s/^(?:CREATE EXTENSION.* ruststream|\\set (?:VERBOSITY|SHOW_CONTEXT)|\\pset format).*\n//mg;
 	# If a test catches an error and prints it, let it print only the SQLSTATE.
 	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
-	$input =~ s/\bSQLERRM\b/SQLSTATE/g;
 	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';
 	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression';
 	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)

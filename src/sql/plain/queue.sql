@@ -535,6 +535,8 @@ DECLARE
 	name text;
 BEGIN
 	PERFORM ruststream.internal_require('queue', queue), ruststream.internal_queue_found(queue);
+	-- Wait for running deliveries, because the table could be attached again in another form.
+	EXECUTE coalesce('LOCK ' || ruststream.internal_only(queue) || ' IN SHARE MODE', 'SELECT');
 	FOREACH name IN ARRAY ruststream.internal_delete_queue(queue) LOOP
 		RAISE NOTICE 'subscription "%" was deleted with its queue', name;
 	END LOOP;
