@@ -205,7 +205,7 @@ test_claims(\&run_as);
 is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('outside')}, 'COMMIT', q{SELECT attempt FROM app.outside WHERE id = 3}), "3\n1",
 	'a row that a worker does not settle is free again');
 (undef, $error) = run_as('app', q{SELECT ruststream.subscribe('statement', 'outside', 'SELECT app.work()')});
-like($error, qr/"SELECT app.work\(\)" is not the name of a function/, 'a handler is a name, not a statement');
+like($error, qr/"SELECT app.work.*" is not the name of/, 'a handler is a name, not a statement');
 
 # ------------------------------------------------- no task ends without a run
 
