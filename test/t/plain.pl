@@ -194,7 +194,7 @@ like($error, qr/\A[^\n]*function "app.handle\(app.jobs\)" does not exist/, 'a dr
 is(run_as('app', $waiting), '', 'a handler that is made again is called');
 
 (undef, $error) = run_as('app', insert('j'), 'BEGIN', q{CALL ruststream.drain('jobs')}, 'ROLLBACK');
-like($error, qr/invalid transaction termination/, 'a drain is refused in a transaction block');
+like($error, qr/cannot be called inside a transaction block/, 'a drain is refused in a transaction block');
 
 run_as('app', q{CALL ruststream.work('0 s')});
 is(run_as('app', $waiting), '', 'work delivers for the subscriptions of its role');
