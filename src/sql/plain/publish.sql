@@ -15,6 +15,8 @@ DECLARE
 	missing text;
 BEGIN
 	PERFORM ruststream.internal_require('queue', queue);
+	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.
+	PERFORM pg_relation_size(queue);
 	q := ruststream.internal_queue_found(queue);
 	payload_type := ruststream.internal_column_type(queue, q.payload_column);
 	SELECT a.argument INTO missing
@@ -49,9 +51,9 @@ BEGIN
 		headers := '{}';
 	END IF;
 	RETURN (
-		SELECT format('INSERT INTO %s AS q %s RETURNING q.%I::pg_catalog.text', queue,
+		SELECT format('INSERT INTO %s AS q %s RETURNING q.%I::pg_catalog.text, %s', queue,
 			coalesce('(' || string_agg(quote_ident(v.column_name), ', ') || ') VALUES (' || string_agg(quote_literal(v.value), ', ') || ')', 'DEFAULT VALUES'),
-			q.id_column)
+			q.id_column, ruststream.internal_is_named(queue))
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
@@ -76,9 +78,13 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	id pg_catalog.text;
+	is_queue boolean;
 BEGIN
 	-- The queue's triggers run with the caller's search path.
 	EXECUTE ruststream.internal_publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
-		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END) INTO id;
+		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END) INTO id, is_queue;
+	IF NOT is_queue THEN
+		RAISE serialization_failure USING MESSAGE = 'another table has taken the name of the queue', HINT = 'Repeat the transaction.';
+	END IF;
 	RETURN id;
 END $$;
