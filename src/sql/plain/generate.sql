@@ -45,7 +45,7 @@ BEGIN
 		END IF;
 	END LOOP;
 	kept := regexp_replace(kept, ' (=|<>|<=|>=|<|>|\+|-|\|\|) ', ' OPERATOR(pg_catalog.\1) ', 'g');
-	kept := regexp_replace(kept, E'([ (\t])([a-z_]+\\()', '\1pg_catalog.\2', 'g');
+	kept := regexp_replace(kept, E'(?<=[ (\t])[a-z_]+\\(', 'pg_catalog.\&', 'g');
 	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', '::pg_catalog.\1', 'g');
 	RETURN (SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
 		FROM unnest(string_to_array(replace(kept, '}', '{'), '{')) WITH ORDINALITY AS t (piece, n));

@@ -92,6 +92,8 @@ DECLARE
 	skipped {id_type}[] := skipped_ids;
 	aside {id_type}[] := aside_ids;
 	head {id_type};
+	is_due boolean;
+	level bigint;
 	run {id_type}[];
 	result ruststream.internal_delivery;
 BEGIN
@@ -100,8 +102,14 @@ BEGIN
 		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))]]
 		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
 	THEN
-		SELECT q.{id} INTO head FROM {table} AS q WHERE {own_rows} AND q.{series} = series [[!fifo: {due}]] AND q.{id} <> ALL (aside)
-			ORDER BY {order} LIMIT 1;
+		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]] FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
+		-- The head of a partition key is its first due row.  If the first row of a priority waits, all its rows do.
+		[[!fifo: [[priority:
+		WHILE NOT is_due LOOP
+			SELECT q.{id}, true {due}, q.{priority} INTO head, is_due, level FROM {table} AS q
+				WHERE {of_run} AND q.{priority} > COALESCE(level, '-9223372036854775808') ORDER BY {order} LIMIT 1;
+		END LOOP;]] ]]
+		head := CASE WHEN is_due THEN head END;
 	END IF;
 	[[lease:
 	-- No row of the series may have a live lease.  An expired one is revoked, unless its delivery is settling.
