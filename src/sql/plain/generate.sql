@@ -176,6 +176,7 @@ BEGIN
 		'subscription', s.id,
 		'name', quote_literal(s.name),
 		'queue', queue.relation::oid,
+		'is_schedule', queue.relation = 'ruststream.schedule'::regclass,
 		'table', ruststream.internal_only(queue.relation),
 		'row_type', queue.relation,
 		'is_named', ruststream.internal_is_named(queue.relation),

@@ -443,7 +443,9 @@ DECLARE
 		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
 		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (aside)'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
-		['this_row', '{is_named} AND q.{id} = id [[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]'],
+		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
+		['this_row', '{is_named} AND q.{id} = id [[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
+			[[is_schedule: AND EXISTS (SELECT FROM ruststream.subscription AS o WHERE o.id = {subscription})]]'],
 		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
 		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]] [[!processed_at: DELETE FROM {table} AS q]]'],
 		['count_attempt', '{attempt}=LEAST({counted}, {last_counted}) + 1'],
