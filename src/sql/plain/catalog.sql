@@ -49,7 +49,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT system_identifier FROM pg_control_system());
+	RETURN (pg_control_system()).system_identifier;
 EXCEPTION
 	WHEN insufficient_privilege THEN
 		RETURN 0;
@@ -62,8 +62,8 @@ LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
-		AND catalog = 'ruststream.subscription'::regclass
+	PERFORM FROM pg_database AS d WHERE d.oid = database AND d.datname = current_database();
+	RETURN FOUND AND catalog = 'ruststream.subscription'::regclass
 		AND (system_identifier = 0 OR ruststream.internal_system_identifier() IN (0, system_identifier));
 END $$;
 

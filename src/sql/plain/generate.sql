@@ -54,7 +54,7 @@ END $$;
 -- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
 CREATE OR REPLACE FUNCTION ruststream.internal_only(relation oid)
 RETURNS text
-LANGUAGE plpgsql STABLE
+LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
@@ -284,10 +284,13 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	owner name := ruststream.internal_owner();
+	settings text;
 BEGIN
 	s.paused := NULL;
 	s.set_aside := NULL;
-	RETURN encode(sha256(convert_to(concat(ruststream.version(), s, queue, s.queue::oid, owner,
+	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
+	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
+	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
@@ -296,7 +299,7 @@ BEGIN
 			FROM pg_class AS c WHERE c.oid = ANY (ARRAY[s.queue, s.dead_letter_table, s.source]::oid[])),
 		(SELECT (p.xmin, p.ctid, p.pronamespace::regnamespace, has_function_privilege(owner, p.oid, 'EXECUTE'),
 				has_schema_privilege(owner, p.pronamespace, 'USAGE'))
-			FROM pg_proc AS p WHERE p.oid = s.handler_oid)), 'UTF8')), 'hex');
+			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
 END $$;
 
 /*
@@ -307,6 +310,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_generate(name text)
 RETURNS ruststream.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	-- The lock keeps two sessions from replacing one function, and from generating outdated code.

@@ -5,11 +5,12 @@
 -- Return the column that has a role, or NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_role(queue ruststream.queue, role text)
 RETURNS name
-LANGUAGE sql IMMUTABLE
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT (to_jsonb(queue) ->> (role || '_column'))::name;
-$$;
+BEGIN
+	RETURN to_jsonb(queue) ->> (role || '_column');
+END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.internal_form(queue ruststream.queue)
 RETURNS ruststream.form
@@ -34,6 +35,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_has_index(
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
 	RETURN EXISTS (SELECT FROM pg_index AS i
@@ -56,6 +58,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_indexes(queue ruststream.queue, n
 RETURNS TABLE (number integer, statement text, is_present boolean)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	order_columns name[] := ARRAY[queue.priority_column, queue.retry_after_column, queue.id_column];
@@ -269,6 +272,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_check_queue(queue ruststream.queu
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
 	PERFORM ruststream.internal_check_description(queue);

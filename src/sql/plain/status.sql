@@ -58,17 +58,18 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	label text := ruststream.internal_only(s.queue);
 	due text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
 			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
 		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
 		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM ' || coalesce(ruststream.internal_only(s.dead_letter_table),
-			ruststream.internal_only(s.queue) || ' AS q WHERE q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
+			label || ' AS q WHERE q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
 				|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
 			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT') THEN ' LIMIT 10000) AS d)' END, 'NULL::bigint'),
 		due, CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
-		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), ruststream.internal_only(s.queue), ruststream.internal_own_rows(s, queue),
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream.internal_own_rows(s, queue),
 		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream.internal_claim_order(queue)));
 END $$;
 
@@ -87,8 +88,10 @@ LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '10 ms'
 SET enable_seqscan = off
+SET enable_bitmapscan = off
 SET enable_indexscan = on
 SET jit = off
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
