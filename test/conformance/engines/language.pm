@@ -67,12 +67,7 @@ sub applies
 	  && ($scenario->{at} // '') ne 'committed';
 }
 
-sub databases
-{
-	my ($self, $scenario) = @_;
-	return ('postgres', ($scenario->{isolation} // '') eq 'serializable' ? () : 'plain');
-}
-
+sub databases { return qw(postgres plain); }
 sub has_trace { return 0; }
 sub can_stop { return 1; }
 sub handler { return 'NULL'; }
