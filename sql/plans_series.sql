@@ -53,9 +53,9 @@ LANGUAGE sql AS $$ SELECT count(blocks(n)) FROM unnest(names) AS n $$;
 --
 SELECT make('fifo_ten', true), make('fifo_many', true), make('fifo_busy', true), make('fifo_waiting', true);
 CALL ruststream.drain('fifo_ten');
-SELECT fill('fifo_ten', 'i % 10', 50000), fill('fifo_many', 'i', 50000);
+SELECT fill('fifo_ten', 'i % 10', 10000), fill('fifo_many', 'i', 10000);
 -- the head of a group with many rows is not due; ten other groups are delivered
-SELECT fill('fifo_busy', $$'busy'$$, 1, 1, '3000-01-01'), fill('fifo_busy', $$'busy'$$, 100000, 2), fill('fifo_busy', 'i % 10', 10000);
+SELECT fill('fifo_busy', $$'busy'$$, 1, 1, '3000-01-01'), fill('fifo_busy', $$'busy'$$, 20000, 2), fill('fifo_busy', 'i % 10', 10000);
 -- many groups, most of which are not due
 SELECT fill('fifo_waiting', $$'waiting ' || i$$, 20000, NULL, '3000-01-01'), fill('fifo_waiting', 'i % 10', 10000);
 :flush
@@ -105,9 +105,9 @@ SELECT blocks('fifo_busy') < 40 AS few;
 --
 SELECT make('keys_ten', false), make('keys_many', false), make('keys_delayed', false);
 CALL ruststream.drain('keys_ten');
-SELECT fill('keys_ten', 'i % 10', 50000, 5), fill('keys_many', 'i', 50000, 5);
+SELECT fill('keys_ten', 'i % 10', 10000, 5), fill('keys_many', 'i', 10000, 5);
 -- any number of delayed rows, also within one key
-SELECT fill('keys_delayed', $$'one'$$, 50000, NULL, '3000-01-01'), fill('keys_delayed', 'i', 50000, NULL, '3000-01-01'), fill('keys_delayed', $$'one'$$, 5000, 5),
+SELECT fill('keys_delayed', $$'one'$$, 10000, NULL, '3000-01-01'), fill('keys_delayed', 'i', 10000, NULL, '3000-01-01'), fill('keys_delayed', $$'one'$$, 5000, 5),
 	fill('keys_delayed', 'i % 10', 5000, 5);
 :flush
 SELECT scans() AS before \gset

@@ -20,7 +20,7 @@ my $tester = dirname($ENV{PG_REGRESS}) . '/../isolation/isolationtester';
 
 my @files = $ENV{FILES} ? split ' ', $ENV{FILES}
   : long_run() ? map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
-  : qw(bad_rows.sql coalescing.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
+  : qw(odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
 
 # ------------------------------------------------------- the list of differences
 
@@ -47,11 +47,12 @@ is((slurp_file("$source/docs/plain-sql.md") =~ /^\| \| in this edition \|\n\| --
 
 # ---------------------------------------------------------------- the servers
 
-# Use the settings of pg_regress.  Some tests print unsorted rows, whose order autovacuum could change.
+# Use the settings of pg_regress.  Some tests print unsorted rows, whose order autovacuum could change.  Others raise
+# the planner's costs, so that it would compile each statement of the plain edition.
 local $ENV{PGTZ} = 'PST8PDT';
 local $ENV{PGDATESTYLE} = 'Postgres, MDY';
 local $ENV{PGOPTIONS} = '-c intervalstyle=postgres_verbose';
-my $conf = "autovacuum = off\nlog_statement = none\nlog_line_prefix = '%e %b '\nmax_connections = 30";
+my $conf = "autovacuum = off\njit = off\nlog_statement = none\nlog_line_prefix = '%e %b '\nmax_connections = 30";
 my @nodes = (new_node('extension', extension => 0, conf => $conf), new_node('plain', preload => 0, extension => 0, conf => $conf));
 $nodes[0]->safe_psql('template1', 'CREATE EXTENSION ruststream');
 $nodes[1]->safe_psql('template1', slurp_file("$source/ruststream.sql"));
