@@ -30,6 +30,8 @@ my %queues = (
 # -------------------------------------------------------- many batches and workers
 
 # The id of a row decides its outcome.  Some rows are retried once.
+my $rows = long_run() ? 2100 : 500;
+my $fifth = $rows / 5;
 ask('CREATE TABLE handled (queue text, id bigint, attempt integer, size integer)');
 foreach my $queue (sort keys %queues)
 {
@@ -53,20 +55,20 @@ foreach my $queue (sort keys %queues)
 {
 	# Publish in many transactions, some of them with several rows.
 	ask("INSERT INTO $queue (payload) SELECT NULL;" x 100);
-	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 2000)");
+	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(101, $rows)");
 }
 foreach my $queue (sort keys %queues)
 {
 	wait_for_empty($node, $queue, "$queue: every row ends");
-	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue' AND attempt = 1"), '2100|2100',
+	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue' AND attempt = 1"), "$rows|$rows",
 		"$queue: each row was handled once");
 	is(ask("SELECT count(*), count(DISTINCT id), min(attempt), max(attempt) FROM handled WHERE queue = '$queue' AND attempt > 1"),
-		'840|840|2|2', "$queue: rows that asked for a retry were handled twice");
-	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"), '420|420|420',
+		join('|', (2 * $fifth) x 2, 2, 2), "$queue: rows that asked for a retry were handled twice");
+	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"), "$fifth|$fifth|$fifth",
 		"$queue: rows that asked for it became dead letters");
 	cmp_ok(ask("SELECT max(size) FROM handled WHERE queue = '$queue'"), '==', 17, "$queue: the largest batch has 17 rows");
 	wait_for($node, "SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
-		  . " WHERE subscription = '$queue'", "$queue: the counters count rows, not batches", '2940|1680|420|420|420|0');
+		  . " WHERE subscription = '$queue'", "$queue: the counters count rows, not batches", join('|', map { $_ * $fifth } 7, 4, 1, 1, 1, 0));
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 

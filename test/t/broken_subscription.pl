@@ -353,7 +353,8 @@ as('app', q{CREATE FUNCTION app.other(job app.jobs) RETURNS void LANGUAGE sql AS
 	$$ INSERT INTO app.done (id, settings) VALUES (job.id, 'other') $$;
 	CREATE TABLE app.dead (LIKE app.jobs INCLUDING ALL);
 	TRUNCATE app.done});
-as('app', q{INSERT INTO app.jobs (payload) SELECT '{}' FROM generate_series(1, 20000)});
+my $tasks = long_run() ? 20000 : 4000;
+as('app', "INSERT INTO app.jobs (payload) SELECT '{}' FROM generate_series(1, $tasks)");
 for my $i (1 .. 10)
 {
 	as('app', q{SELECT ruststream.alter_subscription('app', workers => 2, handler => 'app.other')});
@@ -364,7 +365,7 @@ for my $i (1 .. 10)
 		reset => '{dead_letter,max_attempts}')});
 }
 wait_for_empty($node, 'app.jobs', 'all tasks end while the subscription is altered ten times');
-is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT id) FROM app.done'), '20000|20000',
+is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT id) FROM app.done'), "$tasks|$tasks",
 	'every task was delivered once');
 
 # Drop a queue while it has tasks.

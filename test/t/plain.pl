@@ -282,8 +282,30 @@ for my $form (qw(row_lock lease))
 		@work, done("held_$form"), 'SELECT count(*) FROM pg_cursors'), "1,2\n0", "$form: a handler's cursor WITH HOLD does not fail the commit");
 }
 
+# ----------------------------------------------------------------------- work
+
+run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE DATABASE lone OWNER lone');
+$database = 'lone';
+run_as('lone', 'CREATE SCHEMA lone', slurp_file($script));
+test_work(\&run_as);
+
+(undef, $error) = run_as('lone', q{CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'},
+	'CREATE TRIGGER skip BEFORE UPDATE ON bad_lease FOR EACH ROW EXECUTE FUNCTION skip()', q{SELECT ruststream.publish('bad_lease', '1')},
+	q{CALL ruststream.drain('lone bad_lease', 1)});
+like($error, qr/ERROR:  the claim of a row changed nothing/, 'a row is not delivered if a trigger has skipped its lease');
+$database = 'plain';
+
+# The short run has checked the remaining promises on the extension, or with the conformance suite.
+if (!long_run())
+{
+	done_testing();
+	exit;
+}
+
+# --------------------------------------------------------------- failing rows
+
 # Each CALL has time for only a part of the failing rows.  The last row is the only good one.
-my $failing = long_run() ? 20_000 : 30;
+my $failing = 20_000;
 run_as('app', $pause_all, queue('crowded', handler => q{IF task <> '0' THEN PERFORM pg_sleep(0.01) WHERE task::int <= 30; RAISE 'no'; END IF;}), 'TRUNCATE crowded',
 	'ALTER TABLE crowded DROP retry_after', q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true)},
 	q{SELECT ruststream.alter_subscription('crowded', retry_delay => '1 ms')},
@@ -404,17 +426,5 @@ is($error, '', 'a dropped queue can be made again');
 	'CREATE TABLE app.nested (id int PRIMARY KEY, attempt app.tries)',
 	q{SELECT ruststream.attach_queue('app.nested', 'id', attempt_column => 'attempt', delete_finished => true)});
 is($error, '', 'a column can have a domain over another domain');
-
-# ----------------------------------------------------------------------- work
-
-run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE DATABASE lone OWNER lone');
-$database = 'lone';
-run_as('lone', 'CREATE SCHEMA lone', slurp_file($script));
-test_work(\&run_as);
-
-(undef, $error) = run_as('lone', q{CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'},
-	'CREATE TRIGGER skip BEFORE UPDATE ON bad_lease FOR EACH ROW EXECUTE FUNCTION skip()', q{SELECT ruststream.publish('bad_lease', '1')},
-	q{CALL ruststream.drain('lone bad_lease', 1)});
-like($error, qr/ERROR:  the claim of a row changed nothing/, 'a row is not delivered if a trigger has skipped its lease');
 
 done_testing();

@@ -162,20 +162,21 @@ while_held('LOCK TABLE keeper.parted_2', 'status does not wait for a lock on a p
 
 # --------------------------------------------------------------- time limit
 
-# A prepared transaction keeps a snapshot, so deleted rows stay in the index.
-make_queue('gone');
-as('keeper', <<'SQL');
-ALTER TABLE keeper.gone SET (autovacuum_enabled = off);
-INSERT INTO keeper.gone (payload) SELECT '{}' FROM generate_series(1, 1000000);
-SQL
-$node->safe_psql('postgres', "BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'old'");
-is(status('gone', 'capped, ready > 0'), 't|t', 'status counts as many of a million rows as the time allows');
-as('keeper', 'DELETE FROM keeper.gone');
-is(status('gone', 'capped, ready'), 't|', 'status shows no number for a million deleted rows');
-my (undef, undef, $error) = $node->psql('postgres',
-	"SET statement_timeout = '1 ms'; SELECT count(*) FROM ruststream.status WHERE subscription = 'gone'");
-like($error, qr/canceling statement due to statement timeout/, 'statement_timeout can end a query of status');
-$node->safe_psql('postgres', "ROLLBACK PREPARED 'old'");
+if (long_run())
+{
+	# A prepared transaction keeps a snapshot, so deleted rows stay in the index.
+	make_queue('gone');
+	as('keeper', 'ALTER TABLE keeper.gone SET (autovacuum_enabled = off)');
+	as('keeper', q{INSERT INTO keeper.gone (payload) SELECT '{}' FROM generate_series(1, 1000000)});
+	$node->safe_psql('postgres', "BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'old'");
+	is(status('gone', 'capped, ready > 0'), 't|t', 'status counts as many of a million rows as the time allows');
+	as('keeper', 'DELETE FROM keeper.gone');
+	is(status('gone', 'capped, ready'), 't|', 'status shows no number for a million deleted rows');
+	my (undef, undef, $error) = $node->psql('postgres',
+		"SET statement_timeout = '1 ms'; SELECT count(*) FROM ruststream.status WHERE subscription = 'gone'");
+	like($error, qr/canceling statement due to statement timeout/, 'statement_timeout can end a query of status');
+	$node->safe_psql('postgres', "ROLLBACK PREPARED 'old'");
+}
 
 # ----------------------------------------------------- length of the history
 
