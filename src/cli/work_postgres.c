@@ -332,10 +332,12 @@ serve_all_functions(worker *me)
 		}
 		return is_done;
 	}
+	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
 	if (!run(me,
 			 "SELECT s.name FROM ruststream.subscriptions AS s"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
-			 " WHERE s.handler IS NOT NULL AND s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
+			 " WHERE s.handler IS NOT NULL AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
+			 " OR pg_catalog.to_regclass('ruststream.internal_memo') IS NOT NULL)"
 			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY 1",
 			 NULL))
 		return false;

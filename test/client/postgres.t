@@ -80,6 +80,7 @@ for my $form (qw(row_lock advisory_lock))
 	shows('SELECT max(n) FROM effect', 41, 'an idle worker finds a new task');
 	is(stop($worker), 0, 'SIGTERM stops it');
 }
+exits(1, qr/must not run as a superuser/, 'work', server()->url, '--drain') unless $ENV{TEMP_CONFIG};
 exits(4, qr/already has a handler/, 'work', $url, 's', '--exec', 'true');
 
 for my $case (['1h', '1|2', 'the running function finishes, and no other starts'], ['10ms', '0|3', 'the function is cancelled'])
