@@ -38,6 +38,16 @@ SELECT outcome FROM ruststream.rehearse('group', '1');
 DROP FUNCTION old_fail;
 SELECT outcome FROM ruststream.rehearse('group', '1');
 
+-- PL/pgSQL reserves these names, but SQL does not.
+CREATE TABLE loop (begin int PRIMARY KEY, execute pg_catalog.jsonb, by int, loop int, if json);
+CREATE INDEX ON loop (loop, begin);
+SELECT ruststream.attach_queue('loop', 'begin', payload_column => 'execute', attempt_column => 'by', partition_key_column => 'loop',
+	headers_column => 'if', lock_key => '{{{loop}}}', delete_finished => true);
+SELECT ruststream.subscribe('loop', 'loop', 'fail', workers => 0);
+INSERT INTO loop VALUES (1, '{}', 1, 1), (2, '{}', 1, NULL);
+CALL ruststream.drain('loop', 2);
+SELECT count(*) FROM loop;
+
 -- CET is also an abbreviation, but it means the zone with summer time.
 SELECT ruststream.internal_next_time('0 3 * * *', 'CET', '2030-07-01 00:00+00') = '2030-07-01 01:00+00' AS is_summer_time;
 SELECT ruststream.internal_next_time('0 3 * * *', 'CEST', now());

@@ -20,7 +20,7 @@ my $tester = dirname($ENV{PG_REGRESS}) . '/../isolation/isolationtester';
 
 my @files = $ENV{FILES} ? split ' ', $ENV{FILES}
   : long_run() ? map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
-  : qw(odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
+  : qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
 
 # ------------------------------------------------------- the list of differences
 

@@ -42,7 +42,7 @@ SET lock_timeout FROM CURRENT
 AS $install$
 DECLARE
 	installed integer[]; -- the numbers of the version
-	installing integer[] := string_to_array(substring('@VERSION@' FROM '\d+(?:\.\d+)*'), '.');
+	installing integer[] := string_to_array(substring('@VERSION@' FROM E'\\d+(?:\\.\\d+)*'), '.');
 	namespace oid := 'ruststream'::regnamespace;
 	old_objects oid[] := '{}';
 	old_routines tid[]; -- a routine gets a new place in pg_proc when it is replaced

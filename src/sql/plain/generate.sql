@@ -44,9 +44,9 @@ BEGIN
 			kept := kept || piece;
 		END IF;
 	END LOOP;
-	kept := regexp_replace(kept, ' (=|<>|<=|>=|<|>|\+|-|\|\|) ', ' OPERATOR(pg_catalog.\1) ', 'g');
-	kept := regexp_replace(kept, E'(?<=[ (\t])[a-z_]+\\(', 'pg_catalog.\&', 'g');
-	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', '::pg_catalog.\1', 'g');
+	kept := regexp_replace(kept, E' (=|<>|<=|>=|<|>|\\+|-|\\|\\|) ', E' OPERATOR(pg_catalog.\\1) ', 'g');
+	kept := regexp_replace(kept, E'(?<=[ (\t])[a-z_]+\\(', E'pg_catalog.\\&', 'g');
+	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', E'::pg_catalog.\\1', 'g');
 	RETURN (SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
 		FROM unnest(string_to_array(replace(kept, '}', '{'), '{')) WITH ORDINALITY AS t (piece, n));
 END $$;
@@ -160,11 +160,15 @@ BEGIN
 	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhastriggers OR c.relhasrules OR c.relkind = 'p') FROM pg_class AS c WHERE c.oid = queue);
 END $$;
 
--- Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.
+/*
+ * Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.  All names
+ * are quoted, because PL/pgSQL reserves more words than SQL.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_queue_parts(s ruststream.subscription, queue ruststream.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET quote_all_identifiers = on
 AS $$
 DECLARE
 	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
@@ -218,7 +222,7 @@ DECLARE
 	handler pg_proc := (SELECT p FROM pg_proc AS p WHERE p.oid = s.handler_oid);
 	wanted regtype := handler.proargtypes[0];
 	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
-	payload text := 'task.' || quote_ident(queue.payload_column);
+	payload text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
 	inputs integer := coalesce(cardinality(s.source_key), 1);
 	input text := CASE
 		WHEN s.source IS NOT NULL THEN (
@@ -232,6 +236,8 @@ DECLARE
 BEGIN
 	RETURN jsonb_build_object(
 		'handler', handler.pronamespace::regnamespace || '.' || quote_ident(handler.proname),
+		'handler_oid', handler.oid,
+		'handler_address', quote_literal((pg_identify_object_as_address('pg_proc'::regclass, handler.oid, 0)).object_names),
 		'handler_name', quote_literal((pg_identify_object('pg_proc'::regclass, handler.oid, 0)).identity),
 		'arguments', (SELECT string_agg(CASE
 				WHEN i > inputs AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
@@ -274,6 +280,18 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return a function whose default arguments make a call of this handler ambiguous, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_rival(handler oid)
+RETURNS regprocedure
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT min(p.oid) FROM pg_proc AS h JOIN pg_proc AS p USING (proname, pronamespace)
+		WHERE h.oid = handler AND h.pronargs BETWEEN p.pronargs - p.pronargdefaults AND p.pronargs - 1
+			AND (p.proargtypes::oid[])[:h.pronargs - 1] = (h.proargtypes::oid[])[:]);
+END $$;
+
 -- Return a text that changes with anything on which a subscription's check or functions depend.
 CREATE OR REPLACE FUNCTION ruststream.internal_fingerprint(s ruststream.subscription, queue ruststream.queue)
 RETURNS text
@@ -294,11 +312,13 @@ BEGIN
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
-				ARRAY(SELECT (a.xmin, a.ctid) FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
+				-- Only the types of users can be renamed.
+				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.atttypid >= 16384 THEN ruststream.internal_column_type(c.oid, a.attname) END)
+					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
 			FROM pg_class AS c WHERE c.oid = ANY (ARRAY[s.queue, s.dead_letter_table, s.source]::oid[])),
-		(SELECT (p.xmin, p.ctid, p.pronamespace::regnamespace, has_function_privilege(owner, p.oid, 'EXECUTE'),
-				has_schema_privilege(owner, p.pronamespace, 'USAGE'))
+		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
+				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream.internal_rival(p.oid))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
 END $$;
 
@@ -318,6 +338,8 @@ DECLARE
 	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
 	followed ruststream.subscription := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
 	parts jsonb;
+	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types change.
+	types oid[] := ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
 	function record;
 BEGIN
 	-- Keep the stored name, because a migration may rename the handler, create its successor, and then drop it.
@@ -330,7 +352,7 @@ BEGIN
 	FOR function IN SELECT * FROM ruststream.internal_templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
 		-- The table may have columns with the names of our variables.
 		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id), function.signature,
-			E'#variable_conflict use_variable\n' || ruststream.internal_fill(function.body, parts));
+			format(E'#variable_conflict use_variable\n-- column types: %s\n%s', types, ruststream.internal_fill(function.body, parts)));
 	END LOOP;
 	IF s.source IS NOT NULL THEN
 		PERFORM ruststream.internal_follow(s);

@@ -310,7 +310,7 @@ DECLARE
 	pieces text[] := '{}';
 	type regtype;
 BEGIN
-	FOR piece IN SELECT m[1] FROM regexp_matches(queue.lock_key, '\{\{|\}\}|\{[^{}]*\}|[^{}]+|[{}]', 'g')
+	FOR piece IN SELECT m[1] FROM regexp_matches(queue.lock_key, E'\\{\\{|\\}\\}|\\{[^{}]*\\}|[^{}]+|[{}]', 'g')
 		WITH ORDINALITY AS r (m, n) ORDER BY r.n
 	LOOP
 		IF piece IN ('{', '}', '{}') THEN

@@ -65,8 +65,8 @@ DECLARE
 	result bigint := 0;
 	problem text;
 BEGIN
-	WHILE part[3] ~ '\S' AND problem IS NULL LOOP
-		part := regexp_match(part[3], '^\s*([0-9]*)\s*([^\s0-9]*)(.*)$');
+	WHILE part[3] ~ E'\\S' AND problem IS NULL LOOP
+		part := regexp_match(part[3], E'^\\s*([0-9]*)\\s*([^\\s0-9]*)(.*)$');
 		unit := CASE
 			WHEN lower(part[2]) IN ('s', 'sec', 'second', 'seconds') THEN 1
 			WHEN lower(part[2]) IN ('min', 'mins', 'minute', 'minutes') THEN 60
@@ -223,14 +223,14 @@ BEGIN
 	-- AT TIME ZONE would take a name such as CET for an abbreviation, which has no summer time.
 	PERFORM set_config('TimeZone', time_zone, true);
 	day := after::date - 1;
-	IF schedule ~* '^\s*[0-9]+\s*[a-z]' THEN
+	IF schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
 		length := ruststream.internal_read_interval(schedule, general_problem);
 		RETURN to_timestamp((floor(extract(epoch FROM after) / length) + 1) * length);
 	END IF;
 	fields := regexp_split_to_array(btrim(CASE lower(btrim(schedule))
 		WHEN '@yearly' THEN '0 0 1 1 *' WHEN '@annually' THEN '0 0 1 1 *' WHEN '@monthly' THEN '0 0 1 * *'
 		WHEN '@weekly' THEN '0 0 * * 0' WHEN '@daily' THEN '0 0 * * *' WHEN '@midnight' THEN '0 0 * * *'
-		WHEN '@hourly' THEN '0 * * * *' ELSE schedule END, E' \t\n'), '\s+');
+		WHEN '@hourly' THEN '0 * * * *' ELSE schedule END, E' \t\n'), E'\\s+');
 	problem := CASE
 		WHEN fields[1] LIKE '@%' THEN 'The names are @yearly, @monthly, @weekly, @daily and @hourly.'
 		WHEN cardinality(fields) <> 5 THEN general_problem END;

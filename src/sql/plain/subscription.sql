@@ -371,6 +371,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	owner name := ruststream.internal_owner();
+	rival regprocedure := ruststream.internal_rival(s.handler_oid);
 	missing record;
 BEGIN
 	PERFORM ruststream.internal_check_queue(queue);
@@ -401,6 +402,10 @@ BEGIN
 			MESSAGE = format('function %s cannot be a handler of queue %s', s.handler, s.queue),
 			DETAIL = ruststream.internal_handler_problem(s.handler_oid, s, queue),
 			HINT = 'Name another handler with ruststream.alter_subscription(.., handler => ..).';
+	ELSIF rival IS NOT NULL THEN
+		RAISE ambiguous_function USING
+			MESSAGE = format('a call of the handler %s could also mean %s', s.handler_oid::regprocedure, rival),
+			HINT = 'Drop or rename one of the two functions.';
 	END IF;
 	FOR missing IN
 		SELECT format('role "%s" lacks the privilege to %s on table %s', owner, v.privilege, v.relation) AS problem,

@@ -363,6 +363,10 @@ BEGIN
 		IF traces THEN
 			PERFORM ruststream.internal_trace('HANDLER');
 		END IF;
+		-- No lock keeps the handler's name.  After a transient failure, the next step generates this function again.
+		IF ((pg_identify_object_as_address('pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE THEN
+			RAISE serialization_failure USING MESSAGE='the handler was renamed or dropped';
+		END IF;
 		[[source:
 		PERFORM set_config('ruststream_session.key_{subscription}', concat('=', task.key), true);
 		-- A row without a key is a backfill task.

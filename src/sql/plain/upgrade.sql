@@ -3,7 +3,7 @@
  * Prepare an existing installation for the files that follow, which replace its routines and views.
  */
 ELSE
-	installed := string_to_array(substring(ruststream.version() FROM '\d+(?:\.\d+)*'), '.');
+	installed := string_to_array(substring(ruststream.version() FROM E'\\d+(?:\\.\\d+)*'), '.');
 	IF installed > installing THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('ruststream %s is installed, which is newer than this file''s version @VERSION@', ruststream.version()),

@@ -38,7 +38,7 @@ RETURNS boolean
 LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* '^\s*call\s+ruststream\.(work|drain)')
+SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream\\.(work|drain)')
 	OR EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = holder AND l.locktype = 'advisory' AND l.objsubid = 1
 		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended('ruststream.claim', 0));
 $$;

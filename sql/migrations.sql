@@ -1,0 +1,58 @@
+-- Migrations in a session that has delivered before, and so has plans for the old definitions.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+RESET client_min_messages;
+CREATE SCHEMA rs_migrations;
+SET search_path = rs_migrations;
+
+CREATE TABLE given (n serial, payload text);
+CREATE FUNCTION note(jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO given (payload) VALUES ($1)';
+
+-- Columns get other types.
+CREATE TABLE tasks (id int PRIMARY KEY, payload json, headers json);
+SELECT ruststream.attach_queue('tasks', 'id', payload_column => 'payload', headers_column => 'headers', delete_finished => true);
+SELECT ruststream.subscribe('tasks', 'tasks', 'note', workers => 0, on_decode_error => 'discard');
+INSERT INTO tasks VALUES (1, '"before"');
+CALL ruststream.drain('tasks');
+ALTER TABLE tasks ALTER payload TYPE jsonb, ALTER headers TYPE jsonb;
+INSERT INTO tasks VALUES (2, '"new payload type"');
+CALL ruststream.drain('tasks');
+ALTER TABLE tasks ALTER id TYPE bigint;
+INSERT INTO tasks VALUES (3, '"new id type"');
+CALL ruststream.drain('tasks');
+
+-- The payload's type gets another name.
+CREATE TYPE mood AS ENUM ('calm', 'glad');
+CREATE TABLE moods (id int PRIMARY KEY, payload mood);
+CREATE FUNCTION feel(mood) RETURNS void LANGUAGE sql AS 'INSERT INTO given (payload) VALUES ($1)';
+SELECT ruststream.attach_queue('moods', 'id', payload_column => 'payload', delete_finished => true);
+SELECT ruststream.subscribe('moods', 'moods', 'feel', workers => 0, on_decode_error => 'discard');
+INSERT INTO moods VALUES (1, 'calm');
+ALTER TYPE mood RENAME TO temper;
+CALL ruststream.drain('moods');
+SELECT ruststream.unsubscribe('moods');
+SELECT ruststream.subscribe('moods', 'moods', NULL);
+INSERT INTO moods VALUES (2, 'glad');
+ALTER TYPE temper RENAME TO mood;
+BEGIN;
+SELECT payload, ruststream.settle('moods', id) FROM ruststream.claim('moods');
+COMMIT;
+
+-- The handler gets another name between two deliveries of one commit, and another function takes its name.
+CREATE FUNCTION swap(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM note(payload);
+	IF payload = '"swap"' THEN
+		ALTER FUNCTION swap RENAME TO swapped;
+		CREATE FUNCTION swap(jsonb) RETURNS void LANGUAGE sql AS '';
+	END IF;
+END $$;
+SELECT ruststream.alter_subscription('tasks', handler => 'swap', deliveries_per_commit => 2, max_commit_wait => '1 min');
+INSERT INTO tasks VALUES (4, '"swap"'), (5, '"after the swap"');
+CALL ruststream.drain('tasks');
+
+SELECT payload FROM given ORDER BY n;
+
+SET client_min_messages = error;
+DROP SCHEMA rs_migrations CASCADE;
