@@ -333,6 +333,15 @@ SELECT string_agg(did, ', ' ORDER BY n) FROM effect;
 SELECT count(*) FROM told;
 SELECT id, sqlstate FROM failures();
 TRUNCATE effect;
+-- a transient failure is recognized behind such a row
+CREATE SEQUENCE calls;
+CREATE FUNCTION once_transient(told[], ruststream.delivery[]) RETURNS void
+LANGUAGE plpgsql AS $$ BEGIN IF nextval('rs_batch.calls') = 1 THEN RAISE serialization_failure; END IF; END $$;
+SELECT ruststream.alter_subscription('t', handler => 'once_transient', on_error => 'discard');
+INSERT INTO told (id, headers) VALUES (6, '{"a": "\u0000"}'), (7, NULL);
+CALL ruststream.drain('t');
+SELECT last_value FROM calls;
+SELECT id, sqlstate FROM failures();
 
 -- groups: a batch has rows of one group, and dead letters go to another group -----------
 

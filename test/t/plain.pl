@@ -11,7 +11,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('plain', preload => 0, extension => 0);
+my $node = new_node('plain', preload => 0, extension => 0, conf => 'max_prepared_transactions = 1');
 my $database = 'plain';
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 my $source = source_dir();
@@ -333,6 +333,37 @@ for my $step ('UPDATE', 'DELETE')
 # A RESET can time out, too.
 is(run_as('app', q{INSERT INTO cancelled (payload) SELECT '3' FROM generate_series(1, 100)}, (map { ("SET statement_timeout = $_", $work) } 10 .. 19),
 	('RESET statement_timeout') x 3, $locks, $pause_all), '0', 'neither do timeouts at other moments');
+
+is(run_as('app', queue('prepared', queue => q{, 'advisory_lock', lock_key => 'p{id}'}),
+	'BEGIN', q{DO $$ BEGIN PERFORM pg_advisory_xact_lock(hashtextextended('p1', 0)); END $$}, q{PREPARE TRANSACTION 'p'},
+	q{CALL ruststream.drain('prepared')}, q{ROLLBACK PREPARED 'p'}, done('prepared')), '2', 'claims skip the key that a prepared transaction holds');
+
+# Managed servers change this default when their disk is full.
+(undef, $error) = run_as('app', <<'SQL', q{CALL ruststream.drain('prepared')}, 'RESET default_transaction_read_only', $pause_all);
+CREATE FUNCTION read_only() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN SET default_transaction_read_only = on; RETURN NULL; END';
+CREATE TRIGGER read_only AFTER DELETE ON prepared EXECUTE FUNCTION read_only()
+SQL
+like($error, qr/ERROR: .* read-only transaction/, 'a CALL ends if it cannot release its keys');
+
+is(run_as('app', queue('contended', queue => q{, 'lease'}), <<'SQL', $work, q{SELECT transient > 0 FROM ruststream.stat_subscription WHERE subscription = 'contended'}, $pause_all),
+CREATE FUNCTION contend() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE serialization_failure; END';
+CREATE TRIGGER contend AFTER UPDATE ON contended EXECUTE FUNCTION contend()
+SQL
+	't', 'a turn ends although each claim has a transient failure');
+
+# The first CALL leaves a cursor with an id that does not fit the new type.
+is(run_as('app', queue('retyped', settings => q{, on_error => 'retry', retry_delay => '1 h'}, handler => q{ASSERT task = '3';}), $work, 'TRUNCATE retyped',
+	'ALTER TABLE retyped ALTER id DROP IDENTITY', 'ALTER TABLE retyped ALTER id TYPE uuid USING NULL', q{INSERT INTO retyped (id, payload) VALUES (gen_random_uuid(), '3')},
+	$work, $work, done('retyped'), $pause_all), '3', 'work forgets the skipped rows of a table whose id has another type now');
+
+run_as('app', queue('overloaded'), q{CREATE FUNCTION overloaded(jsonb, int DEFAULT 0) RETURNS void LANGUAGE sql AS ''}, $work);
+is(run_as('app', state_of('overloaded'), 'SELECT max(attempt) FROM overloaded', 'DROP FUNCTION overloaded(jsonb, int)', q{CALL ruststream.drain('overloaded')},
+	done('overloaded'), $pause_all), "broken\n1\n1,2", 'a handler whose call is ambiguous uses up no attempts');
+
+(undef, $error) = run_as('app', 'SET standard_conforming_strings = off', 'SET client_min_messages = error', slurp_file($script),
+	queue('escapes', queue => q{, 'advisory_lock', lock_key => '{id}'}), q{CALL ruststream.drain('escapes')},
+	q{CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.schedule('tick', '5 minutes', 'tick'), ruststream.unschedule('tick')}, $pause_all);
+is($error . run_as('app', done('escapes')), '1,2', 'the edition works without standard_conforming_strings');
 
 # The histories are nearly full.  Then the subscriptions fail in turns.
 is(run_as('app', (map { queue($_, settings => q{, on_error => 'discard'}, handler => q{RAISE 'no';}) } qw(ping pong)), <<'SQL'), "1000\n1000", 'each history is bounded');

@@ -192,6 +192,10 @@ BEGIN
 			call := ruststream.internal_handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
 			error := d.error;
+			-- In a batch, the first rows may not have reached the handler.
+			IF s.batch_size IS NOT NULL THEN
+				error := (SELECT c.error FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL ORDER BY c.cause = 'error' DESC LIMIT 1);
+			END IF;
 			-- An earlier handler has changed this row, so the next claim must read it again.
 			EXIT WHEN locks_rows AND d.cause = 'lost' AND s.batch_size IS NULL;
 			IF error.code IS NOT NULL THEN
@@ -502,6 +506,7 @@ EXCEPTION
 			state.is_idle := true;
 			RETURN state;
 		ELSIF ruststream.internal_is_transient(error) AND state.step IN ('claim', 'take') THEN
+			state.has_claimed := true;
 			state.events := state.events || 'transient'::text;
 			state.transients := coalesce(state.transients, '{}') || jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
 			IF state.transients ->> '' = '0' THEN
@@ -512,6 +517,10 @@ EXCEPTION
 		END IF;
 		IF state.step <> 'handle' THEN
 			state.deliveries := NULL;
+		END IF;
+		-- The same error could come again and again.  The reservation expires anyway.
+		IF state.step = 'unlock' THEN
+			state.reserved_until := NULL;
 		END IF;
 		state.level := 'read committed';
 		RETURN ruststream.internal_release(state);

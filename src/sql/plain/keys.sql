@@ -22,7 +22,7 @@ BEGIN
 		WHERE r.until > clock_timestamp() AND r.pid <> pg_backend_pid() AND EXISTS (SELECT FROM pg_stat_get_activity(r.pid)));
 END $$;
 
--- Return the keys that other sessions have locked or reserved.
+-- Return the keys that other sessions or prepared transactions have locked or reserved.
 CREATE OR REPLACE FUNCTION ruststream.internal_busy_keys(s ruststream.subscription)
 RETURNS bigint[]
 LANGUAGE plpgsql
@@ -31,7 +31,7 @@ AS $$
 BEGIN
 	RETURN ruststream.internal_reserved_keys() || ARRAY(
 		SELECT (l.classid::bigint << 32) | l.objid::bigint FROM pg_locks AS l
-		WHERE s.queue <> 'ruststream.schedule'::regclass AND l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.pid <> pg_backend_pid()
+		WHERE s.queue <> 'ruststream.schedule'::regclass AND l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.pid IS DISTINCT FROM pg_backend_pid()
 			AND l.database = s.database);
 END $$;
 

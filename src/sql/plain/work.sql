@@ -78,6 +78,10 @@ BEGIN
 		-- If this caller is refused, other roles can still deliver.
 		PERFORM ruststream.internal_remember(id, 'problem', problem)
 			WHERE problem IS DISTINCT FROM ruststream.internal_recall(id, 'problem') AND problem NOT LIKE '%must not run as a superuser';
+		-- The cursor may be the cause, if its ids or keys do not fit the types of their columns any more.
+		PERFORM ruststream.internal_remember(id, 'cursor', NULL);
+		cursor := NULL;
+		state.cursor := NULL;
 		state.broken_at := clock_timestamp();
 		state.error := NULL;
 	ELSIF problem IS NULL AND state.has_claimed AND ruststream.internal_recall(id, 'problem') IS NOT NULL THEN
