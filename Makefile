@@ -12,11 +12,11 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 
 # The SQL scripts are concatenations of files in src/sql.  A file can use the objects of earlier files.
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
-SQL_TABLES = $(call sql_files,shared,schema tables)
+SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy headers)
-SQL_AFTER = $(call sql_files,shared,publish schedule views dump)
+SQL_AFTER = $(call sql_files,shared,publish schedule change_log source change_run change_wait views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
-	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/shared/comments.sql $(call sql_files,extension,privileges end)
+	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/shared/comments.sql $(call sql_files,extension,change_gate privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription change templates generate keys \
 	cursor settle deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) \
 	src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql

@@ -66,10 +66,9 @@ typedef struct RsQueue
 /* The first argument of a handler. */
 typedef enum RsHandlerInput
 {
-	RS_INPUT_ROW,     /* the row, as the table's composite type */
-	RS_INPUT_ROWS,    /* the rows of a batch, as an array of that type */
-	RS_INPUT_PAYLOAD, /* the payload, decoded */
-	RS_INPUT_KEY      /* on_change: the columns of the key, each an argument */
+	RS_INPUT_ROW,    /* the row, as the table's composite type */
+	RS_INPUT_ROWS,   /* the rows of a batch, as an array of that type */
+	RS_INPUT_PAYLOAD /* the payload, decoded */
 } RsHandlerInput;
 
 typedef struct RsHandler
@@ -78,9 +77,7 @@ typedef struct RsHandler
 	Oid function; /* InvalidOid: no handler, because workers outside the server claim the rows */
 	RsHandlerInput input;
 	Oid input_type;
-	bool takes_nothing; /* the handler of a schedule can have no argument */
-	int key_count;      /* RS_INPUT_KEY: the number of key arguments; key_type has their types */
-	Oid key_type[INDEX_MAX_KEYS];
+	bool takes_nothing;    /* the handler of a schedule can have no argument */
 	bool takes_delivery;   /* it takes a ruststream.delivery after the input */
 	bool takes_deliveries; /* it takes an array of them, one for each row of a batch */
 	bool is_procedure;     /* it can COMMIT, so it is not transactional */
@@ -118,12 +115,11 @@ typedef struct RsSubscription
 	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */
 	int64 max_commit_wait;     /* microseconds */
 	char *search_path;         /* for the handler; NULL: the session's */
-	Oid source;                /* on_change: the table whose changes are handled, or InvalidOid */
-	int key_count;             /* the number of key columns in source; key_type has their types */
-	Oid *key_type;
-	int set_aside_count;   /* the number of rows that are never claimed (give_up.c) */
-	Datum *set_aside;      /* their ids */
-	Datum set_aside_array; /* the same as an array; not set if there are none */
+	bool has_runs;             /* it was made by on_change, and has runs instead of deliveries */
+	List *sources;             /* the OIDs of the tables that it follows */
+	int set_aside_count;       /* the number of rows that are never claimed (give_up.c) */
+	Datum *set_aside;          /* their ids */
+	Datum set_aside_array;     /* the same as an array; not set if there are none */
 } RsSubscription;
 
 /* --------------------------------------------------------------- deliveries */
@@ -199,8 +195,7 @@ typedef struct RsDelivery
 	/* The handler's arguments.  They last until the next call (delivery/handler.c). */
 	struct
 	{
-		Datum input;       /* row.input in the type that the handler takes */
-		Datum *key_values; /* RS_INPUT_KEY: the columns of the key */
+		Datum input; /* row.input in the type that the handler takes */
 	} decoded;
 
 	/* How the handler's call has ended (delivery/handle.c). */

@@ -622,5 +622,9 @@ rs_queue_row_of(Oid relid)
 void
 rs_queue_load(Oid relid, RsQueue *queue)
 {
+	if (relid == rs_objects(false)->change)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("table ruststream.change is not a queue of tasks"),
+				errhint("Use ruststream.refresh to have keys handled again."));
 	rs_queue_bind(rs_queue_row_of(relid), queue);
 }

@@ -25,6 +25,7 @@
 #include "catalog/namespace.h"
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
+#include "catalog/pg_collation.h"
 #include "catalog/pg_extension.h"
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
@@ -33,6 +34,7 @@
 #include "utils/acl.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
+#include "utils/catcache.h"
 #include "utils/fmgroids.h"
 #include "utils/hsearch.h"
 #include "utils/inval.h"
@@ -127,6 +129,8 @@ find_objects(RsObjects *objects)
 	objects->subscription = get_relname_relid("subscription", objects->schema);
 	objects->failure_history = get_relname_relid("failure_history", objects->schema);
 	objects->schedule = get_relname_relid("schedule", objects->schema);
+	objects->source = get_relname_relid("source", objects->schema);
+	objects->change = get_relname_relid("change", objects->schema);
 	objects->outcome_type = find_type("outcome", objects->schema);
 	objects->delivery_type = find_type("delivery", objects->schema);
 	objects->owner = rs_relation_owner(objects->subscription);
@@ -157,6 +161,7 @@ rs_objects(bool missing_ok)
 	}
 	rs_watch_relation(found.queue);
 	rs_watch_relation(found.subscription);
+	rs_watch_relation(found.source);
 	objects = found;
 	/* If something has changed during the search, the next call searches again. */
 	objects_generation = before;
@@ -295,6 +300,18 @@ rs_subscription_row_for_writer(const char *name)
 		find_rows(catalog, 0, RS_SUBSCRIPTION_NAME, F_TEXTEQ, CStringGetTextDatum(name)));
 }
 
+List *
+rs_source_rows(int32 subscription_id)
+{
+	Oid catalog = get_relname_relid("source", get_namespace_oid("ruststream", true));
+
+	if (!OidIsValid(catalog))
+		return NIL;
+	rs_watch_relation(catalog);
+	return find_rows(catalog, 0, RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ,
+					 Int32GetDatum(subscription_id));
+}
+
 RsRow *
 rs_subscription_row_by_id(int32 id)
 {
@@ -378,6 +395,43 @@ rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values, const 
 
 	rs_become_again(&caller);
 	return processed;
+}
+
+Oid
+rs_own_function(const char *name)
+{
+	CatCList *list = SearchSysCacheList1(PROCNAMEARGSNSP, CStringGetDatum(name));
+	Oid function = InvalidOid;
+
+	for (int i = 0; i < list->n_members; i++)
+	{
+		Form_pg_proc proc = (Form_pg_proc) GETSTRUCT(&list->members[i]->tuple);
+
+		if (proc->pronamespace == rs_objects(false)->schema &&
+			proc->proowner == rs_objects(false)->owner)
+			function = proc->oid;
+	}
+	ReleaseSysCacheList(list);
+	if (!OidIsValid(function))
+		refuse_other_version();
+	return function;
+}
+
+NullableDatum
+rs_call_own(const char *name, int count, const NullableDatum *arguments)
+{
+	FunctionCallInfo call = palloc(SizeForFunctionCallInfo(count));
+	FmgrInfo *function = palloc(sizeof(FmgrInfo));
+	Datum result;
+
+	fmgr_info(rs_own_function(name), function);
+	InitFunctionCallInfoData(*call, function, count, DEFAULT_COLLATION_OID, NULL, NULL);
+	for (int i = 0; i < count; i++)
+		call->args[i] = arguments[i];
+	PushActiveSnapshot(GetTransactionSnapshot());
+	result = FunctionCallInvoke(call);
+	PopActiveSnapshot();
+	return (NullableDatum){result, call->isnull};
 }
 
 /* Write a row by an INSERT or UPDATE, in which $1, $2, .. are the values of the columns. */

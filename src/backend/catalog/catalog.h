@@ -78,14 +78,23 @@ enum
 	RS_SUBSCRIPTION_SEARCH_PATH,
 	RS_SUBSCRIPTION_SET_ASIDE,
 	RS_SUBSCRIPTION_COALESCING,
-	RS_SUBSCRIPTION_SOURCE,
-	RS_SUBSCRIPTION_SOURCE_KEY,
-	RS_SUBSCRIPTION_SOURCE_KEY_NUMBERS,
-	RS_SUBSCRIPTION_SOURCE_COLUMNS,
-	RS_SUBSCRIPTION_SOURCE_COLUMN_NUMBERS,
-	RS_SUBSCRIPTION_SOURCE_BACKFILL,
+	RS_SUBSCRIPTION_MIN_INTERVAL,
+	RS_SUBSCRIPTION_SETTINGS,
 	RS_SUBSCRIPTION_CATALOG,
 	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_CATALOG
+};
+
+/* The first columns of ruststream.source. */
+enum
+{
+	RS_SOURCE_ID = 1,
+	RS_SOURCE_SUBSCRIPTION_ID,
+	RS_SOURCE_RELATION,
+	RS_SOURCE_KEY_QUERY,
+	RS_SOURCE_RECORDED,
+	RS_SOURCE_RECORDED_NUMBERS,
+	RS_SOURCE_WATCHED,
+	RS_SOURCE_WATCHED_NUMBERS
 };
 
 #define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
@@ -134,6 +143,8 @@ typedef struct RsObjects
 	Oid subscription;
 	Oid failure_history;
 	Oid schedule; /* the queue of the schedules */
+	Oid source;
+	Oid change; /* the log, which stands in for the queue of a subscription of on_change */
 	Oid outcome_type;
 	Oid delivery_type;
 } RsObjects;
@@ -183,6 +194,9 @@ extern RsRow *rs_subscription_row_by_id(int32 id);
  */
 extern RsRow *rs_subscription_row_for_writer(const char *name);
 
+/* Return the rows of ruststream.source that belong to a subscription, in the same way. */
+extern List *rs_source_rows(int32 subscription_id);
+
 /*
  * Return true if this subscription was made in another database or on another server, or was
  * restored from a dump.  The OIDs and column numbers in its row are then not valid.
@@ -210,6 +224,12 @@ extern void rs_catalog_insert(Oid catalog, const RsRow *row);
 extern void rs_catalog_update(Oid catalog, const RsRow *row);
 extern uint64 rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values,
 								 const char *nulls);
+
+/* Call one of our SQL functions, whose name must be unique, as the current user. */
+extern NullableDatum rs_call_own(const char *name, int count, const NullableDatum *arguments);
+
+/* Return the OID of such a function. */
+extern Oid rs_own_function(const char *name);
 
 /* From now on, changes of this relation also change rs_catalog_generation. */
 extern void rs_watch_relation(Oid relid);
@@ -288,9 +308,8 @@ typedef struct RsHandlerUse
 {
 	const RsQueue *queue;
 	bool transactional;
-	bool batch;    /* the handler takes a batch, so it is not transactional */
-	int key_count; /* on_change: the number of key arguments; 0: the input is a row or payload */
-	const Oid *key_type;
+	bool batch;      /* the handler takes a batch, so it is not transactional */
+	bool takes_keys; /* it is the function of a subscription of on_change */
 } RsHandlerUse;
 
 /*
@@ -444,33 +463,6 @@ extern void rs_execute_as_caller(const char *sql);
  * without waiting, and returns true if another session holds a conflicting lock.
  */
 extern bool rs_update_runs_code(Relation relation, const char *column);
-
-/* --------------------------------------------------------------- recorder.c */
-
-/* Records the changes of a table, or of one of its partitions, for a subscription. */
-typedef struct RsRecorder
-{
-	int32 subscription;
-	Oid queue;
-	Oid sequence; /* the sequence of the queue's ids */
-	int key_count;
-	AttrNumber key[INDEX_MAX_KEYS];
-	Oid key_type[INDEX_MAX_KEYS];
-	FmgrInfo key_output[INDEX_MAX_KEYS];
-
-	/*
-	 * An update is recorded if it changes the key or one of these columns.  Dropped columns are 0.
-	 */
-	bool every_column;
-	int column_count;
-	AttrNumber *columns;
-} RsRecorder;
-
-/*
- * Fill in a recorder from the row of a subscription that has a source, in the current context.
- * Return false if a column of the key was dropped.
- */
-extern bool rs_recorder_bind(const RsRow *row, Oid relid, RsRecorder *recorder);
 
 /* ---------------------------------------------------------------- remedy.c */
 

@@ -15,7 +15,6 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
 #include "funcapi.h"
-#include "parser/parse_coerce.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
@@ -101,25 +100,29 @@ examine_batch_input(Oid type, const RsQueue *queue)
 }
 
 /*
- * Return the problem with the arguments that receive a key, or NULL if they fit.  The type of each
- * key column must convert implicitly to the type of its argument.
+ * Return the problem with a function that receives keys, or NULL if it fits.  source.sql compares
+ * its arguments with the keys of the sources.
  */
 static char *
-examine_key(const Oid *types, const RsHandlerUse *use, RsHandler *handler)
+examine_keys(Form_pg_proc proc, RsHandler *handler)
 {
-	for (int i = 0; i < use->key_count; i++)
+	if (proc->prokind != PROKIND_FUNCTION || proc->proretset || OidIsValid(proc->provariadic))
+		return pstrdup("It is not a plain function.");
+	if (proc->prorettype != VOIDOID)
+		return psprintf("It returns %s.", format_type_be(proc->prorettype));
+	if (proc->provolatile != PROVOLATILE_VOLATILE)
+		return pstrdup("It is not volatile, so it cannot write.");
+	if (proc->pronargs == 0)
+		return pstrdup("It takes 0 arguments.");
+	for (int i = 0; i < proc->pronargs; i++)
 	{
-		Oid type = use->key_type[i];
+		Oid type = proc->proargtypes.values[i];
 
-		if (get_typtype(types[i]) == TYPTYPE_PSEUDO ||
-			!can_coerce_type(1, &type, &types[i], COERCION_IMPLICIT))
-			return psprintf(
-				"Its argument %d is of type %s, but that column of the key is of type %s.", i + 1,
-				format_type_be(types[i]), format_type_be(type));
-		handler->key_type[i] = types[i];
+		if (get_typtype(type) == TYPTYPE_PSEUDO || type_is_rowtype(type) ||
+			type_is_array(type) != type_is_array(proc->proargtypes.values[0]))
+			return psprintf("Its argument %d is of type %s.", i + 1, format_type_be(type));
 	}
-	handler->key_count = use->key_count;
-	handler->input = RS_INPUT_KEY;
+	handler->function = proc->oid;
 	return NULL;
 }
 
@@ -160,8 +163,7 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 	bool is_procedure = proc->prokind == PROKIND_PROCEDURE;
 	Oid returned = is_procedure ? procedure_result(tuple) : proc->prorettype;
 	int inputs = proc->pronargs;
-	int taken = Max(use->key_count, 1);
-	int fewest = is_schedule(queue) ? 0 : taken;
+	int fewest = is_schedule(queue) ? 0 : 1;
 	Oid *arguments = proc->proargtypes.values;
 	Oid input_type;
 	char *problem;
@@ -185,15 +187,13 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 	/* Do not count an INOUT argument for the outcome as an input. */
 	if (is_procedure && inputs > fewest && is_outcome_type(arguments[inputs - 1], use->batch))
 		inputs--;
-	if (inputs < fewest || inputs > taken + 1)
+	if (inputs < fewest || inputs > 2)
 		return psprintf("It takes %d arguments.", proc->pronargs);
-	if (inputs > taken && !is_delivery_type(arguments[taken], use->batch))
-		return psprintf("Its argument %d is of type %s.", taken + 1,
-						format_type_be(arguments[taken]));
+	if (inputs > 1 && !is_delivery_type(arguments[1], use->batch))
+		return psprintf("Its argument 2 is of type %s.", format_type_be(arguments[1]));
 	input_type = inputs > 0 ? arguments[0] : queue->type[RS_ROLE_PAYLOAD];
-	problem = use->key_count > 0 ? examine_key(arguments, use, handler)
-			  : use->batch       ? examine_batch_input(input_type, queue)
-								 : examine_input(input_type, queue, handler);
+	problem = use->batch ? examine_batch_input(input_type, queue)
+						 : examine_input(input_type, queue, handler);
 	if (problem != NULL)
 		return problem;
 
@@ -203,8 +203,8 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 	handler->input_type = input_type;
 	handler->is_procedure = is_procedure;
 	handler->takes_nothing = inputs == 0;
-	handler->takes_delivery = inputs > taken;
-	handler->takes_deliveries = inputs > taken && arguments[taken] != objects->delivery_type;
+	handler->takes_delivery = inputs > 1;
+	handler->takes_deliveries = inputs > 1 && arguments[1] != objects->delivery_type;
 	handler->returns_void = returned == VOIDOID;
 	handler->answers_each = !handler->returns_void && returned != objects->outcome_type;
 	handler->strict = proc->proisstrict;
@@ -219,25 +219,10 @@ examine_oid(Oid function, const RsHandlerUse *use, RsHandler *handler)
 
 	if (!HeapTupleIsValid(tuple))
 		elog(ERROR, "cache lookup failed for function %u", function);
-	problem = examine(tuple, use, handler);
+	problem = use->takes_keys ? examine_keys((Form_pg_proc) GETSTRUCT(tuple), handler)
+							  : examine(tuple, use, handler);
 	ReleaseSysCache(tuple);
 	return problem;
-}
-
-static void
-refuse_for_key(const RsHandlerUse *use, const char *text, const char *detail)
-{
-	StringInfoData types;
-
-	initStringInfo(&types);
-	for (int i = 0; i < use->key_count; i++)
-		appendStringInfo(&types, "%s%s", i > 0 ? ", " : "", format_type_be(use->key_type[i]));
-	ereport(ERROR, errcode(ERRCODE_INVALID_FUNCTION_DEFINITION),
-			errmsg("function %s cannot be called after a change", text),
-			errdetail_internal("%s", detail),
-			errhint("Write a function that takes the columns of the key (%s), optionally a "
-					"ruststream.delivery, and returns ruststream.outcome or void.",
-					types.data));
 }
 
 static void
@@ -245,8 +230,12 @@ refuse(const RsHandlerUse *use, const char *text, const char *detail)
 {
 	const RsQueue *queue = use->queue;
 
-	if (use->key_count > 0)
-		refuse_for_key(use, text, detail);
+	if (use->takes_keys)
+		ereport(ERROR, errcode(ERRCODE_INVALID_FUNCTION_DEFINITION),
+				errmsg("function %s cannot be called after a change", text),
+				errdetail_internal("%s", detail),
+				errhint("Write a function that returns void, and takes one value or one array for "
+						"each column of the key."));
 
 	ereport(ERROR, errcode(ERRCODE_INVALID_FUNCTION_DEFINITION),
 			errmsg("function %s cannot be a %s of queue %s", text,
@@ -332,10 +321,9 @@ find_by_name(const char *text, const RsHandlerUse *use, RsHandler *handler)
 				errmsg("function name \"%s\" is not unique", text),
 				errdetail("More than one function of that name can be a handler of this queue."),
 				errhint("Write its argument types too, for example \"%s(%s%s)\".", text,
-						is_schedule(use->queue)
-							? "timestamptz"
-							: format_type_be(use->key_count > 0 ? use->key_type[0]
-																: use->queue->row_type),
+						use->takes_keys           ? "integer[]"
+						: is_schedule(use->queue) ? "timestamptz"
+												  : format_type_be(use->queue->row_type),
 						use->batch ? "[]" : ""));
 }
 

@@ -16,6 +16,7 @@
 
 #include "access/xact.h"
 #include "access/xlog.h"
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "common/int.h"
 #include "datatype/timestamp.h"
@@ -244,10 +245,6 @@ bind_batch(const RsRow *row, RsSubscription *subscription)
 		integer_setting(row, RS_SUBSCRIPTION_BATCH_SIZE, "batch_size", 1, RS_MAX_BATCH, 0);
 	if (subscription->batch_size == 0)
 		return;
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a function that is called after a change cannot take batches"),
-				errhint("Leave out batch_size."));
 	if (subscription->policy.transactional)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a batch subscription cannot be transactional"),
@@ -265,9 +262,8 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
 
-	subscription->coalescing = rs_row_isnull(row, RS_SUBSCRIPTION_COALESCING)
-								   ? !rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE)
-								   : DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCING));
+	subscription->coalescing = !rs_row_isnull(row, RS_SUBSCRIPTION_COALESCING) &&
+							   DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCING));
 	if (!subscription->coalescing)
 		return;
 	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
@@ -357,32 +353,65 @@ bind_set_aside(const RsRow *row, RsSubscription *subscription)
 		rs_array(type, subscription->set_aside, subscription->set_aside_count);
 }
 
-/* For a subscription of on_change, check the followed table, without locking it. */
+/* Refuse the settings that runs do not have.  A key that is given up would be wrong data. */
 static void
-bind_source(const RsRow *row, RsSubscription *subscription)
+check_run_settings(const RsRow *row)
 {
-	RsRecorder *recorder;
+	static const AttrNumber absent[] = {
+		RS_SUBSCRIPTION_GROUP_NAME,        RS_SUBSCRIPTION_TRANSACTIONAL,
+		RS_SUBSCRIPTION_BATCH_SIZE,        RS_SUBSCRIPTION_MAX_ATTEMPTS,
+		RS_SUBSCRIPTION_DEAD_LETTER_GROUP, RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
+		RS_SUBSCRIPTION_ON_ERROR,          RS_SUBSCRIPTION_ON_DECODE_ERROR};
+	bool fits = text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] != '\0' &&
+				strcmp(text_setting(row, RS_SUBSCRIPTION_BACKOFF), "exponential") == 0 &&
+				DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT)) == 1;
 
-	if (rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
-		return;
-	subscription->source = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_SOURCE));
-	rs_watch_relation(subscription->source);
-	if (get_rel_name(subscription->source) == NULL)
-		ereport(
-			ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
-			errmsg("the table that subscription \"%s\" follows does not exist", subscription->name),
-			rs_errremedy(psprintf("SELECT ruststream.unsubscribe(%s)",
-								  quote_literal_cstr(subscription->name))));
-	rs_check_superuser(subscription->owner, subscription->source);
-	recorder = palloc(sizeof(RsRecorder));
-	if (!rs_recorder_bind(row, subscription->source, recorder))
-		ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
-				errmsg("table %s has lost a column of the key that subscription \"%s\" follows",
-					   rs_relation_label(subscription->source), subscription->name),
-				errdetail("Its changes are no longer recorded."),
-				errhint("Run ruststream.unsubscribe, then ruststream.on_change with another key."));
-	subscription->key_count = recorder->key_count;
-	subscription->key_type = recorder->key_type;
+	for (int i = 0; i < (int) lengthof(absent); i++)
+		fits &= rs_row_isnull(row, absent[i]);
+	if (!fits)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a subscription of ruststream.on_change does not have this setting"),
+				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
+						"max_retry_delay and poll_interval."));
+}
+
+/* Bind a subscription of on_change.  Watch its sources and their partitions, without a lock. */
+static void
+bind_sources(const RsRow *row, RsSubscription *subscription)
+{
+	ListCell *cell;
+
+	check_run_settings(row);
+	subscription->queue.table.schema = "ruststream";
+	subscription->queue.table.name = "change";
+	subscription->policy.transactional = true;
+	(void) interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
+	(void) interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY, "max_retry_delay", 0,
+							RS_MAX_INTERVAL);
+	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
+	foreach (cell, rs_source_rows(subscription->id))
+	{
+		Oid source = DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION));
+		ListCell *part;
+
+		foreach (part, find_all_inheritors(source, NoLock, NULL))
+			rs_watch_relation(lfirst_oid(part));
+		rs_check_superuser(subscription->owner, source);
+		subscription->sources = lappend_oid(subscription->sources, source);
+	}
+}
+
+static void
+bind_queue(const RsRow *row, RsSubscription *subscription)
+{
+	bind_schedule(row, subscription);
+	bind_group(row, subscription);
+	bind_commit(row, subscription);
+	bind_batch(row, subscription);
+	bind_coalesce(row, subscription);
+	bind_dead_letter(row, subscription);
+	bind_policy(row, subscription);
+	bind_set_aside(row, subscription);
 }
 
 static void
@@ -396,6 +425,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	subscription->name = text_setting(row, RS_SUBSCRIPTION_NAME);
 	subscription->owner = rs_subscription_owner(row);
 	subscription->queue.relid = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
+	subscription->has_runs = subscription->queue.relid == rs_objects(false)->change;
 	subscription->paused = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 	subscription->copied = rs_subscription_is_copied(row);
 	subscription->workers = integer_setting(row, RS_SUBSCRIPTION_WORKERS, "workers", 0, 1000, 1);
@@ -404,24 +434,21 @@ fill(const RsRow *row, RsSubscription *subscription)
 	if (subscription->copied)
 		return;
 
-	rs_queue_load(subscription->queue.relid, &subscription->queue);
+	if (!subscription->has_runs)
+		rs_queue_load(subscription->queue.relid, &subscription->queue);
 	rs_check_owner(subscription);
-	bind_schedule(row, subscription);
-	bind_group(row, subscription);
-	bind_commit(row, subscription);
-	bind_batch(row, subscription);
-	bind_coalesce(row, subscription);
-	bind_dead_letter(row, subscription);
-	bind_policy(row, subscription);
+	if (subscription->has_runs)
+		bind_sources(row, subscription);
+	else
+		bind_queue(row, subscription);
 	subscription->lease = lease_setting(row);
 	subscription->search_path = text_setting(row, RS_SUBSCRIPTION_SEARCH_PATH);
 	subscription->timeout =
 		interval_setting(row, RS_SUBSCRIPTION_TIMEOUT, "timeout", 1, RS_MAX_INTERVAL);
 	subscription->poll_interval =
 		interval_setting(row, RS_SUBSCRIPTION_POLL_INTERVAL, "poll_interval", 10000, USECS_PER_DAY);
-	bind_set_aside(row, subscription);
-	bind_source(row, subscription);
-	check_claim_index(subscription);
+	if (!subscription->has_runs)
+		check_claim_index(subscription);
 	/* Workers outside the server claim the rows. */
 	if (handler[0] == '\0')
 	{
@@ -432,8 +459,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	use = (RsHandlerUse){.queue = &subscription->queue,
 						 .transactional = subscription->policy.transactional,
 						 .batch = subscription->batch_size > 0,
-						 .key_count = subscription->key_count,
-						 .key_type = subscription->key_type};
+						 .takes_keys = subscription->has_runs};
 	rs_handler_resolve(handler, DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID)),
 					   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OWNER)), &use,
 					   subscription->owner, &subscription->handler);

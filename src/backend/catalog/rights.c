@@ -149,8 +149,8 @@ rs_check_owner(const RsSubscription *subscription)
 			errmsg("the owner of subscription \"%s\" does not exist any more", subscription->name),
 			errhint("Subscribe again as another role, or unsubscribe."));
 	rs_check_superuser(owner, relid);
-	/* The statements of a schedule run as the extension's owner. */
-	if (relid == rs_objects(false)->schedule)
+	/* The statements of a schedule, and those on the log, run as the extension's owner. */
+	if (relid == rs_objects(false)->schedule || subscription->has_runs)
 		return;
 	rs_check_schema_usage(owner, relid);
 	rs_check_right(owner, relid, ACL_SELECT, "SELECT", needed);
@@ -308,4 +308,7 @@ rs_catalog_check(void)
 	check_grants(objects->subscription, WRITING | ATTACHING);
 	check_grants(objects->failure_history, ATTACHING);
 	check_grants(objects->schedule, WRITING | ATTACHING);
+	check_grants(objects->source, WRITING | ATTACHING);
+	check_grants(objects->change, ATTACHING);
+	check_grants(get_relname_relid("slice", objects->schema), ATTACHING);
 }

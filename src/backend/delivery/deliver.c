@@ -253,6 +253,8 @@ deliver(RsClaim *claim, int64 max_rows)
 
 	if (!rs_engine_begin_claim(engine, &claim->outlook, &progress))
 		return progress;
+	if (engine->subscription->has_runs)
+		return rs_run(claim);
 	if (!claim_rows(claim, max_rows))
 		return RS_PROGRESS_NOTHING;
 	/* This worker is busy now, so another one looks for more rows. */
@@ -337,8 +339,12 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	}
 	PG_END_TRY();
 
-	result = claim->error != NULL ? rs_recover(claim)
-								  : (RsDelivered){.progress = progress, .count = claim->done};
+	if (claim->error == NULL)
+		result = (RsDelivered){.progress = progress, .count = claim->done};
+	else if (engine->subscription != NULL && engine->subscription->has_runs)
+		result = rs_recover_run(claim);
+	else
+		result = rs_recover(claim);
 	result.outlook = claim->outlook;
 	if (result.progress == RS_PROGRESS_NOTHING && skips)
 		result.progress = RS_PROGRESS_SKIPPED;

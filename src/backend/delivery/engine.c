@@ -12,6 +12,7 @@
 #include "backend/shmem/shmem.h"
 
 #include "catalog/pg_inherits.h"
+#include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -46,6 +47,9 @@ rs_engine_forget_subscription(RsEngine *engine)
 		rs_plans_free(engine->plans);
 	if (engine->subscription != NULL)
 		MemoryContextDelete(engine->subscription->context);
+	if (engine->run.call != NULL)
+		SPI_freeplan(engine->run.call);
+	engine->run.call = NULL;
 	engine->plans = NULL;
 	engine->subscription = NULL;
 	engine->series.list = NULL; /* was in the subscription's memory */
@@ -70,19 +74,19 @@ lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 }
 
 /*
- * Lock the queue as a delivery does, unless another session alters it.  For a change queue, first
- * lock the table that it follows.  Writers and DROP TABLE use this order, so it avoids deadlocks.
+ * Lock the queue as a delivery does, unless another session alters it.  For a run, first lock the
+ * sources, which its function will most likely read.
  */
 static bool
 lock_queue(const RsEngine *engine)
 {
 	const RsSubscription *known = engine->subscription;
-	Oid source = known != NULL ? known->source : InvalidOid;
 	Oid queue = known != NULL ? known->queue.relid : engine->queue;
-	bool is_locked;
+	bool is_locked = true;
 
-	is_locked = (!OidIsValid(source) || lock_table(engine, source, AccessShareLock)) &&
-				(!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
+	for (int i = 0; known != NULL && i < list_length(known->sources); i++)
+		is_locked &= lock_table(engine, list_nth_oid(known->sources, i), AccessShareLock);
+	is_locked = is_locked && (!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
 	if (is_locked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
 	{
 		List *partitions = find_all_inheritors(queue, NoLock, NULL);
@@ -123,7 +127,7 @@ load_subscription(RsEngine *engine)
 
 	/* Loading may wait for locks of other tables, so let another worker serve the other duties. */
 	rs_wake_neighbour();
-	engine->session->begin(RS_ISOLATION_DEFAULT);
+	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
 	if (!lock_queue(engine) ||
 		(engine->session->is_process && !rs_try_lock_dead_letter_table(engine->subscription_id)))
 	{
@@ -134,10 +138,22 @@ load_subscription(RsEngine *engine)
 	engine->generation = rs_catalog_generation();
 	PushActiveSnapshot(GetTransactionSnapshot());
 	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
-	if (subscription != NULL)
+	if (subscription != NULL && subscription->has_runs)
+	{
+		/* If the plan cannot be made, the abort frees the subscription. */
+		MemoryContextSetParent(subscription->context, CurTransactionContext);
+		if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
+			rs_run_prepare(engine, subscription);
+		MemoryContextSetParent(subscription->context, engine->context);
+		engine->subscription = subscription;
+		engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
+	}
+	else if (subscription != NULL)
+	{
 		rs_engine_take_subscription(engine, subscription);
-	if (subscription != NULL && engine->session->is_process)
-		rs_take_over(engine);
+		if (engine->session->is_process)
+			rs_take_over(engine);
+	}
 	PopActiveSnapshot();
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);
@@ -184,7 +200,8 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 		engine->session->rollback();
 		rs_engine_forget_subscription(engine);
 	}
-	rs_skip_dead_pages(engine->subscription->queue.relid);
+	if (!engine->subscription->has_runs)
+		rs_skip_dead_pages(engine->subscription->queue.relid);
 	rs_trace_step(engine, RS_STEP_BEGIN, "");
 	return true;
 }

@@ -155,6 +155,11 @@ typedef struct RsEngine
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	RsIdType id_type;
+	struct
+	{
+		Datum plan;      /* a ruststream.internal_plan, in the subscription's memory */
+		SPIPlanPtr call; /* its statement that calls the function; NULL: not prepared yet */
+	} run;               /* instead of plans and form, if the subscription has runs (run.c) */
 
 	/* These carry knowledge from one claim to the next. */
 	RsLimit limit;          /* claim.c */

@@ -12,7 +12,6 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 
@@ -96,9 +95,6 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 	/* A handler that takes a ruststream.delivery also needs the headers. */
 	if (handler->takes_delivery && !delivery->row.headers_isnull)
 		(void) headers_as_jsonb(subscription, delivery);
-	if (handler->input == RS_INPUT_KEY && delivery->row.has_series)
-		delivery->decoded.key_values = rs_key_values(TextDatumGetCString(delivery->row.series),
-													 handler->key_type, handler->key_count);
 	if (handler->input != RS_INPUT_PAYLOAD)
 		return;
 
@@ -287,14 +283,11 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 {
 	const RsDelivery *delivery = call->deliveries[0];
 	const RsHandler *handler = &subscription->handler;
-	int inputs = handler->takes_nothing ? 0 : Max(handler->key_count, 1);
-	LOCAL_FCINFO(fcinfo, INDEX_MAX_KEYS + 1);
+	int inputs = handler->takes_nothing ? 0 : 1;
+	LOCAL_FCINFO(fcinfo, 2);
 	FmgrInfo flinfo;
 	PgStat_FunctionCallUsage usage;
 	Datum result;
-
-	if (handler->input == RS_INPUT_KEY && !delivery->row.has_series)
-		return rs_backfill(subscription, delivery);
 
 	/* Privileges may have changed since the subscription was loaded. */
 	if (rs_proc_aclcheck(handler->function, GetUserId(), ACL_EXECUTE) != ACLCHECK_OK)
@@ -311,11 +304,6 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 	InitFunctionCallInfoData(*fcinfo, &flinfo, inputs + handler->takes_delivery,
 							 DEFAULT_COLLATION_OID, NULL, NULL);
 	fcinfo->args[0] = rs_handler_input(subscription, call);
-	for (int i = 0; i < handler->key_count; i++)
-	{
-		fcinfo->args[i].value = delivery->decoded.key_values[i];
-		fcinfo->args[i].isnull = false;
-	}
 	if (handler->takes_delivery)
 	{
 		fcinfo->args[inputs].value = rs_handler_deliveries(subscription, call);

@@ -15,6 +15,9 @@ CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststrea
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
 CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.subscription
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.source
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+ALTER TABLE ruststream.source ENABLE ALWAYS TRIGGER changed;
 -- This one fires before the statement, because only then does a cascading DELETE run as the table's owner.
 CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.schedule
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
@@ -83,38 +86,6 @@ CREATE EVENT TRIGGER ruststream_follow_handlers ON ddl_command_end
 	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE')
 	EXECUTE FUNCTION ruststream.internal_follow_handlers();
 ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
-
-/*
- * When a column of a followed table is renamed, store its new name.  pg_dump
- * needs the names, because a restored table may number its columns differently.
- *
- * Tables directly manipulated: ruststream.subscription.
- */
-CREATE OR REPLACE FUNCTION ruststream.internal_follow_columns()
-RETURNS event_trigger
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF to_regclass('ruststream.subscription') IS NULL THEN
-		RETURN;
-	END IF;
-	UPDATE ruststream.subscription AS s SET
-		source_key[array_position(s.source_key_numbers, a.attnum)] = a.attname
-	FROM pg_event_trigger_ddl_commands() AS c JOIN pg_attribute AS a ON a.attrelid = c.objid AND a.attnum = c.objsubid
-	WHERE c.classid = 'pg_class'::regclass AND s.source = c.objid AND a.attnum = ANY (s.source_key_numbers)
-		AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
-	UPDATE ruststream.subscription AS s SET
-		source_columns[array_position(s.source_column_numbers, a.attnum)] = a.attname
-	FROM pg_event_trigger_ddl_commands() AS c JOIN pg_attribute AS a ON a.attrelid = c.objid AND a.attnum = c.objsubid
-	WHERE c.classid = 'pg_class'::regclass AND s.source = c.objid AND a.attnum = ANY (s.source_column_numbers)
-		AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
-END $$;
-
-CREATE EVENT TRIGGER ruststream_follow_columns ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE')
-	EXECUTE FUNCTION ruststream.internal_follow_columns();
-ALTER EVENT TRIGGER ruststream_follow_columns ENABLE ALWAYS;
 
 -- Tell the launcher that this database needs a supervisor, after this transaction has committed.
 CREATE OR REPLACE FUNCTION ruststream.internal_announce()

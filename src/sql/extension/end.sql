@@ -11,10 +11,11 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
 	ruststream.transaction_plan, ruststream.internal_subscription, ruststream.internal_definition TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
-GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscription_id, ruststream.schedule TO pg_database_owner;
+GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscription_id, ruststream.schedule,
+	ruststream.source, ruststream.change TO pg_database_owner;
 
 REVOKE ALL ON FUNCTION ruststream.internal_changed(), ruststream.internal_forget_dropped(),
-	ruststream.internal_follow_handlers(), ruststream.internal_follow_columns(),
+	ruststream.internal_follow_handlers(),
 	ruststream.internal_settle_schedule(), ruststream.internal_announce() FROM PUBLIC;
 
 SELECT ruststream.internal_announce();

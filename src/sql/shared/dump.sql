@@ -16,6 +16,8 @@ BEGIN
 	PERFORM pg_extension_config_dump('ruststream.subscription', '');
 	PERFORM pg_extension_config_dump('ruststream.subscription_id', '');
 	PERFORM pg_extension_config_dump('ruststream.schedule', '');
+	PERFORM pg_extension_config_dump('ruststream.source', '');
+	PERFORM pg_extension_config_dump('ruststream.change', '');
 EXCEPTION
 	WHEN feature_not_supported THEN
 		NULL;
@@ -50,7 +52,6 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue
 	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS lacks_handler
 FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
-	AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = q.relation AND s.source IS NOT NULL)
 UNION ALL
 SELECT s.id, concat(
 	'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n',
@@ -64,15 +65,14 @@ SELECT s.id, concat(
 				ruststream.internal_call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
 					'on_decode_error', s.on_decode_error))
 			END)
-		ELSE ruststream.internal_call(CASE WHEN s.source IS NULL THEN 'subscribe' ELSE 'on_change' END, json_build_object(
-			'name', s.name, 'queue', CASE WHEN s.source IS NULL THEN s.queue END, 'source', s.source, 'handler', h.handler,
-			'key', s.source_key::text, 'columns', s.source_columns::text, 'backfill', s.source_backfill,
+		ELSE ruststream.internal_call('subscribe', json_build_object(
+			'name', s.name, 'queue', s.queue, 'handler', h.handler,
 			'group_name', s.group_name, 'transactional', coalesce(s.transactional, true), 'workers', s.workers,
 			'batch_size', s.batch_size, 'max_attempts', s.max_attempts, 'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
 			'on_error', s.on_error, 'on_decode_error', s.on_decode_error, 'retry_delay', s.retry_delay, 'backoff', s.backoff,
 			'max_retry_delay', s.max_retry_delay, 'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
 			'deliveries_per_commit', s.deliveries_per_commit, 'max_commit_wait', s.max_commit_wait,
-			'coalescing', coalesce(s.coalescing, s.source IS NOT NULL)))
+			'coalescing', coalesce(s.coalescing, false)))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
 	CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),

@@ -63,13 +63,9 @@ CREATE TABLE ruststream.subscription (
 	handler_owner oid, -- the role that may create the handler again after it was dropped
 	search_path text, -- of the session that subscribed, if it had set one
 	set_aside text[], -- ids of rows that no worker claims until ruststream.resume
-	coalescing boolean, -- deliver the due rows of a partition key in one run; NULL: true if source is set
-	source regclass, -- on_change: the followed table
-	source_key name[],
-	source_key_numbers smallint[], -- the same columns by number, because columns can be renamed
-	source_columns name[], -- NULL: every column
-	source_column_numbers smallint[],
-	source_backfill boolean,
+	coalescing boolean, -- deliver the due rows of a partition key in one run
+	min_interval interval, -- on_change: the shortest time between two runs for live changes
+	settings jsonb, -- on_change: the settings with which its runs work, by name
 	catalog oid NOT NULL -- the OID of this table, which changes if a dump is restored into the same database
 );
 CREATE INDEX subscription_queue ON ruststream.subscription (queue);

@@ -152,7 +152,7 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	coalesce(u.transactional, true) AS transactional, u.workers, u.batch_size,
 	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter, u.on_error, u.on_decode_error,
 	u.retry_delay, u.backoff, u.max_retry_delay, u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
-	coalesce(u.coalescing, u.source IS NOT NULL) AS coalescing, u.source, u.source_key, u.source_columns,
+	coalesce(u.coalescing, false) AS coalescing, u.min_interval,
 	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column
 FROM ruststream.internal_subscription AS s
 	JOIN ruststream.subscription AS u ON u.id = s.id

@@ -13,7 +13,6 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
-#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
@@ -239,8 +238,12 @@ may_change(const RsRow *row)
 	return rs_owns_table(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
 }
 
-RsRow *
-rs_own_subscription(const char *name)
+/*
+ * Lock a subscription and return its row, or NULL if it does not exist.  Error: 42501 the caller
+ * may not change it.
+ */
+static RsRow *
+own_subscription(const char *name)
 {
 	Oid type = TEXTOID;
 	Datum value = CStringGetTextDatum(name);
@@ -267,7 +270,7 @@ existing_subscription(FunctionCallInfo fcinfo)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "name"));
 	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
-	row = rs_own_subscription(name);
+	row = own_subscription(name);
 	if (row == NULL)
 		(void) rs_subscription_id(name, false); /* raises the error */
 	return row;
@@ -429,8 +432,12 @@ note_pause(const RsRow *row, bool pauses)
 
 /* ---------------------------------------------------------------- the functions */
 
-void
-rs_subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
+/*
+ * Store a subscription.  If existing is not NULL, replace that subscription.  row contains the
+ * name, queue and handler.  first is the number of the argument with the first setting.
+ */
+static void
+subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 {
 	Oid catalog = rs_objects(false)->subscription;
 	Relation relation;
@@ -489,10 +496,10 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 					errmsg("argument \"%s\" must not be null", required[i]));
 	}
-	existing = rs_own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	existing = own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	if (existing != NULL)
 		check_same_queue(existing, PG_GETARG_OID(1));
-	if (existing != NULL && !rs_row_isnull(existing, RS_SUBSCRIPTION_SOURCE))
+	if (existing != NULL && PG_GETARG_OID(1) == rs_objects(false)->change)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("subscription \"%s\" was made by ruststream.on_change",
 					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
@@ -503,9 +510,16 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	rs_row_set_null(&row, RS_SUBSCRIPTION_HANDLER);
 	if (!PG_ARGISNULL(2))
 		rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(2));
-	for (AttrNumber i = RS_SUBSCRIPTION_SOURCE; i <= RS_SUBSCRIPTION_SOURCE_BACKFILL; i++)
-		rs_row_set_null(&row, i);
-	rs_subscribe(fcinfo, first_setting, existing, &row);
+	rs_row_set_null(&row, RS_SUBSCRIPTION_MIN_INTERVAL);
+	rs_row_set_null(&row, RS_SUBSCRIPTION_SETTINGS);
+	/* on_change subscribes to the log.  A restore would collide with a row that was always there.
+	 */
+	if (PG_GETARG_OID(1) == rs_objects(false)->change && rs_queue_row(PG_GETARG_OID(1)) == NULL)
+		(void) rs_catalog_execute("INSERT INTO ruststream.queue (relation, id_column, fifo, wake) "
+								  "VALUES ('ruststream.change', 'vals', false, true) "
+								  "ON CONFLICT DO NOTHING",
+								  0, NULL, NULL, NULL);
+	subscribe(fcinfo, first_setting, existing, &row);
 	PG_RETURN_VOID();
 }
 
@@ -564,8 +578,6 @@ rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 	Oid type = INT4OID;
 	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
 
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
-		rs_source_detach(row);
 	(void) rs_catalog_execute("DELETE FROM ruststream.failure_history WHERE subscription_id = $1",
 							  1, &type, &id, NULL);
 	(void) rs_catalog_execute("DELETE FROM ruststream.subscription WHERE id = $1", 1, &type, &id,
@@ -600,14 +612,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	note_pause(row, false);
 	/* In a copy of the database, the handler's OID is not valid. */
 	if (rs_subscription_is_copied(row))
-	{
 		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(InvalidOid));
-		if (!rs_row_isnull(row, RS_SUBSCRIPTION_SOURCE))
-		{
-			rs_source_find_columns(row);
-			rs_source_attach(row);
-		}
-	}
 	set_owner(row, owner);
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
 	bring_back(row);

@@ -1,0 +1,199 @@
+/*-------------------------------------------------------------------------
+ *
+ * run.c
+ *	  Do one run of a subscription of ruststream.on_change, in a worker or a drain.
+ *
+ * The editions share the logic of a run: see src/sql/shared/change_run.sql.  This file adds the
+ * transaction, the timeout and the counters.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shmem.h"
+
+#include "access/htup_details.h"
+#include "catalog/pg_type_d.h"
+#include "executor/executor.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/guc.h"
+#include "utils/memutils.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_call_function);
+
+/* The first fields of ruststream.internal_run, and the results of internal_run_keys. */
+enum
+{
+	ENTRIES = 1,
+	NEXT_DUE,
+	IS_BLOCKED,
+	IS_RESLICED
+};
+
+enum
+{
+	DONE = 1,
+	HAS_FAILED
+};
+
+/* The engine whose run may call its function now, or NULL. */
+static RsEngine *running;
+
+/* Return a field of a composite value, or 0 if it is null. */
+static Datum
+field(NullableDatum value, AttrNumber number)
+{
+	bool isnull;
+	Datum result = GetAttributeByNum(DatumGetHeapTupleHeader(value.value), number, &isnull);
+
+	return isnull ? (Datum) 0 : result;
+}
+
+void
+rs_run_prepare(RsEngine *engine, const RsSubscription *subscription)
+{
+	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
+	Datum plan;
+	MemoryContext save;
+
+	(void) rs_call_own("internal_log_follow", 1, &id);
+	plan = rs_call_own("internal_make_plan", 1, &id).value;
+	save = MemoryContextSwitchTo(subscription->context);
+	engine->run.plan = datumCopy(plan, false, -1);
+	MemoryContextSwitchTo(save);
+}
+
+/* ------------------------------------------------------------------- the call */
+
+typedef struct Call
+{
+	RsEngine *engine; /* NULL: ruststream.run_pending, or a user's own call */
+	char *statement;
+	Datum keys;
+} Call;
+
+static void
+execute(void *arg)
+{
+	const Call *call = arg;
+	Oid type = TEXTARRAYOID;
+	Datum keys = call->keys;
+	SPIPlanPtr statement = call->engine != NULL ? call->engine->run.call : NULL;
+
+	if (statement == NULL)
+		statement = SPI_prepare_cursor(call->statement, 1, &type, CURSOR_OPT_GENERIC_PLAN);
+	if (call->engine != NULL && call->engine->run.call == NULL && SPI_keepplan(statement) == 0)
+		call->engine->run.call = statement;
+	if (SPI_execute_plan(statement, &keys, NULL, false, 0) < 0)
+		elog(ERROR, "could not execute \"%s\"", call->statement);
+}
+
+/* Show the run in ruststream.running_delivery, with the first column of its first key as the id. */
+static void
+show_run(ArrayType *keys)
+{
+	RsDelivery shown = {.claimed_at = GetCurrentTimestamp(), .row.attempt = 1};
+	bool isnull = true;
+	Datum first = array_ref(keys, 2, (int[]){1, 1}, -1, -1, false, TYPALIGN_INT, &isnull);
+
+	shown.row.id_text = isnull ? "" : TextDatumGetCString(first);
+	rs_stats_delivery_begin(&shown, isnull ? 0 : ARR_DIMS(keys)[0]);
+}
+
+/* ruststream.internal_call_function(statement, keys, search_path, timeout) */
+Datum
+rs_sql_call_function(PG_FUNCTION_ARGS)
+{
+	Call call = {.engine = running};
+	int nest_level = NewGUCNestLevel();
+	TimestampTz began = GetCurrentTimestamp();
+
+	if (PG_ARGISNULL(0) || PG_ARGISNULL(1) || PG_ARGISNULL(2))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("only the argument \"%s\" may be null", "timeout"));
+	running = NULL;
+	call.statement = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	call.keys = PointerGetDatum(PG_GETARG_ARRAYTYPE_P(1));
+	(void) set_config_option("search_path", text_to_cstring(PG_GETARG_TEXT_PP(2)), PGC_USERSET,
+							 PGC_S_SESSION, GUC_ACTION_SAVE, true, 0, false);
+	SPI_connect();
+	if (call.engine == NULL)
+		execute(&call);
+	else
+	{
+		show_run(DatumGetArrayTypeP(call.keys));
+		rs_run_handler(call.engine->subscription, execute, &call);
+		rs_stats_ran(began);
+	}
+	SPI_finish();
+	/* Undo the function's settings. */
+	AtEOXact_GUC(false, nest_level);
+	PG_RETURN_VOID();
+}
+
+/* -------------------------------------------------------------------- the run */
+
+static void
+count_run(RsEngine *engine, int keys, bool has_failed)
+{
+	for (int i = 0; i < keys + has_failed; i++)
+	{
+		rs_stats_count(RS_COUNT_DELIVERIES);
+		rs_stats_count(i < keys ? RS_COUNT_ACKED : RS_COUNT_FAILED);
+	}
+	engine->has_recorded_failures |= has_failed;
+}
+
+RsProgress
+rs_run(RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+	NullableDatum id = {.value = Int32GetDatum(engine->subscription_id)};
+	NullableDatum taken = rs_call_own("internal_log_take", 1, &id);
+	NullableDatum outcome;
+	bool has_failed;
+	int keys;
+
+	if (field(taken, ENTRIES) == (Datum) 0)
+	{
+		bool is_resliced = DatumGetBool(field(taken, IS_RESLICED));
+
+		claim->outlook.next_due = DatumGetTimestampTz(field(taken, NEXT_DUE));
+		claim->outlook.was_blocked = DatumGetBool(field(taken, IS_BLOCKED));
+		rs_engine_commit(engine, false);
+		return is_resliced ? RS_PROGRESS_TRANSIENT : RS_PROGRESS_NOTHING;
+	}
+	rs_engine_check_enabled(engine);
+	rs_duty_claimed(true);
+	rs_stats_state(RS_WORKER_DELIVERING);
+
+	running = engine;
+	outcome = rs_call_own("internal_run_keys", 2, (NullableDatum[]){{engine->run.plan}, taken});
+	running = NULL;
+	keys = DatumGetInt32(field(outcome, DONE));
+	has_failed = DatumGetBool(field(outcome, HAS_FAILED));
+	if (has_failed)
+		rs_wake_pruner_at_commit();
+	rs_engine_commit(engine, false);
+	count_run(engine, keys, has_failed);
+	claim->done = keys + has_failed;
+	return RS_PROGRESS_DELIVERED;
+}
+
+RsDelivered
+rs_recover_run(RsClaim *claim)
+{
+	running = NULL;
+	/* The errors of keys never get here.  The gate raises 42704 after a concurrent unsubscribe. */
+	if (!rs_is_transient(claim->error) && claim->error->sqlerrcode != ERRCODE_UNDEFINED_OBJECT)
+	{
+		rs_stats_delivery_end();
+		ReThrowError(claim->error);
+	}
+	rs_engine_forget_subscription(claim->engine);
+	return (RsDelivered){.progress = RS_PROGRESS_TRANSIENT};
+}

@@ -1,0 +1,345 @@
+/*
+ * The functions that read and write the log of changes and its slices.
+ *
+ * A function whose name begins with internal_log_ takes a subscription's id first, touches only the rows of that
+ * subscription, and runs no code of a user.  In the extension, it checks that its caller is a member of that
+ * subscription's owner, and then runs as the extension's owner: see extension/change_gate.sql.
+ */
+
+-- Return the part of a subscription's plan that comes from its row.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_settings(subscription_id integer)
+RETURNS ruststream.internal_plan
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	plan ruststream.internal_plan;
+BEGIN
+	SELECT s.id, s.settings, s.timeout INTO plan.subscription_id, plan.settings, plan.timeout FROM ruststream.subscription AS s WHERE s.id = $1;
+	RETURN plan;
+END $$;
+
+-- Add entries.  Their writer is not kept, because no trigger has recorded them.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_put(subscription_id integer, entries ruststream.change[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	INSERT INTO ruststream.change
+		SELECT $1, e.lane, e.slice, e.due, NULL, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals FROM unnest(entries) AS e;
+	PERFORM ruststream.internal_wake_runs($1);
+END $$;
+
+-- Ask for all keys of all sources.  If "lost" is not NULL, keys may also have vanished for that reason.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_refresh(subscription_id integer, lost text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	INSERT INTO ruststream.change (subscription_id, lane, source_id) SELECT $1, 'bulk', s.id FROM ruststream.source AS s WHERE s.subscription_id = $1;
+	INSERT INTO ruststream.change (subscription_id, lane, vals) SELECT $1, 'lost', ARRAY[lost] WHERE lost IS NOT NULL;
+	PERFORM ruststream.internal_wake_runs($1);
+END $$;
+
+-- Return the oldest reason why keys may have vanished unrecorded, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_lost(subscription_id integer)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT c.vals[1] FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'lost' ORDER BY c.slice, c.due LIMIT 1);
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_log_forgive(subscription_id integer)
+RETURNS void
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'lost';
+$$;
+
+-- Return true if an entry of this lane is due for a slice.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_due(slice ruststream.slice, lane text, min_interval interval)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN (lane <> 'live' OR min_interval IS NULL OR clock_timestamp() NOT BETWEEN slice.live_at AND slice.live_at + min_interval)
+		AND EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = ($1).subscription_id AND c.lane = $2
+			AND c.slice IN (-1, ($1).number) AND c.due <= (SELECT CASE $2 WHEN 'failed' THEN clock_timestamp() ELSE 'infinity' END));
+END $$;
+
+/*
+ * Give a subscription this many slices.  Return false if a run holds one of the old ones.  So all concurrent runs agree
+ * on the number of slices.  Slice 0 always remains, so that a concurrent call finds it locked.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_reslice(id integer, wanted integer)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	INSERT INTO ruststream.slice (subscription_id, number, slices) VALUES (id, 0, 1) ON CONFLICT DO NOTHING;
+	IF (SELECT count(*) = max(l.slices) FROM (SELECT s.slices FROM ruststream.slice AS s WHERE s.subscription_id = id FOR UPDATE SKIP LOCKED) AS l) IS NOT TRUE THEN
+		RETURN false;
+	END IF;
+	DELETE FROM ruststream.slice AS s WHERE s.subscription_id = id AND s.number > 0;
+	UPDATE ruststream.slice AS s SET slices = wanted WHERE s.subscription_id = id;
+	INSERT INTO ruststream.slice (subscription_id, number, slices) SELECT id, n, wanted FROM generate_series(1, wanted - 1) AS n;
+	WITH moved AS (DELETE FROM ruststream.change AS c WHERE c.subscription_id = id AND c.slice >= wanted RETURNING c AS entry)
+	INSERT INTO ruststream.change
+		SELECT id, e.lane, -1, e.due, e.writer, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals
+		FROM moved AS m, LATERAL (SELECT (m.entry).*) AS e;
+	RETURN true;
+END $$;
+
+-- Delete the first entries of a lane, about 1,000 rows, and return them.  The slice's own entries come first.
+CREATE OR REPLACE FUNCTION ruststream.internal_take_entries(slice ruststream.slice, lane text)
+RETURNS ruststream.change[]
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	head CURSOR (number integer) FOR
+		SELECT c.ctid, c.rows, c.attempt FROM ruststream.change AS c
+		WHERE c.subscription_id = ($1).subscription_id AND c.lane = $2 AND c.slice = number
+			AND c.due <= (SELECT CASE $2 WHEN 'failed' THEN clock_timestamp() ELSE 'infinity' END)
+		ORDER BY c.due FOR UPDATE SKIP LOCKED;
+	places tid[];
+	rows bigint := 0;
+	number integer;
+	entries ruststream.change[];
+BEGIN
+	<<taking>>
+	FOREACH number IN ARRAY ARRAY[slice.number, -1] LOOP
+		FOR entry IN head(number) LOOP
+			EXIT taking WHEN entry.attempt > 0 AND places IS NOT NULL;
+			places := places || entry.ctid;
+			rows := rows + entry.rows;
+			EXIT taking WHEN entry.attempt > 0 OR rows >= 1000;
+		END LOOP;
+	END LOOP;
+	WITH taken AS (DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (places) RETURNING c AS entry)
+	SELECT array_agg(t.entry) INTO entries FROM taken AS t;
+	RETURN entries;
+END $$;
+
+/*
+ * Begin a run: lock a slice, and take entries for it.  Wait for no other run.
+ *
+ * Live changes have every second turn, so they wait for one run of another lane at most, and starve no lane.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_take(subscription_id integer)
+RETURNS ruststream.internal_run
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
+SET jit = off
+AS $$
+DECLARE
+	lanes CONSTANT text[] := '{live, rest, live, bulk, live, failed}';
+	wanted integer;
+	min_interval interval;
+	slice ruststream.slice;
+	run ruststream.internal_run;
+	turn integer;
+BEGIN
+	SELECT least(greatest(s.workers, 1), 64), s.min_interval INTO wanted, min_interval FROM ruststream.subscription AS s WHERE s.id = $1;
+	FOR slice IN SELECT * FROM ruststream.slice AS s WHERE s.subscription_id = $1 ORDER BY s.ran_at LOOP
+		EXIT WHEN slice.slices <> wanted;
+		FOR i IN 0 .. 5 LOOP
+			turn := (slice.turn + i) % 6;
+			CONTINUE WHEN i > 1 AND turn % 2 = 0 OR NOT ruststream.internal_is_due(slice, lanes[turn + 1], min_interval);
+			run.is_blocked := true;
+			SELECT s.* INTO slice FROM ruststream.slice AS s
+				WHERE s.subscription_id = $1 AND s.number = slice.number AND s.slices = wanted AND s.ran_at = slice.ran_at FOR UPDATE SKIP LOCKED;
+			EXIT WHEN NOT FOUND;
+			run.entries := ruststream.internal_take_entries(slice, lanes[turn + 1]);
+			CONTINUE WHEN run.entries IS NULL;
+			slice.turn := turn + 1;
+			run.slice := slice;
+			RETURN run;
+		END LOOP;
+		run.next_due := least(run.next_due,
+			CASE WHEN slice.live_at + min_interval > clock_timestamp() THEN slice.live_at + min_interval END,
+			(SELECT min(c.due) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.slice = slice.number));
+	END LOOP;
+	IF (NOT FOUND OR slice.slices <> wanted) AND wanted IS NOT NULL THEN
+		run.is_resliced := ruststream.internal_reslice($1, wanted);
+		run.is_blocked := NOT run.is_resliced;
+	END IF;
+	RETURN run;
+END $$;
+
+/*
+ * Begin a run inside the caller's transaction: wait for all slices, and take entries of any lane, due or not.
+ *
+ * What this transaction has recorded stays in the log, because only a mapping after the commit is complete.  It gets a
+ * slice, which tells the next call that it has been handled here.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_take_inline(subscription_id integer)
+RETURNS ruststream.internal_run
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	run ruststream.internal_run;
+	slice ruststream.slice;
+BEGIN
+	INSERT INTO ruststream.slice (subscription_id, number, slices) VALUES ($1, 0, 1) ON CONFLICT DO NOTHING;
+	-- With the lock on slice 0, the number of slices cannot change before the second statement.
+	SELECT s.* INTO slice FROM ruststream.slice AS s WHERE s.subscription_id = $1 AND s.number = 0 FOR UPDATE;
+	PERFORM FROM ruststream.slice AS s WHERE s.subscription_id = $1 ORDER BY s.number FOR UPDATE;
+	WITH head AS (
+		SELECT c.ctid AS place, sum(c.rows) OVER (ROWS UNBOUNDED PRECEDING) - c.rows AS before
+		FROM (SELECT o.ctid, o.rows FROM ruststream.change AS o
+			WHERE o.subscription_id = $1 AND o.lane <> 'lost' AND (o.slice >= 0 AND o.writer = pg_current_xact_id()) IS NOT TRUE LIMIT 1000) AS c),
+	taken AS (
+		DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(SELECT h.place FROM head AS h WHERE h.before < 1000)) RETURNING c.*),
+	kept AS (
+		INSERT INTO ruststream.change
+		SELECT $1, t.lane, 0, t.due, t.writer, t.cause, t.attempt, t.source_id, t.part, t.total, t.rows, t.vals
+		FROM taken AS t WHERE t.writer = pg_current_xact_id())
+	SELECT array_agg(ROW(t.*)::ruststream.change) INTO run.entries FROM taken AS t;
+	slice.slices := 1;
+	slice.size := 1000;
+	run.slice := slice;
+	run.is_inline := true;
+	RETURN run;
+END $$;
+
+-- Delete and return some of the keys that this transaction has recorded since the given time.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_take_own(subscription_id integer, since timestamptz)
+RETURNS ruststream.change[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
+SET jit = off
+AS $$
+DECLARE
+	entries ruststream.change[];
+BEGIN
+	WITH taken AS (
+		DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(SELECT o.ctid FROM ruststream.change AS o
+			WHERE o.subscription_id = $1 AND o.lane IN ('bulk', 'live') AND o.slice = -1 AND o.due >= since
+				AND o.writer = pg_current_xact_id() AND o.source_id IS NULL LIMIT 100))
+		RETURNING c AS entry)
+	SELECT array_agg(t.entry) INTO entries FROM taken AS t;
+	RETURN entries;
+END $$;
+
+/*
+ * Delete the failed entries of the slice whose key is one of these, and return the oldest cause and the highest attempt
+ * among them.  The caller holds the slice, so its run has seen the changes that they stand for.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_take_failed(slice ruststream.slice, keys text[], OUT cause xid8, OUT attempt integer)
+RETURNS record
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = ($1).subscription_id AND c.lane = 'failed' AND c.slice = ($1).number) THEN
+		WITH taken AS (
+			DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(
+				SELECT o.ctid
+				FROM (SELECT f.ctid, f.* FROM ruststream.change AS f
+					WHERE f.subscription_id = ($1).subscription_id AND f.lane = 'failed' AND f.slice = ($1).number ORDER BY f.due DESC LIMIT 1000) AS o
+				WHERE o.source_id IS NULL AND o.vals IN (SELECT keys[i:i] FROM generate_subscripts(keys, 1) AS i)))
+			RETURNING c.cause, c.attempt)
+		SELECT min(t.cause), max(t.attempt) INTO cause, attempt FROM taken AS t;
+	END IF;
+END $$;
+
+-- End a run: store what it has learned about its slice.  "done" are the keys for which the function has succeeded.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_release(subscription_id integer, slice ruststream.slice, done text[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
+SET jit = off
+AS $$
+BEGIN
+	slice.subscription_id := $1;
+	PERFORM ruststream.internal_take_failed(slice, done) WHERE done IS NOT NULL;
+	UPDATE ruststream.slice AS s
+		SET turn = ($2).turn, size = ($2).size, shortest = ($2).shortest, live_at = ($2).live_at, ran_at = clock_timestamp()
+		WHERE s.subscription_id = $1 AND s.number = ($2).number;
+END $$;
+
+-- Record the failure of an entry that cannot be divided, and let the entry wait for its next attempt.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_fail(subscription_id integer, slice ruststream.slice, entry ruststream.change,
+	error ruststream.failure_history)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream.subscription;
+	earlier record;
+BEGIN
+	SELECT o.* INTO s FROM ruststream.subscription AS o WHERE o.id = $1;
+	slice.subscription_id := $1;
+	-- A key that changes often and always fails keeps one entry.
+	SELECT * INTO earlier FROM ruststream.internal_take_failed(slice, CASE WHEN entry.source_id IS NULL THEN entry.vals END);
+	entry.attempt := greatest(entry.attempt, earlier.attempt, 1);
+	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
+		SELECT clock_timestamp(), s.id, s.name, s.queue, left(error.row_id, 2000), entry.attempt, error.sqlstate, left(error.message, 2000),
+			left(nullif(error.detail, ''), 2000), left(nullif(error.hint, ''), 2000), left(error.context, 2000)
+		WHERE s.id IS NOT NULL;
+	INSERT INTO ruststream.change
+		SELECT s.id, 'failed', slice.number,
+			clock_timestamp() + make_interval(secs => least(extract(epoch FROM s.retry_delay) * 2 ^ least(entry.attempt - 1, 60), extract(epoch FROM s.max_retry_delay))),
+			NULL, least(entry.cause, earlier.cause), entry.attempt + 1, entry.source_id, entry.part, NULL, entry.rows, entry.vals
+		WHERE s.id IS NOT NULL;
+END $$;
+
+/*
+ * Count what waits, for ruststream.status.  The numbers are recorded rows and keys, and a key may be counted twice.
+ * progress and time_left are about the large results that wait, and NULL if there are none.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint, OUT capped boolean,
+	OUT oldest interval, OUT progress double precision, OUT time_left interval)
+RETURNS record
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+WITH entry AS (
+	SELECT c.rows, c.due, c.total, c.vals IS NULL AS is_unmapped, c.lane <> 'failed' OR c.due <= clock_timestamp() AS is_due
+	FROM unnest('{live, rest, bulk, failed}'::text[]) AS l (lane),
+		LATERAL (SELECT * FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane LIMIT 100000) AS c),
+result AS (
+	SELECT e.due, greatest(max(e.total), sum(e.rows)) AS total, sum(e.rows) AS remaining FROM entry AS e WHERE e.total > 0 GROUP BY e.due),
+part AS (
+	SELECT 1 - sum(r.remaining)::float8 / sum(r.total) AS done, clock_timestamp() - min(r.due) AS spent FROM result AS r)
+SELECT coalesce(sum(greatest(e.rows, 1)) FILTER (WHERE e.is_due), 0), count(*) FILTER (WHERE NOT e.is_due), count(*) >= 100000,
+	clock_timestamp() - min(e.due) FILTER (WHERE e.is_due),
+	coalesce((SELECT p.done FROM part AS p), CASE WHEN bool_or(e.is_unmapped) THEN 0 END),
+	(SELECT date_trunc('second', p.spent * ((1 - p.done) / nullif(p.done, 0))) FROM part AS p)
+FROM entry AS e;
+$$;
+
+/*
+ * Delete the entries and slices of subscriptions that no longer exist.  Do not wait for a run, which may itself wait for
+ * a table that this transaction drops.  The next call deletes what that run leaves.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_forget_changes()
+RETURNS trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(SELECT o.ctid FROM ruststream.change AS o
+		WHERE NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.id = o.subscription_id) FOR UPDATE SKIP LOCKED));
+	DELETE FROM ruststream.slice AS c WHERE c.ctid = ANY (ARRAY(SELECT o.ctid FROM ruststream.slice AS o
+		WHERE NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.id = o.subscription_id) FOR UPDATE SKIP LOCKED));
+	RETURN NULL;
+END $$;
+
+CREATE OR REPLACE TRIGGER forget_changes AFTER DELETE ON ruststream.subscription
+	FOR EACH ROW WHEN (old.queue = 'ruststream.change'::regclass) EXECUTE FUNCTION ruststream.internal_forget_changes();

@@ -1,0 +1,464 @@
+/*
+ * Runs: turn entries of the log into keys, and call the subscription's function for them.
+ *
+ *	record	A trigger on each source appends the old and new values of changed rows to the log (change_tables.sql).
+ *	take	A worker locks a slice, and deletes some entries (change_log.sql).
+ *	map		One statement turns them into distinct keys, and cuts these into portions by slice.
+ *	call	The function gets the first portion.  The others return to the log, in the same commit.
+ *
+ * No change is missed, because the mapping begins after the writer's commit, and the call after the mapping.  No older
+ * result overwrites a newer one, because the call begins after the slice is locked, at read committed.
+ *
+ * These functions run as the subscription's owner.  The statements that they build run with the subscription's search
+ * path, so they qualify all names.  A function without a SET clause relies on that of its caller.
+ */
+
+-- Return a type without its domains, whose constraints must not fail an entry that was valid when it was recorded.
+CREATE OR REPLACE FUNCTION ruststream.internal_base_type(type oid)
+RETURNS oid
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
+END $$;
+
+-- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
+CREATE OR REPLACE FUNCTION ruststream.internal_list(pattern text, count integer, elements text[] DEFAULT NULL)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT string_agg(format(pattern, i, elements[i]), ', ' ORDER BY i) FROM generate_series(1, count) AS i);
+END $$;
+
+-- Return a FROM item that unpacks an array of rows by columns into the texts v.c1, v.c2, and so on.
+CREATE OR REPLACE FUNCTION ruststream.internal_unpack(vals text, columns integer)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN format('ROWS FROM (%s) AS v (%s)',
+		ruststream.internal_list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream.internal_list('c%s', columns));
+END $$;
+
+/*
+ * Check a subscription, and return its plan.  Raise an error with a hint if it cannot run.  The plan is valid until the
+ * subscription, its sources or its function change.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_make_plan(subscription_id integer)
+RETURNS ruststream.internal_plan
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	function oid := ruststream.internal_function_of(subscription_id);
+	plan ruststream.internal_plan := ruststream.internal_log_settings(subscription_id);
+	f pg_proc;
+	s ruststream.source;
+	declared text[];
+	columns record;
+BEGIN
+	PERFORM ruststream.internal_log_check(subscription_id);
+	SELECT p.* INTO f FROM pg_proc AS p WHERE p.oid = function;
+	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
+		array_agg(format_type(ruststream.internal_base_type(CASE t.typcategory WHEN 'A' THEN b.typelem ELSE t.oid END), -1) ORDER BY a.n)
+		INTO plan.takes_arrays, declared, plan.key_types
+		FROM unnest(f.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
+			JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(t.oid);
+	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
+	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
+		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
+		ruststream.internal_list('v.c%s::%s', f.pronargs, plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
+		|| CASE WHEN plan.takes_arrays THEN ' HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' ELSE '' END;
+
+	FOREACH s IN ARRAY coalesce(ruststream.internal_log_sources(subscription_id), '{}') LOOP
+		-- "changed" has all columns of a source with a key_query.  Those that the query does not read are not recorded.
+		SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY r.n, a.attnum) FILTER (WHERE s.key_query IS NULL) AS key,
+			string_agg(format('%s::%s AS %I', coalesce('v.c' || r.n, 'NULL'), format_type(ruststream.internal_base_type(a.atttypid), -1)
+				|| coalesce(' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ''), a.attname), ', ' ORDER BY a.attnum) AS typed
+			INTO columns
+			FROM pg_attribute AS a LEFT JOIN unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) ON r.number = a.attnum
+			WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND (s.key_query IS NOT NULL OR r.n IS NOT NULL);
+		plan.source_ids := plan.source_ids || s.id;
+		plan.relations := plan.relations || s.relation::oid;
+		plan.key_queries := array_append(plan.key_queries, coalesce(s.key_query, 'TABLE changed'));
+		plan.columns := array_append(plan.columns, coalesce(columns.key, '*'));
+		plan.logged := array_append(plan.logged, format('SELECT %s FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id OPERATOR(pg_catalog.=) %s',
+			columns.typed, ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1)), s.id));
+	END LOOP;
+
+	-- Our statements name the function and the sources.  The owner of a schema could swap what such a name means.
+	IF EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = current_user AND r.rolsuper) AND EXISTS (
+		SELECT FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database()
+			JOIN pg_roles AS r ON r.oid = CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END
+		WHERE NOT r.rolsuper AND (n.oid = f.pronamespace OR n.oid IN (SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (plan.relations))))
+	THEN
+		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = 'The schema of the function or of a source belongs to an ordinary role.', HINT = 'Call ruststream.on_change as that role.';
+	END IF;
+	RETURN plan;
+END $$;
+
+-- Return a query for the keys of the entries in $1, with the columns c1, c2, .. and the cause.
+CREATE OR REPLACE FUNCTION ruststream.internal_logged_keys(plan ruststream.internal_plan)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+AS $$
+BEGIN
+	RETURN format('SELECT %s, e.cause FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id IS NULL',
+		ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types), ruststream.internal_unpack('e.vals', cardinality(plan.key_types)));
+END $$;
+
+-- Return such a query for the result of a query that a user has written.
+CREATE OR REPLACE FUNCTION ruststream.internal_queried_keys(plan ruststream.internal_plan, changed text, query text, cause xid8)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN format(E'SELECT %s, %L::pg_catalog.xid8 FROM (%s SELECT * FROM (%s\n) AS q) AS q (%s)',
+		ruststream.internal_list('q.c%s::%s', cardinality(plan.key_types), plan.key_types), cause,
+		'WITH changed AS NOT MATERIALIZED (' || changed || ')', query, ruststream.internal_list('c%s', cardinality(plan.key_types)));
+END $$;
+
+-- Return such a query for all keys to which these entries lead.  Skip the entries of a source that was removed.
+CREATE OR REPLACE FUNCTION ruststream.internal_keys_of(plan ruststream.internal_plan, entries ruststream.change[])
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	query text := ruststream.internal_logged_keys(plan);
+	e record;
+BEGIN
+	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part, min(o.cause) AS cause
+		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3
+	LOOP
+		CONTINUE WHEN e.part IS NOT NULL AND NOT EXISTS (SELECT FROM pg_partition_tree(plan.relations[e.i]) AS t WHERE t.relid = e.part);
+		query := query || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
+			THEN format('SELECT %s FROM %s', plan.columns[e.i], coalesce(e.part, plan.relations[e.i]::regclass)) ELSE plan.logged[e.i] END,
+			plan.key_queries[e.i], e.cause);
+	END LOOP;
+	RETURN query;
+END $$;
+
+/*
+ * Execute such a query, and return its distinct keys in portions of at most 1,000, the oldest causes first.  The first
+ * portion of each slice has the slice's size.  "total" counts all keys, and is_local is true if they are all in this slice.
+ *
+ * The settings make the texts of the keys unambiguous.  row_security turns hidden rows into an error.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_portions(plan ruststream.internal_plan, query text, entries ruststream.change[], own ruststream.slice)
+RETURNS TABLE (slice integer, is_first boolean, cause xid8, rows integer, total bigint, is_local boolean, vals text[])
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET DateStyle = ISO
+SET IntervalStyle = postgres
+SET extra_float_digits = 1
+SET row_security = off
+SET jit = off
+AS $$
+DECLARE
+	key text := ruststream.internal_list('c%s', cardinality(plan.key_types));
+	statement text := format($statement$
+		SELECT slice, portion OPERATOR(pg_catalog.=) 0, pg_catalog.min(cause), pg_catalog.count(*)::integer, total, is_local, pg_catalog.array_agg(ARRAY[%2$s])
+		FROM (
+			SELECT *, pg_catalog.count(*) OVER () AS total, pg_catalog.bool_and(slice OPERATOR(pg_catalog.=) $2) OVER () AS is_local,
+				pg_catalog.int84div(pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY cause, %1$s) OPERATOR(pg_catalog.+) $3, 1000) AS portion
+			FROM (SELECT %1$s, pg_catalog.min(cause) AS cause, %3$s AS slice FROM (%4$s) AS k (%1$s, cause)
+				WHERE ROW(%1$s) IS NOT NULL GROUP BY %1$s) AS k) AS k
+		GROUP BY portion, slice, total, is_local $statement$,
+		key, ruststream.internal_list('c%s::pg_catalog.text', cardinality(plan.key_types)),
+		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query);
+	skipped integer := 999 - own.size;
+BEGIN
+	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
+	RETURN QUERY EXECUTE statement USING entries, own.number, skipped;
+END $$;
+
+/*
+ * Put a portion into the log, for a later run.  A large result waits in the bulk lane, and keeps its size
+ * for ruststream.status.  Others get the lane, time and total of "model".
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_put_portion(subscription_id integer, portion record, model ruststream.change)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF portion.total > 10000 THEN
+		model.lane := 'bulk';
+		model.due := statement_timestamp();
+		model.total := portion.total;
+	END IF;
+	PERFORM ruststream.internal_log_put(subscription_id, ARRAY[ROW(subscription_id, model.lane, portion.slice, model.due, NULL, portion.cause,
+		0, NULL, NULL, model.total, portion.rows, portion.vals)::ruststream.change]);
+END $$;
+
+-- Return the entries as one entry without values: where its keys belong if they have to wait.
+CREATE OR REPLACE FUNCTION ruststream.internal_merge(run ruststream.internal_run)
+RETURNS ruststream.change
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	merged ruststream.change := run.entries[1];
+	entry ruststream.change;
+BEGIN
+	FOREACH entry IN ARRAY run.entries[2:] LOOP
+		merged.due := least(merged.due, entry.due);
+		merged.cause := least(merged.cause, entry.cause);
+		merged.total := greatest(merged.total, entry.total);
+		merged.source_id := coalesce(merged.source_id, entry.source_id);
+		merged.rows := merged.rows + entry.rows;
+	END LOOP;
+	merged.slice := (run.slice).number;
+	RETURN merged;
+END $$;
+
+-- Map a run's entries.  Return the keys that it handles now as an entry, or NULL.  Put the other keys back.
+CREATE OR REPLACE FUNCTION ruststream.internal_map(plan ruststream.internal_plan, run ruststream.internal_run)
+RETURNS ruststream.change
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	size CONSTANT integer := (run.slice).size;
+	merged ruststream.change := ruststream.internal_merge(run);
+	later ruststream.change := merged;
+	now ruststream.change;
+	entry ruststream.change;
+	portion record;
+BEGIN
+	later.lane := CASE merged.lane WHEN 'bulk' THEN 'bulk' ELSE 'rest' END;
+	-- Keys of the only slice need no statement, unless many entries may repeat them.
+	IF merged.source_id IS NULL AND (run.slice).slices = 1 AND (merged.rows <= size OR cardinality(run.entries) = 1) THEN
+		FOREACH entry IN ARRAY run.entries[2:] LOOP
+			merged.vals := merged.vals || entry.vals;
+		END LOOP;
+		later.vals := merged.vals[size + 1:];
+		later.rows := array_length(later.vals, 1);
+		later.attempt := 0;
+		IF later.rows > 0 THEN
+			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[later]);
+		END IF;
+		merged.vals := merged.vals[:size];
+		merged.rows := array_length(merged.vals, 1);
+		RETURN merged;
+	END IF;
+
+	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_keys_of(plan, run.entries), run.entries, run.slice) LOOP
+		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 THEN
+			-- The other changes must not wait among the keys of a large fan-out.
+			PERFORM ruststream.internal_put_apart(plan.subscription_id, run.entries, 'live');
+			EXIT;
+		ELSIF portion.is_first AND portion.is_local AND portion.total <= 10000 THEN
+			now := merged;
+			now.source_id := NULL;
+			now.part := NULL;
+			now.cause := portion.cause;
+			now.rows := portion.rows;
+			now.vals := portion.vals;
+		ELSE
+			-- If other slices have keys, commit without a call, so that their workers can begin.
+			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion,
+				CASE WHEN portion.is_first AND merged.lane = 'live' THEN merged ELSE later END);
+		END IF;
+	END LOOP;
+	RETURN now;
+END $$;
+
+-- Put entries back, so that each gets a run of its own.
+CREATE OR REPLACE FUNCTION ruststream.internal_put_apart(subscription_id integer, entries ruststream.change[], lane text)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream.internal_log_put(subscription_id, ARRAY(
+		SELECT ROW($1, $3, e.slice, clock_timestamp(), NULL, e.cause, greatest(e.attempt, 1), e.source_id, e.part, NULL, e.rows, e.vals)::ruststream.change
+		FROM unnest(entries) AS e));
+END $$;
+
+-- Return false if the texts of an entry are not valid for their types any more, as after the rename of an enum's label.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_readable(plan ruststream.internal_plan, entry ruststream.change)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	EXECUTE format('SELECT count(c) FROM (%s) AS c',
+		coalesce(plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream.internal_logged_keys(plan))) USING ARRAY[entry];
+	RETURN true;
+EXCEPTION
+	WHEN data_exception THEN
+		RETURN false;
+END $$;
+
+/*
+ * Put back the entries for which a mapping or a call has failed.  Halve them until the cause is alone, which then waits.
+ * Return true if that is a failure to count.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_retry(plan ruststream.internal_plan, slice ruststream.slice, entries ruststream.change[],
+	error ruststream.failure_history)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	entry ruststream.change := entries[1];
+	other ruststream.change := entries[1];
+	rows integer := array_length(entry.vals, 1);
+BEGIN
+	IF cardinality(entries) > 1 THEN
+		PERFORM ruststream.internal_put_apart(plan.subscription_id, entries, 'rest');
+	ELSIF rows > 1 THEN
+		entry.rows := rows / 2;
+		other.rows := rows - entry.rows;
+		entry.vals := entry.vals[:entry.rows];
+		other.vals := other.vals[entry.rows + 1:];
+		PERFORM ruststream.internal_put_apart(plan.subscription_id, ARRAY[entry, other], 'rest');
+	ELSIF error.sqlstate IN ('40001', '40P01') AND entry.attempt < 3 THEN
+		entry.attempt := entry.attempt + 1;
+		PERFORM ruststream.internal_put_apart(plan.subscription_id, ARRAY[entry], 'rest');
+	ELSIF NOT ruststream.internal_is_readable(plan, entry) THEN
+		PERFORM ruststream.internal_log_refresh(plan.subscription_id, 'a recorded value cannot be read: ' || error.message)
+			WHERE ruststream.internal_log_lost(plan.subscription_id) IS NULL;
+	ELSE
+		error.row_id := CASE WHEN cardinality(entry.vals) = 1 THEN entry.vals[1][1] ELSE nullif(ARRAY(SELECT unnest(entry.vals)), '{}')::text END;
+		IF entry.source_id IS NOT NULL THEN
+			error.row_id := concat(plan.relations[array_position(plan.source_ids, entry.source_id)]::regclass, ' ' || error.row_id);
+		END IF;
+		PERFORM ruststream.internal_log_fail(plan.subscription_id, slice, entry, error);
+		RETURN true;
+	END IF;
+	RETURN false;
+END $$;
+
+-- Remove the keys of a run from what its function has recorded for its own subscription since the given time.
+CREATE OR REPLACE FUNCTION ruststream.internal_drop_own_changes(plan ruststream.internal_plan, slice ruststream.slice, keys ruststream.change, since timestamptz)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	entries ruststream.change[];
+	portion record;
+BEGIN
+	LOOP
+		entries := ruststream.internal_log_take_own(plan.subscription_id, since);
+		EXIT WHEN entries IS NULL;
+		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, %L::pg_catalog.xid8 FROM (SELECT %2$s FROM (%3$s) AS k EXCEPT SELECT %4$s FROM %5$s) AS k',
+			keys.cause, ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
+			ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types),
+			ruststream.internal_unpack(format('(%L::pg_catalog.text[])', keys.vals), cardinality(plan.key_types))), entries, slice)
+		LOOP
+			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion, entries[1]);
+		END LOOP;
+	END LOOP;
+END $$;
+
+/*
+ * Choose the size of the next run from the duration of this call.  A call should take about 25 ms, so that a live change
+ * waits no longer, and rows stay locked no longer.  A function of arrays may take long even for one key, for example
+ * without an index.  Its calls may then take three times as long, or they would shrink to single keys.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_resize(plan ruststream.internal_plan, slice ruststream.slice, keys integer, duration interval)
+RETURNS ruststream.slice
+LANGUAGE plpgsql IMMUTABLE
+AS $$
+DECLARE
+	fitting float8;
+BEGIN
+	IF plan.takes_arrays AND (keys = 1 OR duration < slice.shortest) THEN
+		slice.shortest := duration;
+	END IF;
+	fitting := keys * date_part('epoch', least(greatest(interval '25 ms', slice.shortest * 3), plan.timeout / 2)) / greatest(date_part('epoch', duration), 1e-6);
+	IF keys >= slice.size OR fitting < keys THEN
+		slice.size := greatest(least(fitting, keys * 10, 1000), 1);
+	END IF;
+	RETURN slice;
+END $$;
+
+-- Give settings these values until the transaction ends.  Return the former values of those that have changed.
+CREATE OR REPLACE FUNCTION ruststream.internal_apply_settings(settings jsonb)
+RETURNS jsonb
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	former jsonb := '{}';
+	s record;
+BEGIN
+	FOR s IN SELECT e.key, e.value, current_setting(e.key, true) AS former FROM jsonb_each_text(settings) AS e
+		WHERE e.key <> 'search_path' AND e.value IS DISTINCT FROM current_setting(e.key, true)
+	LOOP
+		former := former || jsonb_build_object(s.key, s.former);
+		PERFORM set_config(s.key, s.value, true);
+	END LOOP;
+	RETURN former;
+END $$;
+
+/*
+ * Do a run with the entries that it has taken.  Return the number of keys that are done, and whether a failure was recorded.
+ * The error of a mapping or a call ends the run, but not its transaction.  A cancel of the session is raised.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_run_keys(plan ruststream.internal_plan, run ruststream.internal_run, OUT done integer, OUT has_failed boolean)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	slice ruststream.slice := run.slice;
+	former jsonb := ruststream.internal_apply_settings(plan.settings);
+	cause text := current_setting('ruststream_session.cause', true);
+	entries ruststream.change[] := run.entries;
+	keys ruststream.change;
+	began timestamptz;
+	error ruststream.failure_history;
+BEGIN
+	done := 0;
+	has_failed := false;
+	IF EXISTS (SELECT FROM unnest(entries) AS e WHERE e.source_id <> ALL (plan.source_ids)
+		AND e.source_id IN (SELECT s.id FROM unnest(ruststream.internal_log_sources(plan.subscription_id)) AS s))
+	THEN
+		RAISE serialization_failure USING MESSAGE = 'a source was added during the run';
+	END IF;
+	FOR step IN 1 .. 2 LOOP
+		BEGIN
+			IF step = 1 THEN
+				keys := ruststream.internal_map(plan, run);
+			ELSE
+				-- The triggers copy this to the changes that the function causes, so that wait_for waits for them too.
+				PERFORM set_config('ruststream_session.cause', keys.cause::text, true);
+				entries := ARRAY[keys];
+				began := clock_timestamp();
+				-- Check deferred constraints here, so that a key is blamed for them.
+				PERFORM ruststream.internal_call_function(plan.call || CASE WHEN run.is_inline THEN '' ELSE '; SET CONSTRAINTS ALL IMMEDIATE' END,
+					keys.vals, coalesce(plan.settings ->> 'search_path', ''), plan.timeout);
+				done := keys.rows;
+			END IF;
+		EXCEPTION
+			WHEN OTHERS OR query_canceled OR assert_failure THEN
+				IF run.is_inline OR SQLSTATE = '57014' AND SQLERRM !~ '^the (handler|delivery) was cancelled' THEN
+					RAISE;
+				END IF;
+				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
+					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream\\.internal_|SQL statement "\n).*', ''), '');
+				has_failed := ruststream.internal_retry(plan, slice, entries, error);
+				done := 0;
+				EXIT;
+		END;
+		EXIT WHEN keys.vals IS NULL;
+	END LOOP;
+
+	IF done > 0 THEN
+		slice := ruststream.internal_resize(plan, slice, done, clock_timestamp() - began);
+		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began);
+		PERFORM set_config('ruststream_session.cause', cause, true);
+	ELSIF error.sqlstate = '57014' THEN
+		slice.size := greatest(keys.rows / 4, 1);
+	END IF;
+	IF began IS NOT NULL AND keys.lane = 'live' THEN
+		slice.live_at := clock_timestamp();
+	END IF;
+	IF run.is_inline THEN
+		PERFORM ruststream.internal_apply_settings(former);
+	ELSE
+		PERFORM ruststream.internal_log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END);
+	END IF;
+END $$;

@@ -1,0 +1,95 @@
+/*
+ * The tables and types of ruststream.on_change.  change_run.sql explains how they work together.
+ */
+
+-- A table that a subscription follows.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
+CREATE TABLE ruststream.source (
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream.subscription_id'), -- a new definition gets a new id
+	subscription_id integer NOT NULL REFERENCES ruststream.subscription ON DELETE CASCADE,
+	relation regclass NOT NULL,
+	key_query text, -- NULL: the recorded columns are the key
+	recorded name[] NOT NULL, -- the columns of the key, or those that key_query reads
+	recorded_numbers smallint[] NOT NULL, -- the same by number, which follows renames, but is not valid in a copy
+	watched name[], -- NULL: every column
+	watched_numbers smallint[],
+	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
+	shape jsonb, -- what else we saw in the catalog then
+	backfill boolean NOT NULL,
+	UNIQUE (subscription_id, relation)
+);
+
+/*
+ * The log.  Its rows are called entries.  An entry holds keys, or rows of a source that key_query must map to keys, or
+ * it stands for all rows of a source.  Entries are never updated.  They can come from an edited dump, so they contain no
+ * code.  Workers take the lanes in turn:
+ *
+ *	live	small changes
+ *	rest	keys for which a run had no time, and the halves of a run that has failed
+ *	bulk	large changes, backfills and refreshes
+ *	failed	single keys or rows that wait for their next attempt
+ *	lost	no work, but the reason why keys may have vanished unrecorded; ruststream.refresh removes it
+ *
+ * src/backend/change/record.c numbers the columns, so keep their order.
+ */
+CREATE TABLE ruststream.change (
+	subscription_id integer NOT NULL,
+	lane text COLLATE "C" NOT NULL,
+	slice integer NOT NULL DEFAULT -1, -- the slice that should take it; -1: any
+	due timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), -- the order; only failed entries wait for this time
+	writer xid8, -- the transaction whose trigger has recorded it; NULL: no trigger has
+	cause xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that has led to it, for wait_for
+	attempt integer NOT NULL DEFAULT 0, -- above 0: the number of its next attempt, and no run combines it with others
+	source_id integer, -- NULL: it holds keys
+	part regclass, -- if vals is NULL: the partition that it stands for; NULL: the whole source
+	total bigint, -- the number of keys of the large result from which it was cut
+	rows integer NOT NULL DEFAULT 0,
+	vals text[] -- rows by columns
+);
+-- Compression would cost writers too much.  A publication FOR ALL TABLES needs the replica identity.
+ALTER TABLE ruststream.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
+CREATE INDEX change_order ON ruststream.change (subscription_id, lane, slice, due);
+
+/*
+ * The hash of a key assigns it to one of a subscription's slices.  A run locks the row of a slice, and handles only keys
+ * of that slice.  These are row locks, because any role could take an advisory lock.
+ */
+CREATE TABLE ruststream.slice (
+	subscription_id integer,
+	number integer,
+	slices integer NOT NULL,
+	turn integer NOT NULL DEFAULT 0, -- the position in the round of lanes
+	size integer NOT NULL DEFAULT 10, -- the number of keys for the next run
+	shortest interval, -- the duration of a run with hardly any keys
+	ran_at timestamptz NOT NULL DEFAULT '-infinity',
+	live_at timestamptz NOT NULL DEFAULT '-infinity', -- when the last run of the live lane ended
+	PRIMARY KEY (subscription_id, number)
+);
+
+-- The parts of the statements that map and run the keys of a subscription.  The arrays have one element per source.
+CREATE TYPE ruststream.internal_plan AS (
+	subscription_id integer,
+	settings jsonb,
+	timeout interval,
+	key_types text[],
+	takes_arrays boolean,
+	call text, -- calls the function for the keys in $1
+	source_ids integer[],
+	relations oid[],
+	key_queries text[],
+	columns text[], -- the select list that makes "changed" from the table
+	logged text[] -- the query that makes "changed" from the entries in $1
+);
+
+-- What a run has taken from the log.
+CREATE TYPE ruststream.internal_run AS (
+	entries ruststream.change[], -- NULL: nothing, for one of the next three reasons or because nothing waits
+	next_due timestamptz,
+	is_blocked boolean, -- other runs have locked what waits
+	is_resliced boolean, -- commit, and try again
+	slice ruststream.slice,
+	is_inline boolean -- for run_pending: the caller holds all slices, and gets the errors
+);
+
+COMMENT ON TABLE ruststream.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
+COMMENT ON TABLE ruststream.change IS 'recorded changes that wait for a run';
+COMMENT ON TABLE ruststream.slice IS 'the locks that keep two runs from having a key in common';
