@@ -161,6 +161,7 @@ BEGIN
 			CONTINUE WHEN run.entries IS NULL;
 			slice.turn := turn + 1;
 			run.slice := slice;
+			run.is_inline := false;
 			RETURN run;
 		END LOOP;
 		run.next_due := least(run.next_due,

@@ -129,18 +129,18 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	query text := ruststream.internal_logged_keys(plan);
+	keys text := ruststream.internal_logged_keys(plan);
 	e record;
 BEGIN
 	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part, min(o.cause) AS cause
 		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3
 	LOOP
 		CONTINUE WHEN e.part IS NOT NULL AND NOT EXISTS (SELECT FROM pg_partition_tree(plan.relations[e.i]) AS t WHERE t.relid = e.part);
-		query := query || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
+		keys := keys || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
 			THEN format('SELECT %s FROM %s', plan.columns[e.i], coalesce(e.part, plan.relations[e.i]::regclass)) ELSE plan.logged[e.i] END,
 			plan.key_queries[e.i], e.cause);
 	END LOOP;
-	RETURN query;
+	RETURN keys;
 END $$;
 
 /*
@@ -188,7 +188,7 @@ AS $$
 BEGIN
 	IF portion.total > 10000 THEN
 		model.lane := 'bulk';
-		model.due := statement_timestamp();
+		model.due := transaction_timestamp();
 		model.total := portion.total;
 	END IF;
 	PERFORM ruststream.internal_log_put(subscription_id, ARRAY[ROW(subscription_id, model.lane, portion.slice, model.due, NULL, portion.cause,
@@ -246,7 +246,7 @@ BEGIN
 	END IF;
 
 	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_keys_of(plan, run.entries), run.entries, run.slice) LOOP
-		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 THEN
+		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 AND NOT run.is_inline THEN
 			-- The other changes must not wait among the keys of a large fan-out.
 			PERFORM ruststream.internal_put_apart(plan.subscription_id, run.entries, 'live');
 			EXIT;
