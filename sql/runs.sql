@@ -1,0 +1,136 @@
+-- The runs of on_change: their size, their order, failing keys, and a function's own changes.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_runs;
+SET search_path = rs_runs;
+
+CREATE TABLE item (id int PRIMARY KEY, kind int NOT NULL DEFAULT 1, touched int NOT NULL DEFAULT 0);
+CREATE TABLE kind (id int PRIMARY KEY, divisor int);
+CREATE TABLE bad (id int, code text);
+CREATE TABLE done (id int, call serial);
+CREATE TABLE parent (id int PRIMARY KEY);
+CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
+CREATE FUNCTION handle(ids int[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+	code text := (SELECT min(b.code) FROM bad AS b WHERE b.id = ANY (ids));
+	call int := nextval('done_call_seq');
+BEGIN
+	INSERT INTO done SELECT unnest(ids), call;
+	IF code = 'defer' THEN
+		INSERT INTO child VALUES (1);
+	ELSIF code IS NOT NULL THEN
+		RAISE 'bad key' USING ERRCODE = code;
+	END IF;
+END $$;
+CREATE VIEW counts AS SELECT ready, waiting FROM ruststream.status WHERE subscription = 'runs';
+CREATE VIEW failures AS SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'runs';
+SELECT ruststream.on_change('item', 'handle', name => 'runs', workers => 0, retry_delay => '1 h');
+
+--
+-- Failing keys are isolated.  All others are done once.
+--
+INSERT INTO bad VALUES (17, 'P0001'), (600, 'defer'), (999, '40P01');
+INSERT INTO item SELECT generate_series(1, 1000);
+CALL ruststream.drain('runs');
+SELECT count(*), count(DISTINCT id) AS keys, count(DISTINCT call) < 100 AS in_sets FROM done;
+TABLE failures ORDER BY 1;
+TABLE counts;
+CALL ruststream.wait_for('runs', '0');
+-- A key that fails again keeps one entry.  Its next success removes that entry.
+UPDATE item SET touched = 1 WHERE id = 17;
+CALL ruststream.drain('runs');
+SELECT * FROM failures WHERE id = '17';
+TABLE counts;
+DELETE FROM bad WHERE id <> 999;
+UPDATE item SET touched = 2 WHERE id IN (17, 600);
+CALL ruststream.drain('runs');
+TABLE counts;
+-- run_pending does not wait for the delay, and raises the error.
+SELECT ruststream.run_pending('runs');
+DELETE FROM bad;
+SELECT ruststream.run_pending('runs');
+TABLE counts;
+
+-- So is a row for which key_query fails.
+SELECT ruststream.on_change('kind', 'handle', name => 'runs', backfill => false,
+	key_query => 'SELECT i.id / c.divisor FROM changed AS c JOIN item AS i ON i.kind = c.id');
+TRUNCATE done;
+INSERT INTO kind VALUES (1, 0), (2, 1);
+INSERT INTO item VALUES (0, 2);
+CALL ruststream.drain('runs');
+SELECT DISTINCT id FROM done;
+SELECT * FROM failures WHERE sqlstate = '22012';
+UPDATE item SET kind = 2;
+DELETE FROM kind WHERE id = 1;
+SELECT ruststream.run_pending('runs') > 0;
+
+--
+-- A live change waits neither for a refresh, nor among the keys of a large fan-out.
+--
+INSERT INTO item SELECT generate_series(1001, 12000), 2;
+SELECT ruststream.run_pending('runs');
+TRUNCATE done;
+INSERT INTO item VALUES (99999, 3);
+UPDATE kind SET divisor = NULL;
+CALL ruststream.drain('runs', 3000);
+SELECT count(*) FILTER (WHERE id = 99999) AS live, count(*) < 6000 AS is_early FROM done;
+INSERT INTO item VALUES (99998, 3);
+CALL ruststream.drain('runs', 1001);
+SELECT count(*) FILTER (WHERE id = 99998) AS live, count(*) < 9000 AS is_early FROM done;
+CALL ruststream.drain('runs');
+SELECT count(*), count(DISTINCT id) AS keys FROM done;
+
+--
+-- min_interval delays live changes, which then share a run.
+--
+SELECT ruststream.on_change('item', 'handle', name => 'runs', min_interval => '1 h');
+TRUNCATE done;
+UPDATE item SET touched = 3 WHERE id = 1;
+UPDATE item SET touched = 4 WHERE id = 1;
+CALL ruststream.drain('runs');
+SELECT count(*) FROM done;
+SELECT ruststream.on_change('item', 'handle', name => 'runs', min_interval => '0');
+CALL ruststream.drain('runs');
+SELECT count(*) FROM done;
+
+--
+-- The runs of a slow function shrink.
+--
+CREATE TABLE slow (id int PRIMARY KEY, xid xid8);
+CREATE FUNCTION be_slow(key int) RETURNS void LANGUAGE sql AS $$
+	SELECT pg_sleep(0.015);
+	UPDATE slow SET xid = pg_current_xact_id() WHERE id = key $$;
+INSERT INTO slow SELECT generate_series(1, 14);
+SELECT ruststream.on_change('slow', 'be_slow', workers => 0);
+CALL ruststream.drain('be_slow');
+SELECT count(*) FROM slow GROUP BY xid ORDER BY xid;
+
+--
+-- A function's change of a key of its run is not recorded.  Its change of another key is.
+--
+CREATE TABLE chain (name text PRIMARY KEY, next text, runs int NOT NULL DEFAULT 0);
+CREATE FUNCTION pass_on(key text) RETURNS void LANGUAGE sql AS $$
+	UPDATE chain SET runs = runs + 1 WHERE name = key OR name = (SELECT next FROM chain WHERE name = key) $$;
+INSERT INTO chain VALUES (repeat('b', 2000), '{"c",}'), ('{"c",}', NULL);
+SELECT ruststream.on_change('chain', 'pass_on', workers => 0, backfill => false);
+INSERT INTO chain VALUES ('NULL', repeat('b', 2000));
+CALL ruststream.drain('pass_on');
+SELECT left(name, 6), runs FROM chain ORDER BY runs, name COLLATE "C";
+
+--
+-- A value that cannot be read any more means a refresh.
+--
+CREATE TYPE colour AS ENUM ('red', 'blue');
+CREATE TABLE paint (colour colour PRIMARY KEY);
+CREATE TABLE seen (colour colour);
+CREATE FUNCTION see(c colour) RETURNS void LANGUAGE sql AS 'INSERT INTO seen VALUES (c)';
+SELECT ruststream.on_change('paint', 'see', workers => 0, backfill => false);
+INSERT INTO paint VALUES ('red'), ('blue');
+ALTER TYPE colour RENAME VALUE 'red' TO 'rose';
+CALL ruststream.drain('see');
+SELECT DISTINCT * FROM seen ORDER BY 1;
+SELECT ruststream.refresh('see'), ruststream.run_pending('see') > 0;
+CALL ruststream.wait_for('see');
+
+DROP SCHEMA rs_runs CASCADE;
