@@ -64,7 +64,9 @@ CREATE OR REPLACE FUNCTION ruststream.internal_depth(
 	OUT capped boolean,
 	OUT oldest interval,
 	OUT problem text,
-	OUT blocker text)
+	OUT blocker text,
+	OUT progress double precision,
+	OUT time_left interval)
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';

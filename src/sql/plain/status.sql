@@ -82,7 +82,9 @@ CREATE OR REPLACE FUNCTION ruststream.internal_depth(
 	OUT capped boolean,
 	OUT oldest interval,
 	OUT problem text,
-	OUT blocker text)
+	OUT blocker text,
+	OUT progress double precision,
+	OUT time_left interval)
 RETURNS record
 LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp

@@ -301,31 +301,6 @@ BEGIN
 END $$;
 
 /*
- * Count what waits, for ruststream.status.  The numbers are recorded rows and keys, and a key may be counted twice.
- * progress and time_left are about the large results that wait, and NULL if there are none.
- */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint, OUT capped boolean,
-	OUT oldest interval, OUT progress double precision, OUT time_left interval)
-RETURNS record
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-WITH entry AS (
-	SELECT c.rows, c.due, c.total, c.vals IS NULL AS is_unmapped, c.lane <> 'failed' OR c.due <= clock_timestamp() AS is_due
-	FROM unnest('{live, rest, bulk, failed}'::text[]) AS l (lane),
-		LATERAL (SELECT * FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane LIMIT 100000) AS c),
-result AS (
-	SELECT e.due, greatest(max(e.total), sum(e.rows)) AS total, sum(e.rows) AS remaining FROM entry AS e WHERE e.total > 0 GROUP BY e.due),
-part AS (
-	SELECT 1 - sum(r.remaining)::float8 / sum(r.total) AS done, clock_timestamp() - min(r.due) AS spent FROM result AS r)
-SELECT coalesce(sum(greatest(e.rows, 1)) FILTER (WHERE e.is_due), 0), count(*) FILTER (WHERE NOT e.is_due), count(*) >= 100000,
-	clock_timestamp() - min(e.due) FILTER (WHERE e.is_due),
-	coalesce((SELECT p.done FROM part AS p), CASE WHEN bool_or(e.is_unmapped) THEN 0 END),
-	(SELECT date_trunc('second', p.spent * ((1 - p.done) / nullif(p.done, 0))) FROM part AS p)
-FROM entry AS e;
-$$;
-
-/*
  * Delete the entries and slices of subscriptions that no longer exist.  Do not wait for a run, which may itself wait for
  * a table that this transaction drops.  The next call deletes what that run leaves.
  */

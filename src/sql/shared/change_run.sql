@@ -224,6 +224,7 @@ DECLARE
 	size CONSTANT integer := (run.slice).size;
 	merged ruststream.change := ruststream.internal_merge(run);
 	later ruststream.change := merged;
+	is_whole boolean;
 	now ruststream.change;
 	entry ruststream.change;
 	portion record;
@@ -245,7 +246,11 @@ BEGIN
 		RETURN merged;
 	END IF;
 
+	is_whole := merged.lane <> 'live' AND EXISTS (SELECT FROM unnest(run.entries) AS e WHERE e.vals IS NULL);
 	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_keys_of(plan, run.entries), run.entries, run.slice) LOOP
+		IF is_whole THEN
+			later.total := portion.total; -- a backfill or refresh of any size shows its progress
+		END IF;
 		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 AND NOT run.is_inline THEN
 			-- The other changes must not wait among the keys of a large fan-out.
 			PERFORM ruststream.internal_put_apart(plan.subscription_id, run.entries, 'live');

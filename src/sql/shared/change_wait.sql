@@ -45,6 +45,7 @@ BEGIN
 	SELECT 0, 1, 1000, 'bulk', clock_timestamp() INTO slice.number, slice.slices, slice.size, model.lane, model.due;
 	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_queried_keys(plan, NULL, key_query, pg_current_xact_id()), NULL, slice) LOOP
 		portion.slice := -1;
+		model.total := portion.total;
 		PERFORM ruststream.internal_put_portion(id, portion, model);
 	END LOOP;
 END $$;

@@ -22,7 +22,9 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	coalesce(c.acked, 0) AS delivered,
 	coalesce(c.failed, 0) AS failed,
 	f.message AS last_error,
-	f.at AS last_error_at
+	f.at AS last_error_at,
+	d.progress,
+	CASE WHEN NOT s.paused THEN d.time_left END AS time_left
 FROM ruststream.internal_subscription AS s
 	CROSS JOIN LATERAL ruststream.internal_no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
@@ -57,7 +59,21 @@ FROM ruststream.internal_subscription AS s
 		FROM ruststream.failure_history AS h
 		WHERE h.subscription_id = s.id AND s.is_member
 		ORDER BY h.id DESC
-		LIMIT 1) AS f ON true;
+		LIMIT 1) AS f ON true
+UNION ALL
+-- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it unique.
+SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END, 'ruststream.change', min(pg_get_userbyid(c.relowner))::name,
+	'broken', format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.on_change again, or drop the trigger.',
+		string_agg(DISTINCT t.tgrelid::regclass::text, ', ')),
+	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
+FROM pg_trigger AS t
+	JOIN pg_class AS c ON c.oid = t.tgrelid
+	CROSS JOIN LATERAL (SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)), getdatabaseencoding())) AS a (name)
+	LEFT JOIN ruststream.subscription AS s ON s.name = a.name
+WHERE t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()')) AND t.tgparentid = 0 AND t.tgtype & 1 = 1 -- FOR EACH ROW
+	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
+	AND NOT EXISTS (SELECT FROM ruststream.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
+GROUP BY 1;
 
 -- The counters of each subscription since stats_reset.
 CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
@@ -117,6 +133,7 @@ FROM ruststream.queue AS q
 				FROM ruststream.internal_workers() AS i
 				WHERE i.subscription_id = v.id AND i.delivery_since IS NOT NULL) AS w
 		WHERE v.queue = q.relation) AS s ON true
+WHERE q.relation <> 'ruststream.change'::regclass
 GROUP BY q.relation, r.relowner
 HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')

@@ -24,11 +24,13 @@
 #include "catalog/partition.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
+#include "executor/executor.h"
 #include "executor/tuptable.h"
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "storage/bufmgr.h"
 #include "utils/builtins.h"
+#include "utils/datum.h"
 #include "utils/fmgrprotos.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -72,6 +74,7 @@ typedef struct Depth
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
 	List *locks;        /* advisory locks that may keep rows from being claimed */
 	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
+	Datum log;          /* the result of internal_log_depth, for a subscription of on_change */
 } Depth;
 
 /*
@@ -311,14 +314,36 @@ count_queue(RsSubscription *subscription, void *arg)
 	depth->dead = dead.count;
 }
 
+/* The log is our own table, so a query can count it.  That query also checks the sources. */
+static void
+count_log(RsSubscription *subscription, void *arg)
+{
+	Depth *depth = arg;
+	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
+	ListCell *source;
+	ListCell *part;
+
+	foreach (source, subscription->sources)
+		foreach (part, find_all_inheritors(lfirst_oid(source), NoLock, NULL))
+			if (!OidIsValid(depth->locked))
+				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
+	if (!OidIsValid(depth->locked))
+		depth->log = datumCopy(rs_call_own("internal_log_depth", 1, &id).value, false, -1);
+}
+
 /* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */
 static void
 look(const RsRow *row, Depth *depth)
 {
-	ErrorData *error = rs_look(row, count_queue, depth, &depth->locked);
+	bool has_runs =
+		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == rs_objects(false)->change;
+	ErrorData *error = rs_look(row, has_runs ? count_log : count_queue, depth, &depth->locked);
 
+	/* For a queue, ruststream.why gives the remedy. */
 	if (error != NULL && !OidIsValid(depth->locked))
-		depth->problem = error->message;
+		depth->problem = has_runs && error->hint != NULL
+							 ? psprintf("%s. %s", error->message, error->hint)
+							 : error->message;
 	if (depth->problem != NULL || OidIsValid(depth->locked))
 		depth->live_known = depth->capped = false;
 }
@@ -337,7 +362,8 @@ time_left(FmgrInfo *function)
 
 /*
  * internal_depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
- * problem, blocker).  An unknown number is NULL.  capped is true if there may be more rows.
+ * problem, blocker, progress, time_left).  An unknown number is NULL.  capped is true if there may
+ * be more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -351,6 +377,8 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		OLDEST,
 		PROBLEM,
 		BLOCKER,
+		PROGRESS,
+		TIME_LEFT,
 		COLUMNS
 	};
 	int64 *left = time_left(fcinfo->flinfo);
@@ -374,6 +402,16 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		*left -= Min(*left, GetCurrentTimestamp() - depth.now);
 	}
 
+	if (depth.log != (Datum) 0)
+	{
+		static const int columns[] = {READY, WAITING, CAPPED, OLDEST, PROBLEM, PROGRESS, TIME_LEFT};
+
+		for (int i = 0; i < (int) lengthof(columns); i++)
+			values[columns[i]] =
+				GetAttributeByNum(DatumGetHeapTupleHeader(depth.log), i + 1, &nulls[columns[i]]);
+		if (!nulls[PROBLEM])
+			depth.problem = TextDatumGetCString(values[PROBLEM]);
+	}
 	if (OidIsValid(depth.locked))
 		depth.holder = "another session holds a lock on the table or one of its indexes";
 	if (depth.problem != NULL)
