@@ -14,7 +14,7 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy headers)
-SQL_AFTER = $(call sql_files,shared,publish schedule change_log source change_run change_wait change_status views dump)
+SQL_AFTER = $(call sql_files,shared,publish schedule change_log source_key source_shape source change_run change_wait change_status views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog queue subscription change schedule publish \
 	handler deliver claim operate redrive status why) $(SQL_AFTER) src/sql/shared/comments.sql $(call sql_files,extension,change_gate privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription change templates generate keys \

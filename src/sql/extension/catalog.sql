@@ -26,10 +26,10 @@ ALTER TABLE ruststream.queue ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream.subscription ENABLE ALWAYS TRIGGER changed;
 
 /*
- * When a table is dropped, delete its queue and subscriptions.
+ * When a table is dropped, delete its queue and subscriptions, or its row as a source.
  *
  * This function runs at the end of every DROP in the database.  So it must not
- * fail, and does nothing unless a queue was dropped.  It is written in PL/pgSQL,
+ * fail, and does nothing unless such a table was dropped.  It is written in PL/pgSQL,
  * so that DROP also works if our library is missing or broken.
  *
  * Tables directly manipulated: ruststream.queue, subscription, failure_history.
@@ -55,6 +55,9 @@ BEGIN
 			WHERE f.subscription_id = s.id AND s.queue = ANY (dropped);
 		DELETE FROM ruststream.subscription AS s WHERE s.queue = ANY (dropped);
 		DELETE FROM ruststream.queue AS q WHERE q.relation = ANY (dropped);
+	END IF;
+	IF to_regclass('ruststream.source') IS NOT NULL THEN
+		PERFORM ruststream.internal_forget_sources() WHERE EXISTS (SELECT FROM ruststream.source AS s WHERE s.relation = ANY (dropped));
 	END IF;
 END $$;
 
@@ -86,6 +89,68 @@ CREATE EVENT TRIGGER ruststream_follow_handlers ON ddl_command_end
 	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE')
 	EXECUTE FUNCTION ruststream.internal_follow_handlers();
 ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
+
+/*
+ * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note new
+ * files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
+ *
+ * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, its empty
+ * UPDATE makes the workers look after the commit.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_follow_sources()
+RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '100 ms'
+SET jit = off
+AS $$
+DECLARE
+	tables oid[];
+	id integer;
+BEGIN
+	IF to_regclass('ruststream.source') IS NULL OR current_setting('ruststream_session.sets_trigger', true) = 'on' THEN
+		RETURN;
+	ELSIF NOT EXISTS (SELECT FROM ruststream.source) THEN
+		RETURN;
+	ELSIF TG_EVENT = 'ddl_command_start' THEN
+		tables := ARRAY(SELECT s.relation FROM ruststream.source AS s, jsonb_each(s.shape -> 'tables') AS t
+			WHERE t.value ->> 'file' <> (SELECT c.relfilenode::text FROM pg_class AS c WHERE c.oid = t.key::oid));
+	ELSIF TG_EVENT = 'sql_drop' THEN
+		tables := ARRAY(SELECT CASE o.object_type WHEN 'trigger' THEN to_regclass(format('%I.%I', VARIADIC o.address_names))::oid ELSE o.objid END
+			FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type IN ('table', 'foreign table', 'table column', 'trigger') AND NOT o.is_temporary
+				AND TG_TAG <> 'ALTER TABLE');
+	ELSE
+		-- A command can concern the parents and the children of the table that it names, and the columns of a type.
+		WITH RECURSIVE named (id) AS (
+			SELECT unnest(ruststream.internal_tree(coalesce(t.tgrelid, c.objid)))
+			FROM pg_event_trigger_ddl_commands() AS c LEFT JOIN pg_trigger AS t ON c.classid = 'pg_trigger'::regclass AND t.oid = c.objid
+			UNION SELECT i.inhparent FROM named AS n JOIN pg_inherits AS i ON i.inhrelid = n.id)
+		SELECT array_agg(n.id) INTO tables FROM named AS n;
+	END IF;
+	FOR id IN SELECT DISTINCT s.subscription_id FROM ruststream.source AS s
+		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[] OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start' ORDER BY 1
+	LOOP
+		BEGIN
+			PERFORM ruststream.internal_log_follow(id);
+		EXCEPTION
+			WHEN OTHERS THEN
+				UPDATE ruststream.source SET shape = shape WHERE false;
+		END;
+	END LOOP;
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL;
+END $$;
+
+CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
+	EXECUTE FUNCTION ruststream.internal_follow_sources();
+CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
+	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER')
+	EXECUTE FUNCTION ruststream.internal_follow_sources();
+CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream.internal_follow_sources();
+ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;
+ALTER EVENT TRIGGER ruststream_follow_sources ENABLE ALWAYS;
+ALTER EVENT TRIGGER ruststream_forget_partitions ENABLE ALWAYS;
 
 -- Tell the launcher that this database needs a supervisor, after this transaction has committed.
 CREATE OR REPLACE FUNCTION ruststream.internal_announce()

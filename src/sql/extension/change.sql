@@ -32,3 +32,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_call_function';
 CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait_for';
+
+-- Return the role as which a subscription runs.  The subscription must not be a copy.
+CREATE OR REPLACE FUNCTION ruststream.internal_owner_of(s ruststream.subscription)
+RETURNS oid
+LANGUAGE sql STABLE
+AS $$
+SELECT s.owner;
+$$;

@@ -697,7 +697,7 @@ SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), rust
 		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing)), reset);
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text)
+CREATE OR REPLACE FUNCTION ruststream.internal_unsubscribe(name text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

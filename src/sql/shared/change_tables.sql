@@ -15,6 +15,7 @@ CREATE TABLE ruststream.source (
 	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
 	shape jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
+	key_types regtype[], -- what key_query returned when it was given
 	UNIQUE (subscription_id, relation)
 );
 

@@ -1,5 +1,6 @@
 /*
- * The sources of a subscription: on_change, and what keeps their triggers and the catalog in step.
+ * Define the sources of a subscription: on_change, unsubscribe, and the view sources.  source_key.sql checks their keys,
+ * and source_shape.sql keeps them in step with the catalog.
  */
 
 -- Return the sources of a subscription, in the order in which they were added.
@@ -11,29 +12,357 @@ AS $$
 SELECT array_agg(s ORDER BY s.id) FROM ruststream.source AS s WHERE s.subscription_id = $1;
 $$;
 
--- Compare the sources with the catalog.  If they have changed in a way that fires no trigger, ask for their keys again.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_follow(subscription_id integer)
+-- Return the names of the settings that affect values, and with which runs therefore work as the user's session did.
+CREATE OR REPLACE FUNCTION ruststream.internal_setting_names()
+RETURNS text[]
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, bytea_output, xmlbinary, xmloption,
+	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time}'::pg_catalog.text[];
+$$;
+
+-- Store a subscription's settings.  NULL keeps a value.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_configure(subscription_id integer, settings jsonb, min_interval interval)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+	IF min_interval NOT BETWEEN '0' AND '1 year' THEN
+		RAISE invalid_parameter_value USING MESSAGE = 'min_interval must be between 0 and 1 year', HINT = 'Use ''0'' for no pause between runs.';
+	END IF;
+	settings := (SELECT jsonb_object_agg(n, settings ->> n) FROM unnest(ruststream.internal_setting_names()) AS n WHERE settings ->> n IS NOT NULL);
+	UPDATE ruststream.subscription AS s SET settings = coalesce($2, s.settings), min_interval = nullif(coalesce($3, s.min_interval), '0') WHERE s.id = $1;
 END $$;
 
--- Raise an error with a hint if a subscription cannot follow its sources.  Write nothing.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_check(subscription_id integer)
+/*
+ * Add or replace a source.  The caller has locked the table and created the triggers.  If "is_stale", results from the
+ * former definition may be wrong.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_define(subscription_id integer, s ruststream.source, is_stale boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	u ruststream.subscription;
+	old ruststream.source;
+	difference record;
+	lost text;
+BEGIN
+	SELECT o.* INTO STRICT u FROM ruststream.subscription AS o WHERE o.id = $1;
+	SELECT o.* INTO old FROM ruststream.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
+	s := ruststream.internal_rebind(ROW(coalesce(old.id, nextval('ruststream.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
+		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types)::ruststream.source);
+	PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s);
+	s := ruststream.internal_reshape(u.name, s);
+
+	IF old.id IS NOT NULL THEN
+		difference := ruststream.internal_compare(old, ruststream.internal_reshape(u.name, ruststream.internal_rebind(old)));
+		lost := difference.lost;
+		is_stale := is_stale OR difference.is_stale OR NOT old.partitions @> s.partitions;
+		IF (s.key_query IS NULL, s.recorded_numbers) <> (old.key_query IS NULL, old.recorded_numbers) THEN
+			-- The new definition cannot map the rows that the old one has recorded.
+			s.id := nextval('ruststream.subscription_id');
+			is_stale := true;
+			lost := coalesce(lost, (SELECT format('table %s got another key while its changes were waiting', s.relation)
+				FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL LIMIT 1));
+		END IF;
+	END IF;
+	PERFORM ruststream.internal_store_source(s);
+	IF old.id IS NOT NULL AND is_stale THEN
+		PERFORM ruststream.internal_log_refresh($1, lost);
+	ELSIF old.id IS NULL AND s.backfill THEN
+		INSERT INTO ruststream.change (subscription_id, lane, source_id) VALUES ($1, 'bulk', s.id);
+		PERFORM ruststream.internal_wake_runs($1);
+	END IF;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_log_remove(subscription_id integer, source regclass)
+RETURNS void
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DELETE FROM ruststream.source AS s WHERE s.subscription_id = $1 AND s.relation = $2;
+$$;
+
+-- Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
+CREATE OR REPLACE FUNCTION ruststream.internal_missing_index(relation regclass, key name[])
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('CREATE INDEX ON %s (%s)', relation, (SELECT string_agg(quote_ident(k), ', ') FROM unnest(key) AS k))
+WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
+	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+	WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY (key)));
+$$;
+
+-- Return the current names of the columns that a source watches, or NULL for all.
+CREATE OR REPLACE FUNCTION ruststream.internal_watched(s ruststream.source)
+RETURNS name[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attname = ANY (s.watched) ORDER BY a.attnum) WHERE s.watched IS NOT NULL;
+$$;
+
+-- Check the columns that a call of on_change names, and return its source with their numbers.
+CREATE OR REPLACE FUNCTION ruststream.internal_find_source_columns(s ruststream.source, plan ruststream.internal_plan)
+RETURNS ruststream.source
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	bad record;
+BEGIN
+	IF s.key_query IS NOT NULL THEN
+		s.key_types := ruststream.internal_check_key_query(plan, ruststream.internal_marked_rows(s.relation, NULL), s.key_query);
+		s.recorded := ruststream.internal_read_columns(plan.settings ->> 'search_path', s.relation, s.key_query);
+	ELSIF s.recorded IS NULL THEN
+		SELECT array_agg(a.attname ORDER BY k.n) INTO s.recorded
+			FROM pg_index AS i CROSS JOIN unnest(i.indkey) WITH ORDINALITY AS k (number, n) JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = k.number
+			WHERE i.indrelid = s.relation AND i.indisprimary AND k.n <= i.indnkeyatts;
+	END IF;
+	IF s.key_query IS NULL AND coalesce(s.recorded, '{}') = '{}' THEN
+		RAISE undefined_object USING MESSAGE = format('table %s has no %s', s.relation, CASE WHEN s.recorded IS NULL THEN 'primary key' ELSE 'empty key' END),
+			HINT = 'Set key to the columns that the function takes, or give a key_query.';
+	END IF;
+	FOR bad IN SELECT c.name, a.attnum FROM (SELECT unnest(s.recorded) UNION ALL SELECT unnest(s.watched)) AS c (name)
+			LEFT JOIN pg_attribute AS a ON a.attrelid = s.relation AND a.attname = c.name AND a.attnum > 0 AND NOT a.attisdropped
+		WHERE a.attnum IS NULL OR a.attgenerated = 'v'
+	LOOP
+		IF bad.attnum IS NULL THEN
+			RAISE undefined_column USING MESSAGE = format('column "%s" of table %s does not exist', bad.name, s.relation),
+				HINT = 'Write the names in key and columns as they are stored, without SQL quotes.';
+		END IF;
+		RAISE feature_not_supported USING MESSAGE = format('column "%s" is a virtual generated column', bad.name),
+			DETAIL = 'Triggers do not see its values.', HINT = 'Name the columns that it is computed from.';
+	END LOOP;
+	RETURN ruststream.internal_rebind(s);
+END $$;
+
+-- Report what may surprise the user of a new definition.
+CREATE OR REPLACE FUNCTION ruststream.internal_advise(s ruststream.source)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	nullable name := (SELECT min(a.attname::text) FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attname = ANY (s.recorded) AND NOT a.attnotnull);
+	index text := ruststream.internal_missing_index(s.relation, s.recorded);
 BEGIN
+	IF s.key_query IS NULL AND nullable IS NOT NULL THEN
+		RAISE NOTICE 'column "%" of the key can be NULL', nullable USING
+			DETAIL = 'The function is not called for such rows.', HINT = 'Make the column NOT NULL, or replace NULL in a key_query.';
+	END IF;
+	IF s.key_query IS NULL AND index IS NOT NULL THEN
+		RAISE NOTICE 'table % has no index on the key', s.relation USING
+			DETAIL = 'A function that looks up the rows of a key reads the whole table.', HINT = format('Run %s.', index);
+	END IF;
+	IF s.watched IS NULL AND EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = s.relation AND NOT t.tgisinternal AND t.tgtype & 19 = 19) THEN -- BEFORE UPDATE FOR EACH ROW
+		RAISE NOTICE 'updates of every column of table % are recorded', s.relation USING
+			DETAIL = 'If a trigger changes a column such as updated_at in each update, two handlers that write to this table can wake each other forever.',
+			HINT = 'Name the columns that the function reads: columns => ..';
+	END IF;
 END $$;
 
--- Raise an error unless a user's query returns the columns of the key.  "changed" is the query of that name, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_key_query(plan ruststream.internal_plan, changed text, query text)
+-- Create or alter the subscription for a call of on_change, and return its id.  The caller's path finds the handler.
+CREATE OR REPLACE FUNCTION ruststream.internal_subscribe_to_log(path text, u ruststream.subscription)
+RETURNS integer
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	existing record;
+BEGIN
+	SELECT v.id, v.copied, v.paused INTO existing FROM ruststream.internal_subscription AS v WHERE v.name = u.name AND v.queue = 'ruststream.change'::regclass;
+	IF existing.copied THEN
+		PERFORM ruststream.resume(u.name);
+		PERFORM ruststream.pause(u.name) WHERE existing.paused;
+	END IF;
+	PERFORM set_config('search_path', path, true);
+	IF existing.id IS NULL THEN
+		PERFORM ruststream.subscribe(u.name, 'ruststream.change', u.handler,
+			workers => u.workers, timeout => u.timeout, retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
+	ELSE
+		PERFORM ruststream.alter_subscription(u.name, u.handler,
+			workers => u.workers, timeout => u.timeout, retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
+	END IF;
+	RETURN ruststream.internal_follower(u.name);
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_on_change(path text, source regclass, handler text, key name[], columns name[], key_query text, name text,
+	backfill boolean, workers integer, min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	settings jsonb := (SELECT jsonb_object_agg(n, current_setting(n)) FROM unnest(ruststream.internal_setting_names()) AS n) || jsonb_build_object('search_path', path);
+	u ruststream.subscription;
+	plan ruststream.internal_plan;
+	function oid;
+	others ruststream.source[];
+	old ruststream.source;
+	s ruststream.source;
+	is_new boolean;
+	has_new_settings boolean := false;
+BEGIN
+	IF source IS NULL OR handler IS NULL THEN
+		RAISE null_value_not_allowed USING MESSAGE = format('argument "%s" must not be null', CASE WHEN source IS NULL THEN 'source' ELSE 'handler' END),
+			HINT = 'Name a table and a function.';
+	ELSIF key IS NOT NULL AND key_query IS NOT NULL THEN
+		RAISE invalid_parameter_value USING MESSAGE = 'key and key_query cannot be given together', HINT = 'Use key if the table contains the key.';
+	END IF;
+	u.name := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
+	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.name = u.name), current_user));
+	PERFORM ruststream.internal_check_table(u.owner, source);
+	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
+	SELECT handler, workers, timeout, retry_delay, max_retry_delay INTO u.handler, u.workers, u.timeout, u.retry_delay, u.max_retry_delay;
+	u.id := ruststream.internal_subscribe_to_log(path, u);
+	PERFORM ruststream.internal_log_follow(u.id);
+	SELECT o.* INTO old FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation = source;
+	others := ARRAY(SELECT o FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation <> source);
+	FOR s IN SELECT * FROM unnest(others) AS o WHERE source = ANY (ruststream.internal_tree(o.relation)) OR o.relation = ANY (ruststream.internal_tree(source)) LOOP
+		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already follows rows of table %s through table %s', u.name, source, s.relation),
+			HINT = 'Follow either a partitioned table or its partitions.';
+	END LOOP;
+
+	-- Other settings could change what the queries of the other sources mean.
+	plan := ruststream.internal_log_settings(u.id);
+	IF others = '{}' OR plan.settings IS NULL THEN
+		has_new_settings := plan.settings IS DISTINCT FROM settings;
+		plan.settings := settings;
+	ELSIF plan.settings <> settings THEN
+		RAISE NOTICE 'subscription "%" keeps its settings', u.name USING
+			DETAIL = (SELECT format('Its runs use %s.', string_agg(format('%s = %L', e.key, e.value), ', ')) FROM jsonb_each_text(plan.settings) AS e WHERE e.value <> settings ->> e.key),
+			HINT = 'Unsubscribe first to change them.';
+	END IF;
+	PERFORM ruststream.internal_log_configure(u.id, plan.settings, min_interval) WHERE has_new_settings OR min_interval IS NOT NULL;
+
+	function := ruststream.internal_function_of(u.id);
+	plan.key_types := ruststream.internal_key_types_of(function);
+	PERFORM ruststream.internal_check_comparable(plan.key_types::regtype[]);
+	s := NULL;
+	SELECT source, key, columns, rtrim(key_query, E'; \t\r\n'), coalesce(backfill, true) INTO s.relation, s.recorded, s.watched, s.key_query, s.backfill;
+	s := ruststream.internal_find_source_columns(s, plan);
+	PERFORM ruststream.internal_check_fit(o, function) FROM unnest(others || s) AS o;
+
+	is_new := (s.key_query, s.recorded_numbers, s.watched_numbers, s.key_types) IS DISTINCT FROM (old.key_query, old.recorded_numbers, old.watched_numbers, old.key_types);
+	IF is_new OR EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, source) AS l WHERE l.is_needed) THEN
+		-- All earlier changes are then committed, and all later ones are recorded in the new way.
+		EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source);
+		PERFORM ruststream.internal_flush_changes();
+		PERFORM ruststream.internal_repair_triggers(u.name, u.owner, source);
+	ELSIF NOT has_new_settings AND s.backfill = old.backfill AND ruststream.internal_look_at(u.name, u.owner, old) IS NOT DISTINCT FROM ruststream.internal_reshape(u.name, old)
+		AND NOT EXISTS (SELECT FROM unnest(s.recorded, s.recorded_numbers) AS r (name, number) WHERE (old.shape #>> ARRAY['columns', r.name::text, 'number'])::smallint <> r.number)
+	THEN
+		RETURN u.name;
+	END IF;
+	PERFORM ruststream.internal_log_define(u.id, s, s.backfill AND (has_new_settings OR s.key_query IS DISTINCT FROM old.key_query
+		OR old.watched IS NOT NULL AND (s.watched_numbers <@ old.watched_numbers) IS NOT TRUE));
+	PERFORM ruststream.internal_advise(s) WHERE is_new;
+	RETURN u.name;
+END $$;
+
+/*
+ * on_change: after each change of a table, call a function with the keys that the change affects.  Calls with the same
+ * name make one subscription with several sources.  Returns that name.
+ *
+ *	source			a table that the subscription's owner owns
+ *	handler			a function that returns void, and takes one value or one array for each column of the key
+ *	key				the columns of the source that contain the key; NULL: the primary key.  Rows with a NULL in one of them
+ *					are skipped
+ *	columns			record an update only if it changes one of these columns, or one from which the key is found; NULL:
+ *					record every update that changes the row
+ *	key_query		instead of key: a SELECT that finds the keys.  It reads the old and the new rows from "changed"
+ *	name			the name of the subscription; NULL: the name of the function
+ *	backfill		also handle the rows that exist already
+ *	min_interval	the shortest time between two runs for live changes
+ *	..				as for subscribe.  For these and min_interval, NULL keeps the value
+ *
+ * Runs use the search_path, TimeZone and similar settings of this call, unless the subscription has other sources.  A
+ * repeated call does not block writers, unless it changes the source or repairs its triggers.
+ *
+ * Errors: those of subscribe; 42501 not the owner, 42809 not an ordinary or partitioned permanent table, 0A000 forced
+ * row-level security or a virtual column, 42703 no such column, 42704 no primary key, 42804 the key does not fit the
+ * function, 42710 the name or the rows are taken, and those of key_query.
+ */
+CREATE OR REPLACE FUNCTION ruststream.on_change(
+	source regclass,
+	handler text,
+	key name[] DEFAULT NULL,
+	columns name[] DEFAULT NULL,
+	key_query text DEFAULT NULL,
+	name text DEFAULT NULL,
+	backfill boolean DEFAULT true,
+	workers integer DEFAULT NULL,
+	min_interval interval DEFAULT NULL,
+	timeout interval DEFAULT NULL,
+	retry_delay interval DEFAULT NULL,
+	max_retry_delay interval DEFAULT NULL)
+RETURNS text
+LANGUAGE sql
+AS $$
+SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), source, handler, key, columns, key_query, name, backfill,
+	workers, min_interval, timeout, retry_delay, max_retry_delay);
+$$;
+
+/*
+ * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
+ * of a queue remain.
+ *
+ *	source	only stop following this table.  The last source takes the subscription with it
+ *
+ * Only members of the owner may call it.  Errors: 42704 no such subscription or source, 42809 it does not follow tables, 42501.
+ */
+CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	id integer := CASE WHEN source IS NOT NULL THEN ruststream.internal_follower(name)
+		ELSE (SELECT v.id FROM ruststream.internal_subscription AS v WHERE v.name = $1 AND v.queue = 'ruststream.change'::regclass AND v.is_member) END;
+	relations regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream.internal_log_sources(id)) AS s);
+	t record;
 BEGIN
+	IF source <> ALL (relations) AND source IS NOT NULL THEN
+		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not follow table %s', name, source),
+			HINT = 'Look up its tables in the view ruststream.sources.';
+	END IF;
+	IF id IS NOT NULL THEN
+		PERFORM ruststream.internal_flush_changes();
+	END IF;
+	-- Dropping the triggers waits for the writers, so none of them adds an entry later.
+	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, pg_has_role(c.relowner, 'USAGE') AS is_allowed
+		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
+		WHERE id IS NOT NULL AND g.tgfoid = 'ruststream.record_change'::regproc AND g.tgparentid = 0
+			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex') AND (source IS NULL OR g.tgrelid = ANY (ruststream.internal_tree(source)))
+		ORDER BY c.relispartition, g.tgrelid, g.tgname
+	LOOP
+		IF t.is_allowed THEN
+			PERFORM ruststream.internal_set_trigger(name, t.relation, t.for_rows, false);
+		ELSE
+			RAISE WARNING 'trigger "%" remains on table %, which belongs to another role', t.tgname, t.relation
+				USING HINT = format('Run DROP TRIGGER %I ON %s as that role.', t.tgname, t.relation);
+		END IF;
+	END LOOP;
+	IF source IS NOT NULL AND cardinality(relations) > 1 THEN
+		PERFORM ruststream.internal_log_remove(id, source);
+	ELSE
+		PERFORM ruststream.internal_unsubscribe(name);
+	END IF;
 END $$;
+
+-- One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
+CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
+SELECT v.name AS subscription, s.relation AS source, ruststream.internal_watched(s) AS columns,
+	CASE WHEN s.key_query IS NULL THEN s.recorded END AS key,
+	CASE WHEN v.is_member THEN s.key_query END AS key_query,
+	CASE WHEN s.key_query IS NULL THEN ruststream.internal_missing_index(s.relation, s.recorded) END AS missing_index
+FROM ruststream.internal_subscription AS v JOIN ruststream.source AS s ON s.subscription_id = v.id
+OFFSET 0;
+
+COMMENT ON VIEW ruststream.sources IS 'one row per table that a subscription follows: its watched columns, and how its keys are found';

@@ -1,0 +1,187 @@
+/*
+ * Check that the key of a source, or the result of its key_query, fits the function of its subscription.
+ */
+
+-- Return the types of the key that a function takes, or NULL if it does not exist.
+CREATE OR REPLACE FUNCTION ruststream.internal_key_types_of(function oid)
+RETURNS regtype[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT array_agg(ruststream.internal_base_type(CASE t.typcategory WHEN 'A' THEN t.typelem ELSE t.oid END) ORDER BY a.n)
+		FROM pg_proc AS p, unnest(p.proargtypes) WITH ORDINALITY AS a (type, n),
+			LATERAL (SELECT * FROM pg_type AS o WHERE o.oid = (SELECT ruststream.internal_base_type(a.type))) AS t
+		WHERE p.oid = function);
+END $$;
+
+-- Raise an error unless values of the given types and collations can be passed, as texts, for a key of the wanted types.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_types(subject text, given regtype[], collations oid[], wanted regtype[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	type regtype;
+	reason text;
+BEGIN
+	IF cardinality(given) <> cardinality(wanted) THEN
+		RAISE datatype_mismatch USING MESSAGE = format('%s has %s column(s), but the function takes %s', subject, cardinality(given), cardinality(wanted)),
+			HINT = 'Give the function one argument for each column of the key.';
+	END IF;
+	FOR i IN 1 .. coalesce(cardinality(wanted), 0) LOOP
+		type := ruststream.internal_base_type(given[i]);
+		reason := CASE
+			WHEN EXISTS (SELECT FROM pg_type AS t WHERE t.oid = type AND t.typcategory = 'A') THEN 'An array cannot be a key, because it stands for a set of keys.'
+			WHEN EXISTS (SELECT FROM pg_type AS t WHERE t.oid IN (type, wanted[i]) AND t.typnamespace = 'pg_catalog'::regnamespace AND t.typname ~ '^(money$|reg)') THEN
+				'The text of such a value depends on the settings of the writer.'
+			WHEN EXISTS (SELECT FROM pg_collation AS c WHERE c.oid = collations[i] AND NOT c.collisdeterministic) THEN
+				'Its collation is not deterministic, so equal keys can have different texts.'
+			WHEN type <> wanted[i] AND (type = 'real'::regtype
+				OR NOT EXISTS (SELECT FROM pg_cast AS c WHERE c.castsource = type AND c.casttarget = wanted[i] AND c.castcontext = 'i'))
+			THEN format('The function takes %s, and there is no exact implicit cast.', wanted[i]) END;
+		IF reason IS NOT NULL THEN
+			RAISE datatype_mismatch USING MESSAGE = format('column %s of %s cannot be passed to the function: it is of type %s', i, subject, given[i]),
+				DETAIL = reason, HINT = 'Change the arguments of the function, or convert the column in a key_query.';
+		END IF;
+	END LOOP;
+END $$;
+
+-- Raise an error unless the key of a source fits a function.  This reads only the catalog, so it runs no code of the source's owner.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_fit(s ruststream.source, function oid)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	collations oid[];
+BEGIN
+	IF s.key_query IS NULL THEN
+		SELECT array_agg(a.atttypid ORDER BY r.n), array_agg(a.attcollation ORDER BY r.n) INTO s.key_types, collations
+			FROM unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) JOIN pg_attribute AS a ON a.attrelid = s.relation AND a.attnum = r.number;
+	END IF;
+	PERFORM ruststream.internal_check_types(format('the key of table %s', s.relation), s.key_types, collations, ruststream.internal_key_types_of(function));
+END $$;
+
+-- Raise an error unless runs can sort and hash keys of these types.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_comparable(types regtype[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	type regtype;
+BEGIN
+	FOREACH type IN ARRAY types LOOP
+		EXECUTE format('SELECT hash_record(ROW(NULL::%1$s)), NULL::%1$s ORDER BY 2', type);
+	END LOOP;
+EXCEPTION
+	WHEN undefined_function THEN
+		RAISE datatype_mismatch USING MESSAGE = format('a key cannot be of type %s', type),
+			DETAIL = 'Its values cannot be sorted and hashed.', HINT = 'Use another key, or convert it in a key_query.';
+END $$;
+
+-- Execute a statement that contains a user's query, with the given search path.  Return its only value.  A cursor refuses several statements.
+CREATE OR REPLACE FUNCTION ruststream.internal_probe(path text, statement text)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET row_security = off
+SET jit = off
+AS $$
+DECLARE
+	result pg_catalog.text;
+BEGIN
+	PERFORM pg_catalog.set_config('search_path', path, true);
+	FOR result IN EXECUTE statement LOOP
+	END LOOP;
+	RETURN result;
+END $$;
+
+-- Return a FROM item q for a user's query.  "changed" is the query of that name, or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_wrap_query(changed text, query text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format(E'(%s SELECT * FROM (%s\n) AS q) AS q', 'WITH changed AS NOT MATERIALIZED (' || changed || ')', query);
+$$;
+
+-- Raise an error unless a user's query returns the columns of the key.  Return their types.  The query is planned, but not run.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_key_query(plan ruststream.internal_plan, changed text, query text)
+RETURNS regtype[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	path text := plan.settings ->> 'search_path';
+	nulls text := format('(SELECT) AS one LEFT JOIN %s', ruststream.internal_wrap_query(changed, query));
+	columns integer;
+	types oid[] := '{}';
+	collations oid[];
+	message text;
+	hint text;
+BEGIN
+	BEGIN
+		columns := (SELECT count(*) FROM json_object_keys(
+			ruststream.internal_probe(path, format('SELECT pg_catalog.row_to_json(r.*) FROM (SELECT q.* FROM %s ON false) AS r', nulls))::json));
+	EXCEPTION
+		WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
+			GET STACKED DIAGNOSTICS message = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
+			RAISE USING ERRCODE = SQLSTATE, MESSAGE = 'key_query is not valid: ' || message,
+				HINT = coalesce(nullif(hint, ''), 'Write one SELECT that returns the columns of the key, and changes nothing.');
+	END;
+	IF columns > 0 THEN
+		nulls := format('%s (%s) ON false', nulls, ruststream.internal_list('c%s', columns));
+		types := ruststream.internal_probe(path, format('SELECT ARRAY[%s] FROM %s', ruststream.internal_list('pg_catalog.pg_typeof(q.c%s)::pg_catalog.oid', columns), nulls));
+		collations := ruststream.internal_probe(path, format('SELECT ARRAY[%s] FROM %s',
+			ruststream.internal_list('pg_catalog.to_regcollation(pg_catalog.pg_collation_for(q.c%s::pg_catalog.text))::pg_catalog.oid', columns), nulls));
+	END IF;
+	PERFORM ruststream.internal_check_types('key_query', types::regtype[], collations, plan.key_types::regtype[]);
+	RETURN types;
+END $$;
+
+-- Return a query like "changed" for a table, without one column.  Each value is an expression that shows its column's number in a plan.
+CREATE OR REPLACE FUNCTION ruststream.internal_marked_rows(relation regclass, omitted name)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('SELECT %s FROM pg_catalog.generate_series(1, 2)', string_agg(format('pg_catalog.current_setting(%L, true)::%s AS %I',
+		format('ruststream_session.column_%s_', a.attnum),
+		format_type(ruststream.internal_base_type(a.atttypid), -1) || coalesce(' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ''), a.attname),
+	', ' ORDER BY a.attnum))
+FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attname IS DISTINCT FROM omitted;
+$$;
+
+/*
+ * Return the columns of "changed" that a key_query reads.  Its plan shows them, also if it reads whole rows.  But the
+ * planner removes parts that are empty today, such as a join to a table without partitions.  So a column also counts if
+ * the query is not valid without it.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_read_columns(path text, relation regclass, query text)
+RETURNS name[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	plan text := ruststream.internal_probe(path,
+		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM ' || ruststream.internal_wrap_query(ruststream.internal_marked_rows(relation, NULL), query));
+	columns name[] := '{}';
+	c record;
+BEGIN
+	FOR c IN SELECT a.attname, a.attnum FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum LOOP
+		IF strpos(plan, format('ruststream_session.column_%s_', c.attnum)) > 0 THEN
+			columns := columns || c.attname;
+		ELSIF strpos(lower(query), lower(c.attname::text COLLATE "default")) > 0 THEN
+			BEGIN
+				PERFORM ruststream.internal_probe(path,
+					format('SELECT 1 FROM %s LIMIT 0', ruststream.internal_wrap_query(ruststream.internal_marked_rows(relation, c.attname), query)));
+			EXCEPTION
+				WHEN syntax_error_or_access_rule_violation THEN
+					columns := columns || c.attname;
+			END;
+		END IF;
+	END LOOP;
+	RETURN columns;
+END $$;
