@@ -19,6 +19,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/process/process.h"
@@ -94,6 +95,7 @@ _PG_init(void)
 	rs_statement_init();
 	rs_planner_init();
 	rs_wake_init();
+	rs_buffer_init();
 
 	/* During pg_upgrade, none of our processes may run. */
 	if (!process_shared_preload_libraries_in_progress || IsBinaryUpgrade)
@@ -102,5 +104,6 @@ _PG_init(void)
 	rs_shared_init();
 	rs_ends_init();
 	rs_database_init();
+	rs_removal_init();
 	rs_launcher_register();
 }

@@ -21,6 +21,7 @@
 #include "access/htup_details.h"
 #include "access/relation.h"
 #include "access/table.h"
+#include "access/tableam.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_attribute.h"
@@ -231,17 +232,27 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 	List *rows = NIL;
 	Relation relation = table_open(catalog, AccessShareLock);
 	ScanKeyData scan_key;
+	Snapshot snapshot;
 	SysScanDesc scan;
 	HeapTuple tuple;
 
 	if (natts > 0 && RelationGetNumberOfAttributes(relation) != natts)
 		refuse_other_version();
 	ScanKeyInit(&scan_key, column, BTEqualStrategyNumber, equal, key);
-	/* Without a snapshot, this finds the newest committed rows and those of this transaction. */
-	scan = systable_beginscan(relation, InvalidOid, false, NULL, 1, &scan_key);
+	/*
+	 * The snapshot shows the newest committed rows and those of this transaction.  The scan does
+	 * not use it, because it would then take a predicate lock, which can fail a serializable
+	 * writer.
+	 */
+	snapshot = RegisterSnapshot(GetCatalogSnapshot(catalog));
+	scan = systable_beginscan(relation, InvalidOid, false, SnapshotAny, 1, &scan_key);
 	while (HeapTupleIsValid(tuple = systable_getnext(scan)))
-		rows = lappend(rows, read_row(tuple, RelationGetDescr(relation)));
+	{
+		if (table_tuple_satisfies_snapshot(relation, scan->slot, snapshot))
+			rows = lappend(rows, read_row(tuple, RelationGetDescr(relation)));
+	}
 	systable_endscan(scan);
+	UnregisterSnapshot(snapshot);
 	table_close(relation, AccessShareLock);
 	return rows;
 }
@@ -288,28 +299,43 @@ subscription_table(void)
 	return OidIsValid(schema) ? get_relname_relid("subscription", schema) : InvalidOid;
 }
 
+/* Find rows in one of our tables, which may be missing or of another version. */
+static List *
+find_for_writer(const char *table, AttrNumber column, RegProcedure equal, Datum key)
+{
+	Oid catalog = get_relname_relid(table, get_namespace_oid("ruststream", true));
+
+	if (!OidIsValid(catalog))
+		return NIL;
+	rs_watch_relation(catalog);
+	return find_rows(catalog, 0, column, equal, key);
+}
+
 RsRow *
 rs_subscription_row_for_writer(const char *name)
 {
-	Oid catalog = subscription_table();
-
-	if (!OidIsValid(catalog))
-		return NULL;
-	rs_watch_relation(catalog);
 	return only_row(
-		find_rows(catalog, 0, RS_SUBSCRIPTION_NAME, F_TEXTEQ, CStringGetTextDatum(name)));
+		find_for_writer("subscription", RS_SUBSCRIPTION_NAME, F_TEXTEQ, CStringGetTextDatum(name)));
+}
+
+RsRow *
+rs_subscription_row_for_writer_by_id(int32 id)
+{
+	return only_row(
+		find_for_writer("subscription", RS_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(id)));
 }
 
 List *
 rs_source_rows(int32 subscription_id)
 {
-	Oid catalog = get_relname_relid("source", get_namespace_oid("ruststream", true));
+	return find_for_writer("source", RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ,
+						   Int32GetDatum(subscription_id));
+}
 
-	if (!OidIsValid(catalog))
-		return NIL;
-	rs_watch_relation(catalog);
-	return find_rows(catalog, 0, RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ,
-					 Int32GetDatum(subscription_id));
+List *
+rs_source_rows_of_table(Oid relid)
+{
+	return find_for_writer("source", RS_SOURCE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
 }
 
 RsRow *

@@ -193,9 +193,13 @@ extern RsRow *rs_subscription_row_by_id(int32 id);
  * works, so that writes to the table do not fail.
  */
 extern RsRow *rs_subscription_row_for_writer(const char *name);
+extern RsRow *rs_subscription_row_for_writer_by_id(int32 id);
 
 /* Return the rows of ruststream.source that belong to a subscription, in the same way. */
 extern List *rs_source_rows(int32 subscription_id);
+
+/* Return the rows of ruststream.source for a table, in the same way. */
+extern List *rs_source_rows_of_table(Oid relid);
 
 /*
  * Return true if this subscription was made in another database or on another server, or was

@@ -3,9 +3,10 @@
  * change.h
  *	  The directory change/: the parts of ruststream.on_change that are written in C.
  *
- * The triggers of a source append its changes to the log (record.c).  gate.c lets the owner of a
- * subscription use the log, and wait_for.c waits until the log is handled.  delivery/run.c drives
- * the runs, whose logic is in src/sql/shared/change_run.sql.
+ * The row trigger of a source (record.c) turns changed rows into text (recorder.c), and buffer.c
+ * appends them to the log.  removal.c records rows that vanish without a row trigger.  gate.c lets
+ * the owner of a subscription use the log, and wait_for.c waits until the log is handled.
+ * delivery/run.c drives the runs, whose logic is in src/sql/shared/change_run.sql.
  *
  *-------------------------------------------------------------------------
  */
@@ -13,5 +14,75 @@
 #define RUSTSTREAM_CHANGE_H
 
 #include "backend/catalog/catalog.h"
+
+#include "executor/tuptable.h"
+#include "lib/stringinfo.h"
+
+/* -------------------------------------------------------------- recorder.c */
+
+/* A source, as its entries in the log need it. */
+typedef struct RsOrigin
+{
+	int32 subscription;
+	int32 source;
+	bool holds_keys; /* the source has no key_query */
+	int width;       /* the number of values per row, at least 1 */
+	Oid log;
+} RsOrigin;
+
+typedef struct RsRecordedColumn
+{
+	AttrNumber number; /* InvalidAttrNumber: it was dropped, and is recorded as NULL */
+	bool is_padded;    /* its type is char(n) */
+	FmgrInfo output;
+} RsRecordedColumn;
+
+/* What to record of one table, which is a source or one of its partitions. */
+typedef struct RsRecorder
+{
+	RsOrigin origin;
+	RsRecordedColumn *columns; /* origin.width of them */
+	List *watched;             /* the numbers of the other columns whose changes count */
+	bool uses_names;           /* the text of a column depends on search_path */
+} RsRecorder;
+
+/* Return a table and the tables of which it is a partition, even if it is being detached. */
+extern List *rs_table_and_ancestors(Oid relid);
+
+/*
+ * Return the recorder of a source for a table, in the current context.  The arguments are rows of
+ * ruststream.subscription and ruststream.source.  Return NULL if the subscription's owner no longer
+ * has the privileges of the source's owner.
+ */
+extern RsRecorder *rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table);
+
+/*
+ * Do the same for the subscription that a trigger names.  If that does not follow the table, return
+ * NULL, and warn once per session if "warns" is true.
+ */
+extern RsRecorder *rs_recorder_find(const char *subscription, Relation table, bool warns);
+
+/* Record a row.  This leaves garbage in the current context. */
+extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk);
+
+/* ---------------------------------------------------------------- buffer.c */
+
+/* In a row for rs_buffer_add, each value is RS_VALUE_NULL, or RS_VALUE_TEXT and a C string. */
+#define RS_VALUE_NULL 'n'
+#define RS_VALUE_TEXT 't'
+
+/* Add a row to the log before the current subtransaction commits. */
+extern void rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, bool is_bulk);
+
+/* Register the transaction callbacks.  Called by _PG_init. */
+extern void rs_buffer_init(void);
+
+/* --------------------------------------------------------------- removal.c */
+
+/* Record the rows that a TRUNCATE is about to remove, for a subscription's trigger on a table. */
+extern void rs_record_truncate(const char *subscription, Relation table);
+
+/* Install the hook for TRUNCATE, DROP and DETACH of partitions.  Called by _PG_init. */
+extern void rs_removal_init(void);
 
 #endif /* RUSTSTREAM_CHANGE_H */

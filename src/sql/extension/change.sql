@@ -2,6 +2,18 @@
  * The parts of on_change that each edition has in its own way.  The others are in shared/.
  */
 
+-- The trigger function of a source.  Its argument is the name of the subscription.
+CREATE OR REPLACE FUNCTION ruststream.record_change()
+RETURNS trigger
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_record_change';
+
+-- Write the changes that this transaction has collected in memory to the log.
+CREATE OR REPLACE FUNCTION ruststream.internal_flush_changes()
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_flush_changes';
+
 -- After the commit, wake a worker for a subscription.
 CREATE OR REPLACE FUNCTION ruststream.internal_wake_runs(subscription_id integer)
 RETURNS void

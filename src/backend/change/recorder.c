@@ -1,0 +1,290 @@
+/*-------------------------------------------------------------------------
+ *
+ * recorder.c
+ *	  Find the columns that a subscription records of a table, and turn their values into text.
+ *
+ * A source's row stores its columns twice: by number, so that they can be renamed, and by name,
+ * because a restored table may number its columns differently.  So may a partition.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/change.h"
+#include "backend/compat.h"
+
+#include "access/htup_details.h"
+#include "catalog/namespace.h"
+#include "catalog/partition.h"
+#include "catalog/pg_type.h"
+#include "nodes/value.h"
+#include "utils/array.h"
+#include "utils/float.h"
+#include "utils/guc.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
+#include "utils/rel.h"
+#include "utils/syscache.h"
+
+/* ------------------------------------------------------------------ columns */
+
+List *
+rs_table_and_ancestors(Oid relid)
+{
+	List *tables = list_make1_oid(relid);
+
+	/* get_partition_ancestors would stop at a partition that is being detached concurrently. */
+	while (get_rel_relispartition(llast_oid(tables)))
+		tables = lappend_oid(tables, get_partition_parent(llast_oid(tables), true));
+	return tables;
+}
+
+/*
+ * Return the numbers in "table" of the columns that a source lists by name and by number.  A
+ * dropped column has InvalidAttrNumber.
+ */
+static List *
+find_columns(const RsRow *source, AttrNumber names, AttrNumber numbers, bool is_copied, Oid table)
+{
+	Oid relation = DatumGetObjectId(rs_row_get(source, RS_SOURCE_RELATION));
+	AttrNumber stored = is_copied ? names : numbers;
+	List *columns = NIL;
+	ArrayIterator iterator;
+	Datum element;
+	bool isnull;
+
+	if (rs_row_isnull(source, stored))
+		return NIL;
+	iterator = array_create_iterator(DatumGetArrayTypeP(rs_row_get(source, stored)), 0, NULL);
+	while (array_iterate(iterator, &element, &isnull))
+	{
+		const char *name = NULL;
+
+		if (!isnull)
+			name = is_copied ? NameStr(*DatumGetName(element))
+							 : get_attname(relation, DatumGetInt16(element), true);
+		columns = lappend_int(columns, name == NULL ? 0 : Max(get_attnum(table, name), 0));
+	}
+	return columns;
+}
+
+/* Return true if the text of a type may contain names that depend on search_path. */
+static bool
+uses_names(Oid type)
+{
+	Oid element;
+
+	type = getBaseType(type);
+	element = get_element_type(type);
+	if (OidIsValid(element))
+		return uses_names(element);
+	switch (type)
+	{
+		case REGCLASSOID:
+		case REGCOLLATIONOID:
+		case REGCONFIGOID:
+		case REGDICTIONARYOID:
+		case REGOPERATOROID:
+		case REGOPEROID:
+		case REGPROCEDUREOID:
+		case REGPROCOID:
+		case REGTYPEOID:
+			return true;
+		default:
+			return type_is_rowtype(type);
+	}
+}
+
+/* Return true if the column is a virtual generated one, which is always NULL in a trigger. */
+static bool
+is_virtual(Oid table, AttrNumber column)
+{
+	return column != InvalidAttrNumber && get_attgenerated(table, column) == 'v';
+}
+
+/* Return the numbers of the watched columns in "table". */
+static List *
+find_watched(const RsRow *source, bool is_copied, Relation table)
+{
+	Oid relid = RelationGetRelid(table);
+	List *listed =
+		find_columns(source, RS_SOURCE_WATCHED, RS_SOURCE_WATCHED_NUMBERS, is_copied, relid);
+	bool watches_all = rs_row_isnull(source, RS_SOURCE_WATCHED);
+	List *watched = NIL;
+	ListCell *cell;
+
+	foreach (cell, listed)
+		watches_all |= is_virtual(relid, lfirst_int(cell));
+	for (int number = 1; number <= RelationGetNumberOfAttributes(table); number++)
+	{
+		if (!TupleDescAttr(RelationGetDescr(table), number - 1)->attisdropped &&
+			(watches_all || list_member_int(listed, number)))
+			watched = lappend_int(watched, number);
+	}
+	return watched;
+}
+
+RsRecorder *
+rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
+{
+	Oid relation = DatumGetObjectId(rs_row_get(source, RS_SOURCE_RELATION));
+	bool is_copied = rs_subscription_is_copied(subscription);
+	RsRecorder *recorder;
+	List *recorded;
+	ListCell *cell;
+
+	if (!has_privs_of_role(rs_subscription_owner(subscription), rs_relation_owner(relation)))
+		return NULL;
+	recorded = find_columns(source, RS_SOURCE_RECORDED, RS_SOURCE_RECORDED_NUMBERS, is_copied,
+							RelationGetRelid(table));
+	recorder = palloc0(sizeof(RsRecorder));
+	recorder->origin = (RsOrigin){
+		.subscription = DatumGetInt32(rs_row_get(subscription, RS_SUBSCRIPTION_ID)),
+		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
+		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY),
+		.width = Max(list_length(recorded), 1),
+		.log = get_relname_relid("change", get_namespace_oid("ruststream", false)),
+	};
+	recorder->watched = find_watched(source, is_copied, table);
+	recorder->columns = palloc0(sizeof(RsRecordedColumn) * recorder->origin.width);
+	foreach (cell, recorded)
+	{
+		RsRecordedColumn *column = &recorder->columns[foreach_current_index(cell)];
+		Oid type;
+		Oid output;
+		bool is_varlena;
+
+		column->number = lfirst_int(cell);
+		if (column->number == InvalidAttrNumber)
+			continue;
+		type = TupleDescAttr(RelationGetDescr(table), column->number - 1)->atttypid;
+		getTypeOutputInfo(type, &output, &is_varlena);
+		fmgr_info(output, &column->output);
+		column->is_padded = getBaseType(type) == BPCHAROID;
+		recorder->uses_names |= uses_names(type);
+	}
+	return recorder;
+}
+
+/* Warn that a trigger records nothing, once per session and subscription. */
+static void
+warn_of_orphan(const char *subscription, Relation table, bool exists)
+{
+	static List *warned = NIL;
+	MemoryContext save;
+
+	if (list_member(warned, makeString(pstrdup(subscription))))
+		return;
+	save = MemoryContextSwitchTo(TopMemoryContext);
+	warned = lappend(warned, makeString(pstrdup(subscription)));
+	MemoryContextSwitchTo(save);
+	ereport(WARNING, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("changes of table %s are not recorded for subscription \"%s\"",
+				   rs_relation_label(RelationGetRelid(table)), subscription),
+			exists ? errdetail("The subscription does not follow the table.")
+				   : errdetail("The subscription does not exist, as after a schema-only restore."),
+			errhint("Call ruststream.on_change again, or drop the table's trigger."));
+}
+
+RsRecorder *
+rs_recorder_find(const char *subscription, Relation table, bool warns)
+{
+	RsRow *row = rs_subscription_row_for_writer(subscription);
+	List *tables = rs_table_and_ancestors(RelationGetRelid(table));
+	List *sources = NIL;
+	ListCell *cell;
+
+	foreach (cell, tables)
+		rs_watch_relation(lfirst_oid(cell));
+	if (row != NULL)
+		sources = rs_source_rows(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+	foreach (cell, sources)
+	{
+		if (list_member_oid(tables, DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION))))
+			return rs_recorder_make(row, lfirst(cell), table);
+	}
+	if (warns)
+		warn_of_orphan(subscription, table, row != NULL);
+	return NULL;
+}
+
+/* ------------------------------------------------------------------- values */
+
+/* Append the values of a row to "text".  Return false if one of them is NULL. */
+static bool
+append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
+{
+	bool is_complete = true;
+
+	for (int i = 0; i < recorder->origin.width; i++)
+	{
+		RsRecordedColumn *column = &recorder->columns[i];
+		bool isnull = true;
+		Datum value = 0;
+
+		if (column->number != InvalidAttrNumber)
+			value = slot_getattr(row, column->number, &isnull);
+		appendStringInfoCharMacro(text, isnull ? RS_VALUE_NULL : RS_VALUE_TEXT);
+		if (isnull)
+		{
+			is_complete = false;
+			continue;
+		}
+		appendStringInfoString(text, OutputFunctionCall(&column->output, value));
+		while (column->is_padded && text->data[text->len - 1] == ' ')
+			text->len--;
+		appendStringInfoCharMacro(text, '\0');
+	}
+	return is_complete;
+}
+
+/*
+ * Do the same with settings that give a text the same meaning in every session.  This assigns the
+ * variables, because changing the settings would cost more than the rest of the trigger.
+ */
+static bool
+append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
+{
+	int date_style = DateStyle;
+	int interval_style = IntervalStyle;
+	int float_digits = extra_float_digits;
+	bool is_complete;
+
+	if (date_style == USE_ISO_DATES && interval_style == INTSTYLE_POSTGRES && float_digits > 0)
+		return append_values(recorder, row, text);
+	DateStyle = USE_ISO_DATES;
+	IntervalStyle = INTSTYLE_POSTGRES;
+	extra_float_digits = 1;
+	PG_TRY();
+	{
+		is_complete = append_values(recorder, row, text);
+	}
+	PG_FINALLY();
+	{
+		DateStyle = date_style;
+		IntervalStyle = interval_style;
+		extra_float_digits = float_digits;
+	}
+	PG_END_TRY();
+	return is_complete;
+}
+
+void
+rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk)
+{
+	int nest_level = 0;
+	StringInfoData text;
+	bool is_complete;
+
+	if (recorder->uses_names)
+	{
+		nest_level = NewGUCNestLevel();
+		rs_ignore_search_path();
+	}
+	initStringInfo(&text);
+	is_complete = append_portable_values(recorder, row, &text);
+	if (nest_level > 0)
+		AtEOXact_GUC(true, nest_level);
+	if (is_complete || !recorder->origin.holds_keys)
+		rs_buffer_add(&recorder->origin, &text, is_bulk);
+}
