@@ -54,8 +54,17 @@ FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
 UNION ALL
 SELECT s.id, concat(
-	'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n',
+	coalesce('SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text(' || quote_literal(s.settings) || E');\n',
+		'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n'),
 	'SELECT ', CASE
+		WHEN s.queue = 'ruststream.change'::regclass THEN (
+			SELECT string_agg(ruststream.internal_call('on_change', json_build_object(
+				'source', o.relation, 'handler', h.handler, 'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
+				'columns', ruststream.internal_watched(o)::text, 'key_query', o.key_query, 'name', s.name, 'backfill', o.backfill, 'workers', s.workers,
+				'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
+			FROM ruststream.source AS o WHERE o.subscription_id = s.id)
+			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN '' ELSE ', ' || ruststream.internal_call('alter_subscription',
+				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
 			ruststream.internal_call('schedule', json_build_object(
 				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone, 'catch_up', r.catch_up,
@@ -75,7 +84,8 @@ SELECT s.id, concat(
 			'coalescing', coalesce(s.coalescing, false)))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
-	CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
+	CASE WHEN s.settings IS NOT NULL THEN E'\nSELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.unnest(ruststream.internal_setting_names()) AS name;'
+		WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
 	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN s.name END
 FROM ruststream.subscription AS s
 	JOIN ruststream.internal_subscription AS v ON v.id = s.id

@@ -50,7 +50,7 @@ DECLARE
 	difference record;
 	lost text;
 BEGIN
-	SELECT o.* INTO STRICT u FROM ruststream.subscription AS o WHERE o.id = $1;
+	SELECT o.* INTO STRICT u FROM ruststream.subscription AS o WHERE o.id = $1 AND ruststream.internal_is_here(o.database, o.catalog, o.system_identifier);
 	SELECT o.* INTO old FROM ruststream.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
 	s := ruststream.internal_rebind(ROW(coalesce(old.id, nextval('ruststream.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
 		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types)::ruststream.source);
@@ -65,8 +65,10 @@ BEGIN
 			-- The new definition cannot map the rows that the old one has recorded.
 			s.id := nextval('ruststream.subscription_id');
 			is_stale := true;
-			lost := coalesce(lost, (SELECT format('table %s got another key while its changes were waiting', s.relation)
-				FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL LIMIT 1));
+			lost := coalesce(lost, (SELECT format('a column of the key of table %s was dropped', s.relation) FROM unnest(old.recorded_numbers) AS r (number)
+					WHERE NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum = r.number AND NOT a.attisdropped) LIMIT 1),
+				(SELECT format('table %s got another key while its changes were waiting', s.relation)
+					FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL LIMIT 1));
 		END IF;
 	END IF;
 	PERFORM ruststream.internal_store_source(s);
@@ -124,8 +126,8 @@ BEGIN
 			FROM pg_index AS i CROSS JOIN unnest(i.indkey) WITH ORDINALITY AS k (number, n) JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = k.number
 			WHERE i.indrelid = s.relation AND i.indisprimary AND k.n <= i.indnkeyatts;
 	END IF;
-	IF s.key_query IS NULL AND coalesce(s.recorded, '{}') = '{}' THEN
-		RAISE undefined_object USING MESSAGE = format('table %s has no %s', s.relation, CASE WHEN s.recorded IS NULL THEN 'primary key' ELSE 'empty key' END),
+	IF s.recorded IS NULL THEN
+		RAISE undefined_object USING MESSAGE = format('table %s has no primary key', s.relation),
 			HINT = 'Set key to the columns that the function takes, or give a key_query.';
 	END IF;
 	FOR bad IN SELECT c.name, a.attnum FROM (SELECT unnest(s.recorded) UNION ALL SELECT unnest(s.watched)) AS c (name)
@@ -214,6 +216,8 @@ BEGIN
 			HINT = 'Name a table and a function.';
 	ELSIF key IS NOT NULL AND key_query IS NOT NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'key and key_query cannot be given together', HINT = 'Use key if the table contains the key.';
+	ELSIF key = '{}' THEN
+		RAISE invalid_parameter_value USING MESSAGE = 'key cannot have 0 columns', HINT = 'Name at least one column, or leave out the argument.';
 	END IF;
 	u.name := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
 	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.name = u.name), current_user));
@@ -254,10 +258,13 @@ BEGIN
 		-- All earlier changes are then committed, and all later ones are recorded in the new way.
 		EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source);
 		PERFORM ruststream.internal_flush_changes();
+		IF old.id IS NULL AND NOT s.backfill AND (ruststream.internal_trigger(u.name, source, true)).name IS NOT NULL THEN
+			RAISE NOTICE 'table % had a trigger for subscription "%", but was not its source', source, u.name USING
+				DETAIL = 'This happens after a restore without the subscriptions. Earlier changes may not have been handled.',
+				HINT = format('Run SELECT ruststream.refresh(%L) to handle all keys.', u.name);
+		END IF;
 		PERFORM ruststream.internal_repair_triggers(u.name, u.owner, source);
-	ELSIF NOT has_new_settings AND s.backfill = old.backfill AND ruststream.internal_look_at(u.name, u.owner, old) IS NOT DISTINCT FROM ruststream.internal_reshape(u.name, old)
-		AND NOT EXISTS (SELECT FROM unnest(s.recorded, s.recorded_numbers) AS r (name, number) WHERE (old.shape #>> ARRAY['columns', r.name::text, 'number'])::smallint <> r.number)
-	THEN
+	ELSIF NOT has_new_settings AND s.backfill = old.backfill AND ruststream.internal_rival_of_key(old) IS NULL THEN
 		RETURN u.name;
 	END IF;
 	PERFORM ruststream.internal_log_define(u.id, s, s.backfill AND (has_new_settings OR s.key_query IS DISTINCT FROM old.key_query

@@ -176,6 +176,17 @@ BEGIN
 	RETURN s;
 END $$;
 
+-- Return a former name of a column of the key that another column has now, or NULL.  We cannot tell which of them is meant.
+CREATE OR REPLACE FUNCTION ruststream.internal_rival_of_key(s ruststream.source)
+RETURNS name
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relation AND s.key_query IS NULL
+		AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint = ANY (array_remove(s.recorded_numbers, a.attnum)) LIMIT 1);
+END $$;
+
 -- Raise an error unless a subscription can follow a source, whose columns internal_rebind has found.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_bound(subscription text, owner oid, s ruststream.source)
 RETURNS void
@@ -195,13 +206,11 @@ BEGIN
 		RAISE undefined_column USING
 			MESSAGE = format('column "%s" of table %s does not exist', s.recorded[array_position(s.recorded_numbers, 0::smallint)], s.relation),
 			HINT = 'Call ruststream.on_change for that table with another key or key_query.';
-	END IF;
-	FOR bad IN SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relation AND s.key_query IS NULL
-		AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint = ANY (array_remove(s.recorded_numbers, a.attnum))
-	LOOP
-		RAISE ambiguous_column USING MESSAGE = format('another column of table %s has taken the name "%s" of a column of the key', s.relation, bad.attname),
+	ELSIF ruststream.internal_rival_of_key(s) IS NOT NULL THEN
+		RAISE ambiguous_column USING
+			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream.internal_rival_of_key(s)),
 			HINT = 'Call ruststream.on_change for that table, and name the key.';
-	END LOOP;
+	END IF;
 END $$;
 
 -- Return a source with its current partitions and shape.
