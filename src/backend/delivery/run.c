@@ -92,16 +92,42 @@ execute(void *arg)
 		elog(ERROR, "could not execute \"%s\"", call->statement);
 }
 
-/* Show the run in ruststream.running_delivery, with the first column of its first key as the id. */
-static void
-show_run(ArrayType *keys)
+/* Return the first column of the first key, which stands for a run in shared memory. */
+static char *
+id_of(ArrayType *keys)
 {
-	RsDelivery shown = {.claimed_at = GetCurrentTimestamp(), .row.attempt = 1};
-	bool isnull = true;
+	bool isnull;
 	Datum first = array_ref(keys, 2, (int[]){1, 1}, -1, -1, false, TYPALIGN_INT, &isnull);
 
-	shown.row.id_text = isnull ? "" : TextDatumGetCString(first);
-	rs_stats_delivery_begin(&shown, isnull ? 0 : ARR_DIMS(keys)[0]);
+	return isnull ? "" : TextDatumGetCString(first);
+}
+
+/*
+ * Call the function of an engine's run.  If such a call has ended its process, raise an error in
+ * its place.  The run then divides its keys until each is alone, and the fatal key waits like any
+ * other that fails.
+ */
+static void
+call_for_engine(Call *call)
+{
+	const RsSubscription *subscription = call->engine->subscription;
+	ArrayType *keys = DatumGetArrayTypeP(call->keys);
+	int count = ARR_NDIM(keys) > 0 ? ARR_DIMS(keys)[0] : 0;
+	RsDelivery shown = {
+		.claimed_at = GetCurrentTimestamp(), .row.id_text = id_of(keys), .row.attempt = 1};
+	bool was_fatal;
+
+	rs_signals_watch_exit();
+	rs_stats_delivery_begin(&shown, count);
+	was_fatal = count > 1 ? rs_ends_of_batch(subscription->id) : rs_ends_in_a_row() > 0;
+	if (count == 1)
+		rs_ends_forget(subscription->id, shown.row.id_text);
+	if (was_fatal)
+		ereport(ERROR, errcode(ERRCODE_CRASH_SHUTDOWN),
+				errmsg("the function has ended its process"),
+				errdetail("The server's log says how the process ended."));
+	rs_run_handler(subscription, execute, call);
+	rs_stats_ran(shown.claimed_at);
 }
 
 /* ruststream.internal_call_function(statement, keys, search_path, timeout) */
@@ -110,7 +136,6 @@ rs_sql_call_function(PG_FUNCTION_ARGS)
 {
 	Call call = {.engine = running};
 	int nest_level = NewGUCNestLevel();
-	TimestampTz began = GetCurrentTimestamp();
 
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1) || PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -124,11 +149,7 @@ rs_sql_call_function(PG_FUNCTION_ARGS)
 	if (call.engine == NULL)
 		execute(&call);
 	else
-	{
-		show_run(DatumGetArrayTypeP(call.keys));
-		rs_run_handler(call.engine->subscription, execute, &call);
-		rs_stats_ran(began);
-	}
+		call_for_engine(&call);
 	SPI_finish();
 	/* Undo the function's settings. */
 	AtEOXact_GUC(false, nest_level);
