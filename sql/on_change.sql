@@ -124,7 +124,8 @@ CALL ruststream.wait_for(timeout => '0');
 SELECT ruststream.pause('show');
 CALL ruststream.wait_for('show');
 SELECT ruststream.resume('show');
-SELECT ruststream.create_queue('jobs'), ruststream.subscribe('change_jobs', 'jobs', NULL);
+SELECT ruststream.create_queue('jobs');
+SELECT ruststream.subscribe('change_jobs', 'jobs', NULL);
 CALL ruststream.wait_for('change_jobs');
 \set VERBOSITY sqlstate
 SELECT ruststream.run_pending('change_jobs');
@@ -162,7 +163,7 @@ SELECT ruststream.run_pending();
 \c - change_owner
 SELECT FROM ruststream.change;
 SELECT FROM ruststream.slice FOR UPDATE;
-SELECT ruststream.attach_queue('ruststream.change');
+SELECT ruststream.attach_queue('ruststream.change', 'vals');
 -- A superuser does not run the owner's function.
 \c - :me
 SELECT ruststream.run_pending('index_films');

@@ -61,9 +61,15 @@ INSERT INTO item VALUES (0, 2);
 CALL ruststream.drain('runs');
 SELECT DISTINCT id FROM done;
 SELECT * FROM failures WHERE sqlstate = '22012';
+-- The recorded row would fail for ever.  refresh replaces it.
+UPDATE kind SET divisor = 1;
+CALL ruststream.drain('runs');
+TABLE counts;
+SELECT ruststream.refresh('runs');
+CALL ruststream.drain('runs');
+TABLE counts;
 UPDATE item SET kind = 2;
-DELETE FROM kind WHERE id = 1;
-SELECT ruststream.run_pending('runs') > 0;
+SELECT ruststream.run_pending('runs');
 
 --
 -- A live change waits neither for a refresh, nor among the keys of a large fan-out.
@@ -99,9 +105,9 @@ SELECT count(*) FROM done;
 --
 CREATE TABLE slow (id int PRIMARY KEY, xid xid8);
 CREATE FUNCTION be_slow(key int) RETURNS void LANGUAGE sql AS $$
-	SELECT pg_sleep(0.015);
+	SELECT pg_sleep(0.03);
 	UPDATE slow SET xid = pg_current_xact_id() WHERE id = key $$;
-INSERT INTO slow SELECT generate_series(1, 14);
+INSERT INTO slow SELECT generate_series(1, 12);
 SELECT ruststream.on_change('slow', 'be_slow', workers => 0);
 CALL ruststream.drain('be_slow');
 SELECT count(*) FROM slow GROUP BY xid ORDER BY xid;

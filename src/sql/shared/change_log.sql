@@ -53,12 +53,13 @@ BEGIN
 	RETURN (SELECT c.vals[1] FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'lost' ORDER BY c.slice, c.due LIMIT 1);
 END $$;
 
+-- Before a refresh that the user has asked for: forget these reasons, and the rows for which key_query has failed.
 CREATE OR REPLACE FUNCTION ruststream.internal_log_forgive(subscription_id integer)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'lost';
+DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND (c.lane = 'lost' OR c.lane = 'failed' AND c.source_id IS NOT NULL);
 $$;
 
 -- Return true if an entry of this lane is due for a slice.

@@ -230,8 +230,8 @@ DECLARE
 	portion record;
 BEGIN
 	later.lane := CASE merged.lane WHEN 'bulk' THEN 'bulk' ELSE 'rest' END;
-	-- Keys of the only slice need no statement, unless many entries may repeat them.
-	IF merged.source_id IS NULL AND (run.slice).slices = 1 AND (merged.rows <= size OR cardinality(run.entries) = 1) THEN
+	-- Keys of the only slice need no statement, unless many entries may repeat them, or run_pending counts them.
+	IF merged.source_id IS NULL AND (run.slice).slices = 1 AND (merged.rows <= size OR cardinality(run.entries) = 1) AND NOT run.is_inline THEN
 		FOREACH entry IN ARRAY run.entries[2:] LOOP
 			merged.vals := merged.vals || entry.vals;
 		END LOOP;

@@ -54,7 +54,8 @@ END $$;
  * refresh: handle keys again, behind the live changes.
  *
  *	key_query	a query that returns the keys; it runs now, as the caller.  NULL: all keys of all sources.  That also
- *				ends the state "broken" after keys may have vanished unrecorded
+ *				ends the state "broken" after keys may have vanished unrecorded, and drops the rows for which
+ *				a source's key_query keeps failing
  *
  * Only members of the subscription's owner may call it.  Errors: 42704 no such subscription, 42809 it does not follow
  * tables, 42501, 42804 the query does not return the key, and the reason if the subscription is broken.
