@@ -116,6 +116,20 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a sc
 $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') }, 1, '.. and has run');
 
+app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)',
+	q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
+	q{CALL ruststream.drain('items', 1)});
+$browser->go("$place#");
+ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.value === 0.25}), 'a backfill has a bar');
+is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and the queues have none');
+$browser->click('a[href="#items"]');
+ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
+like($browser->value(q{document.querySelector('.progress').innerText}), qr/25 % \S+ [\d.]+ \w+ left/, '.. with the remaining time');
+$browser->type('input[name=id]', "40\n");
+ok($browser->wait_for(q{/^Key 40 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
+app(q{CALL ruststream.drain('items')});
+ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
+
 # A page of another origin: the browser shows chromedriver's status, and runs an attacker's script there.
 $browser->go($browser->{place} =~ s{/session/.*}{/status}r);
 my $attack = "fetch('${place}api/pause?name=mails', {method: 'POST'";

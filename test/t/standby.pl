@@ -44,6 +44,8 @@ INSERT INTO source VALUES (7);
 SQL
 $primary->wait_for_catchup($standby);
 isnt($standby->psql('postgres', "CALL ruststream.wait_for('see', '0 s')"), 0, 'on a standby, wait_for times out while the primary has not handled a change');
+is($standby->safe_psql('postgres', "SELECT ready, cause FROM ruststream.status, ruststream.why(subscription => 'see', key => '7') WHERE subscription = 'see'"),
+	'1|paused', 'on a standby, status and why read the log');
 $primary->safe_psql('postgres', "SELECT ruststream.resume('see')");
 $standby->safe_psql('postgres', "CALL ruststream.wait_for('see', '60 s')");
 is($standby->safe_psql('postgres', 'SELECT id FROM seen'), '7', "on a standby, wait_for returns when the handler's writes have arrived");

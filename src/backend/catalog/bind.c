@@ -620,11 +620,19 @@ rs_queue_row_of(Oid relid)
 }
 
 void
-rs_queue_load(Oid relid, RsQueue *queue)
+rs_refuse_log(Oid relid)
 {
 	if (relid == rs_objects(false)->change)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("table ruststream.change is not a queue of tasks"),
-				errhint("Use ruststream.refresh to have keys handled again."));
+				errdetail("It is the private log of all subscriptions of ruststream.on_change."),
+				errhint("Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., "
+						"key => ..)."));
+}
+
+void
+rs_queue_load(Oid relid, RsQueue *queue)
+{
+	rs_refuse_log(relid);
 	rs_queue_bind(rs_queue_row_of(relid), queue);
 }

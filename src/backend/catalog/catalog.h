@@ -256,6 +256,9 @@ extern char *rs_relation_label(Oid relid);
  */
 extern void rs_queue_load(Oid relid, RsQueue *queue);
 
+/* Raise 42809 if the table is ruststream.change, the "queue" of the subscriptions of on_change. */
+extern void rs_refuse_log(Oid relid);
+
 /*
  * Return true if the table still has the columns that it had when the queue was loaded.  The
  * caller must have locked the table.

@@ -91,6 +91,7 @@ const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+'
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const plain = name => name.replace(/^public\./, '');
+const hasKeys = row => row.queue === 'ruststream.change'; // a subscription of on_change
 const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
 /* ----------------------------------------------------------------- parts */
@@ -117,6 +118,11 @@ const hourPart = row => h('figure', {},
 		['delivered', 'failed'].map(key => h('span', {class: 'key ' + key}, `${number(sum(row[key + '_by_minute']))} ${key}`))),
 	chart(row),
 	h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${number(most(row))} per minute`), h('span', {}, 'now')));
+
+/* Draw the bar of a backfill or refresh, or nothing. */
+const progressPart = row => typeof row.progress === 'number' && h('div', {class: 'progress facts', 'data-key': 'progress'},
+	h('progress', {value: row.progress, 'aria-label': 'Backfill or refresh'}),
+	`${Math.floor(100 * row.progress)} %`, row.time_left !== null && ` · ${duration(row.time_left)} left`);
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
 	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due'};
@@ -145,8 +151,8 @@ const task = id => id !== null && h('button', {class: 'link', 'data-why': id, ti
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · ${row.explanation ?? plain(row.queue)}`)),
-		chart(row), ...figures(row));
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · ${row.explanation ?? (hasKeys(row) ? 'on_change' : plain(row.queue))}`)),
+		chart(row), ...figures(row), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
@@ -199,12 +205,12 @@ function deadLetters(row, more, name) {
 }
 
 /* The display order of settings, most important first.  Unlisted settings follow. */
-const ORDER = ['queue', 'owner', 'handler', 'program', 'source', 'source_key', 'group_name', 'transactional', 'workers', 'batch_size',
+const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactional', 'workers', 'batch_size',
 	'max_attempts', 'dead_letter', 'on_error', 'on_decode_error', 'retry_delay', 'backoff', 'max_retry_delay', 'timeout'];
 const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
 
 function setting([name, value]) {
-	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait'];
+	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval'];
 	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
 	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }
@@ -216,10 +222,11 @@ function schedule(one, name) {
 		button('Run now', 'run', name));
 }
 
-function whyPart(name) {
-	return section('Why does a task wait?',
+function whyPart(row, name) {
+	const label = hasKeys(row) ? 'A key' : 'Id of a task';
+	return section(`Why does a ${hasKeys(row) ? 'key' : 'task'} wait?`,
 		h('form', {'data-name': name},
-			h('input', {name: 'id', placeholder: 'id of a task', 'aria-label': 'Id of a task', autocomplete: 'off', required: true}),
+			h('input', {name: 'id', placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
 			h('button', {}, 'Ask')),
 		why && why.name === name && h('div', {class: 'answer', role: 'status'},
 			h('p', {}, why.error || why.explanation),
@@ -254,11 +261,12 @@ function subscriptionPage(name) {
 			h('div', {class: 'actions'}, ['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		h('div', {class: 'figures'}, figures(row), figure('oldest', row.oldest === null ? '–' : duration(row.oldest))),
+		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
 				more.schedule && schedule(more.schedule, name),
-				whyPart(name),
+				whyPart(row, name),
 				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
 				row.dead > 0 && deadLetters(row, more, name),
 				// This list comes last, because its length changes all the time.
@@ -329,7 +337,7 @@ async function loop() {
 
 async function explain(name, id) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
-	const answer = row && await ask('why', {name: row.queue, id}).catch(error => ({error: error.message}));
+	const answer = row && await ask('why', {name: hasKeys(row) ? name : row.queue, id}).catch(error => ({error: error.message}));
 	if (why.name === name && why.id === id)
 		why = {...answer, name, id};
 }

@@ -18,6 +18,7 @@
 #include "cli/serve/postgres_overview.sql.h"
 #include "cli/serve/postgres_retry.sql.h"
 #include "cli/serve/postgres_subscription.sql.h"
+#include "cli/serve/postgres_why.sql.h"
 
 #include <libpq-fe.h>
 #include <poll.h>
@@ -45,9 +46,7 @@ static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
 	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
-	/* $1 is a queue here.  The user's search_path finds it, so all other names are qualified. */
-	[ASK_WHY] =
-		"SELECT pg_catalog.to_jsonb(w) FROM ruststream.why($1::pg_catalog.regclass, $2) AS w",
+	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
 	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
 	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",

@@ -3,7 +3,8 @@ SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
 	'subscriptions', coalesce(
-		jsonb_agg(to_jsonb(c) || to_jsonb(s) || jsonb_build_object('oldest', extract(epoch FROM s.oldest),
+		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object('oldest', extract(epoch FROM s.oldest),
+			'time_left', extract(epoch FROM s.time_left),
 			'waiting_p50', extract(epoch FROM c.waiting_p50),
 			'waiting_p95', extract(epoch FROM c.waiting_p95),
 			'waiting_p99', extract(epoch FROM c.waiting_p99),
@@ -13,4 +14,4 @@ SELECT jsonb_build_object(
 			ORDER BY s.subscription),
 		'[]'))
 FROM ruststream.status AS s
-	JOIN ruststream.stat_subscription AS c ON c.subscription = s.subscription
+	LEFT JOIN ruststream.stat_subscription AS c ON c.subscription = s.subscription

@@ -6,6 +6,7 @@ SELECT jsonb_build_object(
 		'lease', extract(epoch FROM s.lease),
 		'timeout', extract(epoch FROM s.timeout),
 		'poll_interval', extract(epoch FROM s.poll_interval),
+		'min_interval', extract(epoch FROM s.min_interval),
 		'max_commit_wait', extract(epoch FROM s.max_commit_wait)),
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))

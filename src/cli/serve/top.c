@@ -21,6 +21,7 @@
 
 #define REFRESH_MS 2000
 #define FIGURE_WIDTH 8
+#define BAR_WIDTH 20
 
 static struct termios terminal; /* its settings before the start */
 
@@ -101,6 +102,27 @@ print_row(const json_t *row, int width)
 	putchar('\n');
 }
 
+/* Print a line with the bar of a backfill or refresh. */
+static void
+print_progress(const json_t *row, int width)
+{
+	double done = json_number_value(json_object_get(row, "progress"));
+	const json_t *left = json_object_get(row, "time_left");
+	long long seconds = (long long) json_number_value(left);
+	char bar[BAR_WIDTH + 1] = "";
+	char time[64] = "";
+	char line[128];
+
+	for (int i = 0; i < BAR_WIDTH; i++)
+		bar[i] = i + 1 <= done * BAR_WIDTH ? '#' : '.';
+	if (json_is_number(left))
+		(void) snprintf(time, sizeof(time), ", %lld:%02lld:%02lld left", seconds / 3600,
+						seconds / 60 % 60, seconds % 60);
+	(void) snprintf(line, sizeof(line), "  [%s] %d %%%s", bar, (int) (done * 100), time);
+	(void) print_cell(line, width);
+	putchar('\n');
+}
+
 /* Print an overview or its error, within the given number of lines and columns. */
 static void
 print_overview(const json_t *overview, int lines, int width)
@@ -119,12 +141,17 @@ print_overview(const json_t *overview, int lines, int width)
 		   "ready", "waiting", "dead", "failed", "state");
 	json_array_foreach(rows, i, row)
 	{
+		bool has_bar = json_is_number(json_object_get(row, "progress"));
+
+		lines -= has_bar;
 		if ((int) i + 2 >= lines)
 		{
 			printf(".. and %d more", (int) (json_array_size(rows) - i));
 			return;
 		}
 		print_row(row, width);
+		if (has_bar)
+			print_progress(row, width);
 	}
 }
 

@@ -7,15 +7,20 @@
  * task start (NULL: none is needed).  If there are several causes, it returns the one to fix first.  Only
  * roles that may read the whole table, and members of the owner of one of its subscriptions, may call
  * it.  Errors: 42704 not a queue, 42501, 22P02 id is not valid for the type of the id column.
+ *
+ * For a key of on_change, name "subscription" and "key" instead.  A key of several columns is written like an array.
+ * Only members of the subscription's owner may ask.  Errors: 42704, 42809, 42501, 22023 both forms are mixed.
  */
 CREATE OR REPLACE FUNCTION ruststream.why(
-	queue regclass,
-	id text,
+	queue regclass DEFAULT NULL,
+	id text DEFAULT NULL,
+	subscription text DEFAULT NULL,
+	key text DEFAULT NULL,
 	OUT explanation text,
 	OUT cause text,
 	OUT remedy text)
 RETURNS record
-LANGUAGE c VOLATILE STRICT
+LANGUAGE c VOLATILE
 AS 'MODULE_PATHNAME', 'rs_sql_why';
 
 /*

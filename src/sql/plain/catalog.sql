@@ -77,6 +77,20 @@ BEGIN
 	RETURN (SELECT q FROM ruststream.queue AS q WHERE q.relation = $1);
 END $$;
 
+-- Raise 42809 if the table is ruststream.change, the "queue" of the subscriptions of on_change.
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_log(relation regclass)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF relation = 'ruststream.change'::regclass THEN
+		RAISE wrong_object_type USING MESSAGE = 'table ruststream.change is not a queue of tasks',
+			DETAIL = 'It is the private log of all subscriptions of ruststream.on_change.',
+			HINT = 'Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., key => ..).';
+	END IF;
+END $$;
+
 -- The same, but raise an error if the table is not attached.
 CREATE OR REPLACE FUNCTION ruststream.internal_queue_found(relation regclass)
 RETURNS ruststream.queue
@@ -86,7 +100,8 @@ AS $$
 DECLARE
 	found_queue ruststream.queue := ruststream.internal_queue_of(relation);
 BEGIN
-	IF found_queue.relation IS NULL THEN
+	IF found_queue.relation IS NULL OR relation = 'ruststream.change'::regclass THEN
+		PERFORM ruststream.internal_refuse_log(relation);
 		RAISE undefined_object USING
 			MESSAGE = format('table %s is not a queue', relation),
 			HINT = 'Attach it with ruststream.attach_queue, or make a queue with ruststream.create_queue.';

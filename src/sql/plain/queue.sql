@@ -456,7 +456,7 @@ AS $$
 DECLARE
 	missing text;
 BEGIN
-	PERFORM ruststream.internal_require_owner(queue.relation), ruststream.internal_check_queue(queue);
+	PERFORM ruststream.internal_refuse_log(queue.relation), ruststream.internal_require_owner(queue.relation), ruststream.internal_check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid WHERE c.oid = queue.relation AND c.relkind = 'r') THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s has inheritance children', queue.relation),

@@ -101,9 +101,21 @@ DECLARE
 	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
 	query text;
 	since timestamptz;
+	hint text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
+	END IF;
+	IF s.queue = 'ruststream.change'::regclass THEN
+		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE', o.relation) FROM ruststream.source AS o JOIN pg_class AS c ON c.oid = o.relation
+			WHERE o.subscription_id = s.id AND has_table_privilege(c.oid, 'SELECT')
+		LOOP
+			EXECUTE query;
+		END LOOP;
+		PERFORM ruststream.internal_function_of(s.id);
+		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left FROM ruststream.internal_log_depth(s.id);
+		problem := coalesce(problem, ruststream.internal_recall(s.id, 'problem'));
+		RAISE SQLSTATE 'RS000'; -- release the locks
 	END IF;
 	problem := (ruststream.internal_problem(s, queue)).problem;
 	IF problem IS NOT NULL THEN
@@ -127,7 +139,9 @@ EXCEPTION
 	WHEN lock_not_available THEN
 		blocker := 'another session has locked a table of the subscription';
 	WHEN OTHERS OR assert_failure THEN
-		problem := SQLERRM;
+		-- For a queue, ruststream.why gives the remedy.
+		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+		problem := concat_ws('. ', SQLERRM, CASE WHEN s.queue = 'ruststream.change'::regclass THEN nullif(hint, '') END);
 END $$;
 
 -- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.
@@ -249,7 +263,7 @@ DECLARE
 	first_rows jsonb;
 BEGIN
 	FOR one IN SELECT s, q FROM ruststream.subscription AS s JOIN ruststream.queue AS q ON q.relation = s.queue
-		WHERE ruststream.internal_may_read()
+		WHERE ruststream.internal_may_read() AND s.queue <> 'ruststream.change'::regclass
 			AND (q.locked_until_column IS NOT NULL OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
 	LOOP
 		queue := one.q;

@@ -346,22 +346,31 @@ WHERE d.i + d.u + d.d > 0;
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.why(
-	queue regclass,
-	id text,
+	queue regclass DEFAULT NULL,
+	id text DEFAULT NULL,
+	subscription text DEFAULT NULL,
+	key text DEFAULT NULL,
 	OUT explanation text,
 	OUT cause text,
 	OUT remedy text)
 RETURNS record
-LANGUAGE plpgsql STRICT
+LANGUAGE plpgsql
 SET lock_timeout = '1s'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	found_queue ruststream.queue := ruststream.internal_queue_found(queue);
+	found_queue ruststream.queue;
 	holder integer;
 	answer text[];
 	hint text;
 BEGIN
+	IF num_nonnulls(subscription, key) > 0 THEN
+		SELECT * INTO explanation, cause, remedy FROM ruststream.internal_why_key(queue, id, subscription, key);
+		RETURN;
+	ELSIF num_nulls(queue, id) > 0 THEN
+		RETURN;
+	END IF;
+	found_queue := ruststream.internal_queue_found(queue);
 	BEGIN
 		PERFORM ruststream.internal_check_queue(found_queue);
 	EXCEPTION

@@ -23,6 +23,18 @@ BEGIN
 	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
+-- Return the types of the columns of the key that a function takes.
+CREATE OR REPLACE FUNCTION ruststream.internal_key_types(function oid)
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ARRAY(SELECT ruststream.internal_base_type(CASE b.typcategory WHEN 'A' THEN b.typelem ELSE b.oid END)
+		FROM pg_proc AS p, unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(a.type)
+		WHERE p.oid = function ORDER BY a.n);
+END $$;
+
 -- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
 CREATE OR REPLACE FUNCTION ruststream.internal_list(pattern text, count integer, elements text[] DEFAULT NULL)
 RETURNS text
@@ -64,10 +76,9 @@ BEGIN
 	PERFORM ruststream.internal_log_check(subscription_id);
 	SELECT p.* INTO f FROM pg_proc AS p WHERE p.oid = function;
 	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
-		array_agg(format_type(ruststream.internal_base_type(CASE t.typcategory WHEN 'A' THEN b.typelem ELSE t.oid END), -1) ORDER BY a.n)
+		array_agg(format_type(a.key_type, -1) ORDER BY a.n)
 		INTO plan.takes_arrays, declared, plan.key_types
-		FROM unnest(f.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
-			JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(t.oid);
+		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types(function)) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
 	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
 	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
 		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),

@@ -68,7 +68,7 @@ SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regcla
 	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
 FROM pg_trigger AS t
 	JOIN pg_class AS c ON c.oid = t.tgrelid
-	CROSS JOIN LATERAL (SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)), getdatabaseencoding())) AS a (name)
+	CROSS JOIN LATERAL (SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)), getdatabaseencoding()) COLLATE "default") AS a (name)
 	LEFT JOIN ruststream.subscription AS s ON s.name = a.name
 WHERE t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()')) AND t.tgparentid = 0 AND t.tgtype & 1 = 1 -- FOR EACH ROW
 	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))

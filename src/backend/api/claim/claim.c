@@ -171,6 +171,7 @@ find_subscription(const char *name, int32 id)
 				errmsg("must be a member of the owner of subscription \"%s\"", name),
 				errhint("Use a role that is a member of %s.",
 						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+	rs_refuse_log(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
 	if (rs_subscription_is_copied(row))
 		rs_refuse_copied(name);
 	return row;

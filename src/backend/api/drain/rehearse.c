@@ -231,6 +231,7 @@ check_owner(const char *name, int32 id)
 static void
 check_subscription(const RsSubscription *subscription)
 {
+	rs_refuse_log(subscription->queue.relid);
 	if (subscription->copied)
 		rs_refuse_copied(subscription->name);
 	rs_require_handler(subscription);

@@ -163,7 +163,7 @@ load_queue(void *arg)
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
  * subscription's owner, or its temporary objects hide others; 22P02 the id is not valid for its
- * type.
+ * type.  With (subscription, key) instead, the answer comes from shared/change_status.sql.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
@@ -174,8 +174,13 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	Datum values[3];
 	bool nulls[3] = {false};
 
+	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
+		return rs_call_own("internal_why_key", 4, fcinfo->args).value;
+	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
+		PG_RETURN_NULL();
 	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
 		elog(ERROR, "return type must be a row type");
+	rs_refuse_log(why.relid);
 	(void) rs_queue_row_of(why.relid);
 	why.label = rs_relation_label(why.relid);
 	why.sees_all = rs_why_reads_all(why.relid);

@@ -1,0 +1,146 @@
+-- What status and why say about a subscription of on_change, and the functions for tasks that refuse it.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_change_status;
+SET search_path = rs_change_status;
+
+CREATE TABLE item (id int PRIMARY KEY, kind int);
+CREATE TABLE kind (id int PRIMARY KEY);
+CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS 'SELECT 1 / id';
+CREATE VIEW shown AS SELECT state = 'broken' AS is_broken, ready, waiting, capped, oldest >= '0' AS has_age, progress, time_left > '0' AS has_time
+	FROM ruststream.status WHERE subscription = 'items';
+CREATE FUNCTION cause(key text, subscription text DEFAULT 'items') RETURNS text LANGUAGE sql AS $$
+SELECT replace(w.cause, 'no_workers', 'ready') FROM ruststream.why(subscription => $2, key => $1) AS w $$;
+
+--
+-- A backfill shows its progress.  The first run has ten keys.
+--
+INSERT INTO item SELECT generate_series(1, 100);
+SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, retry_delay => '1 h');
+TABLE shown;
+SELECT * FROM ruststream.why(subscription => 'items', key => '1');
+CALL ruststream.drain('items', 1);
+TABLE shown;
+SELECT cause('1') AS handled, cause('99') AS waits, cause(' 099') AS other_spelling, cause('101') AS unknown;
+SELECT ruststream.pause('items');
+TABLE shown;
+SELECT * FROM ruststream.why(subscription => 'items', key => '99');
+SELECT ruststream.resume('items');
+CALL ruststream.drain('items');
+TABLE shown;
+-- So does a refresh of some keys.  A live change has none.
+SELECT ruststream.refresh('items', 'SELECT generate_series(1, 50)');
+TABLE shown;
+CALL ruststream.drain('items');
+INSERT INTO item VALUES (0), (102);
+INSERT INTO item VALUES (101);
+TABLE shown;
+SELECT * FROM ruststream.why(subscription => 'items', key => '101');
+SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream.change'::regclass;
+
+--
+-- A failed key waits.  The remedy tries it again.
+--
+CALL ruststream.drain('items');
+TABLE shown;
+SELECT regexp_replace(explanation, ' at .*', '') AS explanation, cause, remedy FROM ruststream.why(subscription => 'items', key => '0');
+CREATE OR REPLACE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
+SELECT remedy FROM ruststream.why(subscription => 'items', key => '0') \gexec
+CALL ruststream.drain('items');
+SELECT * FROM ruststream.why(subscription => 'items', key => '0');
+
+--
+-- Rows that key_query has not mapped, and min_interval.
+--
+SELECT ruststream.on_change('kind', 'handle', name => 'items', key_query => 'SELECT i.id FROM changed AS c JOIN item AS i ON i.kind = c.id', backfill => false);
+INSERT INTO kind VALUES (1);
+SELECT explanation FROM ruststream.why(subscription => 'items', key => '7');
+CALL ruststream.drain('items');
+SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, min_interval => '1 h');
+CALL ruststream.drain('items');
+DELETE FROM item WHERE id = 7;
+SELECT cause('7');
+SELECT ruststream.run_pending('items') > 0 AS has_run;
+
+--
+-- A key of several columns, one of which has a user's type.  why does not call the user's cast.
+--
+CREATE TYPE color AS ENUM ('red', 'blue');
+CREATE TABLE pair (n numeric, c color, PRIMARY KEY (n, c));
+CREATE FUNCTION handle_pair(n numeric, c color) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('pair', 'handle_pair', name => 'pairs', workers => 0, backfill => false);
+INSERT INTO pair VALUES (1.50, 'red');
+CREATE FUNCTION trap(text) RETURNS color LANGUAGE plpgsql AS $$ BEGIN RAISE 'the cast has run'; END $$;
+CREATE CAST (text AS color) WITH FUNCTION trap;
+SELECT cause('{1.5,red}', 'pairs') AS waits, cause('{1.5,blue}', 'pairs') AS other;
+DROP CAST (text AS color);
+
+--
+-- Invalid questions, and the functions for tasks.
+--
+\set VERBOSITY sqlstate
+SELECT cause('1.5', 'pairs');
+SELECT cause('{1,red,2}', 'pairs');
+SELECT cause('x');
+SELECT cause('1', 'none');
+SELECT cause(NULL);
+SELECT ruststream.why('item', '1', 'items', '1');
+SELECT (ruststream.why('item', NULL)).cause;
+SELECT ruststream.why('ruststream.change', '1');
+SELECT ruststream.claim('items');
+SELECT ruststream.settle('items', '1', ruststream.ack());
+SELECT ruststream.extend('items', '1', '1');
+CALL ruststream.wait('items', '0');
+SELECT ruststream.rehearse('items', '1');
+SELECT ruststream.publish('ruststream.change', '{}');
+SELECT ruststream.purge('ruststream.change', '0');
+SELECT ruststream.redrive('item', subscription => 'items');
+SELECT ruststream.attach_queue('ruststream.change');
+SELECT ruststream.detach_queue('ruststream.change');
+SELECT count(*) FROM ruststream.dead_letters('items');
+\set VERBOSITY terse
+SELECT ruststream.unsubscribe('pairs');
+
+--
+-- A broken subscription shows the reason and the remedy.
+--
+ALTER FUNCTION handle RENAME TO former;
+DROP FUNCTION former;
+SELECT state, explanation ~ 'handle.*\. [A-Z].*\.$' AS has_remedy, cause('1') FROM ruststream.status WHERE subscription = 'items';
+CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
+TABLE shown;
+INSERT INTO ruststream.change (subscription_id, lane, vals) SELECT id, 'lost', '{a partition was dropped}' FROM ruststream.subscription WHERE name = 'items';
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'items';
+SELECT * FROM ruststream.why(subscription => 'items', key => '1');
+
+-- A monitoring role sees the state, but no reason and no key.
+CREATE ROLE regress_rs_monitor IN ROLE pg_monitor;
+CREATE ROLE regress_rs_stranger;
+GRANT USAGE ON SCHEMA ruststream TO regress_rs_monitor, regress_rs_stranger;
+GRANT SELECT ON ruststream.status TO regress_rs_monitor, regress_rs_stranger;
+GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA ruststream TO regress_rs_monitor, regress_rs_stranger;
+SET ROLE regress_rs_monitor;
+SELECT state, explanation, ready FROM ruststream.status WHERE subscription = 'items';
+\set VERBOSITY sqlstate
+SELECT ruststream.why(subscription => 'items', key => '1');
+\set VERBOSITY terse
+RESET ROLE;
+
+--
+-- Triggers without a source, and without a subscription, as after a restore of the schema alone.
+--
+CREATE VIEW orphans AS SELECT subscription, queue, state, explanation FROM ruststream.status WHERE explanation ~ 'only the trigger';
+DELETE FROM ruststream.source WHERE relation = 'kind'::regclass;
+TABLE orphans;
+DELETE FROM ruststream.subscription WHERE name = 'items';
+TABLE orphans;
+SET ROLE regress_rs_monitor;
+SELECT state FROM ruststream.status WHERE subscription = 'items';
+SET ROLE regress_rs_stranger;
+SELECT state FROM ruststream.status WHERE subscription = 'items';
+RESET ROLE;
+
+DROP OWNED BY regress_rs_monitor, regress_rs_stranger;
+DROP ROLE regress_rs_monitor, regress_rs_stranger;
+DROP SCHEMA rs_change_status CASCADE;

@@ -1,0 +1,30 @@
+# status and why wait neither for a run of on_change nor for a locked source, and keep no lock.
+
+setup
+{
+	SET client_min_messages = error;
+	CREATE TABLE watched (id int PRIMARY KEY);
+	CREATE FUNCTION follow(id int) RETURNS void LANGUAGE sql AS '';
+	SELECT FROM ruststream.on_change('watched', 'follow', workers => 0, backfill => false);
+}
+setup { INSERT INTO watched VALUES (1); }
+
+teardown
+{
+	SELECT FROM ruststream.unsubscribe('follow');
+	DROP TABLE watched;
+	DROP FUNCTION follow;
+}
+
+session runner
+setup { BEGIN; }
+step run { SELECT ruststream.run_pending('follow'); }
+step lock { LOCK watched; }
+step commit { COMMIT; }
+
+session reader
+setup { BEGIN; }
+step look { SELECT s.state, w.cause FROM ruststream.status AS s, ruststream.why(subscription => s.subscription, key => '1') AS w WHERE s.subscription = 'follow'; }
+teardown { COMMIT; }
+
+permutation look run look lock look commit look
