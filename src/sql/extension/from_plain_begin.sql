@@ -8,12 +8,9 @@
 
 \echo Use "ALTER EXTENSION ruststream UPDATE" to load this file. \quit
 
--- ../shared/schedule.sql creates this trigger again.
-DROP TRIGGER settle ON ruststream.schedule;
-
 DO $$
 DECLARE
-	routine text;
+	command text;
 BEGIN
 	IF ruststream.version() <> '@VERSION@' THEN
 		RAISE object_not_in_prerequisite_state USING
@@ -21,11 +18,11 @@ BEGIN
 			HINT = 'Upgrade the older one first.';
 	END IF;
 
-	-- Drop the functions that record changes, with their triggers.
-	FOR routine IN SELECT p.oid::regprocedure FROM pg_proc AS p JOIN ruststream.subscription AS s ON p.proname = 'ruststream_record_' || s.id
-		WHERE s.source IS NOT NULL AND p.prorettype = 'trigger'::regtype
+	-- The shared files create their triggers on our tables again.  Those of the sources stay, with record_change.
+	FOR command IN SELECT format('DROP TRIGGER %I ON %s', t.tgname, t.tgrelid::regclass) FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
+		WHERE p.pronamespace = 'ruststream'::regnamespace AND starts_with(p.proname, 'internal_')
 	LOOP
-		EXECUTE 'DROP FUNCTION ' || routine || ' CASCADE';
+		EXECUTE command;
 	END LOOP;
 
 	-- Drop the internal routines, except those that our views call.
@@ -41,5 +38,6 @@ BEGIN
 	EXECUTE (SELECT 'DROP TABLE ' || string_agg(c.oid::regclass::text, ', ') FROM pg_class AS c
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');
 	EXECUTE (SELECT 'DROP TYPE ' || string_agg(c.reltype::regtype::text, ', ') FROM pg_class AS c
-		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'c');
+		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'c'
+			AND c.relname NOT IN ('internal_plan', 'internal_run'));
 END $$;

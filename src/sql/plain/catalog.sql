@@ -109,6 +109,36 @@ BEGIN
 	RETURN found_queue;
 END $$;
 
+-- Return true for a subscription of on_change.
+CREATE OR REPLACE FUNCTION ruststream.internal_has_runs(s ruststream.subscription)
+RETURNS boolean
+LANGUAGE sql STABLE
+AS $$
+SELECT s.queue OPERATOR(pg_catalog.=) 'ruststream.change'::pg_catalog.regclass;
+$$;
+
+-- Return the queue of a subscription, or NULL if it has runs.
+CREATE OR REPLACE FUNCTION ruststream.internal_queue_for(s ruststream.subscription)
+RETURNS ruststream.queue
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN CASE WHEN NOT ruststream.internal_has_runs(s) THEN ruststream.internal_queue_found(s.queue) END;
+END $$;
+
+-- Return the tables whose code a subscription runs: its sources, or its queue and its dead-letter table or NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_tables_of(s ruststream.subscription)
+RETURNS regclass[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream.internal_has_runs(s) THEN
+		RETURN ARRAY(SELECT o.relation FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id);
+	END IF;
+	RETURN ARRAY[s.queue, s.dead_letter_table];
+END $$;
+
 -- Return the subscription with this name, or NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_subscription_of(name text)
 RETURNS ruststream.subscription
@@ -252,7 +282,7 @@ BEGIN
 END $$;
 
 /*
- * Delete the queues of dropped tables, because an ordinary role cannot create an event trigger for that.  Also drop the
+ * Delete the queues and sources of dropped tables, because an ordinary role cannot create an event trigger.  Also drop the
  * functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so may
  * still be delivering.
  */
@@ -272,6 +302,7 @@ BEGIN
 	LOOP
 		PERFORM ruststream.internal_delete_queue(dropped);
 	END LOOP;
+	PERFORM ruststream.internal_forget_sources();
 	FOR deleted IN SELECT m.subscription_id FROM ruststream.internal_memo AS m
 		-- A handler can delete its own subscription.
 		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''

@@ -72,7 +72,7 @@ BEGIN
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
 			DETAIL = 'The queue uses advisory locks, which belong to a session. A connection pooler can change the session between two transactions.',
 			HINT = 'Use the row lock or the lease form.';
-	ELSIF form = 'lease' AND ruststream.internal_coalesces(s) THEN
+	ELSIF form = 'lease' AND s.coalescing THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
 			DETAIL = 'With coalescing, one handler call covers several rows, and a lease does not show which ones.',

@@ -452,7 +452,12 @@ BEGIN
 	END IF;
 
 	-- Watch before the check, so that no change is missed.
-	watched := ruststream.internal_watch(s.id, waits => NOT state.is_work);
+	IF ruststream.internal_has_runs(s) THEN
+		-- A run has many keys, so it can afford the full check.
+		PERFORM ruststream.internal_lock_sources(s.id, waits => NOT state.is_work);
+	ELSE
+		watched := ruststream.internal_watch(s.id, waits => NOT state.is_work);
+	END IF;
 	IF (watched = state.watched) IS NOT true THEN
 		-- The subscription may have changed while we waited for the lock.
 		s := (SELECT o FROM ruststream.subscription AS o WHERE o.id = s.id);
@@ -464,6 +469,9 @@ BEGIN
 			PERFORM ruststream.internal_generate(s.name) WHERE state.level = 'read committed';
 			state.level := 'read committed';
 			RETURN state;
+		END IF;
+		IF ruststream.internal_has_runs(s) THEN
+			RETURN ruststream.internal_do_run(state);
 		END IF;
 		state.watched := watched;
 		state.path := coalesce(s.search_path, state.session_path);

@@ -3,6 +3,8 @@
  * Complete the installation.
  */
 
+PERFORM ruststream.internal_define_recorder(s.id) FROM ruststream.subscription AS s WHERE ruststream.internal_has_runs(s);
+
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
 FOR command IN
 	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))

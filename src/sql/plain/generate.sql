@@ -199,7 +199,7 @@ BEGIN
 		'second_guard', quote_literal(guards[2]),
 		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_lock_key(queue) END,
 		'lease_seconds', ceil(ruststream.internal_seconds(s.lease)),
-		'coalescing', ruststream.internal_coalesces(s),
+		'coalescing', s.coalescing,
 		'retry_seconds', ruststream.internal_seconds(s.retry_delay),
 		'longest_retry_seconds', ruststream.internal_seconds(greatest(s.retry_delay, s.max_retry_delay)),
 		'dead_letter_group', quote_literal(s.dead_letter_group),
@@ -223,11 +223,7 @@ DECLARE
 	wanted regtype := handler.proargtypes[0];
 	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
 	payload text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
-	inputs integer := coalesce(cardinality(s.source_key), 1);
 	input text := CASE
-		WHEN s.source IS NOT NULL THEN (
-			SELECT string_agg(format('(ruststream.internal_split_key(task.key, %s))[%s]::%s AS f%2$s', inputs, i,
-				ruststream.internal_type_text(handler.proargtypes[i - 1])), ', ' ORDER BY i) FROM generate_series(1, inputs) AS i)
 		WHEN wanted IS NULL OR s.batch_size IS NOT NULL OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
 		WHEN stored = 'bytea'::regtype AND wanted <> stored
 			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream.internal_type_text(wanted))
@@ -240,20 +236,19 @@ BEGIN
 		'handler_address', quote_literal((pg_identify_object_as_address('pg_proc'::regclass, handler.oid, 0)).object_names),
 		'handler_name', quote_literal((pg_identify_object('pg_proc'::regclass, handler.oid, 0)).identity),
 		'arguments', (SELECT string_agg(CASE
-				WHEN i > inputs AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
-				WHEN i > inputs THEN 'contexts'
-				WHEN input IS NOT NULL THEN 'input.f' || i
+				WHEN i > 1 AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
+				WHEN i > 1 THEN 'contexts'
+				WHEN input IS NOT NULL THEN 'input.f1'
 				WHEN s.batch_size IS NULL THEN 'task'
 				ELSE 'tasks' END, ', ' ORDER BY i) FROM generate_series(1, handler.pronargs) AS i),
 		'input', input,
-		'strict', handler.proisstrict AND s.source IS NULL,
-		'takes_delivery', handler.pronargs > inputs,
+		'strict', handler.proisstrict,
+		'takes_delivery', handler.pronargs > 1,
 		'batch', s.batch_size IS NOT NULL,
-		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND NOT ruststream.internal_coalesces(s)
+		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND s.coalescing IS NOT TRUE
 			AND queue.locked_until_column IS NULL AND NOT ruststream.internal_may_undo(s.queue),
 		'null_arguments', (SELECT string_agg('NULL::' || ruststream.internal_type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
 			FROM generate_series(1, handler.pronargs) AS i),
-		'source', s.source IS NOT NULL,
 		'transactional', coalesce(s.transactional, true),
 		CASE handler.prorettype WHEN 'void'::regtype THEN 'returns_void' WHEN 'ruststream.outcome'::regtype THEN 'returns_one' ELSE 'returns_each' END, true);
 END $$;
@@ -308,6 +303,9 @@ BEGIN
 	s.set_aside := NULL;
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
+	IF ruststream.internal_has_runs(s) THEN
+		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id));
+	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
@@ -316,7 +314,7 @@ BEGIN
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.atttypid >= 16384 THEN ruststream.internal_column_type(c.oid, a.attname) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
-			FROM pg_class AS c WHERE c.oid = ANY (ARRAY[s.queue, s.dead_letter_table, s.source]::oid[])),
+			FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tables_of(s)::oid[])),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
 				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream.internal_rival(p.oid))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
@@ -335,7 +333,7 @@ AS $$
 DECLARE
 	-- The lock keeps two sessions from replacing one function, and from generating outdated code.
 	s ruststream.subscription := ruststream.internal_subscription_locked(name);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	queue ruststream.queue := ruststream.internal_queue_for(s);
 	followed ruststream.subscription := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
 	parts jsonb;
 	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types change.
@@ -348,15 +346,18 @@ BEGIN
 		s := ruststream.internal_store_subscription(followed);
 	END IF;
 	PERFORM ruststream.internal_check_deliverable(s, queue);
+	IF ruststream.internal_has_runs(s) THEN
+		PERFORM ruststream.internal_define_recorder(s.id);
+		PERFORM ruststream.internal_remember(s.id, 'checked', ruststream.internal_fingerprint(s, ruststream.internal_queue_of(s.queue)));
+		RETURN s;
+	END IF;
 	parts := ruststream.internal_queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream.internal_handler_parts(s, queue) ELSE '{}' END;
 	FOR function IN SELECT * FROM ruststream.internal_templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
 		-- The table may have columns with the names of our variables.
 		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id), function.signature,
 			format(E'#variable_conflict use_variable\n-- column types: %s\n%s', types, ruststream.internal_fill(function.body, parts)));
 	END LOOP;
-	IF s.source IS NOT NULL THEN
-		PERFORM ruststream.internal_follow(s);
-	ELSIF s.queue = 'ruststream.schedule'::regclass AND ruststream.internal_recall(s.id, 'key') IS NULL THEN
+	IF s.queue = 'ruststream.schedule'::regclass AND ruststream.internal_recall(s.id, 'key') IS NULL THEN
 		PERFORM ruststream.internal_remember(s.id, 'key', '');
 	END IF;
 	PERFORM ruststream.internal_remember(s.id, 'checked', ruststream.internal_fingerprint(s, queue));
@@ -389,7 +390,7 @@ BEGIN
 	IF label IS DISTINCT FROM ruststream.internal_only(s.queue) THEN
 		RETURN ruststream.internal_open(s, queue, waits);
 	END IF;
-	PERFORM ruststream.internal_check_caller(ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	PERFORM ruststream.internal_check_caller(ruststream.internal_tables_of(s), s.handler_oid);
 	RETURN coalesce(ruststream.internal_recall(s.id, 'checked') = ruststream.internal_fingerprint(s, queue), false);
 END $$;
 

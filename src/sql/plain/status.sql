@@ -28,7 +28,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream.internal_check_superuser(ruststream.internal_owner(), ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	PERFORM ruststream.internal_check_superuser(ruststream.internal_owner(), ruststream.internal_tables_of(s), s.handler_oid);
 	IF ruststream.internal_recall(s.id, 'checked') IS DISTINCT FROM ruststream.internal_fingerprint(s, queue) THEN
 		s.handler_oid := ruststream.internal_handler_of(s);
 		PERFORM ruststream.internal_check_deliverable(s, queue);

@@ -23,14 +23,24 @@ BEGIN
 	RETURN type;
 END $$;
 
--- Return true if an argument of one type can be passed for a parameter of another.
-CREATE OR REPLACE FUNCTION ruststream.internal_fits(argument oid, parameter oid)
-RETURNS boolean
+-- Return the reason why a function cannot take the keys of runs, or NULL.  source.sql compares its arguments with the keys.
+CREATE OR REPLACE FUNCTION ruststream.internal_key_problem(function oid)
+RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT argument = parameter
-	OR EXISTS (SELECT FROM pg_cast AS c WHERE c.castsource = argument AND c.casttarget = parameter AND c.castcontext = 'i');
+SELECT CASE
+	WHEN p.prokind <> 'f' OR p.proretset OR p.provariadic <> 0 THEN 'It is not a plain function.'
+	WHEN p.prorettype <> 'void'::regtype THEN format('It returns %s.', p.prorettype::regtype)
+	WHEN p.provolatile <> 'v' THEN 'It is not volatile, so it cannot write.'
+	WHEN p.pronargs = 0 THEN 'It takes 0 arguments.'
+	ELSE (SELECT format('Its argument %s is of type %s.', a.n, a.type::regtype)
+		FROM unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
+			JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(a.type) JOIN pg_type AS f ON f.oid = p.proargtypes[0]
+		WHERE b.typtype IN ('p', 'c') OR (t.typsubscript = 'array_subscript_handler'::regproc AND t.typtype = 'b')
+			<> (f.typsubscript = 'array_subscript_handler'::regproc AND f.typtype = 'b')
+		ORDER BY a.n LIMIT 1) END
+FROM pg_proc AS p WHERE p.oid = function;
 $$;
 
 -- Return the reason why a function cannot be a subscription's handler, or NULL.
@@ -47,10 +57,11 @@ DECLARE
 	payload regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
 	answers regtype[] := '{void,ruststream.outcome}';
 	deliveries regtype[] := '{ruststream.delivery}';
-	keys regtype[] := ruststream.internal_key_types(s);
-	taken integer := coalesce(cardinality(keys), 1);
 	p pg_proc;
 BEGIN
+	IF ruststream.internal_has_runs(s) THEN
+		RETURN ruststream.internal_key_problem(handler);
+	END IF;
 	SELECT f.* INTO p FROM pg_proc AS f WHERE f.oid = handler;
 	IF p.prokind = 'p' THEN
 		IF ruststream.internal_form(queue) = 'row_lock' THEN
@@ -69,13 +80,8 @@ BEGIN
 			THEN 'It takes a batch of rows, but batch_size is not set.'
 		WHEN p.prorettype <> ALL (answers::oid[]) THEN format('It returns %s.', p.prorettype::regtype)
 		WHEN p.pronargs = 0 AND queue.relation = 'ruststream.schedule'::regclass THEN NULL
-		WHEN p.pronargs NOT BETWEEN taken AND taken + 1 THEN format('It takes %s arguments.', p.pronargs)
-		WHEN p.pronargs > taken AND p.proargtypes[taken] <> ALL (deliveries::oid[])
-			THEN format('Its argument %s is of type %s.', taken + 1, p.proargtypes[taken]::regtype)
-		WHEN keys IS NOT NULL THEN (
-			SELECT format('Its argument %s is of type %s, but that column of the key is of type %s.', k.i, p.proargtypes[k.i - 1]::regtype, k.type)
-			FROM unnest(keys) WITH ORDINALITY AS k (type, i)
-			WHERE NOT ruststream.internal_fits(k.type, p.proargtypes[k.i - 1]) ORDER BY k.i LIMIT 1)
+		WHEN p.pronargs NOT BETWEEN 1 AND 2 THEN format('It takes %s arguments.', p.pronargs)
+		WHEN p.pronargs = 2 AND p.proargtypes[1] <> ALL (deliveries::oid[]) THEN format('Its argument 2 is of type %s.', p.proargtypes[1]::regtype)
 		WHEN p.proargtypes[0] = row_type THEN NULL
 		WHEN NOT batch AND (p.proargtypes[0] = payload
 				OR p.proargtypes[0] = (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = queue.relation AND a.attname = queue.payload_column)
@@ -136,33 +142,25 @@ BEGIN
 			HINT = 'Create the handler first, or name its schema.';
 	END IF;
 	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream.internal_handler_problem(c, s, queue) IS NULL);
-	IF fitting = '{}' THEN
+	IF fitting = '{}' AND ruststream.internal_has_runs(s) THEN
 		RAISE invalid_function_definition USING
-			MESSAGE = format(CASE WHEN s.source IS NULL THEN 'function %s cannot be a handler of queue %s'
-				ELSE 'function %s cannot be called after a change' END, handler, ruststream.internal_label(queue.relation)),
+			MESSAGE = format('function %s cannot be called after a change', handler),
+			DETAIL = ruststream.internal_key_problem(candidates[1]),
+			HINT = 'Write a function that returns void, and takes one value or one array for each column of the key.';
+	ELSIF fitting = '{}' THEN
+		RAISE invalid_function_definition USING
+			MESSAGE = format('function %s cannot be a handler of queue %s', handler, ruststream.internal_label(queue.relation)),
 			DETAIL = ruststream.internal_handler_problem(candidates[1], s, queue),
-			HINT = format(CASE WHEN s.source IS NOT NULL
-				THEN 'Write a function that takes the columns of the key (%2$s), optionally a ruststream.delivery, and returns ruststream.outcome or void.'
-				WHEN s.batch_size IS NOT NULL
+			HINT = format(CASE WHEN s.batch_size IS NOT NULL
 				THEN 'Write a function that takes an array of rows (%s[]), optionally a ruststream.delivery[], and returns ruststream.outcome[], ruststream.outcome or void.'
 				ELSE 'Write a function that takes the row (%s) or its payload, optionally a ruststream.delivery, and returns ruststream.outcome or void.'
-				END, queue.relation, array_to_string(ruststream.internal_key_types(s), ', '));
+				END, queue.relation);
 	ELSIF cardinality(fitting) > 1 THEN
 		RAISE ambiguous_function USING
 			MESSAGE = format('function name "%s" is not unique', handler),
-			HINT = format('Write its argument types too, for example "%s(%s)".', handler, queue.relation);
+			HINT = format('Write its argument types too, for example "%s(%s)".', handler, coalesce(queue.relation::text, 'integer[]'));
 	END IF;
 	RETURN fitting[1]::regprocedure;
-END $$;
-
--- Return true if the rows of a partition key share a run.
-CREATE OR REPLACE FUNCTION ruststream.internal_coalesces(s ruststream.subscription)
-RETURNS boolean
-LANGUAGE plpgsql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN coalesce(s.coalescing, s.source IS NOT NULL);
 END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
@@ -193,6 +191,7 @@ BEGIN
 	FOR setting IN SELECT * FROM (VALUES
 			('retry_delay', s.retry_delay, interval '0', interval '36500 days'),
 			('max_retry_delay', s.max_retry_delay, '0', '36500 days'),
+			('min_interval', s.min_interval, '0', '36500 days'),
 			('lease', s.lease, '1 us', '36500 days'),
 			('timeout', s.timeout, '1 us', '36500 days'),
 			('poll_interval', s.poll_interval, '10 ms', '1 day'),
@@ -213,7 +212,15 @@ BEGIN
 			hint := 'Set dead_letter to a group or table for such rows.';
 		END IF;
 	END LOOP;
-	IF s.backoff NOT IN ('constant', 'linear', 'exponential') THEN
+	IF ruststream.internal_has_runs(s) THEN
+		-- A key that is given up would be wrong data.
+		IF s.handler = '' OR s.backoff <> 'exponential' OR s.deliveries_per_commit <> 1 OR has_dead_letter
+			OR num_nonnulls(s.group_name, s.transactional, s.batch_size, s.max_attempts, s.on_error, s.on_decode_error) > 0
+		THEN
+			problem := 'a subscription of ruststream.on_change does not have this setting';
+			hint := 'Set only handler, workers, min_interval, timeout, retry_delay, max_retry_delay and poll_interval.';
+		END IF;
+	ELSIF s.backoff NOT IN ('constant', 'linear', 'exponential') THEN
 		problem := format('backoff cannot be "%s"', s.backoff);
 		hint := 'Use "constant", "linear" or "exponential".';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
@@ -243,16 +250,13 @@ BEGIN
 	ELSIF s.deliveries_per_commit > 1 AND form <> 'row_lock' THEN
 		problem := 'deliveries_per_commit needs a queue of the row lock form';
 		hint := 'Leave out deliveries_per_commit.';
-	ELSIF s.batch_size IS NOT NULL AND s.source IS NOT NULL THEN
-		problem := 'a function that is called after a change cannot take batches';
-		hint := 'Leave out batch_size.';
 	ELSIF s.batch_size IS NOT NULL AND coalesce(s.transactional, true) THEN
 		problem := 'a batch subscription cannot be transactional';
 		hint := 'Set transactional => false, or leave out batch_size and use deliveries_per_commit.';
-	ELSIF ruststream.internal_coalesces(s) AND form = 'advisory_lock' THEN
+	ELSIF s.coalescing AND form = 'advisory_lock' THEN
 		problem := 'queues of the advisory lock form cannot coalesce';
 		hint := 'Use a queue of the row lock or lease form.';
-	ELSIF ruststream.internal_coalesces(s) AND num_nulls(queue.partition_key_column, queue.retry_after_column, queue.attempt_column) > 0 THEN
+	ELSIF s.coalescing AND num_nulls(queue.partition_key_column, queue.retry_after_column, queue.attempt_column) > 0 THEN
 		problem := format('queue %s cannot coalesce', label);
 		hint := 'Attach the queue with partition_key_column, retry_after_column and attempt_column.';
 	END IF;
@@ -310,7 +314,7 @@ BEGIN
 	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream.internal_handler_problem(c, s, queue) IS NULL);
 	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
 		WHERE p.oid = ANY (candidates) AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler OR fitting = ARRAY[p.oid]
-			AND (s.source IS NOT NULL OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
+			AND (ruststream.internal_has_runs(s) OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
 	IF FOUND AND successor.proowner IS DISTINCT FROM s.handler_owner AND successor.owner <> ruststream.internal_owner()
 		AND NOT ruststream.internal_may_be_superuser(successor.owner)
@@ -374,20 +378,11 @@ DECLARE
 	rival regprocedure := ruststream.internal_rival(s.handler_oid);
 	missing record;
 BEGIN
-	PERFORM ruststream.internal_check_queue(queue);
-	PERFORM ruststream.internal_check_superuser(owner, ARRAY[s.queue, s.dead_letter_table, s.source], s.handler_oid);
+	PERFORM ruststream.internal_check_queue(queue) WHERE NOT ruststream.internal_has_runs(s);
+	PERFORM ruststream.internal_check_superuser(owner, ruststream.internal_tables_of(s), s.handler_oid);
 	PERFORM ruststream.internal_check_subscription(s, queue);
 	PERFORM ruststream.internal_check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
-	IF s.source IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.source) THEN
-		RAISE undefined_table USING
-			MESSAGE = format('the table that subscription "%s" follows does not exist', s.name),
-			HINT = format('Run SELECT ruststream.unsubscribe(%L).', s.name);
-	ELSIF EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.source AND a.attnum = ANY (s.source_key_numbers) AND a.attisdropped) THEN
-		RAISE undefined_column USING
-			MESSAGE = format('table %s has lost a column of the key that subscription "%s" follows', s.source, s.name),
-			HINT = 'Run ruststream.unsubscribe, then ruststream.on_change with another key.';
-	END IF;
-	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m LOOP
+	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m WHERE NOT ruststream.internal_has_runs(s) LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
 			DETAIL = 'Without it each claim would read the whole table.',
@@ -486,13 +481,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	queue ruststream.queue := ruststream.internal_queue_for(s);
 	level text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 BEGIN
 	IF settings ? 'dead_letter' THEN
 		s.dead_letter_group := NULL;
 		s.dead_letter_table := NULL;
-		IF queue.group_column IS NOT NULL THEN
+		IF queue.group_column IS NOT NULL OR ruststream.internal_has_runs(s) THEN
 			s.dead_letter_group := settings ->> 'dead_letter';
 		ELSIF settings ->> 'dead_letter' IS NOT NULL THEN
 			s.dead_letter_table := ruststream.internal_find_table(path, settings ->> 'dead_letter');
@@ -508,7 +503,8 @@ BEGIN
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
-		PERFORM ruststream.internal_check_queue(queue), ruststream.internal_check_subscription(s, queue);
+		PERFORM ruststream.internal_check_queue(queue) WHERE NOT ruststream.internal_has_runs(s);
+		PERFORM ruststream.internal_check_subscription(s, queue);
 		s := ruststream.internal_set_handler(s, ruststream.internal_find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
 	ELSE
@@ -548,7 +544,7 @@ BEGIN
 		RAISE duplicate_object USING
 			MESSAGE = format('subscription "%s" already exists for queue %s', name, s.queue),
 			HINT = 'Choose another name, or delete that subscription first with ruststream.unsubscribe.';
-	ELSIF s.source IS NOT NULL THEN
+	ELSIF ruststream.internal_has_runs(s) THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" was made by ruststream.on_change', name),
 			HINT = 'Change it with ruststream.on_change or ruststream.alter_subscription.';
@@ -556,10 +552,14 @@ BEGIN
 	s := NULL;
 	s.name := name;
 	s.queue := queue;
+	-- on_change subscribes to the log.  A restore would collide with a row that was always there.
+	IF ruststream.internal_has_runs(s) THEN
+		INSERT INTO ruststream.queue (relation, id_column, fifo, wake) VALUES (queue, 'vals', false, true) ON CONFLICT DO NOTHING;
+	END IF;
 	PERFORM ruststream.internal_begin_anew(s, path, path_is_set, handler, settings);
 END $$;
 
--- Store a subscription, given its name, queue and optional source.  Replace an existing subscription with that name.
+-- Store a subscription, given its name and queue.  Replace an existing subscription with that name.
 CREATE OR REPLACE FUNCTION ruststream.internal_begin_anew(
 	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
 RETURNS ruststream.subscription
@@ -705,9 +705,6 @@ AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(name);
 BEGIN
-	IF s.source IS NOT NULL THEN
-		PERFORM ruststream.internal_unfollow(s);
-	END IF;
 	PERFORM ruststream.internal_delete_subscription(s);
 	PERFORM ruststream.internal_sweep();
 END $$;
@@ -733,12 +730,9 @@ DECLARE
 BEGIN
 	PERFORM ruststream.internal_note_pause(s, false);
 	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
-		-- The stored OID and column numbers may belong to other objects.
-		IF s.source IS NOT NULL THEN
-			s := ruststream.internal_find_columns(s);
-		END IF;
+		-- The stored OID may belong to another function.
 		IF s.handler <> '' THEN
-			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_found(s.queue)));
+			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_for(s)));
 		END IF;
 	END IF;
 	s.paused := false;

@@ -57,7 +57,7 @@ CREATE TYPE ruststream.internal_state AS (
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
-	watched text, -- the result of internal_watch_N when the subscription was last checked in this turn
+	watched text, -- the result of internal_watch_N, or the fingerprint for runs, when the subscription was last checked in this turn
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
 	handler_level text,
@@ -75,7 +75,9 @@ CREATE TYPE ruststream.internal_state AS (
 	acked bigint, -- the counts that are not in the counters yet
 	events text[],
 	error ruststream.internal_error, -- the reason why the subscription cannot deliver, or a cancel
-	broken_at timestamptz
+	broken_at timestamptz,
+	plan ruststream.internal_plan, -- on_change
+	planned text -- the fingerprint for which that plan was made
 );
 
 -- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that

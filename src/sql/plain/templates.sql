@@ -367,17 +367,9 @@ BEGIN
 		IF ((pg_identify_object_as_address('pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE THEN
 			RAISE serialization_failure USING MESSAGE='the handler was renamed or dropped';
 		END IF;
-		[[source:
-		PERFORM set_config('ruststream_session.key_{subscription}', concat('=', task.key), true);
-		-- A row without a key is a backfill task.
-		IF task.key IS NULL THEN
-			PERFORM ruststream.internal_backfill({name}, task.transaction_id, task.headers);
-			answers := acks;
-		ELSE]]
 		[[returns_void: PERFORM {handler}({arguments}); answers := acks;]]
 		[[returns_one: answers := ARRAY[ {handler}({arguments}) ];]]
 		[[returns_each: answers := {handler}({arguments});]]
-		[[source: END IF; PERFORM set_config('ruststream_session.key_{subscription}', '', true);]]
 		context := set_config('ruststream_session.delivery', '', true) || set_config('ruststream_session.attempt', '', true);
 		-- Restore the settings on which later steps rely.  The handler's role may not be allowed to call our functions.
 		IF settings <> {settings} THEN

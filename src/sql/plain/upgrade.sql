@@ -48,6 +48,7 @@ ELSE
 	DELETE FROM ruststream.internal_memo WHERE kind = 'checked';
 	FOR command IN SELECT 'DROP FUNCTION ' || p.oid::regprocedure FROM pg_proc AS p
 		WHERE p.pronamespace = namespace AND p.proname ~ '^internal_[a-z]+_[0-9]+$' AND installed < installing
+			AND NOT starts_with(p.proname, 'internal_recorder_') -- writers need it, so end.sql replaces it
 	LOOP
 		EXECUTE command;
 	END LOOP;

@@ -224,7 +224,7 @@ BEGIN
 		RETURN ARRAY['leased',
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
-	ELSIF task.first_id <> task.id AND NOT is_first AND NOT ruststream.internal_coalesces(s)
+	ELSIF task.first_id <> task.id AND NOT is_first AND s.coalescing IS NOT TRUE
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
 		first := ruststream.internal_read_task(queue, task.first_id);

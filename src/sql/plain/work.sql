@@ -232,7 +232,9 @@ BEGIN
 			IF is_superuser THEN
 				PERFORM ruststream.internal_check_caller(ARRAY[s.queue]);
 			END IF;
-			IF s.is_current THEN
+			IF s.is_current AND s.queue = 'ruststream.change'::regclass THEN
+				is_due := ruststream.internal_look_for_run(s.id);
+			ELSIF s.is_current THEN
 				EXECUTE 'SELECT ruststream.internal_look_' || s.id || '($1)' INTO is_due USING s.path;
 			END IF;
 		EXCEPTION

@@ -102,7 +102,7 @@ BEGIN
 	FOR id IN SELECT s.id FROM ruststream.internal_subscription AS s
 		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND coalesce(s.id = named, true) ORDER BY s.id
 	LOOP
-		PERFORM ruststream.internal_log_follow(id);
+		PERFORM ruststream.internal_check_runner(id), ruststream.internal_log_follow(id);
 		plans := plans || ruststream.internal_make_plan(id);
 	END LOOP;
 	IF named IS NOT NULL AND plans = '{}' THEN
