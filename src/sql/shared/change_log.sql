@@ -15,7 +15,8 @@ AS $$
 DECLARE
 	plan ruststream.internal_plan;
 BEGIN
-	SELECT s.id, s.settings, s.timeout INTO plan.subscription_id, plan.settings, plan.timeout FROM ruststream.subscription AS s WHERE s.id = $1;
+	SELECT s.id, s.settings, ARRAY(SELECT jsonb_object_keys(s.settings - 'search_path')), s.timeout
+		INTO plan.subscription_id, plan.settings, plan.setting_names, plan.timeout FROM ruststream.subscription AS s WHERE s.id = $1;
 	RETURN plan;
 END $$;
 
@@ -61,17 +62,6 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND (c.lane = 'lost' OR c.lane = 'failed' AND c.source_id IS NOT NULL);
 $$;
-
--- Return true if an entry of this lane is due for a slice.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_due(slice ruststream.slice, lane text, min_interval interval)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $$
-BEGIN
-	RETURN (lane <> 'live' OR min_interval IS NULL OR clock_timestamp() NOT BETWEEN slice.live_at AND slice.live_at + min_interval)
-		AND EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = ($1).subscription_id AND c.lane = $2
-			AND c.slice IN (-1, ($1).number) AND c.due <= (SELECT CASE $2 WHEN 'failed' THEN clock_timestamp() ELSE 'infinity' END));
-END $$;
 
 /*
  * Give a subscription this many slices.  Return false if a run holds one of the old ones.  So all concurrent runs agree
@@ -129,7 +119,8 @@ END $$;
 /*
  * Begin a run: lock a slice, and take entries for it.  Wait for no other run.
  *
- * Live changes have every second turn, so they wait for one run of another lane at most, and starve no lane.
+ * A round has six turns: live, rest, live, bulk, live, failed.  So live changes wait for one run of another lane at most,
+ * and starve no lane.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_log_take(subscription_id integer)
 RETURNS ruststream.internal_run
@@ -141,37 +132,46 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
-	lanes CONSTANT text[] := '{live, rest, live, bulk, live, failed}';
 	wanted integer;
-	min_interval interval;
+	slices integer;
+	candidate record;
 	slice ruststream.slice;
 	run ruststream.internal_run;
-	turn integer;
 BEGIN
-	SELECT least(greatest(s.workers, 1), 64), s.min_interval INTO wanted, min_interval FROM ruststream.subscription AS s WHERE s.id = $1;
-	FOR slice IN SELECT * FROM ruststream.slice AS s WHERE s.subscription_id = $1 ORDER BY s.ran_at LOOP
-		EXIT WHEN slice.slices <> wanted;
-		FOR i IN 0 .. 5 LOOP
-			turn := (slice.turn + i) % 6;
-			CONTINUE WHEN i > 1 AND turn % 2 = 0 OR NOT ruststream.internal_is_due(slice, lanes[turn + 1], min_interval);
-			run.is_blocked := true;
-			SELECT s.* INTO slice FROM ruststream.slice AS s
-				WHERE s.subscription_id = $1 AND s.number = slice.number AND s.slices = wanted AND s.ran_at = slice.ran_at FOR UPDATE SKIP LOCKED;
-			EXIT WHEN NOT FOUND;
-			run.entries := ruststream.internal_take_entries(slice, lanes[turn + 1]);
-			CONTINUE WHEN run.entries IS NULL;
-			slice.turn := turn + 1;
-			run.slice := slice;
-			run.is_inline := false;
-			RETURN run;
-		END LOOP;
-		run.next_due := least(run.next_due,
-			CASE WHEN slice.live_at + min_interval > clock_timestamp() THEN slice.live_at + min_interval END,
-			(SELECT min(c.due) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.slice = slice.number));
+	FOR candidate IN
+		SELECT s.number, s.slices, l.lane, t.turn
+		FROM ruststream.subscription AS o JOIN ruststream.slice AS s ON s.subscription_id = o.id AND s.slices = least(greatest(o.workers, 1), 64)
+			CROSS JOIN (VALUES ('live', NULL), ('rest', 1), ('bulk', 3), ('failed', 5)) AS l (lane, turn)
+			CROSS JOIN LATERAL (SELECT coalesce(l.turn, s.turn + s.turn % 2)) AS t (turn)
+			CROSS JOIN LATERAL (SELECT FROM ruststream.change AS c WHERE c.subscription_id = o.id AND c.lane = l.lane AND c.slice IN (-1, s.number)
+				AND c.due <= (SELECT CASE l.lane WHEN 'failed' THEN clock_timestamp() ELSE 'infinity' END) LIMIT 1) AS e
+		WHERE o.id = $1 AND (l.lane = 'live' AND o.min_interval > '0' AND clock_timestamp() BETWEEN s.live_at AND s.live_at + o.min_interval) IS NOT TRUE
+		ORDER BY s.ran_at, s.number, (t.turn - s.turn + 6) % 6
+	LOOP
+		run.is_blocked := true;
+		SELECT s.* INTO slice FROM ruststream.slice AS s
+			WHERE s.subscription_id = $1 AND s.number = candidate.number AND s.slices = candidate.slices FOR UPDATE SKIP LOCKED;
+		CONTINUE WHEN NOT FOUND;
+		run.entries := ruststream.internal_take_entries(slice, candidate.lane);
+		CONTINUE WHEN run.entries IS NULL;
+		slice.turn := (candidate.turn + 1) % 6;
+		run.slice := slice;
+		run.is_inline := false;
+		RETURN run;
 	END LOOP;
-	IF (NOT FOUND OR slice.slices <> wanted) AND wanted IS NOT NULL THEN
+
+	SELECT least(greatest(max(o.workers), 1), 64), max(s.slices), min(least(
+			CASE WHEN s.live_at + o.min_interval > transaction_timestamp() THEN s.live_at + o.min_interval END,
+			(SELECT min(c.due) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.slice = s.number)))
+		INTO wanted, slices, run.next_due
+		FROM ruststream.subscription AS o LEFT JOIN ruststream.slice AS s ON s.subscription_id = o.id WHERE o.id = $1 HAVING count(*) > 0;
+	IF slices IS DISTINCT FROM wanted THEN
 		run.is_resliced := ruststream.internal_reslice($1, wanted);
 		run.is_blocked := NOT run.is_resliced;
+	END IF;
+	-- A failed entry that is due already belongs to a locked slice.
+	IF run.is_blocked THEN
+		run.next_due := NULL;
 	END IF;
 	RETURN run;
 END $$;
@@ -244,21 +244,22 @@ RETURNS record
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	IF EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = ($1).subscription_id AND c.lane = 'failed' AND c.slice = ($1).number) THEN
-		WITH taken AS (
-			DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(
-				SELECT o.ctid
-				FROM (SELECT f.ctid, f.* FROM ruststream.change AS f
-					WHERE f.subscription_id = ($1).subscription_id AND f.lane = 'failed' AND f.slice = ($1).number ORDER BY f.due DESC LIMIT 1000) AS o
-				WHERE o.source_id IS NULL AND o.vals IN (SELECT keys[i:i] FROM generate_subscripts(keys, 1) AS i)))
-			RETURNING c.cause, c.attempt)
-		SELECT min(t.cause), max(t.attempt) INTO cause, attempt FROM taken AS t;
-	END IF;
+	WITH taken AS (
+		DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(
+			SELECT o.ctid
+			FROM (SELECT f.ctid, f.* FROM ruststream.change AS f
+				WHERE f.subscription_id = ($1).subscription_id AND f.lane = 'failed' AND f.slice = ($1).number ORDER BY f.due DESC LIMIT 1000) AS o
+			WHERE o.source_id IS NULL AND o.vals IN (SELECT keys[i:i] FROM generate_subscripts(keys, 1) AS i)))
+		RETURNING c.cause, c.attempt)
+	SELECT min(t.cause), max(t.attempt) INTO cause, attempt FROM taken AS t;
 END $$;
 
--- End a run: store what it has learned about its slice.  "done" are the keys for which the function has succeeded.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_release(subscription_id integer, slice ruststream.slice, done text[])
-RETURNS void
+/*
+ * End a run: store what it has learned about its slice.  "done" are the keys for which the function has succeeded, or NULL.
+ * Return true if entries were recorded since the given time, so that the function may have changed its own sources.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_release(subscription_id integer, slice ruststream.slice, done text[], since timestamptz)
+RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off
@@ -266,12 +267,21 @@ SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
+DECLARE
+	has_failed boolean;
+	has_new boolean;
 BEGIN
-	slice.subscription_id := $1;
-	PERFORM ruststream.internal_take_failed(slice, done) WHERE done IS NOT NULL;
 	UPDATE ruststream.slice AS s
 		SET turn = ($2).turn, size = ($2).size, shortest = ($2).shortest, live_at = ($2).live_at, ran_at = clock_timestamp()
-		WHERE s.subscription_id = $1 AND s.number = ($2).number;
+		WHERE s.subscription_id = $1 AND s.number = ($2).number
+		RETURNING EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.slice = s.number),
+			EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane IN ('bulk', 'live') AND c.slice = -1 AND c.due >= since)
+		INTO has_failed, has_new;
+	IF has_failed AND done IS NOT NULL THEN
+		slice.subscription_id := $1;
+		PERFORM ruststream.internal_take_failed(slice, done);
+	END IF;
+	RETURN has_new;
 END $$;
 
 -- Record the failure of an entry that cannot be divided, and let the entry wait for its next attempt.

@@ -390,20 +390,20 @@ BEGIN
 	RETURN slice;
 END $$;
 
--- Give settings these values until the transaction ends.  Return the former values of those that have changed.
-CREATE OR REPLACE FUNCTION ruststream.internal_apply_settings(settings jsonb)
+-- Give the named settings these values until the transaction ends.  Return the former values of those that have changed.
+CREATE OR REPLACE FUNCTION ruststream.internal_apply_settings(names text[], settings jsonb)
 RETURNS jsonb
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	former jsonb := '{}';
-	s record;
+	name text;
 BEGIN
-	FOR s IN SELECT e.key, e.value, current_setting(e.key, true) AS former FROM jsonb_each_text(settings) AS e
-		WHERE e.key <> 'search_path' AND e.value IS DISTINCT FROM current_setting(e.key, true)
-	LOOP
-		former := former || jsonb_build_object(s.key, s.former);
-		PERFORM set_config(s.key, s.value, true);
+	FOREACH name IN ARRAY names LOOP
+		IF settings ->> name <> current_setting(name) THEN
+			former := former || jsonb_build_object(name, current_setting(name));
+			PERFORM set_config(name, settings ->> name, true);
+		END IF;
 	END LOOP;
 	RETURN former;
 END $$;
@@ -419,27 +419,29 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	slice ruststream.slice := run.slice;
-	former jsonb := ruststream.internal_apply_settings(plan.settings);
-	cause text := current_setting('ruststream_session.cause', true);
+	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
+	cause text;
 	entries ruststream.change[] := run.entries;
+	entry ruststream.change;
 	keys ruststream.change;
 	began timestamptz;
 	error ruststream.failure_history;
 BEGIN
 	done := 0;
 	has_failed := false;
-	IF EXISTS (SELECT FROM unnest(entries) AS e WHERE e.source_id <> ALL (plan.source_ids)
-		AND e.source_id IN (SELECT s.id FROM unnest(ruststream.internal_log_sources(plan.subscription_id)) AS s))
-	THEN
-		RAISE serialization_failure USING MESSAGE = 'a source was added during the run';
-	END IF;
+	FOREACH entry IN ARRAY entries LOOP
+		CONTINUE WHEN entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids);
+		IF entry.source_id IN (SELECT s.id FROM unnest(ruststream.internal_log_sources(plan.subscription_id)) AS s) THEN
+			RAISE serialization_failure USING MESSAGE = 'a source was added during the run';
+		END IF;
+	END LOOP;
 	FOR step IN 1 .. 2 LOOP
 		BEGIN
 			IF step = 1 THEN
 				keys := ruststream.internal_map(plan, run);
 			ELSE
 				-- The triggers copy this to the changes that the function causes, so that wait_for waits for them too.
-				PERFORM set_config('ruststream_session.cause', keys.cause::text, true);
+				cause := set_config('ruststream_session.cause', keys.cause::text, true);
 				entries := ARRAY[keys];
 				began := clock_timestamp();
 				-- Check deferred constraints here, so that a key is blamed for them.
@@ -464,17 +466,16 @@ BEGIN
 
 	IF done > 0 THEN
 		slice := ruststream.internal_resize(plan, slice, done, clock_timestamp() - began);
-		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began);
-		PERFORM set_config('ruststream_session.cause', cause, true);
 	ELSIF error.sqlstate = '57014' THEN
 		slice.size := greatest(keys.rows / 4, 1);
 	END IF;
 	IF began IS NOT NULL AND keys.lane = 'live' THEN
 		slice.live_at := clock_timestamp();
 	END IF;
+	IF run.is_inline OR ruststream.internal_log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END, began) THEN
+		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began) WHERE done > 0;
+	END IF;
 	IF run.is_inline THEN
-		PERFORM ruststream.internal_apply_settings(former);
-	ELSE
-		PERFORM ruststream.internal_log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END);
+		PERFORM ruststream.internal_apply_settings(plan.setting_names, former), set_config('ruststream_session.cause', '', true);
 	END IF;
 END $$;

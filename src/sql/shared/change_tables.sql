@@ -70,6 +70,7 @@ CREATE TABLE ruststream.slice (
 CREATE TYPE ruststream.internal_plan AS (
 	subscription_id integer,
 	settings jsonb,
+	setting_names text[], -- all but search_path
 	timeout interval,
 	key_types text[],
 	takes_arrays boolean,
