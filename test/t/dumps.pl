@@ -32,6 +32,16 @@ sub shell
 	return $node->command_ok([ 'sh', '-ec', "cd '$directory'\n$commands" ], $what);
 }
 
+# Run the subscription "index" after these statements.  Return the keys that its function has got, and its state.
+sub handled
+{
+	my ($role, $database, $statements) = @_;
+
+	sql($role, $database, $_) for $statements, "SELECT ruststream.run_pending('index')";
+	return sql($role, $database, q{SELECT string_agg(DISTINCT id::text, ' '), min(zone), (SELECT state FROM ruststream.status WHERE subscription = 'index')
+		FROM "My shop".seen});
+}
+
 sub create_database
 {
 	my ($name, $owner) = @_;
@@ -47,10 +57,12 @@ sub stored
 	return sql($superuser, $_[0], <<'SQL');
 SELECT to_jsonb(q)::text FROM ruststream.queue AS q
 UNION ALL
-SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, owner_name, database, catalog, system_identifier, source_key_numbers,
-		source_column_numbers}'::text[] || jsonb_build_object('handler', handler_oid::regprocedure,
+SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, owner_name, database, catalog, system_identifier}'::text[]
+		|| jsonb_build_object('handler', handler_oid::regprocedure,
 		'transactional', transactional IS NOT FALSE, 'coalescing', coalescing IS TRUE))::text
 FROM ruststream.subscription AS s
+UNION ALL
+SELECT s::text FROM ruststream.sources AS s
 UNION ALL
 SELECT concat_ws(' ', name, schedule, time_zone, catch_up) FROM ruststream.schedule WHERE schedule IS NOT NULL
 UNION ALL
@@ -70,7 +82,10 @@ ALTER TABLE "My shop".item DROP gone;
 INSERT INTO "My shop".item VALUES (1, 500, 'old');
 CREATE TABLE "My shop".mail (key uuid PRIMARY KEY, body text, sent timestamptz);
 CREATE FUNCTION "My shop".handle(jsonb) RETURNS void LANGUAGE sql AS '';
-CREATE FUNCTION "My shop".old_name(int) RETURNS void LANGUAGE sql AS '';
+CREATE TABLE "My shop".tag (item int, word text) PARTITION BY LIST (word);
+CREATE TABLE "My shop".other_tag PARTITION OF "My shop".tag DEFAULT;
+CREATE TABLE "My shop".seen (id int, zone text);
+CREATE FUNCTION "My shop".old_name(int) RETURNS void LANGUAGE sql AS $$INSERT INTO "My shop".seen VALUES ($1, current_setting('TimeZone'))$$;
 CREATE FUNCTION "My shop".tick() RETURNS void LANGUAGE sql AS '';
 SQL
 my $create_queues = <<'SQL';
@@ -83,9 +98,12 @@ SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body'
 CREATE TABLE "My shop".dead (LIKE "My shop".jobs);
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
 SELECT ruststream.subscribe('batch', '"My shop".leased', NULL, '*', batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
+SET TimeZone = 'Asia/Tokyo';
 SELECT ruststream.on_change('"My shop".item', '"My shop".old_name', name => 'index', columns => '{it''s}', backfill => false, timeout => '1 day');
+SELECT ruststream.on_change('"My shop".tag', '"My shop".old_name', name => 'index', key_query => 'SELECT item FROM changed', min_interval => '1 ms');
+RESET TimeZone;
 ALTER FUNCTION "My shop".old_name RENAME TO reindex;
-SELECT ruststream.alter_subscription('index', workers => 2);
+SELECT ruststream.alter_subscription('index', workers => 2, poll_interval => '3 s');
 SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
 SELECT ruststream.alter_subscription('nightly', workers => 0), ruststream.run_now('nightly');
 SET search_path = "My shop";
@@ -98,6 +116,8 @@ SELECT ruststream.schedule('resting', '@yearly', '"My shop".tick'), ruststream.p
 SELECT ruststream.alter_subscription('resting', on_decode_error => 'discard');
 SELECT ruststream.publish('"My shop".jobs', '1');
 UPDATE "My shop".item SET "it's" = 'new';
+INSERT INTO "My shop".tag VALUES (7);
+DELETE FROM "My shop".tag;
 SQL
 my $original = stored('shop');
 
@@ -105,7 +125,7 @@ my $original = stored('shop');
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
 is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
-	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '4|0', 'the owner may read all dumped tables, and none has row-level security');
+	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '6|0', 'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
@@ -123,8 +143,7 @@ create_database('new_shop', 'heir');
 shell('heir', $restore, 'another role restores the dump, and runs the definitions');
 is(stored('new_shop'), $original, 'the restored database has the same definitions');
 is(sql('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
-is(sql('heir', 'new_shop', q{INSERT INTO "My shop".item VALUES (2); SELECT key FROM "My shop".index_changes ORDER BY id}), "1\n2",
-	'the restored change waits together with a new one');
+is(handled('heir', 'new_shop', 'INSERT INTO "My shop".item VALUES (2)'), '2|Asia/Tokyo|workers_off', 'new changes are handled with the stored settings');
 
 create_database('empty_shop', 'app');
 shell('app', "pg_dump --schema-only --format=custom --file=schema.dump shop\n" . $restore =~ s/shop\.dump/schema.dump/gr =~ s/new_shop/empty_shop/gr =~ s/^psql.*//mr,
@@ -147,7 +166,7 @@ sql($superuser, 'shop', q{UPDATE ruststream.subscription SET set_aside = '{99}' 
 my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
 my @before = (stored('shop'), sql('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');
-$writer->do(q{BEGIN; LOCK "My shop".item, "My shop".index_changes, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
+$writer->do(q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
 	"My shop".dead IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')});
 is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"), 'no error', 'repeated definitions do not conflict with an open writer');
 is_deeply([ stored('shop'), sql('app', 'shop', $times) ], \@before, 'they change nothing');
@@ -166,6 +185,11 @@ sql('other', 'clone', 'SELECT ruststream.resume()');
 is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'resume() starts no subscription of another role');
 is(sql('app', 'clone', "SELECT ruststream.resume(); $stopped"), "it's paused paused, resting paused", 'resume() starts all copies, and keeps pauses');
 is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
+
+# A restore may also leave out triggers.
+sql($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app');
+is(handled('app', 'untriggered', 'DROP TRIGGER ruststream_index_changes ON "My shop".item; INSERT INTO "My shop".item VALUES (4); SELECT ruststream.resume()'),
+	'1 4 7|Asia/Tokyo|workers_off', 'resume() creates a missing trigger, and asks for all keys');
 
 sql($superuser, 'clone', "UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'");
 is(sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'") =~ s/t$/1/r, '0|1|1',
@@ -192,8 +216,9 @@ shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.du
 is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
 sql('app', 'shop', 'SELECT ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql('app', 'shop', q{INSERT INTO "My shop".item VALUES (2, 600); SELECT key FROM "My shop".index_changes ORDER BY id}), "1\n2",
-	'changes are recorded with the right column');
+is(sql($superuser, 'shop', 'SELECT count(writer), count(DISTINCT cause) FROM ruststream.change'), '0|1', 'restored entries have no former transaction ids');
+is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
+	'the restored changes are handled, and new ones are recorded with the right column');
 
 shell('app', $restore =~ s/new_shop/shop/gr =~ s/--no-owner/--clean/r, 'the owner restores the dump into the same database');
 is(stored('shop'), $original, 'the database again has the same definitions');
@@ -220,12 +245,15 @@ is(sql('app', 'empty_plain', "SET lock_timeout = 1; SELECT ruststream.create_que
 	'outside paused', 'plain: a repeated call keeps the pause');
 is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"), 'no error', 'plain: repeated definitions do not conflict with an open writer');
 $writer->do('COMMIT');
-is(sql('app', 'empty_plain', 'SELECT queue, ready FROM ruststream.status WHERE subscription = $$handle$$'), 'handle_changes|1', 'plain: changes are recorded');
+is(sql('app', 'empty_plain', 'SELECT ruststream.run_pending()'), '1', 'plain: changes are recorded');
 like(error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}), qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
 sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain');
 like(error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}), qr/waits for resume/, 'plain: in a copy, claim asks for resume');
 is(sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"), 'outside paused', 'plain: resume() starts all copies, and keeps pauses');
+sql('app', 'plain_clone', 'INSERT INTO item VALUES (1)');
+is(sql('app', 'plain_clone', q{SELECT ruststream.run_pending(), state FROM ruststream.status WHERE subscription = 'handle'}), '1|external',
+	'plain: the copy follows its source');
 $writer->disconnect;
 
 done_testing();

@@ -102,6 +102,7 @@ RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '100 ms'
+SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE

@@ -54,21 +54,27 @@ BEGIN
 	SELECT o.* INTO old FROM ruststream.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
 	s := ruststream.internal_rebind(ROW(coalesce(old.id, nextval('ruststream.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
 		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types)::ruststream.source);
-	PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s);
-	s := ruststream.internal_reshape(u.name, s);
+	u.owner := ruststream.internal_owner_of(u);
+	PERFORM ruststream.internal_check_bound(u.name, u.owner, s);
+	s := ruststream.internal_reshape(u.name, u.owner, s);
 
 	IF old.id IS NOT NULL THEN
-		difference := ruststream.internal_compare(old, ruststream.internal_reshape(u.name, ruststream.internal_rebind(old)));
+		difference := ruststream.internal_compare(old, ruststream.internal_reshape(u.name, u.owner, ruststream.internal_rebind(old)));
 		lost := difference.lost;
 		is_stale := is_stale OR difference.is_stale OR NOT old.partitions @> s.partitions;
 		IF (s.key_query IS NULL, s.recorded_numbers) <> (old.key_query IS NULL, old.recorded_numbers) THEN
 			-- The new definition cannot map the rows that the old one has recorded.
 			s.id := nextval('ruststream.subscription_id');
 			is_stale := true;
-			lost := coalesce(lost, (SELECT format('a column of the key of table %s was dropped', s.relation) FROM unnest(old.recorded_numbers) AS r (number)
-					WHERE NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum = r.number AND NOT a.attisdropped) LIMIT 1),
-				(SELECT format('table %s got another key while its changes were waiting', s.relation)
-					FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL LIMIT 1));
+			IF EXISTS (SELECT FROM unnest(old.recorded_numbers) AS r (number)
+				WHERE NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum = r.number AND NOT a.attisdropped))
+			THEN
+				lost := coalesce(lost, format('a column of the key of table %s was dropped', s.relation));
+			ELSIF old.key_query IS NOT NULL AND (current_setting('transaction_isolation') NOT LIKE 'read %' -- an old snapshot may hide entries
+				OR EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL))
+			THEN
+				lost := coalesce(lost, format('table %s got another key while its changes were waiting', s.relation));
+			END IF;
 		END IF;
 	END IF;
 	PERFORM ruststream.internal_store_source(s);
@@ -258,7 +264,7 @@ BEGIN
 		-- All earlier changes are then committed, and all later ones are recorded in the new way.
 		EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source);
 		PERFORM ruststream.internal_flush_changes();
-		IF old.id IS NULL AND NOT s.backfill AND (ruststream.internal_trigger(u.name, source, true)).name IS NOT NULL THEN
+		IF old.id IS NULL AND NOT s.backfill AND EXISTS (SELECT FROM ruststream.internal_trigger(u.name, source, true)) THEN
 			RAISE NOTICE 'table % had a trigger for subscription "%", but was not its source', source, u.name USING
 				DETAIL = 'This happens after a restore without the subscriptions. Earlier changes may not have been handled.',
 				HINT = format('Run SELECT ruststream.refresh(%L) to handle all keys.', u.name);

@@ -8,6 +8,8 @@
  *			names stay, so that we notice when another column takes one of them
  *	numbers	the numbers of these columns
  *	labels	the labels of the enums of these columns, by OID
+ *	owner	the table's owner, and the versions of that ownership and of the subscriber's membership in that role.  They show
+ *			a gap that REASSIGN OWNED or REVOKE has caused, which fire no event trigger
  *	gap		if present: why changes were not recorded for a while
  *
  * The functions that look read only the catalog, and lock no table.  So they do not wait for DDL.
@@ -30,20 +32,17 @@ BEGIN
 	RETURN tree;
 END $$;
 
--- Return a subscription's trigger for rows or for TRUNCATE on a table.  Its fields are NULL if there is none.
-CREATE OR REPLACE FUNCTION ruststream.internal_trigger(subscription text, relation oid, for_rows boolean,
-	OUT name name, OUT is_on boolean, OUT version text)
-RETURNS record
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
+-- Return a subscription's trigger for rows or for TRUNCATE on a table, if it exists.  This has no SET clause, so that the planner inlines it.
+CREATE OR REPLACE FUNCTION ruststream.internal_trigger(subscription text, relation oid, for_rows boolean)
+RETURNS TABLE (name name, is_on boolean, version text)
+LANGUAGE sql STABLE
 AS $$
-BEGIN
-	SELECT t.tgname, t.tgenabled = 'A' AND t.tgqual IS NULL AND t.tgattr = '', t.xmin INTO name, is_on, version
-		FROM pg_trigger AS t
-		WHERE t.tgrelid = relation AND t.tgfoid = 'ruststream.record_change'::regproc AND t.tgargs = convert_to(subscription, getdatabaseencoding()) || decode('00', 'hex')
-			AND t.tgtype = CASE WHEN for_rows THEN 29 ELSE 34 END -- AFTER INSERT OR UPDATE OR DELETE, or BEFORE TRUNCATE
-		ORDER BY 2 DESC LIMIT 1;
-END $$;
+SELECT t.tgname, t.tgenabled = 'A' AND t.tgqual IS NULL AND t.tgattr = '', t.xmin::text FROM pg_trigger AS t
+WHERE t.tgrelid = relation AND t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()'))
+	AND t.tgargs = (SELECT convert_to(subscription, getdatabaseencoding()) || decode('00', 'hex'))
+	AND t.tgtype = CASE WHEN for_rows THEN 29 ELSE 34 END -- AFTER INSERT OR UPDATE OR DELETE, or BEFORE TRUNCATE
+LIMIT 1;
+$$;
 
 /*
  * Create or repair such a trigger, or drop it if "is_wanted" is false.  The event triggers skip these statements, because
@@ -55,7 +54,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing name := (ruststream.internal_trigger(subscription, relation, for_rows)).name;
+	existing name := (SELECT t.name FROM ruststream.internal_trigger(subscription, relation, for_rows) AS t);
 	name name := coalesce(existing, format('ruststream_%s_%s', CASE WHEN octet_length(subscription) > 43 THEN left(encode(sha256(convert_to(subscription, 'UTF8')), 'hex'), 32)
 		ELSE subscription END, CASE WHEN for_rows THEN 'changes' ELSE 'truncate' END));
 BEGIN
@@ -81,7 +80,7 @@ BEGIN
 	RETURN QUERY SELECT c.oid::regclass, k.for_rows, k.for_rows OR c.oid = source
 		FROM pg_class AS c, unnest('{t, f}'::boolean[]) AS k (for_rows)
 		WHERE c.oid = ANY ((SELECT ruststream.internal_tree(source))::oid[]) AND (k.for_rows OR c.oid = source OR c.relkind = 'r')
-			AND (ruststream.internal_trigger(subscription, c.oid, k.for_rows)).is_on IS NOT TRUE;
+			AND (SELECT t.is_on FROM ruststream.internal_trigger(subscription, c.oid, k.for_rows) AS t) IS NOT TRUE;
 END $$;
 
 -- Give a source the triggers that it lacks, as far as "owner" may.  Return true if changes may have been missed without them.
@@ -116,20 +115,22 @@ DECLARE
 	is_super boolean := EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER'));
 	t record;
 BEGIN
-	FOR t IN SELECT c.oid::regclass AS label, c.* FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream.internal_tree(source))::oid[])
-		ORDER BY c.oid <> source, c.oid
+	-- Check the source, and one partition of each sort.
+	FOR t IN SELECT min(c.oid)::regclass AS label, c.oid = source AS is_source, c.relkind, c.relispartition, c.relpersistence, c.relowner,
+			c.relrowsecurity AND c.relforcerowsecurity AS hides_rows
+		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream.internal_tree(source))::oid[]) GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
 	LOOP
-		IF t.oid = source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
+		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING MESSAGE = format('role "%s" must be owner of table %s', role, source),
 				HINT = format('Follow the table as its owner, %s.', t.relowner::regrole);
 		ELSIF t.relkind NOT IN ('r', 'p') THEN
 			RAISE wrong_object_type USING MESSAGE = format('%s is not a table', t.label),
 				DETAIL = 'Only ordinary and partitioned tables fire triggers for all changes.', HINT = 'Follow the underlying tables instead.';
-		ELSIF t.oid <> source AND NOT t.relispartition THEN
+		ELSIF NOT (t.is_source OR t.relispartition) THEN
 			RAISE wrong_object_type USING MESSAGE = format('table %s has inheritance children', source),
 				DETAIL = 'Their changes do not fire its triggers.', HINT = 'Use a partitioned table.';
 		ELSIF t.relpersistence = 't' THEN
-			RAISE wrong_object_type USING MESSAGE = format('table "%s" is temporary', t.relname), HINT = 'Use a permanent table, which other sessions can see.';
+			RAISE wrong_object_type USING MESSAGE = 'a source cannot be a temporary table', HINT = 'Use a permanent table, which other sessions can see.';
 		ELSIF t.relpersistence = 'u' AND t.relkind = 'r' THEN
 			RAISE wrong_object_type USING MESSAGE = format('table %s is unlogged', t.label),
 				DETAIL = 'A crash would remove its rows unrecorded.', HINT = format('Run ALTER TABLE %s SET LOGGED.', t.label);
@@ -137,7 +138,7 @@ BEGIN
 			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
 				DETAIL = format('Role %I is or can become a superuser, but table %s belongs to %s.', role, t.label, t.relowner::regrole),
 				HINT = 'Call ruststream.on_change as the owner of the table.';
-		ELSIF t.relrowsecurity AND t.relforcerowsecurity AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
+		ELSIF t.hides_rows AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
 			RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', t.label),
 				DETAIL = 'A backfill or a refresh would miss the hidden rows.',
 				HINT = format('Run ALTER TABLE %s NO FORCE ROW LEVEL SECURITY, or ALTER ROLE %I BYPASSRLS.', t.label, role);
@@ -164,7 +165,7 @@ BEGIN
 		INTO s.recorded, s.recorded_numbers
 		FROM unnest(s.recorded, s.recorded_numbers) WITH ORDINALITY AS r (name, number, n)
 			LEFT JOIN LATERAL (SELECT a.attname, a.attnum FROM pg_attribute AS a
-				WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
+				WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated <> 'v'
 					AND (a.attname = r.name OR s.key_query IS NULL AND r.number IN (a.attnum, (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint))
 				ORDER BY a.attnum = r.number DESC LIMIT 1) AS c ON true;
 	IF s.watched IS NOT NULL THEN
@@ -214,23 +215,30 @@ BEGIN
 END $$;
 
 -- Return a source with its current partitions and shape.
-CREATE OR REPLACE FUNCTION ruststream.internal_reshape(subscription text, s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream.internal_reshape(subscription text, owner oid, s ruststream.source)
 RETURNS ruststream.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	tables jsonb;
+	ownership jsonb;
 BEGIN
 	SELECT coalesce(array_agg(c.oid ORDER BY c.oid), '{}'), coalesce(jsonb_object_agg(c.oid, jsonb_build_object('file', c.relfilenode,
-			'rows', (ruststream.internal_trigger(subscription, c.oid, true)).version,
+			'rows', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, true) AS t),
 			'truncate', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, false) AS t WHERE t.is_on))), '{}')
 		INTO s.partitions, tables
 		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream.internal_tree(s.relation))::oid[]) AND c.relkind = 'r';
+	SELECT jsonb_build_object('role', c.relowner, 'versions', ARRAY(
+			SELECT d.xmin::text FROM pg_shdepend AS d WHERE d.dbid = (SELECT b.oid FROM pg_database AS b WHERE b.datname = current_database())
+				AND d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'o'
+			UNION ALL
+			SELECT m.xmin::text FROM pg_auth_members AS m WHERE c.relowner <> owner AND pg_has_role(owner, m.member, 'USAGE') AND pg_has_role(m.roleid, c.relowner, 'USAGE')))
+		INTO ownership FROM pg_class AS c WHERE c.oid = s.relation;
 	WITH followed AS (
 		SELECT a.xmin::text AS version, a.* FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
 			AND (s.watched IS NULL OR a.attnum = ANY (s.watched_numbers || s.recorded_numbers)))
-	SELECT jsonb_build_object('tables', tables, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
+	SELECT jsonb_build_object('tables', tables, 'owner', ownership, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
 			'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 				'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 				'expression', (SELECT d.oid FROM pg_attrdef AS d WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
@@ -250,7 +258,7 @@ DECLARE
 	bound ruststream.source := ruststream.internal_rebind(s);
 BEGIN
 	PERFORM ruststream.internal_check_bound(subscription, owner, bound);
-	RETURN ruststream.internal_reshape(subscription, bound);
+	RETURN ruststream.internal_reshape(subscription, owner, bound);
 EXCEPTION
 	WHEN undefined_column OR ambiguous_column OR feature_not_supported OR undefined_table THEN
 		RETURN s;
@@ -279,11 +287,14 @@ BEGIN
 				format('table %s may have been truncated without a trigger', p::regclass) END)
 		INTO is_rewritten, lost
 		FROM unnest(old.partitions) AS p, LATERAL (SELECT old.shape -> 'tables' -> p::text, new.shape -> 'tables' -> p::text) AS t (was, now);
-	lost := coalesce('changes were not recorded while ' || (old.shape ->> 'gap'), lost);
+	lost := coalesce('changes were not recorded while ' || (old.shape ->> 'gap'), lost,
+		CASE WHEN old.shape #> '{owner, role}' = new.shape #> '{owner, role}' AND NOT new.shape -> 'owner' @> (old.shape -> 'owner') THEN
+			format('table %s may have belonged to another role for a while', new.relation) END);
 	is_stale := NOT (new.shape -> 'numbers') @> (old.shape -> 'numbers') OR EXISTS (
 		SELECT FROM jsonb_each(old.shape -> 'labels') AS l WHERE l.value <> new.shape -> 'labels' -> l.key);
 
-	FOR c IN SELECT a.attname, a.attnum = ANY (new.recorded_numbers) AS is_recorded, a.atthasmissing, new.shape -> 'columns' -> a.attname::text AS now,
+	FOR c IN SELECT a.attname, a.attnum = ANY (new.recorded_numbers) AS is_recorded, a.atthasmissing OR a.attgenerated <> '' AS has_values,
+			new.shape -> 'columns' -> a.attname::text AS now,
 			(old.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint <> a.attnum AS has_taken_name,
 			ARRAY(SELECT o.value FROM jsonb_each(old.shape -> 'columns') AS o WHERE (o.value ->> 'number')::smallint = a.attnum
 				ORDER BY o.key <> a.attname::text) AS was
@@ -295,7 +306,7 @@ BEGIN
 		THEN
 			is_stale := true;
 			lost := coalesce(lost, CASE WHEN c.is_recorded THEN format('column "%s" of table %s was replaced or rewritten', c.attname, new.relation) END);
-		ELSIF c.has_taken_name OR c.now -> 'type' <> c.was[1] -> 'type' OR c.was = '{}' AND (c.atthasmissing OR is_rewritten) THEN
+		ELSIF c.has_taken_name OR c.now -> 'type' <> c.was[1] -> 'type' OR c.was = '{}' AND (c.has_values OR is_rewritten) THEN
 			is_stale := true;
 		END IF;
 	END LOOP;
@@ -326,7 +337,7 @@ BEGIN
 	FOR p IN SELECT c.oid, c.oid = ANY (new.partitions) AS is_wanted
 		FROM jsonb_each((old.shape -> 'tables') || (new.shape -> 'tables')) AS t JOIN pg_class AS c ON c.oid = t.key::oid
 		WHERE pg_has_role(owner, c.relowner, 'USAGE') AND CASE WHEN c.oid = ANY (new.partitions) THEN t.value ->> 'truncate' IS NULL
-			ELSE (ruststream.internal_trigger(subscription, c.oid, true)).name IS NULL END
+			ELSE NOT EXISTS (SELECT FROM ruststream.internal_trigger(subscription, c.oid, true)) END
 	LOOP
 		BEGIN
 			PERFORM ruststream.internal_set_trigger(subscription, p.oid, false, p.is_wanted);
@@ -345,6 +356,9 @@ CREATE OR REPLACE FUNCTION ruststream.internal_log_follow(subscription_id intege
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
@@ -364,6 +378,7 @@ BEGIN
 		new := look.new;
 		CONTINUE WHEN old IS NOT DISTINCT FROM new AND NOT (new.shape -> 'tables') @? '$.*.truncate ? (@ == null)';
 		PERFORM ruststream.internal_follow_partitions(name, owner, old, new) WHERE NOT new.shape ? 'gap';
+		CONTINUE WHEN old IS NOT DISTINCT FROM new AND old IS NOT DISTINCT FROM ruststream.internal_look_at(name, owner, old);
 		BEGIN
 			SELECT s.* INTO old FROM ruststream.source AS s WHERE s.id = old.id FOR NO KEY UPDATE;
 		EXCEPTION
@@ -376,7 +391,6 @@ BEGIN
 		PERFORM ruststream.internal_store_source(new);
 		CONTINUE WHEN new.shape ? 'gap';
 		difference := ruststream.internal_compare(old, new);
-		-- The entries of a key_query stay valid, because they have its columns by position.
 		INSERT INTO ruststream.change (subscription_id, lane, source_id, part)
 			SELECT $1, 'bulk', new.id, p FROM unnest(new.partitions) AS p WHERE p <> ALL (old.partitions) AND NOT difference.is_stale;
 		PERFORM ruststream.internal_wake_runs($1) WHERE FOUND;
@@ -389,6 +403,9 @@ CREATE OR REPLACE FUNCTION ruststream.internal_log_check(subscription_id integer
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
@@ -458,7 +475,8 @@ BEGIN
 		s.recorded_numbers := NULL;
 		s.watched_numbers := NULL;
 		s.shape := NULL;
-		PERFORM ruststream.internal_store_source(ruststream.internal_reshape(new.name, ruststream.internal_rebind(s)));
+		s := ruststream.internal_reshape(new.name, owner, ruststream.internal_rebind(s));
+		PERFORM ruststream.internal_store_source(ruststream.internal_look_at(new.name, owner, s));
 		PERFORM ruststream.internal_log_refresh(new.id, gap) WHERE is_stale;
 	END LOOP;
 	RETURN NULL;
