@@ -5,7 +5,7 @@
  * other.  Here the function counts again after the commit.  Several changes of one
  * group share a run.
  */
-CREATE TABLE member (member_id bigint PRIMARY KEY, team text);
+CREATE TABLE member (member_id bigint PRIMARY KEY, team text NOT NULL);
 CREATE INDEX ON member (team);
 CREATE TABLE team_size (team text PRIMARY KEY, members bigint NOT NULL);
 

@@ -4,7 +4,8 @@
  * Before, this trigger updated the stock report in each transaction that changed a
  * product.  Writers waited for the report, and for each other.
  */
-CREATE TABLE product (product_id bigint PRIMARY KEY, shelf text, stock int);
+CREATE TABLE product (product_id bigint PRIMARY KEY, shelf text NOT NULL, stock int);
+CREATE INDEX ON product (shelf);
 CREATE TABLE shelf_report (shelf text PRIMARY KEY, stock bigint);
 
 CREATE FUNCTION refresh_shelf_trigger() RETURNS trigger LANGUAGE plpgsql AS $$
