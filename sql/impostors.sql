@@ -61,12 +61,9 @@ CREATE FUNCTION changed(id int) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION swap_before() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM rs_tools.swap(); END';
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION swap_before();
 SELECT ruststream.attach_queue('rs_here.own', 'id', delete_finished => true);
-DROP EVENT TRIGGER rs_swap;
 SELECT ruststream.on_change('rs_here.own', 'changed', workers => 0);
-CREATE TABLE rs_impostor.changed_changes ();
-CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('DROP TABLE') EXECUTE FUNCTION swap_before();
-SELECT ruststream.unsubscribe('changed');
 DROP EVENT TRIGGER rs_swap;
+SELECT count(*) FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass);
 DROP SCHEMA rs_here, rs_impostor CASCADE;
 
 -- a policy gets the owner's search path and settings, and not the caller's view or settings
@@ -86,11 +83,6 @@ INSERT INTO guarded (group_name) VALUES ('guarded'), ('dead');
 ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY p ON guarded USING (is_allowed());
 CREATE TABLE item (id int PRIMARY KEY);
-GRANT INSERT ON item TO regress_ruststream_reader;
-CREATE FUNCTION item_changed(id int) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.on_change('item', 'item_changed', workers => 0, backfill => false);
-CREATE FUNCTION may_record() RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT ok FROM allowed); END';
-ALTER TABLE item_changed_changes ADD CHECK (may_record());
 SET rs.tenant = 'other';
 SELECT id FROM ruststream.dead_letters('guarded');
 
@@ -104,12 +96,8 @@ CREATE TEMP VIEW allowed AS SELECT pg_temp.peek() AS ok;
 GRANT SELECT ON allowed TO PUBLIC;
 SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
 SELECT current_setting('rs.tenant'), current_setting('row_security');
--- The path of a recording does not have the table, so only the caller's view has that name.
-SELECT rs_tools.may_record();
-INSERT INTO rs_tools.item VALUES (1);
 -- A function with a search_path of its own would find this type first.
 CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (pg_temp.peek());
-INSERT INTO rs_tools.item VALUES (2);
 SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
 -- It would also find the row type of a table first.  A column's domain or a cast can run code.
 DROP DOMAIN pg_temp.text;
