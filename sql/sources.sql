@@ -115,6 +115,19 @@ SELECT state FROM ruststream.status WHERE subscription = 'f';
 SELECT ruststream.refresh('f');
 SELECT ruststream.run_pending('f');
 
+-- A query that names the table instead of "changed" is complete, but slow.
+BEGIN;
+SELECT ruststream.on_change('actor', 'f', key_query => 'SELECT actor_id FROM actor');
+ROLLBACK;
+
+-- A superuser may refresh the subscription, but not have one in an ordinary role's schema.
+RESET ROLE;
+SELECT ruststream.refresh('f');
+CREATE FUNCTION of_superuser(int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('not_mine', 'of_superuser');
+SET ROLE sources_owner;
+SELECT ruststream.run_pending('f');
+
 -- Another function must fit all sources.
 CREATE FUNCTION of_two(int, int) RETURNS void LANGUAGE sql AS '';
 SELECT refused($$'film_actor', 'of_two', '{film_id, actor_id}', name => 'f'$$);

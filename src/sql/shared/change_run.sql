@@ -56,6 +56,26 @@ BEGIN
 		ruststream.internal_list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream.internal_list('c%s', columns));
 END $$;
 
+-- Refuse a superuser if an ordinary role could swap what the name of the function or of a source means in our statements.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_schemas(role name, function oid, relations oid[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	bad record;
+BEGIN
+	FOR bad IN SELECT n.nspname, r.rolname FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database()
+			JOIN pg_roles AS r ON r.oid = CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END
+		WHERE NOT r.rolsuper AND EXISTS (SELECT FROM pg_roles AS o WHERE o.rolname = role AND o.rolsuper) AND n.oid IN (
+			SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function UNION ALL SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (relations))
+	LOOP
+		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = format('Role %I is a superuser, but schema %I belongs to %I.', role, bad.nspname, bad.rolname),
+			HINT = 'Let an ordinary role own the table and the subscription.';
+	END LOOP;
+END $$;
+
 /*
  * Check a subscription, and return its plan.  Raise an error with a hint if it cannot run.  The plan is valid until the
  * subscription, its sources or its function change.
@@ -101,15 +121,7 @@ BEGIN
 			columns.typed, ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1)), s.id));
 	END LOOP;
 
-	-- Our statements name the function and the sources.  The owner of a schema could swap what such a name means.
-	IF EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname = current_user AND r.rolsuper) AND EXISTS (
-		SELECT FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database()
-			JOIN pg_roles AS r ON r.oid = CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END
-		WHERE NOT r.rolsuper AND (n.oid = f.pronamespace OR n.oid IN (SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (plan.relations))))
-	THEN
-		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = 'The schema of the function or of a source belongs to an ordinary role.', HINT = 'Call ruststream.on_change as that role.';
-	END IF;
+	PERFORM ruststream.internal_check_schemas(current_user, function, plan.relations);
 	RETURN plan;
 END $$;
 

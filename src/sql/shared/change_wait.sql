@@ -34,11 +34,12 @@ DECLARE
 	portion record;
 BEGIN
 	PERFORM ruststream.internal_log_follow(id);
-	plan := ruststream.internal_make_plan(id);
 	IF key_query IS NULL THEN
+		PERFORM ruststream.internal_function_of(id), ruststream.internal_log_check(id);
 		PERFORM ruststream.internal_log_forgive(id), ruststream.internal_log_refresh(id, NULL);
 		RETURN;
 	END IF;
+	plan := ruststream.internal_make_plan(id);
 	key_query := rtrim(key_query, E'; \t\r\n');
 	plan.settings := jsonb_build_object('search_path', path);
 	PERFORM ruststream.internal_check_key_query(plan, NULL, key_query);
@@ -214,7 +215,9 @@ DECLARE
 	failure text;
 BEGIN
 	SELECT t.state, t.explanation, t.waiting INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
-	PERFORM ruststream.internal_refuse_wait(subscription, s.state, s.explanation) WHERE s.state IN ('broken', 'paused');
+	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.
+	PERFORM ruststream.internal_refuse_wait(subscription, s.state, s.explanation) WHERE s.state = 'paused'
+		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream.internal_depth(ruststream.internal_follower(subscription))).problem IS NOT NULL);
 	IF timeout IS NOT NULL THEN
 		SELECT format(' Key %s has failed: %s', f.id, f.message) INTO failure
 			FROM ruststream.failure AS f WHERE f.subscription = $1 AND s.waiting > 0 ORDER BY f.at DESC LIMIT 1;

@@ -168,6 +168,11 @@ BEGIN
 		RAISE NOTICE 'table % has no index on the key', s.relation USING
 			DETAIL = 'A function that looks up the rows of a key reads the whole table.', HINT = format('Run %s.', index);
 	END IF;
+	IF s.recorded = '{}' THEN
+		RAISE NOTICE 'key_query reads no column of "changed"' USING
+			DETAIL = format('Each change of table %s affects all keys that the query returns.', s.relation),
+			HINT = 'Select from "changed" instead of the table, unless you want that.';
+	END IF;
 	IF s.watched IS NULL AND EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = s.relation AND NOT t.tgisinternal AND t.tgtype & 19 = 19) THEN -- BEFORE UPDATE FOR EACH ROW
 		RAISE NOTICE 'updates of every column of table % are recorded', s.relation USING
 			DETAIL = 'If a trigger changes a column such as updated_at in each update, two handlers that write to this table can wake each other forever.',
@@ -252,6 +257,7 @@ BEGIN
 	PERFORM ruststream.internal_log_configure(u.id, plan.settings, min_interval) WHERE has_new_settings OR min_interval IS NOT NULL;
 
 	function := ruststream.internal_function_of(u.id);
+	PERFORM ruststream.internal_check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]);
 	plan.key_types := ruststream.internal_key_types_of(function);
 	PERFORM ruststream.internal_check_comparable(plan.key_types::regtype[]);
 	s := NULL;

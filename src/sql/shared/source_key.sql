@@ -27,7 +27,7 @@ DECLARE
 BEGIN
 	IF cardinality(given) <> cardinality(wanted) THEN
 		RAISE datatype_mismatch USING MESSAGE = format('%s has %s column(s), but the function takes %s', subject, cardinality(given), cardinality(wanted)),
-			HINT = 'Give the function one argument for each column of the key.';
+			HINT = 'Let key or key_query give one column for each argument of the function.';
 	END IF;
 	FOR i IN 1 .. coalesce(cardinality(wanted), 0) LOOP
 		type := ruststream.internal_base_type(given[i]);

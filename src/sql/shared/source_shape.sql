@@ -287,7 +287,7 @@ BEGIN
 				format('table %s may have been truncated without a trigger', p::regclass) END)
 		INTO is_rewritten, lost
 		FROM unnest(old.partitions) AS p, LATERAL (SELECT old.shape -> 'tables' -> p::text, new.shape -> 'tables' -> p::text) AS t (was, now);
-	lost := coalesce('changes were not recorded while ' || (old.shape ->> 'gap'), lost,
+	lost := coalesce('changes were not recorded after this error: ' || (old.shape ->> 'gap'), lost,
 		CASE WHEN old.shape #> '{owner, role}' = new.shape #> '{owner, role}' AND NOT new.shape -> 'owner' @> (old.shape -> 'owner') THEN
 			format('table %s may have belonged to another role for a while', new.relation) END);
 	is_stale := NOT (new.shape -> 'numbers') @> (old.shape -> 'numbers') OR EXISTS (
@@ -470,7 +470,7 @@ BEGIN
 	END IF;
 	UPDATE ruststream.change AS c SET writer = NULL, cause = pg_current_xact_id() WHERE c.subscription_id = new.id;
 	FOR s IN SELECT * FROM ruststream.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
-		gap := 'changes were not recorded while ' || (s.shape ->> 'gap');
+		gap := 'changes were not recorded after this error: ' || (s.shape ->> 'gap');
 		is_stale := ruststream.internal_repair_triggers(new.name, owner, s.relation) OR gap IS NOT NULL;
 		s.recorded_numbers := NULL;
 		s.watched_numbers := NULL;
