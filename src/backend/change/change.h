@@ -42,8 +42,9 @@ typedef struct RsRecorder
 {
 	RsOrigin origin;
 	RsRecordedColumn *columns; /* origin.width of them */
-	List *watched;             /* the numbers of the other columns whose changes count */
-	bool uses_names;           /* the text of a column depends on search_path */
+	List *watched;             /* the numbers of the columns whose changes count */
+	bool uses_settings;        /* the text of a column may depend on search_path or lc_monetary */
+	const char *monetary;      /* the lc_monetary of the runs, or NULL */
 } RsRecorder;
 
 /* Return a table and the tables of which it is a partition, even if it is being detached. */

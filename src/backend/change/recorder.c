@@ -13,18 +13,19 @@
 #include "backend/change/change.h"
 #include "backend/compat.h"
 
-#include "access/htup_details.h"
 #include "catalog/namespace.h"
 #include "catalog/partition.h"
 #include "catalog/pg_type.h"
 #include "nodes/value.h"
 #include "utils/array.h"
+#include "utils/builtins.h"
 #include "utils/float.h"
 #include "utils/guc.h"
+#include "utils/jsonb.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
+#include "utils/pg_locale.h"
 #include "utils/rel.h"
-#include "utils/syscache.h"
 
 /* ------------------------------------------------------------------ columns */
 
@@ -68,18 +69,20 @@ find_columns(const RsRow *source, AttrNumber names, AttrNumber numbers, bool is_
 	return columns;
 }
 
-/* Return true if the text of a type may contain names that depend on search_path. */
+/* Return true if the text of a type may depend on search_path or lc_monetary. */
 static bool
-uses_names(Oid type)
+uses_settings(Oid type)
 {
-	Oid element;
-
 	type = getBaseType(type);
-	element = get_element_type(type);
-	if (OidIsValid(element))
-		return uses_names(element);
+	if (type_is_array(type))
+		return uses_settings(get_element_type(type));
+	if (type_is_multirange(type))
+		return uses_settings(get_multirange_range(type));
+	if (type_is_range(type))
+		return uses_settings(get_range_subtype(type));
 	switch (type)
 	{
+		case MONEYOID:
 		case REGCLASSOID:
 		case REGCOLLATIONOID:
 		case REGCONFIGOID:
@@ -95,30 +98,33 @@ uses_names(Oid type)
 	}
 }
 
-/* Return true if the column is a virtual generated one, which is always NULL in a trigger. */
-static bool
-is_virtual(Oid table, AttrNumber column)
+/* Return the lc_monetary with which the runs of a subscription read values, or NULL. */
+static char *
+find_monetary(const RsRow *subscription)
 {
-	return column != InvalidAttrNumber && get_attgenerated(table, column) == 'v';
+	Datum name = CStringGetTextDatum("lc_monetary");
+	Datum value;
+	bool isnull;
+
+	if (rs_row_isnull(subscription, RS_SUBSCRIPTION_SETTINGS))
+		return NULL;
+	value = jsonb_get_element(DatumGetJsonbP(rs_row_get(subscription, RS_SUBSCRIPTION_SETTINGS)),
+							  &name, 1, &isnull, true);
+	return isnull ? NULL : TextDatumGetCString(value);
 }
 
 /* Return the numbers of the watched columns in "table". */
 static List *
 find_watched(const RsRow *source, bool is_copied, Relation table)
 {
-	Oid relid = RelationGetRelid(table);
-	List *listed =
-		find_columns(source, RS_SOURCE_WATCHED, RS_SOURCE_WATCHED_NUMBERS, is_copied, relid);
-	bool watches_all = rs_row_isnull(source, RS_SOURCE_WATCHED);
+	List *listed = find_columns(source, RS_SOURCE_WATCHED, RS_SOURCE_WATCHED_NUMBERS, is_copied,
+								RelationGetRelid(table));
 	List *watched = NIL;
-	ListCell *cell;
 
-	foreach (cell, listed)
-		watches_all |= is_virtual(relid, lfirst_int(cell));
 	for (int number = 1; number <= RelationGetNumberOfAttributes(table); number++)
 	{
 		if (!TupleDescAttr(RelationGetDescr(table), number - 1)->attisdropped &&
-			(watches_all || list_member_int(listed, number)))
+			(rs_row_isnull(source, RS_SOURCE_WATCHED) || list_member_int(listed, number)))
 			watched = lappend_int(watched, number);
 	}
 	return watched;
@@ -146,6 +152,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.log = get_relname_relid("change", get_namespace_oid("ruststream", false)),
 	};
 	recorder->watched = find_watched(source, is_copied, table);
+	recorder->monetary = find_monetary(subscription);
 	recorder->columns = palloc0(sizeof(RsRecordedColumn) * recorder->origin.width);
 	foreach (cell, recorded)
 	{
@@ -161,7 +168,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		getTypeOutputInfo(type, &output, &is_varlena);
 		fmgr_info(output, &column->output);
 		column->is_padded = getBaseType(type) == BPCHAROID;
-		recorder->uses_names |= uses_names(type);
+		recorder->uses_settings |= uses_settings(type);
 	}
 	return recorder;
 }
@@ -276,10 +283,14 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk)
 	StringInfoData text;
 	bool is_complete;
 
-	if (recorder->uses_names)
+	if (recorder->uses_settings)
 	{
 		nest_level = NewGUCNestLevel();
 		rs_ignore_search_path();
+		/* If this server lacks the locale, runs fail, but the writer must not. */
+		if (recorder->monetary != NULL && strcmp(recorder->monetary, locale_monetary) != 0)
+			(void) set_config_option("lc_monetary", recorder->monetary, PGC_USERSET, PGC_S_SESSION,
+									 GUC_ACTION_SAVE, true, DEBUG1, false);
 	}
 	initStringInfo(&text);
 	is_complete = append_portable_values(recorder, row, &text);

@@ -26,6 +26,7 @@
 #include "catalog/pg_trigger.h"
 #include "catalog/pg_type.h"
 #include "commands/trigger.h"
+#include "storage/lock.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -109,16 +110,36 @@ rs_record_truncate(const char *subscription, Relation table)
 
 /* --------------------------------------------------------------- partitions */
 
-/* Return the rows of ruststream.source for a table and its ancestors. */
+/*
+ * Return true if the running command drops this table.  DROP locks all objects before it removes
+ * the first, and no other command takes this lock on the row type of a table.
+ */
+static bool
+is_being_dropped(Oid relid)
+{
+	LOCKTAG tag;
+
+	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, TypeRelationId, get_rel_type_id(relid), 0);
+	return rs_lock_held_by_me(&tag, AccessExclusiveLock);
+}
+
+/* Return the rows of ruststream.source for a table and its ancestors.  Skip dropped sources. */
 static List *
 sources_above(Oid relid)
 {
-	List *tables = rs_objects(true) == NULL ? NIL : rs_table_and_ancestors(relid);
+	const RsObjects *objects = rs_objects(true);
+	List *tables;
 	List *sources = NIL;
 	ListCell *cell;
 
+	if (objects == NULL || is_being_dropped(objects->subscription))
+		return NIL;
+	tables = rs_table_and_ancestors(relid);
 	foreach (cell, tables)
-		sources = list_concat(sources, rs_source_rows_of_table(lfirst_oid(cell)));
+	{
+		if (!is_being_dropped(lfirst_oid(cell)))
+			sources = list_concat(sources, rs_source_rows_of_table(lfirst_oid(cell)));
+	}
 	return sources;
 }
 
