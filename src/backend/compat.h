@@ -81,18 +81,6 @@
 		 : dlist_head_element(PROCLOCK, procLink, &MyProc->myProcLocks[partition]))
 #endif
 
-/*
- * From PostgreSQL 16 on, this function has another argument, which restricts it to summarizing
- * indexes.
- */
-#if PG_VERSION_NUM < 160000
-#define rs_insert_index_tuples(result, slot, estate)                                               \
-	ExecInsertIndexTuples(result, slot, estate, false, false, NULL, NIL)
-#else
-#define rs_insert_index_tuples(result, slot, estate)                                               \
-	ExecInsertIndexTuples(result, slot, estate, false, false, NULL, NIL, false)
-#endif
-
 /* From PostgreSQL 18 on, this function has another argument, for statistics. */
 #if PG_VERSION_NUM < 180000
 #define rs_index_beginscan(relation, index, snapshot, keys)                                        \
