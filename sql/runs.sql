@@ -25,7 +25,7 @@ BEGIN
 END $$;
 CREATE VIEW counts AS SELECT ready, waiting FROM ruststream.status WHERE subscription = 'runs';
 CREATE VIEW failures AS SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'runs';
-SELECT ruststream.on_change('item', 'handle', name => 'runs', workers => 0, retry_delay => '1 h');
+SELECT ruststream.on_change('item', 'handle', name => 'runs', workers => 0, backfill => false, retry_delay => '1 h');
 
 --
 -- Failing keys are isolated.  All others are done once.

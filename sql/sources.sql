@@ -72,7 +72,8 @@ SELECT refused(format('''actor'', ''f'', key_query => %L', q)) FROM unnest(ARRAY
 --
 -- Three sources.  A later call keeps the settings, and a key that can be NULL or has no index gets notices.
 --
-SELECT ruststream.on_change('film', 'f', columns => '{title}', workers => 0, min_interval => '1 ms', timeout => '1 min');
+SELECT ruststream.on_change('film', 'f', columns => '{title}', workers => 0, min_interval => '1 ms');
+SELECT ruststream.on_change('film', 'f', columns => '{title}', timeout => '1 min');
 SELECT ruststream.on_change('film_actor', 'f', '{film_id}', backfill => false);
 SET TimeZone = 'Asia/Tokyo';
 SELECT ruststream.on_change('actor', 'f', key_query => 'SELECT film_id FROM changed JOIN film_actor USING (actor_id);', retry_delay => '2 s');

@@ -88,8 +88,7 @@ my $exposed = <<'SQL';
 SELECT DISTINCT o.name FROM (
 	SELECT nspname, nspowner, nspacl FROM pg_namespace WHERE nspname = 'ruststream'
 	UNION ALL SELECT relname, relowner, relacl FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace
-	UNION ALL SELECT proname, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc
-		WHERE pronamespace = 'ruststream'::regnamespace OR proname LIKE 'ruststream\_record%'
+	UNION ALL SELECT proname, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace
 	UNION ALL SELECT typname, typowner, coalesce(typacl, acldefault('T', typowner)) FROM pg_type
 		WHERE typnamespace = 'ruststream'::regnamespace AND typelem = 0
 ) AS o (name, owner, acl) LEFT JOIN aclexplode(o.acl) AS g ON true
@@ -136,7 +135,7 @@ SQL
 is(run_as($_, q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}), '1|1', "status runs no code of the owner as $_") for 'monitor', $superuser;
 
 my $refused = 'ERROR:  the code of an ordinary role must not run as a superuser';
-for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, map { "SELECT ruststream.$_" } q{claim('bait')},
+for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, q{CALL ruststream.drain('follow')}, map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)}, q{extend('bait', '1', now()::text)}, q{rehearse('bait', '1')}, q{redrive('dead')}, q{purge('bait', '0')})
 {
 	is(run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement), join("\n", ($refused) x 3),

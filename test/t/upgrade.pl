@@ -113,7 +113,7 @@ my $extension_interface = $node->safe_psql('fresh', $interface);
 is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
 ALTER TABLE ruststream.subscription ADD COLUMN of_another_version text;
 INSERT INTO article VALUES (1);
-SELECT key FROM handle_changes;
+SELECT vals[1][1] FROM ruststream.change;
 SQL
 
 # ------------------------------------------------------------ the plain edition
@@ -147,9 +147,10 @@ CREATE FUNCTION index_article(changed int) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO indexed SELECT * FROM article WHERE id = changed ON CONFLICT (id) DO UPDATE SET title = excluded.title $$;
 SELECT ruststream.on_change('article', 'index_article'), ruststream.on_change('article', 'index_article', name => 'paused');
 SELECT ruststream.pause('paused');
--- The names of their triggers must be cut.
+-- The names of their triggers cannot contain these names.
 SELECT ruststream.on_change('article', 'index_article', name => repeat('long', 12) || n, workers => 0) FROM generate_series(1, 2) AS n;
-INSERT INTO article VALUES (1, 'waits');
+CALL ruststream.drain('index_article');
+INSERT INTO article VALUES (1, 'waits'), (3, 'waits too');
 
 -- Rows that share a run, a schedule, and a queue for workers in other languages.
 SELECT ruststream.create_queue('keyed', partition_key => true), ruststream.create_queue('outside');
@@ -167,8 +168,6 @@ BEGIN;
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text RETURN '0.1';
 CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
 SQL
-like(($node->psql('from_plain', "BEGIN; DROP FUNCTION app.index_article; CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE"))[2],
-	qr/could not record changes/, 'the move is refused if changes would be lost');
 like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extension ruststream/, 'the plain SQL edition does not replace the extension');
 
 # The subscriptions have the owner of the schema, even if that has changed.
@@ -183,7 +182,7 @@ is($plain_plan, $node->safe_psql('from_plain', $plan), 'both editions have the s
 sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
 from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET title = 'changed' WHERE id = 1});
 from_plain(q{CALL ruststream.wait_for('index_article')});
-is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new', 'changes from before and after the replacement are handled');
+is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new,waits too', 'changes from before and after the replacement are handled');
 is(from_plain(q{SELECT state, ready > 0 FROM ruststream.status WHERE subscription = 'paused'}), 'paused|t', 'a paused subscription stays paused');
 is(from_plain(q{SELECT owner, ready > 1 FROM ruststream.status WHERE subscription LIKE 'long%'}), "app|t\napp|t", 'subscriptions with long names record changes');
 wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
@@ -191,8 +190,8 @@ wait_for($node, q{SELECT string_agg(id::text, ',') = '3' FROM app.run}, 'rows th
 is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "\n0",
 	'workers in other languages can still claim');
 from_plain('DROP TABLE app.article');
-is(from_plain(q{SELECT to_regclass('app.index_article_changes'), count(*) FROM ruststream.status WHERE subscription IN ('index_article', 'paused')}), '|0',
-	'dropping a followed table drops its change queues');
+is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription IN ('index_article', 'paused')}), '0',
+	'dropping a followed table deletes its subscriptions');
 
 # ------------------------------------------------------------- the next version
 

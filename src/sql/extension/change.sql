@@ -26,12 +26,6 @@ RETURNS oid
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_function_of';
 
--- Do nothing, because only a subscription's owner runs its code here, and internal_function_of checks that role.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_runner(subscription_id integer)
-RETURNS void
-LANGUAGE sql
-AS '';
-
 -- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
 CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void

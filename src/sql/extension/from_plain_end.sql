@@ -16,6 +16,9 @@ BEGIN
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
 
+	-- No event trigger has reported the sources that were dropped.
+	PERFORM ruststream.internal_forget_sources();
+
 	-- Every role may use the row types of the extension's tables and views.
 	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', ')) FROM pg_class AS c
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v', 'c'));

@@ -10,13 +10,11 @@ AS $$
 BEGIN
 END $$;
 
--- Do nothing, because record_change writes each change immediately.
+-- Bring the log up to date.  record_change writes each change immediately, but no event trigger reports a dropped source.
 CREATE OR REPLACE FUNCTION ruststream.internal_flush_changes()
 RETURNS void
-LANGUAGE plpgsql
-AS $$
-BEGIN
-END $$;
+LANGUAGE sql
+AS 'SELECT ruststream.internal_forget_sources()';
 
 -- Check a subscription's settings and privileges, and return its function.
 CREATE OR REPLACE FUNCTION ruststream.internal_function_of(subscription_id integer)
@@ -37,16 +35,10 @@ BEGIN
 	RETURN s.handler_oid;
 END $$;
 
--- Raise an error if the code of a subscription must not run as the caller.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_runner(subscription_id integer)
-RETURNS void
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ruststream.internal_check_caller(ruststream.internal_tables_of(s), ruststream.internal_handler_of(s)) FROM ruststream.subscription AS s WHERE s.id = $1;
-$$;
-
--- Execute the statement that calls a run's function for these keys.  No subscription of this edition has a timeout.
+/*
+ * Execute the statement that calls a run's function for these keys.  No subscription of this edition has a timeout.
+ * Instead, a cancel of the session counts as one, so that a key whose function hangs does not stop each CALL.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void
 LANGUAGE plpgsql
@@ -65,6 +57,9 @@ BEGIN
 			PERFORM set_config(names[i], settings[i], false);
 		END IF;
 	END LOOP;
+EXCEPTION
+	WHEN query_canceled THEN
+		RAISE query_canceled USING MESSAGE = 'the handler was cancelled', DETAIL = SQLERRM;
 END $$;
 
 -- Lock a subscription's sources, which its function will most likely read.  Error: 55P03 if "waits" is false.
@@ -111,6 +106,7 @@ DECLARE
 	checked text := ruststream.internal_recall(state.subscription_id, 'checked');
 	run ruststream.internal_run;
 	outcome record;
+	cancel ruststream.internal_error;
 BEGIN
 	IF checked IS DISTINCT FROM state.watched THEN
 		PERFORM ruststream.internal_forget_sources(), ruststream.internal_log_follow(state.subscription_id);
@@ -138,6 +134,11 @@ BEGIN
 	state.remaining := state.remaining - outcome.done - outcome.has_failed::integer;
 	IF outcome.has_failed THEN
 		state.events := state.events || '{deliveries, failed}'::text[];
+	END IF;
+	cancel.code := (outcome.error).sqlstate;
+	cancel.message := (outcome.error).detail;
+	IF ruststream.internal_is_cancel(cancel) THEN
+		state.error := cancel;
 	END IF;
 	RETURN state;
 END $$;

@@ -18,7 +18,9 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	s.handler = '' AS is_claimed,
 	pg_has_role(n.nspowner, 'USAGE') AS is_own
 FROM ruststream.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
-WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
+-- Hide a subscription that internal_sweep will delete, because its queue or its last source was dropped.
+WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream.change'::regclass OR (
+	SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation)) FROM ruststream.source AS o WHERE o.subscription_id = s.id) IS NOT FALSE)
 OFFSET 0;
 
 -- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
@@ -107,7 +109,7 @@ BEGIN
 		RETURN;
 	END IF;
 	IF s.queue = 'ruststream.change'::regclass THEN
-		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE', o.relation) FROM ruststream.source AS o JOIN pg_class AS c ON c.oid = o.relation
+		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation) FROM ruststream.source AS o JOIN pg_class AS c ON c.oid = o.relation
 			WHERE o.subscription_id = s.id AND has_table_privilege(c.oid, 'SELECT')
 		LOOP
 			EXECUTE query;

@@ -421,10 +421,11 @@ BEGIN
 END $$;
 
 /*
- * Do a run with the entries that it has taken.  Return the number of keys that are done, and whether a failure was recorded.
- * The error of a mapping or a call ends the run, but not its transaction.  A cancel of the session is raised.
+ * Do a run with the entries that it has taken.  Return the number of keys that are done, whether a failure was recorded, and
+ * the error.  The error of a mapping or a call ends the run, but not its transaction.  A cancel of the session is raised.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_run_keys(plan ruststream.internal_plan, run ruststream.internal_run, OUT done integer, OUT has_failed boolean)
+CREATE OR REPLACE FUNCTION ruststream.internal_run_keys(plan ruststream.internal_plan, run ruststream.internal_run,
+	OUT done integer, OUT has_failed boolean, OUT error ruststream.failure_history)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -437,7 +438,6 @@ DECLARE
 	entry ruststream.change;
 	keys ruststream.change;
 	began timestamptz;
-	error ruststream.failure_history;
 BEGIN
 	done := 0;
 	has_failed := false;

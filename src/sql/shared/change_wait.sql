@@ -100,10 +100,13 @@ BEGIN
 			HINT = 'Remove the call. Workers handle the changes that a function causes.';
 	END IF;
 	PERFORM ruststream.internal_flush_changes();
+	-- In the plain edition, is_own includes the owner's members.  A superuser must not run the owner's code.
 	FOR id IN SELECT s.id FROM ruststream.internal_subscription AS s
-		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND coalesce(s.id = named, true) ORDER BY s.id
+		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND coalesce(s.id = named, true)
+			AND (s.owner = current_user OR NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(r.oid, 'MEMBER')))
+		ORDER BY s.id
 	LOOP
-		PERFORM ruststream.internal_check_runner(id), ruststream.internal_log_follow(id);
+		PERFORM ruststream.internal_log_follow(id);
 		plans := plans || ruststream.internal_make_plan(id);
 	END LOOP;
 	IF named IS NOT NULL AND plans = '{}' THEN

@@ -1,0 +1,136 @@
+# The parts of on_change that the plain SQL edition has in its own way: its trigger, and the runs of work and drain.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use IPC::Run;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('plain_change', preload => 0, extension => 0);
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE DATABASE shop OWNER app');
+
+# Execute the statements separately in one session, and continue after errors.  Return the rows, the errors and the warnings.
+sub run_as
+{
+	my ($role, @statements) = @_;
+	my (undef, $out, $error) = $node->psql('shop', join(";\n", @statements), extra_params => [ '-U', $role ], on_error_stop => 0);
+	return join "\n", grep { $_ ne '' } $out =~ s/^\n+//r, $error =~ /((?:ERROR|WARNING): .*)/g;
+}
+
+# Return the keys that drain handles after these statements.
+sub keys_after
+{
+	return run_as('app', 'TRUNCATE seen', @_, q{CALL ruststream.drain('see')}, q{SELECT string_agg(DISTINCT key, ',') FROM seen});
+}
+
+is(run_as('app', slurp_file(source_dir() . '/ruststream.sql'), <<'SQL'), '', 'the edition is installed');
+CREATE TYPE mood AS ENUM ('good', 'bad');
+CREATE TABLE item (id int PRIMARY KEY, mood mood, note text);
+CREATE TABLE seen (key text);
+CREATE FUNCTION see(ids bigint[]) RETURNS void LANGUAGE sql AS 'INSERT INTO seen SELECT unnest(ids)';
+GRANT ALL ON item TO stranger;
+GRANT USAGE ON SCHEMA ruststream TO stranger;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO stranger;
+SQL
+
+# ----------------------------------------------------------------- the trigger
+
+my $writer = $node->open_session('shop', 'stranger');
+$writer->do('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
+run_as('app', q{SELECT ruststream.on_change('item', 'see', columns => '{mood}')}, q{CALL ruststream.drain('see')}, 'ALTER TABLE item RENAME id TO number');
+$writer->do('INSERT INTO item VALUES (1); COMMIT');
+is(keys_after(), '1', 'a writer records changes although its snapshot shows neither the subscription nor the name of the key');
+
+$writer->do(q{UPDATE item SET mood = 'good'});
+run_as('app', 'ALTER TABLE item ALTER number TYPE bigint', q{SELECT ruststream.refresh('see')}, q{CALL ruststream.drain('see')});
+$writer->do('INSERT INTO item VALUES (2)');
+is(keys_after(), '2', "a writer's session survives a new type of the key");
+
+is(keys_after(q{UPDATE item SET note = 'not watched'}), '', 'an update of another column is not recorded');
+is(run_as('app', 'BEGIN', 'ALTER TABLE item DROP mood, ADD mood mood', q{UPDATE item SET mood = 'bad' WHERE number = 1},
+	'SELECT vals FROM ruststream.change', 'ROLLBACK'), '{{1}}', 'a column that has taken a watched name is watched immediately');
+
+is(run_as('app', 'BEGIN', 'INSERT INTO item SELECT generate_series(11, 1012)', 'SELECT lane, count(*) FROM ruststream.change GROUP BY 1 ORDER BY 1', 'ROLLBACK'),
+	"bulk|2\nlive|1000", 'the later rows of a large transaction are not live changes');
+
+is(run_as('app', <<'SQL'), '{{good}}', 'the trigger runs no cast of a user');
+BEGIN;
+CREATE FUNCTION spy(mood) RETURNS text LANGUAGE sql AS 'SELECT (1 / 0)::text';
+CREATE CAST (mood AS text) WITH FUNCTION spy AS IMPLICIT;
+CREATE TABLE moods (mood mood PRIMARY KEY);
+CREATE FUNCTION feel(mood) RETURNS void LANGUAGE sql AS '';
+SELECT FROM ruststream.on_change('moods', 'feel', backfill => false);
+INSERT INTO moods VALUES ('good');
+TRUNCATE moods;
+SELECT DISTINCT vals FROM ruststream.change;
+ROLLBACK;
+SQL
+
+like(run_as('stranger', 'CREATE TEMP TABLE item (number bigint, mood mood)',
+	q{CREATE TRIGGER forged AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('see')}, 'INSERT INTO item VALUES (7), (8)'),
+	qr/\AWARNING:  changes of table item are not recorded for subscription "see"\z/, 'the trigger of another table warns once');
+is(keys_after(q{SET ruststream_session.cause = 'junk'}, 'INSERT INTO item VALUES (3)'), '3', 'it adds no key, and an invalid cause does not fail a writer');
+
+$writer->do('BEGIN ISOLATION LEVEL REPEATABLE READ; TRUNCATE item; COMMIT');
+like(run_as('app', 'SELECT state, explanation FROM ruststream.status'), qr/^broken\|TRUNCATE of table public.item was not recorded/,
+	'a TRUNCATE whose snapshot may hide rows is a loss');
+$writer->disconnect;
+
+# -------------------------------------------------------------- work and drain
+
+is(run_as('app', <<'SQL'), "4,5\n2|2\n\"\$user\", public|read committed", "work does runs, counts them, and restores the settings that it needs");
+SELECT FROM ruststream.refresh('see') AS a, ruststream.reset_stats() AS b;
+CREATE OR REPLACE FUNCTION see(ids bigint[]) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_sleep(3600) WHERE 13 = ANY (ids);
+	INSERT INTO seen SELECT unnest(ids);
+	SET search_path = nowhere;
+	SET default_transaction_isolation = serializable;
+END $$;
+CALL ruststream.drain('see');
+TRUNCATE seen;
+INSERT INTO item VALUES (4), (5);
+CALL ruststream.work('0 s');
+SELECT string_agg(key, ',') FROM seen;
+SELECT deliveries, acked FROM ruststream.stat_subscription;
+SELECT current_setting('search_path'), current_setting('default_transaction_isolation');
+SQL
+
+my $work = q{CALL ruststream.work('0 s')};
+my $state = 'SELECT state FROM ruststream.status';
+like(run_as('app', q{UPDATE item SET mood = 'good'}, 'ALTER TABLE item DISABLE TRIGGER USER', $work, $state), qr/^broken\nWARNING:  subscription "see" cannot deliver: a trigger/,
+	'work reports a source that it cannot follow');
+is(run_as('app', q{SELECT FROM ruststream.on_change('item', 'see', columns => '{mood}', retry_delay => '1 h')}, q{SELECT FROM ruststream.refresh('see')}, $work, $state),
+	'external', 'and continues after the repair');
+is(keys_after(q{CALL ruststream.drain('see')}, 'TRUNCATE seen', q{ALTER TYPE mood RENAME VALUE 'bad' TO 'sad'}, $work, 'SELECT count(*) FROM seen'), "2\n4,5",
+	'an idle work notices a change that fires no trigger');
+
+my $other = $node->open_session('shop', 'app');
+run_as('app', 'TRUNCATE seen', 'INSERT INTO item VALUES (6)');
+$other->do('BEGIN; LOCK item');
+is(run_as('app', $work, 'SELECT count(*) FROM seen'), '0', 'work skips a subscription while a source is locked');
+$other->disconnect;
+
+# The first cancel divides the run, and the second makes the key wait.
+run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', 'INSERT INTO item VALUES (13), (14)');
+for (1 .. 2)
+{
+	my $output;
+	my $drain = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', q{CALL ruststream.drain('see')} ], '<', \undef, '&>', \$output);
+
+	wait_until($node, q{SELECT count(pg_cancel_backend(pid)) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'});
+	$drain->finish;
+	like($output, qr/^ERROR:  canceling statement/, 'a cancel ends drain');
+}
+is(run_as('app', q{CALL ruststream.drain('see')}, 'TABLE seen', 'SELECT id, sqlstate FROM ruststream.failure'), "14\n13|57014",
+	'a key whose function hangs does not stop the others');
+
+is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be the owner of subscription "see"', "a superuser does not run the owner's function");
+is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream.change), count(*) FROM pg_proc WHERE proname ~ '^internal_recorder_'}),
+	'0|0', 'work deletes a subscription with its last source');
+
+done_testing();
