@@ -98,6 +98,9 @@ SELECT ruststream.purge('ruststream.change', '0');
 SELECT ruststream.redrive('item', subscription => 'items');
 SELECT ruststream.attach_queue('ruststream.change', 'cause');
 SELECT ruststream.detach_queue('ruststream.change');
+SELECT ruststream.create_queue('jobs');
+CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('jobs', 'jobs', 'job', max_attempts => 1, dead_letter => 'ruststream.change');
 SELECT count(*) FROM ruststream.dead_letters('items');
 \set VERBOSITY terse
 SELECT ruststream.unsubscribe('pairs');

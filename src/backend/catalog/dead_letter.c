@@ -164,6 +164,7 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 	Relation destination;
 	Form_pg_attribute id;
 
+	rs_refuse_log(relid);
 	if (relid == subscription->queue.relid)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a queue cannot be its own dead-letter table"),

@@ -162,7 +162,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
+	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
 	source regclass := coalesce(s.dead_letter_table, CASE WHEN s.dead_letter_group IS NOT NULL THEN s.queue END);
 BEGIN
 	PERFORM ruststream.internal_require('max_rows', max_rows, 0);

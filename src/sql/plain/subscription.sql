@@ -336,6 +336,7 @@ AS $$
 DECLARE
 	dead record;
 BEGIN
+	PERFORM ruststream.internal_refuse_log(s.dead_letter_table);
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING

@@ -57,7 +57,10 @@ BEGIN
 		INTO ready, waiting, capped, since, progress, spent
 		FROM entry AS e;
 	oldest := now - least(since, CASE WHEN since IS NOT NULL THEN now END);
-	time_left := justify_hours(make_interval(secs => ceil(date_part('epoch', spent) * (1 - progress) / nullif(progress, 0))));
+	-- At first, finding the keys has taken most of the time, so an estimate would be far too long.
+	IF progress >= 0.01 OR progress > 0 AND spent > '10 s' THEN
+		time_left := justify_hours(make_interval(secs => ceil(date_part('epoch', spent) * (1 - progress) / progress)));
+	END IF;
 END $$;
 
 /*
