@@ -96,7 +96,7 @@ SELECT ruststream.rehearse('items', '1');
 SELECT ruststream.publish('ruststream.change', '{}');
 SELECT ruststream.purge('ruststream.change', '0');
 SELECT ruststream.redrive('item', subscription => 'items');
-SELECT ruststream.attach_queue('ruststream.change', 'cause');
+SELECT ruststream.attach_queue('ruststream.change', 'cause', delete_finished => true);
 SELECT ruststream.detach_queue('ruststream.change');
 SELECT ruststream.create_queue('jobs');
 CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';
