@@ -80,6 +80,31 @@ EXCEPTION
 		NULL; -- internal_log_check explains a table that has another owner
 END $$;
 
+/*
+ * Compare the sources of all subscriptions with the catalog.  Return the time at which ruststream.work should do so again.
+ * Each turn compares its own sources, so an idle work spends at most half a percent of its time here.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_follow_all()
+RETURNS timestamptz
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '1 ms'
+AS $$
+DECLARE
+	began timestamptz := clock_timestamp();
+	id integer;
+BEGIN
+	FOR id IN SELECT s.id FROM ruststream.subscription AS s WHERE s.queue = 'ruststream.change'::regclass ORDER BY s.id LOOP
+		BEGIN
+			PERFORM ruststream.internal_forget_sources(), ruststream.internal_log_follow(id);
+		EXCEPTION
+			WHEN OTHERS THEN
+				NULL; -- the subscription's next turn tries again, and reports the cause
+		END;
+	END LOOP;
+	RETURN began + greatest((clock_timestamp() - began) * 200, '1 s');
+END $$;
+
 -- Return true if ruststream.work should give a subscription a turn.
 CREATE OR REPLACE FUNCTION ruststream.internal_look_for_run(subscription_id integer)
 RETURNS boolean
@@ -91,7 +116,6 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 BEGIN
-	PERFORM ruststream.internal_forget_sources(), ruststream.internal_log_follow($1);
 	RETURN EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane IN ('live', 'rest', 'bulk'))
 		OR EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.due <= (SELECT clock_timestamp()));
 END $$;

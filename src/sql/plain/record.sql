@@ -29,7 +29,19 @@ SELECT CASE WHEN has_column_privilege(relation, number, 'SELECT') IS NOT NULL
 	THEN (pg_identify_object_as_address('pg_class'::regclass, relation, number)).object_names[3] END;
 $$;
 
--- Return an expression for the array of the texts of a row's recorded columns.
+-- Return the text of a value, or NULL, in a format that any session reads in the same way.
+CREATE OR REPLACE FUNCTION ruststream.internal_portable_text(value anyelement)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET DateStyle = ISO
+SET IntervalStyle = postgres
+SET extra_float_digits = 1
+AS $$
+BEGIN
+	RETURN concat(value);
+END $$;
+
+-- Return an expression for the array of the texts of a row's recorded columns.  The common types need no settings.
 CREATE OR REPLACE FUNCTION ruststream.internal_recorded_texts(s ruststream.source, of_row text)
 RETURNS text
 LANGUAGE plpgsql STABLE
@@ -37,10 +49,12 @@ AS $$
 BEGIN
 	RETURN (SELECT format('ARRAY[%s]', coalesce(string_agg(format(CASE
 				WHEN c.name IS NULL THEN 'NULL::text'
-				WHEN (SELECT t.typoutput = 'bpcharout'::regproc FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
-					WHERE a.attrelid = s.relation AND a.attnum = r.number) THEN 'CASE num_nulls(%1$s.%2$s) WHEN 0 THEN rtrim(concat(%1$s.%2$s)) END'
-				ELSE 'CASE num_nulls(%1$s.%2$s) WHEN 0 THEN concat(%1$s.%2$s) END' END, of_row, quote_ident(c.name)), ', ' ORDER BY r.n), 'NULL::text'))
-		FROM unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n), ruststream.internal_column_name(s.relation, r.number) AS c (name));
+				WHEN t.typoutput = 'bpcharout'::regproc THEN 'rtrim(ruststream.internal_portable_text(%s.%s))'
+				WHEN t.typoutput = ANY ('{int2out, int4out, int8out, textout, varcharout, uuid_out}'::regproc[])
+					THEN 'CASE WHEN %1$s.%2$s IS NOT NULL THEN concat(%1$s.%2$s) END'
+				ELSE 'ruststream.internal_portable_text(%s.%s)' END, of_row, quote_ident(c.name)), ', ' ORDER BY r.n), 'NULL::text'))
+		FROM unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) CROSS JOIN ruststream.internal_column_name(s.relation, r.number) AS c (name)
+			LEFT JOIN pg_attribute AS a ON a.attrelid = s.relation AND a.attnum = r.number LEFT JOIN pg_type AS t ON t.oid = a.atttypid);
 END $$;
 
 /*
@@ -88,11 +102,14 @@ END $$;
 -- Return the oldest transaction that has led to the changes of this one.
 CREATE OR REPLACE FUNCTION ruststream.internal_cause()
 RETURNS xid8
-LANGUAGE sql
+LANGUAGE plpgsql
 AS $$
-SELECT least(pg_current_xact_id(),
-	CASE WHEN current_setting('ruststream_session.cause', true) ~ '^[0-9]{1,18}$' THEN current_setting('ruststream_session.cause')::xid8 END);
-$$;
+BEGIN
+	IF current_setting('ruststream_session.cause', true) ~ '^[0-9]{1,18}$' THEN
+		RETURN least(pg_current_xact_id(), current_setting('ruststream_session.cause')::xid8);
+	END IF;
+	RETURN pg_current_xact_id();
+END $$;
 
 /*
  * Record the old and the new values of a row, each of which may be NULL.  If source_id is NULL, they are keys.
@@ -104,21 +121,17 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	counter text := concat('ruststream_session.rows_', subscription_id, '_', relation::oid);
-	counted text := current_setting(counter, true);
-	vals text[];
+	is_live boolean := octet_length(current_setting(counter, true)) < 1000 IS NOT FALSE;
+	vals text[] := CASE WHEN before IS NOT NULL AND (source_id IS NOT NULL OR array_position(before, NULL) IS NULL) THEN ARRAY[before] END
+		|| CASE WHEN after IS NOT NULL AND (source_id IS NOT NULL OR array_position(after, NULL) IS NULL) AND (after = before) IS NOT TRUE THEN ARRAY[after] END;
 BEGIN
-	IF before IS NOT NULL AND (source_id IS NOT NULL OR array_position(before, NULL) IS NULL) THEN
-		vals := ARRAY[before];
-	END IF;
-	IF after IS NOT NULL AND (source_id IS NOT NULL OR array_position(after, NULL) IS NULL) AND (after = before) IS NOT TRUE THEN
-		vals := vals || ARRAY[after];
-	END IF;
 	IF vals IS NOT NULL THEN
-		IF counted IS DISTINCT FROM '1000' THEN
-			counter := set_config(counter, CASE WHEN counted ~ '^[0-9]{1,3}$' THEN counted::integer + 1 ELSE 1 END::text, true);
+		-- The setting has one character per row.
+		IF is_live THEN
+			counter := set_config(counter, concat(current_setting(counter, true), '.'), true);
 		END IF;
 		INSERT INTO ruststream.change (subscription_id, lane, writer, cause, source_id, rows, vals)
-			VALUES ($2, CASE counted WHEN '1000' THEN 'bulk' ELSE 'live' END, pg_current_xact_id(), ruststream.internal_cause(), $3, array_length(vals, 1), vals);
+			VALUES ($2, CASE WHEN is_live THEN 'live' ELSE 'bulk' END, pg_current_xact_id(), ruststream.internal_cause(), $3, array_length(vals, 1), vals);
 	END IF;
 	RETURN true;
 END $$;
@@ -267,13 +280,10 @@ CREATE OR REPLACE FUNCTION ruststream.record_change()
 RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
-SET DateStyle = ISO
-SET IntervalStyle = postgres
-SET extra_float_digits = 1
 AS $$
 DECLARE
 	recorder text := 'ruststream.' || ruststream.internal_recorder(TG_ARGV[0]);
-	definitions jsonb := '[]';
+	definitions jsonb;
 	warned text;
 	s ruststream.source;
 BEGIN

@@ -275,6 +275,7 @@ DECLARE
 	state ruststream.internal_state;
 	look pg_catalog.record;
 	began pg_catalog.timestamptz;
+	follow_at pg_catalog.timestamptz := '-infinity';
 	id integer;
 	is_idle boolean;
 BEGIN
@@ -285,6 +286,9 @@ BEGIN
 		-- Wait for an upgrade here, because a look waits for no lock.  After an upgrade, the next CALL runs the new code.
 		LOCK ruststream.subscription, ruststream.internal_memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
+		IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) follow_at THEN
+			follow_at := ruststream.internal_follow_all();
+		END IF;
 		began := pg_catalog.clock_timestamp();
 		look := ruststream.internal_look(path);
 		is_idle := true;
