@@ -1,211 +1,189 @@
-# Functions that run after a change, with workers.  Sessions change, delete, move and insert
-# articles, with rollbacks, savepoints and late commits, and workers are killed.  A search table and
-# the number of articles per category must then be correct.  Also dumps and replication.
+# Runs of on_change in workers: their wake-up, size, order and failures, and wait_for.  change_model.pl has the
+# random writers, kills and migrations.
 use strict;
 use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
-use IPC::Run ();
+use DBD::Pg qw(:async);
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('on_change', init => { allows_streaming => 'logical' }, conf => <<'CONF');
-max_connections = 60
-restart_after_crash = on
-ruststream.crash_restart_delay = 100ms
-synchronous_commit = off
-CONF
+my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = warning");
+my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
+my $session = $node->open_session('postgres');
 
-sub ask
+sub ask { return RuststreamNode::rows_of($session, @_); }
+sub catch_up { return ask("CALL ruststream.wait_for('$_[0]', $patience)"); }
+sub error_of { return eval { ask(@_); 'no error' } // $@; }
+
+ask('CREATE TABLE call (number serial, name text, ids int[], pid int DEFAULT pg_backend_pid(), at timestamptz DEFAULT clock_timestamp())');
+
+# Create a table with these rows, and a function and subscription of the same name.  The function executes "body", and notes its call.
+sub follow
 {
-	my ($sql, $database) = @_;
-	return $node->safe_psql($database // 'postgres', $sql);
-}
+	my ($name, $rows, $body, @settings) = @_;
 
-my $schema = <<'SQL';
-CREATE TABLE article (id bigint PRIMARY KEY, category_id int, title text);
-CREATE TABLE found (article_id bigint PRIMARY KEY, title text);
-CREATE TABLE counted (category_id int PRIMARY KEY, articles bigint);
-CREATE FUNCTION index_article(article_id bigint) RETURNS void LANGUAGE sql AS $$
-	DELETE FROM found AS f WHERE f.article_id = $1;
-	INSERT INTO found SELECT id, title FROM article WHERE id = $1 $$;
-CREATE FUNCTION count_articles(category_id int) RETURNS void LANGUAGE sql AS $$
-	INSERT INTO counted SELECT $1, count(*) FROM article AS a WHERE a.category_id = $1
-	ON CONFLICT (category_id) DO UPDATE SET articles = excluded.articles $$;
+	ask(<<"SQL");
+CREATE TABLE $name (id int PRIMARY KEY, value int DEFAULT 0);
+INSERT INTO $name SELECT generate_series(1, $rows);
+CREATE FUNCTION $name(ids int[]) RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN $body; INSERT INTO call (name, ids) VALUES ('$name', ids); END \$\$;
+SELECT ruststream.on_change(@{[ join ', ', "'$name'", "'$name'", @settings ]})
 SQL
-ask($schema);
-ask("INSERT INTO article SELECT i, i % 7, 'title ' || i FROM generate_series(1, 2500) AS i");
-ask("SELECT ruststream.on_change('article', 'index_article', columns => '{title}', workers => 2),
-	ruststream.on_change('article', 'count_articles', key => '{category_id}', workers => 2)");
-
-# Return the number of errors in the search table, for articles from an id on.
-sub differences
-{
-	my ($from, $database) = @_;
-	return ask(<<"SQL", $database);
-SELECT count(*) FROM (SELECT * FROM article WHERE id >= $from) AS a
-	FULL JOIN (SELECT * FROM found WHERE article_id >= $from) AS f ON f.article_id = a.id
-	WHERE a.title IS DISTINCT FROM f.title
-SQL
-}
-my $wrong_counts = <<'SQL';
-SELECT count(*) FROM (SELECT category_id, count(*) FROM article GROUP BY 1) AS a FULL JOIN counted AS c USING (category_id)
-	WHERE coalesce(a.count, 0) IS DISTINCT FROM c.articles
-SQL
-
-sub wait_for_changes
-{
-	my ($database) = @_;
-	ask("CALL ruststream.wait_for('$_', '60 s')", $database) foreach 'index_article', 'count_articles';
 	return;
 }
 
-# Backfill the existing rows.  There are so many that this takes several backfill tasks.
-wait_for_changes();
-is(differences(0), '0', 'existing rows are handled');
-is(ask($wrong_counts), '0', 'the numbers of all categories are correct');
+sub keys_done { return "SELECT count(DISTINCT id) FROM call, unnest(ids) AS id WHERE name = '$_[0]'"; }
 
-my $script = $node->basedir . '/write.sql';
-append_to_file($script, <<'PGBENCH');
-\set id random(1, 500)
-\set other random(1, 500)
-\set category random(0, 6)
-\set what random(1, 4)
-BEGIN;
-\if :what = 1
-UPDATE article SET title = 'title ' || random() WHERE id = :id;
-\elif :what = 2
-UPDATE article SET category_id = :category WHERE id = :id;
-\elif :what = 3
-DELETE FROM article WHERE id = :id;
-\else
-INSERT INTO article VALUES (:id, :category, 'new') ON CONFLICT (id) DO UPDATE SET title = excluded.title, category_id = excluded.category_id;
-\endif
-SAVEPOINT s;
-DELETE FROM article WHERE id = :other;
-ROLLBACK TO s;
-\sleep :what ms
-\if :other < 100
-ROLLBACK;
-\else
-COMMIT;
-\endif
-PGBENCH
+# A function that calls $gate waits while this session holds the advisory lock.
+my $gate = 'PERFORM pg_advisory_xact_lock_shared(1)';
+my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+sub close_gate { return ask('SELECT pg_advisory_lock(1)'); }
+sub open_gate { return ask('SELECT pg_advisory_unlock(1)'); }
 
-sub start_writers
+# ---------------------------------------------------------------- wake-up and restart
+
+follow('woken', 1, $gate);
+ask("SELECT ruststream.alter_subscription('woken', poll_interval => '1 h')");
+catch_up('woken');
+wait_until($node, "SELECT bool_and(state = 'idle') IS NOT FALSE FROM ruststream.stat_worker");
+ask('INSERT INTO woken VALUES (2)');
+wait_for($node, keys_done('woken'), 'a commit wakes a worker', 2);
+
+close_gate();
+ask('INSERT INTO woken VALUES (3)');
+wait_until($node, $at_gate, 1);
+$node->stop('immediate');
+$session->{InactiveDestroy} = 1;
+$node->start;
+$session = $node->open_session('postgres');
+wait_for($node, keys_done('woken'), 'after a crash during a run, a worker repeats the run', 3);
+
+# -------------------------------------------------------------------- the size of runs
+
+# Later runs of the fast function may be smaller on a busy machine, but no run of the slow one can be faster.
+follow('fast', 5000, 'NULL');
+follow('slow', 40, 'PERFORM pg_sleep(0.01 * cardinality(ids))');
+catch_up($_) for qw(fast slow);
+cmp_ok(ask("SELECT max(cardinality(ids)) FROM call WHERE name = 'fast'"), '>', 100, 'the runs of a fast function grow');
+cmp_ok(ask("SELECT cardinality(ids) FROM call WHERE name = 'slow' ORDER BY number OFFSET 1 LIMIT 1"), '<', 10, 'the runs of a slow function shrink');
+
+# ---------------------------------------------------------------------------- failures
+
+follow('picky', 1000, "IF EXISTS (SELECT FROM picky WHERE id = ANY (ids) AND id = 617 AND value = 0) THEN RAISE 'not this one'; END IF",
+	"retry_delay => '50 ms'", "max_retry_delay => '200 ms'");
+wait_for($node, keys_done('picky'), 'one failing key among a thousand does not keep the others back', 999);
+wait_for($node, "SELECT string_agg(DISTINCT id || ' ' || message, ', ') FROM ruststream.failure WHERE subscription = 'picky' HAVING max(attempt) > 1",
+	'only that key has failures, and it is tried again', '617 not this one');
+like(error_of("CALL ruststream.wait_for('picky', '10 ms')"), qr/Key 617 has failed: not this one/, 'wait_for names the failing key');
+ask('UPDATE picky SET value = 1 WHERE id = 617');
+catch_up('picky');
+is(ask(keys_done('picky')), 1000, 'wait_for returns when the key has succeeded');
+
+follow('endless', 4, 'PERFORM pg_sleep(1000) WHERE 3 = ANY (ids)', "timeout => '200 ms'", "retry_delay => '1 h'", "max_retry_delay => '1 h'");
+wait_for($node, "SELECT sqlstate FROM ruststream.failure WHERE subscription = 'endless' AND id = '3'", 'the timeout fails the key that takes too long', '57014');
+ask("UPDATE endless SET value = 1 WHERE id <> 3");
+wait_for($node, keys_done('endless'), 'the other keys of its run succeed', 3);
+ask("SELECT ruststream.unsubscribe('endless')");
+
+# ------------------------------------------------------------------ workers in parallel
+
+close_gate();
+follow('shared', 200, $gate, 'workers => 2');
+wait_for($node, $at_gate, 'two workers are in runs at the same time', 2);
+open_gate();
+catch_up('shared');
+is(ask("SELECT count(*), count(DISTINCT id), count(DISTINCT pid) > 1 FROM call, unnest(ids) AS id WHERE name = 'shared'"), '200|200|t', 'they have different keys');
+
+# --------------------------------------------------------------- the order of runs
+
+close_gate();
+follow('large', 30000, $gate);
+wait_until($node, $at_gate, 1);
+ask('INSERT INTO large VALUES (0)');
+open_gate();
+catch_up('large');
+is(ask("SELECT 0 = ANY (ids) FROM call WHERE name = 'large' ORDER BY number OFFSET 1 LIMIT 1"), 't', 'a live change waits only for the current run of a backfill');
+
+follow('calm', 1, 'NULL', "min_interval => '1 h'", 'backfill => false');
+ask('UPDATE calm SET value = 1');
+catch_up('calm');
+ask("UPDATE calm SET value = $_") for 2 .. 20;
+like(error_of("CALL ruststream.wait_for('calm', '100 ms')"), qr/has not handled all changes/, 'changes wait for min_interval');
+ask("SELECT ruststream.on_change('calm', 'calm', backfill => false, min_interval => '300 ms')");
+catch_up('calm');
+ask('UPDATE calm SET value = 0');
+wait_for($node, "SELECT count(*) FROM call WHERE name = 'calm'", 'they share one run, and a worker wakes when the interval has passed', 3);
+
+# ---------------------------------------------------------------------------- wait_for
+
+# Start wait_for in another session while a run waits at the gate.  Return true if it waits, and ends when the gate opens.
+sub waits_at_gate
 {
-	my ($times) = @_;
-	my ($out, $err) = ('', '');
-	return IPC::Run::start([ 'pgbench', '-n', '-c', '10', '-t', $times, '-f', $script, $node->connstr('postgres') ],
-		'>', \$out, '2>', \$err);
+	my ($subscription) = @_;
+	my $waiter = $node->open_session('postgres');
+
+	wait_until($node, $at_gate, 1);
+	my $error = error_of("CALL ruststream.wait_for($subscription, '50 ms')");
+	$waiter->do("CALL ruststream.wait_for($subscription, $patience)", { pg_async => PG_ASYNC });
+	wait_until($node, "SELECT state = 'active' FROM pg_stat_activity WHERE pid = $waiter->{pg_pid}");
+	open_gate();
+	$waiter->pg_result;
+	return $error =~ /has not handled all changes/;
 }
 
-my $errors = 0;
-my $run = start_writers(100);
-foreach my $round (1 .. 10)
+# The changes of "second" begin after the call of wait_for.
+follow('third', 0, 'PERFORM pg_sleep(0.05)');
+follow('second', 0, 'PERFORM pg_sleep(0.05); INSERT INTO third SELECT unnest(ids) ON CONFLICT DO NOTHING');
+follow('head', 0, "$gate; INSERT INTO second SELECT unnest(ids) ON CONFLICT DO NOTHING");
+close_gate();
+ask('INSERT INTO head VALUES (1)');
+ok(waits_at_gate('NULL'), 'wait_for waits for a run in progress');
+is(ask(keys_done('third')), 1, 'without a name, it also waits for the changes that runs cause');
+
+my $late = $node->open_session('postgres');
+$late->do('BEGIN; INSERT INTO woken VALUES (4)');
+ask('INSERT INTO woken VALUES (5)');
+catch_up('woken');
+is(ask(keys_done('woken')), 4, 'wait_for does not wait for an open transaction');
+close_gate();
+$late->do('COMMIT');
+ok(waits_at_gate("'woken'"), 'it waits for a transaction that began first and committed last');
+
+ask("SELECT ruststream.pause('woken')");
+like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "woken" is paused/, 'wait_for fails if the subscription is paused');
+ask("SELECT ruststream.resume('woken'); DROP FUNCTION woken");
+like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "woken" is broken: .*function/, 'and if it is broken, with the cause');
+
+# ------------------------------------------------------------------ a dropped source
+
+close_gate();
+follow('doomed', 2000, "$gate; PERFORM FROM doomed");
+wait_until($node, $at_gate, 1);
+ask('DROP TABLE doomed');
+open_gate();
+wait_for($node, "SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE subscription = 'doomed' AND state = 'delivering')",
+	'the only source can be dropped during a run');
+
+# ------------------------------------------------------------------------------ memory
+
+if (long_run())
 {
-	ask("SELECT count(pg_terminate_backend(pid)) FROM (SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering' LIMIT 1) AS w")
-	  if $round % 3 == 0;
-	ask("UPDATE article SET title = 'round $round, ' || id WHERE id > 2400 + 5 * $round");
-	ask("DELETE FROM article WHERE id = 2400 + $round");
-	ask("CALL ruststream.wait_for('index_article', '60 s')");
-	$errors += differences(1000);
+	# One worker does all runs.  Its function notes the private memory, which has no shared buffers.
+	ask('SELECT ruststream.unsubscribe(subscription) FROM ruststream.status');
+	ask('CREATE TABLE memory (number serial, kilobytes int)');
+	follow('huge', 0, q{INSERT INTO memory (kilobytes) SELECT substring(pg_read_file('/proc/self/status') FROM 'RssAnon:\s*(\d+)')::int; RETURN});
+	for my $rows (100_000, 2_000_000)
+	{
+		ask("INSERT INTO huge SELECT generate_series($rows + 1, 2 * $rows)");
+		catch_up('huge');
+	}
+	# A refresh maps all keys in one statement.
+	ask("SELECT ruststream.refresh('huge')");
+	catch_up('huge');
+	cmp_ok(ask('SELECT max(kilobytes) - max(kilobytes) FILTER (WHERE number <= 100) FROM memory'), '<', 20_000,
+		"a worker's memory does not grow with the number of changes or keys");
 }
-$run->finish;
-is($errors, 0, 'after wait_for, a session sees the results of its own changes, while others write');
-foreach my $kill (1 .. 2)
-{
-	my $offset = -s $node->logfile;
-
-	$run = start_writers(20);
-	$node->poll_query_until('postgres', "SELECT deliveries > $kill FROM ruststream.stat_subscription WHERE subscription = 'index_article'");
-	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
-	$run->finish;
-	$node->wait_for_log(qr/ready to accept connections/, $offset);
-	wait_until($node, 'SELECT true');
-	wait_for_changes();
-	is(differences(0), '0', "killed $kill: the search table is correct");
-	is(ask($wrong_counts), '0', "killed $kill: the numbers of all categories are correct");
-}
-
-# wait_for waits for a transaction that began first and committed last, but not for an open one.
-my $late = $node->background_psql('postgres', on_error_stop => 1);
-$late->query_safe("BEGIN; UPDATE article SET title = 'late' WHERE id = 2001");
-ask("UPDATE article SET title = 'early' WHERE id = 2002");
-ask("CALL ruststream.wait_for('index_article', '60 s')");
-is(ask('SELECT title FROM found WHERE article_id = 2002'), 'early', 'wait_for does not wait for an open transaction');
-$late->query_safe('COMMIT');
-$late->quit;
-ask("CALL ruststream.wait_for('index_article', '60 s')");
-is(ask('SELECT title FROM found WHERE article_id = 2001'), 'late', 'wait_for waits for the transaction when it has committed');
-
-# TRUNCATE also records rows that the snapshot of its transaction does not show.
-my $old = $node->background_psql('postgres', on_error_stop => 1);
-$old->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
-ask("INSERT INTO article VALUES (9999, 1, 'unseen')");
-ask("CALL ruststream.wait_for('index_article', '60 s')");
-$old->query_safe('TRUNCATE article; COMMIT');
-$old->quit;
-wait_for_changes();
-is(ask('SELECT count(*) FROM found'), '0', 'after TRUNCATE, the search table is empty');
-
-# ------------------------------------------------------------- dump and restore
-
-# The dump has the current name of the column.  In the copy, the column has another number.
-ask('ALTER TABLE article ADD gone int, ADD heading text');
-ask('UPDATE article SET heading = title; ALTER TABLE article DROP gone, DROP title; ALTER TABLE article RENAME heading TO title');
-ask("SELECT ruststream.on_change('article', 'index_article', columns => '{title}', workers => 2)");
-ask('ALTER TABLE article RENAME title TO headline');
-ask("CREATE OR REPLACE FUNCTION index_article(article_id bigint) RETURNS void LANGUAGE sql AS \$\$
-	DELETE FROM found AS f WHERE f.article_id = \$1;
-	INSERT INTO found SELECT id, headline FROM article WHERE id = \$1 \$\$");
-ask("INSERT INTO article SELECT i, 1, 'before' FROM generate_series(1, 3) AS i");
-wait_for_changes();
-ask('CREATE DATABASE copy');
-my $dump = $node->basedir . '/dump.sql';
-$node->command_ok([ 'pg_dump', '-f', $dump, $node->connstr('postgres') ], 'dump');
-$node->command_ok([ 'psql', '-X', '-q', '-v', 'ON_ERROR_STOP=1', '-f', $dump, $node->connstr('copy') ], 'restore');
-is(ask('SELECT count(*) FROM index_article_changes', 'copy'), '0', 'a restore records nothing');
-like(ask('SELECT DISTINCT state FROM ruststream.status', 'copy'), qr/^copied$/, 'status shows that the subscription was copied');
-ask("UPDATE article SET headline = 'in between' WHERE id = 1", 'copy');
-is(ask('SELECT key FROM index_article_changes', 'copy'), '1', 'changes in the copy are recorded before resume');
-ask("SELECT ruststream.resume('index_article'), ruststream.resume('count_articles')", 'copy');
-ask("UPDATE article SET headline = 'after' WHERE id = 2; UPDATE article SET category_id = 2 WHERE id = 3", 'copy');
-wait_for_changes('copy');
-is(ask('SELECT string_agg(title, \',\' ORDER BY article_id) FROM found', 'copy'), 'in between,after,before', 'the handlers run in the copy after resume');
-is(ask("SELECT string_agg(title, ',') FROM found"), 'before,before,before', 'the original is unchanged');
-ask('DROP TABLE article', 'copy');
-is(ask("SELECT count(*) FROM ruststream.status; SELECT to_regclass('index_article_changes')", 'copy'), "0\n",
-	'dropping the table in the copy also drops its queue and its subscription');
-
-# ------------------------------------------------------------------ replication
-
-# session_replication_role = replica records nothing; ENABLE ALWAYS does, also on a subscriber.
-my $unrecorded = "SET session_replication_role = replica; UPDATE article SET headline = 'replica' WHERE id = 1";
-ask("SELECT ruststream.pause('index_article')");
-ask($unrecorded);
-is(ask('SELECT count(*) FROM index_article_changes'), '0', 'session_replication_role = replica records nothing');
-
-ask('CREATE DATABASE subscriber');
-ask("CREATE EXTENSION ruststream; $schema", 'subscriber');
-ask("SELECT ruststream.on_change('article', 'index_article')", 'subscriber');
-ask('ALTER TABLE article ENABLE ALWAYS TRIGGER ruststream_index_article_changes', 'subscriber');
-ask('ALTER TABLE article RENAME headline TO title');
-ask("CREATE PUBLICATION p FOR TABLE article; SELECT pg_create_logical_replication_slot('s', 'pgoutput')");
-ask("CREATE SUBSCRIPTION s CONNECTION \$\$" . $node->connstr('postgres') . "\$\$ PUBLICATION p WITH (create_slot = false, slot_name = 's')",
-	'subscriber');
-ask("UPDATE article SET title = 'replicated' WHERE id = 2");
-wait_for($node, 'SELECT string_agg(title, \',\' ORDER BY article_id) FROM found',
-	'the handlers run for changes that a subscriber receives', 'replica,replicated,before', 'subscriber');
-ask('DROP SUBSCRIPTION s', 'subscriber');
-
-# The table can be dropped while its changes are handled.  Neither side may wait for the other
-# forever.
-ask("SELECT ruststream.resume('index_article')");
-ask("INSERT INTO article SELECT i, 1, 'dropped' FROM generate_series(10000, 12000) AS i");
-ask('DROP TABLE article');
-is(ask('SELECT count(*) FROM ruststream.status'), '0', 'dropping the table during a run also deletes its subscriptions');
 
 done_testing();
