@@ -139,12 +139,12 @@ class Queues(Postgres):
 		# No lease and no delay ends later than this.
 		self.set_clock(6)
 		# The queues must become empty without help.  Only then does the test resume the tasks that were set aside.
-		set_aside = {name: self.wait_for_end(name) for name in [*QUEUES, 'count_articles_changes']}
+		set_aside = {name: self.wait_for_end(name) for name in QUEUES}
 		self.sql('SELECT ruststream.resume(subscription) FROM ruststream.status')
 		for name in filter(set_aside.get, set_aside):
 			self.wait_for_end(name)
 		results = [examine(name, self.published(name), self.effects(name), set_aside[name], self.dead_letters(name)) for name in QUEUES]
-		results += [self.result_of_schedule(), self.result_of_changes(set_aside['count_articles_changes'])]
+		results += [self.result_of_schedule(), self.result_of_changes()]
 		# This fails if the prepared transaction has not survived the whole run.
 		self.sql("ROLLBACK PREPARED 'held'")
 		return results
@@ -160,11 +160,13 @@ class Queues(Postgres):
 		effects = self.effects('schedule')
 		return examine('schedule', set(range(min(effects)[0], max(effects)[0] + 1)), effects)
 
-	def result_of_changes(self, set_aside):
+	def result_of_changes(self):
 		"""Treat each category as a task, which is lost if its number of articles is wrong."""
+		with self.reported():
+			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream.change', role='postgres')[0][0], 'the last changes')
 		sizes = self.sql("""SELECT coalesce(a.count, 0) <> coalesce(c.articles, 0) FROM category_size AS c
 			FULL JOIN (SELECT category_id, count(*) FROM article GROUP BY category_id) AS a USING (category_id)""")
-		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), None, None, len(set_aside), 0)
+		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), None, None, 0, 0)
 
 
 class Extension(Queues):
