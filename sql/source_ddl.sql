@@ -8,9 +8,9 @@ DROP ROLE IF EXISTS ddl_owner, ddl_other;
 CREATE ROLE ddl_owner LOGIN;
 CREATE ROLE ddl_other;
 CREATE SCHEMA rs_ddl AUTHORIZATION ddl_owner;
-SET search_path = rs_ddl;
-SET ROLE ddl_owner;
-RESET client_min_messages;
+SELECT current_user AS me \gset
+ALTER ROLE ddl_owner SET search_path = rs_ddl;
+\c - ddl_owner
 
 CREATE TYPE mood AS ENUM ('good');
 CREATE TABLE item (id int PRIMARY KEY, title text, mood mood DEFAULT 'good');
@@ -60,6 +60,7 @@ SELECT outcome();
 ALTER TABLE item ALTER title SET NOT NULL, ALTER id SET STATISTICS 10;
 SELECT outcome();
 CLUSTER item USING item_pkey;
+SELECT outcome();
 ALTER TABLE item ADD note text;
 ALTER TYPE mood ADD VALUE 'bad';
 SELECT outcome();
@@ -164,30 +165,30 @@ ALTER TABLE item ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SELECT outcome();
 ALTER TABLE item DISABLE ROW LEVEL SECURITY;
 SELECT outcome();
-RESET ROLE;
-ALTER TABLE item OWNER TO ddl_other;
-INSERT INTO item (id) VALUES (99);
-SET ROLE ddl_owner;
+\c - :me
+ALTER TABLE rs_ddl.item OWNER TO ddl_other;
+INSERT INTO rs_ddl.item (id) VALUES (99);
+\c - ddl_owner
 SELECT outcome();
 -- The former owner can unsubscribe.
 BEGIN;
 SELECT ruststream.unsubscribe('f');
 ROLLBACK;
-RESET ROLE;
-ALTER TABLE item OWNER TO ddl_owner;
-SET ROLE ddl_owner;
+\c - :me
+ALTER TABLE rs_ddl.item OWNER TO ddl_owner;
+\c - ddl_owner
 SELECT outcome();
 -- The subscriber follows the table as a member of its owner, and loses that membership for a while.
-RESET ROLE;
+\c - :me
 GRANT ddl_other TO ddl_owner;
-ALTER TABLE item OWNER TO ddl_other;
-SET ROLE ddl_owner;
+ALTER TABLE rs_ddl.item OWNER TO ddl_other;
+\c - ddl_owner
 SELECT outcome();
-RESET ROLE;
+\c - :me
 REVOKE ddl_other FROM ddl_owner;
-DELETE FROM item WHERE id = 99;
+DELETE FROM rs_ddl.item WHERE id = 99;
 GRANT ddl_other TO ddl_owner;
-SET ROLE ddl_owner;
+\c - ddl_owner
 SELECT outcome();
 
 -- A key_query names its columns, so it does not follow a rename.
@@ -200,6 +201,7 @@ SELECT outcome();
 DROP TABLE tag;
 SELECT outcome();
 DROP TABLE item;
+SELECT ruststream.run_pending();
 SELECT count(*) FROM ruststream.status WHERE subscription = 'f';
 
 --
@@ -235,7 +237,7 @@ DROP TABLE item0;
 SELECT outcome();
 SELECT ruststream.unsubscribe('f');
 
-RESET ROLE;
+\c - :me
 SET client_min_messages = warning;
 DROP SCHEMA rs_ddl CASCADE;
 DROP ROLE ddl_owner, ddl_other;

@@ -8,10 +8,10 @@ CREATE EXTENSION IF NOT EXISTS ruststream;
 DROP ROLE IF EXISTS sources_owner;
 CREATE ROLE sources_owner LOGIN;
 CREATE SCHEMA rs_sources AUTHORIZATION sources_owner;
-SET search_path = rs_sources;
-CREATE TABLE not_mine (id int PRIMARY KEY);
-SET ROLE sources_owner;
-RESET client_min_messages;
+SELECT current_user AS me \gset
+ALTER ROLE sources_owner SET search_path = rs_sources;
+CREATE TABLE rs_sources.not_mine (id int PRIMARY KEY);
+\c - sources_owner
 
 CREATE TABLE film (film_id int PRIMARY KEY, title text, price int);
 CREATE TABLE actor (actor_id int PRIMARY KEY, name text, age int);
@@ -48,9 +48,9 @@ ALTER TABLE hidden ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SELECT refused(format('%L, ''f''', t)) FROM unnest('{NULL, not_mine, recorded, temporary, unlogged, parent, parts, hidden}'::text[]) AS t;
 ALTER TABLE part SET LOGGED;
 SELECT refused(format('%L, ''f'', name => ''parts''', t)) FROM unnest('{parts, part}'::text[]) AS t;
-RESET ROLE;
-SELECT left(refused($$'film', 'f'$$), 5);
-SET ROLE sources_owner;
+\c - :me
+SELECT left(rs_sources.refused($$'rs_sources.film', 'rs_sources.f'$$), 5);
+\c - sources_owner
 
 --
 -- Keys that do not fit
@@ -72,13 +72,12 @@ SELECT refused(format('''actor'', ''f'', key_query => %L', q)) FROM unnest(ARRAY
 --
 -- Three sources.  A later call keeps the settings, and a key that can be NULL or has no index gets notices.
 --
-SELECT ruststream.on_change('film', 'f', columns => '{title}', workers => 0, min_interval => '1 ms');
-SELECT ruststream.on_change('film', 'f', columns => '{title}', timeout => '1 min');
+SELECT ruststream.on_change('film', 'f', columns => '{title}', workers => 0, min_interval => '1 ms', max_retry_delay => '1 min');
 SELECT ruststream.on_change('film_actor', 'f', '{film_id}', backfill => false);
 SET TimeZone = 'Asia/Tokyo';
 SELECT ruststream.on_change('actor', 'f', key_query => 'SELECT film_id FROM changed JOIN film_actor USING (actor_id);', retry_delay => '2 s');
 RESET TimeZone;
-SELECT workers, min_interval, timeout, retry_delay FROM ruststream.subscriptions WHERE name = 'f';
+SELECT workers, min_interval, max_retry_delay, retry_delay FROM ruststream.subscriptions WHERE name = 'f';
 SELECT * FROM ruststream.sources WHERE subscription = 'f' ORDER BY source::text;
 SELECT ruststream.run_pending('f');
 CREATE INDEX ON film_actor (film_id, actor_id);
@@ -122,11 +121,11 @@ SELECT ruststream.on_change('actor', 'f', key_query => 'SELECT actor_id FROM act
 ROLLBACK;
 
 -- A superuser may refresh the subscription, but not have one in an ordinary role's schema.
-RESET ROLE;
+\c - :me
 SELECT ruststream.refresh('f');
 CREATE FUNCTION of_superuser(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('not_mine', 'of_superuser');
-SET ROLE sources_owner;
+\c - sources_owner
 SELECT ruststream.run_pending('f');
 
 -- Another function must fit all sources.
@@ -167,8 +166,7 @@ SELECT ruststream.unsubscribe('f', 'film_actor');
 TABLE triggers;
 SELECT count(*) FROM ruststream.subscriptions;
 
-DROP TABLE temporary;
-RESET ROLE;
+\c - :me
 SET client_min_messages = warning;
 DROP SCHEMA rs_sources CASCADE;
 DROP ROLE sources_owner;

@@ -4,7 +4,7 @@
 
 GRANT USAGE ON SCHEMA ruststream TO PUBLIC;
 GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery,
-	ruststream.internal_queue TO PUBLIC;
+	ruststream.internal_queue, ruststream.internal_plan, ruststream.internal_run TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_worker, ruststream.running_delivery,

@@ -230,6 +230,7 @@ BEGIN
 	ELSIF key = '{}' THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'key cannot have 0 columns', HINT = 'Name at least one column, or leave out the argument.';
 	END IF;
+	PERFORM ruststream.internal_flush_changes();
 	u.name := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
 	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.name = u.name), current_user));
 	PERFORM ruststream.internal_check_table(u.owner, source);
@@ -269,7 +270,6 @@ BEGIN
 	IF is_new OR EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, source) AS l WHERE l.is_needed) THEN
 		-- All earlier changes are then committed, and all later ones are recorded in the new way.
 		EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source);
-		PERFORM ruststream.internal_flush_changes();
 		IF old.id IS NULL AND NOT s.backfill AND EXISTS (SELECT FROM ruststream.internal_trigger(u.name, source, true)) THEN
 			RAISE NOTICE 'table % had a trigger for subscription "%", but was not its source', source, u.name USING
 				DETAIL = 'This happens after a restore without the subscriptions. Earlier changes may not have been handled.',
