@@ -94,8 +94,8 @@ ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
  * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note new
  * files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
  *
- * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, its empty
- * UPDATE makes the workers look after the commit.
+ * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, or if its
+ * snapshot may be too old, an empty UPDATE makes the workers look after the commit.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_follow_sources()
 RETURNS event_trigger
@@ -106,12 +106,13 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
+	is_doubtful boolean := current_setting('transaction_isolation') NOT LIKE 'read %';
 	tables oid[];
 	id integer;
 BEGIN
 	IF to_regclass('ruststream.source') IS NULL OR current_setting('ruststream_session.sets_trigger', true) = 'on' THEN
 		RETURN;
-	ELSIF NOT EXISTS (SELECT FROM ruststream.source) THEN
+	ELSIF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream.source) THEN
 		RETURN;
 	ELSIF TG_EVENT = 'ddl_command_start' THEN
 		tables := ARRAY(SELECT s.relation FROM ruststream.source AS s, jsonb_each(s.shape -> 'tables') AS t
@@ -125,6 +126,7 @@ BEGIN
 		WITH RECURSIVE named (id) AS (
 			SELECT unnest(ruststream.internal_tree(coalesce(t.tgrelid, c.objid)))
 			FROM pg_event_trigger_ddl_commands() AS c LEFT JOIN pg_trigger AS t ON c.classid = 'pg_trigger'::regclass AND t.oid = c.objid
+			WHERE c.schema_name IS DISTINCT FROM 'pg_temp'
 			UNION SELECT i.inhparent FROM named AS n JOIN pg_inherits AS i ON i.inhrelid = n.id)
 		SELECT array_agg(n.id) INTO tables FROM named AS n;
 	END IF;
@@ -135,9 +137,12 @@ BEGIN
 			PERFORM ruststream.internal_log_follow(id);
 		EXCEPTION
 			WHEN OTHERS THEN
-				UPDATE ruststream.source SET shape = shape WHERE false;
+				is_doubtful := true;
 		END;
 	END LOOP;
+	IF is_doubtful AND tables <> '{}' THEN
+		UPDATE ruststream.source SET shape = shape WHERE false;
+	END IF;
 EXCEPTION
 	WHEN OTHERS THEN
 		NULL;
