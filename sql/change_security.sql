@@ -3,7 +3,8 @@
 SET client_min_messages = warning;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE ROLE regress_rs_hostile;
-CREATE SCHEMA rs_hostile AUTHORIZATION regress_rs_hostile;
+CREATE SCHEMA rs_hostile;
+GRANT ALL ON SCHEMA rs_hostile TO regress_rs_hostile;
 SET search_path = rs_hostile;
 SET ROLE regress_rs_hostile;
 CREATE FUNCTION trap() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
@@ -29,6 +30,35 @@ DROP DOMAIN pg_temp.text;
 SELECT p.proname FROM pg_proc AS p JOIN pg_language AS l ON l.oid = p.prolang
 WHERE p.pronamespace = 'ruststream'::regnamespace AND l.lanname = 'plpgsql' AND (p.proconfig @> '{"search_path=pg_catalog, pg_temp"}') IS NOT TRUE;
 
+-- A superuser's key_query would run the casts of the key's types.
+CREATE TYPE colour AS ENUM ('red');
+CREATE FUNCTION name_of(colour) RETURNS text LANGUAGE sql AS $$SELECT 'red' WHERE rs_hostile.trap()$$;
+CREATE CAST (colour AS text) WITH FUNCTION name_of(colour);
+CREATE TABLE paint (colour colour PRIMARY KEY);
+CREATE FUNCTION see(c colour) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('paint', 'see', workers => 0);
 RESET ROLE;
+SELECT ruststream.refresh('see', $$SELECT 'red'::colour$$);
+SELECT ruststream.on_change('paint', 'see', key_query => 'SELECT colour FROM changed');
+SELECT ruststream.refresh('hostile', 'SELECT 1'), ruststream.refresh('see');
+
+-- Any role may call wait_for, so its errors show no key.
+SET ROLE regress_rs_hostile;
+SELECT ruststream.internal_log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}')::ruststream.change])
+FROM ruststream.internal_follower('hostile');
+SELECT r.is_resliced FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r;
+SELECT k.done FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r, ruststream.internal_run_keys(ruststream.internal_make_plan(id), r) AS k;
+SET ROLE pg_signal_backend;
+CALL ruststream.wait_for('hostile', '0');
+
+-- A session evaluates a table's partition key when it first creates a row trigger there: for on_change, or for resume.
+SET ROLE regress_rs_hostile;
+CREATE TABLE tree (id int NOT NULL) PARTITION BY LIST ((id + trap()::int));
+CREATE TABLE leaf PARTITION OF tree DEFAULT;
+\c
+SET client_min_messages = warning;
+SET search_path = rs_hostile;
+SELECT ruststream.on_change('tree', 'handle', '{id}', name => 'hostile');
+
 DROP SCHEMA rs_hostile CASCADE;
 DROP ROLE regress_rs_hostile;

@@ -12,6 +12,7 @@
 #include "backend/change/change.h"
 #include "backend/shmem/shmem.h"
 
+#include "executor/spi.h"
 #include "miscadmin.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
@@ -19,6 +20,7 @@
 #include "utils/memutils.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_gate);
+PG_FUNCTION_INFO_V1(rs_sql_alter_table);
 PG_FUNCTION_INFO_V1(rs_sql_wake_runs);
 PG_FUNCTION_INFO_V1(rs_sql_function_of);
 
@@ -84,6 +86,25 @@ rs_sql_gate(PG_FUNCTION_ARGS)
 	rs_become_again(&caller);
 	fcinfo->isnull = call->isnull;
 	return result;
+}
+
+/* ruststream.internal_alter_table(relation, statement) */
+Datum
+rs_sql_alter_table(PG_FUNCTION_ARGS)
+{
+	Oid owner = rs_relation_owner(PG_GETARG_OID(0));
+	RsIdentity caller;
+
+	if (!OidIsValid(owner))
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
+				errmsg("table with OID %u does not exist", PG_GETARG_OID(0)));
+	rs_become(superuser() ? owner : GetUserId(), &caller);
+	SPI_connect();
+	if (SPI_execute(text_to_cstring(PG_GETARG_TEXT_PP(1)), false, 0) != SPI_OK_UTILITY)
+		elog(ERROR, "could not alter the table with OID %u", PG_GETARG_OID(0));
+	SPI_finish();
+	rs_become_again(&caller);
+	PG_RETURN_VOID();
 }
 
 Datum

@@ -26,6 +26,12 @@ RETURNS oid
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_function_of';
 
+-- Execute DDL for a table.  A superuser does so as the table's owner, because opening a table may evaluate its partition key.
+CREATE OR REPLACE FUNCTION ruststream.internal_alter_table(relation regclass, statement text)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
+
 -- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
 CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void

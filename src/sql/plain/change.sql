@@ -16,6 +16,17 @@ RETURNS void
 LANGUAGE sql
 AS 'SELECT ruststream.internal_forget_sources()';
 
+-- Execute DDL for a table.  Refuse a superuser for a partitioned table of an ordinary role, because opening it evaluates its key.
+CREATE OR REPLACE FUNCTION ruststream.internal_alter_table(relation regclass, statement text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream.internal_check_caller(ARRAY[relation]) FROM pg_partitioned_table AS p WHERE p.partrelid = relation AND statement NOT LIKE 'DROP %';
+	EXECUTE statement;
+END $$;
+
 -- Check a subscription's settings and privileges, and return its function.
 CREATE OR REPLACE FUNCTION ruststream.internal_function_of(subscription_id integer)
 RETURNS oid

@@ -354,7 +354,7 @@ BEGIN
 		entry.attempt := entry.attempt + 1;
 		PERFORM ruststream.internal_put_apart(plan.subscription_id, ARRAY[entry], 'rest');
 	ELSIF NOT ruststream.internal_is_readable(plan, entry) THEN
-		PERFORM ruststream.internal_log_refresh(plan.subscription_id, 'a recorded value cannot be read: ' || error.message)
+		PERFORM ruststream.internal_log_refresh(plan.subscription_id, 'a recorded value is no longer valid for its type')
 			WHERE ruststream.internal_log_lost(plan.subscription_id) IS NULL;
 	ELSE
 		error.row_id := CASE WHEN cardinality(entry.vals) = 1 THEN entry.vals[1][1] ELSE nullif(ARRAY(SELECT unnest(entry.vals)), '{}')::text END;

@@ -40,6 +40,8 @@ BEGIN
 		RETURN;
 	END IF;
 	plan := ruststream.internal_make_plan(id);
+	-- Only the name of a built-in type has no schema here.
+	PERFORM ruststream.internal_refuse_superuser(id) WHERE plan.key_types::text LIKE '%.%';
 	key_query := rtrim(key_query, E'; \t\r\n');
 	plan.settings := jsonb_build_object('search_path', path);
 	PERFORM ruststream.internal_check_key_query(plan, NULL, key_query);

@@ -125,6 +125,7 @@ DECLARE
 	bad record;
 BEGIN
 	IF s.key_query IS NOT NULL THEN
+		PERFORM ruststream.internal_refuse_superuser(plan.subscription_id);
 		s.key_types := ruststream.internal_check_key_query(plan, ruststream.internal_marked_rows(s.relation, NULL), s.key_query);
 		s.recorded := ruststream.internal_read_columns(plan.settings ->> 'search_path', s.relation, s.key_query);
 	ELSIF s.recorded IS NULL THEN

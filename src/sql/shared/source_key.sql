@@ -81,6 +81,21 @@ EXCEPTION
 			DETAIL = 'Its values cannot be sorted and hashed.', HINT = 'Use another key, or convert it in a key_query.';
 END $$;
 
+-- Refuse a superuser for a query about an ordinary role's subscription, because casts of that role's types can run its code.
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_superuser(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	owner name := (SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.id = subscription_id);
+BEGIN
+	IF (SELECT bool_or(pg_has_role(r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper) THEN
+		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = format('key_query would run as the caller, with types of role %I.', owner), HINT = format('Run SET ROLE %I first.', owner);
+	END IF;
+END $$;
+
 -- Execute a statement that contains a user's query, with the given search path.  Return its only value.  A cursor refuses several statements.
 CREATE OR REPLACE FUNCTION ruststream.internal_probe(path text, statement text)
 RETURNS text

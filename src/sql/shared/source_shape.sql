@@ -60,12 +60,12 @@ DECLARE
 BEGIN
 	PERFORM set_config('ruststream_session.sets_trigger', 'on', true);
 	IF is_wanted THEN
-		EXECUTE format('CREATE %s TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream.record_change(%L)',
+		PERFORM ruststream.internal_alter_table(relation, format('CREATE %s TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream.record_change(%L)',
 			CASE WHEN existing IS NOT NULL THEN 'OR REPLACE' END, name, CASE WHEN for_rows THEN 'AFTER INSERT OR UPDATE OR DELETE' ELSE 'BEFORE TRUNCATE' END,
-			relation, CASE WHEN for_rows THEN 'ROW' ELSE 'STATEMENT' END, subscription);
-		EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', relation, name);
+			relation, CASE WHEN for_rows THEN 'ROW' ELSE 'STATEMENT' END, subscription));
+		PERFORM ruststream.internal_alter_table(relation, format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', relation, name));
 	ELSIF existing IS NOT NULL THEN
-		EXECUTE format('DROP TRIGGER %I ON %s', name, relation);
+		PERFORM ruststream.internal_alter_table(relation, format('DROP TRIGGER %I ON %s', name, relation));
 	END IF;
 	PERFORM set_config('ruststream_session.sets_trigger', '', true);
 END $$;
