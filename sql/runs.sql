@@ -139,4 +139,42 @@ SELECT DISTINCT * FROM seen ORDER BY 1;
 SELECT ruststream.refresh('see'), ruststream.run_pending('see') > 0;
 CALL ruststream.wait_for('see');
 
+--
+-- Single steps, in orders that concurrent sessions can cause.
+--
+CREATE TABLE busy (id int PRIMARY KEY);
+CREATE FUNCTION pass(key int) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION step(plan ruststream.internal_plan) RETURNS int LANGUAGE sql AS $$
+	SELECT (SELECT done FROM ruststream.internal_run_keys(plan, r)) FROM ruststream.internal_log_take(plan.subscription_id) AS r WHERE r.entries IS NOT NULL $$;
+SELECT ruststream.on_change('busy', 'pass', workers => 0, backfill => false);
+SELECT id, ruststream.internal_make_plan(id) AS plan FROM ruststream.internal_follower('pass') \gset
+-- With several slices, a writer that is faster than the runs must not prevent every call.
+BEGIN;
+SELECT ruststream.alter_subscription('pass', workers => 2), step(:'plan');
+INSERT INTO busy SELECT generate_series(1, 8);
+SELECT ruststream.internal_flush_changes(), step(:'plan');
+INSERT INTO busy SELECT generate_series(9, 16);
+SELECT ruststream.internal_flush_changes(), step(:'plan') > 0 AS has_called;
+ROLLBACK;
+-- With fewer slices, a failed key still has a time.
+BEGIN;
+SELECT ruststream.internal_log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}'),
+	jsonb_populate_record(NULL::ruststream.failure_history, '{"sqlstate": "P0001", "message": "bad"}'));
+SELECT is_resliced FROM ruststream.internal_log_take(:id);
+SELECT next_due > now() AS has_time FROM ruststream.internal_log_take(:id);
+ROLLBACK;
+-- A running wait_for must also wait for a refresh that replaces a change, and notice a loss.
+BEGIN;
+SELECT ruststream.internal_log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}')::ruststream.change]), ruststream.refresh('pass');
+SELECT ruststream.internal_first_awaited(ARRAY[:id], '2');
+ROLLBACK;
+BEGIN;
+SELECT ruststream.internal_log_refresh(:id, 'a reason'), ruststream.internal_first_awaited(ARRAY[:id], '2');
+ROLLBACK;
+-- The old key_query must not do the refresh for a new one.
+SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT id FROM changed'), ruststream.run_pending('pass');
+SELECT ruststream.internal_make_plan(:id) AS plan, step(ruststream.internal_make_plan(:id)) \gset
+SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM changed');
+SELECT step(:'plan');
+
 DROP SCHEMA rs_runs CASCADE;

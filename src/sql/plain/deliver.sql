@@ -515,6 +515,7 @@ EXCEPTION
 			RETURN state;
 		ELSIF ruststream.internal_is_transient(error) AND state.step IN ('claim', 'take') THEN
 			state.has_claimed := true;
+			state.planned := NULL;
 			state.events := state.events || 'transient'::text;
 			state.transients := coalesce(state.transients, '{}') || jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
 			IF state.transients ->> '' = '0' THEN

@@ -35,15 +35,21 @@ BEGIN
 	PERFORM ruststream.internal_wake_runs($1);
 END $$;
 
--- Ask for all keys of all sources.  If "lost" is not NULL, keys may also have vanished for that reason.
+/*
+ * Ask for all keys of all sources.  If "lost" is not NULL, keys may also have vanished for that reason.
+ *
+ * The new entries may replace older ones, so they get the oldest cause.  Every wait_for, also a running one, sees a loss.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_log_refresh(subscription_id integer, lost text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	INSERT INTO ruststream.change (subscription_id, lane, source_id) SELECT $1, 'bulk', s.id FROM ruststream.source AS s WHERE s.subscription_id = $1;
-	INSERT INTO ruststream.change (subscription_id, lane, vals) SELECT $1, 'lost', ARRAY[lost] WHERE lost IS NOT NULL;
+	INSERT INTO ruststream.change (subscription_id, lane, cause, vals) SELECT $1, 'lost', '0', ARRAY[lost] WHERE lost IS NOT NULL;
+	INSERT INTO ruststream.change (subscription_id, lane, cause, source_id)
+		SELECT $1, 'bulk', least(pg_current_xact_id(), (SELECT min(c.cause) FROM ruststream.change AS c WHERE c.subscription_id = $1)), s.id
+		FROM ruststream.source AS s WHERE s.subscription_id = $1;
 	PERFORM ruststream.internal_wake_runs($1);
 END $$;
 
@@ -85,12 +91,17 @@ BEGIN
 	INSERT INTO ruststream.slice (subscription_id, number, slices) SELECT id, n, wanted FROM generate_series(1, wanted - 1) AS n;
 	WITH moved AS (DELETE FROM ruststream.change AS c WHERE c.subscription_id = id AND c.slice >= wanted RETURNING c AS entry)
 	INSERT INTO ruststream.change
-		SELECT id, e.lane, -1, e.due, e.writer, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals
+		SELECT id, e.lane, 0, e.due, e.writer, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals
 		FROM moved AS m, LATERAL (SELECT (m.entry).*) AS e;
 	RETURN true;
 END $$;
 
--- Delete the first entries of a lane, about 1,000 rows, and return them.  The slice's own entries come first.
+/*
+ * Delete the first entries of a lane, about 1,000 rows, and return them.  The slice's own entries come first.
+ *
+ * A run makes no call if it finds keys of other slices.  So it adds no new entries to its own, or a steady writer would
+ * prevent every call.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_take_entries(slice ruststream.slice, lane text)
 RETURNS ruststream.change[]
 LANGUAGE plpgsql
@@ -115,6 +126,7 @@ BEGIN
 			rows := rows + entry.rows;
 			EXIT taking WHEN entry.attempt > 0 OR rows >= 1000;
 		END LOOP;
+		EXIT WHEN places IS NOT NULL AND slice.slices > 1;
 	END LOOP;
 	WITH taken AS (DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (places) RETURNING c AS entry)
 	SELECT array_agg(t.entry) INTO entries FROM taken AS t;

@@ -453,11 +453,15 @@ DECLARE
 BEGIN
 	done := 0;
 	has_failed := false;
+	-- A new source or a refresh may come from a definition that has committed after the plan was made.
 	FOREACH entry IN ARRAY entries LOOP
-		CONTINUE WHEN entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids);
-		IF entry.source_id IN (SELECT s.id FROM unnest(ruststream.internal_log_sources(plan.subscription_id)) AS s) THEN
-			RAISE serialization_failure USING MESSAGE = 'a source was added during the run';
+		CONTINUE WHEN entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids) AND entry.vals IS NOT NULL;
+		IF EXISTS (SELECT FROM ruststream.internal_make_plan(plan.subscription_id) AS p
+			WHERE (p.call, p.settings, p.source_ids, p.key_queries) IS DISTINCT FROM (plan.call, plan.settings, plan.source_ids, plan.key_queries))
+		THEN
+			RAISE serialization_failure USING MESSAGE = 'the subscription was defined again during the run', HINT = 'Try again.';
 		END IF;
+		EXIT;
 	END LOOP;
 	FOR step IN 1 .. 2 LOOP
 		BEGIN

@@ -36,7 +36,7 @@ BEGIN
 	PERFORM ruststream.internal_flush_changes(), ruststream.internal_log_follow(id);
 	IF key_query IS NULL THEN
 		PERFORM ruststream.internal_function_of(id), ruststream.internal_log_check(id);
-		PERFORM ruststream.internal_log_forgive(id), ruststream.internal_log_refresh(id, NULL);
+		PERFORM ruststream.internal_log_refresh(id, NULL), ruststream.internal_log_forgive(id);
 		RETURN;
 	END IF;
 	plan := ruststream.internal_make_plan(id);
