@@ -142,6 +142,7 @@ SELECT ruststream.on_change('film', 'answers');
 SELECT ruststream.on_change('showing', 'mixed');
 SELECT ruststream.alter_subscription('show', on_error => 'discard');
 SELECT ruststream.alter_subscription('show', max_attempts => 3, dead_letter => 'jobs');
+SELECT ruststream.alter_subscription('change_jobs', min_interval => '1 s');
 SELECT ruststream.subscribe('show', 'ruststream.change', 'show');
 
 --

@@ -300,6 +300,6 @@ SELECT attached();
 RESET ROLE;
 SET client_min_messages = warning;
 DROP OWNED BY queue_owner CASCADE;
-SELECT count(*) AS queues FROM ruststream.queue;
+SELECT count(*) AS queues FROM ruststream.queue WHERE relation <> 'ruststream.change'::regclass;
 
 DROP ROLE queue_owner, queue_stranger;

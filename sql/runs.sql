@@ -96,7 +96,7 @@ UPDATE item SET touched = 3 WHERE id = 1;
 UPDATE item SET touched = 4 WHERE id = 1;
 CALL ruststream.drain('runs');
 SELECT count(*) FROM done;
-SELECT ruststream.on_change('item', 'handle', name => 'runs', min_interval => '0');
+SELECT ruststream.alter_subscription('runs', min_interval => '0');
 CALL ruststream.drain('runs');
 SELECT count(*) FROM done;
 

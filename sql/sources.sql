@@ -146,7 +146,7 @@ SELECT ruststream.on_change('actor', 'zone', name => repeat('z', 63)) = repeat('
 RESET TimeZone;
 SELECT ruststream.run_pending(repeat('z', 63));
 -- A caller of the internal function cannot store other settings.
-SELECT ruststream.internal_log_configure(ruststream.internal_follower(repeat('z', 63)), '{"role": "postgres", "TimeZone": "UTC"}', NULL);
+SELECT ruststream.internal_log_configure(ruststream.internal_follower(repeat('z', 63)), '{"role": "postgres", "TimeZone": "UTC"}');
 SELECT (ruststream.internal_log_settings(ruststream.internal_follower(repeat('z', 63)))).settings;
 SELECT ruststream.unsubscribe(repeat('z', 63));
 

@@ -404,6 +404,10 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 static void
 bind_queue(const RsRow *row, RsSubscription *subscription)
 {
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("only a subscription of ruststream.on_change has min_interval"),
+				errhint("Leave out min_interval."));
 	bind_schedule(row, subscription);
 	bind_group(row, subscription);
 	bind_commit(row, subscription);

@@ -77,7 +77,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_subscribe';
 /*
  * alter_subscription: change settings.  NULL keeps a setting.  reset names the
  * settings that return to their defaults.  Only members of the owner may call it.
- * Workers apply the change before their next delivery.
+ * Workers apply the change before their next delivery.  min_interval is a setting of
+ * on_change, which '0' turns off.
  */
 CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	name text,
@@ -99,6 +100,7 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
 	coalescing boolean DEFAULT NULL,
+	min_interval interval DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void
 LANGUAGE c

@@ -220,6 +220,9 @@ BEGIN
 			problem := 'a subscription of ruststream.on_change does not have this setting';
 			hint := 'Set only handler, workers, min_interval, timeout, retry_delay, max_retry_delay and poll_interval.';
 		END IF;
+	ELSIF s.min_interval IS NOT NULL THEN
+		problem := 'only a subscription of ruststream.on_change has min_interval';
+		hint := 'Leave out min_interval.';
 	ELSIF s.backoff NOT IN ('constant', 'linear', 'exponential') THEN
 		problem := format('backoff cannot be "%s"', s.backoff);
 		hint := 'Use "constant", "linear" or "exponential".';
@@ -685,6 +688,7 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
 	coalescing boolean DEFAULT NULL,
+	min_interval interval DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void
 LANGUAGE sql
@@ -695,7 +699,8 @@ SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), rust
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing)), reset);
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing,
+		'min_interval', min_interval)), reset);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.internal_unsubscribe(name text)

@@ -21,18 +21,15 @@ SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, by
 	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time}'::pg_catalog.text[];
 $$;
 
--- Store a subscription's settings.  NULL keeps a value.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_configure(subscription_id integer, settings jsonb, min_interval interval)
+-- Store the settings with which a subscription's runs work.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_configure(subscription_id integer, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF min_interval NOT BETWEEN '0' AND '1 year' THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'min_interval must be between 0 and 1 year', HINT = 'Use ''0'' for no pause between runs.';
-	END IF;
 	settings := (SELECT jsonb_object_agg(n, settings ->> n) FROM unnest(ruststream.internal_setting_names()) AS n WHERE settings ->> n IS NOT NULL);
-	UPDATE ruststream.subscription AS s SET settings = coalesce($2, s.settings), min_interval = nullif(coalesce($3, s.min_interval), '0') WHERE s.id = $1;
+	UPDATE ruststream.subscription AS s SET settings = $2 WHERE s.id = $1;
 END $$;
 
 /*
@@ -197,12 +194,11 @@ BEGIN
 	END IF;
 	PERFORM set_config('search_path', path, true);
 	IF existing.id IS NULL THEN
-		PERFORM ruststream.subscribe(u.name, 'ruststream.change', u.handler,
-			workers => u.workers, timeout => u.timeout, retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
-	ELSE
-		PERFORM ruststream.alter_subscription(u.name, u.handler,
-			workers => u.workers, timeout => u.timeout, retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
+		PERFORM ruststream.subscribe(u.name, 'ruststream.change', u.handler, workers => 0);
+		u.workers := coalesce(u.workers, 1);
 	END IF;
+	PERFORM ruststream.alter_subscription(u.name, u.handler, workers => u.workers, min_interval => u.min_interval, timeout => u.timeout,
+		retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
 	RETURN ruststream.internal_follower(u.name);
 END $$;
 
@@ -236,7 +232,7 @@ BEGIN
 	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.name = u.name), current_user));
 	PERFORM ruststream.internal_check_table(u.owner, source);
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
-	SELECT handler, workers, timeout, retry_delay, max_retry_delay INTO u.handler, u.workers, u.timeout, u.retry_delay, u.max_retry_delay;
+	SELECT handler, workers, min_interval, timeout, retry_delay, max_retry_delay INTO u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
 	u.id := ruststream.internal_subscribe_to_log(path, u);
 	PERFORM ruststream.internal_log_follow(u.id);
 	SELECT o.* INTO old FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation = source;
@@ -256,7 +252,7 @@ BEGIN
 			DETAIL = (SELECT format('Its runs use %s.', string_agg(format('%s = %L', e.key, e.value), ', ')) FROM jsonb_each_text(plan.settings) AS e WHERE e.value <> settings ->> e.key),
 			HINT = 'Unsubscribe first to change them.';
 	END IF;
-	PERFORM ruststream.internal_log_configure(u.id, plan.settings, min_interval) WHERE has_new_settings OR min_interval IS NOT NULL;
+	PERFORM ruststream.internal_log_configure(u.id, plan.settings) WHERE has_new_settings;
 
 	function := ruststream.internal_function_of(u.id);
 	PERFORM ruststream.internal_check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]);

@@ -95,7 +95,7 @@ DECLARE
 BEGIN
 	-- Partitions inherit the row trigger.
 	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows, l.is_needed
-		FROM ruststream.internal_lacking_triggers(subscription, source) AS l
+		FROM ruststream.internal_lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
 	LOOP
 		PERFORM ruststream.internal_set_trigger(subscription, c.oid, t.for_rows, true)
 			FROM pg_class AS c WHERE c.oid = t.relation AND pg_has_role(owner, c.relowner, 'USAGE');

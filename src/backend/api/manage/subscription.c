@@ -552,7 +552,8 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 {
 	const int handler = 1;
 	const int first_setting = 2;
-	const int reset = first_setting + (int) lengthof(settings);
+	const int min_interval = first_setting + (int) lengthof(settings);
+	const int reset = min_interval + 1;
 	RsRow *row = existing_subscription(fcinfo);
 
 	if (rs_subscription_is_copied(row))
@@ -563,6 +564,8 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	if (!PG_ARGISNULL(handler))
 		set_handler(row, text_to_cstring(PG_GETARG_TEXT_PP(handler)));
 	take_settings(fcinfo, first_setting, row);
+	if (!PG_ARGISNULL(min_interval))
+		rs_row_set(row, RS_SUBSCRIPTION_MIN_INTERVAL, PG_GETARG_DATUM(min_interval));
 
 	check(row);
 	/* The role may have been renamed meanwhile. */
