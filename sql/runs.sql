@@ -140,6 +140,21 @@ SELECT ruststream.refresh('see'), ruststream.run_pending('see') > 0;
 CALL ruststream.wait_for('see');
 
 --
+-- No error of one entry stops the others: neither the SQLSTATE of a cancel, nor one from reading a recorded value.
+--
+CREATE TABLE gone ();
+CREATE TABLE note (id int PRIMARY KEY, about regclass);
+SELECT ruststream.on_change('note', 'handle', name => 'notes', workers => 0, backfill => false, retry_delay => '1 h',
+	key_query => 'SELECT id FROM changed WHERE about IS NOT NULL');
+TRUNCATE done, bad;
+INSERT INTO bad VALUES (2, '57014');
+INSERT INTO note VALUES (1, 'gone'), (2, 'note'), (3, 'note');
+DROP TABLE gone;
+CALL ruststream.drain('notes');
+SELECT id FROM done;
+SELECT sqlstate FROM ruststream.failure WHERE subscription = 'notes' ORDER BY 1;
+
+--
 -- Single steps, in orders that concurrent sessions can cause.
 --
 CREATE TABLE busy (id int PRIMARY KEY);

@@ -92,6 +92,33 @@ execute(void *arg)
 		elog(ERROR, "could not execute \"%s\"", call->statement);
 }
 
+/*
+ * Do the same for an engine.  internal_run_keys tells a cancel of the session by its message, so
+ * reword the error if the function has only raised that SQLSTATE, as after a remote timeout.
+ */
+static void
+execute_for_engine(void *arg)
+{
+	MemoryContext context = CurrentMemoryContext;
+
+	PG_TRY();
+	{
+		execute(arg);
+	}
+	PG_CATCH();
+	{
+		ErrorData *error;
+
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		if (error->sqlerrcode == ERRCODE_QUERY_CANCELED && !rs_is_session_cancel(error))
+			error->message = psprintf("the handler was cancelled: %s", error->message);
+		ReThrowError(error);
+	}
+	PG_END_TRY();
+}
+
 /* Return the first column of the first key, which stands for a run in shared memory. */
 static char *
 id_of(ArrayType *keys)
@@ -126,7 +153,7 @@ call_for_engine(Call *call)
 		ereport(ERROR, errcode(ERRCODE_CRASH_SHUTDOWN),
 				errmsg("the function has ended its process"),
 				errdetail("The server's log says how the process ended."));
-	rs_run_handler(subscription, execute, call);
+	rs_run_handler(subscription, execute_for_engine, call);
 	rs_stats_ran(shown.claimed_at);
 }
 

@@ -323,8 +323,10 @@ BEGIN
 		coalesce(plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream.internal_logged_keys(plan))) USING ARRAY[entry];
 	RETURN true;
 EXCEPTION
-	WHEN data_exception THEN
+	WHEN data_exception OR integrity_constraint_violation THEN
 		RETURN false;
+	WHEN OTHERS THEN
+		RETURN true; -- that error may pass, so the entry fails like any other
 END $$;
 
 /*
