@@ -118,7 +118,7 @@ SELECT count(*) FROM slow GROUP BY xid ORDER BY xid;
 CREATE TABLE chain (name text PRIMARY KEY, next text, runs int NOT NULL DEFAULT 0);
 CREATE FUNCTION pass_on(key text) RETURNS void LANGUAGE sql AS $$
 	UPDATE chain SET runs = runs + 1 WHERE name = key OR name = (SELECT next FROM chain WHERE name = key) $$;
-INSERT INTO chain VALUES (repeat('b', 2000), '{"c",}'), ('{"c",}', NULL);
+INSERT INTO chain VALUES (repeat('b', 2000), '{%1$L"'), ('{%1$L"', NULL);
 SELECT ruststream.on_change('chain', 'pass_on', workers => 0, backfill => false);
 INSERT INTO chain VALUES ('NULL', repeat('b', 2000));
 CALL ruststream.drain('pass_on');
@@ -190,6 +190,12 @@ ROLLBACK;
 SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT id FROM changed'), ruststream.run_pending('pass');
 SELECT ruststream.internal_make_plan(:id) AS plan, step(ruststream.internal_make_plan(:id)) \gset
 SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM changed');
+SELECT step(:'plan');
+-- A renamed type means a new plan, not a failure.
+ALTER TABLE busy ADD colour colour;
+SELECT ruststream.run_pending('pass'), ruststream.internal_make_plan(:id) AS plan \gset
+ALTER TYPE colour RENAME TO color;
+INSERT INTO busy VALUES (1);
 SELECT step(:'plan');
 
 DROP SCHEMA rs_runs CASCADE;

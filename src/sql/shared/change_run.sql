@@ -125,6 +125,18 @@ BEGIN
 	RETURN plan;
 END $$;
 
+-- Raise a transient error if a plan is outdated.  The worker then makes a new one.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_plan(plan ruststream.internal_plan)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream.internal_make_plan(plan.subscription_id) IS DISTINCT FROM plan THEN
+		RAISE serialization_failure USING MESSAGE = 'the subscription has changed during the run', HINT = 'Try again.';
+	END IF;
+END $$;
+
 -- Return a query for the keys of the entries in $1, with the columns c1, c2, .. and the cause.
 CREATE OR REPLACE FUNCTION ruststream.internal_logged_keys(plan ruststream.internal_plan)
 RETURNS text
@@ -379,13 +391,14 @@ DECLARE
 	entries ruststream.change[];
 	portion record;
 BEGIN
+	-- The run's keys are the first entry in $1, and so are on both sides of EXCEPT.  A value must never become part of a statement.
 	LOOP
 		entries := ruststream.internal_log_take_own(plan.subscription_id, since);
 		EXIT WHEN entries IS NULL;
 		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, %L::pg_catalog.xid8 FROM (SELECT %2$s FROM (%3$s) AS k EXCEPT SELECT %4$s FROM %5$s) AS k',
 			keys.cause, ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
 			ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types),
-			ruststream.internal_unpack(format('(%L::pg_catalog.text[])', keys.vals), cardinality(plan.key_types))), entries, slice)
+			ruststream.internal_unpack('($1[1]).vals', cardinality(plan.key_types))), keys || entries, slice)
 		LOOP
 			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion, entries[1]);
 		END LOOP;
@@ -458,11 +471,7 @@ BEGIN
 	-- A new source or a refresh may come from a definition that has committed after the plan was made.
 	FOREACH entry IN ARRAY entries LOOP
 		CONTINUE WHEN entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids) AND entry.vals IS NOT NULL;
-		IF EXISTS (SELECT FROM ruststream.internal_make_plan(plan.subscription_id) AS p
-			WHERE (p.call, p.settings, p.source_ids, p.key_queries) IS DISTINCT FROM (plan.call, plan.settings, plan.source_ids, plan.key_queries))
-		THEN
-			RAISE serialization_failure USING MESSAGE = 'the subscription was defined again during the run', HINT = 'Try again.';
-		END IF;
+		PERFORM ruststream.internal_check_plan(plan);
 		EXIT;
 	END LOOP;
 	FOR step IN 1 .. 2 LOOP
@@ -487,6 +496,8 @@ BEGIN
 				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
 					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream\\.internal_|SQL statement "\n).*', ''), '');
+				-- Nothing else tells a worker that a type or a collation in its statements was renamed.
+				PERFORM ruststream.internal_check_plan(plan) WHERE error.sqlstate = '42704';
 				has_failed := ruststream.internal_retry(plan, slice, entries, error);
 				done := 0;
 				EXIT;
