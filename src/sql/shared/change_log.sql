@@ -289,8 +289,11 @@ DECLARE
 	has_failed boolean;
 	has_new boolean;
 BEGIN
+	-- min_interval begins again only when the changes of the last one are done.  Otherwise their number could grow for ever.
 	UPDATE ruststream.slice AS s
-		SET turn = ($2).turn, size = ($2).size, shortest = ($2).shortest, live_at = ($2).live_at, ran_at = clock_timestamp()
+		SET turn = ($2).turn, size = ($2).size, shortest = ($2).shortest, ran_at = clock_timestamp(),
+			live_at = CASE WHEN EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'live' AND c.slice IN (-1, s.number)
+				AND c.due < s.live_at + (SELECT o.min_interval FROM ruststream.subscription AS o WHERE o.id = $1)) THEN s.live_at ELSE ($2).live_at END
 		WHERE s.subscription_id = $1 AND s.number = ($2).number
 		RETURNING EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.slice = s.number),
 			EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane IN ('bulk', 'live') AND c.slice = -1 AND c.due >= since)
