@@ -90,7 +90,8 @@ DECLARE
 	began float;
 	seconds float;
 BEGIN
-	WHILE is_behind AND NOT EXISTS (SELECT FROM ruststream.change WHERE total > 0) LOOP
+	-- Wait until the backlog is mapped.
+	WHILE EXISTS (SELECT FROM ruststream.change WHERE source_id IS NOT NULL) LOOP
 		PERFORM pg_sleep(0.01);
 		COMMIT;
 	END LOOP;
@@ -102,7 +103,7 @@ BEGIN
 		WHILE NOT EXISTS (SELECT FROM listing WHERE id = 1 AND title = what || i) LOOP
 		END LOOP;
 		seconds := date_part('epoch', clock_timestamp()) - began;
-		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream.change WHERE total > 0);
+		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream.change WHERE lane <> 'live');
 		INSERT INTO measured VALUES (what, i, seconds);
 	END LOOP;
 END $$;
