@@ -371,8 +371,8 @@ check_run_settings(const RsRow *row)
 	if (!fits)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a subscription of ruststream.on_change does not have this setting"),
-				errhint("Set only handler, workers, timeout, retry_delay, max_retry_delay and "
-						"poll_interval."));
+				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
+						"max_retry_delay and poll_interval."));
 }
 
 /* Bind a subscription of on_change.  Watch its sources and their partitions, without a lock. */
