@@ -168,6 +168,8 @@ SELECT ruststream.attach_queue('ruststream.change', 'vals');
 -- A superuser does not run the owner's function.
 \c - :me
 SELECT ruststream.run_pending('index_films');
+SET ROLE change_owner;
+SELECT ruststream.run_pending('index_films');
 -- End of the other roles.
 \c - change_owner
 SET search_path = rs_change;

@@ -77,7 +77,7 @@ $$;
  *
  *	subscription	NULL: all of the caller's subscriptions of on_change, until they cause no more changes
  *
- * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not its owner,
+ * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not connected as its owner,
  * 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
  */
 CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
@@ -100,6 +100,9 @@ BEGIN
 	ELSIF current_setting('ruststream_session.cause', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.run_pending cannot be called by a run',
 			HINT = 'Remove the call. Workers handle the changes that a function causes.';
+	ELSIF current_user <> (SELECT pg_get_userbyid(a.usesysid) FROM pg_stat_get_activity(pg_backend_pid()) AS a) THEN
+		RAISE insufficient_privilege USING MESSAGE = 'ruststream.run_pending cannot be called after a change of role',
+			DETAIL = 'The function could switch back to the role that has logged in.', HINT = 'Connect as the owner of the subscription, without SET ROLE.';
 	END IF;
 	PERFORM ruststream.internal_flush_changes();
 	-- In the plain edition, is_own includes the owner's members.  A superuser must not run the owner's code.
@@ -113,7 +116,7 @@ BEGIN
 	END LOOP;
 	IF named IS NOT NULL AND plans = '{}' THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be the owner of subscription "%s"', subscription),
-			DETAIL = 'Its function runs as the caller.', HINT = 'Use SET ROLE first.';
+			DETAIL = 'Its function runs as the caller.', HINT = 'Connect as its owner.';
 	END IF;
 	WHILE has_run LOOP
 		has_run := false;
