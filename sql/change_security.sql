@@ -18,17 +18,16 @@ CREATE TABLE item (id int PRIMARY KEY);
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('item', 'handle', name => 'hostile', workers => 0);
 
--- The first call in a session resolves the types of a function's variables, and the gate calls that function later.
+-- A session resolves the types of a function's variables once, and the gate calls that function later.
 \c
 SET client_min_messages = warning;
 SET search_path = rs_hostile;
 SET ROLE regress_rs_hostile;
 CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (trap());
-SELECT ruststream.internal_change_problem(NULL);
-SELECT ready FROM ruststream.status WHERE subscription = 'hostile';
-DROP DOMAIN pg_temp.text;
-SELECT p.proname FROM pg_proc AS p JOIN pg_language AS l ON l.oid = p.prolang
-WHERE p.pronamespace = 'ruststream'::regnamespace AND l.lanname = 'plpgsql' AND (p.proconfig @> '{"search_path=pg_catalog, pg_temp"}') IS NOT TRUE;
+CREATE DOMAIN pg_temp.timestamptz AS pg_catalog.timestamptz CHECK (trap());
+SELECT ruststream.internal_change_problem(NULL), plpgsql_validator('ruststream.internal_log_depth_unchecked'::regproc);
+SELECT ready FROM ruststream.internal_log_depth(ruststream.internal_follower('hostile'));
+DROP DOMAIN pg_temp.text, pg_temp.timestamptz;
 
 -- A superuser's key_query would run the casts of the key's types.
 CREATE TYPE colour AS ENUM ('red');

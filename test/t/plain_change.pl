@@ -73,6 +73,8 @@ SQL
 like(run_as('stranger', 'CREATE TEMP TABLE item (number bigint, mood mood)',
 	q{CREATE TRIGGER forged AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('see')}, 'INSERT INTO item VALUES (7), (8)'),
 	qr/\AWARNING:  changes of table item are not recorded for subscription "see"\z/, 'the trigger of another table warns once');
+is(run_as('stranger', 'CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (current_user = session_user)', 'BEGIN',
+	'SELECT ruststream.internal_record_row(0, 0, 0, NULL, NULL)', 'INSERT INTO item VALUES (9)', 'ROLLBACK'), 't', "the trigger runs no check of a writer's domain");
 is(keys_after(q{SET ruststream_session.cause = 'junk'}, 'INSERT INTO item VALUES (3)'), '3', 'it adds no key, and an invalid cause does not fail a writer');
 
 $writer->do('BEGIN ISOLATION LEVEL REPEATABLE READ; TRUNCATE item; COMMIT');

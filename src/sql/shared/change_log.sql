@@ -4,9 +4,6 @@
  * A function whose name begins with internal_log_ takes a subscription's id first, touches only the rows of that
  * subscription, and runs no code of a user.  In the extension, it checks that its caller is a member of that
  * subscription's owner, and then runs as the extension's owner: see extension/change_gate.sql.
- *
- * Every PL/pgSQL function needs its own SET clause, even if its callers have one.  A session resolves the types of the
- * variables once, so a role could call the function first, with a domain of its own in the place of such a type.
  */
 
 -- Return the part of a subscription's plan that comes from its row.
@@ -79,7 +76,6 @@ $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_reslice(id integer, wanted integer)
 RETURNS boolean
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	INSERT INTO ruststream.slice (subscription_id, number, slices) VALUES (id, 0, 1) ON CONFLICT DO NOTHING;
@@ -105,7 +101,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_take_entries(slice ruststream.slice, lane text)
 RETURNS ruststream.change[]
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	head CURSOR (number integer) FOR
@@ -259,7 +254,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_take_failed(slice ruststream.slice, keys text[], OUT cause xid8, OUT attempt integer)
 RETURNS record
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	WITH taken AS (

@@ -10,7 +10,7 @@
  * result overwrites a newer one, because the call begins after the slice is locked, at read committed.
  *
  * These functions run as the subscription's owner.  The statements that they build run with the subscription's search
- * path, so they qualify all names.
+ * path, so they qualify all names.  A function without a SET clause relies on that of its caller.
  */
 
 -- Return a type without its domains, whose constraints must not fail an entry that was valid when it was recorded.
@@ -141,7 +141,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_logged_keys(plan ruststream.internal_plan)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN format('SELECT %s, e.cause FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id IS NULL',
@@ -152,7 +151,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_queried_keys(plan ruststream.internal_plan, changed text, query text, cause xid8)
 RETURNS text
 LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN format(E'SELECT %s, %L::pg_catalog.xid8 FROM (%s SELECT * FROM (%s\n) AS q) AS q (%s)',
@@ -164,7 +162,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_keys_of(plan ruststream.internal_plan, entries ruststream.change[])
 RETURNS text
 LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	keys text := ruststream.internal_logged_keys(plan);
@@ -222,7 +219,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_put_portion(subscription_id integer, portion record, model ruststream.change)
 RETURNS void
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF portion.total > 10000 THEN
@@ -238,7 +234,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_merge(run ruststream.internal_run)
 RETURNS ruststream.change
 LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	merged ruststream.change := run.entries[1];
@@ -259,7 +254,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_map(plan ruststream.internal_plan, run ruststream.internal_run)
 RETURNS ruststream.change
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	size CONSTANT integer := (run.slice).size;
@@ -316,7 +310,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_put_apart(subscription_id integer, entries ruststream.change[], lane text)
 RETURNS void
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream.internal_log_put(subscription_id, ARRAY(
@@ -328,7 +321,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_is_readable(plan ruststream.internal_plan, entry ruststream.change)
 RETURNS boolean
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	EXECUTE format('SELECT count(c) FROM (%s) AS c',
@@ -349,7 +341,6 @@ CREATE OR REPLACE FUNCTION ruststream.internal_retry(plan ruststream.internal_pl
 	error ruststream.failure_history)
 RETURNS boolean
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	entry ruststream.change := entries[1];
@@ -385,7 +376,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_drop_own_changes(plan ruststream.internal_plan, slice ruststream.slice, keys ruststream.change, since timestamptz)
 RETURNS void
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	entries ruststream.change[];
@@ -413,7 +403,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_resize(plan ruststream.internal_plan, slice ruststream.slice, keys integer, duration interval)
 RETURNS ruststream.slice
 LANGUAGE plpgsql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	fitting float8;
@@ -432,7 +421,6 @@ END $$;
 CREATE OR REPLACE FUNCTION ruststream.internal_apply_settings(names text[], settings jsonb)
 RETURNS jsonb
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	former jsonb := '{}';

@@ -6,7 +6,6 @@
 CREATE OR REPLACE FUNCTION ruststream.internal_change_problem(subscription_id integer)
 RETURNS text
 LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	hint text;
@@ -97,7 +96,6 @@ CREATE OR REPLACE FUNCTION ruststream.internal_find_key(function oid, entries ru
 	OUT entry ruststream.change, OUT ahead bigint, OUT key_query text)
 RETURNS record
 LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	types oid[] := ruststream.internal_key_types(function);
