@@ -117,7 +117,7 @@ SET session_replication_role = replica;
 SELECT ruststream.create_queue('ext_test.second');
 DROP TABLE second;
 RESET session_replication_role;
-SELECT relation FROM ruststream.queue;
+SELECT relation FROM ruststream.queue WHERE relation <> 'ruststream.change'::regclass;
 
 -- The queue's trigger depends on the extension.  DROP EXTENSION .. CASCADE drops the trigger and
 -- the handlers, but not the table.

@@ -500,9 +500,6 @@ extern void rs_failure_prune(void);
 
 /* -------------------------------------------------------------------- run.c */
 
-/* Compare the sources with the catalog, and make the plan.  Raise an error if it cannot run. */
-extern void rs_run_prepare(RsEngine *engine, const RsSubscription *subscription);
-
 /* Do one run in the claim's transaction, and commit.  After an error, call rs_recover_run. */
 extern RsProgress rs_run(RsClaim *claim);
 extern RsDelivered rs_recover_run(RsClaim *claim);

@@ -14,6 +14,7 @@
 #include "catalog/pg_inherits.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
+#include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
@@ -119,6 +120,33 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 							 &subscription->destination);
 }
 
+/*
+ * Take a subscription that has runs.  If it can run here, first compare its sources with the
+ * catalog, and make its plan.  That raises an error if it is broken.
+ */
+static void
+take_with_plan(RsEngine *engine, RsSubscription *subscription)
+{
+	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
+
+	/* After an error, the abort frees the subscription. */
+	MemoryContextSetParent(subscription->context, CurTransactionContext);
+	if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
+	{
+		Datum plan;
+		MemoryContext save;
+
+		(void) rs_call_own("internal_log_follow", 1, &id);
+		plan = rs_call_own("internal_make_plan", 1, &id).value;
+		save = MemoryContextSwitchTo(subscription->context);
+		engine->run.plan = datumCopy(plan, false, -1);
+		MemoryContextSwitchTo(save);
+	}
+	MemoryContextSetParent(subscription->context, engine->context);
+	engine->subscription = subscription;
+	engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
+}
+
 /* Load the subscription in a separate transaction.  Return false if one of its tables is locked. */
 static bool
 load_subscription(RsEngine *engine)
@@ -139,15 +167,7 @@ load_subscription(RsEngine *engine)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
 	if (subscription != NULL && subscription->has_runs)
-	{
-		/* If the plan cannot be made, the abort frees the subscription. */
-		MemoryContextSetParent(subscription->context, CurTransactionContext);
-		if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
-			rs_run_prepare(engine, subscription);
-		MemoryContextSetParent(subscription->context, engine->context);
-		engine->subscription = subscription;
-		engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
-	}
+		take_with_plan(engine, subscription);
 	else if (subscription != NULL)
 	{
 		rs_engine_take_subscription(engine, subscription);

@@ -19,9 +19,7 @@
 #include "executor/executor.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
-#include "utils/datum.h"
 #include "utils/guc.h"
-#include "utils/memutils.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_call_function);
 
@@ -51,20 +49,6 @@ field(NullableDatum value, AttrNumber number)
 	Datum result = GetAttributeByNum(DatumGetHeapTupleHeader(value.value), number, &isnull);
 
 	return isnull ? (Datum) 0 : result;
-}
-
-void
-rs_run_prepare(RsEngine *engine, const RsSubscription *subscription)
-{
-	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
-	Datum plan;
-	MemoryContext save;
-
-	(void) rs_call_own("internal_log_follow", 1, &id);
-	plan = rs_call_own("internal_make_plan", 1, &id).value;
-	save = MemoryContextSwitchTo(subscription->context);
-	engine->run.plan = datumCopy(plan, false, -1);
-	MemoryContextSwitchTo(save);
 }
 
 /* ------------------------------------------------------------------- the call */
