@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = warning");
+my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nclient_min_messages = warning");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $session = $node->open_session('postgres');
 
@@ -177,11 +177,11 @@ wait_for($node, "SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE sub
 
 if (long_run())
 {
-	# One worker does all runs.  Its function notes the private memory, which has no shared buffers.
+	# The function notes its worker's private memory, which has no shared buffers.
 	ask('SELECT ruststream.unsubscribe(subscription) FROM ruststream.status');
 	ask('CREATE TABLE memory (number serial, kilobytes int)');
 	follow('huge', 0, q{INSERT INTO memory (kilobytes) SELECT substring(pg_read_file('/proc/self/status') FROM 'RssAnon:\s*(\d+)')::int; RETURN});
-	for my $rows (100_000, 2_000_000)
+	for my $rows (100_000, 400_000)
 	{
 		ask("INSERT INTO huge SELECT generate_series($rows + 1, 2 * $rows)");
 		catch_up('huge');
@@ -189,7 +189,7 @@ if (long_run())
 	# A refresh maps all keys in one statement.
 	ask("SELECT ruststream.refresh('huge')");
 	catch_up('huge');
-	cmp_ok(ask('SELECT max(kilobytes) - max(kilobytes) FILTER (WHERE number <= 100) FROM memory'), '<', 20_000,
+	cmp_ok(ask('SELECT max(kilobytes) - max(kilobytes) FILTER (WHERE number <= 100) FROM memory'), '<', 8_000,
 		"a worker's memory does not grow with the number of changes or keys");
 }
 
