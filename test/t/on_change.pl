@@ -142,6 +142,18 @@ ask('INSERT INTO head VALUES (1)');
 ok(waits_at_gate('NULL'), 'wait_for waits for a run in progress');
 is(ask(keys_done('third')), 1, 'without a name, it also waits for the changes that runs cause');
 
+# The run for a later change does the awaited work, so "ahead" causes a change of "behind" with a newer cause.
+follow('behind', 0, 'PERFORM pg_sleep(0.2)');
+follow('ahead', 1, 'INSERT INTO behind SELECT unnest(ids) ON CONFLICT DO NOTHING', 'workers => 0', 'backfill => false');
+ask("SELECT ruststream.refresh('ahead')");
+my $waiter = $node->open_session('postgres');
+$waiter->do("CALL ruststream.wait_for(NULL, $patience)", { pg_async => PG_ASYNC });
+wait_until($node, "SELECT wait_event_type = 'Extension' FROM pg_stat_activity WHERE pid = $waiter->{pg_pid}");
+ask('UPDATE ahead SET value = 1');
+ask("CALL ruststream.drain('ahead')");
+$waiter->pg_result;
+is(ask(keys_done('behind')), 1, 'also if the run for a later change causes them');
+
 my $late = $node->open_session('postgres');
 $late->do('BEGIN; INSERT INTO woken VALUES (4)');
 ask('INSERT INTO woken VALUES (5)');

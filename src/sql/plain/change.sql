@@ -198,16 +198,19 @@ BEGIN
 	PERFORM ruststream.internal_check_awaited(ids);
 	-- Read the horizon after the check, which may have asked for a refresh.
 	CALL ruststream.internal_end_transaction(false, 'read committed');
-	horizon := pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot());
-	LOOP
-		awaited := ruststream.internal_first_awaited(ids, horizon);
-		EXIT WHEN awaited IS NULL;
-		IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) LEAST(deadline, explain_at) THEN
-			PERFORM ruststream.internal_explain_wait(awaited, CASE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) deadline THEN timeout END);
-			explain_at := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '250 ms';
-		END IF;
-		-- pg_sleep holds a snapshot, so sleep only briefly.
-		CALL ruststream.internal_end_transaction(false, 'read committed');
-		PERFORM pg_catalog.pg_sleep(0.01);
+	-- internal_first_awaited says why there are several horizons.
+	FOR link IN 1 .. pg_catalog.cardinality(ids) LOOP
+		horizon := pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot());
+		LOOP
+			awaited := ruststream.internal_first_awaited(ids, horizon);
+			EXIT WHEN awaited IS NULL;
+			IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) LEAST(deadline, explain_at) THEN
+				PERFORM ruststream.internal_explain_wait(awaited, CASE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) deadline THEN timeout END);
+				explain_at := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '250 ms';
+			END IF;
+			-- pg_sleep holds a snapshot, so sleep only briefly.
+			CALL ruststream.internal_end_transaction(false, 'read committed');
+			PERFORM pg_catalog.pg_sleep(0.01);
+		END LOOP;
 	END LOOP;
 END $$;

@@ -179,14 +179,19 @@ BEGIN
 	FOR s IN SELECT * FROM ruststream.subscription AS o WHERE o.id = ANY (ids) ORDER BY o.id LOOP
 		PERFORM ruststream.internal_refuse_wait(s.name, 'copied', NULL) WHERE NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
 		PERFORM ruststream.internal_refuse_wait(s.name, 'paused', NULL) WHERE s.paused;
-		BEGIN
-			PERFORM ruststream.internal_log_follow(s.id) WHERE NOT current_setting('transaction_read_only')::boolean;
-			PERFORM ruststream.internal_log_check(s.id);
-			problem := ruststream.internal_log_lost(s.id) || '; delete what is stale, then call ruststream.refresh';
-		EXCEPTION
-			WHEN OTHERS THEN
-				problem := SQLERRM;
-		END;
+		LOOP
+			BEGIN
+				PERFORM ruststream.internal_log_follow(s.id) WHERE NOT current_setting('transaction_read_only')::boolean;
+				PERFORM ruststream.internal_log_check(s.id);
+				problem := ruststream.internal_log_lost(s.id) || '; delete what is stale, then call ruststream.refresh';
+			EXCEPTION
+				WHEN deadlock_detected THEN
+					CONTINUE; -- with DDL, or with another session's look
+				WHEN OTHERS THEN
+					problem := SQLERRM;
+			END;
+			EXIT;
+		END LOOP;
 		PERFORM ruststream.internal_refuse_wait(s.name, 'broken', problem) WHERE problem IS NOT NULL;
 	END LOOP;
 END $$;
@@ -196,6 +201,10 @@ END $$;
  *
  * All transactions that had committed when wait_for began are older than its horizon.  What a run makes from an entry keeps
  * the cause.  One snapshot covers all subscriptions, because a run may move a cause from one to another.
+ *
+ * But the run for a later change of a key may do the work of an awaited one, and pass on its own, newer cause.  So when
+ * nothing is left, wait_for takes a new horizon, once for each further link that a chain of these subscriptions can have.
+ *
  * This must run as the owner of our tables.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_first_awaited(ids integer[], horizon xid8)
