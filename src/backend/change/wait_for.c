@@ -26,7 +26,7 @@
 PG_FUNCTION_INFO_V1(rs_sql_wait_for);
 
 /* While it waits, look this often whether the subscription has become broken or paused. */
-#define EXPLAIN_USEC 250000
+#define EXPLAIN_USEC USECS_PER_SEC
 
 /* End the transaction.  The next one sees each new commit. */
 static void

@@ -179,10 +179,12 @@ BEGIN
 END $$;
 
 /*
- * Execute such a query, and return its distinct keys in portions of at most 1,000, the oldest causes first.  The first
- * portion of each slice has the slice's size.  "total" counts all keys, and is_local is true if they are all in this slice.
+ * Execute such a query, and return its distinct keys in portions of at most 1,000.  The first portion of each slice has the
+ * slice's size.  "total" counts all keys, and is_local is true if they are all in this slice.  Keys that may have waited
+ * before come first, or busy keys could starve them.
  *
- * The settings make the texts of the keys unambiguous.  row_security turns hidden rows into an error.
+ * The settings make the texts of the keys unambiguous.  row_security turns hidden rows into an error.  Without a hash, one
+ * sort both removes duplicates and numbers the keys, which is three times as fast for a million.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_portions(plan ruststream.internal_plan, query text, entries ruststream.change[], own ruststream.slice)
 RETURNS TABLE (slice integer, is_first boolean, cause xid8, rows integer, total bigint, is_local boolean, vals text[])
@@ -192,20 +194,22 @@ SET DateStyle = ISO
 SET IntervalStyle = postgres
 SET extra_float_digits = 1
 SET row_security = off
+SET enable_hashagg = off
 SET jit = off
 AS $$
 DECLARE
 	key text := ruststream.internal_list('c%s', cardinality(plan.key_types));
 	statement text := format($statement$
-		SELECT slice, portion OPERATOR(pg_catalog.=) 0, pg_catalog.min(cause), pg_catalog.count(*)::integer, total, is_local, pg_catalog.array_agg(ARRAY[%2$s])
+		SELECT slice, portion OPERATOR(pg_catalog.=) 0, pg_catalog.min(cause), pg_catalog.count(*)::integer, pg_catalog.sum(pg_catalog.count(*)) OVER ()::bigint,
+			pg_catalog.bool_and(slice OPERATOR(pg_catalog.=) $2) OVER (), pg_catalog.array_agg(ARRAY[%2$s])
 		FROM (
-			SELECT *, pg_catalog.count(*) OVER () AS total, pg_catalog.bool_and(slice OPERATOR(pg_catalog.=) $2) OVER () AS is_local,
-				pg_catalog.int84div(pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY cause, %1$s) OPERATOR(pg_catalog.+) $3, 1000) AS portion
-			FROM (SELECT %1$s, pg_catalog.min(cause) AS cause, %3$s AS slice FROM (%4$s) AS k (%1$s, cause)
-				WHERE ROW(%1$s) IS NOT NULL GROUP BY %1$s) AS k) AS k
-		GROUP BY portion, slice, total, is_local $statement$,
+			SELECT slice, %1$s, pg_catalog.min(cause) AS cause, pg_catalog.int84div(
+				pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY %5$s %1$s ROWS UNBOUNDED PRECEDING) OPERATOR(pg_catalog.+) $3, 1000) AS portion
+			FROM (SELECT *, %3$s AS slice FROM (%4$s) AS k (%1$s, cause) WHERE ROW(%1$s) IS NOT NULL) AS k GROUP BY slice, %1$s) AS k
+		GROUP BY portion, slice $statement$,
 		key, ruststream.internal_list('c%s::pg_catalog.text', cardinality(plan.key_types)),
-		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query);
+		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query,
+		(SELECT 'pg_catalog.min(cause),' FROM unnest(entries) AS e WHERE e.source_id IS NULL AND e.lane <> 'live' LIMIT 1));
 	skipped integer := 999 - own.size;
 BEGIN
 	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
