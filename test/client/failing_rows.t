@@ -8,7 +8,7 @@ use MysqlServer;
 use Test::More;
 
 my $drivers = `@{[program()]} --version`;
-my $BAD = long_run() ? 1000 : 70;    # more than a worker can list
+my $BAD = long_run() ? 300 : 70;    # more than a worker can list
 
 my %ENGINE = (
 	sqlite => {

@@ -34,7 +34,7 @@ setup { SET client_min_messages = error; }
 step drain { CALL ruststream.drain('yearly'); }
 
 session other
-setup { DO $$ BEGIN PERFORM pg_advisory_lock(1); END $$; }
+setup { SET client_min_messages = error; DO $$ BEGIN PERFORM pg_advisory_lock(1); END $$; }
 step retry_after { UPDATE rs_rescheduled.answer SET word = 'retry_after'; }
 step fail { UPDATE rs_rescheduled.answer SET word = 'fail'; }
 step delete { DO $$ BEGIN PERFORM ruststream.unschedule('yearly'); END $$; }
