@@ -23,18 +23,6 @@ BEGIN
 	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
--- Return the types of the columns of the key that a function takes.
-CREATE OR REPLACE FUNCTION ruststream.internal_key_types(function oid)
-RETURNS oid[]
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN ARRAY(SELECT ruststream.internal_base_type(CASE b.typcategory WHEN 'A' THEN b.typelem ELSE b.oid END)
-		FROM pg_proc AS p, unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(a.type)
-		WHERE p.oid = function ORDER BY a.n);
-END $$;
-
 -- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
 CREATE OR REPLACE FUNCTION ruststream.internal_list(pattern text, count integer, elements text[] DEFAULT NULL)
 RETURNS text
@@ -98,7 +86,7 @@ BEGIN
 	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
 		array_agg(format_type(a.key_type, -1) ORDER BY a.n)
 		INTO plan.takes_arrays, declared, plan.key_types
-		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types(function)) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
+		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types_of(function)::oid[]) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
 	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
 	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
 		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
@@ -153,9 +141,9 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN format(E'SELECT %s, %L::pg_catalog.xid8 FROM (%s SELECT * FROM (%s\n) AS q) AS q (%s)',
+	RETURN format('SELECT %s, %L::pg_catalog.xid8 FROM %s (%s)',
 		ruststream.internal_list('q.c%s::%s', cardinality(plan.key_types), plan.key_types), cause,
-		'WITH changed AS NOT MATERIALIZED (' || changed || ')', query, ruststream.internal_list('c%s', cardinality(plan.key_types)));
+		ruststream.internal_wrap_query(changed, query), ruststream.internal_list('c%s', cardinality(plan.key_types)));
 END $$;
 
 -- Return such a query for all keys to which these entries lead.  Skip the entries of a source that was removed.

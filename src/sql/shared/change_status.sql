@@ -98,7 +98,7 @@ RETURNS record
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	types oid[] := ruststream.internal_key_types(function);
+	types oid[] := coalesce(ruststream.internal_key_types_of(function)::oid[], '{}');
 	vals text[] := ARRAY[key];
 	compared text[];
 	literals text;
