@@ -90,4 +90,27 @@
 	index_beginscan(relation, index, snapshot, NULL, keys, 0)
 #endif
 
+/*
+ * PostgreSQL 18 hides grouping expressions behind a range table entry, and has virtual generated
+ * columns and NOT NULL constraints that are not validated.
+ */
+#if PG_VERSION_NUM < 180000
+#define rs_flatten_group_exprs(query, node) (node)
+#define rs_virtual_column(relation, number) NULL
+#define rs_column_is_not_null(relation, number)                                                    \
+	(TupleDescAttr((relation)->rd_att, (number) -1)->attnotnull)
+#else
+#include "optimizer/optimizer.h"
+#include "rewrite/rewriteHandler.h"
+
+#define rs_flatten_group_exprs(query, node)                                                        \
+	((query)->hasGroupRTE ? flatten_group_exprs(NULL, query, node) : (node))
+#define rs_virtual_column(relation, number)                                                        \
+	(TupleDescAttr((relation)->rd_att, (number) -1)->attgenerated == ATTRIBUTE_GENERATED_VIRTUAL   \
+		 ? build_generation_expression(relation, number)                                           \
+		 : NULL)
+#define rs_column_is_not_null(relation, number)                                                    \
+	(TupleDescCompactAttr((relation)->rd_att, (number) -1)->attnullability == ATTNULLABLE_VALID)
+#endif
+
 #endif /* RUSTSTREAM_COMPAT_H */

@@ -1,0 +1,83 @@
+/*-------------------------------------------------------------------------
+ *
+ * term.c
+ *	  Small functions on terms.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "access/nbtree.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+#include "utils/typcache.h"
+
+#include "backend/trace/trace.h"
+
+/* Return the ids of the relations that a term reads. */
+Bitmapset *
+rs_term_relations(Node *term)
+{
+	Bitmapset *relations = NULL;
+	ListCell *cell;
+
+	foreach (cell, pull_var_clause(term, 0))
+		relations = bms_add_member(relations, lfirst_node(Var, cell)->varno);
+	return relations;
+}
+
+/* Return a term without the casts at its top that do not change the value. */
+Node *
+rs_term_bare(Node *term)
+{
+	if (IsA(term, RelabelType))
+		return rs_term_bare((Node *) ((RelabelType *) term)->arg);
+	if (IsA(term, CoerceToDomain))
+		return rs_term_bare((Node *) ((CoerceToDomain *) term)->arg);
+	return term;
+}
+
+/* Return a term with a COLLATE clause, unless it already has that collation. */
+Node *
+rs_term_collate(Node *term, Oid collation)
+{
+	CollateExpr *clause;
+
+	if (!OidIsValid(collation) || exprCollation(term) == collation)
+		return term;
+	clause = makeNode(CollateExpr);
+	clause->arg = (Expr *) term;
+	clause->collOid = collation;
+	return (Node *) clause;
+}
+
+/* Return true if strings are equal in this collation only if their bytes are. */
+bool
+rs_collation_is_exact(Oid collation)
+{
+	return !OidIsValid(collation) || get_collation_isdeterministic(collation);
+}
+
+/*
+ * Return true if no expression can tell two equal values of a term apart.  That is false for 1.0
+ * and 1.00, and for a type without equality.
+ *
+ * An operator class declares this for the deduplication of indexes.  The declaration is wrong for
+ * character without a length, and in clusters from before November 2023 for interval.
+ */
+bool
+rs_equal_is_identical(Node *term)
+{
+	int32 typmod = exprTypmod(term);
+	Oid type = getBaseTypeAndTypmod(exprType(term), &typmod);
+	TypeCacheEntry *cache = lookup_type_cache(type, TYPECACHE_BTREE_OPFAMILY);
+	Oid declared = get_opfamily_proc(cache->btree_opf, cache->btree_opintype, cache->btree_opintype,
+									 BTEQUALIMAGE_PROC);
+
+	if (type == INTERVALOID || (type == BPCHAROID && typmod < 0))
+		return false;
+	return declared == F_BTEQUALIMAGE ||
+		   (declared == F_BTVARSTREQUALIMAGE && rs_collation_is_exact(exprCollation(term)));
+}

@@ -1,0 +1,129 @@
+/*-------------------------------------------------------------------------
+ *
+ * trace.h
+ *	  Trace a changed row of a table to the keys of a view that it can affect.
+ *
+ * The result for one occurrence of a table in the view is a "mapping": a query from changed rows
+ * to a superset of the affected keys, or of a part of their columns.  It is made in four steps:
+ *
+ *	tree.c		expands the view into a tree of parts
+ *	facts.c		finds the rows that must exist, and the conditions that must hold between them, if
+ *				a row of the occurrence matters to a key.  Its head says why they hold
+ *	route.c		chooses the tables that lead from that row to the key, and their order
+ *	mapping.c	writes the query
+ *
+ * trace.c has the SQL function, and term.c small helpers.  Each step may drop a fact, because a
+ * mapping with fewer conditions returns more keys.  Nothing here evaluates an expression.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_TRACE_H
+#define RUSTSTREAM_TRACE_H
+
+#include "catalog/pg_class.h"
+#include "nodes/parsenodes.h"
+
+/*
+ * A part of a view.  Each reference to a view or CTE has its own parts.  The node is one of:
+ *
+ *	Query				a "level": the view, a subquery, a sublink, a CTE or a branch of a UNION
+ *	FromExpr, JoinExpr	its children are the joined parts, and then the sublinks of its condition
+ *	SetOperationStmt	its children are the two branches
+ *	RangeTblEntry		an occurrence of a table, or a function, VALUES and the like
+ */
+typedef struct RsPart
+{
+	int id; /* the position in RsTree.parts, from 1 */
+	Node *node;
+	struct RsPart *parent;
+	List *children;
+	bool optional;        /* the parent can have a row without a row of this part */
+	const char *opaque;   /* if set, why nothing in this part can be traced */
+	struct RsPart *level; /* the level that contains the node; for a Query, the part itself */
+
+	/* Only for a level: */
+	struct RsPart *outer;    /* the level that varlevelsup = 1 refers to */
+	struct RsPart **entries; /* its parts, by their index in the range table */
+	SubLink *sublink;        /* the sublink whose query it is, or NULL */
+} RsPart;
+
+typedef struct RsTree
+{
+	List *parts;    /* the first is the view */
+	List *expanded; /* the CTEs that have parts */
+	List *views;    /* the OIDs of the views that have parts */
+} RsTree;
+
+/*
+ * A "term" is an expression of the view, rewritten to columns of "relations".  The varno of such a
+ * column is the id of a table's part, or an id after the last part for the result of a call of a
+ * set-returning function.
+ */
+typedef struct RsFacts
+{
+	const RsTree *tree;
+	const RsPart *source; /* the occurrence */
+	List *conditions;     /* terms that are true */
+	List *calls;          /* the terms of those calls, in the order of their ids */
+	List *key;            /* for each column of the key a term that is equal to it, or NULL */
+	List *reasons;        /* for each column of the key, why a mapping might not find it */
+} RsFacts;
+
+/* The alternatives that one set of facts assumes, such as a branch of each UNION. */
+typedef struct RsChoices
+{
+	List *made;
+} RsChoices;
+
+typedef struct RsStep
+{
+	int relation;
+	List *conditions; /* terms that join it to the relations of the earlier steps */
+	List *lookup;     /* its terms that an index should have */
+} RsStep;
+
+typedef struct RsRoute
+{
+	List *steps; /* the first is the source */
+	List *key;   /* for each column of the key a term of those relations, or NULL */
+	int found;   /* the number of those terms */
+} RsRoute;
+
+/* The result columns of ruststream.internal_trace. */
+typedef struct RsMapping
+{
+	Oid source;
+	List *key_columns;
+	char *query;
+	const char *reason;
+	List *read_tables;
+	List *read_columns;
+	List *joined;
+	List *index_tables;
+	List *index_columns;
+} RsMapping;
+
+/* tree.c */
+extern RsTree *rs_trace_tree(Oid view);
+extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
+
+/* term.c */
+extern Bitmapset *rs_term_relations(Node *term);
+extern Node *rs_term_bare(Node *term);
+extern Node *rs_term_collate(Node *term, Oid collation);
+extern bool rs_equal_is_identical(Node *term);
+extern bool rs_collation_is_exact(Oid collation);
+
+/* facts.c.  A key is a list of Vars for columns of the view. */
+extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, List *key,
+							   RsChoices *choices);
+extern bool rs_next_choices(RsChoices *choices);
+extern Node *rs_trace_call(const RsFacts *facts, int id);
+
+/* route.c */
+extern RsRoute *rs_trace_route(const RsFacts *facts, List *key);
+
+/* mapping.c */
+extern RsMapping *rs_trace_mapping(const RsFacts *facts, const RsRoute *route, Oid view, List *key);
+
+#endif /* RUSTSTREAM_TRACE_H */
