@@ -43,7 +43,7 @@ SELECT ruststream.refresh('hostile', 'SELECT 1'), ruststream.refresh('see');
 
 -- Any role may call wait_for, so its errors show no key.
 SET ROLE regress_rs_hostile;
-SELECT ruststream.internal_log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}')::ruststream.change])
+SELECT ruststream.internal_log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}', false)::ruststream.change])
 FROM ruststream.internal_follower('hostile');
 SELECT r.is_resliced FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r;
 SELECT k.done FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r, ruststream.internal_run_keys(ruststream.internal_make_plan(id), r) AS k;

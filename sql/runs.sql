@@ -174,7 +174,7 @@ ROLLBACK;
 -- After min_interval, all changes that have waited are handled, even if they need several runs.
 BEGIN;
 SELECT ruststream.alter_subscription('pass', min_interval => '1 h'), step(:'plan');
-SELECT ruststream.internal_log_put(:id, array_fill(ROW(:id, 'live', -1, now() - '1 min'::interval, NULL, '1', 0, NULL, NULL, NULL, 1000, '{{1}}')::ruststream.change, '{2}'));
+SELECT ruststream.internal_log_put(:id, array_fill(ROW(:id, 'live', -1, now() - '1 min'::interval, NULL, '1', 0, NULL, NULL, NULL, 1000, '{{1}}', false)::ruststream.change, '{2}'));
 UPDATE ruststream.slice SET live_at = now() - '1 h'::interval WHERE subscription_id = :id;
 SELECT step(:'plan'), step(:'plan');
 INSERT INTO busy VALUES (1);
@@ -182,14 +182,14 @@ SELECT ruststream.internal_flush_changes(), step(:'plan') IS NULL AS waits;
 ROLLBACK;
 -- With fewer slices, a failed key still has a time.
 BEGIN;
-SELECT ruststream.internal_log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}'),
+SELECT ruststream.internal_log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}', false),
 	jsonb_populate_record(NULL::ruststream.failure_history, '{"sqlstate": "P0001", "message": "bad"}'));
 SELECT is_resliced FROM ruststream.internal_log_take(:id);
 SELECT next_due > now() AS has_time FROM ruststream.internal_log_take(:id);
 ROLLBACK;
 -- A running wait_for must also wait for a refresh that replaces a change, and notice a loss.
 BEGIN;
-SELECT ruststream.internal_log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}')::ruststream.change]), ruststream.refresh('pass');
+SELECT ruststream.internal_log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}', false)::ruststream.change]), ruststream.refresh('pass');
 SELECT ruststream.internal_first_awaited(ARRAY[:id], '2');
 ROLLBACK;
 BEGIN;

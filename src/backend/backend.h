@@ -116,7 +116,7 @@ typedef struct RsSubscription
 	int64 max_commit_wait;     /* microseconds */
 	char *search_path;         /* for the handler; NULL: the session's */
 	bool has_runs;             /* it was made by on_change, and has runs instead of deliveries */
-	List *sources;             /* the OIDs of the tables that it follows */
+	List *relations;           /* the OIDs of its sources, and of its target and view */
 	int set_aside_count;       /* the number of rows that are never claimed (give_up.c) */
 	Datum *set_aside;          /* their ids */
 	Datum set_aside_array;     /* the same as an array; not set if there are none */

@@ -339,6 +339,13 @@ rs_source_rows_of_table(Oid relid)
 }
 
 RsRow *
+rs_derived_row(int32 subscription_id)
+{
+	return only_row(find_for_writer("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4EQ,
+									Int32GetDatum(subscription_id)));
+}
+
+RsRow *
 rs_subscription_row_by_id(int32 id)
 {
 	return only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_ID, F_INT4EQ,

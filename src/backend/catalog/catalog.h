@@ -97,6 +97,14 @@ enum
 	RS_SOURCE_WATCHED_NUMBERS
 };
 
+/* The first columns of ruststream.derived. */
+enum
+{
+	RS_DERIVED_SUBSCRIPTION_ID = 1,
+	RS_DERIVED_TARGET,
+	RS_DERIVED_VIEW
+};
+
 #define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
 
 /* A row of one of these tables.  values[attnum - 1] belongs to column attnum. */
@@ -200,6 +208,9 @@ extern List *rs_source_rows(int32 subscription_id);
 
 /* Return the rows of ruststream.source for a table, in the same way. */
 extern List *rs_source_rows_of_table(Oid relid);
+
+/* Return the row of ruststream.derived for a subscription in the same way, or NULL. */
+extern RsRow *rs_derived_row(int32 subscription_id);
 
 /*
  * Return true if this subscription was made in another database or on another server, or was

@@ -375,10 +375,24 @@ check_run_settings(const RsRow *row)
 						"max_retry_delay and poll_interval."));
 }
 
-/* Bind a subscription of on_change.  Watch its sources and their partitions, without a lock. */
+/* Add a relation that runs use.  Watch it and its partitions, without a lock. */
+static void
+bind_relation(RsSubscription *subscription, const RsRow *row, AttrNumber column)
+{
+	Oid relid = DatumGetObjectId(rs_row_get(row, column));
+	ListCell *part;
+
+	foreach (part, find_all_inheritors(relid, NoLock, NULL))
+		rs_watch_relation(lfirst_oid(part));
+	rs_check_superuser(subscription->owner, relid);
+	subscription->relations = lappend_oid(subscription->relations, relid);
+}
+
+/* Bind a subscription of on_change or derive. */
 static void
 bind_sources(const RsRow *row, RsSubscription *subscription)
 {
+	const RsRow *derived = rs_derived_row(subscription->id);
 	ListCell *cell;
 
 	check_run_settings(row);
@@ -390,15 +404,11 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 							RS_MAX_INTERVAL);
 	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
 	foreach (cell, rs_source_rows(subscription->id))
-	{
-		Oid source = DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION));
-		ListCell *part;
-
-		foreach (part, find_all_inheritors(source, NoLock, NULL))
-			rs_watch_relation(lfirst_oid(part));
-		rs_check_superuser(subscription->owner, source);
-		subscription->sources = lappend_oid(subscription->sources, source);
-	}
+		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
+	if (derived != NULL)
+		bind_relation(subscription, derived, RS_DERIVED_TARGET);
+	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_VIEW))
+		bind_relation(subscription, derived, RS_DERIVED_VIEW);
 }
 
 static void

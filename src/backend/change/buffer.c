@@ -56,12 +56,13 @@ enum
 	LOG_TOTAL,
 	LOG_ROWS,
 	LOG_VALS,
+	LOG_HAS_OLD,
 	LOG_NATTS
 };
 
-static const Oid log_types[LOG_NATTS] = {INT4OID,     TEXTOID, INT4OID, TIMESTAMPTZOID,
-										 XID8OID,     XID8OID, INT4OID, INT4OID,
-										 REGCLASSOID, INT8OID, INT4OID, TEXTARRAYOID};
+static const Oid log_types[LOG_NATTS] = {INT4OID, TEXTOID,      INT4OID, TIMESTAMPTZOID, XID8OID,
+										 XID8OID, INT4OID,      INT4OID, REGCLASSOID,    INT8OID,
+										 INT4OID, TEXTARRAYOID, BOOLOID};
 
 typedef struct RowBuffer
 {
@@ -69,6 +70,7 @@ typedef struct RowBuffer
 	int level;               /* the nesting level of its subtransaction */
 	int written_level;       /* the level of an inner subtransaction that has written it, or 0 */
 	bool is_bulk;
+	bool has_old;
 	int rows;
 	StringInfoData values;
 	int remembered[REMEMBERED_ROWS]; /* by hash, the offsets of rows in "values" */
@@ -162,6 +164,7 @@ insert_entry(Relation log, const Changed *changed, const RowBuffer *buffer)
 		[LOG_SOURCE_ID] = Int32GetDatum(origin->source),
 		[LOG_ROWS] = Int32GetDatum(buffer->rows),
 		[LOG_VALS] = make_array(buffer, origin->width),
+		[LOG_HAS_OLD] = BoolGetDatum(buffer->has_old),
 	};
 	bool nulls[LOG_NATTS] = {
 		[LOG_SOURCE_ID] = origin->holds_keys, [LOG_PART] = true, [LOG_TOTAL] = true};
@@ -281,13 +284,14 @@ find_buffer(Changed *changed)
 }
 
 void
-rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, bool is_bulk)
+rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 {
 	Changed *changed = find_changed(origin);
 	RowBuffer *buffer = find_buffer(changed);
 	int *offset =
 		&buffer->remembered[hash_bytes((unsigned char *) row->data, row->len) % REMEMBERED_ROWS];
 
+	buffer->has_old |= kind != RS_ROW_NEW;
 	/* Many changed rows often have one key.  An unused offset is 0, where a row begins as well. */
 	if (row->len <= buffer->values.len - *offset &&
 		memcmp(buffer->values.data + *offset, row->data, row->len) == 0)
@@ -302,7 +306,7 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, bool is_bulk)
 		flush(changed);
 		return;
 	}
-	buffer->is_bulk |= is_bulk;
+	buffer->is_bulk |= kind == RS_ROW_REMOVED;
 	if (is_committing)
 		flush(changed);
 }

@@ -63,8 +63,15 @@ extern RsRecorder *rs_recorder_make(const RsRow *subscription, const RsRow *sour
  */
 extern RsRecorder *rs_recorder_find(const char *subscription, Relation table, bool warns);
 
+typedef enum RsRowKind
+{
+	RS_ROW_NEW,    /* the table has these values now */
+	RS_ROW_OLD,    /* it was deleted, or has got other recorded values */
+	RS_ROW_REMOVED /* it vanishes with all rows of its table */
+} RsRowKind;
+
 /* Record a row.  This leaves garbage in the current context. */
-extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk);
+extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind);
 
 /* ---------------------------------------------------------------- buffer.c */
 
@@ -73,7 +80,7 @@ extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool 
 #define RS_VALUE_TEXT 't'
 
 /* Add a row to the log before the current subtransaction commits. */
-extern void rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, bool is_bulk);
+extern void rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind);
 
 /* Register the transaction callbacks.  Called by _PG_init. */
 extern void rs_buffer_init(void);

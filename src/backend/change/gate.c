@@ -79,7 +79,8 @@ rs_sql_gate(PG_FUNCTION_ARGS)
 	}
 	memcpy(call, fcinfo, SizeForFunctionCallInfo(fcinfo->nargs));
 	call->flinfo = gate->fn_extra;
-	call->resultinfo = NULL;
+	if (!gate->fn_retset)
+		call->resultinfo = NULL;
 
 	rs_become(rs_objects(false)->owner, &caller);
 	result = FunctionCallInvoke(call);

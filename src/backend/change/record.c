@@ -116,8 +116,8 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 
 		if (column != InvalidAttrNumber && has_changed(before, after, column))
 		{
-			rs_record_row(recorder, before, false);
-			rs_record_row(recorder, after, false);
+			rs_record_row(recorder, before, RS_ROW_OLD);
+			rs_record_row(recorder, after, RS_ROW_NEW);
 			return;
 		}
 	}
@@ -125,7 +125,7 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 	{
 		if (has_changed(before, after, lfirst_int(cell)))
 		{
-			rs_record_row(recorder, after, false);
+			rs_record_row(recorder, after, RS_ROW_NEW);
 			return;
 		}
 	}
@@ -169,6 +169,7 @@ rs_sql_record_change(PG_FUNCTION_ARGS)
 	if (recorder != NULL && TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
 		record_update(recorder, trigger->tg_trigslot, trigger->tg_newslot);
 	else if (recorder != NULL)
-		rs_record_row(recorder, trigger->tg_trigslot, false);
+		rs_record_row(recorder, trigger->tg_trigslot,
+					  TRIGGER_FIRED_BY_DELETE(trigger->tg_event) ? RS_ROW_OLD : RS_ROW_NEW);
 	PG_RETURN_POINTER(NULL);
 }

@@ -277,7 +277,7 @@ append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringIn
 }
 
 void
-rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk)
+rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 {
 	int nest_level = 0;
 	StringInfoData text;
@@ -297,5 +297,5 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, bool is_bulk)
 	if (nest_level > 0)
 		AtEOXact_GUC(true, nest_level);
 	if (is_complete || !recorder->origin.holds_keys)
-		rs_buffer_add(&recorder->origin, &text, is_bulk);
+		rs_buffer_add(&recorder->origin, &text, kind);
 }

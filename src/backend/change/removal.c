@@ -53,7 +53,7 @@ record_table(const RsRecorder *recorder, Relation table)
 		MemoryContext save = MemoryContextSwitchTo(context);
 
 		CHECK_FOR_INTERRUPTS();
-		rs_record_row(recorder, slot, true);
+		rs_record_row(recorder, slot, RS_ROW_REMOVED);
 		MemoryContextSwitchTo(save);
 		MemoryContextReset(context);
 	}

@@ -74,20 +74,29 @@ lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 	return true;
 }
 
-/*
- * Lock the queue as a delivery does, unless another session alters it.  For a run, first lock the
- * sources, which its function will most likely read.
- */
+/* Lock the relations that runs will most likely use, unless another session alters one. */
+static bool
+lock_relations(const RsEngine *engine, const RsSubscription *subscription)
+{
+	ListCell *cell;
+
+	foreach (cell, subscription->relations)
+	{
+		if (!lock_table(engine, lfirst_oid(cell), AccessShareLock))
+			return false;
+	}
+	return true;
+}
+
+/* Lock the queue as a delivery does, unless another session alters it. */
 static bool
 lock_queue(const RsEngine *engine)
 {
 	const RsSubscription *known = engine->subscription;
 	Oid queue = known != NULL ? known->queue.relid : engine->queue;
-	bool is_locked = true;
+	bool is_locked = (known == NULL || lock_relations(engine, known)) &&
+					 (!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
 
-	for (int i = 0; known != NULL && i < list_length(known->sources); i++)
-		is_locked &= lock_table(engine, list_nth_oid(known->sources, i), AccessShareLock);
-	is_locked = is_locked && (!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
 	if (is_locked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
 	{
 		List *partitions = find_all_inheritors(queue, NoLock, NULL);
@@ -136,7 +145,7 @@ take_with_plan(RsEngine *engine, RsSubscription *subscription)
 		Datum plan;
 		MemoryContext save;
 
-		(void) rs_call_own("internal_log_follow", 1, &id);
+		(void) rs_call_own("internal_follow", 1, &id);
 		plan = rs_call_own("internal_make_plan", 1, &id).value;
 		save = MemoryContextSwitchTo(subscription->context);
 		engine->run.plan = datumCopy(plan, false, -1);
@@ -166,6 +175,13 @@ load_subscription(RsEngine *engine)
 	engine->generation = rs_catalog_generation();
 	PushActiveSnapshot(GetTransactionSnapshot());
 	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
+	if (subscription != NULL && !lock_relations(engine, subscription))
+	{
+		MemoryContextDelete(subscription->context);
+		PopActiveSnapshot();
+		engine->session->commit();
+		return false;
+	}
 	if (subscription != NULL && subscription->has_runs)
 		take_with_plan(engine, subscription);
 	else if (subscription != NULL)

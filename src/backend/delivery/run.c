@@ -23,6 +23,8 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_call_function);
 
+#define SMALL_RUN_KEYS 100
+
 /* The first fields of ruststream.internal_run, and the results of internal_run_keys. */
 enum
 {
@@ -60,18 +62,37 @@ typedef struct Call
 	Datum keys;
 } Call;
 
+/* Return the number of keys.  An empty array stands for all keys of a derived table. */
+static int
+count_keys(const ArrayType *keys)
+{
+	return ARR_NDIM(keys) > 0 ? ARR_DIMS(keys)[0] : 0;
+}
+
+/*
+ * Execute a call.  Only small runs share a plan, and a large one discards it.  A table that runs
+ * fill would otherwise keep the plan for its size at the beginning.
+ */
 static void
 execute(void *arg)
 {
 	const Call *call = arg;
 	Oid type = TEXTARRAYOID;
 	Datum keys = call->keys;
-	SPIPlanPtr statement = call->engine != NULL ? call->engine->run.call : NULL;
+	int count = count_keys(DatumGetArrayTypeP(keys));
+	SPIPlanPtr *kept = call->engine != NULL ? &call->engine->run.call : NULL;
+	SPIPlanPtr statement = kept != NULL ? *kept : NULL;
+	bool is_small = count > 0 && count <= SMALL_RUN_KEYS;
 
+	if (statement != NULL && !is_small)
+	{
+		SPI_freeplan(statement);
+		statement = *kept = NULL;
+	}
 	if (statement == NULL)
 		statement = SPI_prepare_cursor(call->statement, 1, &type, CURSOR_OPT_GENERIC_PLAN);
-	if (call->engine != NULL && call->engine->run.call == NULL && SPI_keepplan(statement) == 0)
-		call->engine->run.call = statement;
+	if (is_small && kept != NULL && *kept == NULL && SPI_keepplan(statement) == 0)
+		*kept = statement;
 	if (SPI_execute_plan(statement, &keys, NULL, false, 0) < 0)
 		elog(ERROR, "could not execute \"%s\"", call->statement);
 }
@@ -123,7 +144,7 @@ call_for_engine(Call *call)
 {
 	const RsSubscription *subscription = call->engine->subscription;
 	ArrayType *keys = DatumGetArrayTypeP(call->keys);
-	int count = ARR_NDIM(keys) > 0 ? ARR_DIMS(keys)[0] : 0;
+	int count = Max(count_keys(keys), 1);
 	RsDelivery shown = {
 		.claimed_at = GetCurrentTimestamp(), .row.id_text = id_of(keys), .row.attempt = 1};
 	bool was_fatal;

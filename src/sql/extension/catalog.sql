@@ -18,6 +18,9 @@ CREATE TRIGGER changed AFTER INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststrea
 CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.source
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
 ALTER TABLE ruststream.source ENABLE ALWAYS TRIGGER changed;
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.derived
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+ALTER TABLE ruststream.derived ENABLE ALWAYS TRIGGER changed;
 -- This one fires before the statement, because only then does a cascading DELETE run as the table's owner.
 CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.schedule
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
@@ -26,7 +29,7 @@ ALTER TABLE ruststream.queue ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream.subscription ENABLE ALWAYS TRIGGER changed;
 
 /*
- * When a table is dropped, delete its queue and subscriptions, or its row as a source.
+ * When a table is dropped, delete its queue and subscriptions, or its row as a source or a derived table.
  *
  * This function runs at the end of every DROP in the database.  So it must not
  * fail, and does nothing unless such a table was dropped.  It is written in PL/pgSQL,
@@ -42,7 +45,7 @@ AS $$
 DECLARE
 	dropped oid[] := ARRAY(SELECT o.objid
 						   FROM pg_event_trigger_dropped_objects() AS o
-						   WHERE o.object_type = 'table'
+						   WHERE o.object_type IN ('table', 'view')
 							 AND o.classid = 'pg_class'::regclass
 							 AND NOT o.is_temporary);
 BEGIN
@@ -56,8 +59,9 @@ BEGIN
 		DELETE FROM ruststream.subscription AS s WHERE s.queue = ANY (dropped);
 		DELETE FROM ruststream.queue AS q WHERE q.relation = ANY (dropped);
 	END IF;
-	IF to_regclass('ruststream.source') IS NOT NULL THEN
-		PERFORM ruststream.internal_forget_sources() WHERE EXISTS (SELECT FROM ruststream.source AS s WHERE s.relation = ANY (dropped));
+	IF to_regclass('ruststream.derived') IS NOT NULL THEN
+		PERFORM ruststream.internal_forget_sources() WHERE EXISTS (SELECT FROM ruststream.source AS s WHERE s.relation = ANY (dropped))
+			OR EXISTS (SELECT FROM ruststream.derived AS d WHERE d.target = ANY (dropped) OR d.view = ANY (dropped));
 	END IF;
 END $$;
 
@@ -114,6 +118,10 @@ BEGIN
 		RETURN;
 	ELSIF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream.source) THEN
 		RETURN;
+	ELSIF TG_TAG IN ('CREATE VIEW', 'CREATE RULE') THEN
+		-- A view below that of a derived table may have been replaced.
+		is_doubtful := is_doubtful OR EXISTS (SELECT FROM ruststream.derived);
+		tables := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name IS DISTINCT FROM 'pg_temp');
 	ELSIF TG_EVENT = 'ddl_command_start' THEN
 		tables := ARRAY(SELECT s.relation FROM ruststream.source AS s, jsonb_each(s.shape -> 'tables') AS t
 			WHERE t.value ->> 'file' <> (SELECT c.relfilenode::text FROM pg_class AS c WHERE c.oid = t.key::oid));
@@ -151,12 +159,51 @@ END $$;
 CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER')
+	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream.internal_follow_sources();
 ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;
 ALTER EVENT TRIGGER ruststream_follow_sources ENABLE ALWAYS;
 ALTER EVENT TRIGGER ruststream_forget_partitions ENABLE ALWAYS;
+
+/*
+ * When the owner of a derived table changes its view, define it again in the same transaction.  The owner then sees the
+ * notices, and the next statement can use a new column.  For other roles, and after an error, a worker does it later.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_follow_views()
+RETURNS event_trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	views oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
+	hint text;
+	s record;
+BEGIN
+	IF views = '{}' OR current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+		RETURN;
+	END IF;
+	FOR s IN SELECT v.id, v.name FROM ruststream.internal_subscription AS v
+		WHERE v.queue = 'ruststream.change'::regclass AND v.is_own AND NOT v.copied ORDER BY v.id
+	LOOP
+		BEGIN
+			CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.internal_view_parts((ruststream.internal_log_derived(s.id)).view) AS p WHERE p.id = ANY (views));
+			PERFORM ruststream.internal_log_follow(s.id), ruststream.internal_define_derived(s.id);
+		EXCEPTION
+			WHEN OTHERS THEN
+				GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+				RAISE WARNING 'subscription "%" cannot follow its view: %', s.name, SQLERRM
+					USING ERRCODE = SQLSTATE, HINT = coalesce(nullif(hint, ''), 'Look at its state in ruststream.status.');
+		END;
+	END LOOP;
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL; -- the role may not use our schema, or our library is missing
+END $$;
+
+CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end WHEN TAG IN ('CREATE VIEW', 'ALTER VIEW')
+	EXECUTE FUNCTION ruststream.internal_follow_views();
 
 -- Tell the launcher that this database needs a supervisor, after this transaction has committed.
 CREATE OR REPLACE FUNCTION ruststream.internal_announce()

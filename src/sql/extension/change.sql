@@ -41,8 +41,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_call_function';
 /*
  * wait_for: return when all changes that were committed before the call have been handled.
  *
- *	subscription	a subscription of on_change; NULL: all those of whose owner the caller is a member, including the
- *					changes that their runs cause
+ *	subscription	a subscription of on_change or derive, including the derived tables that it reads; NULL: all those of whose
+ *					owner the caller is a member, including the changes that their runs cause
  *
  * Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 it does not follow tables, 55000 it is
  * paused or broken, or the timeout has passed.

@@ -8,15 +8,17 @@ DO $$
 DECLARE
 	f record;
 BEGIN
-	FOR f IN SELECT p.oid, p.proname, p.provolatile FROM pg_proc AS p
+	FOR f IN SELECT p.oid, p.proname, p.provolatile, p.prorows FROM pg_proc AS p
 		WHERE p.pronamespace = 'ruststream'::regnamespace AND p.proname ~ '^internal_log_' AND p.proname !~ '_unchecked$'
 	LOOP
 		EXECUTE regexp_replace(pg_get_functiondef(f.oid), f.proname, f.proname || '_unchecked');
-		EXECUTE format('CREATE OR REPLACE FUNCTION ruststream.%I(%s) RETURNS %s LANGUAGE c %s AS %L, %L', f.proname,
+		EXECUTE format('CREATE OR REPLACE FUNCTION ruststream.%I(%s) RETURNS %s LANGUAGE c %s %s AS %L, %L', f.proname,
 			pg_get_function_arguments(f.oid), pg_get_function_result(f.oid), CASE f.provolatile WHEN 's' THEN 'STABLE' END,
-			'MODULE_PATHNAME', 'rs_sql_gate');
+			'ROWS ' || nullif(f.prorows, 0), 'MODULE_PATHNAME', 'rs_sql_gate');
 	END LOOP;
 END $$;
 
--- Any role may learn the id of a subscription from its name.
+-- Any role may learn the ids and names of subscriptions.
 ALTER FUNCTION ruststream.internal_follower SECURITY DEFINER;
+ALTER FUNCTION ruststream.internal_name_for SECURITY DEFINER;
+ALTER FUNCTION ruststream.internal_upstream SECURITY DEFINER;

@@ -4,7 +4,7 @@
 
 GRANT USAGE ON SCHEMA ruststream TO PUBLIC;
 GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery,
-	ruststream.internal_queue, ruststream.internal_plan, ruststream.internal_run TO PUBLIC;
+	ruststream.internal_queue, ruststream.internal_plan, ruststream.internal_run, ruststream.internal_mapping TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_worker, ruststream.running_delivery,
@@ -12,10 +12,10 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.transaction_plan, ruststream.internal_subscription, ruststream.internal_definition TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscription_id, ruststream.schedule,
-	ruststream.source, ruststream.change TO pg_database_owner;
+	ruststream.source, ruststream.derived, ruststream.change TO pg_database_owner;
 
 REVOKE ALL ON FUNCTION ruststream.internal_changed(), ruststream.internal_forget_dropped(),
-	ruststream.internal_follow_handlers(), ruststream.internal_follow_sources(),
+	ruststream.internal_follow_handlers(), ruststream.internal_follow_sources(), ruststream.internal_follow_views(),
 	ruststream.internal_settle_schedule(), ruststream.internal_announce() FROM PUBLIC;
 
 SELECT ruststream.internal_announce();

@@ -39,5 +39,5 @@ BEGIN
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');
 	EXECUTE (SELECT 'DROP TYPE ' || string_agg(c.reltype::regtype::text, ', ') FROM pg_class AS c
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'c'
-			AND c.relname NOT IN ('internal_plan', 'internal_run'));
+			AND c.relname NOT IN ('internal_plan', 'internal_run', 'internal_mapping'));
 END $$;

@@ -134,7 +134,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF ruststream.internal_has_runs(s) THEN
-		RETURN ARRAY(SELECT o.relation FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id);
+		RETURN ARRAY(SELECT o.relation FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id)
+			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream.derived AS d WHERE d.subscription_id = s.id);
 	END IF;
 	RETURN ARRAY[s.queue, s.dead_letter_table];
 END $$;

@@ -27,6 +27,14 @@ BEGIN
 	EXECUTE statement;
 END $$;
 
+-- Return no row, because only the extension can trace a view.
+CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[])
+RETURNS SETOF ruststream.internal_mapping
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+END $$;
+
 -- Check a subscription's settings and privileges, and return its function.
 CREATE OR REPLACE FUNCTION ruststream.internal_function_of(subscription_id integer)
 RETURNS oid
@@ -73,15 +81,16 @@ EXCEPTION
 		RAISE query_canceled USING MESSAGE = 'the handler was cancelled', DETAIL = SQLERRM;
 END $$;
 
--- Lock a subscription's sources, which its function will most likely read.  Error: 55P03 if "waits" is false.
+-- Lock a subscription's sources, which its function will most likely read, and its target and view.  Error: 55P03 if "waits" is false.
 CREATE OR REPLACE FUNCTION ruststream.internal_lock_sources(subscription_id integer, waits boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tables text := (SELECT string_agg(s.relation::text, ', ' ORDER BY s.id) FROM ruststream.source AS s JOIN pg_class AS c ON c.oid = s.relation
-		WHERE s.subscription_id = $1);
+	tables text := (SELECT string_agg(t.relation::text, ', ' ORDER BY t.n)
+		FROM ruststream.subscription AS s, unnest(ruststream.internal_tables_of(s)) WITH ORDINALITY AS t (relation, n) JOIN pg_class AS c ON c.oid = t.relation
+		WHERE s.id = $1);
 BEGIN
 	IF tables IS NOT NULL THEN
 		EXECUTE format('LOCK %s IN ACCESS SHARE MODE%s', tables, CASE WHEN NOT waits THEN ' NOWAIT' END);
@@ -144,7 +153,7 @@ DECLARE
 	cancel ruststream.internal_error;
 BEGIN
 	IF checked IS DISTINCT FROM state.watched THEN
-		PERFORM ruststream.internal_forget_sources(), ruststream.internal_log_follow(state.subscription_id);
+		PERFORM ruststream.internal_forget_sources(), ruststream.internal_follow(state.subscription_id);
 		state.watched := checked;
 		-- Commit what they have written, because the check may fail, and because a run must not lock the rows of sources.
 		IF pg_current_xact_id_if_assigned() IS NOT NULL THEN

@@ -14,7 +14,7 @@
  */
 
 -- Report a step of a delivery.  Tests replace this function to stop a delivery there.
-CREATE OR REPLACE FUNCTION ruststream.internal_trace(step text)
+CREATE OR REPLACE FUNCTION ruststream.internal_trace_step(step text)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
@@ -179,7 +179,7 @@ BEGIN
 		IF locks_rows THEN
 			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s, queue));
 			IF state.traces THEN
-				PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+				PERFORM ruststream.internal_trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
 			END IF;
 			state.is_idle := state.deliveries IS NULL;
 		END IF;
@@ -187,7 +187,7 @@ BEGIN
 			stage := 'handler';
 			call := state.deliveries[i : i + coalesce(s.batch_size, 1) - 1];
 			IF state.traces AND locks_rows THEN
-				PERFORM ruststream.internal_trace('SAVEPOINT ruststream_claim');
+				PERFORM ruststream.internal_trace_step('SAVEPOINT ruststream_claim');
 			END IF;
 			call := ruststream.internal_handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
@@ -206,14 +206,14 @@ BEGIN
 			END IF;
 			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
 				IF state.traces AND is_transactional THEN
-					PERFORM ruststream.internal_trace('ROLLBACK');
+					PERFORM ruststream.internal_trace_step('ROLLBACK');
 				END IF;
 				state.deliveries := call;
 				state.step := 'settle';
 				RETURN state;
 			END IF;
 			IF state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack') THEN
-				PERFORM ruststream.internal_trace('ROLLBACK TO SAVEPOINT ruststream_claim');
+				PERFORM ruststream.internal_trace_step('ROLLBACK TO SAVEPOINT ruststream_claim');
 			END IF;
 
 			stage := 'settlement';
@@ -248,12 +248,12 @@ BEGIN
 				d := call[1];
 			END IF;
 			IF state.traces THEN
-				PERFORM ruststream.internal_trace('ROLLBACK');
+				PERFORM ruststream.internal_trace_step('ROLLBACK');
 			END IF;
 			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
 			state.is_undone := state.level = 'serializable';
 			IF d.outcome = 'lost' THEN
-				PERFORM ruststream.internal_trace('LEASE LOST') WHERE state.traces;
+				PERFORM ruststream.internal_trace_step('LEASE LOST') WHERE state.traces;
 				state.deliveries := ARRAY[d];
 				state.step := 'settle';
 				RETURN state;
@@ -261,7 +261,7 @@ BEGIN
 			RETURN ruststream.internal_recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
 	END;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace('COMMIT');
+		PERFORM ruststream.internal_trace_step('COMMIT');
 	END IF;
 	FOREACH d IN ARRAY done LOOP
 		state := ruststream.internal_report(state, s, d);
@@ -301,7 +301,7 @@ BEGIN
 	END LOOP;
 	state.deliveries := CASE WHEN cardinality(chosen) > 0 THEN chosen END;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+		PERFORM ruststream.internal_trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
 	END IF;
 	IF state.deliveries IS NULL THEN
 		state.is_idle := true;
@@ -314,7 +314,7 @@ BEGIN
 		state.step := 'handle';
 	END IF;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace('COMMIT');
+		PERFORM ruststream.internal_trace_step('COMMIT');
 	END IF;
 	RETURN state;
 END $$;
@@ -342,7 +342,7 @@ BEGIN
 		RETURN state;
 	END IF;
 	PERFORM ruststream.internal_operate(state, s, 'check', NULL);
-	PERFORM ruststream.internal_trace(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
+	PERFORM ruststream.internal_trace_step(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
 		|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step) WHERE state.traces;
 	state.step := 'handle';
 	RETURN state;
@@ -369,14 +369,14 @@ BEGIN
 			state := ruststream.internal_report(state, s, d);
 		END IF;
 	END LOOP;
-	PERFORM ruststream.internal_trace('COMMIT') WHERE state.traces;
+	PERFORM ruststream.internal_trace_step('COMMIT') WHERE state.traces;
 	IF count = cardinality(state.deliveries) THEN
 		state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 		RETURN state;
 	END IF;
 	state.deliveries := state.deliveries[count + 1:];
 	IF queue.lock_key IS NOT NULL THEN
-		PERFORM ruststream.internal_unreserve(), CASE WHEN state.traces THEN ruststream.internal_trace('UNLOCK') END;
+		PERFORM ruststream.internal_unreserve(), CASE WHEN state.traces THEN ruststream.internal_trace_step('UNLOCK') END;
 	END IF;
 	RETURN state;
 END $$;
@@ -438,7 +438,7 @@ BEGIN
 	state.is_idle := false;
 	IF state.step = 'unlock' THEN
 		PERFORM ruststream.internal_unreserve();
-		PERFORM ruststream.internal_trace('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
+		PERFORM ruststream.internal_trace_step('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
 		state.step := 'claim';
 		state.reserved_until := NULL;
 		RETURN state;
@@ -491,7 +491,7 @@ BEGIN
 	END IF;
 
 	IF state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false) THEN
-		PERFORM ruststream.internal_trace('BEGIN');
+		PERFORM ruststream.internal_trace_step('BEGIN');
 	END IF;
 	result := CASE
 		WHEN state.step = 'settle' THEN ruststream.internal_settle_next(state, s, queue)

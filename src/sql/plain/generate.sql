@@ -304,7 +304,8 @@ BEGIN
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
 	IF ruststream.internal_has_runs(s) THEN
-		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id));
+		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id),
+			(SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = s.id));
 	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),

@@ -29,18 +29,6 @@ SELECT CASE WHEN has_column_privilege(relation, number, 'SELECT') IS NOT NULL
 	THEN (pg_identify_object_as_address('pg_class'::regclass, relation, number)).object_names[3] END;
 $$;
 
--- Return the text of a value, or NULL, in a format that any session reads in the same way.
-CREATE OR REPLACE FUNCTION ruststream.internal_portable_text(value anyelement)
-RETURNS text
-LANGUAGE plpgsql STABLE STRICT
-SET DateStyle = ISO
-SET IntervalStyle = postgres
-SET extra_float_digits = 1
-AS $$
-BEGIN
-	RETURN concat(value);
-END $$;
-
 -- Return an expression for the array of the texts of a row's recorded columns.  The common types need no settings.
 CREATE OR REPLACE FUNCTION ruststream.internal_recorded_texts(s ruststream.source, of_row text)
 RETURNS text
@@ -130,8 +118,9 @@ BEGIN
 		IF is_live THEN
 			counter := set_config(counter, concat(current_setting(counter, true), '.'), true);
 		END IF;
-		INSERT INTO ruststream.change (subscription_id, lane, writer, cause, source_id, rows, vals)
-			VALUES ($2, CASE WHEN is_live THEN 'live' ELSE 'bulk' END, pg_current_xact_id(), ruststream.internal_cause(), $3, array_length(vals, 1), vals);
+		INSERT INTO ruststream.change (subscription_id, lane, writer, cause, source_id, rows, vals, has_old)
+			VALUES ($2, CASE WHEN is_live THEN 'live' ELSE 'bulk' END, pg_current_xact_id(), ruststream.internal_cause(), $3, array_length(vals, 1), vals,
+				before IS NOT NULL AND before IS DISTINCT FROM after);
 	END IF;
 	RETURN true;
 END $$;
@@ -157,8 +146,8 @@ BEGIN
 		SELECT p.relid FROM pg_partition_tree(truncated) AS p
 		WHERE NOT EXISTS (SELECT FROM pg_trigger AS t WHERE t.tgrelid = p.relid AND t.tgname = trigger AND t.tgenabled = 'A')))
 	LOOP
-		EXECUTE format('INSERT INTO ruststream.change (subscription_id, lane, writer, cause, source_id, rows, vals)
-			SELECT $1, ''bulk'', pg_current_xact_id(), ruststream.internal_cause(), $2, count(*), array_agg(r.vals)
+		EXECUTE format('INSERT INTO ruststream.change (subscription_id, lane, writer, cause, source_id, rows, vals, has_old)
+			SELECT $1, ''bulk'', pg_current_xact_id(), ruststream.internal_cause(), $2, count(*), array_agg(r.vals), true
 			FROM (SELECT %s, row_number() OVER () - 1 FROM ONLY %s AS r) AS r (vals, n)
 			WHERE $2 IS NOT NULL OR array_position(r.vals, NULL) IS NULL GROUP BY r.n / 1000', ruststream.internal_recorded_texts(s, 'r'), leaf)
 			USING s.subscription_id, CASE WHEN s.key_query IS NOT NULL THEN s.id END;
@@ -173,7 +162,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_definition_of(s ruststream.source
 RETURNS jsonb
 LANGUAGE sql STABLE
 AS $$
-SELECT to_jsonb(s) - '{recorded, partitions, shape, backfill, key_types}'::text[] || jsonb_build_object('relation', s.relation::oid);
+SELECT to_jsonb(s) - '{recorded, partitions, shape, backfill, key_types, reason, missing_index, advice}'::text[] || jsonb_build_object('relation', s.relation::oid);
 $$;
 
 /*

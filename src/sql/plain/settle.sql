@@ -247,7 +247,7 @@ DECLARE
 	changed bigint;
 BEGIN
 	d := ruststream.internal_decide(s, queue, d);
-	PERFORM ruststream.internal_trace('SETTLE ' || d.outcome) WHERE state.traces;
+	PERFORM ruststream.internal_trace_step('SETTLE ' || d.outcome) WHERE state.traces;
 	IF ruststream.internal_series_is_lost(state, s, d) THEN
 		RETURN ruststream.internal_lose(s, d);
 	END IF;
@@ -359,14 +359,14 @@ BEGIN
 			IF d.outcome <> 'lost' THEN
 				RETURN d;
 			END IF;
-			PERFORM ruststream.internal_trace(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
+			PERFORM ruststream.internal_trace_step(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
 			EXIT;
 		EXCEPTION
 			WHEN OTHERS OR assert_failure THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		END;
-		PERFORM ruststream.internal_trace('ROLLBACK'), ruststream.internal_trace('BEGIN') WHERE state.traces;
+		PERFORM ruststream.internal_trace_step('ROLLBACK'), ruststream.internal_trace_step('BEGIN') WHERE state.traces;
 		transients := transients + 1;
 		CONTINUE WHEN ruststream.internal_is_transient(error) AND transients < 10;
 		EXIT WHEN is_last_try;

@@ -361,7 +361,7 @@ BEGIN
 		context := set_config('ruststream_session.delivery', first_context, true);
 		context := set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
 		IF traces THEN
-			PERFORM ruststream.internal_trace('HANDLER');
+			PERFORM ruststream.internal_trace_step('HANDLER');
 		END IF;
 		-- No lock keeps the handler's name.  After a transient failure, the next step generates this function again.
 		IF ((pg_identify_object_as_address('pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE THEN

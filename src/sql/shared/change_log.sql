@@ -28,12 +28,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	INSERT INTO ruststream.change
-		SELECT $1, e.lane, e.slice, e.due, NULL, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals FROM unnest(entries) AS e;
+		SELECT $1, e.lane, e.slice, e.due, NULL, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals, e.has_old FROM unnest(entries) AS e;
 	PERFORM ruststream.internal_wake_runs($1);
 END $$;
 
 /*
- * Ask for all keys of all sources.  If "lost" is not NULL, keys may also have vanished for that reason.
+ * Ask for all keys of all sources.  If "lost" is not NULL, keys may also have vanished for that reason.  That does
+ * not matter to a derived table, whose target has them.
  *
  * The new entries may replace older ones, so they get the oldest cause.  Every wait_for, also a running one, sees a loss.
  */
@@ -43,7 +44,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	INSERT INTO ruststream.change (subscription_id, lane, cause, vals) SELECT $1, 'lost', '0', ARRAY[lost] WHERE lost IS NOT NULL;
+	INSERT INTO ruststream.change (subscription_id, lane, cause, vals) SELECT $1, 'lost', '0', ARRAY[lost]
+		WHERE lost IS NOT NULL AND NOT EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1);
 	INSERT INTO ruststream.change (subscription_id, lane, cause, source_id)
 		SELECT $1, 'bulk', least(pg_current_xact_id(), (SELECT min(c.cause) FROM ruststream.change AS c WHERE c.subscription_id = $1)), s.id
 		FROM ruststream.source AS s WHERE s.subscription_id = $1;
@@ -87,7 +89,7 @@ BEGIN
 	INSERT INTO ruststream.slice (subscription_id, number, slices) SELECT id, n, wanted FROM generate_series(1, wanted - 1) AS n;
 	WITH moved AS (DELETE FROM ruststream.change AS c WHERE c.subscription_id = id AND c.slice >= wanted RETURNING c AS entry)
 	INSERT INTO ruststream.change
-		SELECT id, e.lane, 0, e.due, e.writer, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals
+		SELECT id, e.lane, 0, e.due, e.writer, e.cause, e.attempt, e.source_id, e.part, e.total, e.rows, e.vals, e.has_old
 		FROM moved AS m, LATERAL (SELECT (m.entry).*) AS e;
 	RETURN true;
 END $$;
@@ -169,6 +171,7 @@ BEGIN
 		slice.turn := (candidate.turn + 1) % 6;
 		run.slice := slice;
 		run.is_inline := false;
+		run.version := (SELECT d.version FROM ruststream.derived AS d WHERE d.subscription_id = $1);
 		RETURN run;
 	END LOOP;
 
@@ -215,13 +218,14 @@ BEGIN
 		DELETE FROM ruststream.change AS c WHERE c.ctid = ANY (ARRAY(SELECT h.place FROM head AS h WHERE h.before < 1000)) RETURNING c.*),
 	kept AS (
 		INSERT INTO ruststream.change
-		SELECT $1, t.lane, 0, t.due, t.writer, t.cause, t.attempt, t.source_id, t.part, t.total, t.rows, t.vals
+		SELECT $1, t.lane, 0, t.due, t.writer, t.cause, t.attempt, t.source_id, t.part, t.total, t.rows, t.vals, t.has_old
 		FROM taken AS t WHERE t.writer = pg_current_xact_id())
 	SELECT array_agg(ROW(t.*)::ruststream.change) INTO run.entries FROM taken AS t;
 	slice.slices := 1;
 	slice.size := 1000;
 	run.slice := slice;
 	run.is_inline := true;
+	run.version := (SELECT d.version FROM ruststream.derived AS d WHERE d.subscription_id = $1);
 	RETURN run;
 END $$;
 
@@ -322,7 +326,7 @@ BEGIN
 	INSERT INTO ruststream.change
 		SELECT s.id, 'failed', slice.number,
 			clock_timestamp() + make_interval(secs => least(extract(epoch FROM s.retry_delay) * 2 ^ least(entry.attempt - 1, 60), extract(epoch FROM s.max_retry_delay))),
-			NULL, least(entry.cause, earlier.cause), entry.attempt + 1, entry.source_id, entry.part, NULL, entry.rows, entry.vals
+			NULL, least(entry.cause, earlier.cause), entry.attempt + 1, entry.source_id, entry.part, NULL, entry.rows, entry.vals, entry.has_old
 		WHERE s.id IS NOT NULL;
 END $$;
 

@@ -23,6 +23,27 @@ BEGIN
 	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
+-- Return the names of types for casts.  These cut no value, unlike "character" or "bit" without a length.
+CREATE OR REPLACE FUNCTION ruststream.internal_type_names(types regtype[])
+RETURNS text[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY(SELECT format_type(t, -1) FROM unnest(types) AS t);
+$$;
+
+-- Return the text of a value, or NULL, in a format that any session reads in the same way.
+CREATE OR REPLACE FUNCTION ruststream.internal_portable_text(value anyelement)
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET DateStyle = ISO
+SET IntervalStyle = postgres
+SET extra_float_digits = 1
+AS $$
+BEGIN
+	RETURN pg_catalog.concat(value);
+END $$;
+
 -- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
 CREATE OR REPLACE FUNCTION ruststream.internal_list(pattern text, count integer, elements text[] DEFAULT NULL)
 RETURNS text
@@ -64,6 +85,28 @@ BEGIN
 	END LOOP;
 END $$;
 
+-- Add the types of the key to a plan, and the statement that calls the function.
+CREATE OR REPLACE FUNCTION ruststream.internal_plan_call(plan ruststream.internal_plan, function oid)
+RETURNS ruststream.internal_plan
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	f pg_proc;
+	declared text[];
+BEGIN
+	SELECT p.* INTO f FROM pg_proc AS p WHERE p.oid = function;
+	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
+		array_agg(format_type(a.key_type, -1) ORDER BY a.n)
+		INTO plan.takes_arrays, declared, plan.key_types
+		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types_of(function)::oid[]) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
+	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
+	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
+		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
+		ruststream.internal_list('v.c%s::%s', f.pronargs, plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
+		|| CASE WHEN plan.takes_arrays THEN ' HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' ELSE '' END;
+	RETURN plan;
+END $$;
+
 /*
  * Check a subscription, and return its plan.  Raise an error with a hint if it cannot run.  The plan is valid until the
  * subscription, its sources or its function change.
@@ -76,24 +119,15 @@ AS $$
 DECLARE
 	function oid := ruststream.internal_function_of(subscription_id);
 	plan ruststream.internal_plan := ruststream.internal_log_settings(subscription_id);
-	f pg_proc;
+	sources ruststream.source[] := coalesce(ruststream.internal_log_sources(subscription_id), '{}');
 	s ruststream.source;
-	declared text[];
 	columns record;
+	rows text;
 BEGIN
 	PERFORM ruststream.internal_log_check(subscription_id);
-	SELECT p.* INTO f FROM pg_proc AS p WHERE p.oid = function;
-	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
-		array_agg(format_type(a.key_type, -1) ORDER BY a.n)
-		INTO plan.takes_arrays, declared, plan.key_types
-		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types_of(function)::oid[]) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
-	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
-	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
-		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
-		ruststream.internal_list('v.c%s::%s', f.pronargs, plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
-		|| CASE WHEN plan.takes_arrays THEN ' HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' ELSE '' END;
-
-	FOREACH s IN ARRAY coalesce(ruststream.internal_log_sources(subscription_id), '{}') LOOP
+	plan.derived := ruststream.internal_log_derived(subscription_id);
+	plan := CASE WHEN (plan.derived).target IS NULL THEN ruststream.internal_plan_call(plan, function) ELSE ruststream.internal_plan_recompute(plan) END;
+	FOREACH s IN ARRAY sources LOOP
 		-- "changed" has all columns of a source with a key_query.  Those that the query does not read are not recorded.
 		SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY r.n, a.attnum) FILTER (WHERE s.key_query IS NULL) AS key,
 			string_agg(format('%s::%s AS %I', coalesce('v.c' || r.n, 'NULL'), format_type(ruststream.internal_base_type(a.atttypid), -1)
@@ -105,8 +139,12 @@ BEGIN
 		plan.relations := plan.relations || s.relation::oid;
 		plan.key_queries := array_append(plan.key_queries, coalesce(s.key_query, 'TABLE changed'));
 		plan.columns := array_append(plan.columns, coalesce(columns.key, '*'));
-		plan.logged := array_append(plan.logged, format('SELECT %s FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id OPERATOR(pg_catalog.=) %s',
-			columns.typed, ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1)), s.id));
+		rows := ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1));
+		plan.logged := array_append(plan.logged,
+			format('SELECT %s FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id OPERATOR(pg_catalog.=) %s', columns.typed, rows, s.id));
+		IF s.is_traced IS NOT NULL THEN
+			plan := ruststream.internal_plan_old_rows(plan, sources, s, columns.typed, rows);
+		END IF;
 	END LOOP;
 
 	PERFORM ruststream.internal_check_schemas(current_user, function, plan.relations);
@@ -171,16 +209,13 @@ END $$;
  * slice's size.  "total" counts all keys, and is_local is true if they are all in this slice.  Keys that may have waited
  * before come first, or busy keys could starve them.
  *
- * The settings make the texts of the keys unambiguous.  row_security turns hidden rows into an error.  Without a hash, one
- * sort both removes duplicates and numbers the keys, which is three times as fast for a million.
+ * row_security turns hidden rows into an error.  Without a hash, one sort both removes duplicates and numbers the keys,
+ * which is three times as fast for a million.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_portions(plan ruststream.internal_plan, query text, entries ruststream.change[], own ruststream.slice)
 RETURNS TABLE (slice integer, is_first boolean, cause xid8, rows integer, total bigint, is_local boolean, vals text[])
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
-SET DateStyle = ISO
-SET IntervalStyle = postgres
-SET extra_float_digits = 1
 SET row_security = off
 SET enable_hashagg = off
 SET jit = off
@@ -195,7 +230,8 @@ DECLARE
 				pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY %5$s %1$s ROWS UNBOUNDED PRECEDING) OPERATOR(pg_catalog.+) $3, 1000) AS portion
 			FROM (SELECT *, %3$s AS slice FROM (%4$s) AS k (%1$s, cause) WHERE ROW(%1$s) IS NOT NULL) AS k GROUP BY slice, %1$s) AS k
 		GROUP BY portion, slice $statement$,
-		key, ruststream.internal_list('c%s::pg_catalog.text', cardinality(plan.key_types)),
+		key, ruststream.internal_list(CASE WHEN current_setting('DateStyle') LIKE 'ISO%' AND current_setting('IntervalStyle') = 'postgres'
+			AND current_setting('extra_float_digits')::integer > 0 THEN 'c%s::pg_catalog.text' ELSE 'ruststream.internal_portable_text(c%s)' END, cardinality(plan.key_types)),
 		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query,
 		(SELECT 'pg_catalog.min(cause),' FROM unnest(entries) AS e WHERE e.source_id IS NULL AND e.lane <> 'live' LIMIT 1));
 	skipped integer := 999 - own.size;
@@ -219,7 +255,7 @@ BEGIN
 		model.total := portion.total;
 	END IF;
 	PERFORM ruststream.internal_log_put(subscription_id, ARRAY[ROW(subscription_id, model.lane, portion.slice, model.due, NULL, portion.cause,
-		0, NULL, NULL, model.total, portion.rows, portion.vals)::ruststream.change]);
+		0, NULL, NULL, model.total, portion.rows, portion.vals, false)::ruststream.change]);
 END $$;
 
 -- Return the entries as one entry without values: where its keys belong if they have to wait.
@@ -242,8 +278,8 @@ BEGIN
 	RETURN merged;
 END $$;
 
--- Map a run's entries.  Return the keys that it handles now as an entry, or NULL.  Put the other keys back.
-CREATE OR REPLACE FUNCTION ruststream.internal_map(plan ruststream.internal_plan, run ruststream.internal_run)
+-- Map a run's entries, by default with internal_keys_of.  Return the keys that it handles now as an entry, or NULL.  Put the other keys back.
+CREATE OR REPLACE FUNCTION ruststream.internal_map(plan ruststream.internal_plan, run ruststream.internal_run, query text DEFAULT NULL)
 RETURNS ruststream.change
 LANGUAGE plpgsql
 AS $$
@@ -274,13 +310,16 @@ BEGIN
 	END IF;
 
 	is_whole := merged.lane <> 'live' AND EXISTS (SELECT FROM unnest(run.entries) AS e WHERE e.vals IS NULL);
-	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_keys_of(plan, run.entries), run.entries, run.slice) LOOP
+	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, coalesce(query, ruststream.internal_keys_of(plan, run.entries)), run.entries, run.slice) LOOP
 		IF is_whole THEN
 			later.total := portion.total; -- a backfill or refresh of any size shows its progress
 		END IF;
 		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 AND NOT run.is_inline THEN
 			-- The other changes must not wait among the keys of a large fan-out.
 			PERFORM ruststream.internal_put_apart(plan.subscription_id, run.entries, 'live');
+			EXIT;
+		ELSIF portion.total > 10000 AND (plan.derived).reads_whole AND NOT is_whole THEN
+			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[ruststream.internal_all_keys(plan, merged.cause, 0)]);
 			EXIT;
 		ELSIF portion.is_first AND portion.is_local AND portion.total <= 10000 THEN
 			now := merged;
@@ -305,7 +344,7 @@ LANGUAGE plpgsql
 AS $$
 BEGIN
 	PERFORM ruststream.internal_log_put(subscription_id, ARRAY(
-		SELECT ROW($1, $3, e.slice, clock_timestamp(), NULL, e.cause, greatest(e.attempt, 1), e.source_id, e.part, NULL, e.rows, e.vals)::ruststream.change
+		SELECT ROW($1, $3, e.slice, clock_timestamp(), NULL, e.cause, greatest(e.attempt, 1), e.source_id, e.part, NULL, e.rows, e.vals, e.has_old)::ruststream.change
 		FROM unnest(entries) AS e));
 END $$;
 
@@ -440,6 +479,7 @@ AS $$
 DECLARE
 	slice ruststream.slice := run.slice;
 	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
+	is_derived CONSTANT boolean := (plan.derived).target IS NOT NULL;
 	cause text;
 	entries ruststream.change[] := run.entries;
 	entry ruststream.change;
@@ -450,42 +490,50 @@ BEGIN
 	has_failed := false;
 	-- A new source or a refresh may come from a definition that has committed after the plan was made.
 	FOREACH entry IN ARRAY entries LOOP
-		CONTINUE WHEN entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids) AND entry.vals IS NOT NULL;
+		CONTINUE WHEN (entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids) AND entry.vals IS NOT NULL)
+			AND run.version IS NOT DISTINCT FROM (plan.derived).version;
 		PERFORM ruststream.internal_check_plan(plan);
 		EXIT;
 	END LOOP;
 	FOR step IN 1 .. 2 LOOP
 		BEGIN
 			IF step = 1 THEN
-				keys := ruststream.internal_map(plan, run);
+				keys := CASE WHEN is_derived THEN ruststream.internal_map_derived(plan, run) ELSE ruststream.internal_map(plan, run) END;
 			ELSE
 				-- The triggers copy this to the changes that the function causes, so that wait_for waits for them too.
 				cause := set_config('ruststream_session.cause', keys.cause::text, true);
 				entries := ARRAY[keys];
 				began := clock_timestamp();
 				-- Check deferred constraints here, so that a key is blamed for them.
-				PERFORM ruststream.internal_call_function(plan.call || CASE WHEN run.is_inline THEN '' ELSE '; SET CONSTRAINTS ALL IMMEDIATE' END,
+				PERFORM ruststream.internal_call_function(
+					CASE keys.vals WHEN '{}' THEN plan.whole_call ELSE plan.call END || CASE WHEN run.is_inline THEN '' ELSE '; SET CONSTRAINTS ALL IMMEDIATE' END,
 					keys.vals, coalesce(plan.settings ->> 'search_path', ''), plan.timeout);
 				done := keys.rows;
 			END IF;
 		EXCEPTION
 			WHEN OTHERS OR query_canceled OR assert_failure THEN
-				IF run.is_inline OR SQLSTATE = '57014' AND SQLERRM !~ '^the (handler|delivery) was cancelled' THEN
+				IF SQLSTATE = '57014' AND SQLERRM !~ '^the (handler|delivery) was cancelled' THEN
 					RAISE;
 				END IF;
 				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
 					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream\\.internal_|SQL statement "\n).*', ''), '');
 				-- Nothing else tells a worker that a type or a collation in its statements was renamed.
-				PERFORM ruststream.internal_check_plan(plan) WHERE error.sqlstate = '42704';
-				has_failed := ruststream.internal_retry(plan, slice, entries, error);
+				PERFORM ruststream.internal_check_plan(plan) WHERE error.sqlstate = '42704' AND NOT run.is_inline;
+				IF is_derived THEN
+					entries := ruststream.internal_widen(plan, entries, step = 1, error);
+				END IF;
+				IF run.is_inline AND entries IS NOT NULL THEN
+					RAISE;
+				END IF;
+				has_failed := entries IS NOT NULL AND ruststream.internal_retry(plan, slice, entries, error);
 				done := 0;
 				EXIT;
 		END;
 		EXIT WHEN keys.vals IS NULL;
 	END LOOP;
 
-	IF done > 0 THEN
+	IF done > 0 AND keys.vals <> '{}' THEN
 		slice := ruststream.internal_resize(plan, slice, done, clock_timestamp() - began);
 	ELSIF error.sqlstate = '57014' THEN
 		slice.size := greatest(keys.rows / 4, 1);
@@ -494,7 +542,7 @@ BEGIN
 		slice.live_at := clock_timestamp();
 	END IF;
 	IF run.is_inline OR ruststream.internal_log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END, began) THEN
-		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began) WHERE done > 0;
+		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began) WHERE done > 0 AND NOT is_derived;
 	END IF;
 	IF run.is_inline THEN
 		PERFORM ruststream.internal_apply_settings(plan.setting_names, former), set_config('ruststream_session.cause', '', true);

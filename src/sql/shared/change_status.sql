@@ -78,7 +78,7 @@ SET jit = off
 AS $$
 SELECT ARRAY(
 		SELECT ROW($1, CASE WHEN c.taker IN (SELECT k.transactionid FROM pg_locks AS k) THEN 'running' ELSE c.lane END, c.slice, c.due, NULL, c.cause,
-			c.attempt, c.source_id, NULL, NULL, c.rows, CASE WHEN c.rows_before < 100000 AND c.number < 10000 THEN c.vals END)::ruststream.change
+			c.attempt, c.source_id, NULL, NULL, c.rows, CASE WHEN c.rows_before < 100000 AND c.number < 10000 THEN c.vals END, false)::ruststream.change
 		FROM unnest('{live, rest, bulk, failed}'::text[]) AS l (lane),
 			LATERAL (SELECT o.*, o.xmax AS taker, sum(o.rows) OVER w - o.rows AS rows_before, row_number() OVER w AS number
 				FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane
@@ -92,13 +92,12 @@ $$;
  *
  * Values of other types than the built-in ones are compared as texts, because their casts could run a user's code as the caller.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_find_key(function oid, entries ruststream.change[], key text,
+CREATE OR REPLACE FUNCTION ruststream.internal_find_key(types oid[], entries ruststream.change[], key text,
 	OUT entry ruststream.change, OUT ahead bigint, OUT key_query text)
 RETURNS record
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	types oid[] := coalesce(ruststream.internal_key_types_of(function)::oid[], '{}');
 	vals text[] := ARRAY[key];
 	compared text[];
 	literals text;
@@ -152,7 +151,8 @@ BEGIN
 		remedy := CASE WHEN cause IN ('copied', 'paused') THEN format('SELECT ruststream.resume(%L)', subscription) END;
 		RETURN;
 	END IF;
-	SELECT * INTO hit FROM ruststream.internal_find_key(ruststream.internal_function_of(id), log.entries, key);
+	SELECT * INTO hit FROM ruststream.internal_find_key(
+		coalesce((ruststream.internal_log_derived(id)).run_types, ruststream.internal_key_types_of(ruststream.internal_function_of(id)), '{}')::oid[], log.entries, key);
 	answer := CASE
 		WHEN (hit.entry).lane = 'running' THEN ARRAY['running', format('A run has taken key %s.', key)]
 		WHEN (hit.entry).lane = 'failed' AND (hit.entry).due > clock_timestamp() THEN ARRAY['failed',

@@ -1,5 +1,5 @@
 /*
- * The tables and types of ruststream.on_change.  change_run.sql explains how they work together.
+ * The tables and types of ruststream.on_change and ruststream.derive.  change_run.sql explains how they work together.
  */
 
 -- A table that a subscription follows.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
@@ -7,7 +7,7 @@ CREATE TABLE ruststream.source (
 	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream.subscription_id'), -- a new definition gets a new id
 	subscription_id integer NOT NULL REFERENCES ruststream.subscription ON DELETE CASCADE,
 	relation regclass NOT NULL,
-	key_query text, -- NULL: the recorded columns are the key
+	key_query text, -- NULL: the recorded columns are the key; empty, for a derived table: all keys
 	recorded name[] NOT NULL, -- the columns of the key, or those that key_query reads
 	recorded_numbers smallint[] NOT NULL, -- the same by number, which follows renames, but is not valid in a copy
 	watched name[], -- NULL: every column
@@ -16,7 +16,26 @@ CREATE TABLE ruststream.source (
 	shape jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
 	key_types regtype[], -- what key_query returned when it was given
+	is_traced boolean, -- for a derived table: we have found key_query, not the user
+	reason text, -- why key_query is empty, or has to ask view and target for the rest of a key
+	missing_index text,
+	advice text, -- how to rewrite the view, so that a key does not read the whole table
 	UNIQUE (subscription_id, relation)
+);
+
+-- A table that a subscription keeps equal to a view.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
+CREATE TABLE ruststream.derived (
+	subscription_id integer PRIMARY KEY REFERENCES ruststream.subscription ON DELETE CASCADE,
+	target regclass NOT NULL UNIQUE,
+	view regclass, -- NULL: it was dropped
+	key name[] NOT NULL,
+	reset name[] NOT NULL,
+	columns name[] NOT NULL, -- those of the view
+	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
+	run_types regtype[] NOT NULL,
+	reads_whole boolean NOT NULL, -- even one key makes the view read a whole table
+	shape bigint, -- what we saw in the catalog when we last looked
+	version integer NOT NULL -- counts the changes of this row
 );
 
 /*
@@ -30,7 +49,7 @@ CREATE TABLE ruststream.source (
  *	failed	single keys or rows that wait for their next attempt
  *	lost	no work, but the reason why keys may have vanished unrecorded; ruststream.refresh removes it
  *
- * src/backend/change/record.c numbers the columns, so keep their order.
+ * src/backend/change/buffer.c numbers the columns, so keep their order.
  */
 CREATE TABLE ruststream.change (
 	subscription_id integer NOT NULL,
@@ -44,7 +63,8 @@ CREATE TABLE ruststream.change (
 	part regclass, -- if vals is NULL: the partition that it stands for; NULL: the whole source
 	total bigint, -- the number of keys of the large result from which it was cut
 	rows integer NOT NULL DEFAULT 0,
-	vals text[] -- rows by columns
+	vals text[], -- rows by columns
+	has_old boolean DEFAULT false -- some of the rows may have been deleted or changed, so that their table no longer has them
 );
 -- Compression would cost writers too much.  A publication FOR ALL TABLES needs the replica identity.
 ALTER TABLE ruststream.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
@@ -79,7 +99,27 @@ CREATE TYPE ruststream.internal_plan AS (
 	relations oid[],
 	key_queries text[],
 	columns text[], -- the select list that makes "changed" from the table
-	logged text[] -- the query that makes "changed" from the entries in $1
+	logged text[], -- the query that makes "changed" from the entries in $1
+	derived ruststream.derived, -- this and the rest are NULL for on_change
+	whole_call text, -- like call, for all keys
+	all_keys text, -- the query for all keys of view and target
+	old_rows text[], -- the common table expressions for a source's old rows
+	joined_by text[], -- the ids of the sources whose key queries need them, as the text of an array
+	traced_ids integer[],
+	partial_ids integer[] -- the sources whose key queries read the target
+);
+
+-- A result of internal_trace: how one use of a table in a view leads to keys.
+CREATE TYPE ruststream.internal_mapping AS (
+	source regclass,
+	key_columns name[],
+	query text,
+	reason text,
+	read_tables oid[],
+	read_columns smallint[],
+	joined oid[],
+	index_tables oid[],
+	index_columns text[]
 );
 
 -- What a run has taken from the log.
@@ -89,9 +129,11 @@ CREATE TYPE ruststream.internal_run AS (
 	is_blocked boolean, -- other runs have locked what waits
 	is_resliced boolean, -- commit, and try again
 	slice ruststream.slice,
-	is_inline boolean -- for run_pending: the caller holds all slices, and gets the errors
+	is_inline boolean, -- for run_pending: the caller holds all slices, and gets the errors
+	version integer -- of the derived table, read after the entries were taken
 );
 
 COMMENT ON TABLE ruststream.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
+COMMENT ON TABLE ruststream.derived IS 'the tables that are kept equal to views';
 COMMENT ON TABLE ruststream.change IS 'recorded changes that wait for a run';
 COMMENT ON TABLE ruststream.slice IS 'the locks that keep two runs from having a key in common';

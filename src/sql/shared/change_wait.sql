@@ -75,7 +75,8 @@ $$;
  * meant for tests.  An error of the function is raised.  Workers wait for the subscription until the transaction ends,
  * and then handle its changes again.
  *
- *	subscription	NULL: all of the caller's subscriptions of on_change, until they cause no more changes
+ *	subscription	includes the caller's derived tables that it reads; NULL: all of the caller's subscriptions of on_change and
+ *					derive, until they cause no more changes
  *
  * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not connected as its owner,
  * 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
@@ -87,6 +88,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream.internal_follower(subscription) END;
+	chain integer[] := named || ruststream.internal_upstream(named);
 	plans ruststream.internal_plan[] := '{}';
 	plan ruststream.internal_plan;
 	run ruststream.internal_run;
@@ -107,14 +109,14 @@ BEGIN
 	PERFORM ruststream.internal_flush_changes();
 	-- In the plain edition, is_own includes the owner's members.  A superuser must not run the owner's code.
 	FOR id IN SELECT s.id FROM ruststream.internal_subscription AS s
-		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND coalesce(s.id = named, true)
+		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND (named IS NULL OR s.id = ANY (chain))
 			AND (s.owner = current_user OR NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(r.oid, 'MEMBER')))
 		ORDER BY s.id
 	LOOP
-		PERFORM ruststream.internal_log_follow(id);
+		PERFORM ruststream.internal_follow(id);
 		plans := plans || ruststream.internal_make_plan(id);
 	END LOOP;
-	IF named IS NOT NULL AND plans = '{}' THEN
+	IF named <> ALL (ARRAY(SELECT p.subscription_id FROM unnest(plans) AS p)) AND named IS NOT NULL THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be the owner of subscription "%s"', subscription),
 			DETAIL = 'Its function runs as the caller.', HINT = 'Connect as its owner.';
 	END IF;
@@ -138,11 +140,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream.internal_follower(subscription) END;
-	ids integer[] := array_remove(ARRAY[named], NULL);
+	ids integer[] := array_remove(named || ruststream.internal_upstream(named), NULL);
 	s record;
 BEGIN
 	FOR s IN SELECT v.id, v.name, v.paused, v.copied FROM ruststream.internal_subscription AS v
-		WHERE v.queue = 'ruststream.change'::regclass AND v.is_member AND coalesce(v.id = named, true)
+		WHERE v.queue = 'ruststream.change'::regclass AND v.is_member AND (named IS NULL OR v.id = ANY (ids))
 	LOOP
 		ids := array_remove(ids, s.id) || s.id;
 		BEGIN

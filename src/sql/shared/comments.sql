@@ -20,6 +20,8 @@ COMMENT ON FUNCTION ruststream.record_change IS 'trigger function: records a cha
 COMMENT ON FUNCTION ruststream.subscribe IS 'register a function as the handler of a queue';
 COMMENT ON FUNCTION ruststream.alter_subscription IS 'change settings of a subscription; NULL keeps a setting, and reset lists the settings that return to their defaults';
 COMMENT ON FUNCTION ruststream.on_change IS 'after each change of a table, call a function with the keys that the change affects';
+COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
+COMMENT ON FUNCTION ruststream.derived_table IS 'marks the subscription of a derived table, as its handler';
 COMMENT ON FUNCTION ruststream.unsubscribe IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
 COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a paused or copied subscription';

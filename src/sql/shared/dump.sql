@@ -17,6 +17,7 @@ BEGIN
 	PERFORM pg_extension_config_dump('ruststream.subscription_id', '');
 	PERFORM pg_extension_config_dump('ruststream.schedule', '');
 	PERFORM pg_extension_config_dump('ruststream.source', '');
+	PERFORM pg_extension_config_dump('ruststream.derived', '');
 	PERFORM pg_extension_config_dump('ruststream.change', '');
 EXCEPTION
 	WHEN feature_not_supported THEN
@@ -49,7 +50,7 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue
 	'processed_at_column', q.processed_at_column, 'locked_until_column', q.locked_until_column,
 	'headers_column', q.headers_column, 'payload_column', q.payload_column, 'lock_key', q.lock_key,
 	'isolation', q.isolation, 'wake', q.wake, 'published_at_column', q.published_at_column,
-	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS lacks_handler
+	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS missing
 FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
 UNION ALL
@@ -57,12 +58,17 @@ SELECT s.id, concat(
 	coalesce('SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text(' || quote_literal(s.settings) || E');\n',
 		'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n'),
 	'SELECT ', CASE
-		WHEN s.queue = 'ruststream.change'::regclass THEN (
+		WHEN s.queue = 'ruststream.change'::regclass THEN coalesce((
+			SELECT ruststream.internal_call('derive', json_build_object(
+				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text, 'key_queries',
+				(SELECT jsonb_object_agg(o.relation, nullif(o.key_query, '')) FROM ruststream.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
+				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
+			FROM ruststream.derived AS d WHERE d.subscription_id = s.id), (
 			SELECT string_agg(ruststream.internal_call('on_change', json_build_object(
 				'source', o.relation, 'handler', h.handler, 'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
 				'columns', ruststream.internal_watched(o)::text, 'key_query', o.key_query, 'name', s.name, 'backfill', o.backfill, 'workers', s.workers,
 				'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
-			FROM ruststream.source AS o WHERE o.subscription_id = s.id)
+			FROM ruststream.source AS o WHERE o.subscription_id = s.id))
 			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN '' ELSE ', ' || ruststream.internal_call('alter_subscription',
 				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
@@ -86,7 +92,9 @@ SELECT s.id, concat(
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
 	CASE WHEN s.settings IS NOT NULL THEN E'\nSELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.unnest(ruststream.internal_setting_names()) AS name;'
 		WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
-	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN s.name END
+	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN format('the handler of subscription "%s"', s.name) ELSE (
+		SELECT format('the view of subscription "%s"', s.name) FROM ruststream.derived AS d
+		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)) END
 FROM ruststream.subscription AS s
 	JOIN ruststream.internal_subscription AS v ON v.id = s.id
 	JOIN pg_class AS c ON c.oid = s.queue
@@ -106,8 +114,8 @@ OFFSET 0;
 
 /*
  * definitions: return the statements that define the caller's queues, subscriptions and schedules, in the order in
- * which they must run.  All names are qualified.  Running them again changes nothing.  If a handler does not exist,
- * warn and return its statement as a comment, because an error would stop the other statements.
+ * which they must run.  All names are qualified.  Running them again changes nothing.  If a handler or a view does not
+ * exist, warn and return its statement as a comment, because an error would stop the other statements.
  */
 CREATE OR REPLACE FUNCTION ruststream.definitions()
 RETURNS SETOF text
@@ -119,9 +127,9 @@ DECLARE
 	d record;
 BEGIN
 	FOR d IN SELECT * FROM ruststream.internal_definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
-		IF d.lacks_handler IS NOT NULL THEN
-			RAISE WARNING 'the handler of subscription "%" does not exist', d.lacks_handler USING ERRCODE = 'undefined_function',
-				DETAIL = 'Its statement is returned as a comment.', HINT = 'Create the handler again, or unsubscribe.';
+		IF d.missing IS NOT NULL THEN
+			RAISE WARNING '% does not exist', d.missing USING ERRCODE = 'undefined_function',
+				DETAIL = 'Its statement is returned as a comment.', HINT = 'Create it again, or unsubscribe.';
 			d.statement := '-- ' || regexp_replace(d.statement, E'[\r\n]', E'\n-- ', 'g');
 		END IF;
 		RETURN NEXT d.statement;

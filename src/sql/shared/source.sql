@@ -21,6 +21,15 @@ SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, by
 	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time}'::pg_catalog.text[];
 $$;
 
+-- Return these settings of this session, with the caller's search path.
+CREATE OR REPLACE FUNCTION ruststream.internal_session_settings(path text)
+RETURNS jsonb
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT jsonb_object_agg(n, current_setting(n)) || jsonb_build_object('search_path', path) FROM unnest(ruststream.internal_setting_names()) AS n;
+$$;
+
 -- Store the settings with which a subscription's runs work.
 CREATE OR REPLACE FUNCTION ruststream.internal_log_configure(subscription_id integer, settings jsonb)
 RETURNS void
@@ -50,7 +59,8 @@ BEGIN
 	SELECT o.* INTO STRICT u FROM ruststream.subscription AS o WHERE o.id = $1 AND ruststream.internal_is_here(o.database, o.catalog, o.system_identifier);
 	SELECT o.* INTO old FROM ruststream.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
 	s := ruststream.internal_rebind(ROW(coalesce(old.id, nextval('ruststream.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
-		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types)::ruststream.source);
+		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types,
+		s.is_traced, s.reason, s.missing_index, s.advice)::ruststream.source);
 	u.owner := ruststream.internal_owner_of(u);
 	PERFORM ruststream.internal_check_bound(u.name, u.owner, s);
 	s := ruststream.internal_reshape(u.name, u.owner, s);
@@ -178,7 +188,22 @@ BEGIN
 	END IF;
 END $$;
 
--- Create or alter the subscription for a call of on_change, and return its id.  The caller's path finds the handler.
+-- Raise an error if a subscription is that of a derived table, whose sources follow from its view.
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_derived(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	target regclass := (ruststream.internal_log_derived(subscription_id)).target;
+BEGIN
+	IF target IS NOT NULL THEN
+		RAISE wrong_object_type USING MESSAGE = format('that subscription belongs to derived table %s', target),
+			HINT = 'Replace its view to change its sources. For a function, choose another name.';
+	END IF;
+END $$;
+
+-- Create or alter the subscription for a call of on_change or derive, and return its id.  The caller's path finds the handler.
 CREATE OR REPLACE FUNCTION ruststream.internal_subscribe_to_log(path text, u ruststream.subscription)
 RETURNS integer
 LANGUAGE plpgsql
@@ -209,7 +234,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings jsonb := (SELECT jsonb_object_agg(n, current_setting(n)) FROM unnest(ruststream.internal_setting_names()) AS n) || jsonb_build_object('search_path', path);
+	settings jsonb := ruststream.internal_session_settings(path);
 	u ruststream.subscription;
 	plan ruststream.internal_plan;
 	function oid;
@@ -234,7 +259,7 @@ BEGIN
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
 	SELECT handler, workers, min_interval, timeout, retry_delay, max_retry_delay INTO u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
 	u.id := ruststream.internal_subscribe_to_log(path, u);
-	PERFORM ruststream.internal_log_follow(u.id);
+	PERFORM ruststream.internal_refuse_derived(u.id), ruststream.internal_log_follow(u.id);
 	SELECT o.* INTO old FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation = source;
 	others := ARRAY(SELECT o FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation <> source);
 	FOR s IN SELECT * FROM unnest(others) AS o WHERE source = ANY (ruststream.internal_tree(o.relation)) OR o.relation = ANY (ruststream.internal_tree(source)) LOOP
@@ -325,6 +350,30 @@ SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), 
 	workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;
 
+-- Drop a subscription's triggers on a source, or on all tables.  That waits for the writers, so none of them adds an entry later.
+CREATE OR REPLACE FUNCTION ruststream.internal_drop_triggers(name text, source regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	t record;
+BEGIN
+	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, pg_has_role(c.relowner, 'USAGE') AS is_allowed
+		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
+		WHERE g.tgfoid = 'ruststream.record_change'::regproc AND g.tgparentid = 0
+			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex') AND (source IS NULL OR g.tgrelid = ANY (ruststream.internal_tree(source)))
+		ORDER BY c.relispartition, g.tgrelid, g.tgname
+	LOOP
+		IF t.is_allowed THEN
+			PERFORM ruststream.internal_set_trigger(name, t.relation, t.for_rows, false);
+		ELSE
+			RAISE WARNING 'trigger "%" remains on table %, which belongs to another role', t.tgname, t.relation
+				USING HINT = format('Run DROP TRIGGER %I ON %s as that role.', t.tgname, t.relation);
+		END IF;
+	END LOOP;
+END $$;
+
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
  * of a queue remain.
@@ -342,29 +391,15 @@ DECLARE
 	id integer := CASE WHEN source IS NOT NULL THEN ruststream.internal_follower(name)
 		ELSE (SELECT v.id FROM ruststream.internal_subscription AS v WHERE v.name = $1 AND v.queue = 'ruststream.change'::regclass AND v.is_member) END;
 	relations regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream.internal_log_sources(id)) AS s);
-	t record;
 BEGIN
 	IF source <> ALL (relations) AND source IS NOT NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not follow table %s', name, source),
 			HINT = 'Look up its tables in the view ruststream.sources.';
 	END IF;
 	IF id IS NOT NULL THEN
-		PERFORM ruststream.internal_flush_changes();
+		PERFORM ruststream.internal_refuse_derived(id) WHERE source IS NOT NULL;
+		PERFORM ruststream.internal_flush_changes(), ruststream.internal_drop_triggers(name, source);
 	END IF;
-	-- Dropping the triggers waits for the writers, so none of them adds an entry later.
-	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, pg_has_role(c.relowner, 'USAGE') AS is_allowed
-		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
-		WHERE id IS NOT NULL AND g.tgfoid = 'ruststream.record_change'::regproc AND g.tgparentid = 0
-			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex') AND (source IS NULL OR g.tgrelid = ANY (ruststream.internal_tree(source)))
-		ORDER BY c.relispartition, g.tgrelid, g.tgname
-	LOOP
-		IF t.is_allowed THEN
-			PERFORM ruststream.internal_set_trigger(name, t.relation, t.for_rows, false);
-		ELSE
-			RAISE WARNING 'trigger "%" remains on table %, which belongs to another role', t.tgname, t.relation
-				USING HINT = format('Run DROP TRIGGER %I ON %s as that role.', t.tgname, t.relation);
-		END IF;
-	END LOOP;
 	IF source IS NOT NULL AND cardinality(relations) > 1 THEN
 		PERFORM ruststream.internal_log_remove(id, source);
 	ELSE
@@ -376,8 +411,10 @@ END $$;
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
 SELECT v.name AS subscription, s.relation AS source, ruststream.internal_watched(s) AS columns,
 	CASE WHEN s.key_query IS NULL THEN s.recorded END AS key,
-	CASE WHEN v.is_member THEN s.key_query END AS key_query,
-	CASE WHEN s.key_query IS NULL THEN ruststream.internal_missing_index(s.relation, s.recorded) END AS missing_index
+	CASE WHEN v.is_member THEN nullif(s.key_query, '') END AS key_query,
+	CASE WHEN s.key_query IS NULL THEN ruststream.internal_missing_index(s.relation, s.recorded) WHEN v.is_member THEN s.missing_index END AS missing_index,
+	nullif(concat_ws(' ', CASE s.key_query WHEN '' THEN 'Each change refreshes all keys' ELSE 'A change leads to a part of the key' END || ', because ' || s.reason || '.',
+		s.advice), '') AS note
 FROM ruststream.internal_subscription AS v JOIN ruststream.source AS s ON s.subscription_id = v.id
 OFFSET 0;
 

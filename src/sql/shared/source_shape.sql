@@ -137,7 +137,7 @@ BEGIN
 		ELSIF is_super AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(t.relowner, r.oid, 'MEMBER')) THEN
 			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
 				DETAIL = format('Role %I is or can become a superuser, but table %s belongs to %s.', role, t.label, t.relowner::regrole),
-				HINT = 'Call ruststream.on_change as the owner of the table.';
+				HINT = 'Repeat the call as the owner of the table.';
 		ELSIF t.hides_rows AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
 			RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', t.label),
 				DETAIL = 'A backfill or a refresh would miss the hidden rows.',
@@ -152,8 +152,9 @@ END $$;
 /*
  * Return a source with the columns that it should follow now.
  *
- * A key follows renames.  If its column was dropped, a column with one of its names takes its place.  A key_query names
- * its columns.  A column is watched if it was before, or if it has a name that a watched column has had.
+ * A key follows renames, and so does a traced query.  If its column was dropped, a column with one of its names takes its
+ * place.  A user's key_query names its columns.  A column is watched if it was before, or if it has a name that a watched
+ * column has had.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_rebind(s ruststream.source)
 RETURNS ruststream.source
@@ -166,7 +167,7 @@ BEGIN
 		FROM unnest(s.recorded, s.recorded_numbers) WITH ORDINALITY AS r (name, number, n)
 			LEFT JOIN LATERAL (SELECT a.attname, a.attnum FROM pg_attribute AS a
 				WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated <> 'v'
-					AND (a.attname = r.name OR s.key_query IS NULL AND r.number IN (a.attnum, (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint))
+					AND (a.attname = r.name OR (s.key_query IS NULL OR s.is_traced) AND r.number IN (a.attnum, (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint))
 				ORDER BY a.attnum = r.number DESC LIMIT 1) AS c ON true;
 	IF s.watched IS NOT NULL THEN
 		SELECT s.watched || array_agg(a.attname ORDER BY a.attnum) FILTER (WHERE a.attname <> ALL (s.watched)), coalesce(array_agg(a.attnum ORDER BY a.attnum), '{}')
@@ -201,12 +202,14 @@ BEGIN
 	FOR bad IN SELECT l.relation FROM ruststream.internal_lacking_triggers(subscription, s.relation) AS l WHERE l.is_needed ORDER BY l.relation <> s.relation LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('a trigger of subscription "%s" on table %s is missing or not always enabled', subscription, bad.relation),
-			HINT = 'Repeat the call of ruststream.on_change for that source. ruststream.definitions() returns it.';
+			HINT = format('Repeat the call of ruststream.%s. ruststream.definitions() returns it.', CASE WHEN s.is_traced IS NULL THEN 'on_change for that source' ELSE 'derive' END);
 	END LOOP;
-	IF 0 = ANY (s.recorded_numbers) THEN
+	-- A traced query reads only columns of its view.  So the view was replaced, and will be traced again.
+	IF 0 = ANY (s.recorded_numbers) AND s.is_traced IS NOT TRUE THEN
 		RAISE undefined_column USING
 			MESSAGE = format('column "%s" of table %s does not exist', s.recorded[array_position(s.recorded_numbers, 0::smallint)], s.relation),
-			HINT = 'Call ruststream.on_change for that table with another key or key_query.';
+			HINT = CASE WHEN s.is_traced IS NULL THEN 'Call ruststream.on_change for that table with another key or key_query.'
+				ELSE 'Call ruststream.derive with other key_queries.' END;
 	ELSIF ruststream.internal_rival_of_key(s) IS NOT NULL THEN
 		RAISE ambiguous_column USING
 			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream.internal_rival_of_key(s)),
@@ -320,8 +323,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	INSERT INTO ruststream.source SELECT (s).* ON CONFLICT (subscription_id, relation) DO UPDATE
-		SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partitions, shape, backfill, key_types)
-			= (s.id, s.key_query, s.recorded, s.recorded_numbers, s.watched, s.watched_numbers, s.partitions, s.shape, s.backfill, s.key_types);
+		SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partitions, shape, backfill, key_types, is_traced, reason, missing_index, advice)
+			= (s.id, s.key_query, s.recorded, s.recorded_numbers, s.watched, s.watched_numbers, s.partitions, s.shape, s.backfill, s.key_types,
+				s.is_traced, s.reason, s.missing_index, s.advice);
 END $$;
 
 -- Give new partitions their TRUNCATE trigger, and take it from detached ones.  Skip a table that is in use.
@@ -371,6 +375,7 @@ DECLARE
 BEGIN
 	SELECT s.name, ruststream.internal_owner_of(s) INTO name, owner FROM ruststream.subscription AS s
 		WHERE s.id = $1 AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
+	PERFORM ruststream.internal_follow_shape($1) WHERE name IS NOT NULL;
 	FOR look IN SELECT s AS old, ruststream.internal_look_at(name, owner, s) AS new FROM ruststream.source AS s
 		WHERE s.subscription_id = $1 AND name IS NOT NULL ORDER BY s.id
 	LOOP
@@ -416,17 +421,37 @@ BEGIN
 	IF NOT FOUND THEN
 		RETURN;
 	END IF;
+	PERFORM ruststream.internal_check_derived(u);
 	FOR s IN SELECT * FROM ruststream.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
 		s := ruststream.internal_rebind(s);
-		PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s), ruststream.internal_check_fit(s, u.handler_oid);
+		PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s);
+		PERFORM ruststream.internal_check_fit(s, u.handler_oid) WHERE s.is_traced IS NULL;
 	END LOOP;
-	IF NOT FOUND THEN
+	IF NOT FOUND AND NOT EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1) THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = format('subscription "%s" follows no table', u.name),
 			HINT = 'Add one with ruststream.on_change, or unsubscribe.';
 	END IF;
 END $$;
 
--- Delete the sources whose tables were dropped, and the subscriptions that have no other.  This must run as the owner of our tables.
+-- Delete a subscription, because the object with this description was dropped.
+CREATE OR REPLACE FUNCTION ruststream.internal_forget_subscription(id integer, object text)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	name text;
+BEGIN
+	DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = $1;
+	DELETE FROM ruststream.subscription AS u WHERE u.id = $1 RETURNING u.name INTO name;
+	IF FOUND THEN
+		RAISE NOTICE 'subscription "%" was deleted with %', name, object;
+	END IF;
+END $$;
+
+/*
+ * Delete the sources whose tables were dropped, and the subscriptions of on_change that have no other.  Also forget the dropped
+ * view of a derived table, and the subscription of a dropped one.  This must run as the owner of our tables.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_forget_sources()
 RETURNS void
 LANGUAGE plpgsql
@@ -435,17 +460,27 @@ AS $$
 DECLARE
 	gone record;
 BEGIN
+	FOR gone IN SELECT u.id, u.name, NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) AS is_target
+		FROM ruststream.derived AS d JOIN ruststream.subscription AS u ON u.id = d.subscription_id
+		WHERE EXISTS (SELECT FROM unnest(ARRAY[d.target, d.view]) AS r WHERE r IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = r)) ORDER BY u.id
+	LOOP
+		IF gone.is_target THEN
+			PERFORM ruststream.internal_drop_triggers(gone.name, NULL), ruststream.internal_forget_subscription(gone.id, 'its derived table');
+		ELSE
+			UPDATE ruststream.derived AS d SET view = NULL, version = d.version + 1 WHERE d.subscription_id = gone.id;
+		END IF;
+	END LOOP;
 	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources FROM ruststream.source AS s JOIN ruststream.subscription AS u ON u.id = s.subscription_id
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id ORDER BY u.id
 	LOOP
 		DELETE FROM ruststream.source AS s WHERE s.id = ANY (gone.sources);
 		CONTINUE WHEN NOT FOUND;
-		IF EXISTS (SELECT FROM ruststream.source AS s WHERE s.subscription_id = gone.id) THEN
+		IF EXISTS (SELECT FROM ruststream.source AS s WHERE s.subscription_id = gone.id)
+			OR EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = gone.id)
+		THEN
 			PERFORM ruststream.internal_log_refresh(gone.id, 'a table that it followed was dropped');
 		ELSE
-			DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = gone.id;
-			DELETE FROM ruststream.subscription AS u WHERE u.id = gone.id;
-			RAISE NOTICE 'subscription "%" was deleted with its last source', gone.name;
+			PERFORM ruststream.internal_forget_subscription(gone.id, 'its last source');
 		END IF;
 	END LOOP;
 END $$;

@@ -323,7 +323,7 @@ count_log(RsSubscription *subscription, void *arg)
 	ListCell *source;
 	ListCell *part;
 
-	foreach (source, subscription->sources)
+	foreach (source, subscription->relations)
 		foreach (part, find_all_inheritors(lfirst_oid(source), NoLock, NULL))
 			if (!OidIsValid(depth->locked))
 				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);

@@ -1,0 +1,280 @@
+/*
+ * derive: define a derived table, and define it again when its view has changed.
+ *
+ * A derived table is a subscription of on_change with a row in ruststream.derived.  Its sources, their key queries and
+ * its statements follow from the view.  Each worker finds them again when it loads the subscription, so they follow
+ * renames, new indexes and a replaced view.
+ *
+ *	derive_view.sql		what the view reads, and whether it is allowed
+ *	derive_source.sql	the sources and their key queries
+ *	derive_target.sql	the target, and the statements that write it
+ *	derive_advice.sql	the plans
+ *	derive_run.sql		the runs, and why they miss no key
+ */
+
+-- The handler of each derived table's subscription.  Runs execute a generated statement in its place.
+CREATE OR REPLACE FUNCTION ruststream.derived_table(keys text[])
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	RAISE wrong_object_type USING MESSAGE = 'ruststream.derived_table only marks a subscription', HINT = 'Call ruststream.derive.';
+END $$;
+
+-- Return a subscription of whose owner the caller is a member, with only its id, name and owner.
+CREATE OR REPLACE FUNCTION ruststream.internal_identify(subscription_id integer, OUT u ruststream.subscription)
+RETURNS ruststream.subscription
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	SELECT v.id, v.name, r.oid INTO u.id, u.name, u.owner FROM ruststream.internal_subscription AS v JOIN pg_roles AS r ON r.rolname = v.owner WHERE v.id = $1;
+END $$;
+
+-- Wait for other sessions that define this derived table, and return its definition.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_lock_derived(subscription_id integer)
+RETURNS ruststream.derived
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT d.* FROM ruststream.derived AS d WHERE d.subscription_id = $1 FOR UPDATE;
+$$;
+
+-- Store a definition whose sources have been stored.  If "is_stale", the target may be wrong.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_derive(subscription_id integer, d ruststream.derived, is_stale boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	old ruststream.derived := (SELECT o FROM ruststream.derived AS o WHERE o.subscription_id = $1);
+	cause xid8;
+BEGIN
+	PERFORM ruststream.internal_check_table(ruststream.internal_owner_of(u), d.target) FROM ruststream.subscription AS u WHERE u.id = $1;
+	d.subscription_id := $1;
+	d.version := coalesce(old.version, 0) + 1;
+	d.shape := ruststream.internal_view_shape(d);
+	IF (old.run_key, old.run_types) <> (d.run_key, d.run_types) THEN
+		-- The waiting keys have other columns.
+		cause := ruststream.internal_log_take_all($1, 'all');
+		INSERT INTO ruststream.change (subscription_id, lane, cause, source_id) SELECT $1, 'bulk', cause, 0 WHERE cause IS NOT NULL;
+	END IF;
+	INSERT INTO ruststream.derived SELECT (d).* ON CONFLICT ON CONSTRAINT derived_pkey DO UPDATE
+		SET (view, key, reset, columns, run_key, run_types, reads_whole, shape, version) = (d.view, d.key, d.reset, d.columns, d.run_key, d.run_types, d.reads_whole, d.shape, d.version);
+	PERFORM ruststream.internal_log_refresh($1, NULL) WHERE is_stale OR (old.shape, old.key, old.run_key) IS DISTINCT FROM (d.shape, d.key, d.run_key);
+END $$;
+
+-- Return the fields of a source that follow from the view.
+CREATE OR REPLACE FUNCTION ruststream.internal_derived_fields(sources ruststream.source[])
+RETURNS jsonb
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT jsonb_object_agg(s.relation::oid, jsonb_build_array(s.key_query, s.recorded_numbers, s.watched_numbers, s.is_traced, s.reason, s.missing_index, s.advice))
+FROM unnest(sources) AS s;
+$$;
+
+-- Replace the sources of a derived table.  Return true if the old ones may have missed changes.  Only a call of derive repairs triggers.
+CREATE OR REPLACE FUNCTION ruststream.internal_replace_sources(u ruststream.subscription, sources ruststream.source[], is_call boolean)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	olds ruststream.source[] := ruststream.internal_log_sources(u.id);
+	is_stale boolean := false;
+	is_new boolean;
+	old ruststream.source;
+	s ruststream.source;
+BEGIN
+	FOR old IN SELECT * FROM unnest(olds) AS o WHERE o.relation <> ALL (ARRAY(SELECT n.relation FROM unnest(sources) AS n)) LOOP
+		PERFORM ruststream.internal_drop_triggers(u.name, old.relation), ruststream.internal_log_remove(u.id, old.relation);
+		is_stale := true;
+	END LOOP;
+	FOREACH s IN ARRAY sources LOOP
+		SELECT o.* INTO old FROM unnest(olds) AS o WHERE o.relation = s.relation;
+		is_new := (s.recorded_numbers, s.watched_numbers) IS DISTINCT FROM (old.recorded_numbers, old.watched_numbers)
+			OR is_call AND EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, s.relation) AS l WHERE l.is_needed);
+		IF is_new THEN
+			-- All earlier changes are then committed, and all later ones are recorded in the new way.
+			EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', s.relation);
+			PERFORM ruststream.internal_repair_triggers(u.name, u.owner, s.relation) WHERE is_call OR old.id IS NULL;
+		END IF;
+		PERFORM ruststream.internal_log_define(u.id, s, false) WHERE is_new OR ruststream.internal_derived_fields(ARRAY[s]) <> ruststream.internal_derived_fields(ARRAY[old]);
+		is_stale := is_stale OR is_new OR (s.is_traced AND old.is_traced) IS NOT TRUE AND s.key_query <> old.key_query;
+	END LOOP;
+	RETURN is_stale;
+END $$;
+
+/*
+ * Bring the definition of a derived table up to date, as its owner.  If nothing has to change, write nothing and wait for
+ * no other definition.  Do nothing for other subscriptions.
+ *
+ *	wanted, given	the target, view, key and reset, and the key queries, of a call of derive; NULL: keep them
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_define_derived(subscription_id integer, wanted ruststream.derived DEFAULT NULL, given jsonb DEFAULT NULL)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	is_call CONSTANT boolean := wanted.target IS NOT NULL;
+	old ruststream.derived := ruststream.internal_log_derived(subscription_id);
+	olds ruststream.source[];
+	u ruststream.subscription;
+	d ruststream.derived;
+	is_locked boolean := is_call;
+	is_stale boolean;
+	new record;
+BEGIN
+	IF old.target IS NULL AND NOT is_call THEN
+		RETURN;
+	END IF;
+	u := ruststream.internal_identify($1);
+	LOOP
+		IF is_locked THEN
+			old := ruststream.internal_log_lock_derived($1);
+		END IF;
+		olds := ruststream.internal_log_sources($1);
+		d := CASE WHEN is_call THEN wanted ELSE old END;
+		PERFORM ruststream.internal_check_view(d.view, d.target, u.owner);
+		d := ruststream.internal_fit_target(old, d, is_call);
+		PERFORM ruststream.internal_check_target(d);
+		new := ruststream.internal_view_sources(d, coalesce(given,
+			(SELECT jsonb_object_agg(s.relation::oid, s.key_query) FROM unnest(olds) AS s WHERE NOT s.is_traced), '{}'));
+		new := ruststream.internal_check_plans(new.d, new.sources);
+		d := new.d;
+		d.shape := old.shape;
+		d.version := old.version;
+		EXIT WHEN is_locked;
+		IF d = old AND ruststream.internal_derived_fields(new.sources) = ruststream.internal_derived_fields(olds) THEN
+			RETURN;
+		END IF;
+		is_locked := true;
+	END LOOP;
+
+	is_stale := ruststream.internal_replace_sources(u, new.sources, is_call);
+	IF is_stale OR d IS DISTINCT FROM old OR ruststream.internal_derived_fields(new.sources) <> ruststream.internal_derived_fields(olds) THEN
+		PERFORM ruststream.internal_log_derive($1, d, is_stale);
+		PERFORM ruststream.internal_log_check($1);
+		PERFORM ruststream.internal_advise_derived(d, new.sources) WHERE is_stale OR d.view IS DISTINCT FROM old.view;
+	END IF;
+END $$;
+
+-- Do the same, and first compare the sources with the catalog.  A worker calls this, so it must not keep writers waiting behind its lock requests.
+CREATE OR REPLACE FUNCTION ruststream.internal_follow(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	patience text := current_setting('lock_timeout');
+BEGIN
+	PERFORM ruststream.internal_log_follow($1);
+	PERFORM set_config('lock_timeout', '100 ms', true), ruststream.internal_define_derived($1), set_config('lock_timeout', patience, true);
+END $$;
+
+/*
+ * Return the name of a derived table's subscription.  A new one gets the table's name, with its schema if another
+ * subscription has that name.  This must run as the owner of our tables.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_name_for(target regclass)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	name text := coalesce((SELECT s.name FROM ruststream.derived AS d JOIN ruststream.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
+		(SELECT n FROM pg_class AS c, unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) AS n
+			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = n) LIMIT 1));
+BEGIN
+	IF name IS NULL THEN
+		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already exists', target), HINT = 'Choose another name for the table, or unsubscribe.';
+	END IF;
+	RETURN name;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_derive(path text, target text, view regclass, key name[], reset name[], key_queries jsonb,
+	workers integer, min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
+RETURNS regclass
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	settings jsonb := ruststream.internal_session_settings(path);
+	u ruststream.subscription;
+	old ruststream.derived;
+	d ruststream.derived;
+	is_created boolean;
+BEGIN
+	IF target IS NULL OR view IS NULL OR coalesce(cardinality(key), 0) = 0 THEN
+		RAISE null_value_not_allowed USING MESSAGE = 'derive needs a target, a view and a key',
+			HINT = 'Write ruststream.derive(''table'', ''view'', key => ''{column}'').';
+	ELSIF ruststream.internal_query_tree(view) IS NULL THEN
+		RAISE wrong_object_type USING MESSAGE = format('%s is not a view', view), HINT = 'Create a view with the query, and name it after the target.';
+	END IF;
+	PERFORM ruststream.internal_flush_changes();
+	d.view := view;
+	d.key := ARRAY(SELECT unnest(key));
+	d.reset := ARRAY(SELECT DISTINCT unnest(reset) ORDER BY 1);
+	PERFORM ruststream.internal_view_key_types(view, d.key);
+	d.target := ruststream.internal_find_table(path, target);
+	is_created := d.target IS NULL AND ruststream.internal_create_target(path, target, view, d.key);
+	d.target := ruststream.internal_find_table(path, target);
+	SELECT ruststream.internal_name_for(d.target), 'ruststream.derived_table(text[])', workers, min_interval, timeout, retry_delay, max_retry_delay
+		INTO u.name, u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
+	d.subscription_id := ruststream.internal_subscribe_to_log(path, u);
+	u := ruststream.internal_identify(d.subscription_id);
+	-- In the plain edition, the caller may be only a member of the owner.
+	IF is_created AND pg_get_userbyid(u.owner) <> current_user THEN
+		EXECUTE format('ALTER TABLE %s OWNER TO %s', d.target, u.owner::regrole);
+	END IF;
+	PERFORM ruststream.internal_refuse_superuser(u.id), ruststream.internal_check_view(view, d.target, u.owner), ruststream.internal_log_follow(u.id);
+	old := ruststream.internal_log_derived(u.id);
+
+	-- Runs find each duplicate.  Look at some rows now, before any source is locked, because a wrong key is a common mistake.
+	PERFORM ruststream.internal_probe(path, format('SELECT ruststream.internal_refuse_duplicate(%s, %L, ROW(%s)::pg_catalog.text)
+			FROM (SELECT %3$s FROM %4$s AS v WHERE ROW(%3$s) IS NOT NULL LIMIT 10000) AS v GROUP BY %3$s HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 1',
+			view::oid, d.key, ruststream.internal_fields('v', d.key), view))
+		WHERE (old.view, old.key) IS DISTINCT FROM (d.view, d.key);
+	IF (ruststream.internal_log_settings(u.id)).settings IS DISTINCT FROM settings THEN
+		PERFORM ruststream.internal_log_configure(u.id, settings), ruststream.internal_log_refresh(u.id, NULL);
+	END IF;
+	PERFORM ruststream.internal_define_derived(u.id, d, ruststream.internal_given_queries(path, view, key_queries));
+	RETURN d.target;
+END $$;
+
+/*
+ * derive: keep a table equal to a view.  Workers fill it after the commit.  Returns the table.  Its subscription has the
+ * table's name.
+ *
+ *	target		the name of the table.  It is created unless it exists.  It may have further columns
+ *	view		a view over tables that the caller owns
+ *	key			the columns that identify a row of the view.  Rows with a NULL in one of them are left out
+ *	reset		further columns that get their defaults when a run changes their row
+ *	key_queries	an object that maps the name of a source to a key_query as for on_change, or to null for all keys.  The
+ *				extension finds the missing ones in the view
+ *	..			as for on_change
+ *
+ * Runs use the search_path, TimeZone and similar settings of this call.  A repeated call changes nothing, and does not
+ * block writers.
+ *
+ * Errors: those of on_change; 0A000 the view can change without a write, or a key query is missing; 23505 the key is not
+ * unique; 42P16 or 42804 an existing table does not fit; 42P19 the table would be derived from itself.
+ */
+CREATE OR REPLACE FUNCTION ruststream.derive(
+	target text,
+	view regclass,
+	key name[],
+	reset name[] DEFAULT NULL,
+	key_queries jsonb DEFAULT NULL,
+	workers integer DEFAULT NULL,
+	min_interval interval DEFAULT NULL,
+	timeout interval DEFAULT NULL,
+	retry_delay interval DEFAULT NULL,
+	max_retry_delay interval DEFAULT NULL)
+RETURNS regclass
+LANGUAGE sql
+AS $$
+SELECT ruststream.internal_derive(pg_catalog.current_setting('search_path'), target, view, key, reset, key_queries,
+	workers, min_interval, timeout, retry_delay, max_retry_delay);
+$$;

@@ -1,0 +1,259 @@
+/*
+ * The runs of a derived table.  They are those of change_run.sql, with generated key queries and a generated statement.
+ *
+ * A run replaces the target's rows for its keys by those of the view.  So the target is right if no key is missed.
+ * We need more than the current tables for that.  If the key is (staff.store, payment.day), and both rows change, each
+ * change alone leads to a key with one old and one new value, but never to the old key.  So a key query joins the
+ * current rows of a table and its *old rows*: the deleted or changed versions that still wait in the log.
+ *
+ * Why no key is missed
+ *
+ * Suppose that commit C changes the view's rows for key K.  Apply its row changes one at a time, to one use of a table in
+ * the view at a time.  At some step, K's rows change.  Let W be the row versions that lead to K just before or just after
+ * that step.  The changed row is in W, and C has logged it.  A key query has this property (backend/trace/trace.h): given
+ * any row of W, it finds K if it can join the other rows of W.
+ *
+ * Among the mappings that begin after C and take an entry with a row of W, consider the first that commits.  It reads the
+ * tables and the log in one snapshot, together with the entries that it has taken.  Each row of W is still in its table, or
+ * C or a later commit has logged it as an old row.  That entry is still there, or this mapping would not be the first.
+ * So it finds K.  It does not matter how many entries a mapping takes, or in which order.  The run for K begins later, so
+ * it sees C.
+ *
+ * An entry may also be dropped unmapped, if the same transaction handles or asks for all keys.
+ *
+ * Parts of a key, and all keys
+ *
+ * The keys of a run have the columns in derived.run_key: those of the key that some source can be traced to.  If a source
+ * gives only some of them, or none, its mapping asks view and target for the rest.  A run in progress could still add a key
+ * to the target that the view no longer has.  So such a mapping first locks all slices.  To avoid deadlocks, only
+ * the holder of slice 0 does that.
+ */
+
+-- Return the definition of a derived table, or NULL for another subscription.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_derived(subscription_id integer)
+RETURNS ruststream.derived
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = $1);
+END $$;
+
+-- Return the values of a source's entries that may hold old rows.  As a stable function, this has the snapshot of its caller's statement.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_old_rows(subscription_id integer, source_id integer)
+RETURNS SETOF text[]
+LANGUAGE plpgsql STABLE ROWS 1
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
+SET jit = off
+AS $$
+BEGIN
+	RETURN QUERY SELECT c.vals FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = $2 AND c.has_old;
+END $$;
+
+-- Estimate how many old rows of these sources the mappings of all waiting entries would read, in runs of 1,000 rows.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_old_row_reads(subscription_id integer, source_ids integer[])
+RETURNS numeric
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	IF NOT EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = ANY (source_ids) AND c.has_old) THEN
+		RETURN 0;
+	END IF;
+	RETURN (SELECT sum(c.rows) FILTER (WHERE c.has_old AND c.source_id = ANY (source_ids)) * (sum(c.rows) / 1000.0)
+		FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id IS NOT NULL);
+END $$;
+
+/*
+ * Lock all slices, and delete the entries that a run for all keys makes needless.  Return their oldest cause.
+ *
+ *	covered	'none'; 'sources' for the rows of sources, except live changes; 'all'
+ *
+ * What this transaction has recorded stays, as in internal_log_take_inline.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_log_take_all(subscription_id integer, covered text)
+RETURNS xid8
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	cause xid8;
+BEGIN
+	PERFORM FROM ruststream.slice AS s WHERE s.subscription_id = $1 ORDER BY s.number FOR UPDATE;
+	WITH taken AS (
+		DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.writer IS DISTINCT FROM pg_current_xact_id()
+			AND (covered = 'all' OR covered = 'sources' AND c.source_id IS NOT NULL AND c.lane <> 'live')
+		RETURNING c.cause)
+	SELECT min(t.cause) INTO cause FROM taken AS t;
+	RETURN cause;
+END $$;
+
+-- Return true if a key query may join the old rows of a table.  A traced query names them, and a given one gets them under the table's name.
+CREATE OR REPLACE FUNCTION ruststream.internal_joins(s ruststream.source, relation oid)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE WHEN s.is_traced THEN s.key_query ~ format('[[:<:]]old_%s[[:>:]]', c.oid)
+	ELSE strpos(lower(s.key_query), lower(replace(c.relname, '"', '""') COLLATE "default")) > 0 END
+FROM pg_class AS c WHERE c.oid = relation;
+$$;
+
+-- Add the types of the key to the plan of a derived table, and its statements.
+CREATE OR REPLACE FUNCTION ruststream.internal_plan_recompute(plan ruststream.internal_plan)
+RETURNS ruststream.internal_plan
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	plan.key_types := ruststream.internal_type_names((plan.derived).run_types);
+	plan.takes_arrays := true;
+	plan.call := ruststream.internal_recompute(plan.derived, false);
+	plan.whole_call := ruststream.internal_recompute(plan.derived, true);
+	plan.all_keys := ruststream.internal_present_keys(plan.derived, NULL, NULL);
+	RETURN plan;
+END $$;
+
+/*
+ * Add what the plan of a derived table needs about its source s.  The select list "columns" makes a row of the source from the
+ * FROM item "rows", which unpacks e.vals.  The entries in $1 are no longer in the log, but their rows count too.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_plan_old_rows(plan ruststream.internal_plan, sources ruststream.source[], s ruststream.source, columns text, rows text)
+RETURNS ruststream.internal_plan
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	old_rows text := format('old_%s AS NOT MATERIALIZED (SELECT %s FROM (
+		SELECT e.vals FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s AND e.has_old
+		UNION ALL SELECT * FROM ruststream.internal_log_old_rows(%s, %3$s)) AS e, %5$s)', s.relation::oid, columns, s.id, s.subscription_id, rows);
+	joiners ruststream.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream.internal_joins(o, s.relation));
+BEGIN
+	IF EXISTS (SELECT FROM unnest(joiners) AS o WHERE NOT o.is_traced) THEN
+		old_rows := format('%s, %I AS NOT MATERIALIZED (TABLE %s UNION ALL TABLE old_%s)', old_rows,
+			(SELECT c.relname FROM pg_class AS c WHERE c.oid = s.relation), s.relation, s.relation::oid);
+	END IF;
+	plan.old_rows := plan.old_rows || old_rows;
+	plan.joined_by := plan.joined_by || ARRAY(SELECT o.id FROM unnest(joiners) AS o)::text;
+	plan.traced_ids := plan.traced_ids || CASE WHEN s.is_traced THEN ARRAY[s.id] END;
+	plan.partial_ids := plan.partial_ids || CASE WHEN s.reason IS NOT NULL THEN ARRAY[s.id] END;
+	RETURN plan;
+END $$;
+
+-- Return the common table expressions for the old rows that the key queries of these sources join, as a WITH clause.
+CREATE OR REPLACE FUNCTION ruststream.internal_with_old_rows(plan ruststream.internal_plan, source_ids integer[])
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN coalesce((SELECT 'WITH ' || string_agg(plan.old_rows[i], ', ' ORDER BY i) FROM generate_subscripts(plan.source_ids, 1) AS i
+		WHERE plan.joined_by[i]::integer[] && source_ids), '') || ' ';
+END $$;
+
+-- Return an entry that asks for all keys.  With an attempt above 0, they are not handled in a single statement.
+CREATE OR REPLACE FUNCTION ruststream.internal_all_keys(plan ruststream.internal_plan, cause xid8, attempt integer)
+RETURNS ruststream.change
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	RETURN ROW(plan.subscription_id, 'bulk', 0, clock_timestamp(), NULL, cause, attempt, plan.source_ids[1], NULL, NULL, 0, NULL, false)::ruststream.change;
+END $$;
+
+-- Return true if one of these entries asks for all keys, or is a change of a source that cannot be traced.
+CREATE OR REPLACE FUNCTION ruststream.internal_wants_all(plan ruststream.internal_plan, entries ruststream.change[])
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	e ruststream.change;
+BEGIN
+	FOREACH e IN ARRAY entries LOOP
+		IF e.source_id IS NOT NULL AND (e.vals IS NULL AND e.part IS NULL OR plan.key_queries[array_position(plan.source_ids, e.source_id)] = '') THEN
+			RETURN true;
+		END IF;
+	END LOOP;
+	RETURN false;
+END $$;
+
+/*
+ * Do what internal_map does, for a derived table.  If the result has an empty array of values, the run handles all keys
+ * in one statement.  That is cheapest, but live changes wait for it.  So we do it only if they gain little from portions:
+ * if each run reads a whole table anyway, or if changes of some source affect all keys.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_map_derived(plan ruststream.internal_plan, run ruststream.internal_run)
+RETURNS ruststream.change
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	merged ruststream.change := ruststream.internal_merge(run);
+	wants_all boolean := ruststream.internal_wants_all(plan, run.entries);
+	source_ids integer[];
+	entry ruststream.change;
+BEGIN
+	FOREACH entry IN ARRAY run.entries LOOP
+		IF entry.source_id IS NOT NULL AND (entry.source_id = ANY (source_ids)) IS NOT TRUE THEN
+			source_ids := source_ids || entry.source_id;
+		END IF;
+	END LOOP;
+	IF NOT wants_all AND merged.lane = 'bulk' AND source_ids IS NOT NULL THEN
+		-- Each of many runs would read a whole table, or very many old rows.
+		wants_all := (plan.derived).reads_whole OR ruststream.internal_log_old_row_reads(plan.subscription_id,
+				ARRAY(SELECT plan.source_ids[i] FROM generate_subscripts(plan.source_ids, 1) AS i WHERE plan.joined_by[i]::integer[] && source_ids))
+			> (SELECT 20 * greatest(c.reltuples, 50000) FROM pg_class AS c WHERE c.oid = (plan.derived).target);
+	END IF;
+
+	IF (wants_all OR source_ids && plan.partial_ids) AND (run.slice).number > 0 THEN
+		FOREACH entry IN ARRAY run.entries LOOP
+			entry.slice := 0;
+			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[entry]);
+		END LOOP;
+		RETURN NULL;
+	ELSIF wants_all AND merged.attempt = 0 AND ((plan.derived).reads_whole OR '' = ANY (plan.key_queries)) THEN
+		merged.cause := least(merged.cause, ruststream.internal_log_take_all(plan.subscription_id, 'all'));
+		merged.source_id := plan.source_ids[1];
+		merged.rows := 1;
+		merged.vals := '{}';
+		RETURN merged;
+	ELSIF wants_all THEN
+		entry := ruststream.internal_all_keys(plan, least(merged.cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources')), 0);
+		run.entries := ARRAY[entry];
+		RETURN ruststream.internal_map(plan, run, ruststream.internal_queried_keys(plan, NULL, plan.all_keys, entry.cause));
+	ELSIF source_ids && plan.partial_ids THEN
+		PERFORM ruststream.internal_log_take_all(plan.subscription_id, 'none');
+	END IF;
+	-- Traced queries rely on the search path with which they were written.
+	IF source_ids <@ plan.traced_ids THEN
+		plan.settings := '{"search_path": "pg_catalog, pg_temp"}';
+	END IF;
+	RETURN ruststream.internal_map(plan, run, CASE WHEN source_ids IS NOT NULL
+		THEN ruststream.internal_with_old_rows(plan, source_ids) || ruststream.internal_keys_of(plan, run.entries) END);
+END $$;
+
+/*
+ * After an error of a mapping or a call, ask for all keys if that helps, and return NULL.  Otherwise return the entries to retry.
+ *
+ * A key query lacks the view's filters, so it can fail for rows that the view never sees.  If the statement for all keys has
+ * failed, handle them in portions, so that one key does not keep the others back.  If even their list fails, keep one entry for it.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_widen(plan ruststream.internal_plan, entries ruststream.change[], in_mapping boolean,
+	error ruststream.failure_history)
+RETURNS ruststream.change[]
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	cause xid8 := (SELECT min(e.cause) FROM unnest(entries) AS e);
+BEGIN
+	IF error.sqlstate LIKE '40%' AND in_mapping OR NOT in_mapping AND (entries[1]).vals <> '{}' THEN
+		RETURN entries;
+	ELSIF in_mapping AND ruststream.internal_wants_all(plan, entries) THEN
+		RETURN ARRAY[ruststream.internal_all_keys(plan, least(cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources')), (entries[1]).attempt)];
+	ELSIF in_mapping THEN
+		RAISE WARNING 'a key query of derived table % has failed: %', (plan.derived).target, error.message
+			USING DETAIL = 'All keys are refreshed instead.', HINT = 'If this happens often, give a query that skips such rows in key_queries.';
+	END IF;
+	PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[ruststream.internal_all_keys(plan, cause, (NOT in_mapping)::integer)]);
+	RETURN NULL;
+END $$;

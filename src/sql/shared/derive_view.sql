@@ -1,0 +1,249 @@
+/*
+ * Find out what the view of a derived table reads, and refuse a view whose result can change without a write.
+ *
+ * These functions read only the catalog, and lock nothing.  They search the text of the view's stored query tree, so
+ * that both editions have the same rules.  pg_depend is not enough, because it omits built-in functions and whole rows.
+ * A name cannot imitate a field of that text, because its spaces are escaped.
+ */
+
+-- Return the stored query tree of a view, or NULL for another relation.
+CREATE OR REPLACE FUNCTION ruststream.internal_query_tree(view oid)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT r.ev_action::text FROM pg_rewrite AS r JOIN pg_class AS c ON c.oid = r.ev_class
+		WHERE r.ev_class = view AND r.rulename = '_RETURN' AND c.relkind = 'v');
+END $$;
+
+-- Return a view, and the relations, functions and operators below it.  is_direct is false for those that only a function calls.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_parts(view oid)
+RETURNS TABLE (catalog regclass, id oid, is_direct boolean)
+LANGUAGE plpgsql STABLE ROWS 10
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN QUERY WITH RECURSIVE part (catalog, id, is_direct) AS (
+		SELECT 'pg_class'::regclass, view, true
+		UNION
+		SELECT n.catalog, n.id, p.is_direct AND n.is_direct FROM part AS p, LATERAL (
+			SELECT CASE m[1] WHEN 'relid' THEN 'pg_class'::regclass ELSE 'pg_proc'::regclass END, m[2]::oid, true
+			FROM regexp_matches(ruststream.internal_query_tree(p.id), ' :(relid|funcid|opfuncid|aggfnoid|winfnoid) ([1-9][0-9]*)', 'g') AS m
+			WHERE p.catalog = 'pg_class'::regclass
+			UNION ALL
+			SELECT d.refclassid::regclass, d.refobjid, true FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
+			WHERE p.catalog = 'pg_class'::regclass AND r.ev_class = p.id AND r.rulename = '_RETURN' AND d.refclassid = 'pg_operator'::regclass
+			UNION ALL
+			SELECT d.refclassid::regclass, d.refobjid, p.catalog = 'pg_operator'::regclass OR EXISTS (SELECT FROM pg_aggregate AS a WHERE a.aggfnoid = p.id)
+			FROM pg_depend AS d WHERE p.catalog <> 'pg_class'::regclass AND d.classid = p.catalog AND d.objid = p.id
+				AND d.refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass)
+				-- The estimators of an operator do not affect a result.
+				AND NOT EXISTS (SELECT FROM pg_operator AS o WHERE o.oid = p.id AND d.refobjid IN (o.oprrest, o.oprjoin))) AS n (catalog, id, is_direct))
+	SELECT p.catalog, p.id, bool_or(p.is_direct) FROM part AS p GROUP BY 1, 2 ORDER BY 1, 2;
+END $$;
+
+-- Return the relations that a view reads through all nested views, the view that names each, and the numbers of the columns; 0 is the whole row.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_reads(view oid)
+RETURNS TABLE (relation regclass, reader oid, numbers smallint[])
+LANGUAGE plpgsql STABLE ROWS 10
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	-- selectedCols adds 7 to each number, to make room for the system columns.
+	RETURN QUERY SELECT c.oid::regclass, p.id, ARRAY(SELECT (n::integer - 7)::smallint FROM string_to_table(trim(m[2]), ' ') AS n)
+		FROM ruststream.internal_view_parts(view) AS p
+			CROSS JOIN regexp_matches(ruststream.internal_query_tree(p.id), ' :relid ([0-9]+) [^{}]*:selectedCols [(]b([ 0-9]*)', 'g') AS m
+			JOIN pg_class AS c ON c.oid = m[1]::oid
+		WHERE p.catalog = 'pg_class'::regclass AND c.relkind <> 'v';
+END $$;
+
+-- Return the tables of a view, and the columns to watch; NULL: all.  A trigger sees only the inputs of a virtual generated column.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_tables(view oid)
+RETURNS TABLE (relation regclass, watched name[])
+LANGUAGE plpgsql STABLE ROWS 10
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY SELECT t.relation, CASE WHEN (0 = ANY (t.numbers)) IS NOT TRUE THEN ARRAY(
+			SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = t.relation AND (a.attnum = ANY (t.numbers) OR a.attnum IN (
+				SELECT d.refobjsubid FROM pg_attribute AS g JOIN pg_attrdef AS e ON e.adrelid = g.attrelid AND e.adnum = g.attnum
+					JOIN pg_depend AS d ON d.classid = 'pg_attrdef'::regclass AND d.objid = e.oid AND d.refobjid = g.attrelid
+				WHERE g.attrelid = t.relation AND g.attnum = ANY (t.numbers) AND g.attgenerated = 'v'))
+			ORDER BY a.attnum) END
+		FROM (SELECT r.relation, array_agg(n) AS numbers FROM ruststream.internal_view_reads(view) AS r LEFT JOIN unnest(r.numbers) AS n ON true GROUP BY 1) AS t
+		ORDER BY t.relation::oid;
+END $$;
+
+-- Return the names of a relation's columns, in their order.
+CREATE OR REPLACE FUNCTION ruststream.internal_columns_of(relation oid)
+RETURNS name[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum);
+$$;
+
+-- Return a number that changes if DDL may have made a target differ from its view.  The names of a whole row's columns can be a part of a value.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_shape(d ruststream.derived)
+RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	columns name[] := ruststream.internal_columns_of(d.view);
+BEGIN
+	RETURN hashtextextended(concat(columns,
+		ARRAY(SELECT CASE p.catalog WHEN 'pg_class'::regclass
+				THEN regexp_replace(ruststream.internal_query_tree(p.id), ' :[a-z_]*(location|_len|_start|_end) -?[0-9]+', '', 'g')
+				ELSE (SELECT concat(f.prosrc, f.probin, f.prosqlbody, f.proconfig, f.proisstrict, f.proargdefaults, (SELECT a FROM pg_aggregate AS a WHERE a.aggfnoid = f.oid))
+					FROM pg_proc AS f WHERE f.oid = p.id AND f.oid >= 16384) END
+			FROM ruststream.internal_view_parts(d.view) AS p),
+		ARRAY(SELECT ruststream.internal_columns_of(r.relation)::text FROM ruststream.internal_view_reads(d.view) AS r WHERE 0 = ANY (r.numbers)),
+		ARRAY(SELECT (a.attname, a.attnum, a.atttypid) FROM pg_attribute AS a WHERE a.attrelid = d.target AND a.attname = ANY (columns) ORDER BY a.attnum),
+		ARRAY(SELECT c.relfilenode FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
+END $$;
+
+-- Return why the result of a view can change without a change of its tables' rows, and the way out.  Return no row if it cannot.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_problems(view oid, owner oid)
+RETURNS TABLE (reason text, hint text)
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	store CONSTANT text := 'Store that value in a table and join it, or use it in a second view on top of the derived table.';
+	-- The built-in stable functions that read the clock, the session or the catalog.  The others read only settings, which runs fix.
+	outside CONSTANT text := '^(now|(transaction|statement)_timestamp|current_.*|(session|system)_user|getpgusername|version|inet_(client|server)_.*'
+		'|pg_(?!typeof|input_|collation_for|column_size).*|has_.*|txid_.*|mxid_age|row_security_active|.*_description|format_type|oidvectortypes|(to_)?reg(class|type|proc|role|namespace|oper|collation).*'
+		'|.*_to_xml.*|enum_(range|first|last))$';
+BEGIN
+	RETURN QUERY SELECT CASE
+			WHEN f.provolatile = 'v' THEN format('It calls function %s, which is volatile.', f.oid::regprocedure)
+			WHEN f.oid < 16384 THEN format('It calls function %s, which reads the clock, the session or the catalog.', f.oid::regprocedure)
+			ELSE format('It calls function %s, which is not immutable, so it may read tables.', f.oid::regprocedure) END,
+		CASE WHEN f.oid < 16384 THEN store
+			ELSE 'Move the function''s query into the view. If its result depends only on its arguments, declare it IMMUTABLE, or call it through such a function.' END
+		FROM ruststream.internal_view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id
+		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.provolatile <> 'i'
+			AND (f.provolatile = 'v' OR f.oid >= 16384 OR f.proname ~ outside OR f.proname = 'age' AND f.pronargs = 1);
+	RETURN QUERY SELECT k.reason, k.hint FROM ruststream.internal_view_parts(view) AS p, ruststream.internal_query_tree(p.id) AS t (tree), (VALUES
+			('{SQLVALUEFUNCTION :op ', 'It uses a value like CURRENT_DATE or CURRENT_USER.', store),
+			(' :tablesample {', 'It uses TABLESAMPLE.', 'Select the rows by a hash of their key instead.'),
+			(' :hasForUpdate true', 'It locks rows.', 'Remove FOR UPDATE or FOR SHARE.')) AS k (mark, reason, hint)
+		WHERE p.catalog = 'pg_class'::regclass AND strpos(t.tree, k.mark) > 0;
+	RETURN QUERY SELECT format(k.reason, r.relation), k.hint
+		FROM ruststream.internal_view_reads(view) AS r JOIN pg_class AS c ON c.oid = r.relation JOIN pg_class AS v ON v.oid = r.reader
+			JOIN pg_roles AS u ON u.oid = CASE WHEN EXISTS (SELECT FROM pg_options_to_table(v.reloptions) AS o
+				WHERE CASE o.option_name WHEN 'security_invoker' THEN o.option_value::boolean END) THEN owner ELSE v.relowner END,
+			LATERAL (VALUES
+				(c.oid < 16384, 'It reads the catalog %s.', 'Copy the rows that you need into a table.'),
+				(c.relkind = 'm', 'It reads the materialized view %s, whose refresh fires no trigger.', 'Read its query instead, or replace it by a derived table.'),
+				(c.relkind IN ('f', 'S'), 'It reads %s, whose changes fire no trigger here.', 'Copy the rows that you need into a table.'),
+				(0 > ANY (r.numbers), 'It reads a system column of table %s.', 'Use ordinary columns.'),
+				(c.relrowsecurity AND NOT (u.rolsuper OR u.rolbypassrls) AND (c.relforcerowsecurity OR NOT pg_has_role(u.oid, c.relowner, 'USAGE')),
+					'Row-level security hides rows of table %s from it.',
+					'Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. Put the policies on the derived table.')) AS k (applies, reason, hint)
+		WHERE k.applies;
+END $$;
+
+-- Raise an error unless a subscription of this owner can keep the target equal to the view.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_view(view regclass, target regclass, owner oid)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	role name := pg_get_userbyid(owner);
+	tables oid[] := ARRAY(SELECT DISTINCT r.relation FROM ruststream.internal_view_reads(view) AS r);
+	bad record;
+BEGIN
+	IF ruststream.internal_query_tree(view) IS NULL THEN
+		RAISE undefined_table USING MESSAGE = format('the view of derived table %s was dropped', target),
+			HINT = 'Create the view again, and repeat the call of ruststream.derive.';
+	END IF;
+	FOR bad IN SELECT * FROM ruststream.internal_view_problems(view, owner) LOOP
+		RAISE feature_not_supported USING MESSAGE = format('view %s can change without a write to its tables: %s', view, lower(left(bad.reason, 1)) || rtrim(substr(bad.reason, 2), '.')),
+			HINT = bad.hint;
+	END LOOP;
+	IF tables = '{}' THEN
+		RAISE feature_not_supported USING MESSAGE = format('view %s reads no table', view), HINT = 'Use CREATE TABLE AS for constant rows.';
+	ELSIF NOT has_table_privilege(owner, view, 'SELECT') THEN
+		RAISE insufficient_privilege USING MESSAGE = format('role "%s" may not read view %s', role, view), HINT = format('Run GRANT SELECT ON %s TO %I.', view, role);
+	END IF;
+	PERFORM ruststream.internal_check_table(owner, t) FROM unnest(tables || target::oid) AS t WHERE t IS NOT NULL;
+	FOR bad IN SELECT t::regclass AS whole, p::regclass AS part FROM unnest(tables) AS t, unnest((ruststream.internal_tree(t))[2:]) AS p WHERE p = ANY (tables) LOOP
+		RAISE feature_not_supported USING MESSAGE = format('view %s reads both table %s and its partition %s', view, bad.whole, bad.part),
+			HINT = 'Read only the partitioned table, with a condition for the partition.';
+	END LOOP;
+
+	-- The owner of a view or function below can replace it.
+	FOR bad IN SELECT p.catalog, p.id, coalesce(c.relowner, f.proowner) AS owner, f.oid AS function, c.oid AS relation
+		FROM ruststream.internal_view_parts(view) AS p
+			LEFT JOIN pg_class AS c ON p.catalog = 'pg_class'::regclass AND c.oid = p.id LEFT JOIN pg_proc AS f ON p.catalog = 'pg_proc'::regclass AND f.oid = p.id
+		WHERE p.id >= 16384 AND p.catalog <> 'pg_operator'::regclass AND EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role($3, r.oid, 'MEMBER'))
+	LOOP
+		IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(bad.owner, r.oid, 'MEMBER')) THEN
+			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+				DETAIL = format('Role %I is or can become a superuser, but %s belongs to %s.', role, pg_describe_object(bad.catalog, bad.id, 0), bad.owner::regrole),
+				HINT = 'Let an ordinary role own the tables, and call ruststream.derive as that role.';
+		END IF;
+		PERFORM ruststream.internal_check_schemas(role, bad.function, ARRAY[bad.relation, target]);
+	END LOOP;
+END $$;
+
+/*
+ * Return the subscriptions of the derived tables from which a subscription gets its changes, directly or indirectly.
+ * This must run as the owner of our tables.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_upstream(subscription_id integer)
+RETURNS integer[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN ARRAY(WITH RECURSIVE chain (id, is_start) AS (
+			SELECT $1, true
+			UNION
+			SELECT d.subscription_id, false FROM chain AS c JOIN ruststream.source AS s ON s.subscription_id = c.id, ruststream.internal_tree(s.relation) AS t (tables),
+				ruststream.derived AS d
+			WHERE d.target = ANY (t.tables) OR d.target IN (SELECT pg_partition_ancestors(s.relation)))
+		SELECT c.id FROM chain AS c WHERE NOT c.is_start ORDER BY c.id);
+END $$;
+
+-- Raise an error with a hint if a subscription is that of a derived table, and cannot keep it equal.  This is a part of internal_log_check.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_derived(u ruststream.subscription)
+RETURNS void
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	d ruststream.derived := (SELECT o FROM ruststream.derived AS o WHERE o.subscription_id = u.id);
+BEGIN
+	IF d.target IS NULL THEN
+		RETURN;
+	END IF;
+	PERFORM ruststream.internal_check_view(d.view, d.target, ruststream.internal_owner_of(u));
+	IF u.id = ANY (ruststream.internal_upstream(u.id)) THEN
+		RAISE invalid_recursion USING MESSAGE = format('table %s would be derived from itself', d.target),
+			HINT = format('Change view %s, so that it reads neither that table nor one that is derived from it.', d.view);
+	ELSIF u.handler_oid <> 'ruststream.derived_table(text[])'::regprocedure THEN
+		RAISE invalid_parameter_value USING MESSAGE = format('subscription "%s" cannot have a handler', u.name), HINT = 'Repeat the call of ruststream.derive.';
+	END IF;
+END $$;
+
+-- If DDL may have made a target differ from its view, ask for all keys.  This is a part of internal_log_follow.
+CREATE OR REPLACE FUNCTION ruststream.internal_follow_shape(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	now bigint := (SELECT ruststream.internal_view_shape(d) FROM ruststream.derived AS d WHERE d.subscription_id = $1);
+BEGIN
+	-- Even an UPDATE of no rows would make the workers load their subscriptions again.
+	IF EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now) THEN
+		UPDATE ruststream.derived AS d SET shape = now, version = d.version + 1 WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now;
+		PERFORM ruststream.internal_log_refresh($1, NULL) WHERE FOUND;
+	END IF;
+END $$;
