@@ -43,6 +43,7 @@ nav:
   - Start:
       - Tour: docs/tour.md
       - Installing: docs/installing.md
+      - Derived tables: docs/derive.md
       - Functions that run after a change: docs/on-change.md
       - The plain SQL edition: docs/plain-sql.md
       - Schedules: docs/schedules.md
