@@ -25,6 +25,16 @@ BEGIN
 END $$;
 CREATE VIEW counts AS SELECT ready, waiting FROM ruststream.status WHERE subscription = 'runs';
 CREATE VIEW failures AS SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'runs';
+-- Print the part of wait_for's timeout that does not depend on the edition.
+CREATE PROCEDURE explain_timeout() LANGUAGE plpgsql AS $$
+DECLARE
+	detail text;
+BEGIN
+	PERFORM ruststream.internal_explain_wait('runs', '0');
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+	GET STACKED DIAGNOSTICS detail := PG_EXCEPTION_DETAIL;
+	RAISE INFO '%', coalesce(substring(detail FROM 'Key .*'), 'no key');
+END $$;
 SELECT ruststream.on_change('item', 'handle', name => 'runs', workers => 0, backfill => false, retry_delay => '1 h');
 
 --
@@ -46,11 +56,18 @@ DELETE FROM bad WHERE id <> 999;
 UPDATE item SET touched = 2 WHERE id IN (17, 600);
 CALL ruststream.drain('runs');
 TABLE counts;
+-- wait_for names the key that still fails, although another has failed later.  It also does so when that key is due again.
+CALL explain_timeout();
+BEGIN;
+UPDATE ruststream.change SET due = now() WHERE lane = 'failed';
+CALL explain_timeout();
+ROLLBACK;
 -- run_pending does not wait for the delay, and raises the error.
 SELECT ruststream.run_pending('runs');
 DELETE FROM bad;
 SELECT ruststream.run_pending('runs');
 TABLE counts;
+CALL explain_timeout();
 
 -- So is a row for which key_query fails.
 SELECT ruststream.on_change('kind', 'handle', name => 'runs', backfill => false,
@@ -61,6 +78,7 @@ INSERT INTO item VALUES (0, 2);
 CALL ruststream.drain('runs');
 SELECT DISTINCT id FROM done;
 SELECT * FROM failures WHERE sqlstate = '22012';
+CALL explain_timeout();
 -- The recorded row would fail for ever.  refresh replaces it.
 UPDATE kind SET divisor = 1;
 CALL ruststream.drain('runs');

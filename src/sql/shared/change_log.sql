@@ -303,6 +303,26 @@ BEGIN
 	RETURN has_new;
 END $$;
 
+-- Return the id in ruststream.failure of a key, or of a row of this source.
+CREATE OR REPLACE FUNCTION ruststream.internal_failure_id(source regclass, vals text[])
+RETURNS text
+LANGUAGE sql STABLE
+AS $$
+SELECT left(concat_ws(' ', source, CASE WHEN cardinality(vals) = 1 THEN vals[1][1] ELSE nullif(ARRAY(SELECT unnest(vals)), '{}')::text END), 2000);
+$$;
+
+-- Return a sentence about one failed entry, or NULL.  The entry of a running attempt is visible until that run commits.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_failure(subscription_id integer)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('Key %s has failed%s', k.id,
+	coalesce((SELECT ': ' || h.message FROM ruststream.failure_history AS h WHERE h.subscription_id = $1 AND h.row_id = k.id ORDER BY h.id DESC LIMIT 1), '.'))
+FROM (SELECT * FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = 'failed' ORDER BY o.slice, o.due LIMIT 1) AS c
+	LEFT JOIN ruststream.source AS s ON s.id = c.source_id, ruststream.internal_failure_id(s.relation, c.vals) AS k (id);
+$$;
+
 -- Record the failure of an entry that cannot be divided, and let the entry wait for its next attempt.
 CREATE OR REPLACE FUNCTION ruststream.internal_log_fail(subscription_id integer, slice ruststream.slice, entry ruststream.change,
 	error ruststream.failure_history)

@@ -393,10 +393,7 @@ BEGIN
 		PERFORM ruststream.internal_log_refresh(plan.subscription_id, 'a recorded value is no longer valid for its type')
 			WHERE ruststream.internal_log_lost(plan.subscription_id) IS NULL;
 	ELSE
-		error.row_id := CASE WHEN cardinality(entry.vals) = 1 THEN entry.vals[1][1] ELSE nullif(ARRAY(SELECT unnest(entry.vals)), '{}')::text END;
-		IF entry.source_id IS NOT NULL THEN
-			error.row_id := concat(plan.relations[array_position(plan.source_ids, entry.source_id)]::regclass, ' ' || error.row_id);
-		END IF;
+		error.row_id := ruststream.internal_failure_id(plan.relations[array_position(plan.source_ids, entry.source_id)], entry.vals);
 		PERFORM ruststream.internal_log_fail(plan.subscription_id, slice, entry, error);
 		RETURN true;
 	END IF;

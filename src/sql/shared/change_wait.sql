@@ -233,13 +233,13 @@ DECLARE
 	s record;
 	failure text;
 BEGIN
-	SELECT t.state, t.explanation, t.waiting INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
+	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
 	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.
 	PERFORM ruststream.internal_refuse_wait(subscription, s.state, s.explanation) WHERE s.state = 'paused'
 		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream.internal_depth(ruststream.internal_follower(subscription))).problem IS NOT NULL);
 	IF timeout IS NOT NULL THEN
-		SELECT format(' Key %s has failed: %s', f.id, f.message) INTO failure
-			FROM ruststream.failure AS f WHERE f.subscription = $1 AND s.waiting > 0 ORDER BY f.at DESC LIMIT 1;
+		SELECT ' ' || CASE WHEN v.is_member THEN ruststream.internal_log_failure(v.id) END INTO failure
+			FROM ruststream.internal_subscription AS v WHERE v.name = $1;
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" has not handled all changes within %s', subscription, timeout),
 			DETAIL = concat('Its state is ', coalesce('"' || s.state || '"', 'not shown to this role'), ': ' || s.explanation, '.', failure),
