@@ -13,7 +13,8 @@ my $node = new_node('fatal_key', conf => "restart_after_crash = on\nruststream.c
 
 for my $how ('FATAL', long_run() ? 'abort' : ())
 {
-	$node->safe_psql('postgres', <<"SQL");
+	# The crash may end this session after its commit, but before its answer.
+	$node->psql('postgres', <<"SQL");
 CREATE SCHEMA "$how";
 SET search_path = "$how";
 CREATE TABLE item AS SELECT generate_series(1, 50) AS id;

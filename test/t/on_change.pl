@@ -83,7 +83,8 @@ is(ask(keys_done('picky')), 1000, 'wait_for returns when the key has succeeded')
 
 follow('endless', 4, 'PERFORM pg_sleep(1000) WHERE 3 = ANY (ids)', "timeout => '200 ms'", "retry_delay => '1 h'", "max_retry_delay => '1 h'");
 wait_for($node, "SELECT sqlstate FROM ruststream.failure WHERE subscription = 'endless' AND id = '3'", 'the timeout fails the key that takes too long', '57014');
-ask("UPDATE endless SET value = 1 WHERE id <> 3");
+# On a busy machine, the other keys may have timed out too.
+ask("SELECT ruststream.alter_subscription('endless', timeout => '1 h'); UPDATE endless SET value = 1 WHERE id <> 3");
 wait_for($node, keys_done('endless'), 'the other keys of its run succeed', 3);
 ask("SELECT ruststream.unsubscribe('endless')");
 
@@ -177,11 +178,14 @@ is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_f
 
 # ------------------------------------------------------------------ a dropped source
 
+# The run has locked the source, so the DROP must not come from the session that holds the gate.
 close_gate();
 follow('doomed', 2000, "$gate; PERFORM FROM doomed");
 wait_until($node, $at_gate, 1);
-ask('DROP TABLE doomed');
+$waiter->do('DROP TABLE doomed', { pg_async => PG_ASYNC });
+wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $waiter->{pg_pid}");
 open_gate();
+$waiter->pg_result;
 wait_for($node, "SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE subscription = 'doomed' AND state = 'delivering')",
 	'the only source can be dropped during a run');
 

@@ -84,6 +84,9 @@ $writer->disconnect;
 
 # -------------------------------------------------------------- work and drain
 
+# These tests need two keys in one run, but a slow call on a busy machine shrinks the next run to one key.
+my $large_runs = 'UPDATE ruststream.slice SET size = 10';
+
 is(run_as('app', <<'SQL'), "4,5\n2|2\n\"\$user\", public|read committed", "work does runs, counts them, and restores the settings that it needs");
 SELECT FROM ruststream.refresh('see') AS a, ruststream.reset_stats() AS b;
 CREATE OR REPLACE FUNCTION see(ids bigint[]) RETURNS void LANGUAGE plpgsql AS $$
@@ -95,6 +98,7 @@ BEGIN
 END $$;
 CALL ruststream.drain('see');
 TRUNCATE seen;
+UPDATE ruststream.slice SET size = 10;
 INSERT INTO item VALUES (4), (5);
 CALL ruststream.work('0 s');
 SELECT string_agg(key, ',') FROM seen;
@@ -108,7 +112,7 @@ like(run_as('app', q{UPDATE item SET mood = 'good'}, 'ALTER TABLE item DISABLE T
 	'work reports a source that it cannot follow');
 is(run_as('app', q{SELECT FROM ruststream.on_change('item', 'see', columns => '{mood}', retry_delay => '1 h')}, q{SELECT FROM ruststream.refresh('see')}, $work, $state),
 	'external', 'and continues after the repair');
-is(keys_after(q{CALL ruststream.drain('see')}, 'TRUNCATE seen', q{ALTER TYPE mood RENAME VALUE 'bad' TO 'sad'}, $work, 'SELECT count(*) FROM seen'), "2\n4,5",
+is(keys_after(q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, q{ALTER TYPE mood RENAME VALUE 'bad' TO 'sad'}, $work, 'SELECT count(*) FROM seen'), "2\n4,5",
 	'an idle work notices a change that fires no trigger');
 
 my $other = $node->open_session('shop', 'app');
@@ -118,7 +122,7 @@ is(run_as('app', $work, 'SELECT count(*) FROM seen'), '0', 'work skips a subscri
 $other->disconnect;
 
 # The first cancel divides the run, and the second makes the key wait.
-run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', 'INSERT INTO item VALUES (13), (14)');
+run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, 'INSERT INTO item VALUES (13), (14)');
 for (1 .. 2)
 {
 	my $output;
