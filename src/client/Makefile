@@ -35,10 +35,13 @@ define_postgres = -DRS_WITH_POSTGRES
 
 # By default, all engines whose library is installed.  Only the command line supports PostgreSQL.
 DRIVERS ?= $(foreach name,sqlite mysql postgres,$(shell $(PKG_CONFIG) --exists $(package_$(name)) && echo $(name)))
+# Ask pkg-config once, not at each use of the variable.
+DRIVERS := $(DRIVERS)
 library_drivers = $(filter-out postgres,$(DRIVERS))
 PACKAGES = jansson libcurl libcrypto $(foreach name,$(library_drivers),$(package_$(name)))
 # "ruststream serve" needs a web server.
 HTTP ?= $(shell $(PKG_CONFIG) --exists libmicrohttpd && echo libmicrohttpd)
+HTTP := $(HTTP)
 program_packages = $(PACKAGES) $(HTTP) $(package_$(filter postgres,$(DRIVERS)))
 
 # Files are named relative to src, and their products have the same paths in BUILD.
