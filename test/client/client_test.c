@@ -1318,8 +1318,7 @@ test_batch_memory(void)
 	const ruststream_subscription subscription = {
 		.name = "b", .queue = "leased", .batch_size = 20, .transactional = "off", .retry_delay = 1};
 	ruststream_worker *worker;
-	size_t before = 0;
-	size_t after;
+	size_t before;
 	int calls = 0;
 
 	(void) sql("PRAGMA synchronous = off;"
@@ -1329,15 +1328,21 @@ test_batch_memory(void)
 	must(db, ruststream_worker_open_batch(db, "b", answer_by_id, &calls, &worker));
 	/* A small cache for SQLite, so that it is full soon. */
 	(void) sqlite3_exec(ruststream_connection(db), "PRAGMA cache_size = 10", NULL, NULL, NULL);
-	for (int i = 0; i < 200; i++)
-	{
+	for (int i = 0; i < 50; i++)
 		must(db, ruststream_worker_step(worker, NULL));
-		if (i == 50)
-			before = allocated();
+	before = allocated();
+	/* Valgrind's allocator reports no size, and the first batches have shown it every outcome. */
+	if (before > 0)
+	{
+		size_t after;
+
+		for (int i = 50; i < 200; i++)
+			must(db, ruststream_worker_step(worker, NULL));
+		after = allocated();
+		ok(calls > 150 && after < before + 65536,
+		   "memory does not grow with the number of batches");
+		printf("# %zu bytes after 50 batches, %zu after 200\n", before, after);
 	}
-	after = allocated();
-	ok(calls > 150 && after < before + 65536, "memory does not grow with the number of batches");
-	printf("# %zu bytes after 50 batches, %zu after 200\n", before, after);
 	ruststream_worker_close(worker);
 	ruststream_close(db);
 }

@@ -8,15 +8,19 @@ FUZZ_RUNS ?= 50000
 build = build
 source = ../../src
 names = url json key time
-core := $(wildcard $(source)/core/*.c)
+core := $(patsubst $(source)/core/%.c,$(build)/%.o,$(wildcard $(source)/core/*.c))
 seeds_url = sqlite:///a.db?mode=rw mysql://u:p@h:1/d?socket=%2F mariadb://[::1]/d
 seeds_json = [1e-2,{"a":"\ud83d\ude00\n"},null] "x"
 seeds_key = jobs-{id} {{a}}{b}c
 seeds_time = 2026-01-01T00:00:00+00:00 1999-12-31T23:59:59.999-12:30
-COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g \
+COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g1 \
 	-fsanitize=fuzzer,address,undefined -fno-sanitize-recover=undefined -I$(source)
 
 all: $(names:%=$(build)/fuzz_%)
+
+$(core): $(build)/%.o: $(source)/core/%.c $(wildcard $(source)/core/*.h)
+	@mkdir -p $(build)
+	$(COMPILE) -c -o $@ $<
 
 $(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/base/%.c,url arena utf8 error) $(core)
 	@mkdir -p $(build)
