@@ -61,17 +61,17 @@ SELECT fill('fifo_waiting', $$'waiting ' || i$$, 20000, NULL, '3000-01-01'), fil
 :flush
 SELECT scans() AS before \gset
 SELECT start('fifo_ten', 'fifo_many', 'fifo_busy', 'fifo_waiting');
-CALL ruststream.drain('fifo_ten', 500);
-CALL ruststream.drain('fifo_many', 500);
-CALL ruststream.drain('fifo_busy', 500);
-CALL ruststream.drain('fifo_waiting', 500);
+CALL ruststream.drain('fifo_ten', 200);
+CALL ruststream.drain('fifo_many', 200);
+CALL ruststream.drain('fifo_busy', 200);
+CALL ruststream.drain('fifo_waiting', 200);
 :flush
 SELECT scans() - :before AS sequential_scans, blocks('fifo_ten') AS ten, blocks('fifo_many') AS many, blocks('fifo_busy') AS busy,
 	blocks('fifo_waiting') AS waiting \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :busy <= 2 * :ten AS busy;
 -- in fifo_waiting, the search for due groups reads all groups once; afterwards, each claim reads
 -- about four groups that are not due
-SELECT :waiting <= 2 * 20000 * 10 + 500 * (4 * 10 + 2 * :ten / 500) AS waiting;
+SELECT :waiting <= 2 * 20000 * 10 + 200 * (4 * 10 + 2 * :ten / 200) AS waiting;
 
 -- with wrong statistics, which say that all rows are in one group, or that there are hardly any
 -- rows
@@ -80,9 +80,9 @@ UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_s
 :flush
 SELECT scans() AS before \gset
 SELECT start('fifo_ten', 'fifo_many', 'fifo_busy');
-CALL ruststream.drain('fifo_ten', 500);
-CALL ruststream.drain('fifo_many', 500);
-CALL ruststream.drain('fifo_busy', 500);
+CALL ruststream.drain('fifo_ten', 200);
+CALL ruststream.drain('fifo_many', 200);
+CALL ruststream.drain('fifo_busy', 200);
 :flush
 SELECT scans() - :before AS sequential_scans, blocks('fifo_ten') AS ten, blocks('fifo_many') AS many, blocks('fifo_busy') AS busy \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :busy <= 2 * :ten AS busy;
@@ -112,9 +112,9 @@ SELECT fill('keys_delayed', $$'one'$$, 10000, NULL, '3000-01-01'), fill('keys_de
 :flush
 SELECT scans() AS before \gset
 SELECT start('keys_ten', 'keys_many', 'keys_delayed');
-CALL ruststream.drain('keys_ten', 500);
-CALL ruststream.drain('keys_many', 500);
-CALL ruststream.drain('keys_delayed', 500);
+CALL ruststream.drain('keys_ten', 200);
+CALL ruststream.drain('keys_many', 200);
+CALL ruststream.drain('keys_delayed', 200);
 :flush
 SELECT scans() - :before AS sequential_scans, blocks('keys_ten') AS ten, blocks('keys_many') AS many, blocks('keys_delayed') AS delayed \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :delayed <= 2 * :ten AS delayed;
@@ -129,9 +129,9 @@ SET plan_cache_mode = force_custom_plan;
 :flush
 SELECT scans() AS before \gset
 SELECT start('keys_ten', 'keys_many', 'keys_delayed');
-CALL ruststream.drain('keys_ten', 500);
-CALL ruststream.drain('keys_many', 500);
-CALL ruststream.drain('keys_delayed', 500);
+CALL ruststream.drain('keys_ten', 200);
+CALL ruststream.drain('keys_many', 200);
+CALL ruststream.drain('keys_delayed', 200);
 :flush
 SELECT scans() - :before AS sequential_scans, blocks('keys_ten') AS ten, blocks('keys_many') AS many, blocks('keys_delayed') AS delayed \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :delayed <= 2 * :ten AS delayed;

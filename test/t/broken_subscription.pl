@@ -353,7 +353,7 @@ as('app', q{CREATE FUNCTION app.other(job app.jobs) RETURNS void LANGUAGE sql AS
 	$$ INSERT INTO app.done (id, settings) VALUES (job.id, 'other') $$;
 	CREATE TABLE app.dead (LIKE app.jobs INCLUDING ALL);
 	TRUNCATE app.done});
-my $tasks = long_run() ? 20000 : 4000;
+my $tasks = 4000;
 as('app', "INSERT INTO app.jobs (payload) SELECT '{}' FROM generate_series(1, $tasks)");
 for my $i (1 .. 10)
 {

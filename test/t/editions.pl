@@ -18,9 +18,11 @@ my $source = source_dir();
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $tester = dirname($ENV{PG_REGRESS}) . '/../isolation/isolationtester';
 
+# The short run has these files, and the long run has all others.
+my %is_short = map { $_ => 1 } qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
 my @files = $ENV{FILES} ? split ' ', $ENV{FILES}
-  : long_run() ? map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
-  : qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
+  : long_run() ? grep { !$is_short{$_} } map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
+  : sort keys %is_short;
 
 # ------------------------------------------------------- the list of differences
 

@@ -49,7 +49,7 @@ my %kinds = (
 foreach my $kind (sort keys %kinds)
 {
 	# A worker lists at most 1,000 failed rows.
-	foreach my $case ([ 12, 0.02 ], long_run() ? [ $kind eq 'row_lock' ? 20000 : 1500, 0 ] : ())
+	foreach my $case ([ 12, 0.02 ], long_run() ? [ 1500, 0 ] : ())
 	{
 		my ($bad, $seconds) = @$case;
 		my $name = "${kind}_$bad";

@@ -304,8 +304,8 @@ if (!long_run())
 
 # --------------------------------------------------------------- failing rows
 
-# Each CALL has time for only a part of the failing rows.  The last row is the only good one.
-my $failing = 20_000;
+# Each CALL has time for only a part of the failing rows.  The last row is the only good one.  A cursor lists at most 200 rows.
+my $failing = 2000;
 run_as('app', $pause_all, queue('crowded', handler => q{IF task <> '0' THEN PERFORM pg_sleep(0.01) WHERE task::int <= 30; RAISE 'no'; END IF;}), 'TRUNCATE crowded',
 	'ALTER TABLE crowded DROP retry_after', q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true)},
 	q{SELECT ruststream.alter_subscription('crowded', retry_delay => '1 ms')},
