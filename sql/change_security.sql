@@ -41,6 +41,19 @@ SELECT ruststream.refresh('see', $$SELECT 'red'::colour$$);
 SELECT ruststream.on_change('paint', 'see', key_query => 'SELECT colour FROM changed');
 SELECT ruststream.refresh('hostile', 'SELECT 1'), ruststream.refresh('see');
 
+-- verify executes the view, and shows keys.
+SET ROLE regress_rs_hostile;
+SET client_min_messages = error;
+CREATE VIEW trapped AS SELECT id, trap() FROM item;
+SELECT ruststream.derive('copy', 'trapped', '{id}', workers => 0);
+SET client_min_messages = warning;
+SELECT count(*) FROM ruststream.verify('copy');
+RESET ROLE;
+SELECT count(*) FROM ruststream.verify('copy');
+GRANT USAGE ON SCHEMA rs_hostile TO pg_signal_backend;
+SET ROLE pg_signal_backend;
+SELECT count(*) FROM ruststream.verify('copy');
+
 -- Any role may call wait_for, so its errors show no key.
 SET ROLE regress_rs_hostile;
 SELECT ruststream.internal_log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}', false)::ruststream.change])

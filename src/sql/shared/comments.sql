@@ -22,6 +22,7 @@ COMMENT ON FUNCTION ruststream.alter_subscription IS 'change settings of a subsc
 COMMENT ON FUNCTION ruststream.on_change IS 'after each change of a table, call a function with the keys that the change affects';
 COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
 COMMENT ON FUNCTION ruststream.derived_table IS 'marks the subscription of a derived table, as its handler';
+COMMENT ON FUNCTION ruststream.verify IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
 COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a paused or copied subscription';

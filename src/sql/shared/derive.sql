@@ -10,6 +10,7 @@
  *	derive_target.sql	the target, and the statements that write it
  *	derive_advice.sql	the plans
  *	derive_run.sql		the runs, and why they miss no key
+ *	derive_verify.sql	the comparison of target and view
  */
 
 -- The handler of each derived table's subscription.  Runs execute a generated statement in its place.

@@ -92,7 +92,7 @@ DECLARE
 BEGIN
 	IF (SELECT bool_or(pg_has_role(r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper) THEN
 		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = format('key_query would run as the caller, with types of role %I.', owner), HINT = format('Run SET ROLE %I first.', owner);
+			DETAIL = format('A query would run as the caller, with types or functions of role %I.', owner), HINT = format('Run SET ROLE %I first.', owner);
 	END IF;
 END $$;
 
