@@ -185,8 +185,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	name text := coalesce((SELECT s.name FROM ruststream.derived AS d JOIN ruststream.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
-		(SELECT n FROM pg_class AS c, unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) AS n
-			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = n) LIMIT 1));
+		(SELECT n.name FROM pg_class AS c, unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) WITH ORDINALITY AS n (name, preference)
+			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = n.name) ORDER BY n.preference LIMIT 1));
 BEGIN
 	IF name IS NULL THEN
 		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already exists', target), HINT = 'Choose another name for the table, or unsubscribe.';
