@@ -48,9 +48,9 @@ BEGIN
 		FROM pg_class AS c WHERE c.oid = ANY (tables) AND ruststream.internal_joins(s, c.oid)
 	LOOP
 		IF t.is_ambiguous OR translate(lower(s.key_query), '" ', '') LIKE '%' || translate(lower(t.relation::text), '" ', '') || '%' THEN
-			RAISE feature_not_supported USING MESSAGE = format('the key query of table %s needs the schema of table %s', s.relation, t.relation),
+			RAISE feature_not_supported USING MESSAGE = format('the key query of table %s must name table %s without a schema', s.relation, t.relation),
 				DETAIL = 'Only the name without a schema includes the rows that have just been changed or deleted.',
-				HINT = 'Leave out the schema. If two tables of the view have that name, give null instead of a query.';
+				HINT = 'Write only the table''s own name. If two tables of the view have that name, give null instead of a query.';
 		END IF;
 		RETURN QUERY SELECT t.relation::oid, unnest(ruststream.internal_read_columns(path, t.relation,
 			format('WITH %I AS NOT MATERIALIZED (TABLE changed) SELECT * FROM %s', t.relname, ruststream.internal_wrap_query('TABLE ' || s.relation, s.key_query))));

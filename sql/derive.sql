@@ -1,0 +1,254 @@
+-- derive with key queries, which both editions have: its arguments, its refusals, and its runs.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_derive;
+SET search_path = rs_derive;
+\pset format unaligned
+\pset tuples_only on
+
+-- Return the SQLSTATE and the message of a statement's error, and undo the statement.
+CREATE FUNCTION refused(statement text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+	EXECUTE statement;
+	RAISE 'not refused';
+EXCEPTION
+	WHEN OTHERS THEN
+		RETURN SQLSTATE || ' ' || SQLERRM;
+END $$;
+
+--
+-- A key from two tables
+--
+CREATE TABLE rental (id int PRIMARY KEY, store int, note text);
+CREATE TABLE payment (id int PRIMARY KEY, rental int, day int, amount numeric);
+INSERT INTO rental VALUES (1, 1), (2, 1), (3, NULL);
+INSERT INTO payment VALUES (1, 1, 1, 10), (2, 2, 2, 5), (3, 3, 2, 1);
+CREATE VIEW sums AS SELECT store, day, sum(amount) AS amount FROM payment AS p JOIN rental AS r ON r.id = p.rental GROUP BY store, day;
+\set queries '{"payment": "SELECT store, day FROM changed AS p JOIN rental AS r ON r.id = p.rental", "rental": "SELECT store, day FROM changed AS r JOIN payment AS p ON r.id = p.rental;"}'
+SELECT ruststream.derive('revenue', 'sums', '{store, day}', key_queries => :'queries', workers => 0, retry_delay => '1 h');
+SELECT source, columns FROM ruststream.sources WHERE subscription = 'revenue' ORDER BY source::text;
+SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'revenue'::regclass AND contype = 'p';
+-- The row with a NULL in its key is left out.
+CALL ruststream.drain('revenue');
+TABLE revenue ORDER BY 1, 2;
+
+-- Both parts of the key change in one transaction.
+WITH moved AS (UPDATE rental SET store = 2 WHERE id = 1) UPDATE payment SET day = 3 WHERE id = 1;
+CALL ruststream.drain('revenue');
+TABLE revenue ORDER BY 1, 2;
+-- They change in two transactions, and the later one is mapped first, because the earlier one is large.
+INSERT INTO rental SELECT generate_series(100, 1300), 9;
+CALL ruststream.drain('revenue');
+UPDATE rental SET store = store + 1 WHERE id = 1 OR id >= 100;
+UPDATE payment SET day = 4 WHERE id = 1;
+CALL ruststream.drain('revenue');
+TABLE revenue ORDER BY 1, 2;
+DELETE FROM rental WHERE id >= 100;
+
+-- A run writes only the rows that differ, and compares their bytes.  A column that the view does not read is not watched.
+CREATE TABLE written (operation text, store int);
+CREATE FUNCTION note_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO written VALUES (TG_OP, coalesce(new.store, old.store)); RETURN NULL; END $$;
+CREATE TRIGGER note_write AFTER INSERT OR UPDATE OR DELETE ON revenue FOR EACH ROW EXECUTE FUNCTION note_write();
+SELECT ruststream.refresh('revenue');
+UPDATE payment SET amount = 5.0 WHERE id = 2;
+CALL ruststream.drain('revenue');
+TABLE written;
+UPDATE rental SET note = 'unread';
+SELECT ready FROM ruststream.status WHERE subscription = 'revenue';
+
+-- A repeated call changes nothing, and takes no lock that blocks a writer.
+BEGIN;
+SELECT ruststream.derive('revenue', 'sums', '{store, day}', key_queries => :'queries');
+SELECT DISTINCT mode FROM pg_locks WHERE pid = pg_backend_pid() AND relation IN ('rental'::regclass, 'payment'::regclass, 'revenue'::regclass) AND mode ~ '^(Share|Exclusive|AccessExclusive)';
+COMMIT;
+SELECT ready FROM ruststream.status WHERE subscription = 'revenue';
+
+-- What a trigger on the target writes to a source is recorded, also for a key of the same run.
+CREATE FUNCTION cap() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE payment SET amount = 99 WHERE amount > 99; RETURN NULL; END $$;
+CREATE TRIGGER cap AFTER UPDATE ON revenue FOR EACH ROW EXECUTE FUNCTION cap();
+UPDATE payment SET amount = 1000 WHERE id = 1;
+CALL ruststream.drain('revenue');
+TABLE revenue ORDER BY 1, 2;
+DROP TRIGGER cap ON revenue;
+
+-- Its sources follow from the view.
+CREATE FUNCTION handle(int, int) RETURNS void LANGUAGE sql AS '';
+SELECT refused($$SELECT ruststream.on_change('payment', 'handle', '{id, day}', name => 'revenue')$$);
+SELECT refused($$SELECT ruststream.unsubscribe('revenue', 'payment')$$);
+
+--
+-- A chain, in a test's transaction.  A cycle is refused.
+--
+CREATE VIEW totals AS SELECT store, sum(amount) AS amount FROM revenue GROUP BY store;
+SELECT ruststream.derive('total', 'totals', '{store}', key_queries => '{"revenue": "SELECT store FROM changed"}', workers => 0);
+CALL ruststream.drain('total');
+BEGIN;
+UPDATE rental SET store = 1;
+SELECT ruststream.run_pending('total') > 0;
+TABLE total;
+ROLLBACK;
+UPDATE payment SET amount = 10 WHERE id = 1;
+CREATE VIEW circle AS SELECT store, 1 AS day, amount FROM total;
+SELECT refused($$SELECT ruststream.derive('revenue', 'circle', '{store, day}', key_queries => '{"total": null}')$$);
+CREATE VIEW itself AS TABLE total;
+SELECT refused($$SELECT ruststream.derive('total', 'itself', '{store}', key_queries => '{"total": null}')$$);
+-- wait_for finds the change that waits upstream.
+\set VERBOSITY default
+\set SHOW_CONTEXT never
+CALL ruststream.wait_for('total', '0');
+\set VERBOSITY terse
+SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('revenue');
+SELECT count(*) FROM total;
+
+--
+-- Failures
+--
+CREATE TABLE event (id int, kind text, body text, divisor int DEFAULT 1);
+INSERT INTO event VALUES (1, 'order', '7'), (2, 'order', '8');
+CREATE VIEW orders AS SELECT body::int AS customer, 10 / divisor AS share FROM event WHERE kind = 'order';
+CREATE VIEW failures AS SELECT DISTINCT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'share' ORDER BY 1;
+SELECT ruststream.derive('share', 'orders', '{customer}', key_queries => '{"event": "SELECT body::int FROM changed"}', workers => 0, retry_delay => '1 h');
+CALL ruststream.drain('share');
+-- A key query that fails means all keys.
+INSERT INTO event VALUES (3, 'login', 'guest'), (4, 'order', '9');
+CALL ruststream.drain('share');
+TABLE share ORDER BY 1;
+TABLE failures;
+-- A key that occurs twice, and one whose row raises an error, keep no other key back.
+INSERT INTO event VALUES (5, 'order', '7', 1), (6, 'order', '10', 0), (7, 'order', '11', 2);
+CALL ruststream.drain('share');
+TABLE share ORDER BY 1;
+TABLE failures;
+-- The same holds if each change refreshes all keys.
+SELECT ruststream.derive('share', 'orders', '{customer}', key_queries => '{"event": null}');
+DELETE FROM event WHERE id = 4;
+CALL ruststream.drain('share');
+TABLE share ORDER BY 1;
+-- If even the list of the keys fails, one entry waits for them all.
+INSERT INTO event VALUES (8, 'order', 'nobody');
+CALL ruststream.drain('share');
+INSERT INTO event VALUES (9, 'order', '12');
+CALL ruststream.drain('share');
+SELECT waiting FROM ruststream.status WHERE subscription = 'share';
+DELETE FROM event WHERE id IN (5, 6, 8);
+CALL ruststream.drain('share');
+TABLE share ORDER BY 1;
+SELECT ready, waiting FROM ruststream.status WHERE subscription = 'share';
+SELECT ruststream.unsubscribe('share');
+
+--
+-- Runs have the settings of the call, also in their key queries.
+--
+CREATE TABLE visit (at timestamptz);
+CREATE VIEW days AS SELECT date(at) AS day, date(at)::text AS label, count(*) AS "Copies", count(*) AS copies FROM visit GROUP BY 1, 2;
+SET TimeZone = 'Asia/Tokyo';
+SET DateStyle = German;
+SELECT ruststream.derive('"Visits, daily"', 'days', '{label, day}', key_queries => '{"visit": "SELECT date(at)::text, date(at) FROM changed"}', workers => 0);
+RESET TimeZone;
+SET DateStyle = ISO, MDY;
+CALL ruststream.drain('Visits, daily');
+INSERT INTO visit VALUES ('2026-02-01 20:00+00');
+CALL ruststream.drain('Visits, daily');
+TABLE "Visits, daily";
+RESET DateStyle;
+SELECT ruststream.unsubscribe('Visits, daily');
+
+--
+-- An existing target with further columns
+--
+CREATE TABLE item (id int PRIMARY KEY, body json);
+INSERT INTO item VALUES (1, '{}'), (2, '{}');
+CREATE VIEW items AS TABLE item;
+CREATE TABLE copy (number serial PRIMARY KEY, id int NOT NULL UNIQUE, kept text, cleared text DEFAULT 'new');
+INSERT INTO copy (id, kept, cleared) VALUES (1, 'kept', 'old'), (3, 'gone', 'old');
+SELECT ruststream.derive('copy', 'items', '{id}', reset => '{cleared}', key_queries => '{"item": "SELECT id FROM changed"}', workers => 0);
+CALL ruststream.drain('copy');
+UPDATE copy SET cleared = 'old';
+UPDATE item SET body = '[]' WHERE id = 1;
+CALL ruststream.drain('copy');
+SELECT id, body, kept, cleared FROM copy ORDER BY id;
+SELECT substring(d FROM 'ruststream.derive.*workers') FROM ruststream.definitions() AS d WHERE d LIKE '%rs_derive.copy%';
+-- A table of another schema gets another name.
+CREATE SCHEMA rs_derive_2;
+SELECT ruststream.derive('rs_derive_2.copy', 'items', '{id}', key_queries => '{"item": null}', workers => 0);
+SELECT subscription, note FROM ruststream.sources WHERE source = 'item'::regclass ORDER BY 1;
+SELECT ruststream.unsubscribe('copy'), ruststream.unsubscribe('rs_derive_2.copy');
+
+--
+-- Wrong arguments
+--
+CREATE TABLE keyless (id int, body json);
+CREATE TABLE mistyped (id bigint PRIMARY KEY);
+CREATE TABLE demanding (id int PRIMARY KEY, further int NOT NULL);
+CREATE UNLOGGED TABLE fleeting (id int PRIMARY KEY);
+CREATE VIEW twice AS SELECT id, ARRAY[id] AS ids FROM item, generate_series(1, id);
+SELECT refused(format('SELECT ruststream.derive(%s)', arguments)) FROM unnest(ARRAY[
+	$$NULL, 'items', '{id}'$$,
+	$$'t', 'items', '{}'$$,
+	$$'t', 'item', '{id}'$$,
+	$$'t', 'items', '{nothing}'$$,
+	$$'t', 'items', '{id, id}'$$,
+	$$'t', 'items', '{body}'$$,
+	$$'t', 'twice', '{ids}'$$,
+	$$'t', 'twice', '{id}'$$,
+	$$'twice', 'items', '{id}'$$,
+	$$'fleeting', 'items', '{id}'$$,
+	$$'keyless', 'items', '{id}'$$,
+	$$'mistyped', 'items', '{id}'$$,
+	$$'demanding', 'items', '{id}'$$,
+	$$'t', 'items', '{id}', '{body}'$$,
+	$$'t', 'items', '{id}', '{nothing}'$$,
+	$$'t', 'items', '{id}', key_queries => '[]'$$,
+	$$'t', 'items', '{id}', key_queries => '{"item": ";"}'$$,
+	$$'t', 'items', '{id}', key_queries => '{"event": null}'$$,
+	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT id, id FROM changed"}'$$,
+	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT nothing FROM changed"}'$$,
+	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT id FROM changed JOIN rs_derive.item USING (id)"}'$$]) AS arguments;
+
+--
+-- Views whose result can change without a write
+--
+CREATE TABLE t (id int PRIMARY KEY, at timestamptz, word text);
+CREATE MATERIALIZED VIEW m AS TABLE t;
+CREATE SEQUENCE q;
+CREATE FUNCTION honest(int) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
+CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
+CREATE FUNCTION step(bigint, int) RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM item';
+CREATE FUNCTION near(int, int) RETURNS boolean STABLE LANGUAGE sql AS 'SELECT count(*) > 0 FROM item';
+CREATE AGGREGATE folded(int) (sfunc = step, stype = bigint);
+CREATE OPERATOR ~~~ (function = near, leftarg = int, rightarg = int);
+CREATE VIEW recent AS SELECT id FROM t WHERE at > now();
+CREATE TABLE parted (id int) PARTITION BY LIST (id);
+CREATE TABLE part PARTITION OF parted DEFAULT;
+CREATE TABLE ancestor (id int);
+CREATE TABLE heir () INHERITS (ancestor);
+SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', '{id}', key_queries => '{"t": null}')$$, query)) FROM unnest(ARRAY[
+	'SELECT id FROM t JOIN recent USING (id)',
+	'SELECT id FROM t WHERE at > current_date',
+	'SELECT id, age(at) FROM t',
+	'SELECT id, random() FROM t',
+	$$SELECT id FROM t WHERE word = current_setting('app.tenant')$$,
+	'SELECT id, pg_get_userbyid(id) FROM t',
+	'SELECT id, honest(id) FROM t',
+	'SELECT id FROM t WHERE id ~~~ ANY (ARRAY[1, 2])',
+	'SELECT id, folded(id) FROM t GROUP BY 1',
+	'SELECT id, folded(id) OVER () FROM t',
+	'SELECT id FROM t WHERE EXISTS (TABLE m)',
+	'SELECT id, last_value FROM t, q',
+	'SELECT id, xmin AS x FROM t',
+	'SELECT id, relname FROM t JOIN pg_class ON relname = word',
+	'SELECT id FROM t TABLESAMPLE SYSTEM (50)',
+	'SELECT id FROM t FOR UPDATE',
+	'SELECT 1 AS id',
+	'TABLE fleeting',
+	'TABLE ancestor',
+	'TABLE parted EXCEPT TABLE part']) AS query;
+-- Stable functions that read only settings are allowed.  An immutable function gets a warning.  A name is not taken for a part of the query tree.
+SET client_min_messages = warning;
+CREATE VIEW x AS SELECT id, lying(id), age(at, at), jsonb_agg(at) AS " :funcid 1299 {SQLVALUEFUNCTION :op " FROM t GROUP BY id;
+SELECT ruststream.derive('y', 'x', '{id}', key_queries => '{"t": null}', workers => 0);
+SELECT ruststream.unsubscribe('y');
+
+SET client_min_messages = error;
+DROP SCHEMA rs_derive, rs_derive_2 CASCADE;

@@ -1,0 +1,140 @@
+# Derived tables with workers: definitions that workers follow, the exclusion of runs for all keys, and dumps of both editions.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use DBD::Pg qw(:async);
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('derive', extension => 0, conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
+my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN; CREATE DATABASE shop OWNER app; CREATE DATABASE plain OWNER app');
+
+my ($app, $root) = map { $node->open_session('shop', $_) } 'app', $superuser;
+
+sub ask { return RuststreamNode::rows_of(@_); }
+sub rows_of { return ask($_[0], "SELECT string_agg(t::text, ' ' ORDER BY t::text) FROM $_[1] AS t"); }
+
+sub fresh_rows
+{
+	ask($app, "CALL ruststream.wait_for('$_[0]', $patience)");
+	return rows_of($app, $_[0]);
+}
+
+my $shop = <<'SQL';
+CREATE TABLE item (gone int, id int PRIMARY KEY, kind int);
+ALTER TABLE item DROP gone;
+CREATE TABLE kind (id int PRIMARY KEY, name text);
+INSERT INTO item VALUES (1, 1), (2, 2);
+INSERT INTO kind VALUES (1, 'a'), (2, 'b');
+CREATE VIEW joined AS SELECT i.id, k.name FROM item AS i JOIN kind AS k ON k.id = i.kind;
+CREATE VIEW listed AS SELECT id, name FROM joined;
+SQL
+ask($root, 'CREATE EXTENSION ruststream');
+ask($app, $shop);
+
+# ------------------------------------------------------------------ definitions
+
+my $twin = $node->open_session('shop', 'app');
+my $derive = "SELECT ruststream.derive('listing', 'listed', '{id}')";
+ask($app, "BEGIN; $derive");
+$twin->do($derive, { pg_async => PG_ASYNC });
+wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $twin->{pg_pid}");
+ask($app, 'COMMIT');
+$twin->pg_result;
+is(fresh_rows('listing'), '(1,a) (2,b)', 'two deployments can define a derived table at the same time');
+
+# No wait_for here, because it would notice the change itself.
+ask($app, 'CREATE TABLE hidden (id int); INSERT INTO hidden VALUES (2)');
+ask($root, 'CREATE OR REPLACE VIEW joined AS SELECT i.id, k.name FROM item AS i JOIN kind AS k ON k.id = i.kind WHERE NOT EXISTS (SELECT FROM hidden WHERE id = i.id)');
+wait_for($node, 'SELECT count(*) FROM listing', 'a worker follows a view below that another role has replaced', 1, 'shop');
+ask($app, 'DELETE FROM hidden');
+is(fresh_rows('listing'), '(1,a) (2,b)', 'it follows the new source');
+
+ask($root, 'CREATE OR REPLACE VIEW listed AS SELECT id, name, 0 AS stock FROM joined');
+is(fresh_rows('listing'), '(1,a,0) (2,b,0)', 'wait_for waits until a worker has added the column');
+ask($app, 'TRUNCATE listing');
+wait_for($node, 'SELECT count(*) FROM listing', 'a worker fills a truncated target', 2, 'shop');
+
+# The worker needs a trigger on a table that an open transaction has written.
+ask($app, 'CREATE TABLE busy (id int)');
+ask($twin, 'BEGIN; INSERT INTO busy VALUES (1)');
+ask($root, 'CREATE OR REPLACE VIEW listed AS SELECT id, name, (SELECT count(*)::int FROM busy WHERE id = j.id) AS stock FROM joined AS j');
+wait_until($node, "SELECT state FROM ruststream.status WHERE subscription = 'listing'", 'broken', 'shop');
+ask($app, 'INSERT INTO busy VALUES (2)');
+ask($twin, 'COMMIT');
+is(fresh_rows('listing'), '(1,a,1) (2,b,1)', 'its attempts to add the trigger let other writers through, and miss none of their rows');
+
+# ------------------------------------------------------------------- all keys
+
+# A run of slice 1 is about to insert a key, while the holder of slice 0 lists all keys.  The view no longer has that key.
+ask($app, <<'SQL');
+CREATE TABLE number (n int PRIMARY KEY);
+CREATE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT true';
+CREATE VIEW wanted AS SELECT n FROM number WHERE is_wanted(n);
+SELECT ruststream.derive('late', 'wanted', '{n}', workers => 2);
+CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END';
+CREATE TRIGGER gate BEFORE INSERT ON late FOR EACH ROW EXECUTE FUNCTION gate()
+SQL
+fresh_rows('late');
+ask($app, 'SELECT pg_advisory_lock(1); INSERT INTO number SELECT min(n) FROM generate_series(1, 100) AS n WHERE hash_record(ROW(n)) % 2 <> 0');
+wait_until($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 1);
+ask($app, "CREATE OR REPLACE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT false'; SELECT ruststream.refresh('late')");
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted", 'the list of all keys waits for a run of another slice', 1);
+ask($app, 'SELECT pg_advisory_unlock(1)');
+is(fresh_rows('late'), '', 'so it finds the key that this run adds');
+ask($app, 'DROP TABLE late');
+
+# ---------------------------------------------------------------------- dumps
+
+my $directory = PostgreSQL::Test::Utils::tempdir();
+
+# Dump a database with waiting changes, and restore it into a new one.  Return a session of the owner.
+sub copy
+{
+	my ($from, $to, $owner, $restorer, @options) = @_;
+
+	ask($root, "CREATE DATABASE $to OWNER $owner");
+	$node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/$to", $from ]) or die 'the dump has failed';
+	$node->run_log([ 'pg_restore', '-U', $restorer, '--exit-on-error', @options, '-d', $to, "$directory/$to" ]) or die 'the restore has failed';
+	return $node->open_session($to, $owner);
+}
+
+my $changes = "UPDATE kind SET name = 'c' WHERE id = 1; DELETE FROM item WHERE id = 2";
+ask($app, "SELECT ruststream.alter_subscription('listing', workers => 0); $changes");
+my $copy = copy('shop', 'restored', 'app', $superuser);
+ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'SELECT ruststream.resume()', "CALL ruststream.drain('listing')";
+is(rows_of($copy, 'listing'), '(1,c,1) (3,b,0)', 'a restored derived table handles the changes from before the dump and after the restore');
+ask($copy, $_) for "UPDATE kind SET name = 'd' WHERE id = 2", "CALL ruststream.drain('listing')";
+is(rows_of($copy, 'listing') . ask($copy, 'SELECT count(*) FROM ruststream.failure'), '(1,c,1) (3,d,0)0', 'and later ones');
+
+my $plain = $node->open_session('plain', 'app');
+$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
+ask($plain, $shop);
+like(eval { ask($plain, $derive) } // $@, qr/key_queries has no query for public.item, public.kind/, 'the plain edition names the missing key queries');
+ask($plain, $_) for <<'SQL', "CALL ruststream.drain('listing')", $changes;
+SELECT ruststream.derive('listing', 'listed', '{id}',
+	key_queries => '{"item": "SELECT id FROM changed", "kind": "SELECT i.id FROM changed AS k JOIN item AS i ON i.kind = k.id"}')
+SQL
+$copy = copy('plain', 'inherited', 'heir', 'heir', '--no-owner');
+ask($copy, $_) for 'SELECT ruststream.resume()', 'INSERT INTO item VALUES (3, 2)', "CALL ruststream.drain('listing')";
+is(rows_of($copy, 'listing'), '(1,c) (3,b)', 'another role can restore a derived table of the plain edition');
+
+my $worker = $node->open_session('plain', 'app');
+$worker->do("CALL ruststream.work('1 h')", { pg_async => PG_ASYNC });
+wait_until($node, 'SELECT count(*) FROM listing', 1, 'plain');
+ask($plain, 'CREATE OR REPLACE VIEW joined AS SELECT i.id, upper(k.name) AS name FROM item AS i JOIN kind AS k ON k.id = i.kind');
+wait_for($node, 'SELECT name FROM listing', 'an idle work notices a replaced view', 'C', 'plain');
+$worker->pg_cancel;
+
+my $mover = $node->open_session('plain', $superuser);
+ask($mover, $_) for "CREATE EXTENSION ruststream VERSION 'plain'", 'ALTER EXTENSION ruststream UPDATE';
+$app = $node->open_session('plain', 'app');
+ask($app, "UPDATE kind SET name = 'e'");
+is(fresh_rows('listing'), '(1,E)', 'a derived table continues after the move to the extension');
+
+done_testing();
