@@ -311,6 +311,8 @@ BEGIN
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
+				-- A derived table chooses its statements again when a table has doubled.
+				CASE s.handler_oid WHEN 'ruststream.derived_table(text[])'::regprocedure THEN floor(log(2, greatest(c.relpages, 1))) END,
 				-- Only the types of users can be renamed.
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.atttypid >= 16384 THEN ruststream.internal_column_type(c.oid, a.attname) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),

@@ -144,6 +144,7 @@ BEGIN
 			(SELECT jsonb_object_agg(s.relation::oid, s.key_query) FROM unnest(olds) AS s WHERE NOT s.is_traced), '{}'));
 		new := ruststream.internal_check_plans(new.d, new.sources);
 		d := new.d;
+		PERFORM ruststream.internal_check_writable(d) WHERE is_call;
 		d.shape := old.shape;
 		d.version := old.version;
 		EXIT WHEN is_locked;

@@ -1,15 +1,269 @@
 /*
  * Check the plans of a derived table, choose its statements, and tell the user what is slow.
+ *
+ * The scans and the join order of a plan depend on today's sizes, but its conditions do not.  So we take only the
+ * conditions from a plan, and follow them from the key to each table.  The catalog says if an index serves that step.
  */
 
--- Return the definition with its choice of statements, and the sources with their missing_index and advice.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_plans(INOUT d ruststream.derived, INOUT sources ruststream.source[])
+-- Return the plan of a query in the given search path.
+CREATE OR REPLACE FUNCTION ruststream.internal_explain(path text, query text)
+RETURNS jsonb
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+SET max_parallel_workers_per_gather = 0
+AS $$
+SELECT ruststream.internal_probe(path, 'EXPLAIN (VERBOSE, FORMAT JSON) ' || query)::jsonb -> 0 -> 'Plan';
+$$;
+
+-- Return a plan that has each condition in a scan or a nested loop, and uses any index that fits.
+CREATE OR REPLACE FUNCTION ruststream.internal_explain_lookups(path text, query text)
+RETURNS jsonb
+LANGUAGE sql
+SET enable_seqscan = off
+SET enable_indexonlyscan = off
+SET enable_hashjoin = off
+SET enable_mergejoin = off
+SET enable_hashagg = off
+SET enable_sort = off
+AS $$
+SELECT ruststream.internal_explain(path, query);
+$$;
+
+-- Return the comparisons that a condition of a plan combines with AND, each in both directions.
+CREATE OR REPLACE FUNCTION ruststream.internal_comparisons(condition text)
+RETURNS TABLE (term text, is_equality boolean, other text)
+LANGUAGE plpgsql IMMUTABLE ROWS 2
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	words text[] := '{""}';
+	depth integer := 0;
+	token text;
+BEGIN
+	FOR token IN SELECT m[1] FROM regexp_matches(substring(condition FROM '^[(](.*)[)]$'), '''[^'']*''|"[^"]*"|[() ]|[^''"() ]+', 'g') AS m LOOP
+		depth := depth + (token = '(')::integer - (token = ')')::integer;
+		IF token = ' ' AND depth = 0 THEN
+			words := words || ''::text;
+		ELSE
+			words[cardinality(words)] := words[cardinality(words)] || token;
+		END IF;
+	END LOOP;
+	IF 'AND' = ANY (words) THEN
+		RETURN QUERY SELECT c.* FROM unnest(words) AS w, ruststream.internal_comparisons(w) AS c;
+	ELSE
+		RETURN QUERY SELECT array_to_string(s.one, ' '), w.word ~ '^(=|OPERATOR.*[.]=[)])$', array_to_string(s.two, ' ')
+			FROM unnest(words) WITH ORDINALITY AS w (word, n), LATERAL (VALUES (words[:n - 1], words[n + 1:]), (words[n + 1:], words[:n - 1])) AS s (one, two)
+			WHERE w.word ~ '^([-+*/<>=~!@#%^&|`?]+$|OPERATOR[(])' AND s.one[1] NOT IN ('ANY', 'ALL');
+	END IF;
+END $$;
+
+-- Return the aliases whose columns an expression of a plan reads.
+CREATE OR REPLACE FUNCTION ruststream.internal_aliases(term text)
+RETURNS text[]
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ARRAY(SELECT DISTINCT m[1] FROM regexp_matches(term, '''[^'']*''|(?:::)?(?:"[^"]*"|\w+)[.](?:"[^"]*"|\w+)[(]|::[\w."]+|("[^"]*"|[a-z_]\w*)[.]', 'g') AS m
+		WHERE m[1] IS NOT NULL);
+END $$;
+
+/*
+ * Return a term of a table as a column of CREATE INDEX, and whether each partition has an index that begins with it.
+ * If "is_used", the plan has shown that an index fits, so it may be partial or of any kind.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_index_column(path text, relation regclass, alias text, INOUT term text, is_used boolean, OUT is_indexed boolean)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	d.reads_whole := false;
+	term := regexp_replace(term, '(''[^'']*'')|(?<![\w"])' || regexp_replace(alias, '\W', '\\\&', 'g') || '[.]', '\1', 'g');
+	-- An index on a column also serves a cast that changes no bytes, as from varchar to text.
+	term := coalesce((SELECT quote_ident(a.attname) FROM pg_attribute AS a WHERE a.attrelid = relation AND (term = quote_ident(a.attname)
+		OR starts_with(term, format('(%I)::', a.attname)) AND regexp_replace(term, '.*(::|[.])', '') IN (SELECT regexp_replace(format_type(t, -1), '.*[.]', '')
+			FROM ruststream.internal_base_type(a.atttypid) AS b, unnest(b || ARRAY(SELECT c.casttarget FROM pg_cast AS c WHERE c.castsource = b AND c.castmethod = 'b')) AS t))),
+		format('(%s)', term));
+	is_indexed := (SELECT bool_and(EXISTS (SELECT FROM pg_index AS i JOIN pg_class AS x ON x.oid = i.indexrelid JOIN pg_am AS m ON m.oid = x.relam
+			WHERE i.indrelid = c.oid AND i.indisvalid AND (is_used OR i.indpred IS NULL AND m.amname IN ('btree', 'hash'))
+				AND translate(term, '()', '') = translate(CASE WHEN i.indkey[0] > 0 THEN pg_get_indexdef(i.indexrelid, 1, false)
+					ELSE ruststream.internal_probe(path, format('SELECT pg_catalog.pg_get_indexdef(%s, 1, false)', i.indexrelid)) END, '()', '')))
+		FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(relation)) AND c.relkind = 'r');
+END $$;
+
+/*
+ * Return the tables that a query scans, and the conditions by which it could look up their rows.  A condition only counts
+ * in its own level of the plan.  Each node that is not a join, such as an aggregate, begins a new level.
+ *
+ *	names	the aliases by which conditions can read the scan
+ *	advice	how to rewrite the view if no condition reaches the scan
+ *	term	the table's side of a condition, as an index column; NULL in one further row per scan
+ *	needs	the aliases that the other side reads
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_lookups(path text, query text)
+RETURNS TABLE (alias text, relation oid, names text[], advice text, term text, is_indexed boolean, needs text[])
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+#variable_conflict use_column
+DECLARE
+	plan jsonb := ruststream.internal_explain_lookups(path, query);
+BEGIN
+	RETURN QUERY WITH RECURSIVE node (id, level, n, subqueries, is_joined, advice) AS (
+		SELECT '{}'::bigint[], '{}'::bigint[], plan, '{}'::text[], false, NULL
+		UNION ALL
+		SELECT p.id || c.i, CASE WHEN t.type ~ '^(Nested Loop|Materialize|Memoize|Sort|Result|Append|Merge Append)$' AND NOT c.n ? 'Subplan Name' THEN p.level ELSE p.id || c.i END,
+			c.n, p.subqueries || CASE t.type WHEN 'Subquery Scan' THEN ARRAY[quote_ident(p.n ->> 'Alias')] END, p.is_joined OR t.type = 'Nested Loop',
+			coalesce(p.advice, CASE
+				WHEN c.n ->> 'Subplan Name' LIKE 'CTE %' AND c.n ->> 'Node Type' <> 'Recursive Union'
+					THEN format('Write WITH %I AS NOT MATERIALIZED in the view.', substr(c.n ->> 'Subplan Name', 5))
+				WHEN p.n ->> 'Join Type' = 'Full' THEN 'Replace the FULL JOIN of the view by UNION ALL and GROUP BY.'
+				WHEN t.type = 'WindowAgg' THEN 'Partition the window of the view by the key, or compute it in a second view on top of the derived table.'
+				WHEN p.is_joined AND p.n ? 'Group Key' THEN 'Write the subquery that groups this table as LATERAL, with the join condition inside.' END)
+		FROM node AS p, LATERAL (SELECT p.n ->> 'Node Type') AS t (type), jsonb_array_elements(p.n -> 'Plans') WITH ORDINALITY AS c (n, i)
+	), scan AS (
+		-- The first partition stands for its table.  A join names that table by an alias that no node has.
+		SELECT DISTINCT ON (CASE WHEN c.relispartition THEN s.id[:cardinality(s.id) - 1] ELSE s.id END, r.root) s.*, r.root, quote_ident(s.n ->> 'Alias') AS alias,
+			quote_ident(s.n ->> 'Alias') || ARRAY(SELECT quote_ident(concat(regexp_replace(s.n ->> 'Alias', '_\d+$', ''), '_' || nullif(i, 0))) FROM generate_series(0, 9) AS i
+				WHERE c.relispartition EXCEPT SELECT quote_ident(o.n ->> 'Alias') FROM node AS o WHERE c.relispartition) AS names
+		FROM node AS s JOIN pg_namespace AS m ON m.nspname = s.n ->> 'Schema' JOIN pg_class AS c ON c.relnamespace = m.oid AND c.relname = (s.n ->> 'Relation Name')::name,
+			coalesce(pg_partition_root(c.oid)::oid, c.oid) AS r (root)
+		ORDER BY CASE WHEN c.relispartition THEN s.id[:cardinality(s.id) - 1] ELSE s.id END, r.root, s.id
+	), comparison AS MATERIALIZED (
+		SELECT s.id, s.level, f.field, c.*, ruststream.internal_aliases(c.term) AS own, ruststream.internal_aliases(c.other) AS needs
+		FROM node AS s, unnest('{Index Cond, Recheck Cond, Filter, Join Filter}'::text[]) AS f (field), ruststream.internal_comparisons(s.n ->> f.field) AS c
+		WHERE s.n ? f.field AND (f.field = 'Join Filter' OR s.id IN (SELECT o.id FROM scan AS o))
+	)
+	SELECT s.alias, s.root, s.names || s.subqueries, s.advice, NULL, NULL, NULL FROM scan AS s
+	UNION ALL
+	SELECT s.alias, s.root, NULL, s.advice, i.term, i.is_indexed, c.needs
+	FROM scan AS s JOIN comparison AS c ON c.level = s.level AND cardinality(c.own) = 1 AND c.own <@ s.names AND NOT c.needs && s.names,
+		ruststream.internal_index_column(path, s.root, c.own[1], c.term, c.id = s.id AND c.field LIKE '%Cond') AS i
+	WHERE (c.needs <> '{}' OR c.other ~ '[$]\d|InitPlan') AND c.term !~ '[$]\d|InitPlan|SubPlan|[.][*]' AND (c.is_equality OR i.is_indexed AND c.field LIKE '%Cond');
+END $$;
+
+-- Return true if the planner can prove that no row of a relation meets a condition.  It reasons only about immutable expressions.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_refuted(path text, relation regclass, condition text)
+RETURNS boolean
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+SET constraint_exclusion = on
+AS $$
+SELECT NOT p @? '$.**."Relation Name"' OR p @? '$.** ? (@."One-Time Filter" == "false")' AND p::text !~ ' IS NULL'
+FROM ruststream.internal_explain(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p;
+$$;
+
+-- Return the tables that a query must read completely, each with the index or the advice that would prevent it.
+CREATE OR REPLACE FUNCTION ruststream.internal_whole_reads(path text, query text)
+RETURNS TABLE (relation oid, index text, advice text)
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	lookups jsonb := (SELECT jsonb_agg(l) FROM ruststream.internal_lookups(path, query) AS l);
+	reached text[] := '{}';
+	next record;
+BEGIN
+	LOOP
+		-- Go on with a table that an index serves, or else with one that an index could serve.
+		WITH l AS (SELECT * FROM jsonb_to_recordset(lookups) AS l (alias text, relation oid, names text[], advice text, term text, is_indexed boolean, needs text[])
+			WHERE l.alias <> ALL (reached))
+		SELECT l.alias, l.relation, l.advice, bool_or(l.is_indexed) AS is_indexed, array_agg(DISTINCT l.term COLLATE "C") FILTER (WHERE l.term IS NOT NULL) AS terms INTO next
+			FROM l WHERE l.term IS NULL OR NOT l.needs && ARRAY(SELECT unnest(o.names) FROM l AS o)
+			GROUP BY 1, 2, 3 ORDER BY 4 DESC NULLS LAST, count(DISTINCT l.term) DESC, l.advice, l.relation, l.alias LIMIT 1;
+		EXIT WHEN NOT FOUND;
+		reached := reached || next.alias;
+		CONTINUE WHEN next.is_indexed;
+		relation := next.relation;
+		-- Columns come first, because an expression is often a period, which many keys share.
+		index := (SELECT format('CREATE INDEX ON %s (', relation::regclass) || string_agg(t, ', ' ORDER BY t LIKE '(%', t) || ')' FROM unnest(next.terms) AS t
+			WHERE CASE WHEN t LIKE '(%' THEN ruststream.internal_is_refuted(path, relation, format('%s IS NULL AND %1$s IS NOT NULL', t)) ELSE true END);
+		advice := CASE WHEN next.terms IS NULL THEN coalesce(next.advice, 'Join this table to the key by an equality.')
+			WHEN index IS NULL THEN format('Make %s immutable in the view, for example with AT TIME ZONE, so that it can have an index.', next.terms[1]) END;
+		RETURN NEXT;
+	END LOOP;
+END $$;
+
+-- Return true if runs are much cheaper with = ANY than with LATERAL.  The planner assumes 10 elements for that array.
+CREATE OR REPLACE FUNCTION ruststream.internal_prefers_any(path text, d ruststream.derived)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	keys text := format('WITH k AS MATERIALIZED (SELECT %s FROM pg_catalog.generate_series(1, 10)) ',
+		ruststream.internal_list('NULL::%2$s AS c%1$s', cardinality(d.run_key), ruststream.internal_type_names(d.run_types)));
+	costs float8[];
+BEGIN
+	FOREACH d.reads_whole IN ARRAY ARRAY[false, true] LOOP
+		costs := costs || (ruststream.internal_explain(path, keys || ruststream.internal_rows_of_keys(d)) ->> 'Total Cost')::float8;
+	END LOOP;
+	-- With two limits, the noise of ANALYZE does not switch back and forth.
+	RETURN costs[1] > costs[2] * CASE WHEN (ruststream.internal_log_derived(d.subscription_id)).reads_whole THEN 2 ELSE 3 END;
+END $$;
+
+-- Raise an error unless the statement of the runs can write the target.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_writable(d ruststream.derived)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	detail text;
+BEGIN
+	PERFORM ruststream.internal_explain((ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path', ruststream.internal_recompute(d, true));
+EXCEPTION
+	WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
+		GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
+		RAISE USING ERRCODE = SQLSTATE, MESSAGE = format('runs cannot write table %s: %s', d.target, SQLERRM), DETAIL = coalesce(nullif(detail, ''), 'They use MERGE.'),
+			HINT = 'Use a table without rules, in which the columns of the view are not generated. Its owner must be allowed to read, insert, update and delete.';
+END $$;
+
+/*
+ * Return the definition with its choice of statements, and the sources with their missing_index and advice.  A source
+ * gets the indexes that its changes need to find their keys, and what a run needs to find the source's rows of a key.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_check_plans(INOUT d ruststream.derived, INOUT sources ruststream.source[])
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	plan ruststream.internal_plan := ruststream.internal_log_settings(d.subscription_id);
+	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
+	path text := plan.settings ->> 'search_path';
+	of_key text := ' AS v WHERE ' || ruststream.internal_key_matches(d, d.run_key, 'v', '(SELECT NULL::%2$s)');
+	reads jsonb := (SELECT jsonb_agg(r) FROM ruststream.internal_whole_reads(path, 'SELECT * FROM ' || d.view || of_key) AS r);
+	target_index text := (SELECT r.index FROM ruststream.internal_whole_reads(path, 'SELECT * FROM ' || d.target || of_key) AS r WHERE d.run_key <> d.key);
+	has_large boolean := false;
+	is_large boolean;
+	indexes text[];
+	s ruststream.source;
+BEGIN
+	FOR i IN 1 .. cardinality(sources) LOOP
+		s := sources[i];
+		-- A smaller table takes well under a millisecond per key.
+		SELECT array_agg(r.index), min(r.advice), count(*) > 0 AND (SELECT sum(pg_relation_size(t)) FROM unnest(ruststream.internal_tree(s.relation)) AS t) >= 256 * 1024
+			INTO indexes, s.advice, is_large
+			FROM jsonb_to_recordset(reads) AS r (relation oid, index text, advice text) WHERE r.relation = coalesce(pg_partition_root(s.relation), s.relation);
+		has_large := has_large OR is_large;
+		-- A source that cannot be traced is often a few rows that every key needs.
+		s.advice := CASE WHEN s.key_query <> '' OR is_large THEN 'Each run reads the whole table. ' || s.advice END;
+		IF s.key_query <> '' THEN
+			indexes := indexes || target_index || ARRAY(SELECT r.index FROM ruststream.internal_whole_reads(path,
+				format('WITH changed AS MATERIALIZED (%s)%s SELECT * FROM %s', ruststream.internal_marked_rows(s.relation, NULL),
+					(SELECT string_agg(format(', old_%s AS MATERIALIZED (%s)', o.relation::oid, ruststream.internal_marked_rows(o.relation, NULL)), '')
+						FROM unnest(sources) AS o WHERE s.is_traced AND ruststream.internal_joins(s, o.relation)),
+					ruststream.internal_wrap_query(NULL, s.key_query))) AS r);
+		END IF;
+		s.missing_index := (SELECT string_agg(DISTINCT x COLLATE "C", '; ') FROM unnest(indexes) AS x);
+		sources[i] := s;
+	END LOOP;
+	d.reads_whole := CASE WHEN has_large THEN ruststream.internal_prefers_any(path, d) ELSE false END;
+	PERFORM ruststream.internal_apply_settings(plan.setting_names, former);
 END $$;
 
 -- Report what may surprise the user of a new definition.
@@ -19,8 +273,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	path text := (ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path';
 	function regprocedure;
 	s ruststream.source;
+	finding text;
 BEGIN
 	FOR function IN SELECT f.oid FROM ruststream.internal_view_parts(d.view) AS p JOIN pg_proc AS f ON f.oid = p.id
 		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.oid >= 16384 AND f.prokind <> 'a'
@@ -34,5 +290,16 @@ BEGIN
 		RAISE NOTICE 'each change of table % refreshes all of table %', s.relation, d.target USING
 			DETAIL = format('Its rows cannot be traced to the key, because %s.', s.reason),
 			HINT = 'If that is too slow, set min_interval, give a query in key_queries, or move that part into a second view on top of the derived table.';
+	END LOOP;
+	FOR s IN SELECT * FROM unnest(sources) AS o WHERE o.advice IS NOT NULL LOOP
+		RAISE NOTICE 'each run for table % reads all of table %', d.target, s.relation USING HINT = substring(s.advice FROM '[.] (.*)');
+	END LOOP;
+	FOR finding IN SELECT DISTINCT x COLLATE "C" FROM unnest(sources) AS o, regexp_split_to_table(o.missing_index, '; (?=CREATE INDEX ON )') AS x ORDER BY 1 LOOP
+		RAISE NOTICE 'table % needs an index on %', d.target, substr(finding, length('CREATE INDEX ON ') + 1) USING
+			DETAIL = 'Without it, a small change can read that whole table.', HINT = format('Run %s.', finding);
+	END LOOP;
+	FOR finding IN SELECT k FROM unnest(d.key) AS k WHERE NOT ruststream.internal_is_refuted(path, d.view, format('%I IS NULL', k)) LOOP
+		RAISE NOTICE 'column "%" of the key may be NULL', finding USING
+			DETAIL = format('Such rows are left out of table %s.', d.target), HINT = 'If the view has such rows, and you need them, replace NULL by a value.';
 	END LOOP;
 END $$;

@@ -1,0 +1,129 @@
+-- What derive finds in the plans: missing indexes, parts of a view to rewrite, the choice of statements, and NULL keys.
+\set VERBOSITY terse
+\pset format unaligned
+\pset tuples_only on
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+DROP ROLE IF EXISTS advice_owner;
+CREATE ROLE advice_owner LOGIN;
+CREATE SCHEMA rs_advice AUTHORIZATION advice_owner;
+SELECT current_user AS me \gset
+ALTER ROLE advice_owner SET search_path = rs_advice;
+\c - advice_owner
+
+CREATE TABLE staff (id int PRIMARY KEY, store int NOT NULL);
+CREATE TABLE cust (id int PRIMARY KEY, name varchar(20) NOT NULL);
+CREATE TABLE ord (id int PRIMARY KEY, cust int NOT NULL, staff int, at timestamp, amount int, paid timestamptz);
+CREATE TABLE item (ord int, qty int) WITH (autovacuum_enabled = off);
+CREATE TABLE note (cust int NOT NULL, "Odd Name" text) PARTITION BY HASH ("Odd Name");
+CREATE TABLE note_a PARTITION OF note FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+CREATE TABLE note_b PARTITION OF note FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+
+--
+-- The rows of one key, in empty tables.  First without indexes, and then with the advised ones.
+--
+CREATE TABLE shape (name text, condition text, query text);
+INSERT INTO shape VALUES
+	('plain_join', 'id = $1', 'SELECT o.id, c.name, s.store FROM ord o JOIN cust c ON c.id = o.cust JOIN staff s ON s.id = o.staff'),
+	('group_by', 'id = $1', 'SELECT c.id, c.name, sum(amount) FROM cust c LEFT JOIN ord o ON o.cust = c.id GROUP BY c.id'),
+	('correlated', 'id = $1', 'SELECT id, (SELECT sum(amount) FROM ord WHERE cust = c.id), (SELECT count(*) FROM note WHERE cust = c.id) FROM cust c'),
+	('aggregate_by_key', 'id = $1', 'SELECT c.id, o.sum, n.count FROM cust c LEFT JOIN (SELECT cust, sum(amount) FROM ord GROUP BY 1) o ON o.cust = c.id
+		LEFT JOIN (SELECT cust, count(*) FROM note GROUP BY 1) n ON n.cust = c.id'),
+	('aggregate_by_other', 'cust = $1', 'SELECT o.cust, sum(i.q) FROM ord o JOIN (SELECT ord, sum(qty) q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1'),
+	('same_as_lateral', 'cust = $1', 'SELECT o.cust, sum(i.q) FROM ord o, LATERAL (SELECT sum(qty) q FROM item WHERE ord = o.id) i GROUP BY 1'),
+	('store_day', 'store = $1 AND day = $2', 'SELECT s.store, date(at) AS day, sum(amount) FROM ord o JOIN staff s ON s.id = o.staff GROUP BY 1, 2'),
+	('day', 'day = $2', 'SELECT date(at + interval ''1 h'') AS day, sum(amount) FROM ord GROUP BY 1'),
+	('window_top3', 'cust = $1', 'SELECT * FROM (SELECT cust, id, row_number() OVER (PARTITION BY cust ORDER BY amount) r FROM ord) s WHERE r <= 3'),
+	('distinct_on', 'cust = $1', 'SELECT DISTINCT ON (cust) cust, id FROM ord ORDER BY cust, at DESC'),
+	('union_all', 'cust = $1', 'SELECT cust, sum(v) FROM (SELECT cust, amount v FROM ord UNION ALL SELECT cust, 1 FROM note) u GROUP BY 1'),
+	('full_totals', 'cust = $1', 'SELECT * FROM (SELECT cust, sum(amount) FROM ord GROUP BY 1) o FULL JOIN (SELECT cust, count(*) FROM note GROUP BY 1) n USING (cust)'),
+	('cte_twice', 'id = $1', 'WITH t AS (SELECT cust, amount > 50 big, count(*) n FROM ord GROUP BY 1, 2)
+		SELECT c.id, x.n, y.n m FROM cust c LEFT JOIN t x ON x.cust = c.id AND x.big LEFT JOIN t y ON y.cust = c.id AND NOT y.big'),
+	('full_join', 'id = $1', 'SELECT coalesce(c.id, -o.id) AS id FROM cust c FULL JOIN ord o ON o.cust = c.id'),
+	('rank', 'id = $1', 'SELECT id, rank() OVER (ORDER BY amount) FROM ord'),
+	('time_zone', 'day = $2', 'SELECT date(paid) AS day, sum(amount) FROM ord GROUP BY 1'),
+	('varchar', 'name = $3', 'SELECT name, count(*) FROM cust WHERE id > 0 AND name <> ''a = (cust.id'' GROUP BY 1'),
+	('partitions', 'id = $1', 'SELECT c.id, count("N".cust) FROM cust c JOIN note "N" ON "N"."Odd Name" = c.name GROUP BY 1'),
+	('exists', 'id = $1', 'SELECT id FROM ord WHERE staff IN (SELECT store FROM staff)'),
+	('range', 'id = $1', 'SELECT c.id, count(*) FROM cust c JOIN staff s ON s.store > c.id GROUP BY 1');
+CREATE VIEW finding AS SELECT s.name, r.relation::regclass, r.index, r.advice FROM shape AS s, ruststream.internal_whole_reads('rs_advice',
+	format('SELECT * FROM (%s) AS v WHERE %s', s.query, replace(replace(replace(s.condition, '$1', '(SELECT 1)'), '$2', '(SELECT current_date)'), '$3', '(SELECT text ''a'')'))) AS r;
+CREATE TABLE found AS TABLE finding;
+SELECT name, coalesce(index, relation || ': ' || advice) FROM found;
+\set ECHO none
+SELECT DISTINCT index FROM found \gexec
+\set ECHO all
+TABLE finding;
+
+--
+-- Notices and ruststream.sources
+--
+CREATE TABLE film (film_id int PRIMARY KEY, title text);
+CREATE TABLE actor (actor_id int PRIMARY KEY, name text);
+CREATE TABLE film_actor (film_id int, actor_id int, PRIMARY KEY (film_id, actor_id));
+CREATE VIEW document AS SELECT film_id, title, max(name) FROM film LEFT JOIN film_actor USING (film_id) LEFT JOIN actor USING (actor_id) GROUP BY film_id;
+CREATE VIEW advice AS SELECT subscription, source, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL ORDER BY 1, source::text;
+CREATE FUNCTION search() RETURNS regclass RETURN ruststream.derive('search', 'document', '{film_id}', workers => 0, key_queries => '{"film": "SELECT film_id FROM changed",
+	"film_actor": "SELECT film_id FROM changed", "actor": "SELECT film_id FROM changed JOIN film_actor USING (actor_id)"}');
+SELECT search();
+SELECT search();
+TABLE advice;
+CREATE INDEX ON film_actor (actor_id);
+SELECT ruststream.run_pending('search');
+TABLE advice;
+
+-- An outer join can make a NOT NULL column NULL.
+CREATE VIEW casting AS SELECT film_id, actor_id FROM film LEFT JOIN film_actor USING (film_id);
+SELECT ruststream.derive('pairs', 'casting', '{film_id, actor_id}', workers => 0, key_queries => '{"film": null, "film_actor": null}');
+DROP TABLE pairs;
+
+--
+-- The statements follow the size of a table, and its indexes.
+--
+CREATE TABLE line (cust int NOT NULL, qty int) WITH (autovacuum_enabled = off);
+CREATE VIEW line_sum AS SELECT cust, sum(qty) FROM line GROUP BY 1;
+CREATE FUNCTION reads_whole(name text) RETURNS boolean RETURN (ruststream.internal_log_derived(ruststream.internal_follower(name))).reads_whole;
+SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": "SELECT cust FROM changed"}');
+SELECT reads_whole('total');
+INSERT INTO line SELECT i % 500, 1 FROM generate_series(1, 10000) AS i;
+ANALYZE line;
+SELECT ruststream.run_pending('total') > 0;
+SELECT reads_whole('total');
+DELETE FROM line WHERE cust = 7;
+SELECT ruststream.run_pending('total');
+SELECT reads_whole('total');
+SELECT count(*), sum(sum) FROM total;
+CREATE INDEX ON line (cust);
+SELECT ruststream.run_pending('total');
+SELECT reads_whole('total');
+
+CREATE VIEW staff_sum AS SELECT s.store, sum(l.sum) FROM staff AS s JOIN line_sum AS l ON l.cust = s.id GROUP BY 1;
+SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0,
+	key_queries => '{"staff": "SELECT store FROM changed", "line": "SELECT store FROM changed JOIN staff ON id = cust"}');
+TABLE advice;
+DROP TABLE store_total;
+
+--
+-- Targets that MERGE cannot write
+--
+CREATE TABLE generated (cust int PRIMARY KEY, sum bigint GENERATED ALWAYS AS (cust) STORED);
+CREATE TABLE numbered (cust int PRIMARY KEY GENERATED ALWAYS AS IDENTITY, sum bigint);
+CREATE TABLE ruled (cust int PRIMARY KEY, sum bigint);
+CREATE RULE keep AS ON DELETE TO ruled DO INSTEAD NOTHING;
+CREATE TABLE revoked (cust int PRIMARY KEY, sum bigint);
+REVOKE DELETE ON revoked FROM advice_owner;
+SELECT ruststream.derive('generated', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
+SELECT ruststream.derive('numbered', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
+SELECT ruststream.derive('ruled', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
+SELECT ruststream.derive('revoked', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
+
+-- Traced key queries.  Runs get only a part of this key, which does not begin the index of the target.
+DROP INDEX film_actor_actor_id_idx;
+CREATE VIEW billing AS SELECT film_id, row_number() OVER (PARTITION BY film_id ORDER BY name, actor_id) AS place, name FROM film_actor JOIN actor USING (actor_id);
+SELECT ruststream.derive('billed', 'billing', '{place, film_id}', workers => 0);
+SELECT source, missing_index FROM advice WHERE subscription = 'billed';
+
+\c - :me
+SET client_min_messages = warning;
+DROP SCHEMA rs_advice CASCADE;
+DROP ROLE advice_owner;
