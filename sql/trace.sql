@@ -80,6 +80,18 @@ CREATE TABLE parent (id int NOT NULL);
 CREATE TABLE child () INHERITS (parent);
 SELECT show('id', 'SELECT id FROM a WHERE id NOT IN (TABLE parted) AND id NOT IN (TABLE parent)');
 
+-- A new NOT NULL changes the mapping, but a deleted NULL that still waits matters to every key.
+INSERT INTO a (id) VALUES (1), (2);
+INSERT INTO b (id) VALUES (1);
+CREATE VIEW unused AS SELECT id, (SELECT count(*) FROM b JOIN c ON c.id = b.c_id WHERE b.a_id = a.id) FROM a WHERE id NOT IN (SELECT a_id FROM b);
+SELECT ruststream.derive('rs_trace_unused', 'unused', '{id}', workers => 0);
+CALL ruststream.drain('rs_trace_unused');
+DELETE FROM b;
+ALTER TABLE b ALTER a_id SET NOT NULL;
+CALL ruststream.drain('rs_trace_unused');
+SELECT id FROM rs_trace_unused ORDER BY id;
+DROP TABLE rs_trace_unused;
+
 -- Other constructs are not traced, but their tables are listed.
 SELECT show('k', 'SELECT a::text AS k FROM a');
 SELECT show('k', 'SELECT id + random() AS k FROM a');

@@ -101,6 +101,11 @@ BEGIN
 					FROM pg_proc AS f WHERE f.oid = p.id AND f.oid >= 16384) END
 			FROM ruststream.internal_view_parts(d.view) AS p),
 		ARRAY(SELECT ruststream.internal_columns_of(r.relation)::text FROM ruststream.internal_view_reads(d.view) AS r WHERE 0 = ANY (r.numbers)),
+		-- The key query for an IN may rely on NOT NULL, but an old row that waits may be from before that constraint.
+		ARRAY(SELECT (a.attrelid, a.attnum) FROM ruststream.internal_view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)
+			WHERE a.attnotnull AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conrelid = a.attrelid AND k.contype = 'n' AND k.conkey[1] = a.attnum AND NOT k.convalidated)
+				AND (SELECT bool_or(ruststream.internal_query_tree(p.id) LIKE '% :subLinkType 2 %') FROM ruststream.internal_view_parts(d.view) AS p)
+			ORDER BY a.attrelid, a.attnum),
 		ARRAY(SELECT (a.attname, a.attnum, a.atttypid) FROM pg_attribute AS a WHERE a.attrelid = d.target AND a.attname = ANY (columns) ORDER BY a.attnum),
 		ARRAY(SELECT c.relfilenode FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
 END $$;
