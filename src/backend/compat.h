@@ -95,7 +95,7 @@
  * columns and NOT NULL constraints that are not validated.
  */
 #if PG_VERSION_NUM < 180000
-#define rs_flatten_group_exprs(query, node) (node)
+#define rs_flatten_grouping(query) ((void) 0)
 #define rs_virtual_column(relation, number) NULL
 #define rs_column_is_not_null(relation, number)                                                    \
 	(TupleDescAttr((relation)->rd_att, (number) -1)->attnotnull)
@@ -103,8 +103,15 @@
 #include "optimizer/optimizer.h"
 #include "rewrite/rewriteHandler.h"
 
-#define rs_flatten_group_exprs(query, node)                                                        \
-	((query)->hasGroupRTE ? flatten_group_exprs(NULL, query, node) : (node))
+static inline void
+rs_flatten_grouping(Query *query)
+{
+	if (!query->hasGroupRTE)
+		return;
+	query->targetList = (List *) flatten_group_exprs(NULL, query, (Node *) query->targetList);
+	query->havingQual = flatten_group_exprs(NULL, query, query->havingQual);
+}
+
 #define rs_virtual_column(relation, number)                                                        \
 	(TupleDescAttr((relation)->rd_att, (number) -1)->attgenerated == ATTRIBUTE_GENERATED_VIRTUAL   \
 		 ? build_generation_expression(relation, number)                                           \

@@ -189,8 +189,7 @@ add_level(RsTree *tree, RsPart *parent, RsPart *outer, Query *query)
 	level->level = level;
 	level->outer = outer;
 	level->entries = palloc0((list_length(query->rtable) + 1) * sizeof(RsPart *));
-	query->targetList = (List *) rs_flatten_group_exprs(query, (Node *) query->targetList);
-	query->havingQual = rs_flatten_group_exprs(query, query->havingQual);
+	rs_flatten_grouping(query);
 
 	/* A total is a row even if FROM has none. */
 	add_from(tree, level, query->setOperations ? query->setOperations : (Node *) query->jointree,
