@@ -1,42 +1,52 @@
 /*
- * Embeddings: keep a vector for each text, and send many texts to a model in one request.
+ * Embeddings: keep a vector for each text, and never the vector of an older text.
  *
- * The function receives the ids of up to 1,000 changed documents.  It locks no document while
- * the model works, but its transaction stays open.  Replace the function embed by a call to
- * your model.
+ * derive copies each text to a table that is also a queue.  A changed text makes its row due
+ * again and clears its lease.  So a worker that still has the old text cannot store its result.
+ * Replace the function embed by a call to your model.  With pgvector, use the type vector(384).
  */
-CREATE TABLE document (document_id bigint PRIMARY KEY, content text NOT NULL, embedding real[]);
+CREATE TABLE document (document_id bigint PRIMARY KEY, title text, body text);
+CREATE VIEW document_text AS
+    SELECT document_id, concat_ws(': ', title, body) AS content FROM document;
 
-CREATE FUNCTION embed(texts text[]) RETURNS TABLE (place bigint, vector real[]) LANGUAGE sql AS $$
-    SELECT place, ARRAY[length(content), ascii(content)]::real[]
-    FROM unnest(texts) WITH ORDINALITY AS t (content, place)
+CREATE TABLE document_vector (
+    document_id bigint PRIMARY KEY,
+    content text,
+    embedding real[],           -- this column and the next ones are not in the view
+    processed_at timestamptz,
+    locked_until timestamptz
+);
+CREATE INDEX ON document_vector (document_id) WHERE processed_at IS NULL;
+
+SELECT ruststream.derive('document_vector', 'document_text', key => '{document_id}',
+    reset => '{embedding, processed_at, locked_until}');
+SELECT ruststream.attach_queue('document_vector', 'document_id',
+    processed_at_column => 'processed_at', locked_until_column => 'locked_until');
+
+CREATE FUNCTION embed(content text) RETURNS real[] LANGUAGE sql AS $$
+    SELECT ARRAY[length(content), ascii(content)]::real[]
 $$;
 
-CREATE FUNCTION embed_documents(changed_ids bigint[]) RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION embed_document(task document_vector) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    ids bigint[];
-    texts text[];
+    result real[] := embed(task.content);   -- first the slow step, while no row is locked
 BEGIN
-    SELECT array_agg(document_id), array_agg(content) INTO ids, texts
-        FROM document WHERE document_id = ANY (changed_ids);
-    IF ids IS NULL THEN
-        RETURN;     -- the documents were deleted
-    END IF;
-
-    -- Skip a text that was edited while the model worked.  That edit calls the function again.
-    UPDATE document SET embedding = vector
-        FROM embed(texts) WHERE document_id = ids[place] AND content = texts[place];
+    UPDATE document_vector SET embedding = result WHERE document_id = task.document_id;
 END $$;
+SELECT ruststream.subscribe('embed', 'document_vector', 'embed_document', workers => 2);
 
--- Two workers never have the same document, so a slow answer cannot replace a newer one.
-SELECT ruststream.on_change('document', 'embed_documents', columns => '{content}', workers => 2);
+INSERT INTO document VALUES (1, 'Queues', 'A queue is a table'), (2, 'Deliveries', 'One');
+UPDATE document SET body = 'One delivery is one transaction' WHERE document_id = 2;
 
-INSERT INTO document VALUES (1, 'A queue is a table'), (2, 'One delivery');
-UPDATE document SET content = 'One delivery is one transaction' WHERE document_id = 2;
-
-CALL ruststream.wait_for('embed_documents');
-SELECT document_id, embedding FROM document ORDER BY document_id;
+-- Wait for the texts, and then for their vectors.
+CALL ruststream.wait_for('document_vector');
+DO $$ BEGIN
+    WHILE EXISTS (SELECT FROM document_vector WHERE processed_at IS NULL) LOOP
+        PERFORM pg_sleep(0.01);
+    END LOOP;
+END $$;
+SELECT document_id, embedding FROM document_vector ORDER BY document_id;
 --  document_id | embedding
 -- -------------+-----------
---            1 | {18,65}
---            2 | {31,79}
+--            1 | {26,81}
+--            2 | {43,68}

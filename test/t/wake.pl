@@ -135,6 +135,30 @@ wait_until($node, $idle);
 $node->safe_psql('postgres', "INSERT INTO parted VALUES (1, '{}')");
 wait_for_empty($node, 'parted', 'an INSERT into a partitioned queue wakes a worker');
 
+# A run that only updates a derived table wakes the workers of that queue, inside and outside the server.
+$node->safe_psql('postgres', <<'SQL');
+CREATE TABLE doc AS SELECT 1 AS id, 'first' AS body;
+CREATE VIEW texts AS TABLE doc;
+CREATE TABLE vec (id int PRIMARY KEY, body text, result text, processed_at timestamptz, locked_until timestamptz);
+CREATE INDEX ON vec (id) WHERE processed_at IS NULL;
+CREATE FUNCTION embed(task vec) RETURNS void LANGUAGE sql AS 'UPDATE vec SET result = task.body';
+SELECT ruststream.derive('vec', 'texts', '{id}', reset => '{processed_at, locked_until}');
+SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'processed_at', locked_until_column => 'locked_until');
+SELECT ruststream.subscribe('embed', 'vec', 'embed', poll_interval => '1 h');
+SQL
+wait_until($node, "SELECT count(*) = 1 FROM vec WHERE result = 'first'");
+wait_until($node, $idle);
+$node->safe_psql('postgres', "UPDATE doc SET body = 'second'");
+wait_for($node, "SELECT result = 'second' FROM vec", 'a reset wakes a worker');
+
+$node->safe_psql('postgres', "SELECT ruststream.subscribe('embed', 'vec', NULL, poll_interval => '1 h')");
+my $outside = $node->background_psql('postgres');
+$outside->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('embed', '1 h');\nSELECT body FROM vec;\n");
+wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension'");
+$node->safe_psql('postgres', "UPDATE doc SET body = 'third'");
+like($outside->query_until(qr/\w\n/, ''), qr/third/, 'a reset ends ruststream.wait');
+$outside->quit;
+
 # A timer wakes the worker when a delayed row is due.
 $node->safe_psql('postgres',
 	"INSERT INTO jobs (payload, retry_after) VALUES ('{}', clock_timestamp() + '1 s')");

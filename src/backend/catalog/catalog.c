@@ -345,6 +345,12 @@ rs_derived_row(int32 subscription_id)
 									Int32GetDatum(subscription_id)));
 }
 
+bool
+rs_is_derived(Oid relid)
+{
+	return find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)) != NIL;
+}
+
 RsRow *
 rs_subscription_row_by_id(int32 id)
 {

@@ -212,6 +212,9 @@ extern List *rs_source_rows_of_table(Oid relid);
 /* Return the row of ruststream.derived for a subscription in the same way, or NULL. */
 extern RsRow *rs_derived_row(int32 subscription_id);
 
+/* Return true if ruststream.derive keeps this table equal to a view. */
+extern bool rs_is_derived(Oid relid);
+
 /*
  * Return true if this subscription was made in another database or on another server, or was
  * restored from a dump.  The OIDs and column numbers in its row are then not valid.

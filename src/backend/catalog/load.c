@@ -411,6 +411,21 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 		bind_relation(subscription, derived, RS_DERIVED_VIEW);
 }
 
+/* Check a subscription that would write a derived table.  The editions share the rules. */
+static void
+check_target_queue(const RsSubscription *subscription)
+{
+	Oid dead_letter_table = subscription->dead_letter_table;
+	NullableDatum arguments[] = {
+		{ObjectIdGetDatum(subscription->queue.relid), false},
+		{BoolGetDatum(subscription->policy.transactional), false},
+		{ObjectIdGetDatum(dead_letter_table), !OidIsValid(dead_letter_table)},
+		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
+
+	if (rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table))
+		(void) rs_call_own("internal_check_target_queue", lengthof(arguments), arguments);
+}
+
 static void
 bind_queue(const RsRow *row, RsSubscription *subscription)
 {
@@ -426,6 +441,7 @@ bind_queue(const RsRow *row, RsSubscription *subscription)
 	bind_dead_letter(row, subscription);
 	bind_policy(row, subscription);
 	bind_set_aside(row, subscription);
+	check_target_queue(subscription);
 }
 
 static void

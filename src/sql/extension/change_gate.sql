@@ -22,3 +22,5 @@ END $$;
 ALTER FUNCTION ruststream.internal_follower SECURITY DEFINER;
 ALTER FUNCTION ruststream.internal_name_for SECURITY DEFINER;
 ALTER FUNCTION ruststream.internal_upstream SECURITY DEFINER;
+-- Its errors name only tables and columns.
+ALTER FUNCTION ruststream.internal_check_target_queue SECURITY DEFINER;

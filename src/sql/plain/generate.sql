@@ -308,6 +308,7 @@ BEGIN
 			(SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = s.id));
 	END IF;
 	RETURN hashtextextended(concat(settings,
+		ARRAY(SELECT (d.target::oid, d.columns, d.reset) FROM ruststream.derived AS d WHERE d.target IN (s.queue, s.dead_letter_table)),
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),

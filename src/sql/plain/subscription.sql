@@ -386,6 +386,7 @@ BEGIN
 	PERFORM ruststream.internal_check_superuser(owner, ruststream.internal_tables_of(s), s.handler_oid);
 	PERFORM ruststream.internal_check_subscription(s, queue);
 	PERFORM ruststream.internal_check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
+	PERFORM ruststream.internal_check_target_queue(s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
 	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m WHERE NOT ruststream.internal_has_runs(s) LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that serves its claims', s.queue),

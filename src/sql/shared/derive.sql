@@ -10,6 +10,7 @@
  *	derive_target.sql	the target, and the statements that write it
  *	derive_advice.sql	the plans
  *	derive_run.sql		the runs, and why they miss no key
+ *	derive_queue.sql	the target as a queue
  *	derive_verify.sql	the comparison of target and view
  */
 
@@ -61,6 +62,8 @@ BEGIN
 	END IF;
 	INSERT INTO ruststream.derived SELECT (d).* ON CONFLICT ON CONSTRAINT derived_pkey DO UPDATE
 		SET (view, key, reset, columns, run_key, run_types, reads_whole, shape, version) = (d.view, d.key, d.reset, d.columns, d.run_key, d.run_types, d.reads_whole, d.shape, d.version);
+	PERFORM ruststream.internal_check_target_queue(u.queue, u.transactional, u.dead_letter_table, u.dead_letter_group IS NOT NULL) FROM ruststream.subscription AS u
+		WHERE d.target IN (u.queue, u.dead_letter_table) AND (old.columns, old.reset) IS DISTINCT FROM (d.columns, d.reset);
 	PERFORM ruststream.internal_log_refresh($1, NULL) WHERE is_stale OR (old.shape, old.key, old.run_key) IS DISTINCT FROM (d.shape, d.key, d.run_key);
 END $$;
 

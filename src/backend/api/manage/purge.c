@@ -39,7 +39,8 @@ purge_portion(void *arg, RsFound *found, int count)
 /*
  * ruststream.purge(queue regclass, older_than interval) returns bigint: delete the rows that were
  * processed longer ago than the interval, and return their number.  Errors: 42704 not a queue,
- * 42501 not its owner, 55000 it keeps no processed rows, 22023 a negative age.
+ * 42501 not its owner, 55000 it keeps no processed rows, 42809 a derived table, 22023 a negative
+ * age.
  */
 Datum
 rs_sql_purge(PG_FUNCTION_ARGS)
@@ -64,6 +65,10 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 				errmsg("queue %s keeps no processed rows", rs_relation_label(relid)),
 				errdetail("It has no processed_at column, so processed rows are deleted."),
 				errhint("Add such a column, and attach the table with processed_at_column."));
+	if (rs_is_derived(relid))
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("derived table %s cannot be purged", rs_relation_label(relid)),
+				errhint("Remove the rows from its view instead."));
 
 	rs_values_init(&work.values);
 	rs_value_set(&work.values, RS_PARAM_UNTIL, TimestampTzGetDatum(GetCurrentTimestamp() - age));
