@@ -216,6 +216,8 @@ CREATE FUNCTION honest(int) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(
 CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION step(bigint, int) RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION near(int, int) RETURNS boolean STABLE LANGUAGE sql AS 'SELECT count(*) > 0 FROM item';
+CREATE FUNCTION since(timestamptz, timestamptz DEFAULT now()) RETURNS interval IMMUTABLE LANGUAGE sql AS 'SELECT $2 - $1';
+CREATE FUNCTION today(date DEFAULT current_date) RETURNS date IMMUTABLE LANGUAGE sql AS 'SELECT $1';
 CREATE AGGREGATE folded(int) (sfunc = step, stype = bigint);
 CREATE OPERATOR ~~~ (function = near, leftarg = int, rightarg = int);
 CREATE VIEW recent AS SELECT id FROM t WHERE at > now();
@@ -227,6 +229,11 @@ SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', 
 	'SELECT id FROM t JOIN recent USING (id)',
 	'SELECT id FROM t WHERE at > current_date',
 	'SELECT id, age(at) FROM t',
+	'SELECT id, since(at) FROM t',
+	'SELECT id, today() FROM t',
+	$$SELECT id, 'now'::text::date FROM t$$,
+	'SELECT id, at::time::timetz FROM t',
+	'SELECT id, id::regclass::text AS name FROM t',
 	'SELECT id, random() FROM t',
 	$$SELECT id FROM t WHERE word = current_setting('app.tenant')$$,
 	'SELECT id, pg_get_userbyid(id) FROM t',

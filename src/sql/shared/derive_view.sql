@@ -17,6 +17,16 @@ BEGIN
 		WHERE r.ev_class = view AND r.rulename = '_RETURN' AND c.relkind = 'v');
 END $$;
 
+-- Return the stored expressions that run for a view or a function without being a function's body: the query, or the default arguments.
+CREATE OR REPLACE FUNCTION ruststream.internal_tree_of_part(catalog regclass, id oid)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN CASE catalog WHEN 'pg_class'::regclass THEN ruststream.internal_query_tree(id)
+		WHEN 'pg_proc'::regclass THEN (SELECT f.proargdefaults::text FROM pg_proc AS f WHERE f.oid = id) END;
+END $$;
+
 -- Return a view, and the relations, functions and operators below it.  is_direct is false for those that only a function calls.
 CREATE OR REPLACE FUNCTION ruststream.internal_view_parts(view oid)
 RETURNS TABLE (catalog regclass, id oid, is_direct boolean)
@@ -30,8 +40,7 @@ BEGIN
 		UNION
 		SELECT n.catalog, n.id, p.is_direct AND n.is_direct FROM part AS p, LATERAL (
 			SELECT CASE m[1] WHEN 'relid' THEN 'pg_class'::regclass ELSE 'pg_proc'::regclass END, m[2]::oid, true
-			FROM regexp_matches(ruststream.internal_query_tree(p.id), ' :(relid|funcid|opfuncid|aggfnoid|winfnoid) ([1-9][0-9]*)', 'g') AS m
-			WHERE p.catalog = 'pg_class'::regclass
+			FROM regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :(relid|funcid|opfuncid|aggfnoid|winfnoid) ([1-9][0-9]*)', 'g') AS m
 			UNION ALL
 			SELECT d.refclassid::regclass, d.refobjid, true FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
 			WHERE p.catalog = 'pg_class'::regclass AND r.ev_class = p.id AND r.rulename = '_RETURN' AND d.refclassid = 'pg_operator'::regclass
@@ -132,12 +141,18 @@ BEGIN
 			ELSE 'Move the function''s query into the view. If its result depends only on its arguments, declare it IMMUTABLE, or call it through such a function.' END
 		FROM ruststream.internal_view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id
 		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.provolatile <> 'i'
-			AND (f.provolatile = 'v' OR f.oid >= 16384 OR f.proname ~ outside OR f.proname = 'age' AND f.pronargs = 1);
-	RETURN QUERY SELECT k.reason, k.hint FROM ruststream.internal_view_parts(view) AS p, ruststream.internal_query_tree(p.id) AS t (tree), (VALUES
-			('{SQLVALUEFUNCTION :op ', 'It uses a value like CURRENT_DATE or CURRENT_USER.', store),
-			(' :tablesample {', 'It uses TABLESAMPLE.', 'Select the rows by a hash of their key instead.'),
+			AND (f.provolatile = 'v' OR f.oid >= 16384 OR f.proname ~ outside OR f.proname = 'age' AND f.pronargs = 1
+				-- A time without a date gets today's offset.
+				OR f.oid IN ('timetz(time)'::regprocedure, 'timezone(text, timetz)'::regprocedure));
+	RETURN QUERY SELECT k.reason, k.hint FROM ruststream.internal_view_parts(view) AS p, ruststream.internal_tree_of_part(p.catalog, p.id) AS t (tree), (VALUES
+			('[{]SQLVALUEFUNCTION :op ', 'It uses a value like CURRENT_DATE or CURRENT_USER.', store),
+			('[{]COERCEVIAIO :arg [{]CONST [^{}]*[}] :resulttype (1082|1083|1114|1184|1266) ', 'It converts a text like ''now'' to a date or a time.',
+				'Write a fixed date without a cast to text. For the clock, use a second view on top of the derived table.'),
+			(' :(var|const|result)type (24|220[2-9]|221[01]|4089|409[067]|419[12]) ', 'It uses a type like regclass, whose text comes from the catalog.',
+				'Store the name as text.'),
+			(' :tablesample [{]', 'It uses TABLESAMPLE.', 'Select the rows by a hash of their key instead.'),
 			(' :hasForUpdate true', 'It locks rows.', 'Remove FOR UPDATE or FOR SHARE.')) AS k (mark, reason, hint)
-		WHERE p.catalog = 'pg_class'::regclass AND strpos(t.tree, k.mark) > 0;
+		WHERE p.is_direct AND t.tree ~ k.mark;
 	RETURN QUERY SELECT format(k.reason, r.relation), k.hint
 		FROM ruststream.internal_view_reads(view) AS r JOIN pg_class AS c ON c.oid = r.relation JOIN pg_class AS v ON v.oid = r.reader
 			JOIN pg_roles AS u ON u.oid = CASE WHEN EXISTS (SELECT FROM pg_options_to_table(v.reloptions) AS o
