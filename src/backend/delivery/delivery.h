@@ -137,6 +137,9 @@ extern bool rs_is_delivering;
 extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription);
 extern void rs_engine_forget_subscription(RsEngine *engine);
 
+/* Discard the plans that runs have kept. */
+extern void rs_engine_forget_kept_plans(RsEngine *engine);
+
 /*
  * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing
  * can be claimed, store the reason in *progress, and return false with no transaction open.

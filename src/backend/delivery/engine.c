@@ -42,15 +42,24 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 }
 
 void
+rs_engine_forget_kept_plans(RsEngine *engine)
+{
+	ListCell *cell;
+
+	foreach (cell, engine->run.kept)
+		SPI_freeplan(lfirst(cell));
+	list_free(engine->run.kept);
+	engine->run.kept = NIL;
+}
+
+void
 rs_engine_forget_subscription(RsEngine *engine)
 {
 	if (engine->plans != NULL)
 		rs_plans_free(engine->plans);
 	if (engine->subscription != NULL)
 		MemoryContextDelete(engine->subscription->context);
-	if (engine->run.call != NULL)
-		SPI_freeplan(engine->run.call);
-	engine->run.call = NULL;
+	rs_engine_forget_kept_plans(engine);
 	engine->plans = NULL;
 	engine->subscription = NULL;
 	engine->series.list = NULL; /* was in the subscription's memory */

@@ -157,9 +157,9 @@ typedef struct RsEngine
 	RsIdType id_type;
 	struct
 	{
-		Datum plan;      /* a ruststream.internal_plan, in the subscription's memory */
-		SPIPlanPtr call; /* its statement that calls the function; NULL: not prepared yet */
-	} run;               /* instead of plans and form, if the subscription has runs (run.c) */
+		Datum plan; /* a ruststream.internal_plan, in the subscription's memory */
+		List *kept; /* the SPI plans of its mappings and of its call */
+	} run;          /* instead of plans and form, if the subscription has runs (run.c) */
 
 	/* These carry knowledge from one claim to the next. */
 	RsLimit limit;          /* claim.c */

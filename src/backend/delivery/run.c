@@ -4,7 +4,7 @@
  *	  Do one run of a subscription of ruststream.on_change, in a worker or a drain.
  *
  * The editions share the logic of a run: see src/sql/shared/change_run.sql.  This file adds the
- * transaction, the timeout and the counters.
+ * transaction, the timeout, the counters, and keeps the plans.
  *
  *-------------------------------------------------------------------------
  */
@@ -20,10 +20,16 @@
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
+#include "utils/plancache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_call_function);
+PG_FUNCTION_INFO_V1(rs_sql_open_mapping);
 
 #define SMALL_RUN_KEYS 100
+
+/* Each set of sources has its own mapping. */
+#define MAX_KEPT_PLANS 40
 
 /* The first fields of ruststream.internal_run, and the results of internal_run_keys. */
 enum
@@ -40,7 +46,7 @@ enum
 	HAS_FAILED
 };
 
-/* The engine whose run may call its function now, or NULL. */
+/* The engine whose run may map its entries and call its function now, or NULL. */
 static RsEngine *running;
 
 /* Return a field of a composite value, or 0 if it is null. */
@@ -51,6 +57,59 @@ field(NullableDatum value, AttrNumber number)
 	Datum result = GetAttributeByNum(DatumGetHeapTupleHeader(value.value), number, &isnull);
 
 	return isnull ? (Datum) 0 : result;
+}
+
+/*
+ * Return the plan of a mapping or a call.  Only the small runs of an engine share plans, and a
+ * large one discards them.  A table that grows would otherwise keep the plans for its size at the
+ * beginning.  Mappings and calls differ in the number of their arguments.
+ */
+static SPIPlanPtr
+prepare(RsEngine *engine, const char *statement, int count, Oid *types, bool is_small)
+{
+	SPIPlanPtr plan;
+	ListCell *cell;
+
+	if (engine != NULL && (!is_small || list_length(engine->run.kept) >= MAX_KEPT_PLANS))
+		rs_engine_forget_kept_plans(engine);
+	foreach (cell, engine != NULL ? engine->run.kept : NIL)
+	{
+		const CachedPlanSource *source = linitial(SPI_plan_get_plan_sources(lfirst(cell)));
+
+		if (source->num_params == count && strcmp(source->query_string, statement) == 0)
+			return lfirst(cell);
+	}
+	plan = SPI_prepare_cursor(statement, count, types, CURSOR_OPT_GENERIC_PLAN);
+	if (engine != NULL && is_small && SPI_plan_get_plan_sources(plan) != NIL)
+	{
+		MemoryContext save = MemoryContextSwitchTo(engine->context);
+
+		SPI_keepplan(plan);
+		engine->run.kept = lappend(engine->run.kept, plan);
+		MemoryContextSwitchTo(save);
+	}
+	return plan;
+}
+
+/* ruststream.internal_open_mapping(statement, entries, slice, skipped, is_small) */
+Datum
+rs_sql_open_mapping(PG_FUNCTION_ARGS)
+{
+	RsEngine *engine = running;
+	Oid types[] = {get_array_type(get_rel_type_id(rs_objects(false)->change)), INT4OID, INT4OID};
+	Datum values[] = {PG_GETARG_DATUM(1), PG_GETARG_DATUM(2), PG_GETARG_DATUM(3)};
+	SPIPlanPtr plan;
+	Portal cursor;
+
+	/* The planner may run a user's function, which must not discard the plan. */
+	running = NULL;
+	SPI_connect();
+	plan = prepare(engine, text_to_cstring(PG_GETARG_TEXT_PP(0)), lengthof(types), types,
+				   PG_GETARG_BOOL(4));
+	cursor = SPI_cursor_open(NULL, plan, values, NULL, false);
+	SPI_finish();
+	running = engine;
+	PG_RETURN_TEXT_P(cstring_to_text(cursor->name));
 }
 
 /* ------------------------------------------------------------------- the call */
@@ -69,37 +128,22 @@ count_keys(const ArrayType *keys)
 	return ARR_NDIM(keys) > 0 ? ARR_DIMS(keys)[0] : 0;
 }
 
-/*
- * Execute a call.  Only small runs share a plan, and a large one discards it.  A table that runs
- * fill would otherwise keep the plan for its size at the beginning.
- */
 static void
 execute(void *arg)
 {
 	const Call *call = arg;
-	Oid type = TEXTARRAYOID;
 	Datum keys = call->keys;
 	int count = count_keys(DatumGetArrayTypeP(keys));
-	SPIPlanPtr *kept = call->engine != NULL ? &call->engine->run.call : NULL;
-	SPIPlanPtr statement = kept != NULL ? *kept : NULL;
-	bool is_small = count > 0 && count <= SMALL_RUN_KEYS;
+	SPIPlanPtr plan = prepare(call->engine, call->statement, 1, (Oid[]){TEXTARRAYOID},
+							  count > 0 && count <= SMALL_RUN_KEYS);
 
-	if (statement != NULL && !is_small)
-	{
-		SPI_freeplan(statement);
-		statement = *kept = NULL;
-	}
-	if (statement == NULL)
-		statement = SPI_prepare_cursor(call->statement, 1, &type, CURSOR_OPT_GENERIC_PLAN);
-	if (is_small && kept != NULL && *kept == NULL && SPI_keepplan(statement) == 0)
-		*kept = statement;
-	if (SPI_execute_plan(statement, &keys, NULL, false, 0) < 0)
+	if (SPI_execute_plan(plan, &keys, NULL, false, 0) < 0)
 		elog(ERROR, "could not execute \"%s\"", call->statement);
 }
 
 /*
- * Do the same for an engine.  internal_run_keys tells a cancel of the session by its message, so
- * reword the error if the function has only raised that SQLSTATE, as after a remote timeout.
+ * Execute the call of an engine.  internal_run_keys tells a cancel of the session by its message,
+ * so reword the error if the function has only raised that SQLSTATE, as after a remote timeout.
  */
 static void
 execute_for_engine(void *arg)

@@ -32,6 +32,12 @@ RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
+-- Open a cursor for the statement of internal_portions, with the next three arguments.  Workers and drains keep the plans of small runs.
+CREATE OR REPLACE FUNCTION ruststream.internal_open_mapping(statement text, entries ruststream.change[], slice integer, skipped integer, is_small boolean)
+RETURNS refcursor
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_open_mapping';
+
 -- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
 CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void

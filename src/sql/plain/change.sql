@@ -54,6 +54,18 @@ BEGIN
 	RETURN s.handler_oid;
 END $$;
 
+-- Open a cursor for the statement of internal_portions.  This runs with the subscription's search path.
+CREATE OR REPLACE FUNCTION ruststream.internal_open_mapping(statement text, entries ruststream.change[], slice integer, skipped integer, is_small boolean)
+RETURNS refcursor
+LANGUAGE plpgsql STRICT
+AS $$
+DECLARE
+	mapping refcursor;
+BEGIN
+	OPEN mapping NO SCROLL FOR EXECUTE statement USING entries, slice, skipped;
+	RETURN mapping;
+END $$;
+
 /*
  * Execute the statement that calls a run's function for these keys.  No subscription of this edition has a timeout.
  * Instead, a cancel of the session counts as one, so that a key whose function hangs does not stop each CALL.

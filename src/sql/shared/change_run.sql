@@ -173,13 +173,13 @@ BEGIN
 		ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types), ruststream.internal_unpack('e.vals', cardinality(plan.key_types)));
 END $$;
 
--- Return such a query for the result of a query that a user has written.
-CREATE OR REPLACE FUNCTION ruststream.internal_queried_keys(plan ruststream.internal_plan, changed text, query text, cause xid8)
+-- Return such a query for the result of a query that a user has written.  The cause is an expression, so that runs can share the plan.
+CREATE OR REPLACE FUNCTION ruststream.internal_queried_keys(plan ruststream.internal_plan, changed text, query text, cause text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN format('SELECT %s, %L::pg_catalog.xid8 FROM %s (%s)',
+	RETURN format('SELECT %s, %s FROM %s (%s)',
 		ruststream.internal_list('q.c%s::%s', cardinality(plan.key_types), plan.key_types), cause,
 		ruststream.internal_wrap_query(changed, query), ruststream.internal_list('c%s', cardinality(plan.key_types)));
 END $$;
@@ -193,13 +193,14 @@ DECLARE
 	keys text := ruststream.internal_logged_keys(plan);
 	e record;
 BEGIN
-	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part, min(o.cause) AS cause
-		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3
+	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part
+		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
 	LOOP
 		CONTINUE WHEN e.part IS NOT NULL AND NOT EXISTS (SELECT FROM pg_partition_tree(plan.relations[e.i]) AS t WHERE t.relid = e.part);
 		keys := keys || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
 			THEN format('SELECT %s FROM %s', plan.columns[e.i], coalesce(e.part, plan.relations[e.i]::regclass)) ELSE plan.logged[e.i] END,
-			plan.key_queries[e.i], e.cause);
+			plan.key_queries[e.i],
+			format('(SELECT pg_catalog.min(e.cause) FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s)', plan.source_ids[e.i]));
 	END LOOP;
 	RETURN keys;
 END $$;
@@ -235,9 +236,17 @@ DECLARE
 		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query,
 		(SELECT 'pg_catalog.min(cause),' FROM unnest(entries) AS e WHERE e.source_id IS NULL AND e.lane <> 'live' LIMIT 1));
 	skipped integer := 999 - own.size;
+	is_small boolean := coalesce((entries[1]).lane <> 'bulk', false);
+	mapping refcursor;
 BEGIN
 	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
-	RETURN QUERY EXECUTE statement USING entries, own.number, skipped;
+	mapping := ruststream.internal_open_mapping(statement, entries, own.number, skipped, is_small);
+	LOOP
+		FETCH mapping INTO slice, is_first, cause, rows, total, is_local, vals;
+		EXIT WHEN NOT FOUND;
+		RETURN NEXT;
+	END LOOP;
+	CLOSE mapping;
 END $$;
 
 /*
@@ -413,8 +422,8 @@ BEGIN
 	LOOP
 		entries := ruststream.internal_log_take_own(plan.subscription_id, since);
 		EXIT WHEN entries IS NULL;
-		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, %L::pg_catalog.xid8 FROM (SELECT %2$s FROM (%3$s) AS k EXCEPT SELECT %4$s FROM %5$s) AS k',
-			keys.cause, ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
+		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, ($1[1]).cause FROM (SELECT %s FROM (%s) AS k EXCEPT SELECT %s FROM %s) AS k',
+			ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
 			ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types),
 			ruststream.internal_unpack('($1[1]).vals', cardinality(plan.key_types))), keys || entries, slice)
 		LOOP

@@ -46,7 +46,7 @@ BEGIN
 	plan.settings := jsonb_build_object('search_path', path);
 	PERFORM ruststream.internal_check_key_query(plan, NULL, key_query);
 	SELECT 0, 1, 1000, 'bulk', clock_timestamp() INTO slice.number, slice.slices, slice.size, model.lane, model.due;
-	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_queried_keys(plan, NULL, key_query, pg_current_xact_id()), NULL, slice) LOOP
+	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_queried_keys(plan, NULL, key_query, 'pg_catalog.pg_current_xact_id()'), '{}', slice) LOOP
 		portion.slice := -1;
 		model.total := portion.total;
 		PERFORM ruststream.internal_put_portion(id, portion, model);

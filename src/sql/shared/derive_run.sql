@@ -220,7 +220,7 @@ BEGIN
 	ELSIF wants_all THEN
 		entry := ruststream.internal_all_keys(plan, least(merged.cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources')), 0);
 		run.entries := ARRAY[entry];
-		RETURN ruststream.internal_map(plan, run, ruststream.internal_queried_keys(plan, NULL, plan.all_keys, entry.cause));
+		RETURN ruststream.internal_map(plan, run, ruststream.internal_queried_keys(plan, NULL, plan.all_keys, '($1[1]).cause'));
 	ELSIF source_ids && plan.partial_ids THEN
 		PERFORM ruststream.internal_log_take_all(plan.subscription_id, 'none');
 	END IF;

@@ -108,7 +108,7 @@ SET jit = off
 AS $$
 DECLARE
 	statement text := ruststream.internal_comparison(plan);
-	all_keys text := ruststream.internal_queried_keys(plan, NULL, plan.all_keys, '0');
+	all_keys text := ruststream.internal_queried_keys(plan, NULL, plan.all_keys, 'NULL::pg_catalog.xid8');
 	slice ruststream.slice;
 	portion record;
 	keys text[];
@@ -120,7 +120,7 @@ BEGIN
 		RETURN;
 	END IF;
 	FOR portion IN SELECT p.vals, pg_catalog.lead(false, 1, true) OVER () OR pg_catalog.mod(p.ordinality, 10) OPERATOR(pg_catalog.=) 0 AS is_last
-		FROM ruststream.internal_portions(plan, all_keys, NULL, slice) WITH ORDINALITY AS p
+		FROM ruststream.internal_portions(plan, all_keys, '{}', slice) WITH ORDINALITY AS p
 	LOOP
 		keys := pg_catalog.array_cat(keys, portion.vals);
 		CONTINUE WHEN NOT portion.is_last;
