@@ -50,8 +50,14 @@ RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	list text;
 BEGIN
-	RETURN (SELECT string_agg(format(pattern, i, elements[i]), ', ' ORDER BY i) FROM generate_series(1, count) AS i);
+	-- Each run makes several lists, and a query would take much longer than this loop.
+	FOR i IN 1 .. coalesce(count, 0) LOOP
+		list := concat_ws(', ', list, format(pattern, i, elements[i]));
+	END LOOP;
+	RETURN list;
 END $$;
 
 -- Return a FROM item that unpacks an array of rows by columns into the texts v.c1, v.c2, and so on.

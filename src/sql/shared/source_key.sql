@@ -116,11 +116,12 @@ END $$;
 -- Return a FROM item q for a user's query.  "changed" is the query of that name, or NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_wrap_query(changed text, query text)
 RETURNS text
-LANGUAGE sql STABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format(E'(%s SELECT * FROM (%s\n) AS q) AS q', 'WITH changed AS NOT MATERIALIZED (' || changed || ')', query);
-$$;
+BEGIN
+	RETURN format(E'(%s SELECT * FROM (%s\n) AS q) AS q', 'WITH changed AS NOT MATERIALIZED (' || changed || ')', query);
+END $$;
 
 -- Raise an error unless a user's query returns the columns of the key.  Return their types.  The query is planned, but not run.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_key_query(plan ruststream.internal_plan, changed text, query text)
