@@ -39,10 +39,15 @@ BEGIN
 	RETURN (SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = $1);
 END $$;
 
--- Return the values of a source's entries that may hold old rows.  As a stable function, this has the snapshot of its caller's statement.
+/*
+ * Return the values of a source's entries that may hold old rows.  As a stable function, this has the snapshot of its caller's statement.
+ *
+ * One plan must suit any number of old rows.  With ROWS 20, the planner expects 200.  That is enough for a hash join, and
+ * too few to raise its estimates, so it still probes the next table by index.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_log_old_rows(subscription_id integer, source_id integer)
 RETURNS SETOF text[]
-LANGUAGE plpgsql STABLE ROWS 1
+LANGUAGE plpgsql STABLE ROWS 20
 SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off
 SET enable_bitmapscan = off
@@ -121,6 +126,7 @@ END $$;
 /*
  * Add what the plan of a derived table needs about its source s.  The select list "columns" makes a row of the source from the
  * FROM item "rows", which unpacks e.vals.  The entries in $1 are no longer in the log, but their rows count too.
+ * Without OFFSET 0, the planner may repeat a join for each entry.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_plan_old_rows(plan ruststream.internal_plan, sources ruststream.source[], s ruststream.source, columns text, rows text)
 RETURNS ruststream.internal_plan
@@ -129,7 +135,7 @@ AS $$
 DECLARE
 	old_rows text := format('old_%s AS NOT MATERIALIZED (SELECT %s FROM (
 		SELECT e.vals FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s AND e.has_old
-		UNION ALL SELECT * FROM ruststream.internal_log_old_rows(%s, %3$s)) AS e, %5$s)', s.relation::oid, columns, s.id, s.subscription_id, rows);
+		UNION ALL SELECT * FROM ruststream.internal_log_old_rows(%s, %3$s)) AS e, %5$s OFFSET 0)', s.relation::oid, columns, s.id, s.subscription_id, rows);
 	joiners ruststream.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream.internal_joins(o, s.relation));
 BEGIN
 	IF EXISTS (SELECT FROM unnest(joiners) AS o WHERE NOT o.is_traced) THEN
