@@ -130,6 +130,15 @@ SELECT outcome();
 ALTER TABLE item RENAME note TO remark;
 SELECT outcome();
 TABLE sources;
+-- So are the fields and labels of types, also if no source has them.
+CREATE TYPE size AS ENUM ('small');
+CREATE TYPE parcel AS (size size);
+CREATE OR REPLACE VIEW v AS SELECT id AS number, cost AS price, true AS is_dear, to_jsonb(ROW('small')::parcel) AS whole FROM item;
+SELECT outcome();
+ALTER TYPE size RENAME VALUE 'small' TO 'tiny';
+SELECT outcome();
+ALTER TYPE parcel RENAME ATTRIBUTE size TO volume;
+SELECT outcome();
 
 --
 -- The target no longer fits

@@ -137,6 +137,10 @@ SELECT ruststream.refresh('open_shop');
 CREATE TABLE public.rs_traced_own (id int PRIMARY KEY);
 CREATE VIEW public.rs_traced_view AS SELECT id, trap(1) FROM public.rs_traced_own;
 SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_view', '{id}');
+CREATE DOMAIN baited AS int CHECK (trap(VALUE) > 0);
+ALTER DOMAIN baited OWNER TO regress_rs_deriver;
+CREATE VIEW public.rs_traced_cast AS SELECT id::baited FROM public.rs_traced_own;
+SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_cast', '{id}');
 DROP TABLE public.rs_traced_own CASCADE;
 
 SET ROLE regress_rs_onlooker;

@@ -85,6 +85,24 @@ BEGIN
 		ORDER BY t.relation::oid;
 END $$;
 
+-- Return the types of a view's values that are not built in, with their elements, base types and fields.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_types(view oid)
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN ARRAY(WITH RECURSIVE used (id) AS (
+			SELECT m[1]::oid FROM ruststream.internal_view_parts(view) AS p,
+				regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :[a-z_]*type(?:id)? ([0-9]{5,})', 'g') AS m
+			UNION
+			SELECT n.id FROM used AS u, LATERAL (SELECT unnest(ARRAY[t.typelem, t.typbasetype] || ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = t.typrelid)
+				|| ARRAY(SELECT r.rngsubtype FROM pg_range AS r WHERE t.oid IN (r.rngtypid, r.rngmultitypid))) FROM pg_type AS t WHERE t.oid = u.id) AS n (id)
+			WHERE n.id >= 16384)
+		SELECT u.id FROM used AS u ORDER BY 1);
+END $$;
+
 -- Return the names of a relation's columns, in their order.
 CREATE OR REPLACE FUNCTION ruststream.internal_columns_of(relation oid)
 RETURNS name[]
@@ -102,6 +120,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	columns name[] := ruststream.internal_columns_of(d.view);
+	types oid[] := ruststream.internal_view_types(d.view);
 BEGIN
 	RETURN hashtextextended(concat(columns,
 		ARRAY(SELECT CASE p.catalog WHEN 'pg_class'::regclass
@@ -110,6 +129,10 @@ BEGIN
 					FROM pg_proc AS f WHERE f.oid = p.id AND f.oid >= 16384) END
 			FROM ruststream.internal_view_parts(d.view) AS p),
 		ARRAY(SELECT ruststream.internal_columns_of(r.relation)::text FROM ruststream.internal_view_reads(d.view) AS r WHERE 0 = ANY (r.numbers)),
+		ARRAY(SELECT (a.attname, a.atttypid) FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid WHERE t.oid = ANY (types) ORDER BY t.oid, a.attnum),
+		-- The shape of a source has the labels of its columns, and can tell that a new label changes nothing.
+		ARRAY(SELECT e.enumlabel FROM pg_enum AS e WHERE e.enumtypid = ANY (types) AND e.enumtypid NOT IN (
+			SELECT a.atttypid FROM ruststream.internal_view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)) ORDER BY e.oid),
 		-- The key query for an IN may rely on NOT NULL, but an old row that waits may be from before that constraint.
 		ARRAY(SELECT (a.attrelid, a.attnum) FROM ruststream.internal_view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)
 			WHERE a.attnotnull AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conrelid = a.attrelid AND k.contype = 'n' AND k.conkey[1] = a.attnum AND NOT k.convalidated)
@@ -198,10 +221,11 @@ BEGIN
 			HINT = 'Read only the partitioned table, with a condition for the partition.';
 	END LOOP;
 
-	-- The owner of a view or function below can replace it.
-	FOR bad IN SELECT p.catalog, p.id, coalesce(c.relowner, f.proowner) AS owner, f.oid AS function, c.oid AS relation
-		FROM ruststream.internal_view_parts(view) AS p
+	-- The owner of a view or function below can replace it.  The owner of a type can add a constraint or a cast.
+	FOR bad IN SELECT p.catalog, p.id, coalesce(c.relowner, f.proowner, t.typowner) AS owner, f.oid AS function, c.oid AS relation
+		FROM (SELECT o.catalog, o.id FROM ruststream.internal_view_parts(view) AS o UNION ALL SELECT 'pg_type', unnest(ruststream.internal_view_types(view))) AS p
 			LEFT JOIN pg_class AS c ON p.catalog = 'pg_class'::regclass AND c.oid = p.id LEFT JOIN pg_proc AS f ON p.catalog = 'pg_proc'::regclass AND f.oid = p.id
+			LEFT JOIN pg_type AS t ON p.catalog = 'pg_type'::regclass AND t.oid = p.id
 		WHERE p.id >= 16384 AND p.catalog <> 'pg_operator'::regclass AND EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role($3, r.oid, 'MEMBER'))
 	LOOP
 		IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(bad.owner, r.oid, 'MEMBER')) THEN
