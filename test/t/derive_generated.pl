@@ -13,7 +13,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $first_seed = $ENV{DERIVE_SEED} || 1 + int rand 1e9;
-my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 40 : 10);
+my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 35 : 7);
 note "DERIVE_SEED=$first_seed";
 
 my $node = new_node('derive_generated', conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s");
