@@ -76,6 +76,21 @@ SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb ||
 SELECT outcome();
 INSERT INTO tag VALUES (2, 'b');
 SELECT outcome();
+-- The view keeps its table and its column if others take their names, but a key query does not.
+\set tag '{"tag": "SELECT id FROM changed JOIN item ON id = changed.item"}'
+SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb || :'tag');
+ALTER TABLE item RENAME TO former;
+CREATE TABLE item (id int);
+SELECT outcome();
+DROP TABLE item;
+ALTER TABLE former RENAME TO item;
+BEGIN;
+ALTER TABLE tag RENAME item TO former;
+ALTER TABLE tag ADD item int;
+COMMIT;
+SELECT outcome();
+SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb || '{"tag": "SELECT former AS item FROM changed"}');
+SELECT outcome();
 CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item;
 SELECT outcome();
 TABLE sources;

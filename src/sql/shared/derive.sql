@@ -97,7 +97,8 @@ BEGIN
 	FOREACH s IN ARRAY sources LOOP
 		SELECT o.* INTO old FROM unnest(olds) AS o WHERE o.relation = s.relation;
 		is_new := (s.recorded_numbers, s.watched_numbers) IS DISTINCT FROM (old.recorded_numbers, old.watched_numbers)
-			OR is_call AND EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, s.relation) AS l WHERE l.is_needed);
+			OR is_call AND EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, s.relation) AS l WHERE l.is_needed
+				UNION ALL SELECT FROM ruststream.internal_moved_names(old));
 		IF is_new THEN
 			-- All earlier changes are then committed, and all later ones are recorded in the new way.
 			EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', s.relation);
@@ -141,6 +142,7 @@ BEGIN
 		olds := ruststream.internal_log_sources($1);
 		d := CASE WHEN is_call THEN wanted ELSE old END;
 		PERFORM ruststream.internal_check_view(d.view, d.target, u.owner);
+		PERFORM ruststream.internal_check_names(o, olds) FROM unnest(olds) AS o WHERE NOT is_call;
 		d := ruststream.internal_fit_target(old, d, is_call);
 		PERFORM ruststream.internal_check_target(d);
 		new := ruststream.internal_view_sources(d, coalesce(given,

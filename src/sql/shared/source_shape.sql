@@ -3,6 +3,7 @@
  *
  * source.shape has these members:
  *
+ *	name	the table's name
  *	tables	for each leaf, by OID: its file, and the versions (xmin) of our two triggers
  *	columns	for each watched or recorded column, by name: its number, type, generating expression and version.  Former
  *			names stay, so that we notice when another column takes one of them
@@ -189,6 +190,34 @@ BEGIN
 		AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint = ANY (array_remove(s.recorded_numbers, a.attnum)) LIMIT 1);
 END $$;
 
+-- Return the former name of a source, and the names that have passed from one of its columns to another.
+CREATE OR REPLACE FUNCTION ruststream.internal_moved_names(s ruststream.source)
+RETURNS SETOF name
+LANGUAGE plpgsql STABLE ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY SELECT (s.shape ->> 'name')::name FROM pg_class AS c WHERE c.oid = s.relation AND c.relname <> s.shape ->> 'name'
+		UNION ALL SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relation AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint <> a.attnum;
+END $$;
+
+-- Raise an error if a given key query of a derived table uses such a name.  The view keeps its tables and columns, but the query would read others.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_names(s ruststream.source, sources ruststream.source[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	bad name;
+BEGIN
+	FOR bad IN SELECT n FROM ruststream.internal_moved_names(s) AS n, unnest(sources) AS o
+		WHERE NOT o.is_traced AND o.key_query ~* format('(?<![[:word:]])%s(?![[:word:]])', regexp_replace(n::text COLLATE "default", '[^[:word:]]+', '[^[:word:]]+', 'g'))
+	LOOP
+		RAISE ambiguous_column USING MESSAGE = format('a key query uses the name "%s", whose meaning has changed in table %s', bad, s.relation),
+			HINT = 'Check key_queries, and repeat the call of ruststream.derive.';
+	END LOOP;
+END $$;
+
 -- Raise an error unless a subscription can follow a source, whose columns internal_rebind has found.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_bound(subscription text, owner oid, s ruststream.source)
 RETURNS void
@@ -215,6 +244,7 @@ BEGIN
 			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream.internal_rival_of_key(s)),
 			HINT = 'Call ruststream.on_change for that table, and name the key.';
 	END IF;
+	PERFORM ruststream.internal_check_names(s, ARRAY(SELECT o FROM ruststream.source AS o WHERE o.subscription_id = s.subscription_id)) WHERE s.is_traced IS NOT NULL;
 END $$;
 
 -- Return a source with its current partitions and shape.
@@ -241,7 +271,7 @@ BEGIN
 	WITH followed AS (
 		SELECT a.xmin::text AS version, a.* FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
 			AND (s.watched IS NULL OR a.attnum = ANY (s.watched_numbers || s.recorded_numbers)))
-	SELECT jsonb_build_object('tables', tables, 'owner', ownership, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
+	SELECT jsonb_build_object('name', (SELECT c.relname FROM pg_class AS c WHERE c.oid = s.relation), 'tables', tables, 'owner', ownership, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
 			'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 				'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 				'expression', (SELECT d.oid FROM pg_attrdef AS d WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
