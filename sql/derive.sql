@@ -154,6 +154,23 @@ TABLE "Visits, daily";
 RESET DateStyle;
 SELECT ruststream.unsubscribe('Visits, daily');
 
+-- The text of a key is not that of a user's cast.
+CREATE TYPE grade AS ENUM ('a');
+CREATE FUNCTION label(grade) RETURNS text IMMUTABLE LANGUAGE sql AS $$SELECT 'very good'$$;
+CREATE CAST (grade AS text) WITH FUNCTION label;
+CREATE TABLE exam AS SELECT 'a'::grade;
+CREATE VIEW exams AS TABLE exam;
+CREATE TABLE graded (grade grade PRIMARY KEY) PARTITION BY LIST (grade);
+CREATE TABLE best PARTITION OF graded DEFAULT;
+SELECT ruststream.derive('graded', 'exams', '{grade}', key_queries => '{"exam": "TABLE changed"}', workers => 0);
+SELECT ruststream.run_pending('graded') > 0;
+TABLE graded;
+-- Two derived tables would overwrite each other's rows.
+SELECT refused($$SELECT ruststream.derive('best', 'exams', '{grade}', key_queries => '{"exam": null}')$$);
+SELECT ruststream.unsubscribe('graded');
+CREATE TEMPORARY VIEW passing AS TABLE exam;
+SELECT refused($$SELECT ruststream.derive('best', 'passing', '{grade}', key_queries => '{"exam": null}')$$);
+
 --
 -- An existing target with further columns
 --

@@ -237,8 +237,10 @@ DECLARE
 				pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY %5$s %1$s ROWS UNBOUNDED PRECEDING) OPERATOR(pg_catalog.+) $3, 1000) AS portion
 			FROM (SELECT *, %3$s AS slice FROM (%4$s) AS k (%1$s, cause) WHERE ROW(%1$s) IS NOT NULL) AS k GROUP BY slice, %1$s) AS k
 		GROUP BY portion, slice $statement$,
-		key, ruststream.internal_list(CASE WHEN current_setting('DateStyle') LIKE 'ISO%' AND current_setting('IntervalStyle') = 'postgres'
-			AND current_setting('extra_float_digits')::integer > 0 THEN 'c%s::pg_catalog.text' ELSE 'ruststream.internal_portable_text(c%s)' END, cardinality(plan.key_types)),
+		key, ruststream.internal_list(CASE WHEN current_setting('DateStyle') NOT LIKE 'ISO%' OR current_setting('IntervalStyle') <> 'postgres'
+			OR current_setting('extra_float_digits')::integer <= 0 THEN 'ruststream.internal_portable_text(c%s)'
+			-- A type that is not built in can have a cast to text that its input function cannot read.
+			WHEN plan.key_types::text LIKE '%.%' THEN 'pg_catalog.concat(c%s)' ELSE 'c%s::pg_catalog.text' END, cardinality(plan.key_types)),
 		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query,
 		(SELECT 'pg_catalog.min(cause),' FROM unnest(entries) AS e WHERE e.source_id IS NULL AND e.lane <> 'live' LIMIT 1));
 	skipped integer := 999 - own.size;

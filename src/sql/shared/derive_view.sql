@@ -212,6 +212,8 @@ BEGIN
 	END LOOP;
 	IF tables = '{}' THEN
 		RAISE feature_not_supported USING MESSAGE = format('view %s reads no table', view), HINT = 'Use CREATE TABLE AS for constant rows.';
+	ELSIF (SELECT c.relpersistence FROM pg_class AS c WHERE c.oid = view) = 't' THEN
+		RAISE wrong_object_type USING MESSAGE = 'the view of a derived table cannot be temporary', HINT = 'Use a permanent view, which workers can read.';
 	ELSIF NOT has_table_privilege(owner, view, 'SELECT') THEN
 		RAISE insufficient_privilege USING MESSAGE = format('role "%s" may not read view %s', role, view), HINT = format('Run GRANT SELECT ON %s TO %I.', view, role);
 	END IF;
@@ -264,6 +266,7 @@ LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
 	d ruststream.derived := (SELECT o FROM ruststream.derived AS o WHERE o.subscription_id = u.id);
+	other regclass;
 BEGIN
 	IF d.target IS NULL THEN
 		RETURN;
@@ -275,6 +278,12 @@ BEGIN
 	ELSIF u.handler_oid <> 'ruststream.derived_table(text[])'::regprocedure THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('subscription "%s" cannot have a handler', u.name), HINT = 'Repeat the call of ruststream.derive.';
 	END IF;
+	FOR other IN SELECT o.target FROM ruststream.derived AS o
+		WHERE o.target <> d.target AND o.target = ANY ((SELECT ruststream.internal_tree(d.target) || ARRAY(SELECT pg_partition_ancestors(d.target)::oid))::oid[])
+	LOOP
+		RAISE duplicate_object USING MESSAGE = format('table %s shares rows with derived table %s', d.target, other),
+			HINT = 'Derive either a partitioned table or its partitions.';
+	END LOOP;
 END $$;
 
 -- If DDL may have made a target differ from its view, ask for all keys.  This is a part of internal_log_follow.
