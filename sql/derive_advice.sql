@@ -50,9 +50,7 @@ CREATE VIEW finding AS SELECT s.name, r.relation::regclass, r.index, r.advice FR
 	format('SELECT * FROM (%s) AS v WHERE %s', s.query, replace(replace(replace(s.condition, '$1', '(SELECT 1)'), '$2', '(SELECT current_date)'), '$3', '(SELECT text ''a'')'))) AS r;
 CREATE TABLE found AS TABLE finding;
 SELECT name, coalesce(index, relation || ': ' || advice) FROM found;
-\set ECHO none
-SELECT DISTINCT index FROM found \gexec
-\set ECHO all
+DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT index, '; ') FROM found); END $$;
 TABLE finding;
 
 --
