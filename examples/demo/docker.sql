@@ -4,4 +4,4 @@ CREATE ROLE shop LOGIN;
 CREATE SCHEMA shop AUTHORIZATION shop;
 \connect - shop
 \i /demo.sql
-SELECT ruststream.resume('invoicing');
+INSERT INTO orders SELECT i, 1 + i % 100, 1 + i % 4 FROM generate_series(1, 1000) AS i;
