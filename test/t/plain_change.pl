@@ -110,8 +110,10 @@ my $work = q{CALL ruststream.work('0 s')};
 my $state = 'SELECT state FROM ruststream.status';
 like(run_as('app', q{UPDATE item SET mood = 'good'}, 'ALTER TABLE item DISABLE TRIGGER USER', $work, $state), qr/^broken\nWARNING:  subscription "see" cannot deliver: a trigger/,
 	'work reports a source that it cannot follow');
-is(run_as('app', q{SELECT FROM ruststream.on_change('item', 'see', columns => '{mood}', retry_delay => '1 h')}, q{SELECT FROM ruststream.refresh('see')}, $work, $state),
-	'external', 'and continues after the repair');
+is(run_as('app', q{SELECT FROM ruststream.on_change('item', 'see', columns => '{mood}', retry_delay => '1 h')}, q{SELECT FROM ruststream.refresh('see')},
+		q{SET statement_timeout = '600 ms'}, 'CALL ruststream.wait_for()'),
+	'ERROR:  canceling statement due to statement timeout', 'after the repair, wait_for waits in spite of that report');
+is(run_as('app', $work, $state), 'external', 'and work continues');
 is(keys_after(q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, q{ALTER TYPE mood RENAME VALUE 'bad' TO 'sad'}, $work, 'SELECT count(*) FROM seen'), "2\n4,5",
 	'an idle work notices a change that fires no trigger');
 

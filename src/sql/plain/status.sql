@@ -117,7 +117,6 @@ BEGIN
 		END LOOP;
 		PERFORM ruststream.internal_function_of(s.id);
 		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left FROM ruststream.internal_log_depth(s.id);
-		problem := coalesce(problem, ruststream.internal_recall(s.id, 'problem'));
 		RAISE SQLSTATE 'RS000'; -- release the locks
 	END IF;
 	problem := (ruststream.internal_problem(s, queue)).problem;
@@ -214,10 +213,11 @@ RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT c.subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
-	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, NULL::text, NULL::text, false, c.since
+SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
+	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, p.problem, NULL::text, false, c.since
 FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since
 	  FROM ruststream.internal_counter AS o GROUP BY o.subscription_id) AS c
+	FULL JOIN (SELECT s.id, m FROM ruststream.subscription AS s, ruststream.internal_recall(s.id, 'problem') AS m WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0, "dead_letter": 0,
 			"failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}' || coalesce(c.counts, '{}'))
 		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint, dead_letter bigint,
