@@ -1,7 +1,7 @@
-# The model test of on_change, on both editions.  Two subscriptions maintain a document per film, from five tables.
-# In each round, 20 sessions write at random, while workers are killed or a migration runs.  When the writers have
-# paused and wait_for has returned, the documents must equal freshly computed ones.  The rounds are short, because
-# later runs would repair earlier errors.
+# The model test of on_change and derive, on both editions.  Two subscriptions and a derived table maintain a document per
+# film, from five tables.  Two more derived tables are a rollup, and a rollup on top of it.  In each round, 20 sessions
+# write at random, while workers are killed or a migration runs.  When the writers have paused and wait_for has returned,
+# all results must equal freshly computed ones.  The rounds are short, because later runs would repair earlier errors.
 #
 # MODEL_SEED repeats the statements of an earlier run, but their timing varies.  MODEL_SECONDS is the time per edition.
 use strict;
@@ -10,7 +10,7 @@ use warnings;
 use FindBin;
 use lib $FindBin::RealBin;
 use DBD::Pg qw(:async);
-use List::Util qw(shuffle);
+use List::Util qw(any shuffle);
 use POSIX ();
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
@@ -36,13 +36,14 @@ $node->safe_psql('postgres', 'CREATE ROLE colleague; CREATE ROLE app LOGIN IN RO
 
 # The edition, which is also the name of its database, and its sessions.  Only the plain edition has @workers.
 my ($edition, $control, $migrator, $killer, @writers, @workers);
-# The current names of the tables and columns that migrations rename.  Statements have them in angle brackets.
+# The current names of the tables and columns that migrations rename, and an expression of the views.  Statements have
+# them in angle brackets.
 my %name;
 my %count;
 
 sub pick { return $_[ rand @_ ]; }
 sub random_pause { return sprintf 'SELECT pg_sleep(%.3f)', rand 0.05; }
-sub named { return $_[0] =~ s/<(\w+)>/$name{$1} \/\/ $1/ger; }
+sub named { return $_[0] =~ s/<(\w+)>/named($name{$1} \/\/ "$1")/ger; }
 sub ask { return RuststreamNode::rows_of($control, named(@_)); }
 
 # ---------------------------------------------------------------- the definitions
@@ -67,6 +68,42 @@ SELECT ruststream.on_change('<actor>', '$_', key_query => 'SELECT film_id FROM c
 SELECT ruststream.on_change('category', '$_', columns => '{<name>}', key_query => 'SELECT film_id FROM changed JOIN film_category USING (category_id)')
 SQL
 
+# The key of rollup_view comes from two tables, like a store and a day.
+my $views = <<'SQL';
+CREATE OR REPLACE VIEW document_view AS SELECT f.film_id, f.serial, f.rentals, concat_ws(' / ', f.<title>, <extra>,
+		string_agg(a.first_name || ' ' || a.last_name, ', ' ORDER BY actor_id),
+		(SELECT string_agg(c.<name>, ', ' ORDER BY category_id)
+			FROM film_category AS l JOIN category AS c USING (category_id) WHERE l.film_id = f.film_id)) AS document
+	FROM <film> AS f LEFT JOIN <film_actor> USING (film_id) LEFT JOIN <actor> AS a USING (actor_id) GROUP BY f.film_id;
+CREATE OR REPLACE VIEW rollup_view AS SELECT c.<name> AS category, f.rentals % 4 AS shelf, count(*) AS films, sum(<extra>) AS extra
+	FROM <film> AS f JOIN film_category USING (film_id) JOIN category AS c USING (category_id) GROUP BY 1, 2
+SQL
+
+# On the plain edition, derived tables make the rounds much more expensive, so only script/torture has them there.
+sub derives { return $edition eq 'extension' || $ENV{MODEL_SECONDS}; }
+
+# Return the statements that define the derived tables.  Only the plain edition gets key queries.
+sub derivation
+{
+	return unless derives();
+	my $films = 'SELECT film_id FROM changed';
+	my $groups = 'SELECT <name>, rentals % 4 FROM changed';
+	my @queries = map { $edition eq 'plain' ? "jsonb_object(ARRAY[@{[ join ', ', map { qq('$_') } @$_ ]}])" : 'NULL' }
+		[ '<film>' => $films, '<film_actor>' => $films, film_category => $films,
+			'<actor>' => "$films JOIN <film_actor> USING (actor_id)", category => "$films JOIN film_category USING (category_id)" ],
+		[ '<film>' => "$groups JOIN film_category USING (film_id) JOIN category USING (category_id)",
+			film_category => "$groups JOIN <film> USING (film_id) JOIN category USING (category_id)",
+			category => "$groups JOIN film_category USING (category_id) JOIN <film> USING (film_id)" ],
+		[ rollup => 'SELECT shelf FROM changed' ];
+	my $settings = "retry_delay => '10 ms', max_retry_delay => '50 ms'";
+
+	return "$views;
+		SELECT ruststream.derive('by_view', 'document_view', '{film_id}', key_queries => $queries[0], workers => 3, $settings);
+		SELECT ruststream.derive('rollup', 'rollup_view', '{category, shelf}', key_queries => $queries[1], workers => 2, $settings);
+		CREATE OR REPLACE VIEW total_view AS SELECT shelf, sum(films) AS films, sum(extra) AS extra FROM rollup GROUP BY shelf;
+		SELECT ruststream.derive('total', 'total_view', '{shelf}', key_queries => $queries[2], $settings)";
+}
+
 # -------------------------------------------------------------------- the writers
 
 sub random_write
@@ -83,7 +120,7 @@ sub random_write
 		("INSERT INTO film_category SELECT film_id, category_id FROM <film>, category
 			WHERE film_id IN ($film, $other_film) AND category_id = $category ON CONFLICT DO NOTHING") x 3,
 		($link_actor) x 3,
-		"UPDATE <film> SET rentals = rentals + 1 WHERE film_id = $film",
+		("UPDATE <film> SET rentals = rentals + 1 WHERE film_id = $film") x 2,
 		"UPDATE <film> SET film_id = $other_film WHERE film_id = $film",
 		"UPDATE <actor> SET actor_id = $other_actor WHERE actor_id = $actor",
 		"UPDATE category SET category_id = $other_category WHERE category_id = $category",
@@ -129,15 +166,15 @@ sub replacing
 
 my $high = 'FOR VALUES FROM (20) TO (MAXVALUE)';
 
-# Each migration returns its steps.  A step is one transaction.
+# Each migration returns its steps.  A step is one transaction.  If it drops a view, the remedy for "broken" creates it again.
 my %migrations = (
 	'rename a table' => sub { map { renaming($_, "ALTER TABLE <$_> RENAME") } pick(qw(film actor film_actor)) },
 	'rename a column' => sub { renaming(@{ pick([ title => 'ALTER TABLE <film> RENAME <title>' ], [ name => 'ALTER TABLE category RENAME <name>' ]) }) },
 	'swap two columns' => sub { join '; ', map { "ALTER TABLE <actor> RENAME $_" } 'first_name TO x', 'last_name TO first_name', 'x TO last_name' },
 	'replace a column' => sub { replacing(@{ pick([qw(<film> <title>)], [qw(category <name>)]) }) },
 	'add a column with a default' => sub { "ALTER TABLE category DROP <name> CASCADE, ADD <name> text DEFAULT 'd@{[ int rand 1000 ]}'" },
-	'rewrite a column' => sub { 'ALTER TABLE <actor> ALTER last_name TYPE text USING left(md5(last_name), 6)' },
-	'retype a key' => sub { 'ALTER TABLE film_category ALTER film_id TYPE ' . pick(qw(smallint int bigint)) },
+	'rewrite a column' => sub { 'DROP VIEW IF EXISTS document_view; ALTER TABLE <actor> ALTER last_name TYPE text USING left(md5(last_name), 6)' },
+	'retype a key' => sub { 'DROP VIEW IF EXISTS document_view, rollup_view; ALTER TABLE film_category ALTER film_id TYPE ' . pick(qw(smallint int bigint)) },
 	'disable the triggers' => sub {
 		my $table = pick(qw(<film> <actor> film_actor_low));
 		("ALTER TABLE $table DISABLE TRIGGER USER", "DELETE FROM $table WHERE hashtext($table\::text) % 8 = 0", "ALTER TABLE $table ENABLE TRIGGER USER")
@@ -160,7 +197,8 @@ my %migrations = (
 	'rename the schema' => sub { ('ALTER SCHEMA app RENAME TO old', random_pause(), 'ALTER SCHEMA old RENAME TO app') },
 	'change an owner' => sub { 'ALTER TABLE ' . pick(qw(<film> <actor> category)) . ' OWNER TO ' . pick(qw(app colleague)) },
 	'cluster' => sub { 'VACUUM FULL ' . pick(qw(<film> <film_actor>)) },
-	'repeat the deployment' => sub { $deployment },
+	'repeat the deployment' => sub { ($deployment, derivation()) },
+	'replace the views' => sub { (sub { $name{extra} = pick('', 'f.serial + ', 'length(f.<title>) + ') . $count{rounds} }, $views) },
 	'remove and add a source' => sub { "SELECT ruststream.unsubscribe('index_films', '<actor>'); $deployment" });
 
 # -------------------------------------------------------------------- the sessions
@@ -253,7 +291,7 @@ sub run_scripts
 # Wait for the results.  Apply a remedy only if wait_for reports the state "broken", so that none hides a silent error.
 sub wait_for_documents
 {
-	for my $attempt (1 .. 6)
+	for my $attempt (1 .. 10)
 	{
 		restart_workers();
 		return if eval { ask("CALL ruststream.wait_for(timeout => '$patience s')"); 1 };
@@ -262,27 +300,28 @@ sub wait_for_documents
 		die $@ if $reason =~ /deadlock|serialize|concurrently/;
 		note "broken: $reason";
 		$count{remedies}++;
-		run_scripts([ $control, $reason !~ /ruststream\.refresh/ ? $deployment
+		run_scripts([ $control, $subscription !~ /^index_/ ? derivation() : $reason !~ /ruststream\.refresh/ ? $deployment
 			: "DELETE FROM @{[ $subscription eq 'index_film' ? 'by_key' : 'by_set' ]} WHERE film_id NOT IN (SELECT film_id FROM <film>);
 				SELECT ruststream.refresh('$subscription')" ]);
 	}
 	die 'the remedies do not help: ', ask('SELECT subscription, state, explanation FROM ruststream.status');
 }
 
-# Return the wrong documents.
+# Return the wrong rows, each with the name of its table, and the rows that have gone back to an earlier state.
 sub differences
 {
 	wait_for_documents();
-	return ask(<<'SQL');
-WITH fresh AS (SELECT * FROM documents(ARRAY(SELECT film_id FROM <film>)))
-SELECT film_id, fresh.document, by_set.document, by_key.document FROM fresh FULL JOIN by_set USING (film_id) FULL JOIN by_key USING (film_id)
-WHERE fresh.document IS DISTINCT FROM by_set.document OR fresh.document IS DISTINCT FROM by_key.document
-SQL
+	my %fresh = ((map { $_ => 'TABLE fresh' } qw(by_set by_key)),
+		derives() ? (by_view => 'TABLE document_view', rollup => 'SELECT * FROM rollup_view WHERE category IS NOT NULL', total => 'TABLE total_view') : ());
+
+	return ask('WITH fresh AS (SELECT * FROM documents(ARRAY(SELECT film_id FROM <film>))) ' . join ' UNION ALL ',
+		"SELECT 'went back: ' || s::text FROM step_back AS s",
+		map { ("SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL $fresh{$_}) AS r", "SELECT '$_ lacks ' || r::text FROM ($fresh{$_} EXCEPT ALL TABLE $_) AS r") } sort keys %fresh);
 }
 
 sub writer_scripts { return map { [ $writers[$_], random_transaction("writer $_") ] } @_; }
 
-# A round returns the wrong documents.  In this one, a transaction commits only after the others' results were checked.
+# A round returns the wrong rows.  In this one, a transaction commits only after the others' results were checked.
 sub round_with_late_commit
 {
 	my @prepare = rand() < 0.5 ? "PREPARE TRANSACTION 'late'" : ();
@@ -295,22 +334,28 @@ sub round_with_late_commit
 	return $wrong || differences();
 }
 
-# Let a run stall between reading and writing, until the step $release.
+# Let a run of index_films or by_view stall between reading and writing, until the step $release.
 sub stall
 {
-	ask("SELECT pg_advisory_lock(1), ruststream.refresh('index_films', 'SELECT film_id FROM <film>')");
+	my ($subscription) = @_;
+
+	ask("SELECT pg_advisory_lock(hashtext('$subscription'))");
+	ask($subscription eq 'by_view' ? 'UPDATE <film> SET rentals = rentals + 1' : "SELECT ruststream.refresh('index_films', 'SELECT film_id FROM <film>')");
 	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 't', $edition);
 	return;
 }
-my $release = 'SELECT pg_advisory_unlock(1)';
+my $release = 'SELECT pg_advisory_unlock_all()';
+sub random_staller { return pick('index_films', derives() ? 'by_view' : ()); }
 
 # The films change again while a run has their old documents.  A drain then takes all keys that it can get.
 sub round_with_stall
 {
-	stall();
-	ask('UPDATE <film> SET <title> = left(md5(<title>), 6)');
+	my $subscription = shift // random_staller();
+
+	stall($subscription);
+	ask('UPDATE <film> SET <title> = left(md5(<title>), 6), rentals = rentals + 1');
 	run_scripts(writer_scripts(0 .. 19));
-	ask("CALL ruststream.drain('index_films')");
+	ask("CALL ruststream.drain('$subscription')");
 	ask($release);
 	return differences();
 }
@@ -327,9 +372,9 @@ sub kill_worker
 
 sub round_with_kill
 {
-	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film)), pick(1 .. 3);
+	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film), derives() ? qw(by_view rollup) : ()), pick(1 .. 3);
 
-	stall();
+	stall(random_staller());
 	run_scripts(writer_scripts(0 .. 19), [ $control, random_pause(), sub { kill_worker('TERM') }, $release ], [ $migrator, random_pause(), $alter ]);
 	return differences();
 }
@@ -339,7 +384,7 @@ sub round_with_crash
 {
 	my $offset = -s $node->logfile;
 
-	stall();
+	stall(random_staller());
 	run_scripts(writer_scripts(0 .. 19));
 	ask("BEGIN; UPDATE <film> SET <title> = <title> || '!' WHERE film_id % 9 = 0; PREPARE TRANSACTION 'crash'");
 	kill_worker('KILL');
@@ -377,7 +422,7 @@ sub install
 	$node->safe_psql($edition, 'CREATE EXTENSION ruststream') if $edition eq 'extension';
 	$node->safe_psql($edition, join(";\n", 'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
 		$edition eq 'plain' ? slurp_file(source_dir() . '/ruststream.sql') : (),
-		slurp_file("$FindBin::RealBin/change_model.sql"), named($documents), named($deployment)), extra_params => [ -U => 'app' ]);
+		slurp_file("$FindBin::RealBin/change_model.sql"), map { named($_) } $documents, $deployment, derivation()), extra_params => [ -U => 'app' ]);
 	open_sessions();
 	return;
 }
@@ -394,10 +439,18 @@ sub remove_exclusion
 	return;
 }
 
+# Return true if one of many rounds in which this subscription stalls ends with such a wrong row.
+sub stalls_cause
+{
+	my ($subscription, $wrong) = @_;
+	return any { round_with_stall($subscription) =~ $wrong } 1 .. 100;
+}
+
 for (qw(extension plain))
 {
 	$edition = $_;
-	%name = %count = ();
+	%name = (extra => 0);
+	%count = ();
 	srand $seed;
 	install();
 	my ($end, $round, $wrong) = (time + ($ENV{MODEL_SECONDS} // 0), 'the backfill', differences());
@@ -411,19 +464,14 @@ for (qw(extension plain))
 			$wrong = eval { $_->[1]->() } // $@;
 		}
 	} until $wrong || time >= $end;
-	is($wrong, '', "$edition: the documents are right after each round") or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
+	is($wrong, '', "$edition: the results are right after each round, and no row has gone back") or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
 	note join ', ', map { "$count{$_} $_" } sort keys %count;
 
 	if (!$wrong)
 	{
 		remove_exclusion();
-		for my $number (1 .. 100)
-		{
-			next unless $wrong = round_with_stall();
-			note "wrong after $number rounds";
-			last;
-		}
-		isnt($wrong, '', "$edition: without the exclusion between runs, a document becomes wrong");
+		ok(stalls_cause('index_films', qr/^by_set has/m), "$edition: without the exclusion between runs, a document becomes wrong");
+		ok(stalls_cause('by_view', qr/^went back/m), "$edition: and a derived row goes back") if derives();
 	}
 	close_sessions();
 }
