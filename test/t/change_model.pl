@@ -148,13 +148,15 @@ sub random_transaction
 
 # ----------------------------------------------------------------- the migrations
 
-# Return the steps that rename a table or a column, and adapt the function in the same transaction.
+# Return the steps that rename a table or a column, and adapt the function in the same transaction.  A key_query
+# that names the table has to be replaced.
 sub renaming
 {
 	my ($what, $statement) = @_;
 	my $new = "${what}_$count{rounds}";
 
-	return ("$statement TO $new; " . $documents =~ s/<$what>/$new/gr, sub { $name{$what} = $new });
+	return ("$statement TO $new; " . $documents =~ s/<$what>/$new/gr, sub { $name{$what} = $new },
+		$what eq 'film_actor' ? $deployment : ());
 }
 
 sub replacing
