@@ -35,6 +35,9 @@ BEGIN
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
 					AND v.relnamespace = p.pronamespace));
 
+	-- The extension's writers cannot maintain a partial index (buffer.c).
+	DROP INDEX ruststream.change_old_rows;
+
 	EXECUTE (SELECT 'DROP TABLE ' || string_agg(c.oid::regclass::text, ', ') FROM pg_class AS c
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');
 	EXECUTE (SELECT 'DROP TYPE ' || string_agg(c.reltype::regtype::text, ', ') FROM pg_class AS c

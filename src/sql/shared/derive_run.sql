@@ -58,19 +58,22 @@ BEGIN
 	RETURN QUERY SELECT c.vals FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = $2 AND c.has_old;
 END $$;
 
--- Estimate how many old rows of these sources the mappings of all waiting entries would read, in runs of 1,000 rows.
+-- Estimate how many old rows of these sources the mappings of all waiting entries would read, in runs of 1,000 rows.  Ignore fewer than one run has.
 CREATE OR REPLACE FUNCTION ruststream.internal_log_old_row_reads(subscription_id integer, source_ids integer[])
 RETURNS numeric
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
+DECLARE
+	old_rows bigint := (SELECT sum(o.rows) FROM unnest(source_ids) AS s,
+		LATERAL (SELECT sum(c.rows) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = s AND c.has_old) AS o (rows));
 BEGIN
-	IF NOT EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = ANY (source_ids) AND c.has_old) THEN
-		RETURN 0;
-	END IF;
-	RETURN (SELECT sum(c.rows) FILTER (WHERE c.has_old AND c.source_id = ANY (source_ids)) * (sum(c.rows) / 1000.0)
-		FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id IS NOT NULL);
+	RETURN CASE WHEN old_rows >= 1000
+		THEN old_rows * (SELECT sum(c.rows) / 1000.0 FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id IS NOT NULL) ELSE 0 END;
 END $$;
 
 /*
