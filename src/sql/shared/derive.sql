@@ -120,6 +120,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_define_derived(subscription_id in
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	is_call CONSTANT boolean := wanted.target IS NOT NULL;
