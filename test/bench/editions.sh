@@ -17,7 +17,6 @@ shared_preload_libraries = 'ruststream'
 shared_buffers = 1GB
 max_wal_size = 8GB
 checkpoint_timeout = 1h
-autovacuum_naptime = 5s
 synchronous_commit = off
 track_commit_timestamp = on
 CONF
@@ -50,6 +49,8 @@ measure_edition() {
 
 # compare_editions FILE: run a file that includes join.sql in both editions.
 compare_editions() {
+	# These measurements fill the log faster than autovacuum would clean it by default.
+	sql -o /dev/null -c "ALTER SYSTEM SET autovacuum_naptime = '5s'" -c 'SELECT pg_reload_conf()'
 	create_database extension
 	measure_edition extension "$1" "${EXTENSION[@]}"
 	create_database plain
@@ -57,6 +58,7 @@ compare_editions() {
 		sql -d plain -U bench -c "CALL ruststream.work('1 h')" 2>>"$WORK/tmp/work.log" &
 	done
 	measure_edition plain "$1" "${PLAIN[@]}"
+	sql -o /dev/null -c 'ALTER SYSTEM RESET autovacuum_naptime' -c 'SELECT pg_reload_conf()'
 }
 
 # Turn lines of cells with | between them into the rows of a table.
