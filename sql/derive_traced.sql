@@ -162,6 +162,19 @@ SET client_min_messages = error;
 CALL ruststream.drain('open_shop');
 TABLE open_shop ORDER BY 1;
 
+-- Runs share the plan of their mapping.  The planner calls the immutable function, and each run causes the next one.
+CREATE SEQUENCE planned;
+CREATE FUNCTION note_plan() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$ BEGIN RETURN nextval('planned') > 0; END $$;
+CREATE TABLE step (id int PRIMARY KEY);
+CREATE VIEW steps AS TABLE step;
+SELECT ruststream.derive('taken', 'steps', '{id}', key_queries => '{"step": "SELECT id FROM changed WHERE note_plan()"}', workers => 0);
+CREATE FUNCTION next_step() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO step SELECT new.id + 1 WHERE new.id < 30; RETURN NULL; END $$;
+CREATE TRIGGER next_step AFTER INSERT ON taken FOR EACH ROW EXECUTE FUNCTION next_step();
+INSERT INTO step VALUES (1);
+ALTER SEQUENCE planned RESTART;
+CALL ruststream.drain('taken');
+SELECT count(*), nextval('planned') < 20 FROM taken;
+
 \c - :superuser
 SET client_min_messages = error;
 DROP SCHEMA rs_traced CASCADE;
