@@ -77,6 +77,22 @@ CREATE FUNCTION handle(int, int) RETURNS void LANGUAGE sql AS '';
 SELECT refused($$SELECT ruststream.on_change('payment', 'handle', '{id, day}', name => 'revenue')$$);
 SELECT refused($$SELECT ruststream.unsubscribe('revenue', 'payment')$$);
 
+-- A mapping does not compare each changed row with each old row.  The function counts the comparisons, or the hashed rows.
+CREATE SEQUENCE compared;
+CREATE FUNCTION counted(a int) RETURNS int LANGUAGE plpgsql STABLE COST 1 AS $$ BEGIN PERFORM nextval('compared'); RETURN a; END $$;
+CREATE TABLE staff (id int PRIMARY KEY, boss int);
+INSERT INTO staff SELECT i, i FROM generate_series(1, 15000) AS i;
+CREATE INDEX ON staff (boss);
+ANALYZE staff;
+CREATE VIEW bosses AS SELECT e.id, b.boss FROM staff AS e JOIN staff AS b ON b.id = e.boss WHERE e.id <= 100;
+SELECT ruststream.derive('boss', 'bosses', '{id}', workers => 0,
+	key_queries => '{"staff": "SELECT id FROM changed UNION SELECT e.id FROM changed AS c JOIN staff AS e ON e.boss = counted(c.id)"}');
+CALL ruststream.drain('boss');
+UPDATE staff SET boss = boss + 1 WHERE id <= 100;
+CALL ruststream.drain('boss');
+SELECT nextval('compared') < 2000, (SELECT count(*) FROM boss WHERE boss = id + 2);
+DROP TABLE boss;
+
 --
 -- A chain, in a test's transaction.  A cycle is refused.
 --

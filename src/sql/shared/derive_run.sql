@@ -58,8 +58,8 @@ BEGIN
 	RETURN QUERY SELECT c.vals FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = $2 AND c.has_old;
 END $$;
 
--- Estimate how many old rows of these sources the mappings of all waiting entries would read, in runs of 1,000 rows.  Ignore fewer than one run has.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_old_row_reads(subscription_id integer, source_ids integer[])
+-- Return the number of waiting rows of these sources, or only of those in entries with old rows.
+CREATE OR REPLACE FUNCTION ruststream.internal_log_count_rows(subscription_id integer, source_ids integer[], only_old boolean)
 RETURNS numeric
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -68,12 +68,12 @@ SET enable_bitmapscan = off
 SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
-DECLARE
-	old_rows bigint := (SELECT sum(o.rows) FROM unnest(source_ids) AS s,
-		LATERAL (SELECT sum(c.rows) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = s AND c.has_old) AS o (rows));
 BEGIN
-	RETURN CASE WHEN old_rows >= 1000
-		THEN old_rows * (SELECT sum(c.rows) / 1000.0 FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id IS NOT NULL) ELSE 0 END;
+	IF only_old THEN
+		RETURN (SELECT coalesce(sum(o.rows), 0) FROM unnest(source_ids) AS s,
+			LATERAL (SELECT sum(c.rows) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = s AND c.has_old) AS o (rows));
+	END IF;
+	RETURN (SELECT coalesce(sum(c.rows), 0) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = ANY (source_ids));
 END $$;
 
 /*
@@ -187,6 +187,29 @@ BEGIN
 	RETURN false;
 END $$;
 
+-- Return the number of rows that these tables have according to their statistics, but at least "fewest".
+CREATE OR REPLACE FUNCTION ruststream.internal_estimate_rows(tables oid[], fewest integer)
+RETURNS float8
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN (SELECT greatest(sum(c.reltuples), fewest) FROM pg_class AS c
+		WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream.internal_tree(t)) FROM unnest(tables) AS t)) AND c.relkind = 'r');
+END $$;
+
+/*
+ * Do what internal_map does, but read the joined tables whole.  A given key query joins a table and its old rows as one
+ * relation.  So if it probes the table by index, it reads all old rows for each probe.  The comment in the statement gives it a separate kept plan.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_map_by_hash(plan ruststream.internal_plan, run ruststream.internal_run, query text)
+RETURNS ruststream.change
+LANGUAGE plpgsql
+SET enable_nestloop = off
+AS $$
+BEGIN
+	RETURN ruststream.internal_map(plan, run, '/* by hash */ ' || query);
+END $$;
+
 /*
  * Do what internal_map does, for a derived table.  If the result has an empty array of values, the run handles all keys
  * in one statement.  That is cheapest, but live changes wait for it.  So we do it only if they gain little from portions:
@@ -200,18 +223,25 @@ DECLARE
 	merged ruststream.change := ruststream.internal_merge(run);
 	wants_all boolean := ruststream.internal_wants_all(plan, run.entries);
 	source_ids integer[];
+	joined integer[];
+	old_rows numeric := 0;
 	entry ruststream.change;
+	query text;
 BEGIN
 	FOREACH entry IN ARRAY run.entries LOOP
 		IF entry.source_id IS NOT NULL AND (entry.source_id = ANY (source_ids)) IS NOT TRUE THEN
 			source_ids := source_ids || entry.source_id;
 		END IF;
 	END LOOP;
-	IF NOT wants_all AND merged.lane = 'bulk' AND source_ids IS NOT NULL THEN
-		-- Each of many runs would read a whole table, or very many old rows.
-		wants_all := (plan.derived).reads_whole OR ruststream.internal_log_old_row_reads(plan.subscription_id,
-				ARRAY(SELECT plan.source_ids[i] FROM generate_subscripts(plan.source_ids, 1) AS i WHERE plan.joined_by[i]::integer[] && source_ids))
-			> (SELECT 20 * greatest(c.reltuples, 50000) FROM pg_class AS c WHERE c.oid = (plan.derived).target);
+	-- Small changes of traced sources are the common case, and need no count.
+	IF NOT wants_all AND source_ids IS NOT NULL AND (merged.lane = 'bulk' OR (source_ids <@ plan.traced_ids) IS NOT TRUE) THEN
+		joined := ARRAY(SELECT plan.source_ids[i] FROM generate_subscripts(plan.source_ids, 1) AS i WHERE plan.joined_by[i]::integer[] && source_ids);
+		old_rows := ruststream.internal_log_count_rows(plan.subscription_id, joined, true)
+			+ (SELECT coalesce(sum(e.rows), 0) FROM unnest(run.entries) AS e WHERE e.has_old AND e.source_id = ANY (joined));
+		-- Each of many runs of 1,000 rows would read a whole table, or very many old rows.
+		wants_all := merged.lane = 'bulk' AND ((plan.derived).reads_whole OR old_rows >= 1000
+			AND old_rows * ruststream.internal_log_count_rows(plan.subscription_id, plan.source_ids, false) / 1000
+				> 20 * ruststream.internal_estimate_rows(ARRAY[(plan.derived).target::oid], 50000));
 	END IF;
 
 	IF (wants_all OR source_ids && plan.partial_ids) AND (run.slice).number > 0 THEN
@@ -233,12 +263,16 @@ BEGIN
 	ELSIF source_ids && plan.partial_ids THEN
 		PERFORM ruststream.internal_log_take_all(plan.subscription_id, 'none');
 	END IF;
-	-- Traced queries rely on the search path with which they were written.
+	query := CASE WHEN source_ids IS NOT NULL THEN ruststream.internal_with_old_rows(plan, source_ids) || ruststream.internal_keys_of(plan, run.entries) END;
 	IF source_ids <@ plan.traced_ids THEN
+		-- Traced queries rely on the search path with which they were written.
 		plan.settings := '{"search_path": "pg_catalog, pg_temp"}';
+	ELSIF old_rows > 0 THEN
+		IF merged.rows * old_rows > ruststream.internal_estimate_rows(ARRAY(SELECT plan.relations[array_position(plan.source_ids, j)] FROM unnest(joined) AS j), 10000) THEN
+			RETURN ruststream.internal_map_by_hash(plan, run, query);
+		END IF;
 	END IF;
-	RETURN ruststream.internal_map(plan, run, CASE WHEN source_ids IS NOT NULL
-		THEN ruststream.internal_with_old_rows(plan, source_ids) || ruststream.internal_keys_of(plan, run.entries) END);
+	RETURN ruststream.internal_map(plan, run, query);
 END $$;
 
 /*
