@@ -69,7 +69,8 @@ DELETE FROM offer;
 SELECT * FROM ruststream.verify('offer');
 ROLLBACK;
 
--- Each portion is compared, and each key is repaired.
+-- Each portion is compared, and each key is repaired.  With a missing index, there would be no portions.
+SELECT count(missing_index) FROM ruststream.sources WHERE subscription = 'offer';
 BEGIN;
 INSERT INTO offer (id) SELECT generate_series(101, 10200);
 SELECT count(*), count(DISTINCT key) AS keys, min(difference), max(difference) FROM ruststream.verify('offer', true);
@@ -94,6 +95,15 @@ UPDATE sales SET total = 0 WHERE store = 'a b';
 SELECT * FROM ruststream.verify('sales', true);
 CALL ruststream.drain('sales');
 SELECT * FROM ruststream.verify('sales');
+
+-- Without an index, it does not read the table once per key.
+INSERT INTO payment SELECT 1, date '2031-01-01' + i, 1 FROM generate_series(1, 50) AS i;
+CALL ruststream.drain('sales');
+BEGIN;
+SELECT pg_stat_get_xact_numscans('payment'::regclass) AS scans \gset
+SELECT * FROM ruststream.verify('sales');
+SELECT pg_stat_get_xact_numscans('payment'::regclass) - :scans < 10 AS has_few_scans;
+COMMIT;
 
 -- A column that the table has not got yet, a dropped view, and other tables.
 CREATE OR REPLACE VIEW sales_view AS SELECT sum(amount) AS total, day, store, count(*) FROM payment JOIN staff USING (staff_id) GROUP BY store, day;

@@ -64,7 +64,7 @@ END $$;
  * Return the statement that compares the rows of the run keys in $1, or all rows.  $2 is the plan.  It returns the columns
  * of internal_differing_rows, and maps the waiting entries only if a row differs.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_comparison(plan ruststream.internal_plan)
+CREATE OR REPLACE FUNCTION ruststream.internal_comparison(plan ruststream.internal_plan, is_whole boolean)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
@@ -89,7 +89,7 @@ BEGIN
 		ruststream.internal_list('CASE WHEN pg_catalog.record_image_ne(ROW(s.v%1$s), ROW(t.%2$I)) THEN %2$L END', cardinality(d.columns), d.columns::text[]),
 		d.target, ruststream.internal_key_matches(d, d.key, 't', 's.t%s::%s'),
 		ruststream.internal_list('%2$s', width, ARRAY(SELECT format('%s::%s', key[array_position(d.key, r.name)], r.type) FROM unnest(d.run_key, plan.key_types) AS r (name, type))),
-		ruststream.internal_differences(d, d.reads_whole), ruststream.internal_list('ruststream.internal_portable_text(c%s)', width),
+		ruststream.internal_differences(d, is_whole), ruststream.internal_list('ruststream.internal_portable_text(c%s)', width),
 		ruststream.internal_list('w.vals[%s]::%s', width, plan.key_types));
 END $$;
 
@@ -97,7 +97,7 @@ END $$;
  * Return the rows that differ.  is_waiting is true if a run for that key is still to come.
  *
  * List the keys once, and compare 10,000 at a time in the way that runs do.  A range of keys would not do, because the
- * planner does not copy an inequality across a join.  If each portion would read a whole table anyway, use one statement.
+ * planner does not copy an inequality across a join.  If a key may read a whole table, use one statement, which spills to disk.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_differing_rows(plan ruststream.internal_plan)
 RETURNS TABLE (key text, difference text, run_key text[], is_waiting boolean)
@@ -107,7 +107,9 @@ SET row_security = off
 SET jit = off
 AS $$
 DECLARE
-	statement text := ruststream.internal_comparison(plan);
+	is_whole boolean := (plan.derived).reads_whole
+		OR EXISTS (SELECT FROM unnest(ruststream.internal_log_sources(plan.subscription_id)) AS s WHERE num_nonnulls(s.missing_index, s.advice) > 0);
+	statement text := ruststream.internal_comparison(plan, is_whole);
 	all_keys text := ruststream.internal_queried_keys(plan, NULL, plan.all_keys, 'NULL::pg_catalog.xid8');
 	slice ruststream.slice;
 	portion record;
@@ -115,7 +117,7 @@ DECLARE
 BEGIN
 	SELECT 0, 1, 1000 INTO slice.number, slice.slices, slice.size;
 	PERFORM set_config('search_path', plan.settings ->> 'search_path', true);
-	IF (plan.derived).reads_whole THEN
+	IF is_whole THEN
 		RETURN QUERY EXECUTE statement USING keys, plan;
 		RETURN;
 	END IF;
