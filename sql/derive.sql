@@ -141,7 +141,7 @@ SELECT ruststream.derive('share', 'orders', '{customer}', key_queries => '{"even
 DELETE FROM event WHERE id = 4;
 CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
--- If even the list of the keys fails, one entry waits for them all.
+-- If even the list of the keys fails, one entry waits for them all, beside the two failed keys.
 INSERT INTO event VALUES (8, 'order', 'nobody');
 CALL ruststream.drain('share');
 INSERT INTO event VALUES (9, 'order', '12');
@@ -152,6 +152,23 @@ CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
 SELECT ready, waiting FROM ruststream.status WHERE subscription = 'share';
 SELECT ruststream.unsubscribe('share');
+-- While one key fails, steady changes of all keys do not keep the portions behind the first one back.
+CREATE TABLE rate AS SELECT 1 AS rate;
+CREATE TABLE cost AS SELECT id, 1 AS divisor FROM generate_series(1, 1002) AS id;
+CREATE INDEX ON cost (id);
+CREATE VIEW prices AS SELECT id, rate / divisor AS price FROM cost, rate;
+SELECT ruststream.derive('price', 'prices', '{id}', key_queries => '{"cost": null, "rate": null}', workers => 0, retry_delay => '1 h');
+CALL ruststream.drain('price');
+CREATE FUNCTION inflate() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	UPDATE rate SET rate = rate + 1 WHERE rate < 1003 AND (SELECT price FROM price WHERE id = 1001) = 1;
+	RETURN NULL;
+END $$;
+CREATE TRIGGER inflate AFTER UPDATE ON price EXECUTE FUNCTION inflate();
+WITH broken AS (UPDATE cost SET divisor = 0 WHERE id = 1002) UPDATE rate SET rate = 2;
+CALL ruststream.drain('price');
+SELECT rate < 1003, (SELECT count(*) FROM price WHERE price = rate) FROM rate;
+SELECT ruststream.unsubscribe('price');
 
 --
 -- Runs have the settings of the call, also in their key queries.

@@ -514,6 +514,10 @@ BEGIN
 			IF step = 1 THEN
 				keys := CASE WHEN is_derived THEN ruststream.internal_map_derived(plan, run) ELSE ruststream.internal_map(plan, run) END;
 			ELSE
+				-- The statement for all keys replaces the waiting entries.  If it fails, they must stay, or new changes would starve them.
+				IF keys.vals = '{}' THEN
+					keys.cause := least(keys.cause, ruststream.internal_log_take_all(plan.subscription_id, 'all'));
+				END IF;
 				-- The triggers copy this to the changes that the function causes, so that wait_for waits for them too.
 				cause := set_config('ruststream_session.cause', keys.cause::text, true);
 				entries := ARRAY[keys];

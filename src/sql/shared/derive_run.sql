@@ -251,7 +251,6 @@ BEGIN
 		END LOOP;
 		RETURN NULL;
 	ELSIF wants_all AND merged.attempt = 0 AND ((plan.derived).reads_whole OR '' = ANY (plan.key_queries)) THEN
-		merged.cause := least(merged.cause, ruststream.internal_log_take_all(plan.subscription_id, 'all'));
 		merged.source_id := plan.source_ids[1];
 		merged.rows := 1;
 		merged.vals := '{}';
@@ -296,6 +295,8 @@ BEGIN
 	ELSIF in_mapping THEN
 		RAISE WARNING 'a key query of derived table % has failed: %', (plan.derived).target, error.message
 			USING DETAIL = 'All keys are refreshed instead.', HINT = 'If this happens often, give a query that skips such rows in key_queries.';
+	ELSE
+		cause := least(cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources'));
 	END IF;
 	PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[ruststream.internal_all_keys(plan, cause, (NOT in_mapping)::integer)]);
 	RETURN NULL;
