@@ -161,6 +161,7 @@ SELECT ruststream.derive('price', 'prices', '{id}', key_queries => '{"cost": nul
 CALL ruststream.drain('price');
 CREATE FUNCTION inflate() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
+	ASSERT current_setting('jit') = 'off';
 	UPDATE rate SET rate = rate + 1 WHERE rate < 1003 AND (SELECT price FROM price WHERE id = 1001) = 1;
 	RETURN NULL;
 END $$;
