@@ -141,4 +141,15 @@ is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be
 is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream.change), count(*) FROM pg_proc WHERE proname ~ '^internal_recorder_'}),
 	'0|0', 'work deletes a subscription with its last source');
 
+# As a worker does, a session finds that the view was dropped.  It waits for a transaction that gives the derived table a new one.
+my $derive = q{CREATE VIEW keys AS SELECT DISTINCT key FROM seen; SELECT FROM ruststream.derive('copy', 'keys', '{key}', key_queries => '{"seen": null}')};
+run_as('app', $derive, 'DROP VIEW keys');
+$other = $node->open_session('shop', 'app');
+$other->do("SET client_min_messages = warning; BEGIN; $derive");
+my $waiter = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', 'SELECT ruststream.internal_forget_sources()' ], '<', \undef, '&>', \my $ignored);
+wait_until($node, 'SELECT count(*) > 0 FROM pg_locks WHERE NOT granted');
+$other->do('COMMIT');
+$waiter->finish;
+is(run_as('app', $state), 'external', 'a session that forgets a dropped view keeps its successor');
+
 done_testing();

@@ -490,14 +490,15 @@ AS $$
 DECLARE
 	gone record;
 BEGIN
-	FOR gone IN SELECT u.id, u.name, NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) AS is_target
+	FOR gone IN SELECT u.id, u.name, d.view, NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) AS is_target
 		FROM ruststream.derived AS d JOIN ruststream.subscription AS u ON u.id = d.subscription_id
 		WHERE EXISTS (SELECT FROM unnest(ARRAY[d.target, d.view]) AS r WHERE r IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = r)) ORDER BY u.id
 	LOOP
 		IF gone.is_target THEN
 			PERFORM ruststream.internal_drop_triggers(gone.name, NULL), ruststream.internal_forget_subscription(gone.id, 'its derived table');
 		ELSE
-			UPDATE ruststream.derived AS d SET view = NULL, version = d.version + 1 WHERE d.subscription_id = gone.id;
+			-- A concurrent call of derive may have stored a new view.
+			UPDATE ruststream.derived AS d SET view = NULL, version = d.version + 1 WHERE d.subscription_id = gone.id AND d.view = gone.view;
 		END IF;
 	END LOOP;
 	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources FROM ruststream.source AS s JOIN ruststream.subscription AS u ON u.id = s.subscription_id
