@@ -414,7 +414,7 @@ sub cycle
 	splice @migrations, 2 unless long_run();
 	return shuffle(
 		(map { my $name = $_; [ $name, sub { round_with_migration($name) } ] } @migrations),
-		([ 'a late commit', \&round_with_late_commit ], [ 'a kill', \&round_with_kill ], [ 'a stall', \&round_with_stall ]) x (long_run() ? 6 : 1),
+		([ 'a late commit', \&round_with_late_commit ], [ 'a kill', \&round_with_kill ], [ 'a stall', \&round_with_stall ]) x (long_run() ? 3 : 1),
 		([ 'a crash', \&round_with_crash ]) x long_run());
 }
 

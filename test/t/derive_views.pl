@@ -17,6 +17,7 @@ srand $seed;
 note "MODEL_SEED=$seed";
 
 my $node = new_node('derive_views', conf => <<'CONF');
+ruststream.max_workers = 3
 deadlock_timeout = 20ms
 log_statement = none
 client_min_messages = error
@@ -110,10 +111,10 @@ for my $view (@views)
 }
 ask('COMMIT');
 
-# Wait for the workers, and return the rows that differ.
+# Wait for the workers, and return the rows that differ.  wait_for would check all definitions, which costs more than a round.
 sub differences
 {
-	ask("CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')");
+	wait_until_empty($node, 'ruststream.change');
 	return ask(join ' UNION ALL ', map { "TABLE ${_}_wrong" } @views);
 }
 
@@ -133,7 +134,7 @@ sub run_rounds
 }
 
 is(differences(), '', 'the targets of ' . @views . ' views are filled');
-is(run_rounds($ENV{MODEL_ROUNDS} // 15), '', 'they equal their views after each round');
+is(run_rounds($ENV{MODEL_ROUNDS} // (long_run() ? 40 : 15)), '', 'they equal their views after each round');
 is(ask('SELECT subscription, message FROM ruststream.failure'), '', 'no run has failed');
 is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no key query has failed, after which all keys would be refreshed');
 
