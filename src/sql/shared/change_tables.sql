@@ -105,6 +105,7 @@ CREATE TYPE ruststream.internal_plan AS (
 	all_keys text, -- the query for all keys of view and target
 	old_rows text[], -- the common table expressions for a source's old rows
 	joined_by text[], -- the ids of the sources whose key queries need them, as the text of an array
+	key_positions integer[], -- if a key query only returns one recorded column, the position of that column
 	traced_ids integer[],
 	partial_ids integer[] -- the sources whose key queries read the target
 );

@@ -150,6 +150,9 @@ BEGIN
 	END IF;
 	plan.old_rows := plan.old_rows || old_rows;
 	plan.joined_by := plan.joined_by || ARRAY(SELECT o.id FROM unnest(joiners) AS o)::text;
+	plan.key_positions := array_append(plan.key_positions, (SELECT array_position(s.recorded_numbers, a.attnum) FROM pg_attribute AS a
+		WHERE a.attrelid = s.relation AND ARRAY[a.atttypid::regtype] = (plan.derived).run_types AND NOT (plan.derived).reads_whole
+			AND a.attname = substring(s.key_query FROM E'^SELECT ([a-z0-9_]+)(?: AS [a-z0-9_]+)? FROM changed(?: WHERE \\1 IS NOT NULL)?$')));
 	plan.traced_ids := plan.traced_ids || CASE WHEN s.is_traced THEN ARRAY[s.id] END;
 	plan.partial_ids := plan.partial_ids || CASE WHEN s.reason IS NOT NULL THEN ARRAY[s.id] END;
 	RETURN plan;
@@ -229,10 +232,18 @@ DECLARE
 	joined integer[];
 	old_rows numeric := 0;
 	entry ruststream.change;
+	key_position integer;
 	query text;
 BEGIN
-	FOREACH entry IN ARRAY run.entries LOOP
-		IF entry.source_id IS NOT NULL AND (entry.source_id = ANY (source_ids)) IS NOT TRUE THEN
+	FOR i IN 1 .. cardinality(run.entries) LOOP
+		entry := run.entries[i];
+		key_position := plan.key_positions[array_position(plan.source_ids, entry.source_id)];
+		IF key_position IS NOT NULL AND entry.vals IS NOT NULL THEN
+			-- Rows that have the key are mapped without a statement.
+			entry.vals := entry.vals[:][key_position:key_position];
+			entry.source_id := NULL;
+			run.entries[i] := entry;
+		ELSIF entry.source_id IS NOT NULL AND (entry.source_id = ANY (source_ids)) IS NOT TRUE THEN
 			source_ids := source_ids || entry.source_id;
 		END IF;
 	END LOOP;
