@@ -36,7 +36,7 @@ BEGIN
 					AND v.relnamespace = p.pronamespace));
 
 	-- The extension's writers cannot maintain a partial index (buffer.c).
-	DROP INDEX ruststream.change_old_rows;
+	DROP INDEX ruststream.internal_old_rows;
 
 	EXECUTE (SELECT 'DROP TABLE ' || string_agg(c.oid::regclass::text, ', ') FROM pg_class AS c
 		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');

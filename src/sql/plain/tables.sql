@@ -136,4 +136,4 @@ CREATE TABLE ruststream.internal_counter (
 ALTER TABLE ruststream.internal_counter REPLICA IDENTITY FULL;
 
 -- This edition logs each row as an entry, so a mapping must find the old rows of a source without reading the whole backlog.
-CREATE INDEX change_old_rows ON ruststream.change (subscription_id, source_id) WHERE has_old AND source_id IS NOT NULL;
+CREATE INDEX internal_old_rows ON ruststream.change (subscription_id, source_id) WHERE has_old AND source_id IS NOT NULL;
