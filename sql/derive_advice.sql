@@ -95,6 +95,19 @@ CREATE INDEX ON line (cust);
 SELECT ruststream.run_pending('total');
 SELECT reads_whole('total');
 
+-- For 10 keys, grouping the whole table costs as much as scanning it for each key.
+CREATE TABLE remark (line int, n int) WITH (autovacuum_enabled = off);
+CREATE TABLE subject (id int PRIMARY KEY) WITH (autovacuum_enabled = off);
+INSERT INTO remark SELECT i, 1 FROM generate_series(1, 10000) AS i;
+INSERT INTO subject SELECT generate_series(1, 10000);
+ANALYZE remark, subject;
+CREATE VIEW remarked AS SELECT * FROM subject LEFT JOIN (SELECT line AS id, sum(n), avg(n), min(n), max(n), stddev(n) FROM remark GROUP BY 1) AS r USING (id);
+SET work_mem = '64kB';
+SELECT ruststream.derive('remarks', 'remarked', '{id}', workers => 0, key_queries => '{"subject": "SELECT id FROM changed", "remark": "SELECT line FROM changed"}');
+RESET work_mem;
+SELECT reads_whole('remarks');
+DROP TABLE remarks;
+
 CREATE VIEW staff_sum AS SELECT s.store, sum(l.sum) FROM staff AS s JOIN line_sum AS l ON l.cust = s.id GROUP BY 1;
 SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0,
 	key_queries => '{"staff": "SELECT store FROM changed", "line": "SELECT store FROM changed JOIN staff ON id = cust"}');

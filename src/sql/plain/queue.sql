@@ -122,17 +122,6 @@ BEGIN
 	RETURN names[cardinality(names) - 1:];
 END $$;
 
--- Return the table that a user's text names in the user's search path, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_find_table(path text, name text)
-RETURNS regclass
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM set_config('search_path', path, true);
-	RETURN pg_catalog.to_regclass(name);
-END $$;
-
 -- Refuse a table that does not exist, or that the caller does not own.
 CREATE OR REPLACE FUNCTION ruststream.internal_require_owner(relation regclass)
 RETURNS void

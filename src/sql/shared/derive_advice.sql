@@ -6,7 +6,7 @@
  */
 
 -- Return the plan of a query in the given search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_explain(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream.internal_query_plan(path text, query text)
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -16,7 +16,7 @@ SELECT ruststream.internal_probe(path, 'EXPLAIN (VERBOSE, FORMAT JSON) ' || quer
 $$;
 
 -- Return a plan that has each condition in a scan or a nested loop, and uses any index that fits.
-CREATE OR REPLACE FUNCTION ruststream.internal_explain_lookups(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream.internal_lookup_plan(path text, query text)
 RETURNS jsonb
 LANGUAGE sql
 SET enable_seqscan = off
@@ -26,7 +26,7 @@ SET enable_mergejoin = off
 SET enable_hashagg = off
 SET enable_sort = off
 AS $$
-SELECT ruststream.internal_explain(path, query);
+SELECT ruststream.internal_query_plan(path, query);
 $$;
 
 -- Return the comparisons that a condition of a plan combines with AND, each in both directions.
@@ -108,7 +108,7 @@ SET jit = off
 AS $$
 #variable_conflict use_column
 DECLARE
-	plan jsonb := ruststream.internal_explain_lookups(path, query);
+	plan jsonb := ruststream.internal_lookup_plan(path, query);
 BEGIN
 	RETURN QUERY WITH RECURSIVE node (id, level, n, subqueries, is_joined, advice) AS (
 		SELECT '{}'::bigint[], '{}'::bigint[], plan, '{}'::text[], false, NULL
@@ -151,7 +151,7 @@ SET search_path = pg_catalog, pg_temp
 SET constraint_exclusion = on
 AS $$
 SELECT NOT p @? '$.**."Relation Name"' OR p @? '$.** ? (@."One-Time Filter" == "false")' AND p::text !~ ' IS NULL'
-FROM ruststream.internal_explain(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p;
+FROM ruststream.internal_query_plan(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p;
 $$;
 
 -- Return the tables that a query must read completely, each with the index or the advice that would prevent it.
@@ -186,7 +186,10 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Return true if runs are much cheaper with = ANY than with LATERAL.  The planner assumes 10 elements for that array.
+/*
+ * Return true if runs are much cheaper with = ANY than with LATERAL.  The planner assumes 10 elements for that array, so
+ * compare 10 keys.  Also compare 1,000 keys with the whole view, which is the most that = ANY can cost.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_prefers_any(path text, d ruststream.derived)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -198,10 +201,11 @@ DECLARE
 	costs float8[];
 BEGIN
 	FOREACH d.reads_whole IN ARRAY ARRAY[false, true] LOOP
-		costs := costs || (ruststream.internal_explain(path, keys || ruststream.internal_rows_of_keys(d)) ->> 'Total Cost')::float8;
+		costs := costs || (ruststream.internal_query_plan(path, keys || ruststream.internal_rows_of_keys(d)) ->> 'Total Cost')::float8;
 	END LOOP;
+	costs[3] := ruststream.internal_query_plan(path, 'TABLE ' || d.view) ->> 'Total Cost';
 	-- With two limits, the noise of ANALYZE does not switch back and forth.
-	RETURN costs[1] > costs[2] * CASE WHEN (ruststream.internal_log_derived(d.subscription_id)).reads_whole THEN 2 ELSE 3 END;
+	RETURN costs[1] > least(costs[2], costs[3] / 100) * CASE WHEN (ruststream.internal_log_derived(d.subscription_id)).reads_whole THEN 2 ELSE 3 END;
 END $$;
 
 -- Raise an error unless the statement of the runs can write the target.
@@ -213,7 +217,7 @@ AS $$
 DECLARE
 	detail text;
 BEGIN
-	PERFORM ruststream.internal_explain((ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path', ruststream.internal_recompute(d, true));
+	PERFORM ruststream.internal_query_plan((ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path', ruststream.internal_recompute(d, true));
 EXCEPTION
 	WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
 		GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;

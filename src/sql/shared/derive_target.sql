@@ -3,14 +3,16 @@
  * read and write it.  These statements run with the subscription's search path, so they qualify all names.
  */
 
--- Return the table with this name in the given search path, or NULL.
+-- Return the table that a user's text names in the user's search path, or NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_find_table(path text, name text)
 RETURNS regclass
-LANGUAGE sql
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_probe(path, format('SELECT pg_catalog.to_regclass(%L)::pg_catalog.oid', name))::oid::regclass;
-$$;
+BEGIN
+	PERFORM set_config('search_path', path, true);
+	RETURN pg_catalog.to_regclass(name);
+END $$;
 
 -- Create a target in the given search path.  Return false if a concurrent call has done so.
 CREATE OR REPLACE FUNCTION ruststream.internal_create_target(path text, name text, view regclass, key name[])
