@@ -265,6 +265,7 @@ CREATE MATERIALIZED VIEW m AS TABLE t;
 CREATE SEQUENCE q;
 CREATE FUNCTION honest(int) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
+CREATE FUNCTION exposed(int) RETURNS bigint IMMUTABLE RETURN (SELECT count(*) FROM item);
 CREATE FUNCTION step(bigint, int) RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION near(int, int) RETURNS boolean STABLE LANGUAGE sql AS 'SELECT count(*) > 0 FROM item';
 CREATE FUNCTION since(timestamptz, timestamptz DEFAULT now()) RETURNS interval IMMUTABLE LANGUAGE sql AS 'SELECT $2 - $1';
@@ -289,6 +290,7 @@ SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', 
 	$$SELECT id FROM t WHERE word = current_setting('app.tenant')$$,
 	'SELECT id, pg_get_userbyid(id) FROM t',
 	'SELECT id, honest(id) FROM t',
+	'SELECT id, exposed(id) FROM t',
 	'SELECT id FROM t WHERE id ~~~ ANY (ARRAY[1, 2])',
 	'SELECT id, folded(id) FROM t GROUP BY 1',
 	'SELECT id, folded(id) OVER () FROM t',

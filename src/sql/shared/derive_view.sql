@@ -167,6 +167,8 @@ BEGIN
 			AND (f.provolatile = 'v' OR f.oid >= 16384 OR f.proname ~ outside OR f.proname = 'age' AND f.pronargs = 1
 				-- A time without a date gets today's offset.
 				OR f.oid IN ('timetz(time)'::regprocedure, 'timezone(text, timetz)'::regprocedure));
+	RETURN QUERY SELECT format('It calls function %s, which reads a table.', f.oid::regprocedure), 'Move the function''s query into the view.'
+		FROM ruststream.internal_view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id WHERE p.catalog = 'pg_proc'::regclass AND f.prosqlbody::text ~ ' :relid [1-9]';
 	RETURN QUERY SELECT k.reason, k.hint FROM ruststream.internal_view_parts(view) AS p, ruststream.internal_tree_of_part(p.catalog, p.id) AS t (tree), (VALUES
 			('[{]SQLVALUEFUNCTION :op ', 'It uses a value like CURRENT_DATE or CURRENT_USER.', store),
 			('[{]COERCEVIAIO :arg [{]CONST [^{}]*[}] :resulttype (1082|1083|1114|1184|1266) ', 'It converts a text like ''now'' to a date or a time.',
