@@ -86,7 +86,7 @@ sub derives { return $edition eq 'extension' || $ENV{MODEL_SECONDS}; }
 sub derivation
 {
 	return unless derives();
-	my $films = 'SELECT film_id FROM changed';
+	my $films = 'SELECT film_id::int FROM changed';    # A migration retypes that column.
 	my $groups = 'SELECT <name>, rentals % 4 FROM changed';
 	my @queries = map { $edition eq 'plain' ? "jsonb_object(ARRAY[@{[ join ', ', map { qq('$_') } @$_ ]}])" : 'NULL' }
 		[ '<film>' => $films, '<film_actor>' => $films, film_category => $films,
