@@ -11,7 +11,7 @@ SET search_path = rs_trace;
 \set ECHO all
 
 -- Return the mappings of a view whose comment is its key.  Run each query with only the columns that it claims to read.
-CREATE FUNCTION mappings(view regclass) RETURNS TABLE (source name, key name[], query text, reason text, indexes text)
+CREATE FUNCTION mappings(view regclass) RETURNS TABLE (source name, key name[], query text, reason text)
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
 	m record;
@@ -20,17 +20,16 @@ BEGIN
 	FOR m IN SELECT * FROM ruststream.internal_trace(view, string_to_array(obj_description(view), ',')::name[]) LOOP
 		SELECT string_agg(format('%s AS (SELECT %s FROM %s)', name, (SELECT string_agg(DISTINCT quote_ident(attname), ', ')
 			FROM unnest(m.read_tables, m.read_columns) r (t, c) JOIN pg_attribute ON (attrelid, attnum) = (t, c) WHERE t = id), id::regclass), ', ')
-		INTO inputs FROM (SELECT 'changed', m.source::oid UNION ALL SELECT 'old_' || j, j FROM unnest(m.joined) j) i (name, id);
+		INTO inputs FROM (SELECT 'changed', m.source::oid UNION ALL SELECT DISTINCT j[1], j[2]::oid FROM regexp_matches(m.query, '(old_(\d+))', 'g') j) i (name, id);
 		IF m.query IS NOT NULL THEN
 			EXECUTE format('WITH %s SELECT FROM (%s) q', inputs, m.query);
 		END IF;
-		RETURN QUERY SELECT relname, m.key_columns, regexp_replace(m.query, 'old_\d+', 'old', 'g'), m.reason,
-			(SELECT string_agg(format('%s (%s)', t::regclass, c), ', ') FROM unnest(m.index_tables, m.index_columns) i (t, c))
+		RETURN QUERY SELECT relname, m.key_columns, regexp_replace(m.query, 'old_\d+', 'old', 'g'), m.reason
 		FROM pg_class WHERE oid = m.source;
 	END LOOP;
 END $$;
 CREATE FUNCTION show(view regclass) RETURNS SETOF text LANGUAGE sql AS $$
-	SELECT concat_ws(E'\n  ', source || ':', replace(query, E'\n', E'\n  '), 'because ' || reason, 'indexes: ' || indexes) FROM mappings(view) $$;
+	SELECT concat_ws(E'\n  ', source || ':', replace(query, E'\n', E'\n  '), 'because ' || reason) FROM mappings(view) $$;
 CREATE FUNCTION show(key text, body text) RETURNS SETOF text LANGUAGE sql AS $$
 	DROP VIEW IF EXISTS shown; SELECT pg_temp.v('shown', key, body); SELECT show('shown'::text::regclass) $$;
 

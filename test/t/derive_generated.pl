@@ -126,7 +126,7 @@ for (@defects)
 {
 	my ($name, $known_seed, $change, $old_rows) = (@$_, '\&');
 	my $mappings = "SELECT source, key_columns, regexp_replace(query, 'old_\\d+', '$old_rows', 'g') AS query, reason,
-		read_tables, read_columns, joined, index_tables, index_columns FROM ruststream.real_trace('app.twin'::text::regclass, key)";
+		read_tables, read_columns FROM ruststream.real_trace('app.twin'::text::regclass, key)";
 	my $found;
 
 	$admin->do("CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[]) RETURNS SETOF ruststream.internal_mapping

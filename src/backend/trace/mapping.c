@@ -265,33 +265,6 @@ list_columns(Writer *writer, const RsRoute *route, RsMapping *mapping)
 	}
 }
 
-/* List the table of a step, with the columns of an index that would serve it. */
-static void
-list_table(Writer *writer, const RsStep *step, RsMapping *mapping)
-{
-	const RangeTblEntry *table = rs_trace_table(writer->facts->tree, step->relation);
-	StringInfo list = makeStringInfo();
-	ListCell *cell;
-
-	if (table == NULL)
-		return;
-	if (step->relation != writer->facts->source->id)
-		mapping->joined = list_append_unique_oid(mapping->joined, table->relid);
-	writer->relation = step->relation;
-	foreach (cell, step->lookup)
-	{
-		Node *term = rs_term_bare(lfirst(cell));
-		char *text = deparse(writer, term);
-
-		append_item(list, ", ",
-					IsA(term, Var) || IsA(term, OpExpr) ? text : psprintf("(%s)", text));
-	}
-	if (list->len == 0)
-		return;
-	mapping->index_tables = lappend_oid(mapping->index_tables, table->relid);
-	mapping->index_columns = lappend(mapping->index_columns, list->data);
-}
-
 /* Return a reason with the name of a column in place of its %s. */
 static const char *
 explain(const char *reason, const char *column)
@@ -331,7 +304,5 @@ rs_trace_mapping(const RsFacts *facts, const RsRoute *route, Oid view, List *key
 	if (route->found > 0)
 		mapping->query = psprintf("%sSELECT %s FROM %s%s%s", query->data, list->data, from,
 								  where->len > 0 ? " WHERE " : "", where->data);
-	for (int i = 1; i <= list_length(route->steps); i++)
-		list_table(&writer, list_nth(route->steps, i % list_length(route->steps)), mapping);
 	return mapping;
 }

@@ -225,10 +225,7 @@ take_step(const Graph *graph, int relation, Bitmapset **joined)
 		const Term *own = term_of(class, relation);
 
 		if (class->known != NULL && own != NULL)
-		{
 			step->conditions = lappend(step->conditions, equate(class, own->node));
-			step->lookup = lappend(step->lookup, own->node);
-		}
 		foreach (member, class->terms)
 			if (class->known == NULL &&
 				bms_is_subset(((Term *) lfirst(member))->relations, *joined))
@@ -321,7 +318,6 @@ reduce(const Graph *graph, Bitmapset *relations)
 	Bitmapset *fewer = NULL;
 	RsRoute *route = walk(graph, &relations);
 	RsRoute *shorter = walk(graph, &fewer);
-	ListCell *cell;
 
 	if (shorter->found == route->found)
 	{
@@ -340,15 +336,6 @@ reduce(const Graph *graph, Bitmapset *relations)
 		relations = fewer;
 		id = -1;
 	}
-
-	/* The view finds the source's rows of a key by the same terms, in the opposite direction. */
-	foreach (cell, graph->classes)
-		if (is_shared(graph, lfirst(cell), source, relations))
-		{
-			RsStep *first = linitial(route->steps);
-
-			first->lookup = lappend(first->lookup, term_of(lfirst(cell), source)->node);
-		}
 	return route;
 }
 

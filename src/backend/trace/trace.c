@@ -94,7 +94,7 @@ map_occurrence(const RsTree *tree, const RsPart *source, Oid view, List *key)
 	return mappings;
 }
 
-/* Convert a list of OIDs, integers or strings. */
+/* Convert a list of OIDs, integers or names. */
 static Datum
 to_array(const List *list, Oid type)
 {
@@ -110,8 +110,7 @@ to_array(const List *list, Oid type)
 		else if (type == INT2OID)
 			value = Int16GetDatum(lfirst_int(cell));
 		else
-			value = DirectFunctionCall1(type == NAMEOID ? namein : textin,
-										CStringGetDatum(lfirst(cell)));
+			value = DirectFunctionCall1(namein, CStringGetDatum(lfirst(cell)));
 		accumArrayResult(array, value, false, type, CurrentMemoryContext);
 	}
 	return makeArrayResult(array, CurrentMemoryContext);
@@ -125,10 +124,7 @@ put_mapping(ReturnSetInfo *result, const RsMapping *mapping)
 					  CStringGetTextDatum(mapping->query ? mapping->query : ""),
 					  CStringGetTextDatum(mapping->reason ? mapping->reason : ""),
 					  to_array(mapping->read_tables, OIDOID),
-					  to_array(mapping->read_columns, INT2OID),
-					  to_array(mapping->joined, OIDOID),
-					  to_array(mapping->index_tables, OIDOID),
-					  to_array(mapping->index_columns, TEXTOID)};
+					  to_array(mapping->read_columns, INT2OID)};
 	bool nulls[lengthof(values)] = {false, false, mapping->query == NULL, mapping->reason == NULL};
 
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);

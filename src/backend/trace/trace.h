@@ -79,7 +79,6 @@ typedef struct RsStep
 {
 	int relation;
 	List *conditions; /* terms that join it to the relations of the earlier steps */
-	List *lookup;     /* its terms that an index should have */
 } RsStep;
 
 typedef struct RsRoute
@@ -98,9 +97,6 @@ typedef struct RsMapping
 	const char *reason;
 	List *read_tables;
 	List *read_columns;
-	List *joined;
-	List *index_tables;
-	List *index_columns;
 } RsMapping;
 
 /* tree.c */

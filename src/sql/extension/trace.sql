@@ -7,15 +7,12 @@
  *	query			reads "changed" (old and new rows of the source), tables, and "old_OID" (waiting old rows of a table)
  *	reason			why key_columns is not the whole key
  *	read_tables, read_columns	the columns that the query reads
- *	joined			the tables whose old rows it reads
- *	index_tables, index_columns	the indexes that would serve its joins, and then one that finds the source's rows of a key
  *
  * The result depends on names, and on the NOT NULL constraints of the columns of an IN.
  *
  * Errors: 42809 not a view, 42501 no privilege to read it, 42703 no such column, 22023 an empty key.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[])
-RETURNS TABLE (source regclass, key_columns name[], query text, reason text, read_tables oid[], read_columns smallint[],
-	joined oid[], index_tables oid[], index_columns text[])
+RETURNS SETOF ruststream.internal_mapping
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_trace';

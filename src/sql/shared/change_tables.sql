@@ -117,10 +117,7 @@ CREATE TYPE ruststream.internal_mapping AS (
 	query text,
 	reason text,
 	read_tables oid[],
-	read_columns smallint[],
-	joined oid[],
-	index_tables oid[],
-	index_columns text[]
+	read_columns smallint[]
 );
 
 -- What a run has taken from the log.

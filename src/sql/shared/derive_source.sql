@@ -106,7 +106,7 @@ DECLARE
 	plan ruststream.internal_plan := ruststream.internal_log_settings(d.subscription_id);
 	tables oid[] := ARRAY(SELECT t.relation FROM ruststream.internal_view_tables(d.view) AS t);
 	traced oid[] := ARRAY(SELECT t FROM unnest(tables) AS t WHERE NOT given ? t::text);
-	mappings ruststream.internal_mapping[] := ARRAY(SELECT m::ruststream.internal_mapping FROM ruststream.internal_trace(d.view, d.key) AS m WHERE m.source = ANY (traced));
+	mappings ruststream.internal_mapping[] := ARRAY(SELECT m FROM ruststream.internal_trace(d.view, d.key) AS m WHERE m.source = ANY (traced));
 	coarse oid[] := ARRAY(SELECT m.source FROM unnest(mappings) AS m WHERE m.query IS NULL);
 	read_tables oid[];
 	read_columns name[];
