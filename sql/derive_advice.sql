@@ -75,6 +75,11 @@ CREATE VIEW casting AS SELECT film_id, actor_id FROM film LEFT JOIN film_actor U
 SELECT ruststream.derive('pairs', 'casting', '{film_id, actor_id}', workers => 0, key_queries => '{"film": null, "film_actor": null}');
 DROP TABLE pairs;
 
+-- Only json_agg has no defined order.
+CREATE VIEW lists AS SELECT film_id, json_agg(actor_id), array_agg(DISTINCT actor_id), string_agg('x', '' ORDER BY actor_id), count(*) FROM film_actor GROUP BY 1;
+SELECT ruststream.derive('listed', 'lists', '{film_id}', workers => 0, key_queries => '{"film_actor": "SELECT film_id FROM changed"}');
+DROP TABLE listed;
+
 --
 -- The statements follow the size of a table, and its indexes.
 --

@@ -289,6 +289,16 @@ BEGIN
 		RAISE WARNING 'table % is only right if function % is really immutable', d.target, function USING
 			DETAIL = 'Changes of the tables that a function reads are not followed.', HINT = 'If it reads a table, move that query into the view.';
 	END LOOP;
+	-- Skip a view that sorts anywhere, because a sorted subquery can feed the aggregate.
+	FOR finding IN SELECT DISTINCT f.proname FROM ruststream.internal_view_parts(d.view) AS p, ruststream.internal_query_tree(p.id) AS tree,
+			string_to_table(tree, '{AGGREF :aggfnoid ') AS call JOIN pg_proc AS f ON f.oid = substring(call FROM '^[0-9]+')::oid
+		WHERE p.catalog = 'pg_class'::regclass AND strpos(tree, ' :sortClause (') = 0 AND strpos(call, ' :aggorder <> :aggdistinct <> ') = strpos(call, ' :aggorder ')
+			AND strpos(call, ' :aggorder ') > 0 AND f.proname IN ('array_agg', 'json_agg', 'json_object_agg', 'jsonb_agg', 'string_agg', 'xmlagg') ORDER BY 1
+	LOOP
+		RAISE NOTICE 'view % calls % without ORDER BY', d.view, finding USING
+			DETAIL = 'The order of the elements can change between runs, and verify reports such rows as different.',
+			HINT = format('Write %s(.. ORDER BY ..) with columns that identify an element.', finding);
+	END LOOP;
 	FOREACH s IN ARRAY sources LOOP
 		CONTINUE WHEN s.key_query <> '' OR NOT s.is_traced;
 		RAISE NOTICE 'each change of table % refreshes all of table %', s.relation, d.target USING
