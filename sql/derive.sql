@@ -244,6 +244,7 @@ SELECT refused(format('SELECT ruststream.derive(%s)', arguments)) FROM unnest(AR
 	$$'t', 'twice', '{ids}'$$,
 	$$'t', 'twice', '{id}'$$,
 	$$'twice', 'items', '{id}'$$,
+	$$'item', 'twice', '{id}'$$,
 	$$'fleeting', 'items', '{id}'$$,
 	$$'keyless', 'items', '{id}'$$,
 	$$'mistyped', 'items', '{id}'$$,

@@ -218,7 +218,7 @@ BEGIN
 		RAISE null_value_not_allowed USING MESSAGE = 'derive needs a target, a view and a key',
 			HINT = 'Write ruststream.derive(''table'', ''view'', key => ''{column}'').';
 	ELSIF ruststream.internal_query_tree(view) IS NULL THEN
-		RAISE wrong_object_type USING MESSAGE = format('%s is not a view', view), HINT = 'Create a view with the query, and name it after the target.';
+		RAISE wrong_object_type USING MESSAGE = format('%s is not a view', view), HINT = 'Create an ordinary view with the query, and pass its name as the second argument.';
 	END IF;
 	PERFORM ruststream.internal_flush_changes();
 	d.view := view;
@@ -226,6 +226,13 @@ BEGIN
 	d.reset := ARRAY(SELECT DISTINCT unnest(reset) ORDER BY 1);
 	PERFORM ruststream.internal_view_key_types(view, d.key);
 	d.target := ruststream.internal_find_table(path, target);
+	-- Report these mistakes first, because the hints of later checks would ask for changes to the wrong relation.
+	IF (SELECT c.relkind NOT IN ('r', 'p') FROM pg_class AS c WHERE c.oid = d.target) THEN
+		RAISE wrong_object_type USING MESSAGE = format('target %s is not a table', d.target), HINT = 'Pass a new name as the first argument, so that derive creates the table.';
+	ELSIF d.target IN (SELECT r.relation FROM ruststream.internal_view_reads(view) AS r) THEN
+		RAISE invalid_recursion USING MESSAGE = format('table %s would be derived from itself', d.target), DETAIL = format('View %s reads that table.', view),
+			HINT = 'Pass a new name as the first argument, or use ruststream.on_change to fill a column of a source.';
+	END IF;
 	is_created := d.target IS NULL AND ruststream.internal_create_target(path, target, view, d.key);
 	d.target := ruststream.internal_find_table(path, target);
 	SELECT ruststream.internal_name_for(d.target), 'ruststream.derived_table(text[])', workers, min_interval, timeout, retry_delay, max_retry_delay

@@ -26,8 +26,8 @@ DECLARE
 	reason text;
 BEGIN
 	IF cardinality(given) <> cardinality(wanted) THEN
-		RAISE datatype_mismatch USING MESSAGE = format('%s has %s column(s), but the function takes %s', subject, cardinality(given), cardinality(wanted)),
-			HINT = 'Let key or key_query give one column for each argument of the function.';
+		RAISE datatype_mismatch USING MESSAGE = format('%s has %s column(s), but needs %s', subject, cardinality(given), cardinality(wanted)),
+			HINT = 'Give one column for each argument of the function, or for each column in the key of the derived table.';
 	END IF;
 	FOR i IN 1 .. coalesce(cardinality(wanted), 0) LOOP
 		type := ruststream.internal_base_type(given[i]);
