@@ -97,6 +97,12 @@ SELECT show('k', 'SELECT id + random() AS k FROM a');
 SELECT show('key', $$SELECT key FROM odd, json_each(j), (VALUES ((SELECT max(id) FROM a)), (2)) v, generate_series(1, (SELECT max(id) FROM b))$$);
 SELECT show('g', 'SELECT g, (SELECT sum(a.x + (SELECT count(*) FROM b WHERE b.v = a.g))) FROM a GROUP BY g');
 
+-- The SQL for these terms would mean something else.
+CREATE FUNCTION same(code, code) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT lower($1) = lower($2)';
+CREATE OPERATOR = (LEFTARG = code, RIGHTARG = code, FUNCTION = same);
+SELECT show('k', format('SELECT %s AS k FROM (SELECT "Code" AS c, "select" AS s, "select" COLLATE "C" AS t, "select" COLLATE "default" AS u FROM step1) s', k))
+FROM unnest(ARRAY['c IS DISTINCT FROM c', 'nullif(c, c)', 'CASE c WHEN c THEN 1 END', 't || s COLLATE "POSIX"', 'lower(u || s)']) k;
+
 -- Trees, terms and choices that grow exponentially, and a view that reads itself
 SELECT show('id', 'WITH t0 AS (SELECT id FROM a)' || string_agg(format(', t%s AS (SELECT id FROM t%s JOIN t%2$s u USING (id))', i, i - 1), '')
 	|| ' SELECT id FROM t40 JOIN b USING (id)') FROM generate_series(1, 40) i;

@@ -450,6 +450,18 @@ rewrite_coalesce(CoalesceExpr *coalesce, const Use *use)
 	return term != NULL ? rs_term_collate(term, coalesce->coalescecollid) : NULL;
 }
 
+/* Return a complete term, or fail if a mapping cannot repeat its result. */
+static Node *
+check_term(Node *term, const Use *use)
+{
+	if (contain_volatile_functions(term))
+		return fail(use, "column %s is computed by a volatile function");
+	if (!rs_term_is_writable(term))
+		return fail(use,
+					"column %s mixes collations, or compares by an operator without naming it");
+	return term;
+}
+
 /* Make a call of a set-returning function a relation, and return its column. */
 static Node *
 rewrite_set(Node *node, const Use *use)
@@ -462,8 +474,8 @@ rewrite_set(Node *node, const Use *use)
 	if (!IsA(node, FuncExpr) || !use->not_null || type_is_rowtype(exprType(node)))
 		return fail(use, "column %s is computed from a set-returning function");
 	call = rewrite_arguments(node, *use);
-	if (use->search->failure != NULL || contain_volatile_functions(call))
-		return fail(use, "column %s is computed by a volatile function");
+	if (use->search->failure != NULL || check_term(call, use) == NULL)
+		return NULL;
 	while (index < list_length(facts->calls) && list_nth(use->search->called, index) != node)
 		index++;
 	if (index == list_length(facts->calls))
@@ -535,9 +547,7 @@ make_term(Node *expression, int column, Use use)
 	use.search->failure = NULL;
 	use.search->nodes = 0;
 	term = expression != NULL ? rewrite(expression, &use) : level_column(use.level, column, use);
-	if (contain_volatile_functions(term))
-		return fail(&use, "column %s is computed by a volatile function");
-	return term;
+	return check_term(term, &use);
 }
 
 /* Return the conditions that a condition combines with AND. */

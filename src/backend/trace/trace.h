@@ -107,6 +107,7 @@ extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 extern Bitmapset *rs_term_relations(Node *term);
 extern Node *rs_term_bare(Node *term);
 extern Node *rs_term_collate(Node *term, Oid collation);
+extern bool rs_term_is_writable(Node *term);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
 
