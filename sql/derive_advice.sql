@@ -119,6 +119,23 @@ SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0,
 TABLE advice;
 DROP TABLE store_total;
 
+-- A table has the name of a schema outside the path.  The text of a plan lacks the schema of the operator in NULLIF.
+\c - :me
+CREATE SCHEMA rs_far AUTHORIZATION advice_owner;
+\c - advice_owner
+SET client_min_messages = error;
+SET search_path = rs_far;
+CREATE TABLE rs_far (j json);
+CREATE FUNCTION same(json, json) RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN false; END';
+CREATE OPERATOR = (LEFTARG = json, RIGHTARG = json, FUNCTION = same);
+CREATE VIEW called AS SELECT same(j, j) AS k FROM rs_far;
+CREATE VIEW compared AS SELECT nullif(j, j)::text AS k FROM rs_far;
+RESET search_path;
+SELECT ruststream.derive(v, ('rs_far.' || v)::regclass, '{k}', workers => 0, key_queries => '{"rs_far.rs_far": null}') FROM unnest('{called, compared}'::text[]) AS v;
+SELECT missing_index FROM advice WHERE subscription = 'called';
+DROP TABLE called, compared;
+RESET client_min_messages;
+
 --
 -- Targets that MERGE cannot write
 --
@@ -141,5 +158,5 @@ SELECT source, missing_index FROM advice WHERE subscription = 'billed';
 
 \c - :me
 SET client_min_messages = warning;
-DROP SCHEMA rs_advice CASCADE;
+DROP SCHEMA rs_advice, rs_far CASCADE;
 DROP ROLE advice_owner;

@@ -78,7 +78,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	term := regexp_replace(term, '(''[^'']*'')|(?<![\w"])' || regexp_replace(alias, '\W', '\\\&', 'g') || '[.]', '\1', 'g');
+	-- The schema of a type, an operator, a collation or a function can have the same name as the alias.
+	term := regexp_replace(term, '(''[^'']*''|"[^"]*")|(?<![\w":]|OPERATOR[(]|COLLATE )' || regexp_replace(alias, '\W', '\\\&', 'g') || '[.](?!(?:"[^"]*"|\w+)[(])', '\1', 'g');
 	-- An index on a column also serves a cast that changes no bytes, as from varchar to text.
 	term := coalesce((SELECT quote_ident(a.attname) FROM pg_attribute AS a WHERE a.attrelid = relation AND (term = quote_ident(a.attname)
 		OR starts_with(term, format('(%I)::', a.attname)) AND regexp_replace(term, '.*(::|[.])', '') IN (SELECT regexp_replace(format_type(t, -1), '.*[.]', '')
@@ -146,13 +147,18 @@ END $$;
 -- Return true if the planner can prove that no row of a relation meets a condition.  It reasons only about immutable expressions.
 CREATE OR REPLACE FUNCTION ruststream.internal_is_refuted(path text, relation regclass, condition text)
 RETURNS boolean
-LANGUAGE sql
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET constraint_exclusion = on
 AS $$
-SELECT NOT p @? '$.**."Relation Name"' OR p @? '$.** ? (@."One-Time Filter" == "false")' AND p::text !~ ' IS NULL'
-FROM ruststream.internal_query_plan(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p;
-$$;
+BEGIN
+	RETURN (SELECT NOT p @? '$.**."Relation Name"' OR p @? '$.** ? (@."One-Time Filter" == "false")' AND p::text !~ ' IS NULL'
+		FROM ruststream.internal_query_plan(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p);
+EXCEPTION
+	-- The text of a plan is not always valid SQL, and advice must not stop a definition.
+	WHEN syntax_error_or_access_rule_violation OR data_exception OR feature_not_supported THEN
+		RETURN false;
+END $$;
 
 -- Return the tables that a query must read completely, each with the index or the advice that would prevent it.
 CREATE OR REPLACE FUNCTION ruststream.internal_whole_reads(path text, query text)
