@@ -97,6 +97,9 @@ SELECT show('k', 'SELECT id + random() AS k FROM a');
 SELECT show('key', $$SELECT key FROM odd, json_each(j), (VALUES ((SELECT max(id) FROM a)), (2)) v, generate_series(1, (SELECT max(id) FROM b))$$);
 SELECT show('g', 'SELECT g, (SELECT sum(a.x + (SELECT count(*) FROM b WHERE b.v = a.g))) FROM a GROUP BY g');
 
+-- The cast of a UNION counts below another cast.
+SELECT show('k', $$SELECT at::text || CASE name WHEN 'p' THEN '!' END AS k FROM (SELECT at::date, 'p'::varchar AS name FROM b UNION ALL SELECT at, 'q' FROM b) s$$);
+
 -- The SQL for these terms would mean something else.
 CREATE FUNCTION same(code, code) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT lower($1) = lower($2)';
 CREATE OPERATOR = (LEFTARG = code, RIGHTARG = code, FUNCTION = same);

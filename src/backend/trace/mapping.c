@@ -62,6 +62,29 @@ carried_name(const Writer *writer, const Var *var)
 	return strVal(list_nth(writer->names, i));
 }
 
+/*
+ * Make a cast explicit.  Below another cast, an implicit one is not written, although a term can
+ * have one that the parser would not add again, such as that of a UNION.  But CASE is only written
+ * correctly with implicit casts of its tested value.
+ */
+static Node *
+show_cast(Node *node)
+{
+	if (node == NULL || IsA(strip_implicit_coercions(node), CaseTestExpr))
+		return node;
+	if (IsA(node, FuncExpr) && ((FuncExpr *) node)->funcformat == COERCE_IMPLICIT_CAST)
+		((FuncExpr *) node)->funcformat = COERCE_EXPLICIT_CAST;
+	else if (IsA(node, RelabelType))
+		((RelabelType *) node)->relabelformat = COERCE_EXPLICIT_CAST;
+	else if (IsA(node, CoerceViaIO))
+		((CoerceViaIO *) node)->coerceformat = COERCE_EXPLICIT_CAST;
+	else if (IsA(node, ArrayCoerceExpr))
+		((ArrayCoerceExpr *) node)->coerceformat = COERCE_EXPLICIT_CAST;
+	else if (IsA(node, CoerceToDomain))
+		((CoerceToDomain *) node)->coercionformat = COERCE_EXPLICIT_CAST;
+	return node;
+}
+
 static Node *
 name_columns(Node *node, Writer *writer)
 {
@@ -70,7 +93,7 @@ name_columns(Node *node, Writer *writer)
 	bool own;
 
 	if (node == NULL || !IsA(node, Var))
-		return expression_tree_mutator(node, name_columns, writer);
+		return show_cast(expression_tree_mutator(node, name_columns, writer));
 	own = var->varno == writer->relation;
 	entry = makeNode(RangeTblEntry);
 	entry->rtekind = RTE_VALUES;
