@@ -97,6 +97,18 @@ UPDATE shop SET name = 'new' WHERE id = 2;
 CALL ruststream.drain('label');
 TABLE label ORDER BY 1;
 DROP TABLE label;
+-- But the body of the user's function needs that path.
+CREATE FUNCTION tag(int) RETURNS text IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN concat($1, ''::text) || $1; END $$;
+SET client_min_messages = error;
+CREATE OR REPLACE VIEW labels AS SELECT tag(id) AS label FROM shop;
+SELECT ruststream.derive('label', 'labels', '{label}', workers => 0);
+SET client_min_messages = warning;
+CALL ruststream.drain('label');
+UPDATE shop SET id = 4 WHERE id = 3;
+CALL ruststream.drain('label');
+TABLE label ORDER BY 1;
+DROP TABLE label;
+UPDATE shop SET id = 3 WHERE id = 4;
 
 --
 -- Rows that the owner cannot follow
