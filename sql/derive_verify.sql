@@ -35,6 +35,7 @@ INSERT INTO offer (id) VALUES (20);
 UPDATE item SET id = 14 WHERE id = 4;
 BEGIN;
 UPDATE item SET title = 'new' WHERE id = 5;
+SET TRANSACTION READ ONLY;
 SELECT * FROM ruststream.verify('offer');
 COMMIT;
 CALL ruststream.drain('offer');

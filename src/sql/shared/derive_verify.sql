@@ -149,7 +149,8 @@ BEGIN
 	PERFORM ruststream.internal_function_of(id), ruststream.internal_refuse_superuser(id), ruststream.internal_log_check(id);
 	-- A snapshot does not hide a later TRUNCATE or a replaced view, but it would hide their entries.
 	EXECUTE format('LOCK TABLE %s, %s IN ACCESS SHARE MODE', (ruststream.internal_log_derived(id)).view, target);
-	PERFORM ruststream.internal_flush_changes(), ruststream.internal_log_follow(id) WHERE NOT current_setting('transaction_read_only')::boolean;
+	PERFORM ruststream.internal_flush_changes();
+	PERFORM ruststream.internal_log_follow(id) WHERE NOT current_setting('transaction_read_only')::boolean;
 	plan := ruststream.internal_make_plan(id);
 	PERFORM ruststream.internal_refuse_verify(plan, 'The columns of the view or the table have changed.')
 		WHERE (plan.derived).columns <> ruststream.internal_columns_of((plan.derived).view) OR NOT (plan.derived).columns <@ ruststream.internal_columns_of(target);
