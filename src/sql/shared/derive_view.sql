@@ -153,7 +153,7 @@ DECLARE
 	store CONSTANT text := 'Store that value in a table and join it, or use it in a second view on top of the derived table.';
 	-- The built-in stable functions that read the clock, the session or the catalog.  The others read only settings, which runs fix.
 	outside CONSTANT text := '^(now|(transaction|statement)_timestamp|current_.*|(session|system)_user|getpgusername|version|inet_(client|server)_.*'
-		'|pg_(?!typeof|input_|collation_for|column_size).*|has_.*|txid_.*|mxid_age|row_security_active|.*_description|format_type|oidvectortypes|(to_)?reg(class|type|proc|role|namespace|oper|collation).*'
+		'|pg_(?!input_|collation_for|column_size).*|has_.*|txid_.*|mxid_age|row_security_active|.*_description|format_type|oidvectortypes|(to_)?reg(class|type|proc|role|namespace|oper|collation).*'
 		'|.*_to_xml.*|enum_(range|first|last))$';
 BEGIN
 	RETURN QUERY SELECT CASE
