@@ -71,7 +71,7 @@ SELECT attempt > 2 AS was_retried FROM endless WHERE id = 1;
 CALL make('outside', 'row_lock');
 INSERT INTO outside (id) VALUES (1), (2);
 CREATE FUNCTION fail_next() RETURNS text
-RETURN (SELECT id || ruststream.settle('outside', id, ruststream.failed('bad'))::text FROM ruststream.claim('outside', 1));
+RETURN (SELECT id FROM ruststream.claim('outside', 1) WHERE NOT ruststream.settle('outside', id, ruststream.failed('bad')));
 SELECT fail_next();
 SELECT fail_next();
 SELECT fail_next();

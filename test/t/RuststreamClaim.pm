@@ -31,7 +31,7 @@ SQL
 		q{SELECT ruststream.settle('outside', '1')}, 'SAVEPOINT s', q{INSERT INTO app.done VALUES (2, 'undone')}, 'ROLLBACK TO s',
 		q{SELECT ruststream.settle('outside', '2', ruststream.failed('broken', 'XX001'))}, 'COMMIT',
 		q{SELECT id, attempt, retry_after IS NOT NULL FROM app.outside ORDER BY id}, q{SELECT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'outside'}),
-		"1|1|1\n2\n\n\n2|2|t\n3|1|f\n4|1|f\n2|XX001|broken", 'a worker claims rows and settles them');
+		"1|1|1\n2\nt\nf\n2|2|t\n3|1|f\n4|1|f\n2|XX001|broken", 'a worker claims rows and settles them');
 
 	(undef, $error) = $run->('app', q{SELECT ruststream.settle('outside', '3')});
 	like($error, qr/row 3 is not claimed by this transaction/, 'a worker cannot settle a row that it has not claimed');
@@ -66,6 +66,7 @@ SQL
 	is($error, '', 'the row can be settled with its extended lease');
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
+	test_one_transaction($run, $_) for qw(row_lock lease);
 	test_revoked_leases($run);
 	test_refusals($run);
 	test_bad_rows($run);
@@ -79,6 +80,32 @@ sub queue
 	my ($name, $options, $settings) = map { $_ // '' } @_[ 0 .. 2 ];
 	return ('SET search_path = app', "DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
 		  . " INSERT INTO $name (payload) VALUES ('1'), ('2'); END\$\$");
+}
+
+# A test framework runs all tasks of a test in one transaction.
+sub test_one_transaction
+{
+	my ($run, $form) = @_;
+	my $name = "tested_$form";
+	my $deliver = sub { "SELECT id, attempt, ruststream.settle('$name', id, ruststream.$_[0], lease) FROM ruststream.claim('$name')" };
+	my @begin = ('BEGIN', "DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form'); END\$\$",
+		queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3, dead_letter => 'given_up'}));
+
+	is($run->('app', @begin, $deliver->('discard()'), $deliver->('retry()'), $deliver->(q{failed('no')}), $deliver->('ack()'),
+		"UPDATE $name SET retry_after = NULL", $deliver->(q{failed('no')}), $deliver->('ack()')),
+		"1|1|t\n2|1|f\n2|2|f\n2|3|t", "$form: a transaction claims a retried row again when it is due, and settle says whether the task has ended");
+	is($run->('app', @begin, "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry')", ($deliver->(q{failed('no')})) x 3),
+		"1|1|f\n2|1|f", "$form: it skips a failed row for retry_delay, even if the row is due");
+	is($run->('app', @begin, $deliver->(q{failed('no', '22012', E'a\nb')}), $deliver->(q{failed('no', detail => repeat('é', 9000) || 'end')}),
+		"SELECT sqlstate, right(detail, 3), octet_length(detail) BETWEEN 7000 AND 8000 FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"),
+		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t", "$form: a failure keeps the end of its detail");
+
+	my ($out, $error) = $run->('app', @begin, 'CREATE TABLE node (id integer PRIMARY KEY, parent integer REFERENCES node INITIALLY DEFERRED)',
+		$deliver->('ack()'), 'INSERT INTO node VALUES (2, 1)', 'INSERT INTO node VALUES (1)', $deliver->('retry()'),
+		'INSERT INTO node VALUES (4, 3) RETURNING id', $deliver->('ack()'));
+	is($out, "1|1|t\n2|1|f\n4", "$form: constraints are deferred again after a settlement");
+	like($error, qr/Key \(parent\)=\(3\) is not present/, "$form: the next settlement checks them");
+	return;
 }
 
 # An expired lease ends when a more urgent row of its series is claimed, even if that row is settled already.
@@ -105,7 +132,7 @@ SQL
 
 		is($run->('app', "SELECT ruststream.extend('$name', '2', '$kept') IS NOT NULL", "UPDATE app.$name SET locked_until = 'infinity' WHERE id = 2",
 			"SELECT id, ruststream.settle('$name', id, lease => lease) FROM (SELECT * FROM ruststream.claim('$name', 2)) AS c"),
-			"t\n3|", "$name: an expired lease can be extended until a row of its series is claimed");
+			"t\n3|t", "$name: an expired lease can be extended until a row of its series is claimed");
 		is($run->('app', "SELECT ruststream.extend('$name', '1', '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: no extension revives the lease");
 		is($run->('app', "SELECT ruststream.settle('$name', '1', lease => '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: its row cannot be settled");
 	}
@@ -148,7 +175,7 @@ sub test_bad_rows
 		'BEGIN', q{SELECT jsonb_typeof(payload), attempt FROM ruststream.claim('deep')}), 'string|2147483647', 'values beyond a limit are claimed');
 	is($run->('app', queue('frozen', '', q{, retry_delay => '1 h'}), q{ALTER TABLE frozen ADD CHECK (attempt = 1)},
 		(q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}) x 3,
-		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|\n2|\n23514|2",
+		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|f\n2|f\n23514|2",
 		'a row that cannot be settled is recorded and skipped');
 	return;
 }
@@ -163,10 +190,10 @@ sub test_sessions
 		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
 		"t\nt\nt", 'the claim of a lease is flushed without synchronous_commit, too');
 	is($run->('app', 'SET search_path = public', 'BEGIN', q{SELECT ruststream.settle('durable', id, lease => lease) FROM ruststream.claim('durable')}, 'SHOW search_path'),
-		"\npublic", "claim and settle keep the worker's search path");
+		"t\npublic", "claim and settle keep the worker's search path");
 	is($run->('app', queue('eastern', q{, 'lease'}), q{SET DateStyle = SQL}, q{SET TimeZone = 'Asia/Shanghai'}, q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
 		q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
-		q{SELECT count(*) FROM eastern WHERE retry_after < now() + '2 h'}), "3\n\n2", 'leases and delays do not depend on DateStyle');
+		q{SELECT count(*) FROM eastern WHERE retry_after < now() + '2 h'}), "3\nf\n2", 'leases and delays do not depend on DateStyle');
 	is(($run->('app', <<'SQL'))[1], '', "a queue's triggers run with the caller's search path, and its operators are not used");
 BEGIN;
 CREATE FUNCTION trap(text[], text[]) RETURNS text[] LANGUAGE plpgsql AS $$BEGIN RAISE 'trapped'; END$$;
@@ -180,7 +207,7 @@ SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id
 SELECT ruststream.purge('audited', '0');
 ROLLBACK
 SQL
-	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('series', id) FROM ruststream.claim('series')}) x 4), "a|\nb|\na|\nb|", 'FIFO groups take turns');
+	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('series', id) FROM ruststream.claim('series')}) x 4), "a|t\nb|t\na|t\nb|t", 'FIFO groups take turns');
 	return;
 }
 

@@ -51,8 +51,8 @@ like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'SAVEPOINT t', settle(1), 'RELEASE
 is(run_as('app', 'SELECT count(*) FROM app.jobs'), '6', 'none of these transactions has ended a row');
 is(run_as('app', 'SELECT count(*) FROM app.done WHERE word IS NULL'), '0', 'none of these transactions has kept a write');
 is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $claim, 'SAVEPOINT t', settle(1), 'RELEASE t', 'COMMIT', 'SELECT count(*) FROM app.jobs'),
-	"1\n1\n\n5", 'after its claim was rolled back, a row can be claimed again');
-is(run_as('app', 'BEGIN', $claim, settle(2), "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'", 'SELECT count(*) FROM app.jobs'), "2\n\n4",
+	"1\n1\nt\n5", 'after its claim was rolled back, a row can be claimed again');
+is(run_as('app', 'BEGIN', $claim, settle(2), "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'", 'SELECT count(*) FROM app.jobs'), "2\nt\n4",
 	'a transaction that has settled its rows can be prepared');
 
 like(error_of('BEGIN', $claim, retype('integer'), settle(3)), qr/was altered after a claim/,
@@ -73,7 +73,7 @@ like(error_of(q{SELECT ruststream.rehearse('jobs', '3')}), qr/subscription "jobs
 
 my $fail = q{SELECT ruststream.settle('jobs', '3', ruststream.failed('no such month', 'P0002'))};
 is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = NULL', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
-	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\n\n3|2\n\n3|no such month", 'after max_attempts, a row is a dead letter');
+	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\nf\n3|2\nt\n3|no such month", 'after max_attempts, a row is a dead letter');
 is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream.status WHERE subscription = 'jobs'}),
 	'external|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
 
@@ -91,7 +91,7 @@ my $settle_leased = q{SELECT ruststream.settle('shown', '1', lease => :'lease')}
 is(run_as('app', q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease')}, q{SELECT FROM ruststream.subscribe('shown', 'app.shown', NULL, lease => '1 h')},
 	q{SELECT FROM ruststream.publish('app.shown', '1')}, q{SELECT lease FROM ruststream.claim('shown') \gset} . "\n$running",
 	q{SELECT ruststream.extend('shown', '01', :'lease') AS lease \gset} . "\n$running",
-	'BEGIN', $settle_leased, 'ROLLBACK', $running, $settle_leased, $running) =~ s/\s+/ /gr =~ s/^ | $//gr, '1|1|t|t 1|1|t|t 1|1|t|t',
+	'BEGIN', $settle_leased, 'ROLLBACK', $running, $settle_leased, $running) =~ s/\s+/ /gr =~ s/^ | $//gr, '1|1|t|t 1|1|t|t t 1|1|t|t t',
 	'a leased row is running until its settlement commits');
 
 # --------------------------------------------------------------------- coalescing
@@ -103,7 +103,7 @@ SELECT ruststream.subscribe('changes', 'changes', NULL, coalescing => true);
 SELECT ruststream.publish('changes', to_jsonb(i), partition_key => 'k' || i % 2) FROM generate_series(1, 5) AS i;
 SQL
 is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('changes', 10)}, q{SELECT ruststream.settle('changes', i) FROM unnest('{4,5}'::text[]) AS i}, 'COMMIT',
-	'SELECT count(*) FROM app.changes'), "4\n5\n\n\n0", 'the rows of a partition key share a run, and end with it');
+	'SELECT count(*) FROM app.changes'), "4\n5\nt\nt\n0", 'the rows of a partition key share a run, and end with it');
 
 # ------------------------------------------------------------------------ waiting
 

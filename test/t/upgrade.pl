@@ -187,7 +187,7 @@ is(from_plain(q{SELECT state, ready > 0 FROM ruststream.status WHERE subscriptio
 is(from_plain(q{SELECT owner, ready > 1 FROM ruststream.status WHERE subscription LIKE 'long%'}), "app|t\napp|t", 'subscriptions with long names record changes');
 wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
 wait_for($node, q{SELECT string_agg(id::text, ',') = '3' FROM app.run}, 'rows that coalesce share a run', 't', 'from_plain');
-is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "\n0",
+is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "t\n0",
 	'workers in other languages can still claim');
 from_plain('DROP TABLE app.article');
 is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription IN ('index_article', 'paused')}), '0',

@@ -447,7 +447,7 @@ $id = sql("INSERT INTO plain (payload, retry_after) VALUES ('{}', 'infinity') RE
 is_cured('plain', $id, 'not_due', like => qr/until infinity/);
 like(sql("SELECT ruststream.subscribe('drained', 'drained', NULL); SELECT ruststream.publish('drained', '{}');
 	SELECT cause FROM ruststream.why('drained', '2'); SELECT id, ruststream.settle('drained', id) FROM ruststream.claim('drained')"),
-	qr/^ready\n2\|$/m, 'the next claim takes a task that is ready');
+	qr/^ready\n2\|t$/m, 'the next claim takes a task that is ready');
 
 foreach my $form (qw(row_lock lease))
 {

@@ -22,9 +22,10 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_claim';
 
 /*
- * settle: end the delivery of a claimed row, in this transaction.  In the lease form, pass the lease that
- * claim or extend returned.  If another worker has claimed the row since, the call fails, so that the
- * handler's writes are undone.  Errors: those of claim, 55000 this transaction has not claimed the row,
+ * settle: end the delivery of a claimed row, in this transaction.  Return true if the task has ended, and
+ * false if it will be delivered again.  In the lease form, pass the lease that claim or extend returned.
+ * If another worker has claimed the row since, the call fails, so that the handler's writes are undone.
+ * Errors: those of claim, 55000 this transaction has not claimed the row,
  * 55R01 the lease is lost, 22023 the lease is missing, or the queue has no leases.
  */
 CREATE OR REPLACE FUNCTION ruststream.settle(
@@ -32,7 +33,7 @@ CREATE OR REPLACE FUNCTION ruststream.settle(
 	id text,
 	outcome ruststream.outcome DEFAULT ruststream.ack(),
 	lease text DEFAULT NULL)
-RETURNS void
+RETURNS boolean
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_settle';
 

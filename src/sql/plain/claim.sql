@@ -154,7 +154,8 @@ BEGIN
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.
 	state := ruststream.internal_claim(state, s, queue, max_rows, ARRAY(
-		SELECT jsonb_populate_record(NULL::ruststream.internal_delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series')) FROM jsonb_each(claimed) AS c));
+		SELECT jsonb_populate_record(NULL::ruststream.internal_delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
+		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
 		RETURN;
 	END IF;
@@ -189,7 +190,7 @@ END $$;
 
 -- Implement settle.
 CREATE OR REPLACE FUNCTION ruststream.internal_settle_for_caller(path text, subscription text, id text, outcome ruststream.outcome, lease text)
-RETURNS void
+RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -221,7 +222,8 @@ BEGIN
 	END IF;
 	IF outcome.action LIKE 'failed%' THEN
 		d.cause := 'error';
-		d.error := ROW(coalesce(substring(outcome.action, '^failed (.{5})$'), 'P0001'), outcome.reason, NULL, NULL, NULL);
+		d.error := ROW(coalesce(substring(split_part(outcome.action, E'\n', 1), '^failed (.{5})$'), 'P0001'), outcome.reason,
+			substring(outcome.action, E'\n(.*)'), NULL, NULL);
 	ELSE
 		d.cause := 'answer';
 		d.answer := ruststream.internal_check_answer('outside the server', outcome);
@@ -241,6 +243,9 @@ BEGIN
 	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the error.
 	PERFORM ruststream.internal_operate(state, s, 'check', d), ruststream.internal_count(s.id, state.events, state.acked),
 		ruststream.internal_store_session(s, state, claimed || jsonb_build_object(id, NULL));
+	-- The next handler may need its constraints to be deferred.  Only a rollback could restore their earlier modes.
+	SET CONSTRAINTS ALL DEFERRED;
+	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');
 END $$;
 
 -- Implement extend.
@@ -283,11 +288,11 @@ CREATE OR REPLACE FUNCTION ruststream.settle(
 	id text,
 	outcome ruststream.outcome DEFAULT ruststream.ack(),
 	lease text DEFAULT NULL)
-RETURNS void
+RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	PERFORM ruststream.internal_settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
+	RETURN ruststream.internal_settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)

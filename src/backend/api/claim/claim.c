@@ -30,6 +30,7 @@
 #include "backend/shmem/shared.h"
 
 #include "access/xact.h"
+#include "commands/trigger.h"
 #include "executor/executor.h"
 #include "funcapi.h"
 #include "miscadmin.h"
@@ -227,7 +228,7 @@ is_paused(const char *name)
 
 /* ---------------------------------------------------------------------- claiming */
 
-/* The most rows of a subscription that one transaction claims.  Later claims skip them by id. */
+/* The most unsettled rows of a subscription in one transaction.  Later claims skip them by id. */
 #define MAX_CLAIMED 999
 
 static int
@@ -239,9 +240,9 @@ find_unclaimed(RsClaim *claim)
 
 	rs_skip_before_claim(engine);
 	/* SKIP LOCKED does not skip the rows of this transaction. */
-	engine->skipped.claimed = rs_claimed_deliveries(engine, /* with_settled */ true);
+	engine->skipped.claimed = rs_claimed_deliveries(engine, /* with_failed */ true);
 	/* A session can lock its own guards again, so they do not protect the series of these rows. */
-	claim->unsettled = rs_claimed_deliveries(engine, /* with_settled */ false);
+	claim->unsettled = rs_claimed_deliveries(engine, /* with_failed */ false);
 	PG_TRY();
 	{
 		count = rs_find_rows(claim, claim->capacity);
@@ -263,7 +264,7 @@ static RsClaim
 claim_rows(RsEngine *engine, int limit)
 {
 	const RsSubscription *subscription = engine->subscription;
-	int before = rs_claimed_count(engine);
+	int before = list_length(rs_claimed_deliveries(engine, /* with_failed */ true));
 	RsClaim claim = {.engine = engine, .is_requested = true};
 
 	limit = Min(limit, MAX_CLAIMED - before);
@@ -410,10 +411,35 @@ check_lease(const RsEngine *engine, bool is_given)
 				: errhint("Pass the lease that ruststream.claim returned."));
 }
 
+/* Return true if a settled row will not be delivered again. */
+static bool
+has_ended(const RsDelivery *delivery)
+{
+	return !delivery->is_unsettled && delivery->settlement.outcome != RS_OUTCOME_RETRY &&
+		   delivery->settlement.outcome != RS_OUTCOME_RETRY_AFTER;
+}
+
 /*
- * ruststream.settle(subscription text, id text, outcome ruststream.outcome, lease text).  Errors:
- * those of claim, 55000 the row is not claimed by this transaction, 55R01 its lease is lost, 22023
- * the lease is missing, or the queue has no leases.
+ * Check deferred constraints now, while the worker can still undo the handler's writes and report a
+ * violation.  At COMMIT, a violation would roll back the whole transaction, and the row's next
+ * delivery would fail in the same way.
+ *
+ * Then defer all of them for the next handler.  The server restores the earlier modes only in a
+ * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
+ */
+static void
+check_constraints(void)
+{
+	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
+
+	rs_fire_deferred_constraints();
+	AfterTriggerSetState(&defer_all);
+}
+
+/*
+ * ruststream.settle(subscription text, id text, outcome ruststream.outcome, lease text) returns
+ * true if the task has ended.  Errors: those of claim, 55000 the row is not claimed by this
+ * transaction, 55R01 its lease is lost, 22023 the lease is missing, or the queue has no leases.
  */
 Datum
 rs_sql_settle(PG_FUNCTION_ARGS)
@@ -423,6 +449,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	RsIdentity caller;
 	RsEngine *engine;
 	Datum id;
+	bool result;
 
 	if (PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -437,6 +464,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 
 		(void) rs_claimed_settle(&entry->delivery, PG_GETARG_DATUM(2));
 		entry->settled_by = GetCurrentSubTransactionId();
+		result = has_ended(&entry->delivery);
 	}
 	else
 	{
@@ -446,15 +474,11 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 			!rs_claimed_settle(&delivery, PG_GETARG_DATUM(2)))
 			raise_lost(id_text);
 		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
+		result = has_ended(&delivery);
 	}
 	end(&caller);
-	/*
-	 * Check deferred constraints now, while the worker can still undo the handler's writes and
-	 * report a violation.  At COMMIT, a violation would roll back the whole transaction, and the
-	 * row's next delivery would fail in the same way.
-	 */
-	rs_fire_deferred_constraints();
-	PG_RETURN_VOID();
+	check_constraints();
+	PG_RETURN_BOOL(result);
 }
 
 /*

@@ -49,8 +49,11 @@ extern int rs_claimed_count(const RsEngine *engine);
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */
 extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 
-/* Return the deliveries that this transaction has claimed from the engine. */
-extern List *rs_claimed_deliveries(const RsEngine *engine, bool with_settled);
+/*
+ * Return the engine's deliveries that this transaction has yet to settle.  with_failed adds those
+ * that have failed within retry_delay, and whose rows were due again immediately.
+ */
+extern List *rs_claimed_deliveries(const RsEngine *engine, bool with_failed);
 
 /* ------------------------------------------------------------- claim_row.c */
 

@@ -16,7 +16,7 @@
 
 /*
  * Store the worker's outcome.  The action of ruststream.failed includes the SQLSTATE, for example
- * "failed 22012".
+ * "failed 22012".  The detail follows after a line break.
  */
 static void
 read_answer(RsDelivery *delivery, Datum outcome)
@@ -25,6 +25,7 @@ read_answer(RsDelivery *delivery, Datum outcome)
 	bool isnull;
 	Datum value = GetAttributeByNum(DatumGetHeapTupleHeader(outcome), 1, &isnull);
 	char *word = isnull ? "" : TextDatumGetCString(value);
+	char *line_break = strchr(word, '\n');
 	const char *state;
 
 	delivery->error = NULL;
@@ -38,6 +39,11 @@ read_answer(RsDelivery *delivery, Datum outcome)
 	delivery->cause = RS_CAUSE_ERROR;
 	delivery->error = palloc0(sizeof(ErrorData));
 	delivery->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
+	if (line_break != NULL)
+	{
+		*line_break = '\0';
+		delivery->error->detail = line_break + 1;
+	}
 	if (strlen(word) == strlen("failed 22012"))
 	{
 		state = word + strlen("failed ");

@@ -52,8 +52,18 @@ rs_claimed_count(const RsEngine *engine)
 	return count;
 }
 
+/* Return true if claims must skip a settled row.  After the commit, skip.c takes over. */
+static bool
+is_skipped(const RsDelivery *delivery)
+{
+	return delivery->error != NULL &&
+		   (delivery->is_unsettled || delivery->settlement.outcome == RS_OUTCOME_RETRY) &&
+		   GetCurrentTimestamp() - delivery->claimed_at <
+			   delivery->engine->subscription->policy.retry_delay;
+}
+
 List *
-rs_claimed_deliveries(const RsEngine *engine, bool with_settled)
+rs_claimed_deliveries(const RsEngine *engine, bool with_failed)
 {
 	List *deliveries = NIL;
 	ListCell *cell;
@@ -62,8 +72,8 @@ rs_claimed_deliveries(const RsEngine *engine, bool with_settled)
 	{
 		RsClaimed *entry = lfirst(cell);
 
-		if (entry->delivery.engine == engine &&
-			(with_settled || entry->settled_by == InvalidSubTransactionId))
+		if (entry->delivery.engine == engine && (entry->settled_by == InvalidSubTransactionId ||
+												 (with_failed && is_skipped(&entry->delivery))))
 			deliveries = lappend(deliveries, &entry->delivery);
 	}
 	return deliveries;
