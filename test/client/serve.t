@@ -135,6 +135,20 @@ is(is_paused(), 'f', '.. and it is no longer paused');
 is(status('POST', "${place}api/pause?name=none", %page), 409, 'a failed action returns 409');
 stop($child);
 
+# Each answer is a transaction.  A slow machine may need another one every two seconds, and the chart takes its samples.
+server->sql('postgres', q{ALTER ROLE app SET log_statement = 'all'});
+($child, $place) = serve({}, 'app', '--allow-actions');
+sub transactions { return scalar grep { /statement: BEGIN READ ONLY/ } `cat @{[ server->{log} ]}`; }
+my ($before, $start) = (transactions(), time);
+status('GET', "${place}api/$_", %page) for ('overview', 'subscription?name=jobs') x 20;
+my $count = transactions() - $before;
+ok($count >= 2 && $count <= 4 + 1.1 * (time - $start), 'twenty tabs cause the statements of one') or diag "$count transactions";
+status('POST', "${place}api/pause?name=jobs", %page);
+ok((grep { $_->{state} eq 'paused' } @{ (ask('GET', "${place}api/overview", %page))[1]{subscriptions} }), '.. but see the effect of an action immediately');
+status('POST', "${place}api/resume?name=jobs", %page);
+stop($child);
+server->sql('postgres', 'ALTER ROLE app RESET log_statement');
+
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
 like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner|must not run as a superuser/, "a retry does not run the queue's triggers as a superuser");
 stop($child);

@@ -46,6 +46,9 @@
 /* The longest time that a request waits for its turn to ask the database. */
 #define TURN_SECONDS 15
 
+/* How long all open pages share an answer.  This is the interval at which a page asks. */
+#define SHARE_SECONDS 2
+
 /* After a signal, the time for requests to finish. */
 #define LEAVE_SECONDS 1
 
@@ -57,9 +60,10 @@ typedef struct server
 	const char *token; /* NULL: none is needed */
 	bool allows_actions;
 
-	pthread_mutex_t turn; /* guards the next two */
+	pthread_mutex_t turn; /* guards the next three */
 	source *source;
 	history *history;
+	json_t *shared; /* recent answers to pages, with their times, by question and arguments */
 
 	pthread_mutex_t strangers_mutex; /* guards the next two */
 	/* The newest connections.  NULL: it has sent an allowed request, or was closed. */
@@ -202,17 +206,71 @@ track_connection(void *arg, struct MHD_Connection *connection, void **state,
 
 /* -------------------------------------------------------------------- answers */
 
-/* Wait for this thread's turn, and ask the database.  Return its answer, or an error answer. */
 static json_t *
-ask(server *me, question asked, const char *name, const char *id)
+ask_source(server *me, question asked, const char *name, const char *id)
+{
+	return asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
+								 : me->source->ask(me->source, asked, name, id);
+}
+
+static double
+monotonic_seconds(void)
+{
+	struct timespec now;
+
+	(void) clock_gettime(CLOCK_MONOTONIC, &now);
+	return (double) now.tv_sec + (double) now.tv_nsec / 1e9;
+}
+
+/* Return a copy of a recent answer to the same question.  If there is none, ask the database. */
+static json_t *
+ask_shared(server *me, question asked, const char *name, const char *id)
+{
+	json_t *arguments = json_pack("[i, s?, s?]", (int) asked, name, id);
+	char *key = json_dumps(arguments, JSON_COMPACT);
+	const char *other;
+	json_t *entry;
+	json_t *answer;
+	void *next;
+
+	json_decref(arguments);
+	if (key == NULL)
+		return ask_source(me, asked, name, id);
+	json_object_foreach_safe(me->shared, next, other, entry)
+	{
+		if (monotonic_seconds() - json_real_value(json_object_get(entry, "at")) >= SHARE_SECONDS)
+			json_object_del(me->shared, other);
+	}
+	answer = json_deep_copy(json_object_get(json_object_get(me->shared, key), "answer"));
+	if (answer == NULL)
+	{
+		answer = ask_source(me, asked, name, id);
+		entry =
+			json_pack("{s:f, s:o}", "at", monotonic_seconds(), "answer", json_deep_copy(answer));
+		json_object_set_new(me->shared, key, entry);
+	}
+	free(key);
+	return answer;
+}
+
+/*
+ * Wait for this thread's turn, and ask the database.  Return its answer, or an error answer.
+ *
+ * Pages share their answers, so that more tabs cause no more queries.  An action discards these
+ * answers, so that its effect is visible immediately.
+ */
+static json_t *
+ask(server *me, question asked, const char *name, const char *id, bool is_page)
 {
 	const struct timespec until = {.tv_sec = time(NULL) + TURN_SECONDS};
 	json_t *answer;
 
 	if (pthread_mutex_timedlock(&me->turn, &until) != 0)
 		return source_error("the database does not answer", NULL);
-	answer = asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
-								   : me->source->ask(me->source, asked, name, id);
+	if (asked >= DO_PAUSE)
+		json_object_clear(me->shared);
+	answer = is_page && asked < DO_PAUSE ? ask_shared(me, asked, name, id)
+										 : ask_source(me, asked, name, id);
 	pthread_mutex_unlock(&me->turn);
 	return answer;
 }
@@ -295,7 +353,7 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,
 						 source_error("the name or the id is missing", NULL));
-	answer = ask(me, asked, name, id);
+	answer = ask(me, asked, name, id, header(connection, "X-Ruststream") != NULL);
 	if (json_object_get(answer, "error") != NULL)
 		return send_json(connection, MHD_HTTP_CONFLICT, answer);
 	json_object_set_new(answer, "allows_actions", json_boolean(me->allows_actions));
@@ -305,7 +363,7 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 static enum MHD_Result
 answer_metrics(server *me, struct MHD_Connection *connection)
 {
-	json_t *overview = ask(me, ASK_OVERVIEW, NULL, NULL);
+	json_t *overview = ask(me, ASK_OVERVIEW, NULL, NULL, false);
 	char *text;
 
 	if (json_object_get(overview, "error") != NULL)
@@ -401,7 +459,7 @@ sample_until_stopped(server *me)
 		/* Test for inequality, because the clock may have been set back. */
 		if (time(NULL) / SAMPLE_SECONDS != sampled)
 		{
-			json_decref(ask(me, ASK_OVERVIEW, NULL, NULL));
+			json_decref(ask(me, ASK_OVERVIEW, NULL, NULL, false));
 			sampled = time(NULL) / SAMPLE_SECONDS;
 		}
 		else
@@ -448,11 +506,13 @@ run_serve(const request *asked, ruststream *db)
 	(void) db;
 	me.source = source_open(asked);
 	me.history = history_create();
-	if (me.source != NULL && me.history != NULL)
+	me.shared = json_object();
+	if (me.source != NULL && me.history != NULL && me.shared != NULL)
 		result = listen_at(asked, &me, address);
 	if (me.source != NULL)
 		me.source->close(me.source);
 	history_free(me.history);
+	json_decref(me.shared);
 	freeaddrinfo(address);
 	return result;
 }
