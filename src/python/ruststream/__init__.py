@@ -1,0 +1,30 @@
+"""Tasks whose writes commit together with the end of the task.  See docs/python.md.
+
+Each module uses only those before it: adapters, definitions, tasks, deliveries, and then
+testing and worker.
+"""
+
+from .adapters import Adapter
+from .definitions import apply, queue
+from .deliveries import DeadLetter, Discard, Retry, delivery
+from .tasks import Delivery, Task, cron, handler, task
+from .testing import run_pending, run_pending_async
+from .worker import Worker
+
+__all__ = [
+    "Adapter",
+    "DeadLetter",
+    "Delivery",
+    "Discard",
+    "Retry",
+    "Task",
+    "Worker",
+    "apply",
+    "cron",
+    "delivery",
+    "handler",
+    "queue",
+    "run_pending",
+    "run_pending_async",
+    "task",
+]

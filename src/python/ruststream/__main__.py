@@ -1,0 +1,47 @@
+"""The command line: python -m ruststream apply|work MODULE.."""
+
+import argparse
+import importlib
+import logging
+import os
+import pkgutil
+
+from . import Worker, apply
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m ruststream")
+    parser.add_argument(
+        "command",
+        choices=["apply", "work"],
+        help="apply the definitions to the database, or run a worker",
+    )
+    parser.add_argument("module", nargs="+", help="a module that defines tasks")
+    parser.add_argument(
+        "--database",
+        default=os.environ.get("DATABASE_URL", ""),
+        help="a URL; by default DATABASE_URL, or PGHOST and the like",
+    )
+    parser.add_argument("--engine", help="an Engine of SQLAlchemy, as MODULE:NAME")
+    parser.add_argument(
+        "--concurrency", type=int, default=1, help="the number of tasks at a time"
+    )
+    parser.add_argument(
+        "--queue", action="append", help="serve only this queue; may be repeated"
+    )
+    options = parser.parse_args()
+    for module in options.module:
+        importlib.import_module(module)
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.getLogger("ruststream").setLevel(logging.INFO)
+    database = options.database
+    if options.engine:
+        database = pkgutil.resolve_name(options.engine)
+    if options.command == "apply":
+        apply(database)
+    else:
+        Worker(database, concurrency=options.concurrency, queues=options.queue).run()
+
+
+if __name__ == "__main__":
+    main()

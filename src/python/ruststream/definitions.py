@@ -1,0 +1,100 @@
+"""The objects that the code needs in the database, and apply, which creates them."""
+
+import re
+from collections.abc import Callable
+from importlib.resources import files
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from .adapters import adapt, execute
+
+# Migration tools propose to drop unknown tables in the schema "public".
+SCHEMA = "ruststream_tasks"
+TABLE = f"{SCHEMA}.task"
+
+MAX_ATTEMPTS = 10
+
+#: The queues of tasks, with the settings of their subscriptions.
+queues: dict[str, dict[str, Any]] = {}
+
+#: Further repeatable steps of apply, by a unique name.  Each gets a psycopg connection.
+steps: dict[str, Callable[[psycopg.Connection[Any]], object]] = {}
+
+
+def queue(name: str = "default", **settings: Any) -> None:
+    """Define a queue, with settings of ruststream.subscribe such as lease="10 s"."""
+    if "timeout" in settings:
+        raise TypeError("timeout is an option of a task")
+    known = queues.setdefault(name, {})
+    if "max_attempts" in settings:
+        # The server knows the largest limit of the tasks, and workers apply the others.
+        limits = settings["max_attempts"], known.get("max_attempts", 0)
+        settings["max_attempts"] = max(limits)
+    known.update(settings)
+
+
+def call(connection: Any, function: str, /, *values: Any, **named: Any) -> None:
+    """Call a function of the schema ruststream."""
+    arguments: list[sql.Composable] = [sql.Literal(value) for value in values]
+    for name, value in named.items():
+        arguments.append(sql.SQL("{} => {}").format(sql.Identifier(name), value))
+    query = sql.SQL("SELECT ruststream.{}({})")
+    execute(
+        connection,
+        query.format(sql.Identifier(function), sql.SQL(", ").join(arguments)),
+    )
+
+
+def install(connection: Any) -> None:
+    """Install or upgrade the plain SQL edition, unless the database has the extension."""
+    [(has_extension, is_installed)] = execute(
+        connection,
+        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream'),"
+        " to_regprocedure('ruststream.version()') IS NOT NULL",
+    )
+    if has_extension:
+        return
+    script = files("ruststream").joinpath("ruststream.sql").read_text("utf-8")
+    if is_installed:
+        # The script waits for all running deliveries, so do not run it needlessly.
+        [(installed,)] = execute(connection, "SELECT ruststream.version()")
+        packaged = re.findall(r"installing .*?'(.*?)'", script)[0]
+        if _numbers(installed) >= _numbers(packaged):
+            return
+    execute(connection, script)
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def apply(database: Any = "") -> None:
+    """Create or update everything that the imported modules have defined.
+
+    The database is a URL, a connection, an Engine or an Adapter.  If a transaction is
+    open, the call is a part of it.  Repeated and concurrent calls are safe.
+    """
+    if isinstance(database, str):
+        with psycopg.connect(database, autocommit=True) as connection:
+            return apply(connection)
+    adapter = adapt(database)
+    with adapter.connection() as connection, adapter.transaction(connection):
+        execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
+        install(connection)
+        if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
+            execute(connection, f"CREATE SCHEMA {SCHEMA}")
+        call(
+            connection,
+            "create_queue",
+            TABLE,
+            form="lease",
+            groups=True,
+            partition_key=True,
+        )
+        for name, settings in queues.items():
+            defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
+            call(connection, "subscribe", name, TABLE, None, **defaults | settings)
+        for step in steps.values():
+            step(connection)

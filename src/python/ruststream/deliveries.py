@@ -1,0 +1,405 @@
+"""Claim rows, call their handlers, and settle them.  Workers and tests share this code.
+
+    with leases:     claim; [prepare;] BEGIN; handler; ack; COMMIT
+    with row locks:  BEGIN; claim; SAVEPOINT; handler; ack; RELEASE; COMMIT
+
+A failure is settled after the rollback of the handler's transaction or savepoint.
+"""
+
+import asyncio
+import inspect
+import json
+import logging
+import math
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from psycopg.pq import TransactionStatus
+
+from . import definitions, tasks
+from .adapters import Adapter
+from .tasks import Delivery, Handler
+
+log = logging.getLogger("ruststream")
+
+LEASE_LOST = "55R01"
+
+_current: ContextVar[Delivery] = ContextVar("delivery")
+
+
+def delivery() -> Delivery:
+    """Return the delivery of the running handler.  Raise LookupError outside a handler."""
+    return _current.get()
+
+
+class Retry(Exception):
+    """Undo the handler's writes, and run it again after the delay or the backoff."""
+
+    def __init__(self, reason: str = "", delay: float | timedelta | None = None):
+        super().__init__(reason)
+        is_number = isinstance(delay, int | float)
+        self.delay = timedelta(seconds=delay) if is_number else delay  # type: ignore
+
+
+class Discard(Exception):
+    """Undo the handler's writes, and end the task."""
+
+
+class DeadLetter(Exception):
+    """Undo the handler's writes, and make the task a dead letter."""
+
+
+class TransactionEnded(Exception):
+    """The handler has ended its transaction, or has tried to.  A retry would not help."""
+
+    def __init__(self) -> None:
+        super().__init__("a handler must not commit or roll back its transaction")
+
+
+def sqlstate(error: BaseException | None) -> str | None:
+    """Return the SQLSTATE of an error, which a framework may have wrapped."""
+    if error is None:
+        return None
+    return getattr(error, "sqlstate", None) or sqlstate(error.__cause__)
+
+
+def _storable(text: str) -> str:
+    return text.replace("\0", "\\0").encode(errors="backslashreplace").decode()
+
+
+@dataclass(frozen=True)
+class Subscription:
+    """A subscription that this process serves, as the database describes it."""
+
+    name: str
+    lease: float | None  # in seconds; None with row locks
+    lease_column: str | None
+    max_attempts: int | None
+    has_dead_letters: bool
+
+    def handler(self, delivery: Delivery) -> Handler:
+        """Return the handler of a delivery, or raise an error if there is none."""
+        own = tasks.handlers.get(self.name)
+        return own or tasks.find(delivery.row["payload"]["task"])
+
+    def handlers(self) -> list[Handler]:
+        """Return the registered handlers."""
+        if self.name in tasks.handlers:
+            return [tasks.handlers[self.name]]
+        return [t for t in list(tasks.tasks.values()) if t.queue == self.name]
+
+    def limit(self, delivery: Delivery) -> float:
+        """Return the number of attempts that a delivery's row may have."""
+        try:
+            own = self.handler(delivery).max_attempts
+        except Exception:
+            own = definitions.MAX_ATTEMPTS
+        return min(filter(None, [own, self.max_attempts]), default=math.inf)
+
+
+def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscription]:
+    """Read and check these subscriptions, by default all that the code defines."""
+    found = []
+    for name in names or [*definitions.queues, *tasks.handlers]:
+        if name not in definitions.queues and name not in tasks.handlers:
+            raise LookupError(f"no imported module defines the queue {name}")
+        with adapter.connection() as connection:
+            rows = []
+            query = "SELECT to_regnamespace('ruststream')"
+            if adapter.execute(connection, query) != [(None,)]:
+                rows = adapter.execute(
+                    connection,
+                    "SELECT CASE WHEN q.locked_until_column IS NOT NULL"
+                    " THEN extract(epoch FROM s.lease)::float8 END,"
+                    " q.locked_until_column, s.max_attempts, s.dead_letter IS NOT NULL"
+                    " FROM ruststream.subscriptions AS s"
+                    " JOIN ruststream.queue AS q ON q.relation = s.queue"
+                    " WHERE s.name = %s",
+                    [name],
+                )
+        if not rows:
+            raise LookupError(f"subscription {name} is missing: apply the definitions")
+        subscription = Subscription(name, *rows[0])
+        for handler in subscription.handlers():
+            if not subscription.lease and (handler.prepare or handler.timeout):
+                raise ValueError(
+                    f"{name}: prepare and timeout need a queue with leases"
+                )
+            if handler.max_attempts and not subscription.has_dead_letters:
+                raise ValueError(f"{name}: max_attempts needs the setting dead_letter")
+            if (handler.max_attempts or 0) > (subscription.max_attempts or math.inf):
+                raise ValueError(f"{name} allows fewer attempts: apply the definitions")
+        found.append(subscription)
+    return found
+
+
+class Runner:
+    """Delivers rows in the calling thread.  Subclasses observe the deliveries."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self.adapter = adapter
+        # Failures whose row lock was lost.  The next claim of the row reports them.
+        self.unreported: dict[tuple[str, str], BaseException] = {}
+
+    def holding(
+        self, subscription: Subscription, claimed: list[Delivery]
+    ) -> AbstractContextManager[Any]:
+        """Surround the time in which this thread holds the leases of these rows."""
+        return nullcontext()
+
+    def timing(
+        self, handler: Handler, running: list[Delivery], connection: Any
+    ) -> AbstractContextManager[Any]:
+        """Surround the call of a synchronous function."""
+        return nullcontext()
+
+    def settled(
+        self, delivery: Delivery, error: BaseException | None, has_ended: bool
+    ) -> None:
+        """Observe the end of a delivery."""
+
+    def step(self, subscription: Subscription, on_claim: Callable[[], Any]) -> bool:
+        """Claim once, and deliver the rows.  Return false if no row was due."""
+        if not subscription.lease:
+            return self.step_with_lock(subscription, on_claim)
+        adapter = self.adapter
+        size = max((h.batch for h in subscription.handlers()), default=1)
+        failures: list[tuple[Delivery, BaseException]] = []
+        try:
+            with adapter.connection() as connection:
+                claimed = self.claim(adapter, connection, subscription, size)
+                if not claimed:
+                    return False
+                with self.holding(subscription, claimed):
+                    on_claim()
+                    for each, error in self.deliver(connection, subscription, claimed):
+                        if connection.closed:
+                            failures.append((each, error))
+                        else:
+                            self.fail(adapter, connection, subscription, each, error)
+        finally:
+            for each, error in failures:
+                with adapter.connection() as connection:
+                    self.fail(adapter, connection, subscription, each, error)
+        return True
+
+    def step_with_lock(
+        self, subscription: Subscription, on_claim: Callable[[], Any]
+    ) -> bool:
+        """Claim and deliver one row of a queue without leases."""
+        [handler] = subscription.handlers()
+        adapter = self.adapter_for(handler)
+        with adapter.connection() as connection, adapter.transaction(connection):
+            for claimed in self.claim(adapter, connection, subscription, 1):
+                on_claim()
+                key = subscription.name, claimed.id
+                error = self.unreported.get(key)
+                error = error or self.attempt(adapter, connection, handler, claimed)
+                if error:
+                    self.unreported[key] = error
+                    self.fail(adapter, connection, subscription, claimed, error)
+                    del self.unreported[key]
+                return True
+        return False
+
+    def adapter_for(self, handler: Handler) -> Adapter:
+        is_async = inspect.iscoroutinefunction(handler.function)
+        return self.adapter.for_async() if is_async else self.adapter
+
+    def claim(
+        self, adapter: Adapter, connection: Any, subscription: Subscription, size: int
+    ) -> list[Delivery]:
+        # Read JSON as text, because frameworks change how psycopg loads it.
+        rows = adapter.execute(
+            connection,
+            'SELECT id, attempt, "row"::text, lease FROM ruststream.claim(%s, %s)',
+            [subscription.name, size],
+        )
+        return [
+            Delivery(subscription.name, id, attempt, json.loads(row), lease)
+            for id, attempt, row, lease in rows
+        ]
+
+    def deliver(
+        self, connection: Any, subscription: Subscription, claimed: list[Delivery]
+    ) -> Iterator[tuple[Delivery, BaseException]]:
+        """Run the handlers of leased rows.  Yield the failures, which are not settled."""
+        groups: dict[Handler, list[Delivery]] = {}
+        for each in claimed:
+            try:
+                if each.attempt > subscription.limit(each):
+                    raise DeadLetter("the worker was lost during the last attempt")
+                groups.setdefault(subscription.handler(each), []).append(each)
+            except Exception as error:
+                each.close()
+                yield each, error
+        for handler, group in groups.items():
+            adapter = self.adapter_for(handler)
+            for each, prepared in self.prepare(handler, group):
+                if isinstance(prepared, BaseException):
+                    if each.close():
+                        yield each, prepared
+                    continue
+                is_same = adapter is self.adapter
+                with (
+                    nullcontext(connection) if is_same else adapter.connection()
+                ) as own:
+                    failure = self.attempt(adapter, own, handler, each, *prepared)
+                if failure:
+                    yield each, failure
+
+    def prepare(
+        self, handler: Handler, group: list[Delivery]
+    ) -> Iterator[tuple[Delivery, Any]]:
+        """Yield each delivery with the further arguments of its handler, or an error."""
+        if not handler.prepare:
+            yield from ((each, ()) for each in group)
+            return
+        try:
+            items = [handler.item(each) for each in group]
+            if inspect.iscoroutinefunction(handler.prepare):
+                waiting = asyncio.wait_for(handler.prepare(items), handler.timeout)
+                results = list(self.adapter.for_async().finish(waiting))
+            else:
+                with self.timing(handler, group, None):
+                    results = list(handler.prepare(items))
+            if len(results) != len(group):
+                raise ValueError("prepare must return one result for each item")
+        except (Exception, SystemExit) as error:
+            if len(group) == 1:
+                yield group[0], error
+                return
+            # One bad item must not use up the attempts of the others.
+            log.warning("prepare failed, and now gets one item at a time: %r", error)
+            for each in group:
+                if each.is_open:
+                    yield from self.prepare(handler, [each])
+        else:
+            yield from ((each, (result,)) for each, result in zip(group, results))
+
+    def attempt(
+        self,
+        adapter: Adapter,
+        connection: Any,
+        handler: Handler,
+        delivery: Delivery,
+        *prepared: Any,
+    ) -> BaseException | None:
+        """Run the handler and the ack in one transaction.  Return the error to settle."""
+        if not delivery.is_open:
+            return None
+        is_mine = False
+        failure: BaseException | None = None
+        try:
+            with adapter.transaction(connection):
+                try:
+                    with self.guard(adapter, connection, delivery):
+                        with adapter.argument(connection) as argument:
+                            with self.timing(handler, [delivery], connection):
+                                result = handler.call(argument, delivery, *prepared)
+                            self.complete(adapter, handler, result)
+                    is_mine = delivery.close()
+                    if not is_mine:
+                        raise TimeoutError
+                    self.settle(adapter, connection, delivery, "ack()")
+                except BaseException as error:
+                    # The rollback may raise another error, or swallow this one.
+                    failure = error
+                    raise
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
+            failure = failure or error
+        if not failure:
+            self.settled(delivery, None, True)
+        return failure if is_mine or delivery.close() else None
+
+    def complete(self, adapter: Adapter, handler: Handler, result: Any) -> None:
+        """Make sure that the handler's body has run."""
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("a handler must not be a generator")
+        if inspect.isawaitable(result):
+            if handler.timeout:
+                result = asyncio.wait_for(result, handler.timeout)
+            adapter.finish(result)
+
+    @contextmanager
+    def guard(
+        self, adapter: Adapter, connection: Any, delivery: Delivery
+    ) -> Iterator[None]:
+        """Surround a handler, and raise TransactionEnded if it commits or tries to."""
+        token = _current.set(delivery)
+        try:
+            yield
+        except Exception as error:
+            if _is_idle(connection) or adapter.is_refused_commit(error):
+                raise TransactionEnded from error
+            raise
+        finally:
+            _current.reset(token)
+        if _is_idle(connection):
+            raise TransactionEnded
+
+    def settle(
+        self,
+        adapter: Adapter,
+        connection: Any,
+        delivery: Delivery,
+        outcome: str,
+        *values: Any,
+    ) -> bool:
+        """Apply an outcome, and return true if the task has ended."""
+        return adapter.execute(
+            connection,
+            f"SELECT ruststream.settle(%s, %s, ruststream.{outcome}, %s)",
+            [delivery.subscription, delivery.id, *values, delivery.lease],
+        )[0][0]
+
+    def fail(
+        self,
+        adapter: Adapter,
+        connection: Any,
+        subscription: Subscription,
+        delivery: Delivery,
+        error: BaseException,
+    ) -> None:
+        """Settle a delivery whose writes were rolled back."""
+        label = f"task {delivery.id} of {subscription.name}"
+        is_outcome = isinstance(error, Retry | Discard | DeadLetter)
+        reason = str(error) if is_outcome else f"{type(error).__name__}: {error}"
+        reason = _storable(reason)
+        detail = _storable("".join(traceback.format_exception(error)))
+        is_last = delivery.attempt >= subscription.limit(delivery)
+        is_last |= isinstance(error, TransactionEnded) and subscription.has_dead_letters
+        outcome: tuple[Any, ...]
+        if isinstance(error, Discard):
+            outcome = "discard(%s)", reason
+        elif isinstance(error, DeadLetter) or (is_last and is_outcome):
+            outcome = "dead_letter(%s)", reason
+        elif isinstance(error, Retry):
+            outcome = "retry_after(%s, %s)", error.delay, reason
+        elif is_last and delivery.attempt != subscription.max_attempts:
+            # The server would retry, and only the outcome "failed" has a detail.
+            outcome = "dead_letter(%s)", f"{reason}\n{detail[-8000:]}"
+        else:
+            outcome = "failed(%s, %s, %s)", reason, sqlstate(error), detail
+        try:
+            with adapter.transaction(connection):
+                has_ended = self.settle(adapter, connection, delivery, *outcome)
+        except Exception as second:
+            if sqlstate(second) != LEASE_LOST:
+                raise
+            log.warning("%s has lost its lease: %s", label, reason)
+            return
+        if not is_outcome:
+            log.error("%s failed", label, exc_info=error)
+        self.settled(delivery, error, has_ended)
+
+
+def _is_idle(connection: Any) -> bool:
+    return connection.pgconn.transaction_status == TransactionStatus.IDLE

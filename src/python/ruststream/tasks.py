@@ -1,0 +1,253 @@
+"""Tasks and handlers, and the decorators that register them."""
+
+import hashlib
+import inspect
+import json
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any, Self, overload
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import tuple_row
+
+from . import definitions
+from .adapters import adapt, execute
+from .definitions import MAX_ATTEMPTS, SCHEMA, TABLE
+
+Function = Callable[..., Any]
+
+
+@dataclass(eq=False)
+class Delivery:
+    """One attempt to handle a row.  The row has its columns as JSON values."""
+
+    subscription: str
+    id: str
+    attempt: int
+    row: dict[str, Any]
+    lease: str | None
+    # The lock protects the lease and is_open.  The thread that closes a delivery settles it.
+    lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
+    is_open: bool = field(default=True, repr=False)
+
+    def close(self) -> bool:
+        """Stop extending the lease.  Return false if the delivery was closed already."""
+        with self.lock:
+            was_open, self.is_open = self.is_open, False
+            return was_open
+
+
+@dataclass(frozen=True, kw_only=True)
+class Handler:
+    """A function that handles the rows of a subscription.
+
+    timeout is in seconds.  prepare runs outside any transaction.  It gets a list of up
+    to `batch` items, and returns one result for each, which the function then gets.
+    """
+
+    function: Function
+    max_attempts: int | None = None
+    timeout: float | None = None
+    prepare: Callable[[list[Any]], Any] | None = None
+    batch: int = 1
+
+    def __post_init__(self) -> None:
+        if self.batch < 1 or (self.batch > 1 and not self.prepare):
+            raise ValueError("batch must be positive, and needs prepare")
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the function directly."""
+        return self.function(*args, **kwargs)
+
+    def item(self, delivery: Delivery) -> Any:
+        """Return the item that prepare gets for a delivery."""
+        return delivery.row
+
+    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
+        """Call the function for a delivery."""
+        return self.function(connection, delivery.row, *prepared)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task(Handler):
+    """A function that a worker calls with the arguments of enqueue."""
+
+    name: str
+    queue: str = "default"
+    max_attempts: int = MAX_ATTEMPTS
+    priority: int | None = None
+    delay: float | timedelta | None = None
+    partition_key: str | int | None = None
+
+    def item(self, delivery: Delivery) -> Any:
+        return delivery.row["payload"].get("kwargs", {})
+
+    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
+        args = delivery.row["payload"].get("args", [])
+        return self.function(connection, *prepared, *args, **self.item(delivery))
+
+    def using(
+        self,
+        *,
+        priority: int | None = None,
+        delay: float | timedelta | None = None,
+        partition_key: str | int | None = None,
+    ) -> Self:
+        """Return a copy that enqueues with these options.  A number is in seconds."""
+        options: dict[str, Any] = dict(
+            priority=priority, delay=delay, partition_key=partition_key
+        )
+        return replace(self, **{k: v for k, v in options.items() if v is not None})
+
+    def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str:
+        """Add a task in the connection's transaction, and return its id."""
+        with adapt(connection).connection() as inner:
+            return execute(inner, *self._publish(args, kwargs))[0][0]
+
+    async def enqueue_async(
+        self, connection: psycopg.AsyncConnection[Any], /, *args: Any, **kwargs: Any
+    ) -> str:
+        """Add a task in the async connection's transaction, and return its id."""
+        async with psycopg.AsyncClientCursor(connection, row_factory=tuple_row) as c:
+            await c.execute(*self._publish(args, kwargs))
+            return (await c.fetchall())[0][0]
+
+    def _publish(self, args: Sequence[Any], kwargs: Any) -> tuple[str, list[Any]]:
+        payload = json.dumps(
+            {"task": self.name, "args": args, "kwargs": kwargs}, allow_nan=False
+        )
+        delay = self.delay
+        if isinstance(delay, int | float):
+            delay = timedelta(seconds=delay)
+        key = None if self.partition_key is None else str(self.partition_key)
+        return (
+            f"SELECT ruststream.publish('{TABLE}'::regclass, %s::jsonb, %s, %s, %s,"
+            " partition_key => %s::text)",
+            [payload, self.queue, self.priority, delay, key],
+        )
+
+    def create_publisher(self, connection: Any, types: Sequence[str]) -> str:
+        """Create a SQL function that enqueues this task with its own arguments.
+
+        The arguments have these SQL types.  Return the function's signature, which is a
+        handler for ruststream.schedule or ruststream.on_change.
+        """
+        digest = hashlib.sha256(self.name.encode()).hexdigest()[:16]
+        signature = f"{SCHEMA}.publish_{digest}({', '.join(types)})"
+        arguments = ", ".join(f"${n + 1}" for n in range(len(types)))
+        body = sql.SQL(
+            f"SELECT ruststream.publish('{TABLE}'::regclass, jsonb_build_object("
+            f"'task', {{}}, 'args', jsonb_build_array({arguments})), {{}}, {{}})"
+        ).format(self.name, self.queue, self.priority)
+        create = sql.SQL(
+            "CREATE OR REPLACE FUNCTION {} RETURNS void LANGUAGE sql AS {}"
+        )
+        execute(
+            connection, create.format(sql.SQL(signature), body.as_string(connection))
+        )
+        return signature
+
+
+class Cron(Task):
+    """A task whose argument is the scheduled time."""
+
+    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
+        at = datetime.fromisoformat(delivery.row["payload"]["args"][0])
+        if len(inspect.signature(self.function).parameters) == 1:
+            return self.function(at)
+        return self.function(connection, at)
+
+
+#: The tasks by name, and the handlers of other queues by subscription.
+tasks: dict[str, Task] = {}
+handlers: dict[str, Handler] = {}
+
+#: Functions that return the task for a name that is not registered, or None.
+finders: list[Callable[[str], Task | None]] = []
+
+
+def name_of(function: Function) -> str:
+    """Return module.function, also if the module runs as a script."""
+    module = function.__module__
+    if module == "__main__":
+        main = sys.modules[module]
+        file = getattr(main, "__file__", module)
+        module = main.__spec__.name if main.__spec__ else Path(file).stem
+    return f"{module}.{function.__qualname__}"
+
+
+def register(new: Task) -> Task:
+    """Make a task known to workers, and its queue to apply."""
+    for old in list(tasks.values()):
+        if old.name == new.name:
+            if name_of(old.function) != name_of(new.function):
+                raise ValueError(f"two tasks have the name {new.name}")
+        elif old.queue == new.queue and (old.prepare or new.prepare):
+            raise ValueError("a task with prepare needs a queue of its own")
+    definitions.queue(new.queue, max_attempts=new.max_attempts)
+    tasks[new.name] = new
+    return new
+
+
+def find(name: str) -> Task:
+    """Return the task with this name, or raise LookupError."""
+    found = tasks.get(name) or next(filter(None, (f(name) for f in finders)), None)
+    if not found:
+        raise LookupError(f"the worker has not imported the task {name}")
+    return found
+
+
+@overload
+def task(function: Function, /) -> Task: ...
+
+
+@overload
+def task(**options: Any) -> Callable[[Function], Task]: ...
+
+
+def task(function: Function | None = None, /, **options: Any) -> Any:
+    """Turn function(connection, ..) into a Task.  The options are the fields of Task."""
+
+    def decorate(function: Function) -> Task:
+        named: dict[str, Any] = {"name": name_of(function), **options}
+        return register(Task(function=function, **named))
+
+    return decorate(function) if function else decorate
+
+
+def cron(
+    schedule: str, *, time_zone: str = "UTC", catch_up: bool = False, **options: Any
+) -> Callable[[Function], Task]:
+    """Run function(connection, at) or function(at) as a task at the scheduled times."""
+
+    def decorate(function: Function) -> Task:
+        named: dict[str, Any] = {"name": name_of(function), **options}
+        new = register(Cron(function=function, **named))
+
+        def define(connection: Any) -> None:
+            publisher = new.create_publisher(connection, ["timestamptz"])
+            values = new.name, schedule, publisher, time_zone, catch_up
+            definitions.call(connection, "schedule", *values)
+
+        definitions.steps[f"cron {new.name}"] = define
+        return new
+
+    return decorate
+
+
+def handler(subscription: str, **options: Any) -> Callable[[Function], Handler]:
+    """Serve an existing subscription with function(connection, row).
+
+    The options are the fields of Handler.
+    """
+
+    def decorate(function: Function) -> Handler:
+        handlers[subscription] = Handler(function=function, **options)
+        return handlers[subscription]
+
+    return decorate

@@ -1,0 +1,285 @@
+"""The worker: threads that deliver tasks, and a thread that extends their leases.
+
+A thread that finds no task queues up for the turn to wait, so only one connection waits.
+"""
+
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+
+from . import deliveries
+from .adapters import Pooled, adapt
+from .deliveries import LEASE_LOST, Runner, Subscription, log, sqlstate
+from .tasks import Delivery, Handler
+
+_TICK = 0.1  # seconds
+
+
+@dataclass
+class _Held:
+    """The state of a leased row.  The times are those of time.monotonic."""
+
+    subscription: Subscription
+    thread: threading.Thread
+    extended_at: float
+    deadline: float = float("inf")
+    connection: Any = None
+
+
+class Worker(Runner):
+    """Runs up to `concurrency` tasks at a time, of all queues or of the named ones.
+
+    The database is a URL, an Engine of SQLAlchemy, or an Adapter.
+    """
+
+    def __init__(
+        self,
+        database: Any = "",
+        *,
+        concurrency: int = 1,
+        queues: Iterable[str] | None = None,
+    ) -> None:
+        if concurrency < 1:
+            raise ValueError("concurrency must be positive")
+        if isinstance(database, psycopg.Connection):
+            raise TypeError("a worker needs several connections, so pass a URL")
+        if isinstance(database, str):
+            psycopg.connect(
+                database
+            ).close()  # A pool would hide the reason of a failure.
+            # A thread that has timed out keeps its connection, so the pool has no limit.
+            database = Pooled(database, size=10_000)
+        super().__init__(adapt(database))
+        self.concurrency = concurrency
+        self.queues = queues
+        self.subscriptions: list[Subscription] = []
+        self.is_plain = False
+        self.is_stopping = False
+        self.has_stopped = threading.Event()
+        self.turn = threading.Lock()
+        self.threads: set[threading.Thread] = set()
+        self.held: dict[Delivery, _Held] = {}
+        self.suspects: set[Delivery] = set()
+
+    def run(self) -> None:
+        """Work until stop is called, or until the process gets SIGTERM or SIGINT.
+
+        The first signal lets the running tasks finish.  The second ends the process.
+        """
+        previous = {}
+        if threading.current_thread() is threading.main_thread():
+            for number in signal.SIGTERM, signal.SIGINT:
+                previous[number] = signal.signal(number, self.on_signal)
+        try:
+            self.start()
+            while self.threads and not self.is_stopping:
+                time.sleep(_TICK)
+            log.info("finishing the running tasks")
+            while self.threads:
+                time.sleep(_TICK / 10)
+        finally:
+            self.has_stopped.set()
+            self.adapter.close()
+            for number, action in previous.items():
+                signal.signal(number, action)
+
+    def stop(self) -> None:
+        """Let run return as soon as the running tasks have finished."""
+        self.is_stopping = True
+
+    def on_signal(self, number: int, frame: object) -> None:
+        if self.is_stopping:
+            os._exit(128 + number)
+        self.stop()
+
+    def start(self) -> None:
+        self.subscriptions = deliveries.load(self.adapter, self.queues)
+        with self.adapter.connection() as connection:
+            query = "SELECT to_regclass('ruststream.internal_memo') IS NOT NULL"
+            [(self.is_plain,)] = self.adapter.execute(connection, query)
+        if not self.subscriptions and not self.is_plain:
+            raise LookupError("no imported module defines a task")
+        log.info("serving %s", ", ".join(s.name for s in self.subscriptions))
+        threading.Thread(target=self.keep_leases, daemon=True).start()
+        if self.is_plain:
+            self.spawn(self.work_in_server)
+        for _ in range(self.concurrency):
+            self.spawn(self.work)
+
+    def spawn(self, function: Callable[[], None]) -> None:
+        """Start a thread that repeats a function until the worker stops."""
+
+        def repeat() -> None:
+            try:
+                while self.is_wanted():
+                    with _surviving():
+                        function()
+            finally:
+                self.threads.discard(thread)
+
+        thread = threading.Thread(target=repeat, daemon=True)
+        self.threads.add(thread)
+        thread.start()
+
+    def is_wanted(self) -> bool:
+        return not self.is_stopping and threading.current_thread() in self.threads
+
+    def work_in_server(self) -> None:
+        """Serve the SQL handlers, schedules and derived tables of the plain edition."""
+        with self.adapter.connection() as connection:
+            self.adapter.execute(connection, "CALL ruststream.work('0.5 s')")
+
+    def work(self) -> None:
+        """Wait for a task, and then deliver tasks until none is due."""
+        has_turn = self.turn.acquire()
+
+        def pass_turn() -> None:
+            nonlocal has_turn
+            if has_turn:
+                has_turn = False
+                self.turn.release()
+
+        try:
+            while self.is_wanted():
+                if not self.deliver_round(pass_turn):
+                    if not has_turn:
+                        return
+                    self.wait()
+        finally:
+            pass_turn()
+
+    def deliver_round(self, on_claim: Callable[[], None]) -> bool:
+        """Give each subscription one claim.  Return true if any had a task."""
+        found = False
+        for subscription in self.subscriptions:
+            while self.suspects and self.is_wanted():
+                time.sleep(_TICK)
+            # One broken subscription must not stop the others.
+            with _surviving():
+                found |= self.is_wanted() and self.step(subscription, on_claim)
+        return found
+
+    def wait(self) -> None:
+        """Return when a task may be due."""
+        if self.is_plain:
+            # This edition can only poll, and work_in_server occupies a connection already.
+            time.sleep(_TICK)
+            return
+        timeout = 5 * _TICK if len(self.subscriptions) == 1 else _TICK
+        with self.adapter.connection() as connection:
+            self.adapter.execute(
+                connection,
+                "CALL ruststream.wait(%s, %s)",
+                [self.subscriptions[0].name, f"{timeout} s"],
+            )
+
+    @contextmanager
+    def holding(
+        self, subscription: Subscription, claimed: list[Delivery]
+    ) -> Iterator[None]:
+        thread = threading.current_thread()
+        for each in claimed:
+            self.held[each] = _Held(subscription, thread, time.monotonic())
+            # An expired lease suggests a crash.  Claim nothing during such a last attempt,
+            # or the task could take the same neighbours with it each time.
+            has_crashed = each.row.get(subscription.lease_column or "")
+            if has_crashed and each.attempt == subscription.limit(each):
+                self.suspects.add(each)
+        try:
+            yield
+        finally:
+            for each in claimed:
+                del self.held[each]
+                self.suspects.discard(each)
+
+    @contextmanager
+    def timing(
+        self, handler: Handler, running: list[Delivery], connection: Any
+    ) -> Iterator[None]:
+        states = [self.held[each] for each in running] if handler.timeout else []
+        for held in states:
+            held.connection = connection
+            held.deadline = time.monotonic() + (handler.timeout or 0)
+        try:
+            yield
+        finally:
+            for held in states:
+                held.deadline = float("inf")
+
+    def keep_leases(self) -> None:
+        """Extend the leases, and enforce the timeouts."""
+        while not self.has_stopped.is_set():
+            # Keep the connection, because the handlers may exhaust a pool.
+            with _surviving(), self.adapter.connection() as connection:
+                while not self.has_stopped.wait(_TICK):
+                    for delivery, held in self.held.copy().items():
+                        now = time.monotonic()
+                        if now >= held.deadline:
+                            self.time_out(connection, delivery, held)
+                        elif (
+                            now >= held.extended_at + (held.subscription.lease or 0) / 3
+                        ):
+                            self.extend(connection, delivery, held)
+
+    def extend(self, connection: Any, delivery: Delivery, held: _Held) -> None:
+        with delivery.lock:
+            if not delivery.is_open:
+                return
+            try:
+                # The handler may have locked its row, which then needs no lease.
+                [(delivery.lease,)] = self.adapter.execute(
+                    connection,
+                    "SET LOCAL lock_timeout = 20; SELECT ruststream.extend(%s, %s, %s)",
+                    [delivery.subscription, delivery.id, delivery.lease],
+                )
+            except psycopg.Error as error:
+                if connection.closed:
+                    raise
+                if sqlstate(error) not in (LEASE_LOST, "55P03"):
+                    log.error("cannot extend the lease of %s: %s", delivery.id, error)
+            held.extended_at = time.monotonic()
+
+    def time_out(self, connection: Any, delivery: Delivery, held: _Held) -> None:
+        """Fail a delivery whose function still runs.
+
+        Python cannot end a thread.  So end its transaction, and start another thread.
+        """
+        with delivery.lock:
+            if not delivery.is_open:
+                return
+            delivery.is_open = False
+            if held.connection:
+                _disconnect(held.connection)
+        self.suspects.discard(delivery)
+        if held.thread in self.threads:
+            self.spawn(self.work)
+            self.threads.discard(held.thread)
+        error = TimeoutError("the handler has exceeded its timeout")
+        self.fail(self.adapter, connection, held.subscription, delivery, error)
+
+
+def _disconnect(connection: psycopg.Connection[Any]) -> None:
+    """End the session of a connection that another thread uses."""
+    with suppress(psycopg.Error):
+        connection.cancel_safe(timeout=2)
+    with suppress(psycopg.Error, OSError):
+        with socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+
+@contextmanager
+def _surviving() -> Iterator[None]:
+    """Log an error, such as a lost connection, and pause before the next try."""
+    try:
+        yield
+    except Exception as error:
+        log.error("%s: %s", type(error).__name__, error)
+        time.sleep(5 * _TICK)

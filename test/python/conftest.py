@@ -1,0 +1,105 @@
+"""Fixtures: a database of each edition on the server in PGHOST.  See test/t/python.pl."""
+
+import os
+import threading
+import time
+
+import psycopg
+import pytest
+
+import ruststream
+from ruststream import definitions, tasks
+
+PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: only the long run has this test")
+
+
+@pytest.fixture(scope="session", params=["extension", "plain"])
+def edition(request):
+    """Create a database for the ordinary role app.  apply installs the plain edition."""
+    name = f"python_{request.param}"
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        if not admin.execute("SELECT to_regrole('app')").fetchone()[0]:
+            admin.execute("CREATE ROLE app LOGIN")
+        admin.execute(f"DROP DATABASE IF EXISTS {name} (FORCE)")
+        admin.execute(f"CREATE DATABASE {name} OWNER app")
+    if request.param == "extension":
+        with psycopg.connect(dbname=name) as admin:
+            admin.execute("CREATE EXTENSION ruststream")
+    ruststream.apply(f"dbname={name} user=app")
+    return request.param
+
+
+@pytest.fixture
+def url(edition):
+    return f"dbname=python_{edition} user=app"
+
+
+class Database:
+    """A connection in autocommit mode."""
+
+    def __init__(self, connection):
+        self.connection = connection
+        self.execute = connection.execute
+
+    def column(self, query):
+        return [row[0] for row in self.execute(query)]
+
+    def done(self):
+        return self.column("SELECT n FROM done ORDER BY n")
+
+    def failures(self, column="message"):
+        return self.column(f"SELECT {column} FROM ruststream.failure")
+
+    def groups(self):
+        return self.column("SELECT group_name FROM ruststream_tasks.task ORDER BY id")
+
+    def until(self, condition):
+        """Wait until a function or a SQL expression is true."""
+        deadline = time.monotonic() + PATIENCE
+        while not (
+            condition()
+            if callable(condition)
+            else self.column(f"SELECT {condition}")[0]
+        ):
+            assert time.monotonic() < deadline, (condition, self.failures())
+            time.sleep(0.02)
+
+
+@pytest.fixture
+def db(url):
+    """Provide a database with only the table done, and delete all definitions later."""
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("CREATE TABLE done (n int)")
+        yield Database(connection)
+        connection.execute("""
+            SET client_min_messages = error;
+            SELECT ruststream.unschedule(name) FROM ruststream.schedules;
+            SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
+            DROP SCHEMA IF EXISTS ruststream_tasks, public CASCADE;
+            CREATE SCHEMA public
+            """)
+    for registry in tasks.tasks, tasks.handlers, definitions.queues, definitions.steps:
+        registry.clear()
+
+
+@pytest.fixture
+def work(db, url):
+    """Provide a function that applies the definitions, and starts a worker's thread."""
+    started = []
+
+    def start(database=url, **options):
+        ruststream.apply(url)
+        worker = ruststream.Worker(database, **options)
+        thread = threading.Thread(target=worker.run, daemon=True)
+        thread.start()
+        started.append((worker, thread))
+
+    yield start
+    for worker, thread in started:
+        worker.stop()
+        thread.join(PATIENCE)
+        assert not thread.is_alive()

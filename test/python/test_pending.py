@@ -1,0 +1,177 @@
+"""Tasks, outcomes and definitions, with run_pending inside a transaction."""
+
+import asyncio
+from datetime import datetime
+
+import psycopg
+import pytest
+
+import ruststream
+
+INSERT = "INSERT INTO done VALUES (%s)"
+
+
+@pytest.fixture
+def connection(db):
+    """Provide the connection inside a transaction that is rolled back."""
+    with db.connection.transaction(force_rollback=True):
+        yield db.connection
+
+
+def test_retries_undo_their_writes_and_do_not_wait(db, connection):
+    ruststream.queue(retry_delay="1 h")
+
+    @ruststream.task
+    def flaky(connection, n):
+        connection.execute(INSERT, [n])
+        with connection.transaction(force_rollback=True):
+            connection.execute(INSERT, [-1])
+        if ruststream.delivery().attempt == 1:
+            connection.execute("SELECT 1 / 0")
+        if ruststream.delivery().attempt == 2:
+            raise ruststream.Retry("later", delay=3600)
+
+    ruststream.apply(connection)
+    ruststream.apply(connection)
+    flaky.enqueue(connection, n=1)
+    flaky.using(delay=3600).enqueue(connection, 2)
+    assert ruststream.run_pending(connection) == 1
+    assert db.done() == [1]
+    assert db.groups() == ["default"]
+    assert db.failures("sqlstate")[0] == "22012"
+    assert "in flaky" in db.failures("detail")[0]
+
+
+@pytest.mark.long
+def test_each_task_has_its_own_limit(db, connection):
+    runs = []
+
+    def fail(connection, n):
+        runs.append(n)
+        raise ValueError("bad \0 \udc80")
+
+    short = ruststream.task(name="short", max_attempts=1)(fail)
+    long = ruststream.task(name="long", max_attempts=3)(fail)
+    ruststream.apply(connection)
+    short.enqueue(connection, 1)
+    long.enqueue(connection, 3)
+    with pytest.raises(ValueError):
+        ruststream.run_pending(connection)
+    assert runs == [1, 3, 3, 3]
+    assert db.groups() == ["default.dead"] * 2
+    assert all("in fail" in text for text in db.failures("concat(message, detail)"))
+    assert db.column("SELECT ruststream.redrive('default.dead')") == [2]
+
+    ruststream.task(name="longer", max_attempts=4)(fail)
+    with pytest.raises(ValueError, match="apply the definitions"):
+        ruststream.run_pending(connection)
+
+
+@pytest.mark.long
+def test_outcomes_and_priorities(db, connection):
+    runs = []
+
+    @ruststream.task
+    def end(connection, outcome):
+        runs.append(outcome)
+        connection.execute(INSERT, [1])
+        raise getattr(ruststream, outcome)("because")
+
+    ruststream.apply(connection)
+    end.using(priority=2).enqueue(connection, "Discard")
+    end.using(priority=1).enqueue(connection, "DeadLetter")
+    assert ruststream.run_pending(connection, raise_errors=False) == 0
+    assert runs == ["DeadLetter", "Discard"]
+    assert (db.done(), db.groups()) == ([], ["default.dead"])
+
+
+@pytest.mark.long
+def test_a_task_that_does_not_run_is_never_acked(db, connection):
+    async def coroutine(connection):
+        pass
+
+    def generator(connection):
+        yield
+
+    def rollback(connection):
+        raise psycopg.Rollback
+
+    functions = [coroutine, generator, rollback, lambda c: coroutine(c)]
+    registered = [ruststream.task(max_attempts=1)(f) for f in functions]
+    ruststream.apply(connection)
+    for task in [*registered, ruststream.Task(function=print, name="unknown")]:
+        task.enqueue(connection)
+    assert ruststream.run_pending(connection, raise_errors=False) == 0
+    assert db.groups() == ["default.dead"] * 5
+    assert "has not imported the task unknown" in db.failures()[-1]
+
+
+@pytest.mark.long
+def test_async(db, url):
+    @ruststream.task
+    async def insert(connection, n):
+        await connection.execute(INSERT, [n])
+        assert ruststream.delivery().attempt == 2
+
+    async def main():
+        async with await psycopg.AsyncConnection.connect(url) as connection:
+            with pytest.raises(TypeError):
+                insert.enqueue(connection, 1)
+            await insert.enqueue_async(connection, 1)
+            assert await ruststream.run_pending_async(connection) == 1
+            assert db.done() == []
+
+    ruststream.apply(url)
+    asyncio.run(main())
+    assert db.done() == [1]
+
+
+@pytest.mark.long
+def test_changes_and_tasks_cause_each_other(db, connection):
+    @ruststream.task
+    def count_down(connection, n):
+        if n > 0:
+            connection.execute(INSERT, [n - 1])
+
+    ruststream.apply(connection)
+    publisher = count_down.create_publisher(connection, ["int"])
+    db.execute("SELECT ruststream.on_change('done', %s, key => '{n}')", [publisher])
+    db.execute(INSERT, [2])
+    assert ruststream.run_pending(connection) == 3
+    assert db.done() == [0, 1, 2]
+
+
+@pytest.mark.long
+def test_a_row_without_a_limit_does_not_keep_the_test_running(db, connection):
+    db.execute(
+        "SELECT ruststream.create_queue('q'); SELECT ruststream.subscribe('q', 'q', NULL);"
+        "SELECT ruststream.publish('q', '0')"
+    )
+    ruststream.handler("q")(lambda connection, row: 1 / row["payload"])
+    with pytest.raises(ZeroDivisionError):
+        ruststream.run_pending(connection)
+    assert len(db.failures()) == 10
+
+
+@pytest.mark.long
+def test_cron(db, work):
+    times = []
+    ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))
+    ruststream.cron("0 3 1 1 *", name="two")(lambda connection, at: times.append(at))
+    work()
+    db.execute("SELECT ruststream.run_now(name) FROM ruststream.schedules")
+    db.until(lambda: len(times) == 2)
+    assert all(isinstance(at, datetime) and at.tzinfo for at in times)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("edition", ["plain"], indirect=True)
+def test_apply_upgrades_only_an_older_edition(db, connection):
+    [packaged] = db.column("SELECT ruststream.version()")
+    for installed, expected in ("99.0", "99.0"), ("0.2.9", packaged):
+        db.execute(
+            "CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text"
+            f" LANGUAGE sql AS $$SELECT '{installed}'$$"
+        )
+        ruststream.apply(connection)
+        assert db.column("SELECT ruststream.version()") == [expected]

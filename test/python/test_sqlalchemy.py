@@ -1,0 +1,62 @@
+"""Handlers that write through a Session."""
+
+import pytest
+
+import ruststream
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def orm(db, edition):
+    """Provide an engine, a model and a task.  Only the long run imports SQLAlchemy."""
+    from sqlalchemy import Column, Integer, create_engine
+    from sqlalchemy.orm import declarative_base
+
+    class Done(declarative_base()):
+        __tablename__ = "done"
+        n = Column(Integer, primary_key=True, autoincrement=False)
+
+    ruststream.queue(retry_delay="1 ms")
+
+    @ruststream.task
+    def insert(session, n):
+        with session.begin():
+            session.add(Done(n=n))
+        session.add(Done(n=-1))
+        session.flush()
+        session.rollback()
+        session.add(Done(n=n + 1))
+        assert ruststream.delivery().attempt == 2
+
+    engine = create_engine(f"postgresql+psycopg://app@/python_{edition}")
+    ruststream.apply(engine)
+    yield engine, insert
+    engine.dispose()
+
+
+def test_worker(db, orm, work):
+    engine, insert = orm
+    commit = ruststream.task(lambda session: session.connection().commit())
+    work(engine)
+    with engine.connect() as connection:
+        insert.enqueue(connection, 10)
+        connection.rollback()
+        commit.enqueue(connection)
+        insert.enqueue(connection, 1)
+        connection.commit()
+    db.until(lambda: db.groups() == ["default.dead"])
+    assert db.done() == [1, 2]
+    assert sum("must not commit" in message for message in db.failures()) == 1
+
+
+def test_run_pending(db, orm):
+    from sqlalchemy import text
+    from sqlalchemy.orm import Session
+
+    engine, insert = orm
+    with Session(engine) as session:
+        insert.enqueue(session, 1)
+        assert ruststream.run_pending(session) == 1
+        assert session.scalars(text("SELECT n FROM done ORDER BY n")).all() == [1, 2]
+    assert db.done() == []

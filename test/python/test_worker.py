@@ -1,0 +1,221 @@
+"""A worker in a thread of the test."""
+
+import asyncio
+import threading
+
+import pytest
+
+import ruststream
+
+INSERT = "INSERT INTO done VALUES (%s)"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+
+
+def test_sync_and_async_tasks_have_one_effect(db, work):
+    ruststream.queue(retry_delay="1 ms")
+
+    @ruststream.task
+    def plain(connection, n):
+        with connection.transaction():
+            connection.execute(INSERT, [n])
+        assert ruststream.delivery().attempt == 2
+
+    @ruststream.task
+    async def awaited(connection, n):
+        async with connection.transaction():
+            await connection.execute(INSERT, [n])
+        assert ruststream.delivery().attempt == 2
+
+    work(concurrency=3)
+    with db.connection.transaction(force_rollback=True):
+        plain.enqueue(db.connection, -1)
+    for n in range(6):
+        (plain if n % 2 else awaited).enqueue(db.connection, n)
+    db.until(EMPTY)
+    assert db.done() == list(range(6))
+
+
+@pytest.mark.long
+def test_a_handler_that_commits_fails_once(db, work):
+    method = ruststream.task(name="method")(lambda c: c.commit())
+    statement = ruststream.task(name="statement")(lambda c: c.execute("COMMIT"))
+    work()
+    method.enqueue(db.connection)
+    statement.enqueue(db.connection)
+    db.until(EMPTY)
+    assert db.groups() == ["default.dead"] * 2
+    assert ["must not commit" in message for message in db.failures()] == [True] * 2
+
+
+@pytest.mark.long
+def test_row_locks(db, work):
+    db.execute(
+        "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
+        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        "SELECT ruststream.publish('q', to_jsonb(n)) FROM generate_series(0, 3) AS n"
+    )
+    runs = []
+
+    @ruststream.handler("q", max_attempts=1)
+    async def handle(connection, row):
+        runs.append(row["payload"])
+        if row["payload"] == 1:
+            await connection.execute("COMMIT")
+        else:
+            await connection.execute(INSERT, [6 // row["payload"]])
+
+    work()
+    db.until("NOT EXISTS (SELECT FROM q)")
+    assert (sorted(runs), db.done()) == ([0, 1, 2, 3], [2, 3])
+    assert db.column("SELECT payload FROM dead ORDER BY id") == [0, 1]
+
+
+@pytest.mark.long
+def test_the_lease_is_committed_and_extended(db, work):
+    ruststream.queue(lease="1 s")
+    gate = threading.Event()
+    slow = ruststream.task(lambda connection: gate.wait())
+    work(concurrency=2)
+    slow.enqueue(db.connection)
+    db.until(
+        "(SELECT locked_until > published_at + '2.5 s' FROM ruststream_tasks.task)"
+    )
+    assert db.column("SELECT attempt FROM ruststream_tasks.task") == [2]
+    gate.set()
+    db.until(EMPTY)
+    assert db.failures() == []
+
+
+@pytest.mark.long
+def test_timeouts(db, work):
+    gate = threading.Event()
+    limited = ruststream.task(timeout=0.2, max_attempts=1)
+
+    @limited
+    def in_python(connection):
+        connection.execute("LOCK done; INSERT INTO done VALUES (1)")
+        gate.wait()
+
+    @limited
+    def in_sql(connection):
+        connection.execute("LOCK done; SELECT pg_sleep(1000)")
+
+    @limited
+    async def in_loop(connection):
+        await connection.execute("LOCK done; INSERT INTO done VALUES (1)")
+        await asyncio.sleep(1000)
+
+    after = ruststream.task(lambda connection: connection.execute(INSERT, [2]))
+    work()
+    for task in in_python, in_sql, in_loop, after:
+        task.enqueue(db.connection)
+    db.until(EMPTY)
+    gate.set()
+    assert db.done() == [2]
+    assert [message[:12] for message in db.failures()] == ["TimeoutError"] * 3
+
+
+@pytest.mark.long
+def test_a_partition_key_runs_one_task_at_a_time(db, work):
+    gate = threading.Event()
+
+    @ruststream.task
+    def insert(connection, n):
+        if n == 1:
+            gate.wait()
+        connection.execute(INSERT, [n])
+
+    work(concurrency=3)
+    for n, key in (1, 7), (2, 7), (3, 8):
+        insert.using(partition_key=key).enqueue(db.connection, n)
+    db.until(db.done)
+    assert db.done() == [3]
+    gate.set()
+    db.until(EMPTY)
+
+
+@pytest.mark.long
+def test_a_lost_session_counts_as_an_attempt(db, work, url):
+    ruststream.queue(retry_delay="1 ms")
+
+    @ruststream.task(max_attempts=2)
+    def idle(connection):
+        connection.execute("SET idle_in_transaction_session_timeout = 1")
+        pid = connection.info.backend_pid
+        db.until(f"NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = {pid})")
+
+    work()
+    idle.enqueue(db.connection)
+    db.until(EMPTY)
+    assert (db.groups(), len(db.failures())) == (["default.dead"], 2)
+
+
+@pytest.mark.long
+def test_reconnects_and_waits_on_one_connection(db, work, url):
+    barrier = threading.Barrier(4)
+    meet = ruststream.task(lambda connection: barrier.wait())
+    work(f"{url} application_name=worker", concurrency=4)
+    sessions = "FROM pg_stat_activity WHERE application_name = 'worker'"
+    for is_second in False, True:
+        db.execute(
+            f"SELECT pg_terminate_backend(pid, 10000) {sessions} AND {is_second}"
+        )
+        for _ in range(4):
+            meet.enqueue(db.connection)
+        db.until(EMPTY)
+    waiting = f"(SELECT count(*) {sessions} AND state = 'active' AND query ~ '^CALL')"
+    db.until(f"{waiting} > 0")
+    assert max(db.column(f"SELECT {waiting}")[0] for _ in range(50)) == 1
+
+
+@pytest.mark.long
+def test_prepare_on_a_derived_table(db, work):
+    db.execute("""
+        CREATE TABLE film (id int PRIMARY KEY, title text);
+        INSERT INTO film SELECT n, repeat('x', n) FROM generate_series(1, 5) AS n;
+        CREATE VIEW film_text AS SELECT id, title FROM film;
+        CREATE TABLE vector (id int PRIMARY KEY, title text, size int,
+            processed_at timestamptz, locked_until timestamptz);
+        CREATE INDEX ON vector (id) WHERE processed_at IS NULL;
+        SELECT ruststream.derive('vector', 'film_text', key => '{id}',
+            reset => '{size, processed_at, locked_until}',
+            key_queries => '{"film": "SELECT id FROM changed"}');
+        SELECT ruststream.attach_queue('vector', 'id',
+            processed_at_column => 'processed_at', locked_until_column => 'locked_until');
+        SELECT ruststream.subscribe('embed', 'vector', NULL)
+        """)
+    batches = []
+
+    def model(rows):
+        batches.append(len(rows))
+        if len(batches) == 1:
+            # No row is locked, so a title can change.  Its old result must not stay.
+            db.execute("UPDATE film SET title = 'seventy' WHERE id = 1")
+            db.until("(SELECT title = 'seventy' FROM vector WHERE id = 1)")
+        return [len(row["title"]) for row in rows]
+
+    @ruststream.handler("embed", prepare=model, batch=10)
+    def store(connection, row, size):
+        connection.execute("UPDATE vector SET size=%s WHERE id=%s", [size, row["id"]])
+
+    work()
+    db.until("(SELECT count(processed_at) = 5 FROM vector)")
+    assert db.column("SELECT size FROM vector ORDER BY id") == [7, 2, 3, 4, 5]
+    assert batches == [5, 1]
+
+
+@pytest.mark.long
+def test_one_bad_item_does_not_fail_its_batch(db, work, url):
+    async def model(items):
+        return [6 // item["n"] for item in items]
+
+    @ruststream.task(prepare=model, batch=10, max_attempts=1)
+    def store(connection, result, n):
+        connection.execute(INSERT, [result])
+
+    ruststream.apply(url)
+    for n in range(3):
+        store.enqueue(db.connection, n=n)
+    work()
+    db.until(EMPTY)
+    assert (db.done(), db.groups()) == ([3, 6], ["default.dead"])
