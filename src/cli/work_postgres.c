@@ -44,7 +44,7 @@ typedef struct worker
 	bool drains;
 	const char *program; /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;  /* 0: one task at a time */
-	int64_t timeout_option;
+	int64_t timeout;     /* 0: none */
 	void *connections;   /* the HTTP connections, if the handler is a URL */
 	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
 
@@ -55,7 +55,6 @@ typedef struct worker
 	rs_outcome on_decode_error;
 	int64_t max_attempts;
 	int64_t lease;
-	int64_t timeout;
 	int64_t poll_interval;
 	int64_t max_retry_delay;
 
@@ -215,8 +214,8 @@ load(worker *me, const char *name)
 	if (!run(me,
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
-			 " extract(epoch FROM lease), extract(epoch FROM timeout),"
-			 " extract(epoch FROM poll_interval), retry_after_column,"
+			 " extract(epoch FROM lease), extract(epoch FROM poll_interval),"
+			 " retry_after_column,"
 			 " extract(epoch FROM max_retry_delay)"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
 			 PARAMETERS(name)))
@@ -231,7 +230,7 @@ load(worker *me, const char *name)
 			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
 			"subscription \"%s\" %s", name,
 			me->program == NULL ? "has no handler" : "already has a handler");
-	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 7))
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 6))
 		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
 							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
 	PQclear(me->settings);
@@ -241,10 +240,8 @@ load(worker *me, const char *name)
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, 2));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, 3), &me->on_decode_error);
 	me->lease = time_setting(me, 4);
-	me->timeout =
-		me->timeout_option > 0 ? me->timeout_option * RS_MILLISECOND : time_setting(me, 5);
-	me->poll_interval = time_setting(me, 6);
-	me->max_retry_delay = time_setting(me, 8);
+	me->poll_interval = time_setting(me, 5);
+	me->max_retry_delay = time_setting(me, 7);
 	return me->program == NULL || rs_program_check(me->program, &me->error);
 }
 
@@ -699,10 +696,10 @@ read_options(worker *me, const request *asked)
 	check_postgres_url(asked);
 	me->program = option_program(asked);
 	me->batch_size = option_number(asked, "batch-size", 1, 10000, 0);
-	me->timeout_option = option_duration(asked, "timeout", 1, 0);
+	me->timeout = option_duration(asked, "timeout", 1, 0) * RS_MILLISECOND;
 	if (me->program != NULL && asked->word_count == 0)
 		complain(asked, "--exec and --url need the name of a subscription");
-	if (me->program == NULL && (me->batch_size > 0 || me->timeout_option > 0))
+	if (me->program == NULL && (me->batch_size > 0 || me->timeout > 0))
 		complain(asked, "--batch-size and --timeout need --exec or --url");
 }
 

@@ -151,6 +151,7 @@ sub test_refusals
 		[ '"outcome" must not be null', @claimed, q{SELECT ruststream.settle('outside', '3', NULL)} ],
 		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL))} ],
 		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
+		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
 		[ 'dead-letter table .*rounded.* type', 'CREATE TABLE app.rounded (LIKE app.outside)', 'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
 			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')} ],
 		[ 'strict_keys cannot be claimed', queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'}), q{SELECT ruststream.claim('strict_keys')} ],

@@ -482,6 +482,12 @@ fill(const RsRow *row, RsSubscription *subscription)
 	/* Workers outside the server claim the rows. */
 	if (handler[0] == '\0')
 	{
+		if (!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
+			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+					errmsg("timeout needs a handler"),
+					errdetail("The server cannot cancel a handler that runs outside it."),
+					errhint("Leave out timeout, and set it in the worker, as with "
+							"ruststream work --timeout."));
 		subscription->workers = 0;
 		subscription->handler.name = handler;
 		return;
