@@ -67,6 +67,7 @@ SQL
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
 	test_one_transaction($run, $_) for qw(row_lock lease);
+	test_unserved($run);
 	test_revoked_leases($run);
 	test_refusals($run);
 	test_bad_rows($run);
@@ -105,6 +106,19 @@ sub test_one_transaction
 		'INSERT INTO node VALUES (4, 3) RETURNING id', $deliver->('ack()'));
 	is($out, "1|1|t\n2|1|f\n4", "$form: constraints are deferred again after a settlement");
 	like($error, qr/Key \(parent\)=\(3\) is not present/, "$form: the next settlement checks them");
+	return;
+}
+
+sub test_unserved
+{
+	my ($run) = @_;
+	my $state = q{SELECT state FROM ruststream.status WHERE subscription = 'lonely'};
+
+	is($run->('app', queue('lonely', q{, 'lease'}), $state), 'external', 'a task that has just become due needs no worker yet');
+	is($run->('app', q{UPDATE app.lonely SET published_at = now() - interval '1 h'}, $state), 'unserved', 'an old task does');
+	like($run->('app', q{SELECT cause, explanation FROM ruststream.why('app.lonely', '1')}), qr/^no_workers\|.*start a worker that calls ruststream.claim/, 'why says what to start');
+	is($run->('app', q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state", q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
+		"external\nt\nexternal", 'a worker counts while it has a lease, and after its settlement');
 	return;
 }
 

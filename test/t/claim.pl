@@ -108,6 +108,9 @@ is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('changes', 10)}, q{S
 # ------------------------------------------------------------------------ waiting
 
 run_as('app', q{UPDATE app.jobs SET retry_after = 'infinity'}, q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
+is(run_as('app', q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited'), NULL)}, q{CALL ruststream.wait('awaited', '0 s')},
+	q{INSERT INTO app.awaited (published_at) VALUES (now() - interval '1 h')}, q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
+	'external', 'a worker that has waited counts as present');
 my $waiting = $node->background_psql('postgres', on_error_stop => 0, extra_params => [ '-U', 'app' ]);
 $waiting->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('jobs', '1 h');\n\\echo due\n");
 wait_for($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension' AND backend_xmin IS NULL

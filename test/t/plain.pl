@@ -228,6 +228,12 @@ my $work = q{CALL ruststream.work('0 s')};
 my @work = ($work) x 2;
 my $pause_all = 'SELECT FROM ruststream.status, ruststream.pause(subscription)';
 
+my $age_counts = q{UPDATE ruststream.internal_counter SET since = since - interval '2 min'};
+my $unserved = state_of('unserved');
+is(run_as('app', $pause_all, queue('unserved', handler => 'ASSERT false;', settings => q{, on_error => 'retry', retry_delay => '1 h'}),
+		q{UPDATE unserved SET published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
+	"unserved\nexternal\nunserved\nexternal", 'status misses work after a minute, but not while work skips the failed rows');
+
 run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
 for my $case (
 	[ 'REVOKE EXECUTE ON FUNCTION kept_safe FROM PUBLIC, app', 'GRANT EXECUTE ON FUNCTION kept_safe TO app', 'may not execute' ],

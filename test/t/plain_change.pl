@@ -125,11 +125,17 @@ $other->disconnect;
 
 # The first cancel divides the run, and the second makes the key wait.
 run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, 'INSERT INTO item VALUES (13), (14)');
+my $age_counts = q{UPDATE ruststream.internal_counter SET since = since - interval '2 min'};
+like(run_as('app', $age_counts, q{UPDATE ruststream.change SET due = due - interval '2 min'}, q{UPDATE ruststream.slice SET live_at = '-infinity'},
+		'SELECT state, explanation FROM ruststream.status', q{SELECT cause FROM ruststream.why(subscription => 'see', key => '14')}),
+	qr/^unserved\|.*start a session that calls ruststream.work\nno_workers$/, 'status and why say that old changes wait for work');
 for (1 .. 2)
 {
 	my $output;
 	my $drain = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', q{CALL ruststream.drain('see')} ], '<', \undef, '&>', \$output);
 
+	wait_until($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'});
+	is(run_as('app', $age_counts, $state), 'external', 'a long run shows that a worker exists');
 	wait_until($node, q{SELECT count(pg_cancel_backend(pid)) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'});
 	$drain->finish;
 	like($output, qr/^ERROR:  canceling statement/, 'a cancel ends drain');

@@ -85,6 +85,7 @@ get_counters(int32 subscription)
 	}
 
 	set_to_zero(counters);
+	pg_atomic_write_u64(&counters->served_at, 0);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
@@ -160,6 +161,14 @@ has_counters(void)
 {
 	return my_counters != NULL && my_counters->database == MyDatabaseId &&
 		   my_counters->subscription == my_subscription;
+}
+
+void
+rs_stats_served(int32 subscription)
+{
+	rs_stats_count_for(subscription);
+	if (has_counters())
+		pg_atomic_write_u64(&my_counters->served_at, (uint64) GetCurrentTimestamp());
 }
 
 void

@@ -188,6 +188,7 @@ shmem_startup(void)
 		{
 			RsCounters *counters = &rs_shared->counters[i];
 
+			pg_atomic_init_u64(&counters->served_at, 0);
 			for (int j = 0; j < RS_COUNTER_COUNT; j++)
 				pg_atomic_init_u64(&counters->count[j], 0);
 			for (int j = 0; j < RS_RATE_BUCKETS; j++)

@@ -322,6 +322,7 @@ typedef struct RsCounters
 	Oid role; /* the role whose share the entry uses */
 	TimestampTz reset_at;
 
+	pg_atomic_uint64 served_at; /* the last call of a worker outside the server; 0: none */
 	pg_atomic_uint64 count[RS_COUNTER_COUNT];
 	pg_atomic_uint64 rate[RS_RATE_BUCKETS]; /* bucket number << 32 | deliveries */
 

@@ -61,6 +61,9 @@ extern void rs_stats_count(RsCounter counter);
 
 /* Use this subscription's counters from now on, in a session without a slot.  Raises no error. */
 extern void rs_stats_count_for(int32 subscription);
+
+/* Do the same, and record that a worker outside the server serves the subscription now. */
+extern void rs_stats_served(int32 subscription);
 extern void rs_stats_state(RsWorkerState state);
 extern void rs_stats_delivery_begin(const RsDelivery *first, int count);
 extern void rs_stats_delivery_end(void);

@@ -21,6 +21,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT broken text, -- the reason why workers cannot deliver
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
 	OUT lacks_slot boolean, -- no process is free for a worker
+	OUT served_at timestamptz, -- the last sign of a worker outside the server
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10

@@ -141,6 +141,11 @@ BEGIN
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
+			-- The skipped rows are due, so status needs a recent count to know that a worker exists.
+			IF cursor.skipped IS NOT NULL AND current_setting('transaction_isolation') <> 'serializable' THEN
+				PERFORM ruststream.internal_count(s.id, NULL, 0)
+					WHERE NOT EXISTS (SELECT FROM ruststream.internal_counter AS c WHERE c.subscription_id = s.id AND c.since > now - interval '20 s');
+			END IF;
 			EXIT;
 		END IF;
 	END LOOP;

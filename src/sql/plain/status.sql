@@ -152,9 +152,11 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	now timestamptz := clock_timestamp();
 BEGIN
 	INSERT INTO ruststream.internal_counter
-	SELECT $1, jsonb_object_agg(a.name, a.count), clock_timestamp()
+	SELECT $1, jsonb_object_agg(a.name, a.count), now
 	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
 	-- At higher levels, the reads would make the transactions of workers fail.  They leave the cleanup to the next one.
 	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
@@ -165,10 +167,11 @@ BEGIN
 			SELECT o.id FROM ruststream.failure_history AS o WHERE o.subscription_id = $1 AND o.id < (
 				SELECT h.id FROM ruststream.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
 			FOR UPDATE SKIP LOCKED));
+		-- Keep the new row apart, because its time shows that a worker exists.
 		IF random() < 0.02 THEN
 			WITH found AS (
 				DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
-					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = $1 FOR UPDATE SKIP LOCKED))
+					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
 				RETURNING c.*)
 			INSERT INTO ruststream.internal_counter
 			SELECT $1, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
@@ -208,16 +211,21 @@ CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT broken text, -- the reason why workers cannot deliver
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
 	OUT lacks_slot boolean, -- no process is free for a worker
+	OUT served_at timestamptz, -- the last sign of a worker outside the server
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
-	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, p.problem, NULL::text, false, c.since
-FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since
+	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, p.problem, NULL::text, false,
+	greatest(c.latest, r.latest), c.since
+FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream.internal_counter AS o GROUP BY o.subscription_id) AS c
 	FULL JOIN (SELECT s.id, m FROM ruststream.subscription AS s, ruststream.internal_recall(s.id, 'problem') AS m WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
+	-- A run of on_change locks its slice.  No worker is needed before min_interval has passed.
+	FULL JOIN (SELECT s.id, max(CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k) THEN clock_timestamp() ELSE l.live_at + s.min_interval END)
+		FROM ruststream.subscription AS s JOIN ruststream.slice AS l ON l.subscription_id = s.id GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0, "dead_letter": 0,
 			"failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}' || coalesce(c.counts, '{}'))
 		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint, dead_letter bigint,

@@ -250,6 +250,10 @@ BEGIN
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain];
 	ELSIF ruststream.internal_is_hidden(s) IS NULL THEN
 		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, ruststream.internal_owner()), NULL];
+	END IF;
+	failure := (SELECT t.explanation FROM ruststream.status AS t WHERE t.subscription = s.name AND t.state = 'unserved');
+	IF failure IS NOT NULL THEN
+		RETURN ARRAY['no_workers', format('Subscription %s has no workers (%s).', s.name, failure), CASE WHEN s.handler_oid <> 0 THEN drain END];
 	ELSIF s.handler_oid = 0 THEN
 		RETURN ARRAY['ready', format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL];
 	END IF;

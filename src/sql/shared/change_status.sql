@@ -170,7 +170,7 @@ BEGIN
 		ELSE ARRAY['ready', format('Key %s waits among the %s, behind about %s rows and keys.', key,
 			CASE (hit.entry).lane WHEN 'live' THEN 'live changes' WHEN 'bulk' THEN 'keys of large changes' ELSE 'keys that runs have put back' END, hit.ahead)]
 	END;
-	IF answer[1] IN ('unmapped', 'ready') AND status.state IN ('no_workers', 'workers_off', 'standby', 'no_slot') THEN
+	IF answer[1] IN ('unmapped', 'ready') AND status.state IN ('no_workers', 'unserved', 'workers_off', 'standby', 'no_slot') THEN
 		answer := ARRAY[CASE status.state WHEN 'no_slot' THEN 'no_slot' ELSE 'no_workers' END,
 			format('%s Subscription %s has no workers (%s).', answer[2], subscription, status.explanation),
 			CASE WHEN status.state <> 'standby' THEN format('CALL ruststream.drain(%L)', subscription) END];

@@ -30,6 +30,10 @@ FROM ruststream.internal_subscription AS s
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream.internal_depth(s.id) AS d
 	CROSS JOIN LATERAL (
+		SELECT coalesce(sum(i.rows), 0)::bigint AS running
+		FROM ruststream.internal_workers() AS i
+		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
+	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN s.copied THEN ARRAY['copied', 'it was made in another database: resume it to start it here']
 			WHEN s.paused THEN ARRAY['paused']
@@ -40,9 +44,14 @@ FROM ruststream.internal_subscription AS s
 				ARRAY['no_slot', 'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
 			WHEN s.set_aside > 0 THEN
 				ARRAY['set_aside', 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
+			-- A standby, and a server that has not preloaded the library, cannot see the workers.
+			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0) AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
+				AND d.oldest > '1 min' AND w.running = 0 AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
+			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
+				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim' ELSE 'a session that calls ruststream.work' END]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
-			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work or ruststream.claim']
+			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
 			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
@@ -50,10 +59,6 @@ FROM ruststream.internal_subscription AS s
 			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
 		END AS answer) AS t
-	CROSS JOIN LATERAL (
-		SELECT coalesce(sum(i.rows), 0)::bigint AS running
-		FROM ruststream.internal_workers() AS i
-		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
 		SELECT h.message, h.at
 		FROM ruststream.failure_history AS h

@@ -199,6 +199,7 @@ begin(const char *name, RsIdentity *caller)
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
 	load(engine);
 	check_queue(engine->subscription);
+	rs_stats_served(id);
 
 	SPI_connect();
 	rs_become(engine->subscription->owner, caller);
@@ -513,6 +514,9 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 
 /* ----------------------------------------------------------------------- waiting */
 
+/* A waiting worker looks at least this often, because status misses it after a minute. */
+#define MAX_SLEEP (20 * USECS_PER_SEC)
+
 bool
 rs_claim_is_due(const char *name, TimestampTz *until)
 {
@@ -531,7 +535,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	engine = begin(name, &caller);
 	claim = claim_rows(engine, 1);
 	next = rs_next_look(engine, &claim.outlook);
-	*until = Min(*until, next);
+	*until = Min(*until, Min(next, now + MAX_SLEEP));
 	end(&caller);
 	PopActiveSnapshot();
 	return claim.count > 0;

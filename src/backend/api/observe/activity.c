@@ -23,7 +23,7 @@ PG_FUNCTION_INFO_V1(rs_sql_percentiles);
 PG_FUNCTION_INFO_V1(rs_sql_workers);
 PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
 
-#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 5)
+#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 6)
 
 #define PERCENTILES_COLUMNS (1 + 2 * RS_PERCENTILES)
 
@@ -167,6 +167,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	int workers;
 	Health health;
 	RsVisibility seen;
+	TimestampTz served_at;
 
 	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
@@ -201,6 +202,9 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	nulls[column] = (health.setting[0] == '\0');
 	values[column++] = CStringGetTextDatum(health.setting);
 	values[column++] = BoolGetDatum(health.lacks_slot);
+	served_at = counters != NULL ? (TimestampTz) pg_atomic_read_u64(&counters->served_at) : 0;
+	nulls[column] = (served_at == 0);
+	values[column++] = TimestampTzGetDatum(served_at);
 	nulls[column] = (counters == NULL);
 	values[column] = TimestampTzGetDatum(counters != NULL ? counters->reset_at : 0);
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);

@@ -76,6 +76,7 @@ extern bool rs_why_is_hidden(RsWhy *why);
 extern bool rs_why_is_set_aside(RsWhy *why);
 extern bool rs_why_has_no_workers(RsWhy *why);
 extern bool rs_why_needs_drain(RsWhy *why);
+extern bool rs_why_is_unserved(RsWhy *why);
 extern bool rs_why_waits_for_slot(RsWhy *why);
 extern bool rs_why_has_busy_workers(RsWhy *why);
 extern bool rs_why_is_ready(RsWhy *why);

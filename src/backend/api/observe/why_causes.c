@@ -523,6 +523,7 @@ static const struct
 	{"lock_key", is_key_locked},
 	{"no_workers", rs_why_needs_drain},
 	{"failed", has_failed},
+	{"no_workers", rs_why_is_unserved},
 	{"no_slot", rs_why_waits_for_slot},
 	{"busy", is_behind_failed},
 	{"busy", rs_why_has_busy_workers},

@@ -284,6 +284,19 @@ rs_why_needs_drain(RsWhy *why)
 }
 
 bool
+rs_why_is_unserved(RsWhy *why)
+{
+	char *explanation;
+
+	return is_claimed(why) &&
+		   rs_ask("SELECT t.explanation FROM ruststream.status AS t"
+				  " WHERE t.subscription = $2 AND t.state = 'unserved'",
+				  0, why->name, &explanation) &&
+		   answer(why, psprintf("Subscription %s has no workers (%s).", why->name, explanation),
+				  NULL);
+}
+
+bool
 rs_why_waits_for_slot(RsWhy *why)
 {
 	const char *obstacle = rs_database_obstacle(why->subscription->id);
