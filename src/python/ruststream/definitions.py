@@ -70,15 +70,16 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
-def apply(database: Any = "") -> None:
+def apply(database: Any = "", *, with_steps: bool = True) -> None:
     """Create or update everything that the imported modules have defined.
 
     The database is a URL, a connection, an Engine or an Adapter.  If a transaction is
-    open, the call is a part of it.  Repeated and concurrent calls are safe.
+    open, the call is a part of it.  Repeated and concurrent calls are safe.  Without
+    steps, it only installs the schema and the queues.
     """
     if isinstance(database, str):
         with psycopg.connect(database, autocommit=True) as connection:
-            return apply(connection)
+            return apply(connection, with_steps=with_steps)
     adapter = adapt(database)
     with adapter.connection() as connection, adapter.transaction(connection):
         execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
@@ -96,5 +97,5 @@ def apply(database: Any = "") -> None:
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
-        for step in steps.values():
+        for step in steps.values() if with_steps else []:
             step(connection)

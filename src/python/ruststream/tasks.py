@@ -131,19 +131,29 @@ class Task(Handler):
             [payload, self.queue, self.priority, delay, key],
         )
 
-    def create_publisher(self, connection: Any, types: Sequence[str]) -> str:
+    def create_publisher(
+        self,
+        connection: Any,
+        types: Sequence[str],
+        *,
+        in_turn: bool = False,
+        condition: str = "true",
+    ) -> str:
         """Create a SQL function that enqueues this task with its own arguments.
 
         The arguments have these SQL types.  Return the function's signature, which is a
-        handler for ruststream.schedule or ruststream.on_change.
+        handler for ruststream.schedule or ruststream.on_change.  With in_turn, tasks
+        with the same first argument run one at a time.  The condition is SQL, with $1.
         """
         digest = hashlib.sha256(self.name.encode()).hexdigest()[:16]
         signature = f"{SCHEMA}.publish_{digest}({', '.join(types)})"
         arguments = ", ".join(f"${n + 1}" for n in range(len(types)))
+        prefix = f"{self.name} " if in_turn else None
         body = sql.SQL(
             f"SELECT ruststream.publish('{TABLE}'::regclass, jsonb_build_object("
-            f"'task', {{}}, 'args', jsonb_build_array({arguments})), {{}}, {{}})"
-        ).format(self.name, self.queue, self.priority)
+            f"'task', {{}}, 'args', jsonb_build_array({arguments})), {{}}, {{}},"
+            " partition_key => {} || $1::text) WHERE {}"
+        ).format(self.name, self.queue, self.priority, prefix, sql.SQL(condition))
         create = sql.SQL(
             "CREATE OR REPLACE FUNCTION {} RETURNS void LANGUAGE sql AS {}"
         )
