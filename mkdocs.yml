@@ -50,6 +50,7 @@ nav:
       - Recipes: examples/README.md
   - Workers in your language:
       - Python: docs/workers-python.md
+      - Django: docs/django.md
       - TypeScript: docs/workers-typescript.md
       - Go: docs/workers-go.md
       - Any other: docs/workers.md

@@ -1,0 +1,21 @@
+"""The variables PGHOST, PGUSER and PGDATABASE select the database."""
+
+import os
+
+INSTALLED_APPS = ["ruststream.django", "shop"]
+
+TASKS = {
+    "default": {
+        "BACKEND": "ruststream.django.Backend",
+        "QUEUES": ["default", "mail"],
+    }
+}
+
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": os.environ.get("PGDATABASE", "shop"),
+    }
+}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+TIME_ZONE = "UTC"

@@ -1,0 +1,32 @@
+import ruststream.django
+from django.utils.text import slugify
+
+from .models import Invoice, Message, Order, Product
+
+try:
+    from django.tasks import task
+except ImportError:  # Django 5.2
+    from django_tasks import task
+
+
+@task(queue_name="mail")
+def confirm(order_id):
+    order = Order.objects.get(pk=order_id)
+    Message.objects.create(text=f"Thank you for order {order.pk}")
+
+
+@ruststream.django.on_change(Product, fields=["title"])
+def set_slug(product_id):
+    for product in Product.objects.filter(pk=product_id):
+        product.slug = slugify(product.title)
+        product.save(update_fields=["slug"])
+
+
+@ruststream.django.each(Order, done="invoiced_at")
+def bill(order):
+    Invoice.objects.create(order=order, amount=order.quantity * order.product.price)
+
+
+@ruststream.cron("0 3 * * *")
+def report(at):
+    Message.objects.create(text=f"{Order.objects.count()} orders until {at:%F}")

@@ -1,0 +1,92 @@
+"""The application, which lets migrate apply the definitions."""
+
+import sys
+from typing import Any
+
+from django.apps import AppConfig
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connection, transaction
+from django.db.models.signals import post_migrate, pre_migrate
+from django.utils.module_loading import autodiscover_modules
+
+from .. import definitions
+from . import backend
+from .adapter import Django
+
+
+class Config(AppConfig):
+    name = "ruststream.django"
+    label = "ruststream"
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        # This precedes the import of any model, and so of any task.
+        if not settings.is_overridden("TASKS"):
+            settings.TASKS = {"default": {"BACKEND": "ruststream.django.Backend"}}
+
+    def ready(self) -> None:
+        backend.register()
+        autodiscover_modules("tasks")
+        pre_migrate.connect(before_migrate, self)
+        post_migrate.connect(after_migrate, self)
+
+
+def before_migrate(using: str, **kwargs: Any) -> None:
+    """Install the schema and the queues, which the migrations may use."""
+    if using == DEFAULT_DB_ALIAS:
+        definitions.apply(Django(), with_steps=False)
+
+
+def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
+    """Make the database match the code.  flush also sends this signal, without a plan."""
+    if using != DEFAULT_DB_ALIAS:
+        return
+    if "plan" not in kwargs:
+        return flush()
+    with transaction.atomic():
+        definitions.apply(Django())
+        lines = [f"removed {name}, which the code no longer has" for name in prune()]
+    lines += [f"skipped {name}, which needs a later migration" for name in missing()]
+    for line in lines if verbosity else []:
+        kwargs.get("stdout", sys.stdout).write(f"ruststream: {line}\n")
+
+
+def flush() -> None:
+    """Delete all tasks, including those for the rows that flush has just deleted."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT ruststream.resume()")
+        cursor.execute("SELECT ruststream.run_pending()")
+        cursor.execute(f"DELETE FROM {definitions.TABLE}")
+
+
+def applied() -> dict[str, tuple[str, bool]]:
+    """Return each subscription that publishes tasks: its handler, and is_schedule."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT name, handler, name IN (SELECT name FROM ruststream.schedules)"
+            " FROM ruststream.subscriptions WHERE starts_with(handler, %s)",
+            [f"{definitions.SCHEMA}.publish_"],
+        )
+        return {row[0]: row[1:] for row in cursor.fetchall()}
+
+
+def defined() -> set[str]:
+    """Return the names of the functions of on_change, each and cron."""
+    return {step.partition(" ")[2] for step in definitions.steps}
+
+
+def missing() -> list[str]:
+    """Return the functions for which the database publishes no tasks."""
+    return sorted(defined() - applied().keys())
+
+
+def prune() -> list[str]:
+    """Delete the subscriptions whose functions are gone, and return their names."""
+    names = defined()
+    stale = {name: row for name, row in applied().items() if name not in names}
+    with connection.cursor() as cursor:
+        for name, (handler, is_schedule) in stale.items():
+            function = "unschedule" if is_schedule else "unsubscribe"
+            cursor.execute(f"SELECT ruststream.{function}(%s)", [name])
+            cursor.execute(f"DROP FUNCTION IF EXISTS {handler}")
+    return sorted(stale)

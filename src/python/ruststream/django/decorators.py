@@ -1,0 +1,141 @@
+"""Functions that follow a model.  A SQL handler publishes a task for each changed row."""
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.db import DEFAULT_DB_ALIAS, models, router
+from django.db import connection as wrapper
+from django.utils import timezone
+
+from .. import definitions, tasks
+from ..adapters import execute
+from ..tasks import Function
+
+
+def on_change(
+    model: type[models.Model],
+    *,
+    fields: Sequence[str],
+    backfill: bool = True,
+    **options: Any,
+) -> Callable[[Function], Function]:
+    """Call function(pk) after a row was inserted or deleted, or these fields changed.
+
+    With backfill, also call it for the rows that exist at the first migrate.  The
+    options are queue, max_attempts, timeout and name.
+    """
+    columns = [_field(model, name).column for name in fields]
+
+    def decorate(function: Function) -> Function:
+        def run(connection: Any, pk: Any) -> Any:
+            return _call(function, model._meta.pk.to_python(pk))
+
+        named = {"name": tasks.name_of(function), **options}
+        _follow(model, columns, tasks.Task(function=run, **named), backfill, "true")
+        return function
+
+    return decorate
+
+
+def each(
+    model: type[models.Model], *, done: str, **options: Any
+) -> Callable[[Function], Function]:
+    """Call function(instance) for each row whose field `done` is NULL, and set the field.
+
+    The options are those of on_change.
+    """
+    field = _field(model, done)
+    if not isinstance(field, models.DateTimeField) or not field.null:
+        raise TypeError(f"{field} must be a DateTimeField with null=True")
+    if "pre_save" in vars(field):
+        raise ValueError(f"two functions use {field} as done")
+
+    # An instance may be older than the task.  Its save must not repeat the task.
+    def pre_save(instance: models.Model, add: bool) -> Any:
+        value = getattr(instance, done)
+        return models.F(done) if value is None and not add else value
+
+    field.pre_save = pre_save
+    table, key, column = map(
+        wrapper.ops.quote_name,
+        [model._meta.db_table, model._meta.pk.column, field.column],
+    )
+    is_pending = f"EXISTS (SELECT FROM {table} WHERE {key} = $1 AND {column} IS NULL)"
+
+    def decorate(function: Function) -> Function:
+        def run(connection: Any, pk: Any) -> Any:
+            row = model._base_manager.filter(pk=pk, **{done: None})
+            for instance in row.select_for_update(no_key=True, of=["self"]):
+                result = _call(function, instance)
+                row.update(**{done: timezone.now()})
+                return result
+
+        named = {"name": tasks.name_of(function), **options}
+        task = tasks.Task(function=run, **named)
+        _follow(model, [field.column], task, True, is_pending)
+        return function
+
+    return decorate
+
+
+def _call(function: Function, argument: Any) -> Any:
+    if inspect.iscoroutinefunction(function):
+        function = async_to_sync(function)
+    return function(argument)
+
+
+def _field(model: type[models.Model], name: str) -> Any:
+    """Return a field, or raise an error if a trigger on the model's table cannot see it."""
+    field = model._meta.get_field(name)
+    if field not in model._meta.concrete_model._meta.local_concrete_fields:
+        raise ValueError(f"{field} is not a column of {model._meta.db_table}")
+    return field
+
+
+def _follow(
+    model: type[models.Model],
+    columns: list[str],
+    task: tasks.Task,
+    backfill: bool,
+    condition: str,
+) -> None:
+    """Register a task, and the step of migrate that lets changes of a model publish it."""
+    if not model._meta.pk.column:
+        raise TypeError(f"{model._meta.label} has a composite primary key")
+    if router.db_for_write(model) != DEFAULT_DB_ALIAS:
+        raise ValueError(f"{model._meta.label} is not in the default database")
+    if task.name in tasks.tasks:
+        raise ValueError(f"two tasks have the name {task.name}, so pass another name")
+    tasks.register(task)
+
+    def define(connection: Any) -> None:
+        table = wrapper.ops.quote_name(model._meta.db_table)
+        query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(%s)"
+        existing = {name for (name,) in execute(connection, query, [table])}
+        if not existing.issuperset(columns):
+            return  # A migration is not applied.  migrate and the worker report that.
+        key = model._meta.pk
+        # The tasks of one row run in turn, or an older result could replace a newer one.
+        publisher = task.create_publisher(
+            connection, [key.rel_db_type(wrapper)], in_turn=True, condition=condition
+        )
+        definitions.call(
+            connection,
+            "on_change",
+            table,
+            publisher,
+            key=[key.column],
+            columns=columns,
+            name=task.name,
+            backfill=backfill,
+        )
+        execute(
+            connection,
+            "SELECT ruststream.unsubscribe(subscription, source) FROM ruststream.sources"
+            " WHERE subscription = %s AND source <> %s::regclass",
+            [task.name, table],
+        )
+
+    definitions.steps[f"on_change {task.name}"] = define

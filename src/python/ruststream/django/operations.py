@@ -1,0 +1,56 @@
+"""Migration operations for derived tables."""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS
+from django.db.migrations.operations.base import Operation
+
+
+class Derive(Operation):
+    """Keep a new table equal to a query, which becomes the view TABLE_view.
+
+    key names the columns that identify a row.  The plain SQL edition needs key_queries.
+    """
+
+    def __init__(
+        self,
+        table: str,
+        query: str,
+        *,
+        key: Sequence[str],
+        key_queries: Mapping[str, str | None] | None = None,
+    ) -> None:
+        self.table = table
+        self.query = query
+        self.key = list(key)
+        self.key_queries = json.dumps(key_queries) if key_queries else None
+
+    def state_forwards(self, app_label: str, state: Any) -> None:
+        """Change no model, because the table's model has managed = False."""
+
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        if editor.connection.alias == DEFAULT_DB_ALIAS:
+            table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
+            editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
+            editor.execute(
+                "SELECT ruststream.derive(%s, %s, %s, key_queries => %s)",
+                [table, view, self.key, self.key_queries],
+            )
+
+    def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        if editor.connection.alias == DEFAULT_DB_ALIAS:
+            table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
+            editor.execute("SELECT ruststream.unsubscribe(%s)", [self.table])
+            editor.execute(f"DROP TABLE {table}; DROP VIEW {view}", None)
+
+    def describe(self) -> str:
+        return f"{type(self).__name__} the table {self.table}"
+
+
+class Underive(Derive):
+    """Drop a derived table and its view.  It takes the arguments of their Derive."""
+
+    database_forwards = Derive.database_backwards
+    database_backwards = Derive.database_forwards
