@@ -152,9 +152,7 @@ class Runner:
         """Surround the time in which this thread holds the leases of these rows."""
         return nullcontext()
 
-    def timing(
-        self, handler: Handler, running: list[Delivery], connection: Any
-    ) -> AbstractContextManager[Any]:
+    def timing(self, handler: Handler, connection: Any) -> AbstractContextManager[Any]:
         """Surround the call of a synchronous function."""
         return nullcontext()
 
@@ -246,9 +244,8 @@ class Runner:
                         yield each, prepared
                     continue
                 is_same = adapter is self.adapter
-                with (
-                    nullcontext(connection) if is_same else adapter.connection()
-                ) as own:
+                lent = nullcontext(connection) if is_same else adapter.connection()
+                with lent as own:
                     failure = self.attempt(adapter, own, handler, each, *prepared)
                 if failure:
                     yield each, failure
@@ -266,7 +263,7 @@ class Runner:
                 waiting = asyncio.wait_for(handler.prepare(items), handler.timeout)
                 results = list(self.adapter.for_async().finish(waiting))
             else:
-                with self.timing(handler, group, None):
+                with self.timing(handler, None):
                     results = list(handler.prepare(items))
             if len(results) != len(group):
                 raise ValueError("prepare must return one result for each item")
@@ -300,7 +297,7 @@ class Runner:
                 try:
                     with self.guard(adapter, connection, delivery):
                         with adapter.argument(connection) as argument:
-                            with self.timing(handler, [delivery], connection):
+                            with self.timing(handler, connection):
                                 result = handler.call(argument, delivery, *prepared)
                             self.complete(adapter, handler, result)
                     is_mine = delivery.close()

@@ -15,6 +15,8 @@ class SQLAlchemy(Adapter):
     """The pool of an Engine, or the transaction of a Session or a Connection."""
 
     def __init__(self, bind: Engine | Connection | Session) -> None:
+        if "asyncio" in type(bind).__module__:
+            raise TypeError("pass a synchronous Session, for example with run_sync")
         self.bind = bind
         self.lent: dict[Any, Connection] = {}
 
@@ -29,10 +31,7 @@ class SQLAlchemy(Adapter):
             yield from self.lend(self.bind)
         else:
             self.bind.flush()
-            try:
-                yield from self.lend(self.bind.connection())
-            finally:
-                self.bind.expire_all()
+            yield from self.lend(self.bind.connection())
 
     def lend(self, outer: Connection) -> Iterator[Any]:
         """Yield the psycopg connection inside a Connection."""
@@ -55,3 +54,5 @@ class SQLAlchemy(Adapter):
         with Session(outer, join_transaction_mode="create_savepoint") as session:
             yield session
             session.commit()
+        if isinstance(self.bind, Session):
+            self.bind.expire_all()  # The test must see the handler's writes.

@@ -80,7 +80,7 @@ class Task(Handler):
     name: str
     queue: str = "default"
     max_attempts: int = MAX_ATTEMPTS
-    priority: int | None = None
+    priority: int = 0
     delay: float | timedelta | None = None
     partition_key: str | int | None = None
 
@@ -213,11 +213,13 @@ def find(name: str) -> Task:
 
 
 @overload
-def task(function: Function, /) -> Task: ...
+def task(function: Function, /) -> Task:
+    ...
 
 
 @overload
-def task(**options: Any) -> Callable[[Function], Task]: ...
+def task(**options: Any) -> Callable[[Function], Task]:
+    ...
 
 
 def task(function: Function | None = None, /, **options: Any) -> Any:

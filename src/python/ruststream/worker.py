@@ -29,7 +29,7 @@ class _Held:
 
     subscription: Subscription
     thread: threading.Thread
-    extended_at: float
+    extend_at: float
     deadline: float = float("inf")
     connection: Any = None
 
@@ -52,9 +52,8 @@ class Worker(Runner):
         if isinstance(database, psycopg.Connection):
             raise TypeError("a worker needs several connections, so pass a URL")
         if isinstance(database, str):
-            psycopg.connect(
-                database
-            ).close()  # A pool would hide the reason of a failure.
+            # A pool would hide the reason why it cannot connect.
+            psycopg.connect(database).close()
             # A thread that has timed out keeps its connection, so the pool has no limit.
             database = Pooled(database, size=10_000)
         super().__init__(adapt(database))
@@ -68,6 +67,7 @@ class Worker(Runner):
         self.threads: set[threading.Thread] = set()
         self.held: dict[Delivery, _Held] = {}
         self.suspects: set[Delivery] = set()
+        self.skipped_until: dict[str, float] = {}
 
     def run(self) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
@@ -162,15 +162,21 @@ class Worker(Runner):
         for subscription in self.subscriptions:
             while self.suspects and self.is_wanted():
                 time.sleep(_TICK)
-            # One broken subscription must not stop the others.
-            with _surviving():
+            if time.monotonic() < self.skipped_until.get(subscription.name, 0):
+                continue
+            try:
                 found |= self.is_wanted() and self.step(subscription, on_claim)
+            except Exception as error:
+                # One broken subscription must not delay the others.
+                log.error("cannot serve %s: %r", subscription.name, error)
+                self.skipped_until[subscription.name] = time.monotonic() + 5 * _TICK
         return found
 
     def wait(self) -> None:
         """Return when a task may be due."""
-        if self.is_plain:
-            # This edition can only poll, and work_in_server occupies a connection already.
+        name = self.subscriptions[0].name if self.subscriptions else ""
+        # The plain edition can only poll, and work_in_server occupies a connection already.
+        if self.is_plain or time.monotonic() < self.skipped_until.get(name, 0):
             time.sleep(_TICK)
             return
         timeout = 5 * _TICK if len(self.subscriptions) == 1 else _TICK
@@ -178,7 +184,7 @@ class Worker(Runner):
             self.adapter.execute(
                 connection,
                 "CALL ruststream.wait(%s, %s)",
-                [self.subscriptions[0].name, f"{timeout} s"],
+                [name, f"{timeout} s"],
             )
 
     @contextmanager
@@ -187,7 +193,7 @@ class Worker(Runner):
     ) -> Iterator[None]:
         thread = threading.current_thread()
         for each in claimed:
-            self.held[each] = _Held(subscription, thread, time.monotonic())
+            self.held[each] = _Held(subscription, thread, _next_extension(subscription))
             # An expired lease suggests a crash.  Claim nothing during such a last attempt,
             # or the task could take the same neighbours with it each time.
             has_crashed = each.row.get(subscription.lease_column or "")
@@ -201,10 +207,11 @@ class Worker(Runner):
                 self.suspects.discard(each)
 
     @contextmanager
-    def timing(
-        self, handler: Handler, running: list[Delivery], connection: Any
-    ) -> Iterator[None]:
-        states = [self.held[each] for each in running] if handler.timeout else []
+    def timing(self, handler: Handler, connection: Any) -> Iterator[None]:
+        # A thread that hangs never reaches the other rows of its batch.
+        thread = threading.current_thread()
+        candidates = self.held.copy().values() if handler.timeout else []
+        states = [held for held in candidates if held.thread is thread]
         for held in states:
             held.connection = connection
             held.deadline = time.monotonic() + (handler.timeout or 0)
@@ -224,9 +231,7 @@ class Worker(Runner):
                         now = time.monotonic()
                         if now >= held.deadline:
                             self.time_out(connection, delivery, held)
-                        elif (
-                            now >= held.extended_at + (held.subscription.lease or 0) / 3
-                        ):
+                        elif now >= held.extend_at:
                             self.extend(connection, delivery, held)
 
     def extend(self, connection: Any, delivery: Delivery, held: _Held) -> None:
@@ -245,7 +250,7 @@ class Worker(Runner):
                     raise
                 if sqlstate(error) not in (LEASE_LOST, "55P03"):
                     log.error("cannot extend the lease of %s: %s", delivery.id, error)
-            held.extended_at = time.monotonic()
+            held.extend_at = _next_extension(held.subscription)
 
     def time_out(self, connection: Any, delivery: Delivery, held: _Held) -> None:
         """Fail a delivery whose function still runs.
@@ -264,6 +269,10 @@ class Worker(Runner):
             self.threads.discard(held.thread)
         error = TimeoutError("the handler has exceeded its timeout")
         self.fail(self.adapter, connection, held.subscription, delivery, error)
+
+
+def _next_extension(subscription: Subscription) -> float:
+    return time.monotonic() + (subscription.lease or 0) / 3
 
 
 def _disconnect(connection: psycopg.Connection[Any]) -> None:

@@ -1,0 +1,151 @@
+"""A worker in its own process: signals, crashes, a pooler, and the documentation."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+RUNNING = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)"
+
+# A task waits for the advisory lock with its number, which a test may hold.
+APP = """
+import os, ruststream
+
+ruststream.queue(lease="1 s")
+
+@ruststream.task(max_attempts=2)
+def insert(connection, n):
+    connection.execute("INSERT INTO done VALUES (%s)", [n])
+    connection.execute("SELECT pg_advisory_xact_lock(%s)", [n])
+    if n == 0:
+        os._exit(9)
+"""
+
+
+@pytest.fixture
+def python(db, url, tmp_path):
+    """Provide a function that starts Python in a directory with the module app."""
+    (tmp_path / "app.py").write_text(APP)
+    started = []
+
+    def start(*arguments, **options):
+        environment = {**os.environ, "DATABASE_URL": url}
+        command = [sys.executable, *arguments]
+        process = subprocess.Popen(command, cwd=tmp_path, env=environment, **options)
+        started.append(process)
+        return process
+
+    yield start
+    for process in started:
+        process.kill()
+        process.communicate()
+
+
+@pytest.fixture
+def worker(python):
+    assert python("-m", "ruststream", "apply", "app").wait() == 0
+    return lambda *more, **options: python(
+        "-m", "ruststream", "work", "app", *more, **options
+    )
+
+
+def enqueue(db, first, last):
+    db.execute(
+        "SELECT ruststream.publish('ruststream_tasks.task', jsonb_build_object("
+        "'task', 'app.insert', 'args', ARRAY[n]), 'default')"
+        f" FROM generate_series({first}, {last}) AS n"
+    )
+
+
+def test_a_task_that_crashes_its_worker_becomes_a_dead_letter(db, worker):
+    enqueue(db, 0, 20)
+    assert [worker().wait(), worker().wait()] == [9, 9]
+    worker()
+    db.until(EMPTY)
+    assert db.done() == list(range(1, 21))
+    assert db.groups() == ["default.dead"]
+    assert db.failures() == ["the worker was lost during the last attempt"]
+
+
+def test_signals(db, worker):
+    def signalled():
+        process = worker(stderr=subprocess.PIPE)
+        db.until(RUNNING)
+        process.terminate()
+        assert any(b"finishing" in line for line in process.stderr)
+        return process
+
+    enqueue(db, 1, 3)
+    db.execute("SELECT pg_advisory_lock(1), pg_advisory_lock(2)")
+    process = signalled()
+    db.execute("SELECT pg_advisory_unlock(1)")
+    assert process.wait() == 0
+    assert db.done() == [1]
+
+    process = signalled()
+    process.terminate()
+    assert process.wait() == 128 + signal.SIGTERM
+    db.execute("SELECT pg_advisory_unlock(2)")
+    assert db.done() == [1]
+
+    worker()
+    db.until(EMPTY)
+    assert db.done() == [1, 2, 3]
+
+
+@pytest.fixture
+def pooler(db):
+    """Provide the URL of a PgBouncer in transaction mode, with three connections."""
+    info = db.connection.info
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        Path(directory, "ini").write_text(
+            f"[databases]\n* = host={info.host} port={info.port} user=app\n"
+            f"[pgbouncer]\nlisten_addr =\nunix_socket_dir = {directory}\n"
+            "auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\n"
+        )
+        process = subprocess.Popen(["/usr/sbin/pgbouncer", "-q", f"{directory}/ini"])
+        try:
+            db.until(Path(directory, ".s.PGSQL.6432").exists)
+            yield f"host={directory} port=6432 user=app dbname={info.dbname}"
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def test_a_kill_behind_pgbouncer(db, worker, pooler):
+    options = "--database", pooler, "--concurrency", "8"
+    enqueue(db, 1, 60)
+    db.execute("SELECT pg_advisory_lock(30)")
+    process = worker(*options)
+    db.until(RUNNING)
+    process.kill()
+    process.wait()
+    db.execute("SELECT pg_advisory_unlock(30)")
+    worker(*options)
+    db.until(EMPTY)
+    assert db.done() == list(range(1, 61))
+
+
+def test_the_documentation(db, python, tmp_path):
+    """Save each block under the name in its first line, and run the commands and tests."""
+    page = (Path(__file__).parents[2] / "docs/python.md").read_text()
+    for block in re.findall(r"^```sql\n(.*?)^```", page, re.M | re.S):
+        db.execute(block)
+    for block in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S):
+        with open(tmp_path / re.match(r"# (\w+\.py)", block)[1], "a") as file:
+            file.write(block)
+    apply, order, work = re.findall(r"^python (.*)", page, re.M)
+    assert python(*apply.split()).wait() == 0
+    assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
+    assert python(*order.split()).wait() == 0
+    python(*work.split())
+    db.until("(SELECT count(*) = 1 FROM invoice)")
+    db.until("(SELECT size = 5 FROM note)")

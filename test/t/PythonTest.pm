@@ -1,0 +1,35 @@
+# One virtual environment with the package src/python, which all test files of a run share.
+package PythonTest;
+
+use strict;
+use warnings;
+
+use Exporter 'import';
+use Fcntl qw(LOCK_EX);
+use File::Spec;
+use PostgreSQL::Test::Utils;
+use RuststreamTest;
+
+our @EXPORT = qw(python_with);
+
+# Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
+# It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.
+sub python_with
+{
+	my @requirements = @_;
+	my $directory = File::Spec->tmpdir() . '/python';
+	my $python = "$directory/bin/python";
+
+	open(my $lock, '>', "$directory.lock") or die $!;
+	flock($lock, LOCK_EX) or die $!;
+	if (!-e $python)
+	{
+		system_or_bail(qw(/usr/bin/python3 -m venv --without-pip --system-site-packages), $directory);
+		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
+	}
+	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --disable-pip-version-check), @requirements)
+	  if @requirements;
+	return $python;
+}
+
+1;
