@@ -49,6 +49,7 @@ nav:
       - Schedules: docs/schedules.md
       - Recipes: examples/README.md
   - Workers in your language:
+      - Python: docs/python.md
       - Python: docs/workers-python.md
       - Django: docs/django.md
       - TypeScript: docs/workers-typescript.md

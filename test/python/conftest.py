@@ -75,13 +75,15 @@ def db(url):
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute("CREATE TABLE done (n int)")
         yield Database(connection)
-        connection.execute("""
+        connection.execute(
+            """
             SET client_min_messages = error;
             SELECT ruststream.unschedule(name) FROM ruststream.schedules;
             SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
             DROP SCHEMA IF EXISTS ruststream_tasks, public CASCADE;
             CREATE SCHEMA public
-            """)
+            """
+        )
     for registry in tasks.tasks, tasks.handlers, definitions.queues, definitions.steps:
         registry.clear()
 

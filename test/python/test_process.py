@@ -146,6 +146,7 @@ def test_the_documentation(db, python, tmp_path):
     assert python(*apply.split()).wait() == 0
     assert python("-m", "pytest", "-q", "test_shop.py").wait() == 0
     assert python(*order.split()).wait() == 0
+    db.execute("INSERT INTO note VALUES (1, 'hello')")
     python(*work.split())
     db.until("(SELECT count(*) = 1 FROM invoice)")
     db.until("(SELECT size = 5 FROM note)")

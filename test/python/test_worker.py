@@ -170,7 +170,8 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
 
 @pytest.mark.long
 def test_prepare_on_a_derived_table(db, work):
-    db.execute("""
+    db.execute(
+        """
         CREATE TABLE film (id int PRIMARY KEY, title text);
         INSERT INTO film SELECT n, repeat('x', n) FROM generate_series(1, 5) AS n;
         CREATE VIEW film_text AS SELECT id, title FROM film;
@@ -183,7 +184,8 @@ def test_prepare_on_a_derived_table(db, work):
         SELECT ruststream.attach_queue('vector', 'id',
             processed_at_column => 'processed_at', locked_until_column => 'locked_until');
         SELECT ruststream.subscribe('embed', 'vector', NULL)
-        """)
+        """
+    )
     batches = []
 
     def model(rows):
@@ -219,3 +221,17 @@ def test_one_bad_item_does_not_fail_its_batch(db, work, url):
     work()
     db.until(EMPTY)
     assert (db.done(), db.groups()) == ([3, 6], ["default.dead"])
+
+
+@pytest.mark.long
+def test_a_timeout_releases_the_whole_batch(db, work, url):
+    gate = threading.Event()
+    task = ruststream.task(prepare=list, batch=2, timeout=0.2, max_attempts=1)
+    hang = task(lambda connection, result: gate.wait())
+    ruststream.apply(url)
+    hang.enqueue(db.connection)
+    hang.enqueue(db.connection)
+    work()
+    db.until(EMPTY)
+    gate.set()
+    assert db.groups() == ["default.dead"] * 2
