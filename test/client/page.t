@@ -17,7 +17,7 @@ CREATE FUNCTION send(mail jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_sleep(600) WHERE mail ? 'slow';
 	IF mail ? 'wrong' THEN
-		RAISE EXCEPTION 'no address in %', mail ->> 'wrong';
+		RAISE EXCEPTION 'no address in %', mail ->> 'wrong' USING DETAIL = E'line 1\n' || (mail ->> 'wrong');
 	END IF;
 END $$
 SQL
@@ -35,12 +35,23 @@ app(q{UPDATE dead_mails SET headers = headers || '{"ruststream-origin-group": 7,
 my ($child, $place) = serve({ PGTZ => 'America/New_York' }, 'app', '--allow-actions');
 my $browser = Browser->new;
 
+sub tab { return $browser->click(qq{.tabs [data-choice='{"state":"$_[0]"}']}); }
+
+# Wait until the list of tasks has these ids.
+sub lists
+{
+	my ($ids, $what) = @_;
+	return becomes(sub { $browser->value(q{document.querySelector('.tasks') && [...document.querySelectorAll('.task .facts')].map(one => one.innerText.split(' ')[1]).join(' ')}) // 'no list' }, $ids, $what);
+}
+
 # ---------------------------------------------------------------- overview
 
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
 like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
 is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}), '836+', '.. also if a busy server has stopped counting early');
+like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/oldest\s+\d/, '.. and has the age of the oldest task');
+like($browser->value(q{document.querySelector('a[href="#report"]').innerText}), qr/next run in \d/, '.. and the next time of a schedule');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);
@@ -49,7 +60,11 @@ isnt($grounds[0], $grounds[1], 'it has a light and a dark theme');
 
 $browser->click('a[href="#events"]');
 ok($browser->wait_for(q{document.querySelector('input[name=id]')}), 'the page of a queue with a million tasks loads');
+lists(join(' ', 1 .. 20), '.. and lists the first ready tasks');
+$browser->click('.pages button:last-child');
+lists(join(' ', 21 .. 40), '.. and the next page');
 $browser->type('input[name=id]', "1000000\n");
+lists(1000000, '.. and finds a task by its id');
 ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}), '.. which explains the last one');
 $browser->click('nav a');
 $browser->wait_for(q{document.querySelector('.row')});
@@ -57,7 +72,7 @@ $browser->wait_for(q{document.querySelector('.row')});
 # ------------------------------------------------------------ a subscription
 
 $browser->click('a[href="#mails"]');
-ok($browser->wait_for(q{document.querySelectorAll('details').length === 3}), 'a subscription shows its dead letters');
+ok($browser->wait_for(q{document.querySelectorAll('.task').length === 3}), 'a subscription shows its dead letters');
 my $text = $browser->value('document.body.textContent');
 ok(index($text, "no address in $evil") >= 0, '.. and its errors, as they are');
 ok(index($text, '"wrong": "' . $evil =~ s/"/\\"/gr) >= 0, '.. and payloads');
@@ -65,6 +80,9 @@ like($text, qr/from app\.mails/, '.. and their origin');
 unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
 like($text, qr/max_attempts\s*1/, '.. and its settings');
+unlike($text, qr/lease|coalescing|max_commit_wait|_column/, '.. but only those that apply');
+ok(index($browser->value(q{document.querySelector('.task .detail').textContent}), "line 1\n$evil") >= 0, '.. and the traceback of a dead letter');
+like($browser->value(q{document.querySelector('[data-key=Failures] details').textContent}), qr/^Traceback.*line 1/, '.. and of a failure');
 ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}), 'markup in a task does nothing');
 is($browser->value(q{performance.getEntriesByType('resource').filter(one => !one.name.startsWith(location.origin)).length}), 0, 'the page loads nothing from other hosts');
 
@@ -82,7 +100,10 @@ $browser->resize(1200, 900);
 sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
-$browser->type('input[name=id]', "4\n");
+tab('waiting');
+lists(4, 'a delayed task is listed as waiting');
+like($browser->value(q{document.querySelector('.task').innerText}), qr/due in (1 h|\d+ min)/, '.. with its time');
+$browser->click('[data-why="4"]');
 ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');
 $browser->click(button('retry', 4));
 becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
@@ -91,11 +112,40 @@ ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer').innerT
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');
 ok($browser->wait_for(qq{document.querySelector("@{[ button('resume') ]}")}), '.. shows a button to resume');
-$browser->click(button('redrive', 2));
-becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) }, 2, 'redrive one dead letter');
-ok($browser->wait_for(q{document.querySelectorAll('details').length === 2}), '.. which leaves the list');
+tab('dead');
+lists('3 2 1', 'the dead letters are listed again');
+$browser->click('[aria-label="Select task 2"]');
+$browser->click(button('redrive_chosen'));
+becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) }, 2, 'redrive a selected dead letter');
+lists('3 1', '.. which leaves the list');
 $browser->click(button('redrive'));
 becomes(sub { app(q{SELECT count(*) FROM mails WHERE payload ? 'wrong'}) }, 3, 'redrive the others');
+
+# Dead letters 101 to 230 have one error, and 301 to 303 another.
+app(q{DELETE FROM mails}, q{INSERT INTO dead_mails SELECT (jsonb_populate_record(NULL::mails, jsonb_build_object('id', n, 'attempt', 1, 'payload', '{}'::jsonb,
+	'published_at', now(), 'retry_after', now(), 'priority', 0, 'headers', jsonb_build_object('ruststream-reason', CASE WHEN n < 300 THEN 'timeout ' ELSE 'it''s 100% full ' END || n)))).*
+	FROM generate_series(101, 303) AS n WHERE n NOT BETWEEN 231 AND 300});
+tab('dead');
+lists(join(' ', 303, 302, 301, reverse 214 .. 230), 'dead letters come in pages');
+$browser->click('[aria-label="Select task 302"]');
+$browser->click(button('delete_chosen'));
+$browser->ask('POST', '/alert/dismiss');
+$browser->click("[aria-label='Select task $_']") for 302, 303;
+$browser->click(button('delete_chosen'));
+$browser->ask('POST', '/alert/accept');
+lists(join(' ', 302, 301, reverse 213 .. 230), 'delete a selected dead letter, but only after a confirmation');
+$browser->click('.task:last-child .link');
+ok($browser->wait_for(q{/Redrive all 130/.test(document.body.innerText)}), 'choose all dead letters with one error');
+$browser->click(button('redrive_chosen'));
+becomes(sub { app('SELECT count(*) FROM mails') }, 130, '.. and redrive them');
+lists('', '.. which empties the list');
+tab('dead');
+lists('302 301', '.. but leaves other errors');
+$browser->click('.task .link');
+ok($browser->wait_for(q{/Delete all 2/.test(document.body.innerText)}), 'choose the other error');
+$browser->click(button('delete_chosen'));
+$browser->ask('POST', '/alert/accept');
+becomes(sub { app('SELECT count(*) FROM dead_mails') }, 0, '.. and delete its dead letters');
 app(q{DELETE FROM mails});
 $browser->click(button('resume'));
 becomes(sub { state() ne 'paused' }, 1, 'resume');
@@ -103,9 +153,10 @@ becomes(sub { state() ne 'paused' }, 1, 'resume');
 if (has_extension())
 {
 	my $id = app(q{SELECT ruststream.publish('mails', '{"slow": true}')});
+	tab('running');
 	ok($browser->wait_for(qq{document.querySelector("@{[ button('cancel', $id) ]}")}), 'a running task is shown');
 	like($browser->value(q{document.querySelector('table').innerText}), qr/median.*waiting\s+\d.*running\s+\d/s, '.. and so are percentiles');
-	$browser->click("[data-why='$id']");
+	$browser->type('input[name=id]', "$id\n");
 	ok($browser->wait_for(q{/running/.test(document.querySelector('.answer')?.innerText)}), 'why answers');
 	$browser->click(button('cancel', $id));
 	becomes(sub { app(q{SELECT count(*) FROM dead_mails}) }, 1, 'cancel');
@@ -129,6 +180,22 @@ $browser->type('input[name=id]', "40\n");
 ok($browser->wait_for(q{/^Key 40 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
 app(q{CALL ruststream.drain('items')});
 ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
+
+# The second target reads the first one, and also that target's source.
+app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0,
+		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed'))},
+	'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0,
+		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed', 'first', 'SELECT id FROM changed'))},
+	q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
+my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
+$browser->go("$place#");
+ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
+like($browser->value($graph), qr/^app."<b>sale": source, app.first: .*? ([\d.]+ \w+) behind, app.second: .*? \1 behind$/, '.. in which a target lags as much as its input');
+app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
+ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
+$browser->click('.graph a');
+ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
+unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
 
 # A page of another origin: the browser shows chromedriver's status, and runs an attacker's script there.
 $browser->go($browser->{place} =~ s{/session/.*}{/status}r);

@@ -42,6 +42,7 @@ sub ask
 }
 
 sub status { return (ask(@_))[0]; }
+sub choice { return encode_json({@_}) =~ s/(\W)/sprintf '%%%02X', ord $1/ger; }
 sub is_paused { return app(q{SELECT state = 'paused' FROM ruststream.status WHERE subscription = 'jobs'}); }
 
 # ---------------------------------------------------------------- answers
@@ -133,6 +134,27 @@ is(is_paused(), 't', '.. which is then paused');
 is(status('POST', "${place}api/resume?name=jobs", %page), 200, 'the page can resume it');
 is(is_paused(), 'f', '.. and it is no longer paused');
 is(status('POST', "${place}api/pause?name=none", %page), 409, 'a failed action returns 409');
+
+# A queue with groups, leases, odd names and no headers, served from outside.
+app(q{CREATE TABLE "a%s'b" ("i%d" text PRIMARY KEY, "g'" text NOT NULL, f int, attempt int NOT NULL DEFAULT 1, due timestamptz, until timestamptz, done timestamptz)},
+	q{CREATE INDEX ON "a%s'b" ("g'", due NULLS FIRST, "i%d") WHERE done IS NULL},
+	q{SELECT ruststream.attach_queue('"a%s''b"', id_column => 'i%d', group_column => $$g'$$, attempt_column => 'attempt', retry_after_column => 'due',
+		locked_until_column => 'until', processed_at_column => 'done')},
+	q{SELECT ruststream.subscribe('odd', '"a%s''b"', NULL, dead_letter => 'd''%s')},
+	q{INSERT INTO "a%s'b" ("i%d", "g'", due, until, done) VALUES ('r''1', 'odd', NULL, NULL, NULL), ('w', 'odd', 'infinity', NULL, NULL), ('l', 'odd', NULL, 'infinity', NULL),
+		('p', 'odd', NULL, NULL, now()), ('o', 'other', NULL, NULL, NULL), ('d''1', 'd''%s', NULL, NULL, NULL), ('d2', 'd''%s', NULL, NULL, NULL), ('d3', 'd''%s', NULL, NULL, now())});
+sub tasks { my $answer = (ask('GET', "${place}api/tasks?name=odd&choice=" . choice(@_)))[1]; return @{ $answer->{tasks} // die "$answer->{error}\n" }; }
+is_deeply([ map { join ' ', map { $_->{id} } tasks(state => $_) } qw(ready waiting running dead) ], [ "r'1", 'w', 'l', "d2 d'1" ], 'each state lists its own tasks');
+is_deeply([ map { $_->{state} } map { tasks(id => $_) } "r'1", "d'1", 'o', 'p' ], [ 'ready', 'dead' ], 'a search finds them in any state');
+my ($second, $first) = map { choice(keys => [ $_->{key} ]) } tasks(state => 'dead');
+is(status('POST', "${place}api/delete_chosen?name=odd&choice=$first"), 403, 'another site cannot delete a dead letter');
+is(status('POST', "${place}api/delete_chosen?name=odd&choice=" . choice(state => 'dead'), %page), 409, 'deleting needs a choice');
+status('POST', "${place}api/$_", %page) for "redrive_chosen?name=odd&choice=$first", map { "delete_chosen?name=odd&choice=$_" } $first, $second;
+is(app(q{SELECT string_agg("i%d" || ':' || "g'", ' ' ORDER BY "i%d") FROM "a%s'b" WHERE "i%d" LIKE 'd%'}), "d'1:odd d3:d'%s", 'a redriven task is not deleted as a dead letter');
+app(q{SELECT ruststream.unsubscribe('odd')}, 'INSERT INTO dead_jobs TABLE dead_jobs');
+my ($twin) = @{ (ask('GET', "${place}api/tasks?name=jobs&choice=" . choice(state => 'dead')))[1]{tasks} };
+is((ask('POST', "${place}api/delete_chosen?name=jobs&choice=" . choice(keys => [ $twin->{key} ]), %page))[1]{count}, 1, 'two dead letters can have the same id');
+is(app('SELECT count(*) FROM dead_jobs'), 3, '.. and only the selected one is deleted');
 stop($child);
 
 # Each answer is a transaction.  A slow machine may need another one every two seconds, and the chart takes its samples.
@@ -151,6 +173,11 @@ server->sql('postgres', 'ALTER ROLE app RESET log_statement');
 
 ($child, $place) = serve({}, 'postgres', '--allow-actions');
 like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner|must not run as a superuser/, "a retry does not run the queue's triggers as a superuser");
+like((ask($_->[0], "${place}api/$_->[1]?name=jobs&choice=" . choice(error => 'x'), %page))[1]{error}, qr/only the owner/, ".. nor does $_->[1] run its code")
+  for [ GET => 'tasks' ], [ POST => 'redrive_chosen' ], [ POST => 'delete_chosen' ];
+stop($child);
+($child, $place) = serve({ PGOPTIONS => '-c role=app' }, 'postgres');
+like((ask('GET', "${place}api/tasks?name=jobs"))[1]{error}, qr/a superuser cannot/, '.. even after SET ROLE, which that code could undo');
 stop($child);
 
 # A role that owns nothing sees nothing.

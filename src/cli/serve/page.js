@@ -8,10 +8,14 @@
 'use strict';
 
 const REFRESH = 2000;
+const PAGE = 20; // tasks per page
+const STATES = ['ready', 'waiting', 'running', 'dead'];
 
 let overview = null; // the newest answers
 let detail = null;
 let why = null; // the answer about one task
+let choice = {}; // the listed tasks, as postgres_tasks.sql describes them
+let selected = new Set(); // the keys of selected dead letters
 let trouble = null; // the last action's error
 let offline = false;
 let filter = '';
@@ -22,7 +26,7 @@ const SVG = 'http://www.w3.org/2000/svg';
 
 /* Make an element.  Children that are null or false are left out. */
 function h(name, attributes, ...children) {
-	const svg = name === 'svg' || name === 'path';
+	const svg = ['svg', 'path', 'foreignObject'].includes(name);
 	const element = svg ? document.createElementNS(SVG, name) : document.createElement(name);
 	for (const [key, value] of Object.entries(attributes || {}))
 		if (value !== null && value !== false)
@@ -46,6 +50,8 @@ function morph(shown, wanted) {
 	for (const {name, value} of wanted.attributes)
 		if (shown.getAttribute(name) !== value)
 			shown.setAttribute(name, value);
+	if (shown.type === 'checkbox')
+		shown.checked = wanted.checked;
 	const nodes = [...wanted.childNodes];
 	const keys = new Set(nodes.map(node => node.dataset && node.dataset.key));
 	for (const node of [...shown.childNodes])
@@ -79,11 +85,13 @@ function duration(seconds) {
 /* Add the time zone to a time without one.  MySQL's times are in UTC. */
 const zoned = text => /(Z|[+-]\d\d(:\d\d)?)$/.test(text) ? text : text.replace(' ', 'T') + 'Z';
 
-function ago(text) {
+/* Show a time relative to now.  A time such as "infinity" stays as it is. */
+function when(text) {
 	const time = zoned(text);
-	const seconds = Math.max(0, (Date.now() - Date.parse(time)) / 1000);
-	return h('time', {datetime: time, title: new Date(time).toLocaleString()},
-		seconds < 5 ? 'just now' : `${duration(seconds).replace(/[.,]\d/, '')} ago`);
+	const seconds = (Date.now() - Date.parse(time)) / 1000;
+	const distance = duration(Math.abs(seconds)).replace(/[.,]\d\b/, '');
+	return Number.isNaN(seconds) ? text : h('time', {datetime: time, title: new Date(time).toLocaleString()},
+		Math.abs(seconds) < 5 ? 'just now' : seconds > 0 ? `${distance} ago` : `in ${distance}`);
 }
 
 /* Format a count, with "+" if there may be more.  Counting also has a time limit, so it can stop at any number. */
@@ -137,7 +145,8 @@ const figures = row => [
 	figure('waiting', count(row, 'waiting')),
 	figure('running', number(row.running)),
 	figure('failed', number(row.failed)),
-	figure('dead', count(row, 'dead'), row.dead > 0 && 'bad')];
+	figure('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
+	figure('oldest', row.oldest === null ? '–' : duration(row.oldest))];
 
 const button = (label, action, name, id) => overview.allows_actions &&
 	h('button', {'data-action': action, 'data-name': name, 'data-id': id === undefined ? null : id}, label);
@@ -147,11 +156,72 @@ const section = (title, ...content) => h('section', {'data-key': title}, h('h2',
 /* Show a task's id as a button that asks why the task waits. */
 const task = id => id !== null && h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `task ${id}`);
 
+/* -------------------------------------------------------- derived tables */
+
+/* Return the sources and targets, each with its inputs, its column, and its subscription if it is a target. */
+function derivedTables() {
+	const tables = new Map();
+	const table = name => tables.get(name) ?? tables.set(name, {name, inputs: []}).get(name);
+	for (const {subscription, source, target} of overview.derived) {
+		table(target).row = overview.subscriptions.find(row => row.subscription === subscription);
+		table(target).inputs.push(table(source));
+	}
+	// A target is as far behind as its slowest input, even if none of its own changes wait.
+	function visit(one) {
+		if (one.column !== undefined)
+			return;
+		one.column = 0;
+		one.inputs.forEach(visit);
+		one.column = Math.max(0, ...one.inputs.map(input => input.column + 1));
+		one.lag = Math.max(one.row?.oldest ?? 0, ...one.inputs.map(input => input.lag ?? 0));
+		one.isCurrent = one.inputs.every(input => input.isCurrent) &&
+			(!one.row || (one.row.healthy && one.row.ready === 0 && one.row.waiting === 0 && one.row.running === 0));
+	}
+	tables.forEach(visit);
+	return [...tables.values()];
+}
+
+function lagText({row, lag, isCurrent}) {
+	const parts = [kind(row) !== 'well' && row.state, row.waiting > 0 && some(row.waiting, 'key fails', 'keys fail'),
+		isCurrent ? 'up to date' : lag > 0 ? `${duration(lag)} behind` : 'behind'];
+	return parts.filter(Boolean).join(' · ');
+}
+
+/* Draw the tables from left to right.  An arrow gets a free place in each column that it crosses. */
+function graphPart() {
+	const WIDTH = 200, HEIGHT = 52, STEP_X = 270, STEP_Y = 64;
+	const tables = derivedTables().sort((a, b) => a.column - b.column), used = [];
+	function take(column, wanted) {
+		const y = Math.max(used[column] ?? 0, wanted);
+		used[column] = y + STEP_Y;
+		return y;
+	}
+	const arrows = tables.flatMap(one => {
+		const ways = one.inputs.map(input => [input.y, ...Array.from({length: one.column - input.column - 1}, (_, i) => take(input.column + i + 1, input.y))]);
+		one.y = take(one.column, ways.length > 0 ? sum(ways.map(way => way.at(-1))) / ways.length : 0);
+		return ways.map((way, i) => {
+			const left = one.inputs[i].column * STEP_X, bend = (STEP_X - WIDTH) / 2;
+			const curves = [...way.slice(1), one.y].map((y, n) => `H${left + n * STEP_X + WIDTH}c${bend} 0 ${bend} ${y - way[n]} ${2 * bend} ${y - way[n]}`);
+			return h('path', {class: 'arrow', d: `M${left + WIDTH} ${way[0] + HEIGHT / 2}${curves.join('')}m-6 -4l6 4l-6 4`});
+		});
+	});
+	const box = one => h('foreignObject', {x: one.column * STEP_X, y: one.y, width: WIDTH, height: HEIGHT},
+		h(one.row ? 'a' : 'div', {class: 'table ' + (one.row ? 'target ' + kind(one.row) : 'source'), href: one.row ? '#' + encodeURIComponent(one.row.subscription) : null,
+			title: one.name + (one.row ? ', from ' + one.inputs.map(input => input.name).join(', ') : '')},
+			h('b', {}, plain(one.name)), h('span', {}, one.row ? lagText(one) : 'source')));
+	return section('Derived tables', h('div', {class: 'graph'},
+		h('svg', {width: (used.length - 1) * STEP_X + WIDTH, height: Math.max(...used) - STEP_Y + HEIGHT}, arrows, tables.map(box))));
+}
+
 /* ---------------------------------------------------------------- pages */
+
+/* Say what a subscription serves. */
+const subject = row => row.next_time ? ['next run ', when(row.next_time)] :
+	overview.derived?.some(one => one.subscription === row.subscription) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · ${row.explanation ?? (hasKeys(row) ? 'on_change' : plain(row.queue))}`)),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), ...figures(row), progressPart(row));
 }
 
@@ -174,32 +244,81 @@ function overviewPage() {
 		h('header', {}, h('h1', {}, headline(rows))),
 		hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')}),
 		rows.length > 8 && h('input', {type: 'search', value: filter, placeholder: `Find among ${rows.length} subscriptions`, 'aria-label': 'Find a subscription', 'data-key': 'filter'}),
-		h('div', {class: 'rows', 'data-key': 'rows'}, shown.map(subscriptionRow)));
+		h('div', {class: 'rows', 'data-key': 'rows'}, shown.map(subscriptionRow)),
+		overview.derived?.length > 0 && graphPart());
 }
 
 function failure(one) {
 	return h('li', {},
 		h('p', {class: 'message'}, one.message),
-		one.detail && h('p', {}, one.detail),
+		one.detail && (one.detail.includes('\n') ? h('details', {}, h('summary', {}, 'Traceback'), h('pre', {}, one.detail)) : h('p', {}, one.detail)),
 		one.hint && h('p', {}, 'Hint: ' + one.hint),
-		h('p', {class: 'facts'}, some(one.count, 'time', 'times'), ' · ', ago(one.at), one.id && ' · ', one.id && task(one.id),
+		h('p', {class: 'facts'}, some(one.count, 'time', 'times'), ' · ', when(one.at), one.id && ' · ', one.id && task(one.id),
 			one.sqlstate && ` · ${one.sqlstate}`));
 }
 
-function deadLetter(one, name) {
-	return h('li', {class: 'line', 'data-key': one.id},
+/* Show a task that expands to its payload and its last traceback.  "before" and "after" are its controls. */
+function taskItem(one, before, after) {
+	const isDead = (one.state ?? 'dead') === 'dead';
+	const facts = [`task ${one.id}`, choice.id !== undefined && one.state, one.at && [isDead ? '' : 'due ', when(one.at)], one.origin && `from ${plain(one.origin)}`,
+		one.attempt !== null && `attempt ${one.attempt}`, one.sqlstate];
+	return h('li', {class: 'line task', 'data-key': one.key ?? one.id},
+		before,
 		h('details', {},
-			h('summary', {}, h('span', {class: 'message'}, one.reason || 'no reason is known'),
-				h('span', {class: 'facts'}, `task ${one.id}`, one.at && ' · ', one.at && ago(one.at), one.origin && ` · from ${plain(one.origin)}`,
-					one.attempt !== null && ` · attempt ${one.attempt}`, one.sqlstate && ` · ${one.sqlstate}`)),
-			h('pre', {}, one.payload === null ? 'no payload' : one.payload)),
-		button('Redrive', 'redrive', name, one.id));
+			h('summary', {}, one.reason || isDead ? h('span', {class: 'message'}, one.reason || 'no reason is known') : h('span', {class: 'preview'}, one.payload?.slice(0, 200)),
+				h('span', {class: 'facts'}, ...facts.filter(Boolean).map((fact, i) => [i > 0 && ' · ', fact]))),
+			h('pre', {}, one.payload || 'no payload'),
+			one.detail && h('pre', {class: 'detail'}, one.detail)),
+		after);
+}
+
+/* Make a button that lists other tasks. */
+const chooser = (label, wanted, attributes) => h('button', {'data-choice': JSON.stringify(wanted), ...attributes}, label);
+
+function listedTask(one, more, name) {
+	if (one.state === 'dead')
+		return taskItem(one,
+			overview.allows_actions && h('input', {type: 'checkbox', value: one.key, checked: selected.has(one.key), 'aria-label': `Select task ${one.id}`}),
+			one.reason && choice.error === undefined ? chooser('Same error', {state: 'dead', error: one.reason}, {class: 'link', title: 'List all dead letters with this error'}) : null);
+	const running = more.running.find(other => other.id === one.id);
+	return taskItem(one, null, running?.can_cancel ? button('Cancel', 'cancel', name, one.id) :
+		choice.id === undefined && h('button', {class: 'link', 'data-why': one.id, title: 'Why does it wait?'}, 'Why?'));
+}
+
+/* Offer to redrive or delete the selected dead letters, or else all with the chosen error. */
+function deadActions(list, name) {
+	const keys = list.tasks.slice(0, PAGE).map(one => one.key).filter(key => selected.has(key));
+	const [wanted, total, words] = keys.length > 0 ? [{keys}, keys.length, `${keys.length} selected`] : [{error: choice.error}, list.matches, `all ${number(list.matches)}`];
+	if (!total)
+		return choice.state === 'dead' && list.tasks.length > 0 && button('Redrive all', 'redrive', name);
+	return overview.allows_actions && [['Redrive', 'redrive_chosen'], ['Delete', 'delete_chosen']].map(([verb, action]) =>
+		h('button', {'data-action': action, 'data-name': name, 'data-chosen': JSON.stringify(wanted), 'data-total': total}, `${verb} ${words}`));
+}
+
+function tasksPart(row, more, name) {
+	const list = more.choice === choice ? more.list : null, skip = choice.skip ?? 0;
+	const tasks = list?.tasks?.slice(0, PAGE);
+	return section('Tasks',
+		h('div', {class: 'bar'},
+			h('div', {class: 'tabs'}, STATES.map(state => chooser(`${state} ${count(row, state)}`, {state}, {'aria-pressed': String(choice.state === state)}))),
+			idForm(name, 'Id of a task', 'Find')),
+		whyAnswer(name),
+		list?.error && h('p', {class: 'answer facts', 'data-key': 'error'}, list.error),
+		choice.error !== undefined && h('p', {class: 'answer facts', 'data-key': 'same'}, `Only dead letters with an error like: ${choice.error}`),
+		tasks && h('ul', {class: 'tasks', 'data-key': 'tasks'}, tasks.map(one => listedTask(one, more, name))),
+		tasks?.length === 0 && choice.state !== undefined && h('p', {class: 'facts', 'data-key': 'none'}, `There are no ${skip > 0 ? 'more ' : ''}${choice.state} tasks.`),
+		tasks && h('div', {class: 'bar', 'data-key': 'actions'},
+			h('div', {class: 'tabs'}, deadActions(list, name)),
+			(skip > 0 || list.tasks.length > PAGE) && h('div', {class: 'tabs pages'},
+				chooser('Previous', {...choice, skip: skip - PAGE}, {disabled: skip === 0}),
+				h('span', {class: 'facts'}, `page ${skip / PAGE + 1}`),
+				chooser('Next', {...choice, skip: skip + PAGE}, {disabled: list.tasks.length <= PAGE}))));
 }
 
 function deadLetters(row, more, name) {
 	const letters = more.letters.dead_letters;
 	return section('Dead letters',
-		letters ? h('ul', {}, letters.map(one => deadLetter(one, name))) : h('p', {}, more.letters.error),
+		letters ? h('ul', {}, letters.map(one => taskItem(one, null, button('Redrive', 'redrive', name, one.id)))) : h('p', {}, more.letters.error),
 		letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are ${letters.length} of ${count(row, 'dead')}.`),
 		letters && letters.length > 1 && button('Redrive all', 'redrive', name));
 }
@@ -217,22 +336,23 @@ function setting([name, value]) {
 
 function schedule(one, name) {
 	return section('Schedule',
-		h('p', {}, `${one.schedule} (${one.time_zone})`, one.next_time && ` · next ${new Date(zoned(one.next_time)).toLocaleString()}`,
-			one.result && ` · ${one.result} `, one.last_time && ago(one.last_time)),
+		h('p', {}, `${one.schedule} (${one.time_zone})`, one.next_time && [` · next ${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)],
+			one.result && ` · ${one.result} `, one.last_time && when(one.last_time)),
 		button('Run now', 'run', name));
 }
 
-function whyPart(row, name) {
-	const label = hasKeys(row) ? 'A key' : 'Id of a task';
-	return section(`Why does a ${hasKeys(row) ? 'key' : 'task'} wait?`,
-		h('form', {'data-name': name},
-			h('input', {name: 'id', placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
-			h('button', {}, 'Ask')),
-		why && why.name === name && h('div', {class: 'answer', role: 'status'},
-			h('p', {}, why.error || why.explanation),
-			why.remedy && h('pre', {}, why.remedy),
-			why.cause === 'not_due' && button('Retry now', 'retry', name, why.id)));
-}
+const idForm = (name, label, verb) => h('form', {'data-name': name},
+	h('input', {name: 'id', placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
+	h('button', {}, verb));
+
+const whyAnswer = name => why && why.name === name && h('div', {class: 'answer', role: 'status', 'data-key': 'why'},
+	h('p', {}, why.error || why.explanation),
+	why.remedy && h('pre', {}, why.remedy),
+	why.cause === 'not_due' && button('Retry now', 'retry', name, why.id));
+
+const whyPart = (row, name) => section(`Why does a ${hasKeys(row) ? 'key' : 'task'} wait?`,
+	idForm(name, hasKeys(row) ? 'A key' : 'Id of a task', 'Ask'), whyAnswer(name),
+	detail.list?.error && h('p', {class: 'answer facts'}, detail.list.error));
 
 function timesPart(row) {
 	const kinds = ['waiting', 'running'].filter(key => row[key + '_p50']);
@@ -254,23 +374,24 @@ function subscriptionPage(name) {
 	if (!row)
 		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}" that you may see.`));
 	const more = detail && detail.name === name ? detail : null;
+	const lists = more && !more.letters;
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
 		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
 			h('div', {class: 'actions'}, ['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
-		h('div', {class: 'figures'}, figures(row), figure('oldest', row.oldest === null ? '–' : duration(row.oldest))),
+		h('div', {class: 'figures'}, figures(row)),
 		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
 				more.schedule && schedule(more.schedule, name),
-				whyPart(row, name),
+				lists ? tasksPart(row, more, name) : whyPart(row, name),
 				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
-				row.dead > 0 && deadLetters(row, more, name),
+				!lists && row.dead > 0 && deadLetters(row, more, name),
 				// This list comes last, because its length changes all the time.
-				more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
+				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
 			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(setting))))));
 }
 
@@ -303,19 +424,37 @@ async function ask(question, parameters, method = 'GET') {
 	const response = await fetch(url, {method, headers: {'X-Ruststream': 'page'}});
 	const answer = await response.json();
 	if (answer.error)
-		throw Object.assign(new Error(answer.error + (answer.hint ? `. ${answer.hint}` : '')), {known: true});
+		throw Object.assign(new Error(answer.error + (answer.hint ? `. ${answer.hint}` : '')), {known: true, refused: answer.refused});
 	return answer;
 }
 
+/* Return the details of a subscription with the chosen tasks.  If the program cannot list tasks, add the newest dead letters. */
+async function askDetail(name) {
+	const row = overview.subscriptions.find(other => other.subscription === name);
+	const one = row && await ask('subscription', {name}).catch(() => null);
+	if (!one || name !== chosen())
+		return null;
+	if (choice.state === undefined && choice.id === undefined)
+		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? 'ready'};
+	const failed = error => ({error: error.message, refused: error.refused});
+	Object.assign(one, {name, choice});
+	one.list = one.has_tasks && await ask('tasks', {name, choice: JSON.stringify(choice)}).catch(failed);
+	if (!one.list || one.list.refused)
+		one.letters = await ask('dead_letters', {name}).catch(failed);
+	return one;
+}
+
+let refreshes = 0;
 async function refresh() {
-	const name = chosen();
+	const name = chosen(), number = ++refreshes;
 	try {
-		const [all, one, letters] = await Promise.all([ask('overview', {}), name && ask('subscription', {name}).catch(() => null),
-			name && ask('dead_letters', {name}).catch(error => ({error: error.message}))]);
-		overview = all;
+		overview = await ask('overview', {});
+		const one = await askDetail(name);
 		if (why && why.name === name)
 			await explain(name, why.id);
-		detail = one && Object.assign(one, {name, letters});
+		if (number !== refreshes)
+			return; // a newer refresh has begun
+		detail = one;
 		if (offline)
 			trouble = null;
 		offline = false;
@@ -338,24 +477,41 @@ async function loop() {
 async function explain(name, id) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
 	const answer = row && await ask('why', {name: hasKeys(row) ? name : row.queue, id}).catch(error => ({error: error.message}));
-	if (why.name === name && why.id === id)
+	if (why?.name === name && why.id === id)
 		why = {...answer, name, id};
+}
+
+async function choose(wanted) {
+	choice = wanted;
+	selected = new Set();
+	if (wanted.id === undefined) {
+		why = null;
+		document.querySelector('input[name=id]').value = '';
+	}
+	await loop();
 }
 
 async function askWhy(name, id) {
 	why = {name, id};
 	document.querySelector('input[name=id]').value = id;
-	await explain(name, id);
-	show();
+	await choose({id});
 	document.querySelector('.answer')?.scrollIntoView({block: 'nearest'});
 }
 
+/* Redrive or delete dead letters.  A request handles only some of them.  Stop at the total, because redriven tasks can fail again. */
+async function actOnChosen({action, name, chosen, total}) {
+	for (let left = Number(total), done = 1; left > 0 && done > 0; left -= done)
+		done = (await ask(action, {name, choice: chosen}, 'POST')).count;
+}
+
 async function act(button) {
-	const {action, name, id} = button.dataset;
+	const {action, name, id, total} = button.dataset;
+	if (action === 'delete_chosen' && !confirm(`Delete ${some(Number(total), 'dead letter', 'dead letters')}? This cannot be undone.`))
+		return;
 	button.disabled = true;
 	trouble = null;
 	try {
-		await ask(action, id === undefined ? {name} : {name, id}, 'POST');
+		await (total ? actOnChosen(button.dataset) : ask(action, id === undefined ? {name} : {name, id}, 'POST'));
 	} catch (error) {
 		trouble = error.message;
 	}
@@ -369,6 +525,8 @@ addEventListener('click', event => {
 		act(button);
 	else if (button && button.dataset.why)
 		askWhy(chosen(), button.dataset.why);
+	else if (button && button.dataset.choice)
+		choose(JSON.parse(button.dataset.choice));
 });
 addEventListener('submit', event => {
 	event.preventDefault();
@@ -378,9 +536,15 @@ addEventListener('input', event => {
 	if (event.target.type === 'search') {
 		filter = event.target.value;
 		show();
+	} else if (event.target.type === 'checkbox') {
+		selected[event.target.checked ? 'add' : 'delete'](event.target.value);
+		show();
 	}
 });
 addEventListener('hashchange', () => {
+	choice = {};
+	selected = new Set();
+	why = null;
 	trouble = null;
 	scrollTo(0, 0);
 	show();

@@ -18,6 +18,7 @@
 #include "cli/serve/postgres_overview.sql.h"
 #include "cli/serve/postgres_retry.sql.h"
 #include "cli/serve/postgres_subscription.sql.h"
+#include "cli/serve/postgres_tasks.sql.h"
 #include "cli/serve/postgres_why.sql.h"
 
 #include <libpq-fe.h>
@@ -41,11 +42,16 @@ typedef struct postgres
 	bool is_silent; /* the server did not answer in time */
 } postgres;
 
-/* Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id. */
+/*
+ * Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id or a choice of
+ * tasks, and $3 the purpose of that choice.  The member "query" of the value is another query,
+ * which gives the answer.  The member "execute" is a statement that changes a user's table.
+ */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
 	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
+	[ASK_TASKS] = rs_postgres_tasks_sql,
 	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
 	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
@@ -56,7 +62,12 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_REDRIVE] =
 		"SELECT jsonb_build_object('moved', ruststream.redrive(s.dead_letter, NULL, s.name, $2))"
 		" FROM ruststream.subscriptions AS s WHERE s.name = $1",
+	[DO_REDRIVE_CHOSEN] = rs_postgres_tasks_sql,
+	[DO_DELETE_CHOSEN] = rs_postgres_tasks_sql,
 };
+
+static const char *const purposes[QUESTION_COUNT] = {
+	[ASK_TASKS] = "tasks", [DO_REDRIVE_CHOSEN] = "redrive", [DO_DELETE_CHOSEN] = "delete"};
 
 /*
  * Return the result of the statement that was sent, which may take the given seconds.  If the
@@ -149,21 +160,38 @@ begin(postgres *me, question asked)
 	return run(me, sql, 0);
 }
 
+/* Run a query with three parameters, and return its value or an error answer. */
+static json_t *
+query(postgres *me, const char *sql, const char *const values[])
+{
+	const Oid types[] = {TEXTOID, TEXTOID, TEXTOID};
+	PGresult *result = NULL;
+	json_t *answer;
+
+	if (PQsendQueryParams(me->connection, sql, 3, types, values, NULL, NULL, 0))
+		result = await_result(me, STATEMENT_SECONDS);
+	answer = answer_of(me, result, values[0]);
+	PQclear(result);
+	return answer;
+}
+
 static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
 	postgres *me = (postgres *) base;
-	const Oid types[] = {TEXTOID, TEXTOID};
-	const char *const values[] = {name, id};
-	PGresult *result = NULL;
+	const char *const values[] = {name, id, purposes[asked]};
 	json_t *answer;
 
 	if (!begin(me, asked))
 		return error_of(me, NULL);
-	if (PQsendQueryParams(me->connection, statements[asked], 2, types, values, NULL, NULL, 0))
-		result = await_result(me, STATEMENT_SECONDS);
-	answer = answer_of(me, result, name);
-	PQclear(result);
+	answer = query(me, statements[asked], values);
+	if (text_of(answer, "query") != NULL)
+	{
+		json_t *first = answer;
+
+		answer = query(me, text_of(first, "query"), values);
+		json_decref(first);
+	}
 	/* The table's triggers may need the role's search_path. */
 	if (text_of(answer, "execute") != NULL &&
 		!(run(me, "SET LOCAL search_path TO DEFAULT", 0) &&
@@ -172,6 +200,7 @@ ask(source *base, question asked, const char *name, const char *id)
 		json_decref(answer);
 		answer = error_of(me, NULL);
 	}
+	json_object_del(answer, "execute");
 	if (!run(me, "COMMIT", STATEMENT_SECONDS))
 	{
 		json_decref(answer);

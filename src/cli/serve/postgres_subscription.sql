@@ -1,13 +1,25 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
-	'settings', to_jsonb(s) || jsonb_build_object(
+	'has_tasks', s.queue NOT IN ('ruststream.change'::regclass, 'ruststream.schedule'::regclass),
+	'settings', (to_jsonb(s) || jsonb_build_object(
 		'retry_delay', extract(epoch FROM s.retry_delay),
 		'max_retry_delay', extract(epoch FROM s.max_retry_delay),
 		'lease', extract(epoch FROM s.lease),
 		'timeout', extract(epoch FROM s.timeout),
 		'poll_interval', extract(epoch FROM s.poll_interval),
 		'min_interval', extract(epoch FROM s.min_interval),
-		'max_commit_wait', extract(epoch FROM s.max_commit_wait)),
+		'max_commit_wait', extract(epoch FROM s.max_commit_wait)))
+		-- Remove the settings that have no effect on this subscription.
+		- '{retry_after_column, queue_settings}'::text[]
+		- CASE s.queue
+			WHEN 'ruststream.change'::regclass THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
+			WHEN 'ruststream.schedule'::regclass THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
+		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL) THEN '{handler}' ELSE '{}' END::text[]
+		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
+		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
+		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
+		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[]
+		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream.change'::regclass THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r

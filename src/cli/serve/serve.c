@@ -332,13 +332,16 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 	static const char *const words[QUESTION_COUNT] = {[ASK_OVERVIEW] = "overview",
 													  [ASK_SUBSCRIPTION] = "subscription",
 													  [ASK_DEAD_LETTERS] = "dead_letters",
+													  [ASK_TASKS] = "tasks",
 													  [ASK_WHY] = "why",
 													  [DO_PAUSE] = "pause",
 													  [DO_RESUME] = "resume",
 													  [DO_RUN] = "run",
 													  [DO_CANCEL] = "cancel",
 													  [DO_RETRY] = "retry",
-													  [DO_REDRIVE] = "redrive"};
+													  [DO_REDRIVE] = "redrive",
+													  [DO_REDRIVE_CHOSEN] = "redrive_chosen",
+													  [DO_DELETE_CHOSEN] = "delete_chosen"};
 	const char *name = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "name");
 	const char *id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "id");
 	question asked = ASK_OVERVIEW;
@@ -349,6 +352,8 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 	if (asked == QUESTION_COUNT || (asked >= DO_PAUSE) != is_action)
 		return send_json(connection, MHD_HTTP_NOT_FOUND,
 						 source_error("there is no such endpoint", NULL));
+	if (asked == ASK_TASKS || asked >= DO_REDRIVE_CHOSEN)
+		id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "choice");
 	if ((name == NULL && asked != ASK_OVERVIEW) ||
 		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,

@@ -332,8 +332,10 @@ answer(tables *me, question asked, const char *name, const char *id)
 			return retry(me, name, id);
 		case DO_REDRIVE:
 			return redrive(me, name, id);
-		default:
+		case DO_RUN:
 			return run_now(me, tables_subscription(me, name));
+		default:
+			return source_error("only PostgreSQL can list and choose tasks", NULL);
 	}
 }
 

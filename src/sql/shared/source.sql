@@ -414,7 +414,8 @@ SELECT v.name AS subscription, s.relation AS source, ruststream.internal_watched
 	CASE WHEN v.is_member THEN nullif(s.key_query, '') END AS key_query,
 	CASE WHEN s.key_query IS NULL THEN ruststream.internal_missing_index(s.relation, s.recorded) WHEN v.is_member THEN s.missing_index END AS missing_index,
 	nullif(concat_ws(' ', CASE s.key_query WHEN '' THEN 'Each change refreshes all keys' ELSE 'A change leads to a part of the key' END || ', because ' || s.reason || '.',
-		s.advice), '') AS note
+		s.advice), '') AS note,
+	(SELECT d.target FROM ruststream.derived AS d WHERE d.subscription_id = v.id) AS target
 FROM ruststream.internal_subscription AS v JOIN ruststream.source AS s ON s.subscription_id = v.id
 OFFSET 0;
 

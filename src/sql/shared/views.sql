@@ -175,7 +175,8 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter, u.on_error, u.on_decode_error,
 	u.retry_delay, u.backoff, u.max_retry_delay, u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
 	coalesce(u.coalescing, false) AS coalescing, u.min_interval,
-	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column
+	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
+	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation') FROM ruststream.queue AS q WHERE q.relation = s.queue) AS queue_settings
 FROM ruststream.internal_subscription AS s
 	JOIN ruststream.subscription AS u ON u.id = s.id
 OFFSET 0;
