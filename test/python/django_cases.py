@@ -1,0 +1,254 @@
+"""Tests of ruststream.django.  django.pl runs them in the project examples/django."""
+
+import io
+import json
+from datetime import timedelta
+from importlib import import_module
+from unittest.mock import patch
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection, transaction
+from django.test import TestCase, TransactionTestCase
+from django.utils import timezone
+from shop.models import Invoice, Message, Order, Product, Sales
+from shop.tasks import task
+
+import ruststream
+from ruststream import definitions, tasks
+from ruststream.deliveries import TransactionEnded
+from ruststream.django import Backend, Underive, each, on_change, run_pending
+
+
+def query(text):
+    with connection.cursor() as cursor:
+        cursor.execute(text)
+        return cursor.fetchall() if cursor.description else None
+
+
+def texts():
+    return list(Message.objects.order_by("pk").values_list("text", flat=True))
+
+
+def migrate(*arguments):
+    output = io.StringIO()
+    call_command("migrate", *arguments, stdout=output)
+    return output.getvalue()
+
+
+@task
+def write(text):
+    Message.objects.create(text=text)
+
+
+@task(takes_context=True)
+def fail_once(context):
+    write.call(f"attempt {context.attempt}")
+    transaction.on_commit(lambda: write.call(f"hook {connection.in_atomic_block}"))
+    if context.attempt == 1:
+        raise RuntimeError
+
+
+@task(takes_context=True)
+async def fail_once_async(context):
+    await Message.objects.acreate(text=f"attempt {context.attempt}")
+    if context.attempt == 1:
+        raise RuntimeError
+
+
+@task
+def nest():
+    write.call("outer")
+    try:
+        with transaction.atomic():
+            write.call("inner")
+            write.call(None)
+    except IntegrityError:
+        pass
+
+
+@task
+def misbehave(how):
+    write.call(how)
+    if how == "commit":
+        transaction.commit()
+    elif how == "durable":
+        with transaction.atomic(durable=True):
+            pass
+    elif how == "raw rollback":
+        query("ROLLBACK")
+        write.call("after the end")
+    elif how == "set_rollback":
+        transaction.set_rollback(True)
+    elif how == "foreign key":
+        Invoice.objects.create(order_id=-1, amount=0)
+    elif how == "hook":
+        transaction.on_commit(lambda: 1 / 0)
+
+
+class Tasks(TestCase):
+    def test_enqueue_is_part_of_the_transaction(self):
+        with transaction.atomic():
+            write.enqueue("undone")
+            transaction.set_rollback(True)
+        write.enqueue(text="kept")
+        self.assertEqual(run_pending(), 1)
+        self.assertEqual(texts(), ["kept"])
+
+    def test_order(self):
+        later = timezone.now() + timedelta(hours=1)
+        write.using(run_after=later).enqueue("later")
+        write.using(priority=-1).enqueue("low")
+        write.enqueue("normal")
+        write.using(priority=1).enqueue("high")
+        run_pending()
+        self.assertEqual(texts(), ["high", "normal", "low"])
+
+    def test_queue_name(self):
+        result = write.using(queue_name="mail").enqueue("mail")
+        rows = query("SELECT id::text, group_name FROM ruststream_tasks.task")
+        self.assertEqual(rows, [(result.id, "mail")])
+        self.assertEqual(run_pending(), 1)
+
+    def test_async_task_is_transactional(self):
+        fail_once_async.enqueue()
+        with self.assertLogs("ruststream"):
+            run_pending()
+        self.assertEqual(texts(), ["attempt 2"])
+
+    def test_atomic_is_a_savepoint(self):
+        nest.enqueue()
+        run_pending()
+        self.assertEqual(texts(), ["outer"])
+
+    def test_only_tasks_can_be_called(self):
+        with self.assertRaises(LookupError):
+            tasks.find("os.system")
+
+    def test_refused_settings(self):
+        with self.assertRaisesRegex(ImproperlyConfigured, "QUEUES"):
+            Backend("other", {"QUEUES": []})
+        with self.settings(INSTALLED_APPS=["shop"]):
+            with self.assertRaisesRegex(ImproperlyConfigured, "INSTALLED_APPS"):
+                Backend("other", {})
+
+    def test_cron(self):
+        rows = query("SELECT name, schedule FROM ruststream.schedules")
+        self.assertEqual(rows, [("shop.tasks.report", "0 3 * * *")])
+
+    def test_changes_of_other_fields_publish_nothing(self):
+        Product.objects.create(title="a", price=1)
+        run_pending()
+        query("UPDATE shop_product SET price = 2")
+        self.assertEqual(run_pending(), 0)
+        query("UPDATE shop_product SET title = 'b'")
+        self.assertEqual(run_pending(), 1)
+
+    def test_changes_of_one_row_share_a_partition_key(self):
+        product = Product.objects.create(title="a", price=1)
+        query("SELECT ruststream.resume(); SELECT ruststream.run_pending()")
+        rows = query("SELECT partition_key FROM ruststream_tasks.task")
+        self.assertEqual(rows, [(f"shop.tasks.set_slug {product.pk}",)])
+
+    def test_each_keeps_a_row_that_fails(self):
+        product = Product.objects.create(title="a", price=2**30)
+        Order.objects.create(product=product, quantity=2)
+        Order.objects.create(product=product, invoiced_at=timezone.now())
+        with self.assertLogs("ruststream"):
+            self.assertEqual(run_pending(raise_errors=False), 1)  # set_slug
+        self.assertEqual(Order.objects.filter(invoiced_at=None).count(), 1)
+        Order.objects.update(quantity=1, invoiced_at=None)
+        self.assertEqual(run_pending(), 1)
+        query("SELECT ruststream.refresh('shop.tasks.bill')")
+        run_pending()
+        self.assertEqual(Invoice.objects.count(), 2)
+
+    def test_refused_fields(self):
+        with self.assertRaisesRegex(ValueError, "is not a column"):
+            on_change(Product, fields=["order"])
+        with self.assertRaisesRegex(TypeError, "must be a DateTimeField"):
+            each(Order, done="quantity")
+        with self.assertRaisesRegex(ValueError, "two functions"):
+            each(Order, done="invoiced_at")
+
+
+class Commits(TransactionTestCase):
+    def test_retry_writes_once_and_hooks_follow_the_commit(self):
+        fail_once.enqueue()
+        with self.assertLogs("ruststream"):
+            run_pending()
+        self.assertEqual(texts(), ["attempt 2", "hook False"])
+
+    def test_misbehaving_tasks_leave_nothing(self):
+        for how, error, attempts in [
+            ("commit", TransactionEnded, 1),
+            ("durable", TransactionEnded, 1),
+            ("raw rollback", TransactionEnded, 1),
+            ("set_rollback", transaction.TransactionManagementError, 5),
+            ("foreign key", connection.Database.IntegrityError, 5),
+        ]:
+            misbehave.enqueue(how)
+            with self.assertLogs("ruststream") as logs, self.assertRaises(error):
+                run_pending()
+            self.assertEqual((len(logs.output), texts()), (attempts, []), how)
+
+    def test_failed_hook_does_not_repeat_the_task(self):
+        misbehave.enqueue("hook")
+        with self.assertLogs("ruststream") as logs:
+            self.assertEqual(run_pending(), 1)
+        self.assertIn("on_commit hook failed", logs.output[0])
+        self.assertEqual(texts(), ["hook"])
+
+    def test_flush_deletes_tasks(self):
+        write.enqueue("lost")
+        Product.objects.create(title="a", price=1)
+        call_command("flush", interactive=False)
+        self.assertEqual(run_pending(), 0)
+
+
+class Migrations(TransactionTestCase):
+    def setUp(self):
+        run_pending()
+        self.addCleanup(migrate)
+
+    def test_definitions_follow_the_code(self):
+        definitions_now = query("SELECT ruststream.definitions()")
+        self.assertNotIn("ruststream:", migrate())
+        self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
+        with patch.dict(definitions.steps), patch.dict(tasks.tasks):
+            on_change(Product, fields=["price"], name="follow")(print)
+            ruststream.cron("@yearly", name="yearly")(print)
+            with self.assertRaisesRegex(CommandError, "to apply follow, yearly"):
+                call_command("ruststream_worker", verbosity=0)
+            migrate()
+            del tasks.tasks["follow"]
+            on_change(Message, fields=["text"], name="follow")(print)
+            migrate()
+            sources = "SELECT source::text FROM ruststream.sources"
+            rows = query(f"{sources} WHERE subscription = 'follow'")
+            self.assertEqual(rows, [("shop_message",)])
+        self.assertRegex(migrate(), "removed follow.*\n.*removed yearly")
+        functions = "pg_proc WHERE pronamespace = 'ruststream_tasks'::regnamespace"
+        self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(3,)])
+        self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
+
+    def test_underive(self):
+        [derive] = import_module("shop.migrations.0002_sales").Migration.operations
+        queries = json.loads(derive.key_queries)
+        drop = Underive(derive.table, derive.query, key=derive.key, key_queries=queries)
+        for step, name in (drop.database_forwards, None), (
+            drop.database_backwards,
+            "shop_sales",
+        ):
+            with connection.schema_editor() as editor:
+                step("shop", editor, None, None)
+            self.assertEqual(query("SELECT to_regclass('shop_sales')"), [(name,)])
+
+    def test_backwards_and_forwards(self):
+        self.assertIn("skipped shop.tasks.bill", migrate("shop", "zero"))
+        migrate("shop", "0001")
+        Order.objects.create(product=Product.objects.create(title="a", price=1))
+        migrate()
+        run_pending()
+        self.assertEqual(Sales.objects.get().quantity, 1)
+        self.assertEqual(Invoice.objects.count(), 1)

@@ -1,0 +1,10 @@
+"""The settings of examples/django, with short delays and a template for the tests."""
+
+import os
+
+from settings import DATABASES, DEFAULT_AUTO_FIELD, INSTALLED_APPS, TASKS, TIME_ZONE
+
+__all__ = ["DATABASES", "DEFAULT_AUTO_FIELD", "INSTALLED_APPS", "TASKS", "TIME_ZONE"]
+
+DATABASES["default"]["TEST"] = {"TEMPLATE": os.environ["TEMPLATE"]}
+TASKS["default"]["OPTIONS"] = {"lease": "2 s", "max_attempts": 5}
