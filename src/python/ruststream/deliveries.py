@@ -117,8 +117,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     "SELECT CASE WHEN q.locked_until_column IS NOT NULL"
                     " THEN extract(epoch FROM s.lease)::float8 END,"
                     " q.locked_until_column, s.max_attempts, s.dead_letter IS NOT NULL"
-                    " FROM ruststream.subscriptions AS s"
-                    " JOIN ruststream.queue AS q ON q.relation = s.queue"
+                    " FROM ruststream.subscriptions AS s,"
+                    " jsonb_to_record(s.queue_settings) AS q (locked_until_column text)"
                     " WHERE s.name = %s",
                     [name],
                 )

@@ -34,10 +34,9 @@ def _make_due(adapter: Adapter, delivery: Delivery) -> None:
     """Skip the delay of a retry."""
     for table, id_column, column in _query(
         adapter,
-        "SELECT q.relation::text, q.id_column, q.retry_after_column"
-        " FROM ruststream.subscriptions AS s"
-        " JOIN ruststream.queue AS q ON q.relation = s.queue"
-        " WHERE s.name = %s AND q.retry_after_column IS NOT NULL",
+        "SELECT queue::text, queue_settings ->> 'id_column', retry_after_column"
+        " FROM ruststream.subscriptions"
+        " WHERE name = %s AND retry_after_column IS NOT NULL",
         [delivery.subscription],
     ):
         update = sql.SQL("UPDATE {} SET {} = clock_timestamp() WHERE {} = {}")
