@@ -50,7 +50,6 @@ nav:
       - Recipes: examples/README.md
   - Workers in your language:
       - Python: docs/python.md
-      - Python: docs/workers-python.md
       - Django: docs/django.md
       - TypeScript: docs/workers-typescript.md
       - Go: docs/workers-go.md

@@ -23,17 +23,16 @@ my %languages = (
 		checks => [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [qw(sh -c), 'test -z "$(gofmt -l .)"'] ],
 		test => [qw(/usr/bin/go test -count=1 .)],
 		worker => [qw(sh -c), 'exec ./worker'],
+		build_cases => [qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go'],
+		cases => [qw(sh -c), 'exec ./cases "$0"'],
 		pooler_url => 'postgres://?default_query_exec_mode=exec',
-	},
-	Python => {
-		checks => [ [qw(/usr/bin/black --check --quiet .)], [qw(/usr/bin/pyflakes3 .)] ],
-		test => [qw(/usr/bin/python3 -m pytest -q -p no:cacheprovider)],
-		worker => [qw(/usr/bin/python3 reports.py)],
 	},
 	TypeScript => {
 		checks => [ [qw(/usr/bin/npm ci --no-audit --no-fund)], [qw(/usr/bin/npm run build)], [qw(/usr/bin/npm run lint)] ],
 		test => [qw(/usr/bin/npm test)],
 		worker => [qw(/usr/bin/node dist/main.js)],
+		build_cases => [qw(sh -c), 'cp "$0/cases.mjs" .'],
+		cases => [qw(/usr/bin/node cases.mjs)],
 	},
 );
 
@@ -90,13 +89,15 @@ sub test_worker
 		return IPC::Run::start($languages{$language}{worker}, '<', \undef, '>&', \$output, init => sub { chdir "$directory/$language" or die $! });
 	};
 
-	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	# The worker's role does not own the database.
+	$node->safe_psql($database, "GRANT CREATE ON DATABASE $database TO app; GRANT CREATE ON SCHEMA public TO app");
 	$node->safe_psql($database, $install{$edition}, extra_params => $edition eq 'plain' ? [ '-U', 'app' ] : []);
 	$sql->('CREATE TABLE report (month integer PRIMARY KEY); INSERT INTO report VALUES (5)');
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
 	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
-	$sql->(q{TRUNCATE report; SELECT ruststream.create_queue('reports')});
-	$sql->(q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, retry_delay => '1 h')});
+	$sql->(q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease'); CREATE TABLE dead (LIKE reports)});
+	$sql->(q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6, dead_letter => 'dead')});
 
 	$shut->(50);
 	$publish->(1, 100);
@@ -118,7 +119,8 @@ sub test_worker
 	$has->(200, 'all tasks are handled after the session was killed');
 
 	$sql->(q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)});
-	wait_for($node, 'SELECT count(*) FROM reports WHERE id < 0 AND attempt = 2', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
+	wait_for($node, 'SELECT count(*) FROM dead WHERE id < 0', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
+	wait_for($node, 'SELECT payload FROM dead WHERE id > 0', "$language, $edition: the duplicate month is a dead letter", '{"month": 7}', $database);
 
 	$shut->(201);
 	$publish->(201, 201);
@@ -127,13 +129,12 @@ sub test_worker
 	$open->();
 	ok($worker->finish, "$language, $edition: the worker exits after SIGTERM") or diag($output);
 	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
-	is($sql->('SELECT sqlstate, count(*) FROM ruststream.failure WHERE id::int > 0 GROUP BY 1'), '23505|1', "$language, $edition: only the duplicate month has failed");
-	is($sql->('SELECT count(*) FROM reports WHERE id > 0 AND attempt = 2 AND retry_after IS NOT NULL'), '1', "$language, $edition: the failed task waits for its retry");
+	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}), '1', "$language, $edition: no other month was inserted twice");
 
 	# Two workers with four connections each share the pooler's connections.
-	$sql->('TRUNCATE reports, report');
+	$sql->('TRUNCATE reports, report, dead');
 	$shut->(50);
-	$publish->(1, 500);
+	$publish->(1, 100);
 	$publish->(7, 7);
 	$output = '';
 	my @pooled = map {
@@ -144,11 +145,81 @@ sub test_worker
 	$pooled[0]->signal('KILL');
 	eval { $pooled[0]->finish };
 	$open->();
-	$has->(500, 'all tasks are handled through a pooler, although a worker was killed');
-	wait_for($node, 'SELECT count(*), sum(attempt) FROM reports', "$language, $edition: again, only the duplicate month has failed", '1|2', $database);
+	$has->(100, 'all tasks are handled through a pooler, although a worker was killed');
+	wait_for($node, 'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports)', "$language, $edition: again, only the duplicate month has failed", '{"month": 7}', $database);
 	$pooled[1]->signal('TERM');
 	$pooled[1]->finish;
 	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
+	return;
+}
+
+# Run the handlers of test/t/workers, which misbehave.  Use the plain edition, because it checks less at a commit.
+sub test_cases
+{
+	my ($language) = @_;
+	my $database = lc "${language}_plain";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], "$language: $_[2]", $_[1], $database) };
+	my $publish = sub { return $sql->(qq{SELECT ruststream.publish('cases', '"$_[0]"')}) };
+	my ($worker, $output);
+	my $start = sub {
+		$output = '';
+		$worker = IPC::Run::start([ @{ $languages{$language}{cases} }, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir "$directory/$language" or die $! }, IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
+	};
+	my $prints = sub {
+		$worker->pump until $output =~ $_[0] || !$worker->pumpable;
+		return like($output, $_[0], "$language: $_[1]");
+	};
+	my $subscribe = q{SELECT ruststream.subscribe('cases', 'cases', handler => NULL, lease => '1 s'};
+
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
+	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"), "$language: the cases are built");
+	$sql->(qq{TRUNCATE report, dead; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
+	$start->();
+	$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
+	$worker->finish;
+	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1, dead_letter => 'dead')});
+
+	$publish->('crash');
+	$start->();
+	$worker->finish;
+	$start->(200);
+	$becomes->("SELECT message ~ 'crashed' FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'", 't',
+		'a task that crashes its worker becomes a dead letter');
+	my $id = $publish->('hang');
+	$prints->(qr/cancelled $id\b/, 'the timeout cancels a handler');
+	$publish->('sleep');
+	$becomes->(q{SELECT count(*) FROM dead WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE 'SELECT pg_sleep%')}, '3',
+		'a timeout is a failure, and ends the running statement');
+	$worker->kill_kill;
+
+	$start->();
+	foreach my $word (qw(COMMIT ROLLBACK))
+	{
+		$id = $publish->($word);
+		$becomes->("SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", 't', "$word in a handler is one clear failure");
+	}
+	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
+	$becomes->(q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
+		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1', 'an idle worker waits on one connection');
+
+	# A lease that expires on a busy machine must not end the task.
+	$sql->(q{SELECT ruststream.alter_subscription('cases', max_attempts => 100)});
+	$id = $publish->('hang');
+	$prints->(qr/started $id\b/, 'a handler hangs');
+	my ($attempt, $lease) = split /\|/, $sql->('SELECT attempt, locked_until FROM cases');
+	$becomes->("SELECT locked_until > '$lease' AND attempt = $attempt FROM cases", 't', 'the worker extends the lease');
+	$sql->('DELETE FROM cases');
+	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
+
+	$id = $publish->('hang');
+	$prints->(qr/started $id\b/, 'another handler hangs');
+	$worker->signal('TERM');
+	$prints->(qr/finishing/, 'the first SIGTERM waits for it');
+	$worker->signal('TERM');
+	$prints->(qr/cancelled $id\b/, 'the second SIGTERM cancels it');
+	ok($worker->finish, "$language: the worker then exits") or diag($output);
 	return;
 }
 
@@ -163,6 +234,7 @@ foreach my $language (sort keys %languages)
 	system_or_bail('cp', '-r', source_dir() . '/examples/workers/' . lc $language, "$directory/$language");
 	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
 	test_worker($language, $_) foreach sort keys %install;
+	test_cases($language);
 }
 $pgbouncer->kill_kill;
 

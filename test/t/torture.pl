@@ -19,6 +19,7 @@ system_or_bail($cc, '-shared', '-fPIC', '-O1', '-o', "$place/clock.so", source_d
 my $source = "$place/source";
 system_or_bail('cp', '-a', source_dir(), $source);
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'plain');
+system_or_bail('make', '-s', '-C', "$source/test/torture/programs", 'python');
 
 # Return the exit status and the report.
 sub torture

@@ -1,4 +1,4 @@
-"""Workers that are programs outside the server: those of examples/workers, and those of other queues.
+"""Workers that are programs outside the server: those of src/python and examples/workers, and those of other queues.
 
 All of them get the same kills and have the same handler, which runs for two tasks in parallel.  It prints
 "ID HANDLER", sleeps for 20 ms, calls leave_effect, and prints "ID SETTLE".
@@ -39,7 +39,7 @@ class Program(Postgres):
 	def set_up(self):
 		super().set_up()
 		self.environment = {'DATABASE_URL': f'postgres://app@/postgres?host={self.host}&application_name=worker',
-			'PYTHONPATH': f'{HERE}:{HERE}/build/python:{HERE}/../../../examples/workers/python'}
+			'PYTHONPATH': f'{HERE}:{HERE}/build/python:{HERE}/../../../src/python'}
 		self.install()
 		self.worker = Service(self.command, f'{self.place}/worker', **self.environment)
 		self.cleanup.callback(self.worker.end)
@@ -115,7 +115,8 @@ class Example(Program):
 
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
-		self.sql("SELECT ruststream.create_queue('tasks')", "SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL)")
+		self.sql("SELECT ruststream.create_queue('tasks', form => 'lease')", 'CREATE TABLE dead (LIKE tasks)',
+			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, lease => '1 s', max_attempts => 1000, dead_letter => 'dead')")
 
 
 class Python(Example):

@@ -4,6 +4,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -18,5 +19,5 @@ func writeReport(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	Run("reports", writeReport, 4, 20)
+	Run("reports", writeReport, 4, 10*time.Minute)
 }

@@ -1,3 +1,4 @@
+// An example of the protocol in docs/workers.md, not a library. Copy it, and change it as you need.
 package main
 
 import (
@@ -22,7 +23,6 @@ type Task struct {
 	ID      string
 	Attempt int
 	Payload json.RawMessage
-	Lease   *string
 }
 
 // Outcome is an error by which a handler chooses retry, retry_after, discard or dead_letter.
@@ -32,21 +32,46 @@ func (outcome Outcome) Error() string { return outcome.Action }
 
 // Handler writes through tx, so that its writes and the end of the task are one commit. If it
 // returns an error, its writes are undone, and the subscription's on_error decides what follows.
+// It must return when ctx is cancelled: after the timeout, a lost lease or a second signal.
 type Handler func(ctx context.Context, tx pgx.Tx, task Task) error
 
-// Run handles tasks until SIGTERM or SIGINT. Running tasks are finished first.
-func Run(subscription string, handle Handler, parallel, perCommit int) {
-	stopping, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
-	defer stop()
+const (
+	checkSQL = `SELECT FROM ruststream.subscriptions
+		WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`
+	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE
+		FROM ruststream.claim($1) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
+	// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
+	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
+)
+
+// background is for statements that a signal must not interrupt.
+var background = context.Background()
+
+// Run handles tasks until SIGTERM or SIGINT. The first signal lets running tasks finish. The second cancels them.
+func Run(subscription string, handle Handler, parallel int, timeout time.Duration) {
+	signals := make(chan os.Signal, 2)
+	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)
+	stopping, stop := context.WithCancel(background)
+	aborting, abort := context.WithCancel(background)
+	go func() {
+		<-signals
+		log.Print("finishing the running tasks")
+		stop()
+		<-signals
+		abort()
+		time.Sleep(5 * time.Second)
+		log.Fatal("a cancelled task has not ended")
+	}()
 	var workers sync.WaitGroup
 	var idle sync.Mutex
 	for i := 0; i < parallel; i++ {
 		workers.Add(1)
 		go func() {
 			defer workers.Done()
+			w := worker{subscription: subscription, handle: handle, timeout: timeout}
 			for stopping.Err() == nil {
-				if err := work(stopping, &idle, subscription, handle, perCommit); err != nil && stopping.Err() == nil {
-					log.Printf("rolled back, and trying again: %v", err)
+				if err := w.work(stopping, aborting, &idle); err != nil {
+					log.Printf("trying again: %v", err)
 					time.Sleep(time.Second)
 				}
 			}
@@ -55,128 +80,218 @@ func Run(subscription string, handle Handler, parallel, perCommit int) {
 	workers.Wait()
 }
 
-// work handles one task at a time, until the connection is lost or a transaction fails.
-func work(stopping context.Context, idle *sync.Mutex, subscription string, handle Handler, perCommit int) error {
-	ctx := context.Background() // stopping does not interrupt running tasks
-	connection, err := pgx.Connect(ctx, os.Getenv("DATABASE_URL"))
+// worker handles one task at a time on its own connection.
+type worker struct {
+	subscription    string
+	handle          Handler
+	timeout         time.Duration
+	connection      *pgx.Conn
+	handling, ended bool // the handler runs; the handler has ended its transaction
+}
+
+// delivery is a claimed task.
+type delivery struct {
+	Task
+	lease     string
+	seconds   int  // the length of the lease
+	exhausted bool // the task has had max_attempts
+}
+
+func (w *worker) connect() error {
+	config, err := pgx.ParseConfig(os.Getenv("DATABASE_URL"))
 	if err != nil {
 		return err
 	}
-	defer connection.Close(ctx)
-	// Only one idle connection waits in the server, so that a new task does not wake all of them.
-	waits := false
-	stopWaiting := func() {
-		if waits {
-			waits = false
-			idle.Unlock()
+	config.Tracer = w
+	connection, err := pgx.ConnectConfig(background, config)
+	if err == nil {
+		w.connection = connection
+	}
+	return err
+}
+
+func (w *worker) TraceQueryStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceQueryStartData) context.Context {
+	return ctx
+}
+
+// TraceQueryEnd disconnects a handler that has ended its transaction, because its next write would commit.
+func (w *worker) TraceQueryEnd(_ context.Context, connection *pgx.Conn, _ pgx.TraceQueryEndData) {
+	if w.handling && connection.PgConn().TxStatus() == 'I' {
+		w.ended = true
+		connection.Close(background)
+	}
+}
+
+// work handles tasks until the worker stops or a statement of its own fails.
+func (w *worker) work(stopping, aborting context.Context, idle *sync.Mutex) error {
+	if err := w.connect(); err != nil {
+		return err
+	}
+	defer func() { w.connection.Close(background) }()
+	if found, err := w.connection.Exec(background, checkSQL, w.subscription); err != nil {
+		return err
+	} else if found.RowsAffected() == 0 {
+		log.Fatalf("subscription %s must exist, and needs max_attempts and a queue with leases", w.subscription)
+	}
+	for stopping.Err() == nil {
+		d, err := w.claim()
+		if d == nil && err == nil {
+			d, err = w.wait(stopping, idle)
 		}
-	}
-	defer stopWaiting()
-	start := func(ctx context.Context, tx pgx.Tx, task Task) error {
-		stopWaiting()
-		return handle(ctx, tx, task)
-	}
-	for limit := 1; stopping.Err() == nil; {
-		started := time.Now()
-		count, err := deliver(ctx, connection, subscription, start, limit)
+		if d != nil {
+			err = w.deliver(aborting, d)
+		}
 		if err != nil {
 			return err
-		}
-		if count == 0 {
-			if !waits {
-				idle.Lock()
-				waits = true
-			}
-			if stopping.Err() != nil {
-				break
-			}
-			// Stopping does not cancel the wait, because a cancel from an exiting process can crash PgBouncer 1.18.
-			if _, err := connection.Exec(ctx, "CALL ruststream.wait($1, '1 s')", subscription); err != nil {
-				return err
-			}
-			continue
-		}
-		// Quick tasks share a commit, so claim enough for about 50 ms.
-		limit = int(50 * time.Millisecond * time.Duration(count) / time.Since(started))
-		if limit < 1 {
-			limit = 1
-		} else if limit > perCommit {
-			limit = perCommit
 		}
 	}
 	return nil
 }
 
-// deliver handles at most limit tasks in one transaction and returns their number.
-func deliver(ctx context.Context, connection *pgx.Conn, subscription string, handle Handler, limit int) (int, error) {
-	for tries := 1; ; tries, limit = tries+1, 1 {
-		var tasks []Task
-		err := pgx.BeginFunc(ctx, connection, func(tx pgx.Tx) (err error) {
-			var batch pgx.Batch
-			batch.Queue("SELECT id, attempt, payload::text, lease FROM ruststream.claim($1, $2)", subscription, limit).Query(func(rows pgx.Rows) error {
-				tasks, err = pgx.CollectRows(rows, pgx.RowToStructByPos[Task])
-				return err
-			})
-			batch.Queue("SAVEPOINT task")
-			err = tx.SendBatch(ctx, &batch).Close()
-			for i := 0; err == nil && i < len(tasks); i++ {
-				if err = attempt(ctx, tx, subscription, handle, tasks[i]); err != nil && !repeats(err, tries) {
-					err = fail(ctx, tx, subscription, tasks[i], err)
-				}
-			}
-			return err
-		})
-		if !repeats(err, tries) {
-			return len(tasks), err
+// claim commits the lease of a task, which counts an attempt. It returns nil if no task is due.
+func (w *worker) claim() (*delivery, error) {
+	var d delivery
+	err := w.connection.QueryRow(background, claimSQL, w.subscription).Scan(&d.ID, &d.Attempt, (*[]byte)(&d.Payload), &d.lease, &d.seconds, &d.exhausted)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return nil, nil
+	} else if err != nil {
+		return nil, err
+	}
+	return &d, nil
+}
+
+// wait claims the next task. Only one idle worker waits in the server, because that occupies a pooler's connection.
+func (w *worker) wait(stopping context.Context, idle *sync.Mutex) (d *delivery, err error) {
+	idle.Lock()
+	defer idle.Unlock()
+	for d == nil && err == nil && stopping.Err() == nil {
+		// Stopping does not cancel the wait, because a cancel from an exiting process can crash PgBouncer 1.18.
+		_, err = w.connection.Exec(background, "CALL ruststream.wait($1, '1 s')", w.subscription)
+		if err == nil && stopping.Err() == nil {
+			d, err = w.claim()
+		}
+	}
+	return d, err
+}
+
+// deliver handles a task and settles it.
+func (w *worker) deliver(ctx context.Context, d *delivery) error {
+	if d.exhausted {
+		return w.fail(d, errors.New("the last attempt has not ended, probably because its worker crashed"))
+	}
+	for tries := 1; ; tries++ {
+		err := w.attempt(ctx, d)
+		if err == nil {
+			return nil
+		}
+		// Repeat the transaction after a serialization failure or a deadlock. The tenth fails the task.
+		if code := sqlstate(err); tries == 10 || (code != "40001" && code != "40P01") {
+			return w.fail(d, err)
 		}
 	}
 }
 
-// Repeat the transaction after a serialization failure or a deadlock. The tenth fails the task.
-func repeats(err error, tries int) bool {
-	return tries < 10 && (sqlstate(err) == "40001" || sqlstate(err) == "40P01")
+// attempt runs the handler and acks the task, in one transaction.
+func (w *worker) attempt(ctx context.Context, d *delivery) error {
+	tx, err := w.connection.BeginTx(background, pgx.TxOptions{BeginQuery: beginSQL})
+	if err != nil {
+		return err
+	}
+	defer tx.Rollback(background)
+	if err := w.call(ctx, tx, d); err != nil {
+		return err
+	}
+	var batch pgx.Batch
+	batch.Queue("CLOSE guard")
+	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.subscription, d.ID, d.lease)
+	if err := tx.SendBatch(background, &batch).Close(); err != nil {
+		return err
+	}
+	return tx.Commit(background)
+}
+
+// call runs the handler, and extends the lease meanwhile.
+func (w *worker) call(ctx context.Context, tx pgx.Tx, d *delivery) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, w.timeout)
+	lost := make(chan error)
+	go func() {
+		err := w.extend(ctx, d)
+		cancel()
+		lost <- err
+	}()
+	defer func() {
+		if reason := recover(); reason != nil {
+			err = fmt.Errorf("panic: %v", reason)
+		}
+		if w.ended {
+			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
+		} else if ctx.Err() != nil {
+			err = fmt.Errorf("the handler was cancelled: %w", ctx.Err())
+		}
+		w.handling, w.ended = false, false
+		cancel()
+		if reason := <-lost; reason != nil { // this also waits for the last lease
+			err = reason
+		}
+	}()
+	w.handling = true
+	return w.handle(ctx, tx, d.Task)
+}
+
+// extend renews the lease until ctx ends. It returns an error if the lease is lost.
+func (w *worker) extend(ctx context.Context, d *delivery) error {
+	ticker := time.NewTicker(time.Duration(d.seconds) * time.Second / 3)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-ticker.C:
+		}
+		// The new lease must commit while the handler's transaction is open, so it needs another connection.
+		limit, cancel := context.WithTimeout(background, 10*time.Second)
+		connection, err := pgx.Connect(limit, os.Getenv("DATABASE_URL"))
+		if err == nil {
+			err = connection.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)", w.subscription, d.ID, d.lease).Scan(&d.lease)
+			connection.Close(limit)
+		}
+		cancel()
+		if sqlstate(err) == "55R01" {
+			return err
+		} else if err != nil {
+			log.Printf("cannot extend the lease of task %s: %v", d.ID, err)
+		}
+	}
+}
+
+// fail settles a task whose transaction has been rolled back.
+func (w *worker) fail(d *delivery, failure error) error {
+	if w.connection.IsClosed() {
+		if err := w.connect(); err != nil {
+			return err
+		}
+	}
+	if o := (Outcome{}); errors.As(failure, &o) {
+		// An invalid outcome is a failure of the task.
+		if failure = w.settle(d, "ROW($4, nullif($5, '')::interval, nullif($6, ''))", o.Action, o.Delay, o.Reason); failure == nil {
+			return nil
+		}
+	}
+	log.Printf("task %s of %s failed: %v", d.ID, w.subscription, failure)
+	if sqlstate(failure) == "55R01" {
+		return nil // the lease is lost, so the task is no longer ours
+	}
+	message := strings.ToValidUTF8(strings.ReplaceAll(failure.Error(), "\x00", ""), "?")
+	return w.settle(d, "ruststream.failed($4, $5)", message, sqlstate(failure))
+}
+
+func (w *worker) settle(d *delivery, outcome string, values ...any) error {
+	_, err := w.connection.Exec(background, "SELECT ruststream.settle($1, $2, "+outcome+", $3)", append([]any{w.subscription, d.ID, d.lease}, values...)...)
+	return err
 }
 
 func sqlstate(err error) string {
 	reported := &pgconn.PgError{Code: "P0001"}
 	errors.As(err, &reported)
 	return reported.Code
-}
-
-// attempt handles a task and acks it.
-func attempt(ctx context.Context, tx pgx.Tx, subscription string, handle Handler, task Task) (err error) {
-	defer func() {
-		if reason := recover(); reason != nil {
-			err = fmt.Errorf("panic: %v", reason)
-		}
-	}()
-	if err := handle(ctx, tx, task); err != nil {
-		return err
-	}
-	return settle(ctx, tx, subscription, task, "ruststream.ack()")
-}
-
-// fail undoes the handler's writes, and settles the task with its error.
-func fail(ctx context.Context, tx pgx.Tx, subscription string, task Task, failure error) error {
-	if _, err := tx.Exec(ctx, "ROLLBACK TO task"); err != nil {
-		return err
-	}
-	if o := (Outcome{}); errors.As(failure, &o) {
-		err := settle(ctx, tx, subscription, task, "ROW($4, nullif($5, '')::interval, nullif($6, ''))", o.Action, o.Delay, o.Reason)
-		if err != nil && !repeats(err, 1) { // an invalid outcome is a failure of the task
-			return fail(ctx, tx, subscription, task, err)
-		}
-		return err
-	}
-	log.Printf("task %s of %s failed: %v", task.ID, subscription, failure)
-	message := strings.ToValidUTF8(strings.ReplaceAll(failure.Error(), "\x00", ""), "?")
-	return settle(ctx, tx, subscription, task, "ruststream.failed($4, $5)", message, sqlstate(failure))
-}
-
-// settle ends a task and sets the savepoint for the next one, in one round trip.
-func settle(ctx context.Context, tx pgx.Tx, subscription string, task Task, outcome string, values ...any) error {
-	var batch pgx.Batch
-	batch.Queue("SELECT ruststream.settle($1, $2, "+outcome+", $3)", append([]any{subscription, task.ID, task.Lease}, values...)...)
-	batch.Queue("SAVEPOINT task")
-	return tx.SendBatch(ctx, &batch).Close()
 }

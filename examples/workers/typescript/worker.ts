@@ -1,4 +1,4 @@
-// A worker for ruststream. Copy this file, and write your handlers as in reports.ts.
+// An example of the protocol in docs/workers.md, not a library. Copy it, and change it as you need.
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, DatabaseError } from "pg";
 
@@ -6,7 +6,6 @@ export interface Task {
   id: string;
   attempt: number;
   payload: unknown;
-  lease?: string;
 }
 
 /** Throw it to undo the handler's writes and choose what happens to the task. */
@@ -20,94 +19,194 @@ export class Outcome {
 
 // A handler writes through the client, so that its writes and the end of the task are one commit.
 // If it throws, its writes are undone, and the subscription's on_error decides what follows.
-export type Handler = (client: Client, task: Task) => Promise<void>;
+// The signal is aborted after the timeout, a lost lease or a second SIGTERM.
+export type Handler = (client: Client, task: Task, signal: AbortSignal) => Promise<void>;
 
-/** Handle tasks until SIGTERM or SIGINT. Running tasks are finished first. */
-export async function run(subscription: string, handle: Handler, parallel = 4, perCommit = 20) {
-  const stopping = new AbortController();
-  process.on("SIGTERM", () => stopping.abort());
-  process.on("SIGINT", () => stopping.abort());
-  const workers = Array.from({ length: parallel }, () =>
-    work(subscription, handle, perCommit, stopping.signal),
-  );
-  await Promise.all(workers);
-}
+/** A claimed task, with the length of its lease. It is exhausted if it has had max_attempts. */
+type Delivery = Task & { lease: string; seconds: number; exhausted: boolean | null };
 
-/** Handle one task at a time. After a lost connection, connect again. */
-async function work(
-  subscription: string,
-  handle: Handler,
-  perCommit: number,
-  stopping: AbortSignal,
-) {
-  while (!stopping.aborted) {
-    const client = new Client({ connectionString: process.env.DATABASE_URL });
-    client.on("error", () => undefined); // the next query reports a lost connection
-    try {
-      await client.connect();
-      let limit = 1;
-      while (!stopping.aborted) {
-        const started = performance.now();
-        const count = await deliver(client, subscription, handle, limit);
-        if (count === 0) {
-          await client.query("CALL ruststream.wait($1, '1 s')", [subscription]);
-          continue;
-        }
-        // Quick tasks share a commit, so claim enough for about 50 ms.
-        const milliseconds = (performance.now() - started) / count;
-        limit = Math.max(1, Math.min(perCommit, Math.floor(50 / milliseconds)));
+const CHECK = `SELECT FROM ruststream.subscriptions
+  WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
+const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
+  attempt > max_attempts AS exhausted
+  FROM ruststream.claim($1) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
+// The setting ends a running statement when the worker disconnects. A server on Windows refuses it.
+// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
+const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
+  DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')`;
+
+/** Handle tasks until SIGTERM or SIGINT. The first lets running tasks finish, the second aborts them. */
+export async function run(subscription: string, handle: Handler, parallel = 4, timeout = 600_000) {
+  const workers = Array.from({ length: parallel }, () => new Worker(subscription, handle, timeout));
+  let stopping = false;
+  const stop = () => {
+    if (stopping) {
+      for (const worker of workers) worker.running?.abort(new Error("the worker was stopped"));
+      setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
+    } else console.warn("finishing the running tasks");
+    stopping = true;
+  };
+  process.on("SIGTERM", stop).on("SIGINT", stop);
+
+  // Only one idle worker waits in the server, because that occupies a pooler's connection.
+  let idle: Promise<unknown> = Promise.resolve();
+  const wait = (worker: Worker) => {
+    const claimed = idle.then(async () => {
+      while (!stopping) {
+        await worker.query("CALL ruststream.wait($1, '1 s')", subscription);
+        const delivery = stopping ? undefined : await worker.claim();
+        if (delivery) return delivery;
       }
-    } catch (error) {
-      console.warn("rolled back, and trying again:", error);
-      await sleep(1000);
+    });
+    idle = claimed.catch(() => undefined);
+    return claimed;
+  };
+
+  const work = async (worker: Worker) => {
+    for (let checked = false; !stopping;) {
+      try {
+        checked ||= (await worker.query(CHECK, subscription)).length > 0;
+        if (!checked) {
+          console.error(
+            `subscription ${subscription} must exist, and needs max_attempts and a queue with leases`,
+          );
+          process.exit(1);
+        }
+        const delivery = (await worker.claim()) ?? (await wait(worker));
+        if (delivery) await worker.deliver(delivery);
+      } catch (error) {
+        console.warn("trying again:", error);
+        worker.disconnect();
+        await sleep(1000);
+      }
+    }
+    worker.disconnect();
+  };
+  await Promise.all(workers.map(work));
+}
+
+async function connect(timeout?: number): Promise<Client> {
+  const limits = { connectionTimeoutMillis: timeout, query_timeout: timeout };
+  const client = new Client({ connectionString: process.env.DATABASE_URL, ...limits });
+  client.on("error", () => undefined); // the next query reports a lost connection
+  await client.connect();
+  return client;
+}
+
+const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.code) || "P0001";
+
+/** Handles one task at a time on its own connection. */
+export class Worker {
+  running?: AbortController;
+  private client?: Client;
+
+  constructor(
+    private subscription: string,
+    private handle: Handler,
+    private timeout: number,
+  ) {}
+
+  async query(text: string, ...values: unknown[]) {
+    this.client ??= await connect();
+    return (await this.client.query(text, values)).rows;
+  }
+
+  disconnect() {
+    void this.client?.end();
+    this.client = undefined;
+  }
+
+  /** Commit the lease of a task, which counts an attempt. */
+  async claim(): Promise<Delivery | undefined> {
+    return (await this.query(CLAIM, this.subscription))[0];
+  }
+
+  /** Handle a task and ack it, in one transaction. */
+  async deliver(delivery: Delivery) {
+    if (delivery.exhausted) {
+      const message = "the last attempt has not ended, probably because its worker crashed";
+      return this.fail(delivery, message);
+    }
+    for (let tries = 1; ; tries++) {
+      try {
+        await this.query(BEGIN);
+        await this.call(this.client!, delivery);
+        await this.settle(delivery, "ruststream.ack()");
+        await this.query("CLOSE guard; COMMIT");
+        return;
+      } catch (error) {
+        await this.client?.query("ROLLBACK").catch(() => this.disconnect());
+        // Repeat after a serialization failure or a deadlock. The tenth fails the task.
+        if (tries === 10 || !/^40(001|P01)$/.test(sqlstate(error)))
+          return this.fail(delivery, error);
+      }
+    }
+  }
+
+  /** Run the handler until it returns or is aborted, and extend the lease meanwhile. */
+  private async call(client: Client, delivery: Delivery) {
+    const running = (this.running = new AbortController());
+    const aborted = new Promise((_, reject) => {
+      running.signal.addEventListener("abort", () => {
+        this.disconnect(); // the handler may continue, but it can no longer write
+        reject(running.signal.reason);
+      });
+    });
+    const timer = setTimeout(() => running.abort(new Error("the handler timed out")), this.timeout);
+    const watch = ({ status }: { status: string }) => {
+      if (status !== "I") return;
+      running.abort(new Error("a handler must not end its transaction: use a savepoint"));
+    };
+    client.connection.prependListener("readyForQuery", watch);
+    const ended = new AbortController();
+    const extending = this.extend(delivery, ended.signal).catch((lost) => running.abort(lost));
+    try {
+      const { id, attempt, payload } = delivery;
+      await Promise.race([aborted, this.handle(client, { id, attempt, payload }, running.signal)]);
     } finally {
-      await client.end();
+      clearTimeout(timer);
+      ended.abort();
+      await extending; // the settlement needs the last lease
+      client.connection.off("readyForQuery", watch);
+      this.running = undefined;
+      running.signal.throwIfAborted();
     }
   }
-}
 
-/** Handle at most `limit` tasks in one transaction. Return their number. */
-export async function deliver(client: Client, name: string, handle: Handler, limit: number) {
-  const claim = "SELECT id, attempt, payload, lease FROM ruststream.claim($1, $2)";
-  for (let tries = 1; ; tries++) {
-    try {
-      await client.query("BEGIN");
-      const { rows } = await client.query<Task>(claim, [name, tries === 1 ? limit : 1]);
-      for (const task of rows) await settle(client, name, handle, task, tries);
-      await client.query("COMMIT");
-      return rows.length;
-    } catch (error) {
-      if (!repeats(error, tries)) throw error;
-      await client.query("ROLLBACK");
+  /** Renew the lease until the signal is aborted. Throw if the lease is lost. */
+  private async extend(delivery: Delivery, signal: AbortSignal) {
+    while (await sleep((delivery.seconds * 1000) / 3, true, { signal }).catch(() => false)) {
+      // The new lease must commit while the handler's transaction is open, so it needs another connection.
+      let client;
+      try {
+        client = await connect(10_000);
+        const values = [this.subscription, delivery.id, delivery.lease];
+        const { rows } = await client.query("SELECT ruststream.extend($1, $2, $3)", values);
+        delivery.lease = rows[0].extend;
+      } catch (error) {
+        if (sqlstate(error) === "55R01") throw error;
+        console.warn(`cannot extend the lease of task ${delivery.id}:`, error);
+      } finally {
+        void client?.end();
+      }
     }
   }
-}
 
-/** Repeat the transaction after a serialization failure or deadlock. The tenth fails the task. */
-function repeats(error: unknown, tries: number): boolean {
-  return tries < 10 && error instanceof DatabaseError && /^40(001|P01)$/.test(error.code ?? "");
-}
-
-/** Handle a task inside a savepoint, and settle the task. */
-async function settle(client: Client, name: string, handle: Handler, task: Task, tries: number) {
-  const key = [name, task.id, task.lease];
-  const end = (outcome: string, ...values: unknown[]) =>
-    client.query(`SELECT ruststream.settle($1, $2, ${outcome}, $3)`, [...key, ...values]);
-  await client.query("SAVEPOINT task");
-  try {
-    try {
-      await handle(client, task);
-      await end("ruststream.ack()");
-    } catch (error) {
-      if (!(error instanceof Outcome)) throw error;
-      await client.query("ROLLBACK TO task");
-      await end("ROW($4, $5, $6)", error.action, error.delay, error.reason);
+  /** Settle a task whose transaction has been rolled back. */
+  private async fail(delivery: Delivery, failure: unknown): Promise<unknown> {
+    if (failure instanceof Outcome) {
+      const values = [failure.action, failure.delay, failure.reason];
+      // An invalid outcome is a failure of the task.
+      return this.settle(delivery, "ROW($4, $5, $6)", values).catch((e) => this.fail(delivery, e));
     }
-  } catch (error) {
-    if (repeats(error, tries)) throw error;
-    await client.query("ROLLBACK TO task");
-    console.error(`task ${task.id} of ${name} failed:`, error);
-    const sqlstate = error instanceof DatabaseError ? error.code : null;
-    await end("ruststream.failed($4, $5)", String(error).replaceAll("\0", ""), sqlstate);
+    console.error(`task ${delivery.id} of ${this.subscription} failed:`, failure);
+    if (sqlstate(failure) === "55R01") return; // the lease is lost, so the task is no longer ours
+    const values = [String(failure).replaceAll("\0", ""), sqlstate(failure)];
+    return this.settle(delivery, "ruststream.failed($4, $5)", values);
+  }
+
+  private settle({ id, lease }: Delivery, outcome: string, values: unknown[] = []) {
+    const text = `SELECT ruststream.settle($1, $2, ${outcome}, $3)`;
+    return this.query(text, this.subscription, id, lease, ...values);
   }
 }

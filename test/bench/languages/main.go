@@ -1,6 +1,6 @@
-// The Go side of script/bench languages: the example worker, and River with the same handler.
+// The workers of script/bench go: the example worker, and River with the same handler.
 //
-//	bench go PARALLEL PER_COMMIT
+//	bench go PARALLEL
 //	bench river|river_tx PARALLEL
 //	bench migrate
 package main
@@ -13,6 +13,7 @@ import (
 	"os/signal"
 	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -76,7 +77,7 @@ func main() {
 	pool := must(pgxpool.New(ctx, "pool_max_conns=20"))
 	switch os.Args[1] {
 	case "go":
-		Run("task", handle, must(strconv.Atoi(os.Args[2])), must(strconv.Atoi(os.Args[3])))
+		Run("task", handle, must(strconv.Atoi(os.Args[2])), time.Minute)
 	case "migrate":
 		must(must(rivermigrate.New(riverpgxv5.New(pool), nil)).Migrate(ctx, rivermigrate.DirectionUp, nil))
 	default:

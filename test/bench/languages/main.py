@@ -1,7 +1,6 @@
-"""The Python side of script/bench languages: the example worker, and Procrastinate with the same handler.
+"""The workers of script/bench python: the library, and Procrastinate with the same handler.
 
-main.py python PARALLEL PER_COMMIT
-main.py procrastinate PARALLEL
+main.py python|procrastinate PARALLEL
 main.py migrate
 """
 
@@ -9,7 +8,7 @@ import sys
 
 import procrastinate
 
-import worker
+import ruststream
 
 INSERT = "INSERT INTO result (task) VALUES (%(number)s)"
 
@@ -21,14 +20,17 @@ async def insert(number):
     await app.connector.execute_query_async(INSERT, number=number)
 
 
-def handle(connection, task):
-    connection.execute(INSERT, task.payload)
+@ruststream.task(name="task")
+def handle(connection, number):
+    connection.execute(INSERT, {"number": number})
 
 
 if sys.argv[1] == "python":
-    worker.run("task", handle, int(sys.argv[2]), int(sys.argv[3]))
+    ruststream.Worker(concurrency=int(sys.argv[2])).run()
 elif sys.argv[1] == "procrastinate":
     app.run_worker(concurrency=int(sys.argv[2]))
 else:
+    ruststream.apply("dbname=extension")
+    ruststream.apply("dbname=plain")
     with app.open():
         app.schema_manager.apply_schema()

@@ -1,6 +1,7 @@
--- The tables of script/bench languages.  River and Procrastinate create their own.
-SELECT ruststream.create_queue('task');
-SELECT ruststream.subscribe('task', 'task', handler => NULL);
+-- The tables of script/bench python and go.  The library, River and Procrastinate create their own.
+SELECT ruststream.create_queue('task', form => 'lease');
+CREATE TABLE dead (LIKE task);
+SELECT ruststream.subscribe('task', 'task', handler => NULL, max_attempts => 5, dead_letter => 'dead');
 
 CREATE TABLE result (task bigint NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
 CREATE TABLE published (LIKE result INCLUDING DEFAULTS);
@@ -11,6 +12,9 @@ BEGIN
 	CASE queue
 		WHEN 'task' THEN
 			INSERT INTO task (payload) SELECT jsonb_build_object('number', i) FROM generate_series(first, last) AS i;
+		WHEN 'ruststream_tasks.task' THEN
+			INSERT INTO ruststream_tasks.task (group_name, payload)
+			SELECT 'default', jsonb_build_object('task', 'task', 'kwargs', jsonb_build_object('number', i)) FROM generate_series(first, last) AS i;
 		WHEN 'river_job' THEN
 			INSERT INTO river_job (kind, max_attempts, args) SELECT 'task', 25, jsonb_build_object('number', i) FROM generate_series(first, last) AS i;
 			PERFORM pg_notify('public.river_insert', '{"queue": "default"}');

@@ -20,7 +20,7 @@ CREATE FUNCTION reach(text) RETURNS void LANGUAGE sql
 CREATE FUNCTION settled() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN PERFORM reach('after_settle'); RETURN NULL; END$$;
 CREATE FUNCTION answer(word text, nth integer, id text, OUT action text, OUT delay text) LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM reach('after_claim');
+	PERFORM reach('after_claim_commit');
 	-- The word error fails in the worker's language, and error_once in SQL.
 	SELECT h.action, h.delay INTO action, delay FROM act(nullif(word, 'error'), nth, id::bigint) AS h;
 	action := CASE word WHEN 'error' THEN word ELSE action END;
@@ -54,16 +54,17 @@ sub available
 	return '';
 }
 
-# The example workers are transactional, decode payloads themselves, and do not commit their claims.  They show no
+# The example workers are transactional, decode payloads themselves, and need leases at read committed.  They show no
 # warnings of the server, and cannot be stopped after a commit.
 sub applies
 {
 	my ($self, $scenario) = @_;
-	return $scenario->{form} eq 'row_lock'
+	return $scenario->{form} eq 'lease'
+	  && !grep({ ($_ // 'read committed') ne 'read committed' } @{$scenario}{qw(isolation server_isolation)})
 	  && !$scenario->{handler}
 	  && !$scenario->{says}
 	  && !$scenario->{schedule}
-	  && !grep({ defined $scenario->{settings}{$_} } qw(batch_size transactional decode))
+	  && !grep({ defined $scenario->{settings}{$_} } qw(batch_size transactional decode coalescing))
 	  && ($scenario->{at} // '') ne 'committed';
 }
 
@@ -89,11 +90,10 @@ sub prepare
 	return;
 }
 
-# The worker of a queue with an isolation level needs that level as its default.
 sub setup
 {
 	my ($self, $scenario) = @_;
-	$self->SUPER::setup({ server_isolation => $scenario->{isolation}, %$scenario });
+	$self->SUPER::setup($scenario);
 	$self->sql('DELETE FROM stop', q{SELECT setval('stops', 1, false)}, 'CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled()');
 	return;
 }
@@ -135,6 +135,15 @@ sub start
 	return $self->begin('first');
 }
 
+# Stop the worker too, so that it does not extend its lease.
+sub wait_until_stopped
+{
+	my ($self) = @_;
+	$self->wait_at_gate;
+	CORE::kill 'STOP', $self->{pid} = $self->{workers}{ $self->database }{first}{pid};
+	return;
+}
+
 sub finish { return $_[0]->await('first'); }
 
 # A worker's session skips a row that has just failed, so repeat while another session could claim a row.
@@ -148,8 +157,7 @@ sub drain
 sub is_due
 {
 	my ($self) = @_;
-	my ($level) = $self->sql(q{SELECT coalesce(isolation, 'read committed') FROM ruststream.queue WHERE relation = 'jobs'::regclass});
-	return ($self->sql("BEGIN ISOLATION LEVEL $level", q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0];
+	return ($self->sql('BEGIN', q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0];
 }
 
 sub other_drain
@@ -166,6 +174,7 @@ sub kill
 	my ($self) = @_;
 	my $worker = delete $self->{workers}{ $self->database }{first};
 
+	delete $self->{pid};
 	CORE::kill 'KILL', $worker->{pid};
 	waitpid $worker->{pid}, 0;
 	$self->open_gate;

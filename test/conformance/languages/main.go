@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 )
@@ -25,16 +26,20 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	ctx := context.Background()
+	w := worker{subscription: "jobs", handle: handle, timeout: time.Hour}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		connection, err := pgx.Connect(ctx, "")
-		for count := 1; err == nil && count > 0; {
-			count, err = deliver(ctx, connection, "jobs", handle, 1)
+		err := w.connect()
+		for err == nil {
+			var d *delivery
+			if d, err = w.claim(); d == nil {
+				break
+			}
+			err = w.deliver(background, d)
 		}
 		if err != nil {
 			log.Fatal(err)
 		}
-		connection.Close(ctx)
+		w.connection.Close(background)
 		fmt.Println("drained")
 	}
 }

@@ -1,7 +1,7 @@
 // Deliver all due tasks with the example worker, once for each line of input.
 import { createInterface } from "node:readline";
-import { Client } from "pg";
-import { deliver, Outcome, type Task } from "./worker.ts";
+import type { Client } from "pg";
+import { Outcome, type Task, Worker } from "./worker.ts";
 
 async function handle(client: Client, task: Task): Promise<void> {
   const values = [task.payload, task.attempt, task.id];
@@ -11,9 +11,8 @@ async function handle(client: Client, task: Task): Promise<void> {
 }
 
 for await (const _ of createInterface(process.stdin)) {
-  const client = new Client();
-  await client.connect();
-  while ((await deliver(client, "jobs", handle, 1)) > 0);
-  await client.end();
+  const worker = new Worker("jobs", handle, 3_600_000);
+  for (let delivery; (delivery = await worker.claim()); ) await worker.deliver(delivery);
+  worker.disconnect();
   console.log("drained");
 }

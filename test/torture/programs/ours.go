@@ -20,5 +20,5 @@ func leaveEffect(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	Run("tasks", leaveEffect, 2, 20)
+	Run("tasks", leaveEffect, 2, time.Minute)
 }

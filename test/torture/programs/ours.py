@@ -1,6 +1,9 @@
-"""The worker of examples/workers/python."""
+"""A worker of the library in src/python."""
 
+import os
+
+import ruststream
 from handler import handle
-from worker import run
 
-run('tasks', lambda connection, task: handle(connection.execute, task.id), parallel=2)
+ruststream.handler('tasks')(lambda connection, row: handle(connection.execute, row['id']))
+ruststream.Worker(os.environ['DATABASE_URL'], concurrency=2).run()

@@ -1,0 +1,15 @@
+// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.
+import { once } from "node:events";
+import { run } from "./dist/worker.js";
+
+async function handle(client, { id, payload: word }, signal) {
+  console.log("started", id);
+  if (word === "crash") process.exit(9);
+  if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
+  if (word === "sleep") return client.query("SELECT pg_sleep(1000)");
+  // End the transaction as an ORM does, and ignore all errors.
+  for (const statement of ["BEGIN", "INSERT INTO report VALUES (1)", word, "INSERT INTO report VALUES (2)"])
+    await client.query(statement).catch(() => undefined);
+}
+
+await run("cases", handle, 4, Number(process.argv[2]));
