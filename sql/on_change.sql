@@ -21,7 +21,7 @@ CREATE TABLE actor (actor_id int PRIMARY KEY, name text, age int);
 CREATE TABLE film_actor (film_id int REFERENCES film ON DELETE CASCADE, actor_id int REFERENCES actor ON DELETE CASCADE,
 	PRIMARY KEY (film_id, actor_id));
 CREATE TABLE document (film_id int PRIMARY KEY, words text);
-CREATE TABLE calls (n serial, keys text);
+CREATE TABLE calls (keys text);
 INSERT INTO film VALUES (1, 'one'), (2, 'two'), (3, 'three');
 INSERT INTO actor VALUES (1, 'Ada'), (2, 'Bo');
 INSERT INTO film_actor VALUES (1, 1), (2, 1), (2, 2);
@@ -30,8 +30,9 @@ CREATE FUNCTION index_films(ids bigint[]) RETURNS void LANGUAGE sql AS $$
 	DELETE FROM document WHERE film_id = ANY (ids);
 	INSERT INTO document SELECT film_id, concat_ws(' ', title, string_agg(name, ' ' ORDER BY name))
 	FROM film LEFT JOIN film_actor USING (film_id) LEFT JOIN actor USING (actor_id) WHERE film_id = ANY (ids) GROUP BY film_id $$;
+-- Return the keys of all calls together, because the size of a run depends on the speed of the machine.
 CREATE FUNCTION called() RETURNS text LANGUAGE sql AS $$
-	WITH c AS (DELETE FROM calls RETURNING *) SELECT string_agg(keys, ' ' ORDER BY n) FROM c $$;
+	WITH c AS (DELETE FROM calls RETURNING *) SELECT array_agg(k ORDER BY k)::text FROM c, unnest(keys::int[]) AS k $$;
 SELECT ruststream.on_change('film', 'index_films', columns => '{title}', workers => 0);
 SELECT ruststream.on_change('film_actor', 'index_films', key => '{film_id}');
 SELECT ruststream.on_change('actor', 'index_films', columns => '{name}',
@@ -41,7 +42,7 @@ CALL ruststream.drain('index_films');
 SELECT called();
 TABLE document ORDER BY 1;
 
--- Changes of all sources share a call, which has each key once.
+-- The changes of all sources are mapped together, so each key is handled once.
 UPDATE actor SET name = 'Al' WHERE actor_id = 1;
 UPDATE film SET title = 'ONE' WHERE film_id = 1;
 UPDATE film SET price = 5;
