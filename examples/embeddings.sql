@@ -3,7 +3,7 @@
  *
  * derive copies each text to a table that is also a queue.  A changed text makes its row due
  * again and clears its lease.  So a worker that still has the old text cannot store its result.
- * Replace the function embed by a call to your model.  With pgvector, use the type vector(384).
+ * The function embed stands in for a model, until embeddings.py takes over with a real one.
  */
 CREATE TABLE document (document_id bigint PRIMARY KEY, title text, body text);
 CREATE VIEW document_text AS
@@ -50,3 +50,8 @@ SELECT document_id, embedding FROM document_vector ORDER BY document_id;
 -- -------------+-----------
 --            1 | {26,81}
 --            2 | {43,68}
+
+-- Leave the queue to embeddings.py, and let it compute all vectors again.
+SELECT ruststream.subscribe('embed', 'document_vector', handler => NULL);
+UPDATE document_vector SET embedding = NULL, processed_at = NULL, locked_until = NULL;
+-- With pgvector, also run: ALTER TABLE document_vector ALTER embedding TYPE vector(384);
