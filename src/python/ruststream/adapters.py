@@ -9,7 +9,7 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import psycopg
@@ -126,13 +126,17 @@ class AsyncGiven(Given):
         self.loop = loop
 
     def finish(self, awaitable: Awaitable[Any]) -> Any:
-        async def wait() -> Any:
+        # An exit would stop the loop, and a Future ignores an error that is false.
+        async def wait() -> tuple[Any, BaseException | None]:
             try:
-                return await awaitable
-            except SystemExit as error:  # It would stop the loop.
-                raise RuntimeError("the handler called exit") from error
+                return await awaitable, None
+            except BaseException as error:
+                return None, error
 
-        return asyncio.run_coroutine_threadsafe(wait(), self.loop).result()
+        result, error = asyncio.run_coroutine_threadsafe(wait(), self.loop).result()
+        if error is not None:
+            raise error
+        return result
 
     @contextmanager
     def entered(self, manager: Any) -> Iterator[Any]:
@@ -162,7 +166,7 @@ class AsyncPooled(AsyncGiven):
 
     def __init__(self, url: str, size: int) -> None:
         super().__init__(None, asyncio.new_event_loop())
-        threading.Thread(target=self.loop.run_forever, daemon=True).start()
+        threading.Thread(target=self.run_loop, daemon=True).start()
         self.pool = AsyncConnectionPool(
             url,
             kwargs=_SETTINGS,
@@ -173,6 +177,12 @@ class AsyncPooled(AsyncGiven):
             check=AsyncConnectionPool.check_connection,
         )
         self.finish(self.pool.open())
+
+    def run_loop(self) -> None:
+        # An exit in a subtask of a handler leaves the loop, which the others still need.
+        while True:
+            with suppress(SystemExit, KeyboardInterrupt):
+                return self.loop.run_forever()
 
     def connection(self) -> AbstractContextManager[Any]:
         return self.entered(self.pool.connection())

@@ -11,6 +11,7 @@ import inspect
 import json
 import logging
 import math
+import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -143,7 +144,7 @@ class Runner:
 
     def __init__(self, adapter: Adapter) -> None:
         self.adapter = adapter
-        # Failures whose row lock was lost.  The next claim of the row reports them.
+        # Failures that the row's next delivery reports: it is unreadable, or lost its lock.
         self.unreported: dict[tuple[str, str], BaseException] = {}
 
     def holding(
@@ -197,8 +198,9 @@ class Runner:
                 on_claim()
                 key = subscription.name, claimed.id
                 error = self.unreported.get(key)
-                error = error or self.attempt(adapter, connection, handler, claimed)
-                if error:
+                if error is None:
+                    error = self.attempt(adapter, connection, handler, claimed)
+                if error is not None:
                     self.unreported[key] = error
                     self.fail(adapter, connection, subscription, claimed, error)
                     del self.unreported[key]
@@ -218,10 +220,14 @@ class Runner:
             'SELECT id, attempt, "row"::text, lease FROM ruststream.claim(%s, %s)',
             [subscription.name, size],
         )
-        return [
-            Delivery(subscription.name, id, attempt, json.loads(row), lease)
-            for id, attempt, row, lease in rows
-        ]
+        claimed = []
+        for id, attempt, text, lease in rows:
+            try:
+                row = json.loads(text)
+            except (ValueError, RecursionError) as error:  # Python has lower limits.
+                row, self.unreported[subscription.name, id] = {}, error
+            claimed.append(Delivery(subscription.name, id, attempt, row, lease))
+        return claimed
 
     def deliver(
         self, connection: Any, subscription: Subscription, claimed: list[Delivery]
@@ -230,7 +236,11 @@ class Runner:
         groups: dict[Handler, list[Delivery]] = {}
         for each in claimed:
             try:
-                if each.attempt > subscription.limit(each):
+                if (subscription.name, each.id) in self.unreported:
+                    raise self.unreported.pop((subscription.name, each.id))
+                # A worker that lacks the task may have used up its attempts, too.
+                has_crashed = each.row.get(subscription.lease_column or "")
+                if has_crashed and each.attempt > subscription.limit(each):
                     raise DeadLetter("the worker was lost during the last attempt")
                 groups.setdefault(subscription.handler(each), []).append(each)
             except Exception as error:
@@ -247,7 +257,7 @@ class Runner:
                 lent = nullcontext(connection) if is_same else adapter.connection()
                 with lent as own:
                     failure = self.attempt(adapter, own, handler, each, *prepared)
-                if failure:
+                if failure is not None:
                     yield each, failure
 
     def prepare(
@@ -267,7 +277,9 @@ class Runner:
                     results = list(handler.prepare(items))
             if len(results) != len(group):
                 raise ValueError("prepare must return one result for each item")
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if _is_interrupt(error):
+                raise
             if len(group) == 1:
                 yield group[0], error
                 return
@@ -307,12 +319,13 @@ class Runner:
                 except BaseException as error:
                     # The rollback may raise another error, or swallow this one.
                     failure = error
-                    raise
-        except KeyboardInterrupt:
-            raise
+                    # psycopg commits after a false error, such as an empty list of errors.
+                    raise error or RuntimeError()
         except BaseException as error:
-            failure = failure or error
-        if not failure:
+            if _is_interrupt(error):
+                raise
+            failure = error if failure is None else failure
+        if failure is None:
             self.settled(delivery, None, True)
         return failure if is_mine or delivery.close() else None
 
@@ -323,7 +336,7 @@ class Runner:
         if inspect.isawaitable(result):
             if handler.timeout:
                 result = asyncio.wait_for(result, handler.timeout)
-            adapter.finish(result)
+            self.complete(adapter, handler, adapter.finish(result))
 
     @contextmanager
     def guard(
@@ -333,7 +346,7 @@ class Runner:
         token = _current.set(delivery)
         try:
             yield
-        except Exception as error:
+        except BaseException as error:
             if _is_idle(connection) or adapter.is_refused_commit(error):
                 raise TransactionEnded from error
             raise
@@ -366,6 +379,25 @@ class Runner:
         error: BaseException,
     ) -> None:
         """Settle a delivery whose writes were rolled back."""
+        try:
+            self.report(adapter, connection, subscription, delivery, error)
+        except Exception as second:
+            # An error that cannot be stored must still count, or its row would never end.
+            text = "".join(traceback.format_exception_only(error)).strip()
+            simple: Exception = RuntimeError(f"cannot record {text!a}: {second!a}")
+            if isinstance(error, TransactionEnded):
+                simple = TransactionEnded()
+            self.report(adapter, connection, subscription, delivery, simple)
+
+    def report(
+        self,
+        adapter: Adapter,
+        connection: Any,
+        subscription: Subscription,
+        delivery: Delivery,
+        error: BaseException,
+    ) -> None:
+        """Apply the outcome that belongs to an error."""
         label = f"task {delivery.id} of {subscription.name}"
         is_outcome = isinstance(error, Retry | Discard | DeadLetter)
         reason = str(error) if is_outcome else f"{type(error).__name__}: {error}"
@@ -396,6 +428,12 @@ class Runner:
         if not is_outcome:
             log.error("%s failed", label, exc_info=error)
         self.settled(delivery, error, has_ended)
+
+
+def _is_interrupt(error: BaseException) -> bool:
+    """Return true for Ctrl-C in a test.  Other threads get no signals."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return is_main and isinstance(error, KeyboardInterrupt)
 
 
 def _is_idle(connection: Any) -> bool:

@@ -188,15 +188,18 @@ def name_of(function: Function) -> str:
         main = sys.modules[module]
         file = getattr(main, "__file__", module)
         module = main.__spec__.name if main.__spec__ else Path(file).stem
-    return f"{module}.{function.__qualname__}"
+    return f"{module}.{getattr(function, '__qualname__', '<callable>')}"
 
 
 def register(new: Task) -> Task:
     """Make a task known to workers, and its queue to apply."""
     for old in list(tasks.values()):
         if old.name == new.name:
-            if name_of(old.function) != name_of(new.function):
-                raise ValueError(f"two tasks have the name {new.name}")
+            # A module may be imported twice.  But different lambdas, or the wrappers of
+            # a decorator without functools.wraps, also share a name, which contains "<".
+            origin = name_of(new.function)
+            if origin != name_of(old.function) or "<" in origin:
+                raise ValueError(f"two tasks have the name {new.name}, so pass another")
         elif old.queue == new.queue and (old.prepare or new.prepare):
             raise ValueError("a task with prepare needs a queue of its own")
     definitions.queue(new.queue, max_attempts=new.max_attempts)
@@ -213,13 +216,11 @@ def find(name: str) -> Task:
 
 
 @overload
-def task(function: Function, /) -> Task:
-    ...
+def task(function: Function, /) -> Task: ...
 
 
 @overload
-def task(**options: Any) -> Callable[[Function], Task]:
-    ...
+def task(**options: Any) -> Callable[[Function], Task]: ...
 
 
 def task(function: Function | None = None, /, **options: Any) -> Any:

@@ -1,0 +1,137 @@
+"""Handlers, errors and rows that must neither stop a worker nor go unrecorded."""
+
+import asyncio
+import functools
+import sys
+
+import pytest
+
+import ruststream
+
+pytestmark = pytest.mark.long
+
+INSERT = "INSERT INTO done VALUES (%s)"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+
+
+class Falsy(Exception):
+    def __len__(self):
+        return 0
+
+
+class Foreign(Exception):
+    sqlstate = "not a state"
+
+
+@pytest.mark.parametrize("form", ["", ", form => 'lease'"], ids=["locks", "leases"])
+def test_each_failure_is_recorded(db, work, form):
+    circular = ValueError("circular")
+    circular.__cause__ = circular
+    errors = [Falsy(), Foreign(), circular, KeyboardInterrupt(), SystemExit()]
+    errors += [ruststream.Retry(delay="soon"), ValueError("\0\udc80" * 100_000)]
+    db.execute(
+        f"SELECT ruststream.create_queue('q'{form}); CREATE TABLE dead (LIKE q);"
+        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead',"
+        " max_attempts => 2, retry_delay => '1 ms')"
+    )
+    unreadable = ["1e5000", "[" * 2000 + "]" * 2000]
+    for payload in [*unreadable, *map(str, range(len(errors))), "-1"]:
+        db.execute("SELECT ruststream.publish('q', %s::jsonb)", [payload])
+
+    @ruststream.handler("q")
+    def handle(connection, row):
+        connection.execute(INSERT, [row["payload"]])
+        if row["payload"] >= 0:
+            raise errors[row["payload"]]
+
+    work()
+    db.until("NOT EXISTS (SELECT FROM q)")
+    assert db.done() == [-1]
+    assert len(db.failures()) == 2 * len(unreadable + errors)
+
+
+def test_an_exit_does_not_stop_the_worker(db, work):
+    def cancel(items):
+        raise asyncio.CancelledError
+
+    async def leave():
+        sys.exit()
+
+    @ruststream.task(max_attempts=1)
+    async def in_subtask(connection):
+        await asyncio.gather(leave())
+
+    @ruststream.task(queue="slow", prepare=cancel, max_attempts=1)
+    def in_prepare(connection, result):
+        pass
+
+    work()
+    in_subtask.enqueue(db.connection)
+    in_prepare.enqueue(db.connection)
+    db.until(lambda: db.groups() == ["default.dead", "slow.dead"])
+
+
+def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
+    @ruststream.task(max_attempts=1)
+    async def fail(connection):
+        await connection.execute(INSERT, [1])
+        raise Falsy
+
+    work()
+    fail.enqueue(db.connection)
+    db.until(EMPTY)
+    assert (db.done(), db.groups()) == ([], ["default.dead"])
+
+
+def test_an_exit_after_a_commit_is_not_repeated(db, work):
+    ruststream.queue(retry_delay="1 ms")
+
+    @ruststream.task
+    def leave(connection):
+        connection.execute("INSERT INTO done VALUES (1); COMMIT")
+        sys.exit()
+
+    work()
+    leave.enqueue(db.connection)
+    db.until(EMPTY)
+    assert db.done() == [1]
+
+
+def test_a_wrapper_that_does_not_await_still_runs_its_task(db, work):
+    async def insert(connection, n):
+        await connection.execute(INSERT, [n])
+
+    @ruststream.task
+    async def wrapper(connection):
+        return insert(connection, 1)
+
+    work()
+    wrapper.enqueue(db.connection)
+    db.until(EMPTY)
+    assert db.done() == [1]
+
+
+def test_one_function_does_not_replace_another(db):
+    def without_wraps(function):
+        return lambda connection: function(connection)
+
+    ruststream.task(without_wraps(print))
+    with pytest.raises(ValueError, match="two tasks"):
+        ruststream.task(without_wraps(repr))
+    ruststream.task(name="partial")(functools.partial(print))
+    with pytest.raises(ValueError, match="two tasks"):
+        ruststream.task(name="partial")(functools.partial(repr))
+
+
+def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):
+    ruststream.queue(retry_delay="1 ms", max_attempts=10)
+    once = ruststream.task(max_attempts=1)(lambda c: c.execute(INSERT, [1]))
+    ruststream.apply(url)
+    once.enqueue(db.connection)
+    db.execute(
+        "SELECT ruststream.settle('default', id, ruststream.failed('unknown'), lease)"
+        " FROM ruststream.claim('default')"
+    )
+    work()
+    db.until(EMPTY)
+    assert db.done() == [1]
