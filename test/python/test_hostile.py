@@ -50,7 +50,9 @@ def test_each_failure_is_recorded(db, work, form):
     assert len(db.failures()) == 2 * len(unreadable + errors)
 
 
-def test_an_exit_does_not_stop_the_worker(db, work):
+def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
+    monkeypatch.setattr(ruststream.tasks, "finders", [sys.exit])
+
     def cancel(items):
         raise asyncio.CancelledError
 
@@ -69,6 +71,8 @@ def test_an_exit_does_not_stop_the_worker(db, work):
     in_subtask.enqueue(db.connection)
     in_prepare.enqueue(db.connection)
     db.until(lambda: db.groups() == ["default.dead", "slow.dead"])
+    ruststream.Task(function=print, name="script").enqueue(db.connection)
+    db.until(lambda: "called exit" in "".join(db.failures()))
 
 
 def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
@@ -121,6 +125,11 @@ def test_one_function_does_not_replace_another(db):
     ruststream.task(name="partial")(functools.partial(print))
     with pytest.raises(ValueError, match="two tasks"):
         ruststream.task(name="partial")(functools.partial(repr))
+    ruststream.handler("default")(print)
+    with pytest.raises(ValueError, match="two functions"):
+        ruststream.handler("default")(repr)
+    with pytest.raises(ValueError, match="cannot have a handler"):
+        ruststream.run_pending(db.connection)
 
 
 def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):

@@ -109,6 +109,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
     for name in names or [*definitions.queues, *tasks.handlers]:
         if name not in definitions.queues and name not in tasks.handlers:
             raise LookupError(f"no imported module defines the queue {name}")
+        if name in definitions.queues and name in tasks.handlers:
+            raise ValueError(f"{name} is a queue of tasks, so it cannot have a handler")
         with adapter.connection() as connection:
             rows = []
             query = "SELECT to_regnamespace('ruststream')"

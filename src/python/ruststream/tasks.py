@@ -191,14 +191,17 @@ def name_of(function: Function) -> str:
     return f"{module}.{getattr(function, '__qualname__', '<callable>')}"
 
 
+def _is_same(old: Function, new: Function) -> bool:
+    """Return true for the copies of a function whose module was imported twice."""
+    # Lambdas, and wrappers without functools.wraps, share a name that contains "<".
+    return name_of(old) == name_of(new) and "<" not in name_of(new)
+
+
 def register(new: Task) -> Task:
     """Make a task known to workers, and its queue to apply."""
     for old in list(tasks.values()):
         if old.name == new.name:
-            # A module may be imported twice.  But different lambdas, or the wrappers of
-            # a decorator without functools.wraps, also share a name, which contains "<".
-            origin = name_of(new.function)
-            if origin != name_of(old.function) or "<" in origin:
+            if not _is_same(old.function, new.function):
                 raise ValueError(f"two tasks have the name {new.name}, so pass another")
         elif old.queue == new.queue and (old.prepare or new.prepare):
             raise ValueError("a task with prepare needs a queue of its own")
@@ -209,7 +212,10 @@ def register(new: Task) -> Task:
 
 def find(name: str) -> Task:
     """Return the task with this name, or raise LookupError."""
-    found = tasks.get(name) or next(filter(None, (f(name) for f in finders)), None)
+    try:
+        found = tasks.get(name) or next(filter(None, (f(name) for f in finders)), None)
+    except SystemExit as error:  # It would end the worker's thread.
+        raise LookupError(f"the import of the task {name} called exit") from error
     if not found:
         raise LookupError(f"the worker has not imported the task {name}")
     return found
@@ -260,6 +266,9 @@ def handler(subscription: str, **options: Any) -> Callable[[Function], Handler]:
     """
 
     def decorate(function: Function) -> Handler:
+        old = handlers.get(subscription)
+        if old and not _is_same(old.function, function):
+            raise ValueError(f"two functions serve the subscription {subscription}")
         handlers[subscription] = Handler(function=function, **options)
         return handlers[subscription]
 
