@@ -181,6 +181,11 @@ ok($browser->wait_for(q{/^Key 40 waits/.test(document.querySelector('.answer')?.
 app(q{CALL ruststream.drain('items')});
 ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
 
+app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
+$browser->go("$place#");
+ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}), 'a missing worker is shown as a problem');
+like($browser->value(q{document.querySelector('h1').innerText}), qr/cannot deliver/, '.. also in the headline');
+
 # The second target reads the first one, and also that target's source.
 app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0,
 		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed'))},
@@ -188,9 +193,8 @@ app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "
 		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed', 'first', 'SELECT id FROM changed'))},
 	q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
 my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
-$browser->go("$place#");
 ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
-like($browser->value($graph), qr/^app."<b>sale": source, app.first: .*? ([\d.]+ \w+) behind, app.second: .*? \1 behind$/, '.. in which a target lags as much as its input');
+ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
 app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
 ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
 $browser->click('.graph a');
