@@ -13,6 +13,7 @@ CREATE TABLE invoice (
 	number int GENERATED ALWAYS AS IDENTITY,
 	order_number int NOT NULL UNIQUE,
 	customer text NOT NULL,
+	product text NOT NULL,
 	amount numeric(10, 2) NOT NULL,
 	attempt int NOT NULL
 );
@@ -31,8 +32,8 @@ BEGIN
 	UPDATE product SET stock = stock - (task ->> 'quantity')::int
 		WHERE name = task ->> 'product'
 		RETURNING product.price INTO price;
-	INSERT INTO invoice (order_number, customer, amount, attempt)
-		VALUES ((task ->> 'order')::int, task ->> 'customer',
+	INSERT INTO invoice (order_number, customer, product, amount, attempt)
+		VALUES ((task ->> 'order')::int, task ->> 'customer', task ->> 'product',
 				price * (task ->> 'quantity')::int, delivery.attempt);
 
 	-- This simulates a request to the tax office, which takes a moment and does not
@@ -59,6 +60,18 @@ SELECT ruststream.subscribe('receipts', 'mails', 'send');
 SELECT ruststream.subscribe('newsletter', 'mails', 'send');
 SELECT ruststream.on_change('product', 'search_index');
 SELECT ruststream.schedule('nightly_report', '0 3 * * *', 'report');
+
+-- Two derived tables.  The second one reads the first one.
+CREATE TABLE supply (product text PRIMARY KEY, supplier text NOT NULL);
+INSERT INTO supply VALUES ('teapot', 'Clayworks'), ('cup', 'Clayworks'), ('kettle', 'Tin & Co');
+CREATE INDEX ON supply (supplier);
+CREATE INDEX ON invoice (product);
+
+CREATE VIEW product_sum AS
+	SELECT p.name AS product, p.stock, sum(i.amount) AS amount FROM product AS p LEFT JOIN invoice AS i ON i.product = p.name GROUP BY p.name;
+SELECT ruststream.derive('product_sales', 'product_sum', key => '{product}');
+CREATE VIEW supplier_sum AS SELECT supplier, sum(amount) AS amount FROM product_sales JOIN supply USING (product) GROUP BY supplier;
+SELECT ruststream.derive('supplier_sales', 'supplier_sum', key => '{supplier}', min_interval => '10 min');
 
 CREATE SEQUENCE order_number;
 
