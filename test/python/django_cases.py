@@ -49,11 +49,16 @@ def fail_once(context):
         raise RuntimeError
 
 
+class Falsy(Exception):
+    def __len__(self):
+        return 0
+
+
 @task(takes_context=True)
 async def fail_once_async(context):
     await Message.objects.acreate(text=f"attempt {context.attempt}")
     if context.attempt == 1:
-        raise RuntimeError
+        raise Falsy
 
 
 @task

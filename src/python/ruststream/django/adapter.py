@@ -1,10 +1,12 @@
 """Handlers and the library share the connection of Django's default database."""
 
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import psycopg
+from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection as wrapper
 from django.db import transaction
@@ -13,6 +15,7 @@ from psycopg.pq import TransactionStatus
 from .. import testing
 from ..adapters import Adapter
 from ..deliveries import TransactionEnded, log
+from ..tasks import Function
 
 
 class Django(Adapter):
@@ -66,6 +69,20 @@ class Django(Adapter):
         texts = "forbidden when an 'atomic' block", "A durable atomic block cannot"
         is_refused = any(text in str(error) for text in texts)
         return is_refused or super().is_refused_commit(error)
+
+
+def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a handler.  The queries of an async one return to this thread's transaction."""
+
+    async def wait() -> Any:
+        try:
+            return await function(*args, **kwargs)
+        except Exception as error:  # A Future ignores an error that is false.
+            raise error or RuntimeError(repr(error))
+
+    if inspect.iscoroutinefunction(function):
+        return async_to_sync(wait)()
+    return function(*args, **kwargs)
 
 
 def run_pending(*, raise_errors: bool = True) -> int:

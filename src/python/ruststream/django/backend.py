@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 
 from .. import definitions, tasks
 from ..deliveries import delivery
-from .adapter import Django
+from .adapter import Django, call
 
 try:
     from django import tasks as interface
@@ -100,8 +100,7 @@ def find(name: str) -> tasks.Task | None:
         if task.takes_context:
             result = _result(task, delivery().id, args, kwargs, delivery().attempt)
             args = base.TaskContext(task_result=result), *args
-        # The queries of an async task return to this thread, and so to its transaction.
-        return task.call(*args, **kwargs)
+        return call(task.func, *args, **kwargs)
 
     options = task.get_backend().options
     return tasks.Task(

@@ -1,10 +1,8 @@
 """Functions that follow a model.  A SQL handler publishes a task for each changed row."""
 
-import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from asgiref.sync import async_to_sync
 from django.db import DEFAULT_DB_ALIAS, models, router
 from django.db import connection as wrapper
 from django.utils import timezone
@@ -12,6 +10,7 @@ from django.utils import timezone
 from .. import definitions, tasks
 from ..adapters import execute
 from ..tasks import Function
+from .adapter import call
 
 
 def on_change(
@@ -30,7 +29,7 @@ def on_change(
 
     def decorate(function: Function) -> Function:
         def run(connection: Any, pk: Any) -> Any:
-            return _call(function, model._meta.pk.to_python(pk))
+            return call(function, model._meta.pk.to_python(pk))
 
         named = {"name": tasks.name_of(function), **options}
         _follow(model, columns, tasks.Task(function=run, **named), backfill, "true")
@@ -68,7 +67,7 @@ def each(
         def run(connection: Any, pk: Any) -> Any:
             row = model._base_manager.filter(pk=pk, **{done: None})
             for instance in row.select_for_update(no_key=True, of=["self"]):
-                result = _call(function, instance)
+                result = call(function, instance)
                 row.update(**{done: timezone.now()})
                 return result
 
@@ -78,12 +77,6 @@ def each(
         return function
 
     return decorate
-
-
-def _call(function: Function, argument: Any) -> Any:
-    if inspect.iscoroutinefunction(function):
-        function = async_to_sync(function)
-    return function(argument)
 
 
 def _field(model: type[models.Model], name: str) -> Any:
