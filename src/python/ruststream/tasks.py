@@ -222,11 +222,13 @@ def find(name: str) -> Task:
 
 
 @overload
-def task(function: Function, /) -> Task: ...
+def task(function: Function, /) -> Task:
+    ...
 
 
 @overload
-def task(**options: Any) -> Callable[[Function], Task]: ...
+def task(**options: Any) -> Callable[[Function], Task]:
+    ...
 
 
 def task(function: Function | None = None, /, **options: Any) -> Any:
