@@ -29,6 +29,8 @@ sub python_with
 	}
 	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check), @requirements)
 	  if @requirements;
+	# Python would import the extension's ruststream.so from the source tree.
+	chdir $directory or die $!;
 	return $python;
 }
 
