@@ -387,3 +387,18 @@ SET client_min_messages = error;
 SELECT ruststream.detach_queue('parts');
 DROP SCHEMA sec_test CASCADE;
 DROP ROLE sec_owner, sec_writer, sec_deployer, sec_root, sec_admins, sec_member;
+
+-- A member of the owner can settle twice in a transaction, although a deferrable foreign key refers to the queue.
+BEGIN;
+SET LOCAL client_min_messages = error;
+CREATE ROLE regress_rs_settler LOGIN;
+CREATE ROLE regress_rs_deputy IN ROLE regress_rs_settler;
+CREATE SCHEMA rs_deputy AUTHORIZATION regress_rs_settler;
+SET LOCAL ROLE regress_rs_settler;
+SELECT ruststream.create_queue('rs_deputy.jobs');
+SELECT ruststream.subscribe('deputy', 'rs_deputy.jobs', NULL);
+CREATE TABLE rs_deputy.child (job bigint REFERENCES rs_deputy.jobs DEFERRABLE);
+INSERT INTO rs_deputy.jobs (payload) VALUES ('1'), ('2');
+SET LOCAL ROLE regress_rs_deputy;
+SELECT ruststream.settle('deputy', id) FROM ruststream.claim('deputy', 2);
+ROLLBACK;

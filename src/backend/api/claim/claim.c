@@ -427,14 +427,17 @@ has_ended(const RsDelivery *delivery)
  *
  * Then defer all of them for the next handler.  The server restores the earlier modes only in a
  * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
+ * For a member of the owner, they stay immediate, because its next claim or settlement acts as the
+ * owner, and the server then refuses to defer a trigger.
  */
 static void
-check_constraints(void)
+check_constraints(Oid owner)
 {
 	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
 
 	rs_fire_deferred_constraints();
-	AfterTriggerSetState(&defer_all);
+	if (GetUserId() == owner)
+		AfterTriggerSetState(&defer_all);
 }
 
 /*
@@ -449,6 +452,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	char *id_text = text_argument(fcinfo, 1, "id");
 	RsIdentity caller;
 	RsEngine *engine;
+	Oid owner;
 	Datum id;
 	bool result;
 
@@ -456,6 +460,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "outcome"));
 	engine = begin(name, &caller);
+	owner = engine->subscription->owner;
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
@@ -478,7 +483,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		result = has_ended(&delivery);
 	}
 	end(&caller);
-	check_constraints();
+	check_constraints(owner);
 	PG_RETURN_BOOL(result);
 }
 
