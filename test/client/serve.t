@@ -155,6 +155,9 @@ app(q{SELECT ruststream.unsubscribe('odd')}, 'INSERT INTO dead_jobs TABLE dead_j
 my ($twin) = @{ (ask('GET', "${place}api/tasks?name=jobs&choice=" . choice(state => 'dead')))[1]{tasks} };
 is((ask('POST', "${place}api/delete_chosen?name=jobs&choice=" . choice(keys => [ $twin->{key} ]), %page))[1]{count}, 1, 'two dead letters can have the same id');
 is(app('SELECT count(*) FROM dead_jobs'), 3, '.. and only the selected one is deleted');
+app(q{SELECT ruststream.create_queue('first'), ruststream.create_queue('second')}, q{SELECT ruststream.subscribe('first', 'first', NULL, dead_letter => 'second')});
+like((ask('POST', "${place}api/delete_chosen?name=first&choice=" . choice(error => 'x'), %page))[1]{error}, qr/is itself a queue/, 'the rows of another queue are not deleted');
+app('DROP TABLE first, second');
 stop($child);
 
 # Each answer is a transaction.  A slow machine may need another one every two seconds, and the chart takes its samples.
@@ -175,6 +178,12 @@ server->sql('postgres', 'ALTER ROLE app RESET log_statement');
 like((ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error}, qr/only the owner|must not run as a superuser/, "a retry does not run the queue's triggers as a superuser");
 like((ask($_->[0], "${place}api/$_->[1]?name=jobs&choice=" . choice(error => 'x'), %page))[1]{error}, qr/only the owner/, ".. nor does $_->[1] run its code")
   for [ GET => 'tasks' ], [ POST => 'redrive_chosen' ], [ POST => 'delete_chosen' ];
+if (has_extension())
+{
+	server->sql('postgres', q{SELECT ruststream.create_queue('app.root')}, q{SELECT ruststream.subscribe('root', 'app.root', NULL)});
+	like((ask('GET', "${place}api/tasks?name=root"))[1]{error}, qr/a superuser cannot/, ".. nor does the list of its own queue in another role's schema");
+	server->sql('postgres', 'DROP TABLE app.root');
+}
 stop($child);
 ($child, $place) = serve({ PGOPTIONS => '-c role=app' }, 'postgres');
 like((ask('GET', "${place}api/tasks?name=jobs"))[1]{error}, qr/a superuser cannot/, '.. even after SET ROLE, which that code could undo');

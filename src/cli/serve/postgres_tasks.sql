@@ -9,7 +9,7 @@
  *	skip	the number of tasks on earlier pages
  *
  * Reading a table can run its owner's code.  So only the subscription's owner may do it, as whom deliveries run that code
- * anyway.  A superuser reads only the tables of superusers.
+ * anyway.  A superuser may not, because the owner of a schema or of a column's type could get its own code into the query.
  */
 WITH subscription AS (
 	SELECT s.name, s.owner, s.queue, s.dead_letter, coalesce(s.group_name, s.name) AS group_name, c.*,
@@ -69,11 +69,8 @@ query AS (
 SELECT CASE
 	WHEN q.owner::text NOT IN (current_user::text, quote_ident(current_user))
 		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks', 'hint', format('Connect as %s.', q.owner))
-	WHEN EXISTS (SELECT FROM pg_roles AS r WHERE r.rolname IN (current_user, session_user) AND r.rolsuper) AND EXISTS (
-			SELECT FROM unnest(ARRAY[q.queue, q.dead_table]) AS t (root) LEFT JOIN pg_partition_tree(t.root) AS p ON true
-				JOIN pg_class AS c ON c.oid = coalesce(p.relid, t.root) JOIN pg_roles AS r ON r.oid = c.relowner
-			WHERE NOT r.rolsuper)
-		THEN jsonb_build_object('refused', true, 'error', 'a superuser cannot list the tasks in a table of another role', 'hint', 'Connect as a role that is not a superuser.')
+	WHEN EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(session_user, r.oid, 'MEMBER'))
+		THEN jsonb_build_object('refused', true, 'error', 'a superuser cannot list tasks', 'hint', 'Connect as a role that cannot become a superuser.')
 	WHEN $3 = 'tasks' THEN jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('tasks', to_jsonb(ARRAY(%s) || ARRAY(%s)), 'matches', (%s))$$,
 		format($$SELECT to_jsonb(t) || coalesce((SELECT jsonb_build_object('reason', f.message, 'sqlstate', f.sqlstate, 'detail', f.detail) FROM failure AS f WHERE f.id = t.id), '{}')
 			FROM (SELECT %s, CASE WHEN %s THEN 'running' WHEN %s > now() THEN 'waiting' ELSE 'ready' END AS state, coalesce(%3$s, %s) AS at
@@ -89,6 +86,8 @@ SELECT CASE
 		coalesce(CASE WHEN q.choice ? 'error' THEN 'SELECT count(*) ' || q.from_dead END, 'NULL')))
 	WHEN q.from_dead IS NULL OR coalesce(q.choice ->> 'keys', q.choice ->> 'error') IS NULL
 		THEN jsonb_build_object('error', 'no dead letters are chosen')
+	WHEN $3 = 'delete' AND q.dead_table <> q.queue AND EXISTS (SELECT FROM ruststream.stat_queue AS o WHERE o.queue = q.dead_table)
+		THEN jsonb_build_object('error', 'the dead-letter table is itself a queue, so its rows may be running or finished tasks', 'hint', 'Delete them in SQL.')
 	-- These statements run with the role's search_path.  Each call of redrive may scan the table, so the page asks for the rest.
 	WHEN $3 = 'redrive' THEN jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('count', count(*), 'execute',
 			format('SELECT ruststream.redrive(%%L, NULL, %%L, id) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id', %L, %L, array_agg(t.id)))
