@@ -80,6 +80,8 @@ def misbehave(how):
     elif how == "durable":
         with transaction.atomic(durable=True):
             pass
+    elif how == "raw commit":
+        query("COMMIT")
     elif how == "raw rollback":
         query("ROLLBACK")
         write.call("after the end")
@@ -188,6 +190,7 @@ class Commits(TransactionTestCase):
         for how, error, attempts in [
             ("commit", TransactionEnded, 1),
             ("durable", TransactionEnded, 1),
+            ("raw commit", TransactionEnded, 1),
             ("raw rollback", TransactionEnded, 1),
             ("set_rollback", transaction.TransactionManagementError, 5),
             ("foreign key", connection.Database.IntegrityError, 5),

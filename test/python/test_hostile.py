@@ -87,12 +87,12 @@ def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
     assert (db.done(), db.groups()) == ([], ["default.dead"])
 
 
-def test_an_exit_after_a_commit_is_not_repeated(db, work):
+def test_an_exit_after_a_rollback_is_not_repeated(db, work):
     ruststream.queue(retry_delay="1 ms")
 
     @ruststream.task
     def leave(connection):
-        connection.execute("INSERT INTO done VALUES (1); COMMIT")
+        connection.execute("ROLLBACK; INSERT INTO done VALUES (1)")
         sys.exit()
 
     work()

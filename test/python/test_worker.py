@@ -36,19 +36,39 @@ def test_sync_and_async_tasks_have_one_effect(db, work):
 
 
 @pytest.mark.long
-def test_a_handler_that_commits_fails_once(db, work):
-    method = ruststream.task(name="method")(lambda c: c.commit())
-    statement = ruststream.task(name="statement")(lambda c: c.execute("COMMIT"))
+@pytest.mark.parametrize("form", ["", ", form => 'lease'"], ids=["locks", "leases"])
+def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
+    ways = ["COMMIT", "COMMIT; BEGIN", "ROLLBACK; BEGIN", "method", "nest", "SELECT"]
+    db.execute(
+        f"SELECT ruststream.create_queue('q'{form}); CREATE TABLE dead (LIKE q);"
+        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead')"
+    )
+    for way in ways:
+        db.execute("SELECT ruststream.publish('q', to_jsonb(%s::text))", [way])
+    runs = []
+
+    @ruststream.handler("q")
+    def handle(connection, row):
+        way = row["payload"]
+        runs.append(way)
+        connection.execute(INSERT, [ways.index(way)])
+        if way == "method":
+            connection.commit()
+        elif way == "nest":
+            connection.execute("ROLLBACK")
+            with connection.transaction():
+                pass
+        else:
+            connection.execute(way)
+
     work()
-    method.enqueue(db.connection)
-    statement.enqueue(db.connection)
-    db.until(EMPTY)
-    assert db.groups() == ["default.dead"] * 2
-    assert ["must not commit" in message for message in db.failures()] == [True] * 2
+    db.until("NOT EXISTS (SELECT FROM q)")
+    assert (sorted(runs), db.done()) == (sorted(ways), [5])
+    assert ["must not commit" in message for message in db.failures()] == [True] * 5
 
 
 @pytest.mark.long
-def test_row_locks(db, work):
+def test_row_locks(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
         "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
@@ -59,15 +79,15 @@ def test_row_locks(db, work):
     @ruststream.handler("q", max_attempts=1)
     async def handle(connection, row):
         runs.append(row["payload"])
+        await connection.execute(INSERT, [6 // row["payload"]])
         if row["payload"] == 1:
             await connection.execute("COMMIT")
-        else:
-            await connection.execute(INSERT, [6 // row["payload"]])
 
     work()
     db.until("NOT EXISTS (SELECT FROM q)")
     assert (sorted(runs), db.done()) == ([0, 1, 2, 3], [2, 3])
     assert db.column("SELECT payload FROM dead ORDER BY id") == [0, 1]
+    assert "cannot serve" not in caplog.text
 
 
 @pytest.mark.long

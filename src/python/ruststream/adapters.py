@@ -156,6 +156,8 @@ class AsyncGiven(Given):
         async def run() -> list[Any]:
             cursor = psycopg.AsyncClientCursor(connection, row_factory=tuple_row)
             await cursor.execute(query, values)
+            while cursor.nextset():
+                pass
             return await cursor.fetchall() if cursor.rownumber is not None else []
 
         return self.finish(run())

@@ -1,7 +1,7 @@
 """Claim rows, call their handlers, and settle them.  Workers and tests share this code.
 
-    with leases:     claim; [prepare;] BEGIN; handler; ack; COMMIT
-    with row locks:  BEGIN; claim; SAVEPOINT; handler; ack; RELEASE; COMMIT
+    with leases:     claim; [prepare;] BEGIN; guard; handler; ack; COMMIT
+    with row locks:  BEGIN; claim; SAVEPOINT; guard; handler; ack; RELEASE; COMMIT
 
 A failure is settled after the rollback of the handler's transaction or savepoint.
 """
@@ -20,7 +20,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from psycopg.errors import InvalidCursorName
 from psycopg.pq import TransactionStatus
+from psycopg.transaction import OutOfOrderTransactionNesting
 
 from . import definitions, tasks
 from .adapters import Adapter
@@ -29,6 +31,14 @@ from .tasks import Delivery, Handler
 log = logging.getLogger("ruststream")
 
 LEASE_LOST = "55R01"
+
+# COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
+# commit.  The ack closes the cursor, which fails if the handler has rolled back.
+_OPEN_GUARD = (
+    "DECLARE ruststream_guard CURSOR WITH HOLD FOR"
+    " SELECT pg_catalog.current_setting('a handler must not commit')"
+)
+_CLOSE_GUARD = "CLOSE ruststream_guard;"
 
 _current: ContextVar[Delivery] = ContextVar("delivery")
 
@@ -204,8 +214,10 @@ class Runner:
                     error = self.attempt(adapter, connection, handler, claimed)
                 if error is not None:
                     self.unreported[key] = error
-                    self.fail(adapter, connection, subscription, claimed, error)
-                    del self.unreported[key]
+                    # If the transaction has ended, so has the lock on the row.
+                    if _status(connection) == TransactionStatus.INTRANS:
+                        self.fail(adapter, connection, subscription, claimed, error)
+                        self.unreported.pop(key, None)
                 return True
         return False
 
@@ -317,7 +329,7 @@ class Runner:
                     is_mine = delivery.close()
                     if not is_mine:
                         raise TimeoutError
-                    self.settle(adapter, connection, delivery, "ack()")
+                    self.ack(adapter, connection, delivery)
                 except BaseException as error:
                     # The rollback may raise another error, or swallow this one.
                     failure = error
@@ -326,6 +338,9 @@ class Runner:
         except BaseException as error:
             if _is_interrupt(error):
                 raise
+            if isinstance(error, OutOfOrderTransactionNesting):
+                # psycopg has lost count of the transactions, and would refuse all others.
+                connection.pgconn.finish()
             failure = error if failure is None else failure
         if failure is None:
             self.settled(delivery, None, True)
@@ -345,17 +360,24 @@ class Runner:
         self, adapter: Adapter, connection: Any, delivery: Delivery
     ) -> Iterator[None]:
         """Surround a handler, and raise TransactionEnded if it commits or tries to."""
+        adapter.execute(connection, _OPEN_GUARD)
         token = _current.set(delivery)
         try:
             yield
         except BaseException as error:
-            if _is_idle(connection) or adapter.is_refused_commit(error):
+            is_idle = _status(connection) == TransactionStatus.IDLE
+            if is_idle or adapter.is_refused_commit(error):
                 raise TransactionEnded from error
             raise
         finally:
             _current.reset(token)
-        if _is_idle(connection):
-            raise TransactionEnded
+
+    def ack(self, adapter: Adapter, connection: Any, delivery: Delivery) -> None:
+        """End the task, or raise TransactionEnded if its transaction is gone."""
+        try:
+            self.settle(adapter, connection, delivery, "ack()", first=_CLOSE_GUARD)
+        except InvalidCursorName as error:
+            raise TransactionEnded from error
 
     def settle(
         self,
@@ -364,11 +386,12 @@ class Runner:
         delivery: Delivery,
         outcome: str,
         *values: Any,
+        first: str = "",
     ) -> bool:
         """Apply an outcome, and return true if the task has ended."""
         return adapter.execute(
             connection,
-            f"SELECT ruststream.settle(%s, %s, ruststream.{outcome}, %s)",
+            f"{first}SELECT ruststream.settle(%s, %s, ruststream.{outcome}, %s)",
             [delivery.subscription, delivery.id, *values, delivery.lease],
         )[0][0]
 
@@ -438,5 +461,5 @@ def _is_interrupt(error: BaseException) -> bool:
     return is_main and isinstance(error, KeyboardInterrupt)
 
 
-def _is_idle(connection: Any) -> bool:
-    return connection.pgconn.transaction_status == TransactionStatus.IDLE
+def _status(connection: Any) -> int:
+    return connection.pgconn.transaction_status

@@ -10,11 +10,10 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection as wrapper
 from django.db import transaction
-from psycopg.pq import TransactionStatus
 
 from .. import testing
 from ..adapters import Adapter
-from ..deliveries import TransactionEnded, log
+from ..deliveries import log
 from ..tasks import Function
 
 
@@ -53,15 +52,7 @@ class Django(Adapter):
 
     @contextmanager
     def argument(self, connection: Any) -> Iterator[Any]:
-        def execute(run: Any, *arguments: Any) -> Any:
-            result = run(*arguments)
-            # After a COMMIT in raw SQL, the next query would begin another transaction.
-            if connection.info.transaction_status == TransactionStatus.IDLE:
-                raise TransactionEnded
-            return result
-
-        with wrapper.execute_wrapper(execute):
-            yield connection
+        yield connection
         # The handler may have called set_rollback, or have caught a database error.
         wrapper.validate_no_broken_transaction()
 
