@@ -185,7 +185,8 @@ SELECT ruststream.redrive('kept', id => 'x');
 DELETE FROM kept;
 DELETE FROM orders;
 
--- While redrive processes one queue, a trigger changes the type of the next queue's id column.
+-- While redrive processes one queue, a trigger changes the type of the next queue's id column.  The queues are
+-- processed in the order of their subscriptions, wherever an update has moved their rows.
 SELECT ruststream.create_queue('swept_first', groups => true);
 CREATE TABLE swept_second (id text PRIMARY KEY, group_name text NOT NULL, payload jsonb);
 CREATE INDEX ON swept_second (group_name, id);
@@ -194,6 +195,7 @@ SELECT ruststream.attach_queue('swept_second', 'id', payload_column => 'payload'
 CREATE FUNCTION swept(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe(name, name, 'swept', group_name => 'a', dead_letter => 'swept', workers => 0)
 FROM unnest(ARRAY['swept_first', 'swept_second']) AS name;
+DO $$ BEGIN PERFORM ruststream.pause('swept_first'); END $$;
 INSERT INTO swept_first (group_name, payload) VALUES ('swept', '{}');
 INSERT INTO swept_second VALUES ('1', 'swept', '{}');
 CREATE FUNCTION alter_next() RETURNS trigger LANGUAGE plpgsql AS $$

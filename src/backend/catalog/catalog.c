@@ -225,6 +225,16 @@ refuse_other_version(void)
 				"CHANGELOG.md."));
 }
 
+/* The first column of each table is an integer or an OID. */
+static int
+compare_keys(const ListCell *left, const ListCell *right)
+{
+	uint32 a = DatumGetUInt32(rs_row_get(lfirst(left), 1));
+	uint32 b = DatumGetUInt32(rs_row_get(lfirst(right), 1));
+
+	return (a > b) - (a < b);
+}
+
 /* Find rows.  natts is the required number of columns; 0: the table may be of another version. */
 static List *
 find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum key)
@@ -254,6 +264,8 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 	systable_endscan(scan);
 	UnregisterSnapshot(snapshot);
 	table_close(relation, AccessShareLock);
+	/* The physical order changes with each update and vacuum. */
+	list_sort(rows, compare_keys);
 	return rows;
 }
 

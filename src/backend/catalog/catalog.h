@@ -177,8 +177,8 @@ extern void rs_catalog_init(void);
 extern int32 rs_subscription_id(const char *name, bool missing_ok);
 
 /*
- * Return the rows of a catalog whose column equals key, in no particular order.  equal is the
- * function of the equality operator.  The rows are in the current context.
+ * Return the rows of a catalog whose column equals key, in the order of their keys.  equal is
+ * the function of the equality operator.  The rows are in the current context.
  *
  * This finds all committed rows and those of this transaction, regardless of its snapshot.
  */
