@@ -42,6 +42,16 @@ def test_retries_undo_their_writes_and_do_not_wait(db, connection):
     assert "in flaky" in db.failures("detail")[0]
 
 
+def test_a_queue_that_was_not_applied_takes_no_task(db, connection):
+    ruststream.apply(connection)
+    late = ruststream.task(queue="late")(print)
+    with pytest.raises(LookupError, match="queue late is missing"):
+        late.enqueue(connection)
+    ruststream.apply(connection)
+    late.enqueue(connection)
+    assert db.groups() == ["late"]
+
+
 @pytest.mark.long
 def test_each_task_has_its_own_limit(db, connection):
     runs = []

@@ -13,6 +13,8 @@ from .adapters import adapt, execute
 # Migration tools propose to drop unknown tables in the schema "public".
 SCHEMA = "ruststream_tasks"
 TABLE = f"{SCHEMA}.task"
+# The names of the applied queues.  Roles that only enqueue cannot see subscriptions.
+QUEUES = f"{SCHEMA}.queue"
 
 MAX_ATTEMPTS = 10
 
@@ -85,7 +87,11 @@ def apply(database: Any = "", *, with_steps: bool = True) -> None:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
         install(connection)
         if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
-            execute(connection, f"CREATE SCHEMA {SCHEMA}")
+            execute(
+                connection,
+                f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES} (name text PRIMARY KEY);"
+                f" GRANT SELECT ON {QUEUES} TO PUBLIC",
+            )
         call(
             connection,
             "create_queue",
@@ -97,5 +103,7 @@ def apply(database: Any = "", *, with_steps: bool = True) -> None:
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
+            insert = f"INSERT INTO {QUEUES} VALUES (%s) ON CONFLICT DO NOTHING"
+            execute(connection, insert, [name])
         for step in steps.values() if with_steps else []:
             step(connection)

@@ -17,7 +17,7 @@ from psycopg.rows import tuple_row
 
 from . import definitions
 from .adapters import adapt, execute
-from .definitions import MAX_ATTEMPTS, SCHEMA, TABLE
+from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
 
@@ -107,7 +107,7 @@ class Task(Handler):
     def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str:
         """Add a task in the connection's transaction, and return its id."""
         with adapt(connection).connection() as inner:
-            return execute(inner, *self._publish(args, kwargs))[0][0]
+            return self._id(execute(inner, *self._publish(args, kwargs)))
 
     async def enqueue_async(
         self, connection: psycopg.AsyncConnection[Any], /, *args: Any, **kwargs: Any
@@ -115,7 +115,12 @@ class Task(Handler):
         """Add a task in the async connection's transaction, and return its id."""
         async with psycopg.AsyncClientCursor(connection, row_factory=tuple_row) as c:
             await c.execute(*self._publish(args, kwargs))
-            return (await c.fetchall())[0][0]
+            return self._id(await c.fetchall())
+
+    def _id(self, rows: list[Any]) -> str:
+        if not rows:
+            raise LookupError(f"queue {self.queue} is missing: apply the definitions")
+        return rows[0][0]
 
     def _publish(self, args: Sequence[Any], kwargs: Any) -> tuple[str, list[Any]]:
         payload = json.dumps(
@@ -127,8 +132,8 @@ class Task(Handler):
         key = None if self.partition_key is None else str(self.partition_key)
         return (
             f"SELECT ruststream.publish('{TABLE}'::regclass, %s::jsonb, %s, %s, %s,"
-            " partition_key => %s::text)",
-            [payload, self.queue, self.priority, delay, key],
+            f" partition_key => %s::text) FROM {QUEUES} WHERE name = %s",
+            [payload, self.queue, self.priority, delay, key, self.queue],
         )
 
     def create_publisher(
