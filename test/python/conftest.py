@@ -75,11 +75,16 @@ def db(url):
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute("CREATE TABLE done (n int)")
         yield Database(connection)
+        # The sessions of a killed worker may still run, and could cause a deadlock.
         connection.execute(
             """
             SET client_min_messages = error;
+            SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+            WHERE datname = current_database() AND usename = user
+                AND backend_type = 'client backend' AND pid <> pg_backend_pid();
             SELECT ruststream.unschedule(name) FROM ruststream.schedules;
             SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
+            COMMIT;
             DROP SCHEMA IF EXISTS ruststream_tasks, public CASCADE;
             CREATE SCHEMA public
             """

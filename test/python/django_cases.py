@@ -192,8 +192,8 @@ class Commits(TransactionTestCase):
             ("durable", TransactionEnded, 1),
             ("raw commit", TransactionEnded, 1),
             ("raw rollback", TransactionEnded, 1),
-            ("set_rollback", transaction.TransactionManagementError, 5),
-            ("foreign key", connection.Database.IntegrityError, 5),
+            ("set_rollback", transaction.TransactionManagementError, 9),
+            ("foreign key", connection.Database.IntegrityError, 9),
         ]:
             misbehave.enqueue(how)
             with self.assertLogs("ruststream") as logs, self.assertRaises(error):

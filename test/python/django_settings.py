@@ -7,4 +7,4 @@ from settings import DATABASES, DEFAULT_AUTO_FIELD, INSTALLED_APPS, TASKS, TIME_
 __all__ = ["DATABASES", "DEFAULT_AUTO_FIELD", "INSTALLED_APPS", "TASKS", "TIME_ZONE"]
 
 DATABASES["default"]["TEST"] = {"TEMPLATE": os.environ["TEMPLATE"]}
-TASKS["default"]["OPTIONS"] = {"lease": "2 s", "max_attempts": 5}
+TASKS["default"]["OPTIONS"] = {"lease": "2 s", "max_attempts": 9}

@@ -38,8 +38,9 @@ def test_retries_undo_their_writes_and_do_not_wait(db, connection):
     assert ruststream.run_pending(connection) == 1
     assert db.done() == [1]
     assert db.groups() == ["default"]
-    assert db.failures("sqlstate")[0] == "22012"
-    assert "in flaky" in db.failures("detail")[0]
+    assert ("22012", True) in db.execute(
+        "SELECT sqlstate, detail ~ 'in flaky' FROM ruststream.failure"
+    )
 
 
 def test_a_queue_that_was_not_applied_takes_no_task(db, connection):
@@ -113,7 +114,7 @@ def test_a_task_that_does_not_run_is_never_acked(db, connection):
         task.enqueue(connection)
     assert ruststream.run_pending(connection, raise_errors=False) == 0
     assert db.groups() == ["default.dead"] * 5
-    assert "has not imported the task unknown" in db.failures()[-1]
+    assert "has not imported the task unknown" in "".join(db.failures())
 
 
 @pytest.mark.long

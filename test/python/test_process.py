@@ -27,6 +27,9 @@ def insert(connection, n):
     connection.execute("SELECT pg_advisory_xact_lock(%s)", [n])
     if n == 0:
         os._exit(9)
+
+# On a busy machine, threads take over each other's leases, and each time is an attempt.
+ruststream.task(name="app.patient", max_attempts=1000)(insert.function)
 """
 
 
@@ -57,10 +60,10 @@ def worker(python):
     )
 
 
-def enqueue(db, first, last):
+def enqueue(db, first, last, task="insert"):
     db.execute(
         "SELECT ruststream.publish('ruststream_tasks.task', jsonb_build_object("
-        "'task', 'app.insert', 'args', ARRAY[n]), 'default')"
+        f"'task', 'app.{task}', 'args', ARRAY[n]), 'default')"
         f" FROM generate_series({first}, {last}) AS n"
     )
 
@@ -122,7 +125,7 @@ def pooler(db):
 
 def test_a_kill_behind_pgbouncer(db, worker, pooler):
     options = "--database", pooler, "--concurrency", "8"
-    enqueue(db, 1, 60)
+    enqueue(db, 1, 60, "patient")
     db.execute("SELECT pg_advisory_lock(30)")
     process = worker(*options)
     db.until(RUNNING)
