@@ -97,6 +97,12 @@ sub test_one_transaction
 		"1|1|t\n2|1|f\n2|2|f\n2|3|t", "$form: a transaction claims a retried row again when it is due, and settle says whether the task has ended");
 	is($run->('app', @begin, "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry')", ($deliver->(q{failed('no')})) x 3),
 		"1|1|f\n2|1|f", "$form: it skips a failed row for retry_delay, even if the row is due");
+	# A slow machine may need the whole delay between the settlement and the claim.
+	is($run->('app', @begin, "DELETE FROM $name WHERE id = 2", "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry', retry_delay => '200 ms')",
+		"SELECT quote_nullable(lease) AS lease FROM ruststream.claim('$name') \\gset\nSELECT clock_timestamp() AS failed_at FROM pg_sleep(0.2) \\gset\n"
+		  . "SELECT ruststream.settle('$name', '1', ruststream.failed('no'), :lease)",
+		"SELECT count(*) = 0 OR clock_timestamp() >= timestamptz :'failed_at' + '200 ms' FROM ruststream.claim('$name')"),
+		"f\nt", "$form: that delay begins at the failure, not at the claim");
 	is($run->('app', @begin, $deliver->(q{failed('no', '22012', E'a\nb')}), $deliver->(q{failed('no', detail => repeat('é', 9000) || 'end')}),
 		"SELECT sqlstate, right(detail, 3), octet_length(detail) BETWEEN 7000 AND 8000 FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"),
 		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t", "$form: a failure keeps the end of its detail");

@@ -470,6 +470,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 
 		(void) rs_claimed_settle(&entry->delivery, PG_GETARG_DATUM(2));
 		entry->settled_by = GetCurrentSubTransactionId();
+		entry->settled_at = GetCurrentTimestamp();
 		result = has_ended(&entry->delivery);
 	}
 	else

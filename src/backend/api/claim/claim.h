@@ -33,6 +33,7 @@ typedef struct RsClaimed
 	uint64 claimant_key;      /* identifies the row in claimants.c */
 	SubTransactionId claimed_by;
 	SubTransactionId settled_by; /* InvalidSubTransactionId: not settled yet */
+	TimestampTz settled_at;
 } RsClaimed;
 
 /*

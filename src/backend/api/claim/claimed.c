@@ -37,6 +37,8 @@ rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
 		rs_claimant_key(delivery->engine->subscription->queue.relid, delivery->row.id_text);
 	entry->claimed_by = GetCurrentSubTransactionId();
 	entry->settled_by = settled_by;
+	if (settled_by != InvalidSubTransactionId)
+		entry->settled_at = GetCurrentTimestamp();
 	claimed = lappend(claimed, entry);
 	MemoryContextSwitchTo(save);
 }
@@ -54,11 +56,13 @@ rs_claimed_count(const RsEngine *engine)
 
 /* Return true if claims must skip a settled row.  After the commit, skip.c takes over. */
 static bool
-is_skipped(const RsDelivery *delivery)
+is_skipped(const RsClaimed *entry)
 {
+	const RsDelivery *delivery = &entry->delivery;
+
 	return delivery->error != NULL &&
 		   (delivery->is_unsettled || delivery->settlement.outcome == RS_OUTCOME_RETRY) &&
-		   GetCurrentTimestamp() - delivery->claimed_at <
+		   GetCurrentTimestamp() - entry->settled_at <
 			   delivery->engine->subscription->policy.retry_delay;
 }
 
@@ -72,8 +76,8 @@ rs_claimed_deliveries(const RsEngine *engine, bool with_failed)
 	{
 		RsClaimed *entry = lfirst(cell);
 
-		if (entry->delivery.engine == engine && (entry->settled_by == InvalidSubTransactionId ||
-												 (with_failed && is_skipped(&entry->delivery))))
+		if (entry->delivery.engine == engine &&
+			(entry->settled_by == InvalidSubTransactionId || (with_failed && is_skipped(entry))))
 			deliveries = lappend(deliveries, &entry->delivery);
 	}
 	return deliveries;
