@@ -106,7 +106,12 @@ like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="
 like((run('why', server->url, 'items', 40))[1], qr/^Key 40 waits/, '"ruststream why" answers for a key');
 server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream.subscription WHERE name = 'items'});
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="items".*\} 0$/m, 'a trigger without its subscription is not healthy');
-app('DROP TABLE item');
+app('DROP TABLE item', q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
+	q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
+like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 0$/m, 'nor is a subscription without its worker');
+app(q{CALL ruststream.wait('calls', '1 h')});
+like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 1$/m, '.. until a worker asks for tasks');
+app('DROP TABLE calls');
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';
 
 server->sql('postgres', q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app' AND application_name <> 'psql'});

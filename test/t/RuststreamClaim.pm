@@ -125,6 +125,13 @@ sub test_unserved
 	like($run->('app', q{SELECT cause, explanation FROM ruststream.why('app.lonely', '1')}), qr/^no_workers\|.*start a worker that calls ruststream.claim/, 'why says what to start');
 	is($run->('app', q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state", q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
 		"external\nt\nexternal", 'a worker counts while it has a lease, and after its settlement');
+
+	my $look = sub { "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" };
+	my $age = sub { "UPDATE $_[0] SET published_at = now() - interval '1 h'" };
+	is($run->('app', queue('watched'), $age->('watched'), $look->('watched'), q{CALL ruststream.wait('watched', '1 h')}, $look->('watched')),
+		"unserved\nexternal", 'a worker that waits counts');
+	is($run->('app', queue('crashing', q{, 'lease'}), $age->('crashing'), $look->('crashing'), q{SELECT id FROM ruststream.claim('crashing')},
+		'UPDATE crashing SET locked_until = NULL', $look->('crashing')), "unserved\n1\nexternal", 'so does a worker that has claimed a lease and crashed');
 	return;
 }
 

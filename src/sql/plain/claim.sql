@@ -161,9 +161,10 @@ BEGIN
 	END IF;
 	RETURN QUERY EXECUTE format('SELECT * FROM ruststream.internal_show_%s($1, $2)', s.id) USING state.deliveries, state.path;
 	IF only_looks THEN
+		PERFORM ruststream.internal_note_worker(s);
 		RETURN;
 	ELSIF queue.locked_until_column IS NOT NULL THEN
-		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_flush_commit();
+		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_note_worker(s), ruststream.internal_flush_commit();
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor, jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
 	END IF;

@@ -71,6 +71,19 @@ BEGIN
 	RETURN cursor;
 END $$;
 
+-- Let status know that a worker exists, although it has not settled the due rows.  At serializable, this would make transactions fail.
+CREATE OR REPLACE FUNCTION ruststream.internal_note_worker(s ruststream.subscription)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF current_setting('transaction_isolation') <> 'serializable' THEN
+		PERFORM ruststream.internal_count(s.id, NULL, 0)
+			WHERE NOT EXISTS (SELECT FROM ruststream.internal_counter AS c WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s');
+	END IF;
+END $$;
+
 /*
  * Lock up to max_rows due rows, apart from the rows, series and keys that the session has in "held".  Return the state
  * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
@@ -141,10 +154,8 @@ BEGIN
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
-			-- The skipped rows are due, so status needs a recent count to know that a worker exists.
-			IF cursor.skipped IS NOT NULL AND current_setting('transaction_isolation') <> 'serializable' THEN
-				PERFORM ruststream.internal_count(s.id, NULL, 0)
-					WHERE NOT EXISTS (SELECT FROM ruststream.internal_counter AS c WHERE c.subscription_id = s.id AND c.since > now - interval '20 s');
+			IF cursor.skipped IS NOT NULL THEN
+				PERFORM ruststream.internal_note_worker(s);
 			END IF;
 			EXIT;
 		END IF;
