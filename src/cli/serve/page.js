@@ -500,8 +500,12 @@ async function askWhy(name, id) {
 
 /* Redrive or delete dead letters.  A request handles only some of them.  Stop at the total, because redriven tasks can fail again. */
 async function actOnChosen({action, name, chosen, total}) {
-	for (let left = Number(total), done = 1; left > 0 && done > 0; left -= done)
-		done = (await ask(action, {name, choice: chosen}, 'POST')).count;
+	for (let left = Number(total); left > 0;) {
+		const {count} = await ask(action, {name, choice: JSON.stringify({...JSON.parse(chosen), total: left})}, 'POST');
+		if (count === 0)
+			throw new Error(`Skipped ${some(left, 'dead letter that is', 'dead letters that are')} in use or gone.`);
+		left -= count;
+	}
 }
 
 async function act(button) {

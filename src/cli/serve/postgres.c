@@ -45,7 +45,8 @@ typedef struct postgres
 /*
  * Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id or a choice of
  * tasks, and $3 the purpose of that choice.  The member "query" of the value is another query,
- * which gives the answer.  The member "execute" is a statement that changes a user's table.
+ * which gives the answer.  The member "execute" is a statement that changes a user's table.  The
+ * answer then has the statement's number of rows as "count".
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
@@ -98,15 +99,21 @@ await_result(postgres *me, int seconds)
 	}
 }
 
+static bool
+has_succeeded(const PGresult *result)
+{
+	return PQresultStatus(result) == PGRES_COMMAND_OK || PQresultStatus(result) == PGRES_TUPLES_OK;
+}
+
 /* Execute a statement.  Return false if it fails; the connection has the error. */
 static bool
 run(postgres *me, const char *sql, int seconds)
 {
 	PGresult *result = PQsendQuery(me->connection, sql) ? await_result(me, seconds) : NULL;
-	ExecStatusType status = PQresultStatus(result);
+	bool is_done = has_succeeded(result);
 
 	PQclear(result);
-	return status == PGRES_COMMAND_OK || status == PGRES_TUPLES_OK;
+	return is_done;
 }
 
 /* Build the error answer for a failed statement. */
@@ -175,6 +182,22 @@ query(postgres *me, const char *sql, const char *const values[])
 	return answer;
 }
 
+/* Run a statement that changes a user's table.  Return its number of rows, or an error answer. */
+static json_t *
+execute(postgres *me, const char *sql)
+{
+	PGresult *result = NULL;
+	json_t *answer;
+
+	/* The table's triggers may need the role's search_path. */
+	if (run(me, "SET LOCAL search_path TO DEFAULT", 0) && PQsendQuery(me->connection, sql))
+		result = await_result(me, STATEMENT_SECONDS);
+	answer = has_succeeded(result) ? json_pack("{s:i}", "count", atoi(PQcmdTuples(result)))
+								   : error_of(me, NULL);
+	PQclear(result);
+	return answer;
+}
+
 static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
@@ -192,15 +215,13 @@ ask(source *base, question asked, const char *name, const char *id)
 		answer = query(me, text_of(first, "query"), values);
 		json_decref(first);
 	}
-	/* The table's triggers may need the role's search_path. */
-	if (text_of(answer, "execute") != NULL &&
-		!(run(me, "SET LOCAL search_path TO DEFAULT", 0) &&
-		  run(me, text_of(answer, "execute"), STATEMENT_SECONDS)))
+	if (text_of(answer, "execute") != NULL)
 	{
-		json_decref(answer);
-		answer = error_of(me, NULL);
+		json_t *plan = answer;
+
+		answer = execute(me, text_of(plan, "execute"));
+		json_decref(plan);
 	}
-	json_object_del(answer, "execute");
 	if (!run(me, "COMMIT", STATEMENT_SECONDS))
 	{
 		json_decref(answer);

@@ -7,6 +7,7 @@
  *	error	only dead letters with this reason; numbers in it may differ
  *	keys	only these dead letters; an id is not enough, because several queues can share a dead-letter table
  *	skip	the number of tasks on earlier pages
+ *	total	for an action: the number of chosen dead letters that the user has seen
  *
  * Reading a table can run its owner's code.  So only the subscription's owner may do it, as whom deliveries run that code
  * anyway.  A superuser may not, because the owner of a schema or of a column's type could get its own code into the query.
@@ -62,10 +63,10 @@ clause AS (
 query AS (
 	SELECT c.*,
 		format('WITH failure AS MATERIALIZED (SELECT DISTINCT ON (f.id) f.* FROM ruststream.failure AS f WHERE f.subscription = %L ORDER BY f.id, f.at DESC) ', c.name) AS head,
-		'FROM ' || c.dead_name || ' AS q LEFT JOIN failure AS f ON f.id = ' || c.id || '::text WHERE ' || c.is_dead AS from_dead,
+		t.from_table, t.from_table || ' WHERE ' || c.is_dead AS from_dead,
 		-- A page has 20 tasks.  One more shows that there is another page.
 		format('OFFSET %s LIMIT 21', coalesce((c.choice ->> 'skip')::bigint, 0)) AS page
-	FROM clause AS c)
+	FROM clause AS c, LATERAL (SELECT 'FROM ' || c.dead_name || ' AS q LEFT JOIN failure AS f ON f.id = ' || c.id || '::text') AS t (from_table))
 SELECT CASE
 	WHEN q.owner::text NOT IN (current_user::text, quote_ident(current_user))
 		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks', 'hint', format('Connect as %s.', q.owner))
@@ -89,12 +90,20 @@ SELECT CASE
 	WHEN $3 = 'delete' AND q.dead_table <> q.queue AND EXISTS (SELECT FROM ruststream.stat_queue AS o WHERE o.queue = q.dead_table)
 		THEN jsonb_build_object('error', 'the dead-letter table is itself a queue, so its rows may be running or finished tasks', 'hint', 'Delete them in SQL.')
 	-- These statements run with the role's search_path.  Each call of redrive may scan the table, so the page asks for the rest.
-	WHEN $3 = 'redrive' THEN jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('count', count(*), 'execute',
-			format('SELECT ruststream.redrive(%%L, NULL, %%L, id) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id', %L, %L, array_agg(t.id)))
-		FROM (SELECT %s::text %s ORDER BY %3$s LIMIT 100) AS t (id)$$, q.dead_letter, q.name, q.id, q.from_dead))
-	ELSE jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('count', count(*), 'execute',
-			format('DELETE FROM %%s AS q WHERE q.ctid OPERATOR(pg_catalog.=) ANY (%%L) AND pg_catalog.%%s OPERATOR(pg_catalog.=) ANY (%%L)',
-				%L, array_agg(t.place), %L, array_agg(t.key)))
-		FROM (SELECT q.ctid, %s %s AND NOT %s LIMIT 10000) AS t (place, key)$$, q.dead_name, q.key, q.key, q.from_dead, q.is_leased))
+	-- A call moves all dead letters with its id, so all of them must be chosen.  The statement returns one row per moved row.
+	WHEN $3 = 'redrive' THEN jsonb_build_object('query', q.head || format($$SELECT CASE WHEN NOT bool_or(t.is_chosen)
+			THEN jsonb_build_object('error', format('a dead letter that is not chosen also has the id %%s', min(t.id)), 'hint', 'Find that id, and select all of its dead letters.')
+			ELSE jsonb_build_object('execute', format('SELECT pg_catalog.generate_series(1, ruststream.redrive(%%L, NULL, %%L, id)) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id',
+				%L, %L, array_agg(t.id) FILTER (WHERE t.is_chosen))) END
+		FROM (SELECT %s::text, bool_and((%s) IS TRUE) %s GROUP BY %3$s HAVING bool_or(%4$s) ORDER BY 2 DESC, %3$s LIMIT least(100, %6$L::bigint)) AS t (id, is_chosen)$$,
+		q.dead_letter, q.name, q.id, q.is_dead, CASE WHEN q.group_column IS NULL THEN q.from_table ELSE q.from_dead END, q.choice ->> 'total'))
+	-- A key names a row that the user has seen.  An error also matches the rows that have died since then.
+	ELSE jsonb_build_object('query', q.head || format($$SELECT CASE WHEN %s
+			THEN jsonb_build_object('error', 'the number of these dead letters has changed', 'hint', 'Check the list again. If tasks keep failing, pause the subscription first.')
+			ELSE jsonb_build_object('execute', format('DELETE FROM %%s AS q WHERE q.ctid OPERATOR(pg_catalog.=) ANY (%%L) AND pg_catalog.%%s OPERATOR(pg_catalog.=) ANY (%%L)',
+				%L, array_agg(t.place), %L, array_agg(t.key))) END
+		FROM (SELECT q.ctid, %s %s AND NOT %s LIMIT 10000) AS t (place, key)$$,
+		CASE WHEN q.choice ->> 'keys' IS NULL THEN format('(SELECT count(*) %s) IS DISTINCT FROM %L', q.from_dead, q.choice ->> 'total') ELSE 'false' END,
+		q.dead_name, q.key, q.key, q.from_dead, q.is_leased))
 	END
 FROM query AS q
