@@ -195,10 +195,16 @@ sub test_cases
 	$worker->kill_kill;
 
 	$start->();
-	foreach my $word (qw(COMMIT ROLLBACK))
+	foreach my $word (qw(COMMIT ROLLBACK), $language eq 'Go' ? 'batch' : ())
 	{
 		$id = $publish->($word);
 		$becomes->("SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", 't', "$word in a handler is one clear failure");
+	}
+	if ($language eq 'TypeScript')
+	{
+		$id = $publish->('late');
+		$prints->(qr/ended $id\b/, 'a handler writes after its failure');
+		$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '22012', 'a wrapped error keeps its SQLSTATE');
 	}
 	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
 	$becomes->(q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity

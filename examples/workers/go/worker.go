@@ -122,6 +122,16 @@ func (w *worker) TraceQueryEnd(_ context.Context, connection *pgx.Conn, _ pgx.Tr
 	}
 }
 
+func (w *worker) TraceBatchStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceBatchStartData) context.Context {
+	return ctx
+}
+
+func (w *worker) TraceBatchQuery(context.Context, *pgx.Conn, pgx.TraceBatchQueryData) {}
+
+func (w *worker) TraceBatchEnd(ctx context.Context, connection *pgx.Conn, _ pgx.TraceBatchEndData) {
+	w.TraceQueryEnd(ctx, connection, pgx.TraceQueryEndData{})
+}
+
 // work handles tasks until the worker stops or a statement of its own fails.
 func (w *worker) work(stopping, aborting context.Context, idle *sync.Mutex) error {
 	if err := w.connect(); err != nil {

@@ -93,6 +93,9 @@ async function connect(timeout?: number): Promise<Client> {
   return client;
 }
 
+/** Return the server's error, if an ORM has wrapped it in its own. */
+const unwrap = (error: unknown) =>
+  error instanceof Error && error.cause instanceof DatabaseError ? error.cause : error;
 const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.code) || "P0001";
 
 /** Handles one task at a time on its own connection. */
@@ -134,8 +137,10 @@ export class Worker {
         await this.settle(delivery, "ruststream.ack()");
         await this.query("CLOSE guard; COMMIT");
         return;
-      } catch (error) {
-        await this.client?.query("ROLLBACK").catch(() => this.disconnect());
+      } catch (thrown) {
+        // A part of the handler may still run, as in Promise.all. After a ROLLBACK, its writes would commit.
+        this.disconnect();
+        const error = unwrap(thrown);
         // Repeat after a serialization failure or a deadlock. The tenth fails the task.
         if (tries === 10 || !/^40(001|P01)$/.test(sqlstate(error)))
           return this.fail(delivery, error);

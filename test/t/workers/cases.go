@@ -21,6 +21,11 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 		fmt.Println("cancelled", task.ID)
 	case "sleep":
 		tx.Exec(ctx, "SELECT pg_sleep(1000)")
+	case "batch":
+		var batch pgx.Batch
+		batch.Queue("ROLLBACK")
+		tx.SendBatch(ctx, &batch).Close()
+		tx.Exec(ctx, "INSERT INTO report VALUES (3)")
 	default: // End the transaction as an ORM does, and ignore all errors.
 		for _, statement := range []string{"BEGIN", "INSERT INTO report VALUES (1)", word, "INSERT INTO report VALUES (2)"} {
 			tx.Exec(ctx, statement)
