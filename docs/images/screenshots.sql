@@ -83,13 +83,13 @@ RETURN ruststream.publish('orders', jsonb_build_object('order', number, 'custome
 CREATE PROCEDURE open_shop(minute int) LANGUAGE sql AS $$
 SELECT place_order(nextval('order_number')) FROM generate_series(1, (22 + minute / 3 + 12 * sin(minute / 6.0) + minute * 37 % 7)::int);
 SELECT ruststream.publish('mails', '{}', group_name => 'receipts') FROM generate_series(1, 10 + minute / 4 + minute * minute % 11);
-SELECT ruststream.publish('mails', '{}', group_name => 'newsletter') FROM generate_series(1, 30) WHERE minute > 50;
+SELECT ruststream.publish('mails', '{}', group_name => 'newsletter') FROM generate_series(1, 30) WHERE minute BETWEEN 41 AND 50;
 $$;
 
 -- Leave some tasks waiting, and return the id of an order that will fail.
 CREATE FUNCTION close_shop() RETURNS text LANGUAGE sql AS $$
 SELECT ruststream.pause('newsletter');
-SELECT ruststream.publish('mails', '{}', group_name => 'newsletter') FROM generate_series(1, 1240);
+SELECT ruststream.publish('mails', '{}', group_name => 'newsletter') FROM generate_series(1, 240);
 SELECT ruststream.alter_subscription('invoicing', retry_delay => '5 min');
 SELECT place_order(5000);
 $$;
