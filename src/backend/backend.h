@@ -61,7 +61,16 @@ typedef struct RsQueue
 	bool wake;       /* a trigger wakes workers after inserts */
 	int32 schedule;  /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
 	bool may_undo;   /* a trigger or a rule may undo a settlement */
+	bool is_distributed; /* it is a shell of Citus, and has no rows itself */
+	bool id_may_repeat;  /* only its default keeps ids apart, because the key has more columns */
 } RsQueue;
+
+/* A partition or a shard from which engines claim directly (catalog/leaves.c). */
+typedef struct RsLeaf
+{
+	Oid relid;
+	LOCKTAG move_lock; /* for a shard: the lock that keeps it on this node (catalog/citus.c) */
+} RsLeaf;
 
 /* The first argument of a handler. */
 typedef enum RsHandlerInput
@@ -117,6 +126,9 @@ typedef struct RsSubscription
 	char *search_path;         /* for the handler; NULL: the session's */
 	bool has_runs;             /* it was made by on_change, and has runs instead of deliveries */
 	List *relations;           /* the OIDs of its sources, and of its target and view */
+	bool has_leaves;           /* engines search the leaves, even if there are none */
+	bool claims_whole;         /* if a leaf has a due row, they claim from the whole queue */
+	List *leaves;              /* of RsLeaf */
 	int set_aside_count;       /* the number of rows that are never claimed (give_up.c) */
 	Datum *set_aside;          /* their ids */
 	Datum set_aside_array;     /* the same as an array; not set if there are none */

@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 #include "backend/compat.h"
 
 #include "access/genam.h"
@@ -211,18 +212,29 @@ index_key_compares(Relation index, int i, Relation relation, AttrNumber attnum)
 		   index->rd_opfamily[i] == get_opclass_family(opclass);
 }
 
-/*
- * Return true if the id is the only column of this index, and the index always guarantees that it
- * is unique.
- */
+/* What an index of all rows does for the id. */
+typedef enum IdIndex
+{
+	ID_IS_UNIQUE, /* it is the only column of an index that is always unique */
+	ID_IS_IN_KEY, /* it is one of the columns of such an index */
+	ID_IS_FIRST   /* it is the first column of any index */
+} IdIndex;
+
 static bool
-index_makes_id_unique(Relation index, Relation relation, AttrNumber id)
+index_serves_id(Relation index, IdIndex which, Relation relation, AttrNumber id)
 {
 	Form_pg_index form = index->rd_index;
 
-	return index_is_usable(index) && form->indisunique && form->indimmediate &&
-		   form->indnkeyatts == 1 && index_key_compares(index, 0, relation, id) &&
-		   index_predicate(index) == NULL;
+	if (!index_is_usable(index) || index_predicate(index) != NULL ||
+		(which != ID_IS_FIRST && !(form->indisunique && form->indimmediate)) ||
+		(which == ID_IS_UNIQUE && form->indnkeyatts > 1))
+		return false;
+	for (int i = 0; i < (which == ID_IS_IN_KEY ? form->indnkeyatts : 1); i++)
+	{
+		if (index_key_compares(index, i, relation, id))
+			return true;
+	}
+	return false;
 }
 
 /* Return true if the index has the predicate that claims need. */
@@ -276,14 +288,14 @@ index_serves_claims(Relation index, rs_index which, Relation relation, const RsQ
 }
 
 static bool
-id_is_unique(Relation relation, AttrNumber id)
+has_id_index(Relation relation, IdIndex which, AttrNumber id)
 {
 	ListCell *cell;
 
 	foreach (cell, RelationGetIndexList(relation))
 	{
 		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
-		bool result = index_makes_id_unique(index, relation, id);
+		bool result = index_serves_id(index, which, relation, id);
 
 		index_close(index, AccessShareLock);
 		if (result)
@@ -356,6 +368,7 @@ List *
 rs_queue_missing_indexes(const RsQueue *queue)
 {
 	Relation relation = table_open(queue->relid, AccessShareLock);
+	rs_role roles[RS_ROLE_COUNT];
 	List *missing = NIL;
 
 	for (int i = 0; i < RS_INDEX_COUNT; i++)
@@ -364,6 +377,13 @@ rs_queue_missing_indexes(const RsQueue *queue)
 			!OidIsValid(find_index(relation, (rs_index) i, queue)))
 			missing = lappend(missing, index_sql(&queue->table, (rs_index) i));
 	}
+	/* Settlements find a row by its id.  The claim index does that if it has no other role. */
+	if (!has_id_index(relation, ID_IS_FIRST, queue->attnum[RS_ROLE_ID]) &&
+		(rs_index_columns(RS_DIALECT_POSTGRESQL, &queue->table, RS_INDEX_CLAIM, roles) > 1 ||
+		 queue->table.column[RS_ROLE_PROCESSED_AT] != NULL))
+		missing =
+			lappend(missing, psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(queue->relid),
+									  quote_identifier(queue->table.column[RS_ROLE_ID])));
 	table_close(relation, NoLock);
 	return missing;
 }
@@ -437,9 +457,15 @@ check_relation(Relation relation)
 				errhint("Use a table of your own."));
 }
 
+/*
+ * Check the id, and set id_may_repeat.  Each unique index of a partitioned or distributed table
+ * must contain the columns that divide it.  So we rely on generated ids, and execute.c refuses a
+ * statement that meets two rows with one id.
+ */
 static void
-check_id(Relation relation, Form_pg_attribute attribute)
+check_id(Relation relation, Form_pg_attribute attribute, RsQueue *queue)
 {
+	bool is_divided = queue->is_distributed || !queue->table.only;
 	const char *label = rs_relation_label(RelationGetRelid(relation));
 	const char *name = quote_identifier(NameStr(attribute->attname));
 
@@ -447,12 +473,26 @@ check_id(Relation relation, Form_pg_attribute attribute)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s may be null", name, label),
 				rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s SET NOT NULL", label, name)));
-	if (!id_is_unique(relation, attribute->attnum))
+	queue->id_may_repeat = !has_id_index(relation, ID_IS_UNIQUE, attribute->attnum);
+	if (!queue->id_may_repeat)
+		return;
+	if (!is_divided)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s is not unique on its own", name, label),
 				errdetail("It must be the only column of a valid unique index. The index must use "
 						  "the column's collation, and be neither partial nor deferrable."),
 				rs_errremedy(psprintf("CREATE UNIQUE INDEX ON %s (%s)", label, name)));
+	if (!has_id_index(relation, ID_IS_IN_KEY, attribute->attnum))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("id column %s of table %s is not part of a unique key", name, label),
+				errhint("Add a primary key that has the id first, and then the columns that divide "
+						"the table."));
+	if (!attribute->atthasdef && attribute->attidentity == '\0' &&
+		getBaseType(attribute->atttypid) != UUIDOID)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("id column %s of table %s is not generated", name, label),
+				errdetail("The unique key has other columns, so two tasks could have the same id."),
+				errhint("Use an identity column, a column with a default, or a uuid."));
 }
 
 /*
@@ -560,6 +600,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	queue->table.schema = get_namespace_name(RelationGetNamespace(relation));
 	queue->table.name = pstrdup(RelationGetRelationName(relation));
 	queue->table.only = relation->rd_rel->relkind == RELKIND_RELATION;
+	queue->is_distributed = rs_check_citus_queue(queue);
 	queue->row_type = relation->rd_rel->reltype;
 	queue->shape = CreateTupleDescCopyConstr(RelationGetDescr(relation));
 
@@ -574,7 +615,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 			find_column(relation, name, psprintf("%s_column", rs_role_word((rs_role) role)));
 		check_role_column(relation, (rs_role) role, attribute);
 		if (role == RS_ROLE_ID)
-			check_id(relation, attribute);
+			check_id(relation, attribute, queue);
 		queue->attnum[role] = attribute->attnum;
 		queue->type[role] = attribute->atttypid;
 	}

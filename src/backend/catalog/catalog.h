@@ -297,6 +297,14 @@ extern void rs_queue_bind(const RsRow *row, RsQueue *queue);
 /* Return the row of a queue.  Raises 42704 if the table is not a queue. */
 extern RsRow *rs_queue_row_of(Oid relid);
 
+/* ---------------------------------------------------------------- leaves.c */
+
+/* Set has_leaves and leaves.  The subscription's queue and owner must be set. */
+extern void rs_bind_leaves(RsSubscription *subscription);
+
+/* Describe a locked leaf of a queue as a queue of its own, in the current context. */
+extern RsQueue *rs_leaf_queue(const RsQueue *queue, Relation leaf);
+
 /* ------------------------------------------------------------------ load.c */
 
 /*

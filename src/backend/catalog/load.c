@@ -442,6 +442,7 @@ bind_queue(const RsRow *row, RsSubscription *subscription)
 	bind_policy(row, subscription);
 	bind_set_aside(row, subscription);
 	check_target_queue(subscription);
+	rs_bind_leaves(subscription);
 }
 
 static void

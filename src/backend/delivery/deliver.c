@@ -50,6 +50,8 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	int limit = rs_claim_limit(engine);
 
 	rs_claim_allocate(claim, (int) Min(limit, max_rows));
+	/* Check this before the claim, because a skipped row may come due during the search. */
+	claim->has_skipped |= rs_skipped_until(engine) != 0;
 	rs_skip_before_claim(engine);
 	claim->count = engine->form->claim(claim);
 	if (claim->count == 0)
@@ -316,8 +318,6 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	volatile RsProgress progress = RS_PROGRESS_QUIET;
 	RsDelivered result;
 	TimestampTz began = rs_steady_now();
-	/* Check this before the claim, because a skipped row may come due during the search. */
-	bool skips = rs_skipped_until(engine) != 0;
 
 	/* Claim nothing while backing off after a full disk or repeated failures. */
 	if (engine->skipped.all_until > began)
@@ -346,7 +346,7 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	else
 		result = rs_recover(claim);
 	result.outlook = claim->outlook;
-	if (result.progress == RS_PROGRESS_NOTHING && skips)
+	if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
 		result.progress = RS_PROGRESS_SKIPPED;
 	engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
@@ -368,6 +368,35 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	return result;
 }
 
+/* Deliver from the queue, or from the first of its leaves that has a due row. */
+static RsDelivered
+search(RsEngine *engine, int64 max_rows)
+{
+	RsDelivered nothing = {.progress = RS_PROGRESS_NOTHING};
+	RsOutlook *outlook = &nothing.outlook;
+
+	rs_leaves_begin_search(engine);
+	do
+	{
+		RsDelivered result = deliver_or_recover(engine, max_rows);
+
+		if (result.progress == RS_PROGRESS_SKIPPED)
+		{
+			TimestampTz until = rs_skipped_until(engine);
+
+			until = until != 0 ? until : rs_steady_now();
+			if (outlook->skipped_until == 0 || until < outlook->skipped_until)
+				outlook->skipped_until = until;
+			nothing.progress = RS_PROGRESS_SKIPPED;
+		}
+		else if (result.progress != RS_PROGRESS_NOTHING)
+			return result;
+		rs_note_due(outlook, result.outlook.next_due);
+		outlook->was_blocked |= result.outlook.was_blocked;
+	} while (rs_leaves_pass(engine));
+	return nothing;
+}
+
 bool rs_is_delivering = false;
 
 RsDelivered
@@ -378,7 +407,7 @@ rs_deliver(RsEngine *engine, int64 max_rows)
 	rs_is_delivering = true;
 	PG_TRY();
 	{
-		result = deliver_or_recover(engine, max_rows);
+		result = search(engine, max_rows);
 	}
 	PG_FINALLY();
 	{

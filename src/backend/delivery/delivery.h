@@ -56,6 +56,7 @@ typedef struct RsClaim
 	RsDelivery *deliveries; /* in claim order, in the claim's memory */
 	int capacity;           /* the length of that array */
 	int count;              /* the number of claimed rows */
+	bool has_skipped;       /* the search has left out skipped rows */
 	RsOutlook outlook;
 
 	/* The loop of deliver.c advances these. */
@@ -189,6 +190,9 @@ extern void rs_end_user_code(const RsSession *session);
 /* At repeatable read or higher, restart the claim's transaction to get a new snapshot. */
 extern void rs_engine_renew(RsEngine *engine);
 
+/* Lock a table.  A worker returns false instead of waiting, because it has other subscriptions. */
+extern bool rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode);
+
 /* Lock the queue again after the claim.  Raise a transient error if its row type has changed. */
 extern void rs_lock_queue(const RsEngine *engine);
 
@@ -280,6 +284,34 @@ extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery)
 /* A floor that was handed over ends after this many claims without a failure, or by this call. */
 #define RS_HANDOVER_CLAIMS 100
 extern void rs_end_handed_floor(RsEngine *engine);
+
+/* ---------------------------------------------------------------- leaves.c */
+
+/* Follow the leaves of a newly loaded subscription, or free their plans with the subscription. */
+extern void rs_leaves_take(RsEngine *engine);
+extern void rs_leaves_forget(RsEngine *engine);
+
+/*
+ * Search the leaves for a due row.  In each claim's transaction, rs_leaves_choose locks the leaf
+ * whose turn it is and sets the engine's table and plans, or returns false if no leaf is left.
+ * Then check rs_engine_is_outdated, because the leaf may have left the queue or this node.  If the
+ * claim finds nothing, call rs_leaves_pass, which returns true if there are other leaves to try.
+ */
+extern void rs_leaves_begin_search(RsEngine *engine);
+extern bool rs_leaves_choose(RsEngine *engine, RsOutlook *outlook);
+extern bool rs_leaves_pass(RsEngine *engine);
+
+/* Lock the claim's shard, if any, in a later transaction.  Return false if it is moving or gone. */
+extern bool rs_leaves_lock_again(RsEngine *engine);
+
+/* ---------------------------------------------------------------- glance.c */
+
+/*
+ * Return true if a claim may find a row in a leaf.  Otherwise note when its next row is due.  The
+ * caller has opened the table, and locked its indexes.
+ */
+extern bool rs_glance(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
+					  Oid claim_index, RsOutlook *outlook);
 
 /* -------------------------------------------------------------- handover.c */
 

@@ -55,12 +55,14 @@ rs_engine_forget_kept_plans(RsEngine *engine)
 void
 rs_engine_forget_subscription(RsEngine *engine)
 {
-	if (engine->plans != NULL)
-		rs_plans_free(engine->plans);
+	rs_leaves_forget(engine);
+	if (engine->queue_plans != NULL)
+		rs_plans_free(engine->queue_plans);
 	if (engine->subscription != NULL)
 		MemoryContextDelete(engine->subscription->context);
 	rs_engine_forget_kept_plans(engine);
-	engine->plans = NULL;
+	engine->queue_plans = engine->plans = NULL;
+	engine->table = NULL;
 	engine->subscription = NULL;
 	engine->series.list = NULL; /* was in the subscription's memory */
 	engine->mark.is_set = false;
@@ -73,16 +75,6 @@ rs_engine_free(RsEngine *engine)
 	MemoryContextDelete(engine->context);
 }
 
-/* Lock a table.  A worker does not wait, because it has other subscriptions to serve. */
-static bool
-lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
-{
-	if (engine->session->is_process)
-		return !OidIsValid(rs_try_lock_table(relid, mode));
-	LockRelationOid(relid, mode);
-	return true;
-}
-
 /* Lock the relations that runs will most likely use, unless another session alters one. */
 static bool
 lock_relations(const RsEngine *engine, const RsSubscription *subscription)
@@ -91,7 +83,7 @@ lock_relations(const RsEngine *engine, const RsSubscription *subscription)
 
 	foreach (cell, subscription->relations)
 	{
-		if (!lock_table(engine, lfirst_oid(cell), AccessShareLock))
+		if (!rs_engine_lock_table(engine, lfirst_oid(cell), AccessShareLock))
 			return false;
 	}
 	return true;
@@ -104,15 +96,17 @@ lock_queue(const RsEngine *engine)
 	const RsSubscription *known = engine->subscription;
 	Oid queue = known != NULL ? known->queue.relid : engine->queue;
 	bool is_locked = (known == NULL || lock_relations(engine, known)) &&
-					 (!OidIsValid(queue) || lock_table(engine, queue, RowExclusiveLock));
+					 (!OidIsValid(queue) || rs_engine_lock_table(engine, queue, RowExclusiveLock));
 
-	if (is_locked && get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
+	/* A load locks no partition, and a claim from a leaf locks only that one. */
+	if (is_locked && known != NULL && (!known->has_leaves || known->claims_whole) &&
+		get_rel_relkind(queue) == RELKIND_PARTITIONED_TABLE)
 	{
 		List *partitions = find_all_inheritors(queue, NoLock, NULL);
 		ListCell *cell;
 
 		foreach (cell, partitions)
-			is_locked &= lock_table(engine, lfirst_oid(cell), RowExclusiveLock);
+			is_locked &= rs_engine_lock_table(engine, lfirst_oid(cell), RowExclusiveLock);
 		list_free(partitions);
 	}
 	return is_locked;
@@ -127,13 +121,15 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->subscription = subscription;
 	engine->form = forms[rs_table_form(&queue->table)];
 	engine->form->prepare(engine);
+	rs_leaves_take(engine);
 	/* Skipped rows are known by their ids, also after a reload. */
 	if (engine->id_type.oid != id_type)
 		(void) rs_end_round(engine, DT_NOEND);
 	get_typlenbyvalalign(id_type, &engine->id_type.length, &engine->id_type.byval,
 						 &engine->id_type.align);
 	engine->id_type.oid = id_type;
-	engine->plans = rs_plans_create(queue, engine->context);
+	engine->table = queue;
+	engine->queue_plans = engine->plans = rs_plans_create(queue, engine->context);
 	rs_plans_set_destination(engine->plans, subscription->dead_letter_table,
 							 &subscription->destination);
 }
@@ -215,6 +211,8 @@ load_subscription(RsEngine *engine)
 bool
 rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress)
 {
+	bool has_table;
+
 	*progress = RS_PROGRESS_NOTHING;
 	for (;;)
 	{
@@ -239,14 +237,21 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 			outlook->was_blocked = true;
 			return false;
 		}
+		has_table = !engine->subscription->has_leaves || rs_engine_is_outdated(engine) ||
+					rs_leaves_choose(engine, outlook);
 		/* Changes of the catalogs are noticed only inside a transaction. */
 		if (!rs_engine_is_outdated(engine))
 			break;
 		engine->session->rollback();
 		rs_engine_forget_subscription(engine);
 	}
+	if (!has_table)
+	{
+		engine->session->commit();
+		return false;
+	}
 	if (!engine->subscription->has_runs)
-		rs_skip_dead_pages(engine->subscription->queue.relid);
+		rs_skip_dead_pages(engine->table->relid);
 	rs_trace_step(engine, RS_STEP_BEGIN, "");
 	return true;
 }

@@ -137,6 +137,20 @@ typedef struct RsTurns
 	bool repeats;              /* the last claim was rolled back, so try the same series again */
 } RsTurns;
 
+typedef struct RsLeafState RsLeafState;
+
+/* The turns of a queue's leaves. */
+typedef struct RsLeaves
+{
+	List *states;         /* of RsLeafState, in the engine's memory */
+	RsLeafState *current; /* the leaf whose rows are in RsEngine.skipped; may be NULL */
+	int position;         /* in "states": the leaf that has its turn, or is looked at next */
+	bool has_turn;        /* that leaf is the current one, and the next claim reads it */
+	int unseen;           /* the number of leaves that this search has not finished with */
+	TimestampTz search_began;
+	TimestampTz turn_ends;
+} RsLeaves;
+
 /* The state that a session keeps to deliver the rows of one subscription. */
 typedef struct RsEngine
 {
@@ -150,7 +164,9 @@ typedef struct RsEngine
 	/* Each load of the subscription replaces these (engine.c). */
 	RsSubscription *subscription; /* NULL: not loaded */
 	uint64 generation;            /* the catalog's generation at the load */
-	RsPlans *plans;
+	RsPlans *queue_plans;
+	const RsQueue *table; /* what claims read: the queue, or one of its leaves */
+	RsPlans *plans;       /* the statements on that table */
 	const struct RsForm *form;
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
@@ -166,6 +182,7 @@ typedef struct RsEngine
 	RsSkipList skipped;     /* skip.c */
 	RsTransients transient; /* claim.c */
 	RsMark mark;            /* claim.c */
+	RsLeaves leaves;        /* leaves.c */
 	RsTurns series;         /* series.c */
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
@@ -187,9 +204,10 @@ typedef enum RsProgress
 /* What a claim's search has learned about the rows that it did not take. */
 typedef struct RsOutlook
 {
-	TimestampTz next_due; /* when a row is known to come due; 0: not known */
-	bool was_blocked;     /* another session held a guard or a table's lock; no wake-up follows */
-	bool may_be_more;     /* another worker may find a row now */
+	TimestampTz next_due;      /* when a row is known to come due; 0: not known */
+	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
+	bool was_blocked; /* another session held a guard or a table's lock; no wake-up follows */
+	bool may_be_more; /* another worker may find a row now */
 } RsOutlook;
 
 /* The result of rs_deliver. */

@@ -9,10 +9,12 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/delivery/execute.h"
 
 #include "catalog/pg_type_d.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/inval.h"
 #include "utils/lsyscache.h"
@@ -167,6 +169,8 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	SPIPlanPtr prepared;
 	CachedPlanSource *source;
 
+	if (operation != RS_OP_PUBLISH)
+		rs_refuse_distributed(plans->queue);
 	update_names(plans->queue->relid, &table.schema, &table.name);
 	if (OidIsValid(plans->destination_relid))
 	{
@@ -292,6 +296,40 @@ run_as_extension_owner(RsPlans *plans, rs_operation operation, int index, const 
 	rs_become_again(&caller);
 }
 
+void
+rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected)
+{
+	if (rows > expected)
+		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
+				errmsg("two rows of table %s have the same id", rs_relation_label(queue->relid)),
+				errdetail("A settlement could end the wrong one."),
+				errhint("Give one of them another id, and let the column's default choose ids."));
+}
+
+/* Return how many rows a statement can meet if ids are unique. */
+static int64
+most_rows(const rs_statement *statement, const RsValues *values)
+{
+	int64 most = PG_INT64_MAX;
+
+	for (int i = 0; i < statement->parameter_count; i++)
+	{
+		rs_parameter parameter = statement->parameters[i];
+
+		if (parameter == RS_PARAM_LIMIT)
+			return DatumGetInt64(values->value[parameter]);
+		if (parameter == RS_PARAM_ID)
+			most = 1;
+		if (parameter == RS_PARAM_IDS && !values->isnull[parameter])
+		{
+			ArrayType *ids = DatumGetArrayTypeP(values->value[parameter]);
+
+			most = Min(most, ArrayGetNItems(ARR_NDIM(ids), ARR_DIMS(ids)));
+		}
+	}
+	return most;
+}
+
 int64
 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 {
@@ -311,6 +349,9 @@ rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 		else
 			run(plans, operation, i, values, NULL);
 		processed = (int64) SPI_processed;
+		if (plans->queue->id_may_repeat)
+			rs_check_ids_differ(plans->queue, processed,
+								most_rows(&plans->plan[operation][i].statement, values));
 
 		/* A move that has copied nothing must not delete anything. */
 		if (processed == 0)

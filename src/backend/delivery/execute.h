@@ -54,6 +54,9 @@ extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
 extern int64 rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values);
 extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values);
 
+/* Raise 23505 if a statement has met more rows than it could with unique ids. */
+extern void rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected);
+
 /* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
 extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);
 

@@ -50,6 +50,9 @@ rs_hand_over(const RsEngine *engine)
 		if (((RsSkipped *) lfirst(cell))->waits_for_round)
 			floor[0] = lfirst(cell);
 	}
+	/* The next worker would not know to which leaf the floors belong. */
+	if (engine->leaves.current != NULL)
+		return;
 	if (floor[0] == NULL && skipped->yield.failures == 0 && !OidIsValid(series_type.oid))
 		return;
 	for (int i = 0; i < 2; i++)

@@ -69,12 +69,12 @@ bool
 rs_ack_in_place(const RsDelivery *delivery)
 {
 	const RsEngine *engine = delivery->engine;
-	const RsQueue *queue = &engine->subscription->queue;
+	const RsQueue *queue = engine->table;
 	ItemPointerData place = delivery->row.place;
 	Relation relation;
 	bool deletes;
 
-	/* The row of a partition needs a statement, because both tables can have triggers. */
+	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
 	if (queue->table.column[RS_ROLE_PROCESSED_AT] != NULL || delivery->row.has_others ||
 		delivery->row.place_table != queue->relid || rs_engine_is_outdated(engine))
 		return false;

@@ -9,6 +9,8 @@
 
 #include "backend/delivery/delivery.h"
 
+#include "access/htup_details.h"
+#include "access/tupconvert.h"
 #include "catalog/pg_type_d.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -165,6 +167,19 @@ rs_datum_text(Datum value, Oid type)
 	return OidOutputFunctionCall(output, value);
 }
 
+/* Convert the row of a leaf to the type of its queue, which the handler takes. */
+static Datum
+as_queue_row(const RsEngine *engine, Datum row)
+{
+	TupleDesc shape = engine->subscription->queue.shape;
+	TupleConversionMap *map = convert_tuples_by_name(engine->table->shape, shape);
+	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
+	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
+
+	return heap_copy_tuple_as_datum(map != NULL ? execute_attr_map_tuple(&tuple, map) : &tuple,
+									shape);
+}
+
 void
 rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *delivery)
 {
@@ -186,8 +201,10 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	delivery->row.attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
 	delivery->row.headers = rs_fetch(row, 3, headers_type, &delivery->row.headers_isnull);
 	delivery->row.input =
-		fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : queue->row_type,
+		fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : engine->table->row_type,
 			  &delivery->row.input_isnull);
+	if (!takes_payload && engine->table != queue)
+		delivery->row.input = as_queue_row(engine, delivery->row.input);
 	delivery->row.priority =
 		DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->row.priority_isnull));
 	delivery->row.due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
@@ -248,6 +265,9 @@ rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates, con
 	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
 	int found = (int) rs_query(engine->plans, operations[candidates ? 2 : takes_payload], values);
 
+	rs_check_ids_differ(
+		engine->table, found,
+		values->isnull[RS_PARAM_LIMIT] ? 1 : DatumGetInt64(values->value[RS_PARAM_LIMIT]));
 	for (int i = 0; i < found; i++)
 	{
 		if (candidates)

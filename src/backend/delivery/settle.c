@@ -58,11 +58,14 @@ rs_decide(RsDelivery *delivery)
 static bool
 is_gone(const RsDelivery *delivery, const RsValues *values)
 {
+	const RsEngine *engine = delivery->engine;
 	bool may_be_gone = delivery->settlement.outcome == RS_OUTCOME_ACK ||
-					   !delivery->engine->subscription->policy.transactional ||
-					   !delivery->engine->form->locks_rows;
+					   !engine->subscription->policy.transactional || !engine->form->locks_rows;
+	/* The handler may have moved its row from a leaf to another partition, but not to a shard. */
+	RsPlans *plans =
+		engine->subscription->queue.is_distributed ? engine->plans : engine->queue_plans;
 
-	return may_be_gone && rs_execute(delivery->engine->plans, RS_OP_UNSETTLED, values) == 0;
+	return may_be_gone && rs_execute(plans, RS_OP_UNSETTLED, values) == 0;
 }
 
 /*
@@ -157,6 +160,9 @@ rs_write_settlement(RsDelivery *delivery)
 		if (!is_gone(delivery, &values))
 			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 					errmsg("the settlement of row %s changed nothing", delivery->row.id_text),
+					engine->plans != engine->queue_plans
+						? errdetail("A handler must not move its task to another partition.")
+						: 0,
 					errhint("Check whether a trigger or a row-level security policy keeps the "
 							"owner from ending or changing the row."));
 		if (delivery->lease.token != 0)

@@ -139,6 +139,15 @@ rs_engine_is_outdated(const RsEngine *engine)
 	return engine->generation != rs_catalog_generation();
 }
 
+bool
+rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
+{
+	if (engine->session->is_process)
+		return !OidIsValid(rs_try_lock_table(relid, mode));
+	LockRelationOid(relid, mode);
+	return true;
+}
+
 void
 rs_lock_queue(const RsEngine *engine)
 {

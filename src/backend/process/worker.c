@@ -364,7 +364,7 @@ serve(RsEngine *engine)
 			release_after_nothing(&result.outlook, DT_NOEND);
 			break;
 		case RS_PROGRESS_SKIPPED:
-			release_after_nothing(&result.outlook, rs_skipped_until(engine));
+			release_after_nothing(&result.outlook, result.outlook.skipped_until);
 			break;
 		case RS_PROGRESS_QUIET:
 			/*

@@ -112,6 +112,9 @@ extern void rs_ends_forget_all(int32 subscription);
 /* After this transaction has committed, wake an idle worker of the queue. */
 extern void rs_wake_at_commit(Oid queue);
 
+/* Do the same for a table that may be a queue, or a shard of one.  Needs a transaction. */
+extern void rs_wake_table_at_commit(Oid relid);
+
 /* After this transaction has committed, wake an idle worker for this subscription only. */
 extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
 

@@ -17,6 +17,7 @@
 #include "access/xact.h"
 #include "miscadmin.h"
 #include "storage/proclist.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/resowner.h"
 
@@ -48,6 +49,26 @@ void
 rs_wake_at_commit(Oid queue)
 {
 	rs_wake_subscription_at_commit(queue, 0);
+}
+
+/*
+ * Citus names a shard after its shell, and appends "_" and a number.  It shortens a name that would
+ * be too long.  Other tables can have such names too, but a needless wake-up is harmless.
+ */
+void
+rs_wake_table_at_commit(Oid relid)
+{
+	char *name = get_rel_name(relid);
+	char *suffix = name != NULL ? strrchr(name, '_') : NULL;
+
+	rs_wake_at_commit(relid);
+	if (suffix == NULL || !isdigit((unsigned char) suffix[1]))
+		return;
+	marked_all |= strlen(name) == NAMEDATALEN - 1;
+	*suffix = '\0';
+	relid = get_relname_relid(name, get_rel_namespace(relid));
+	if (OidIsValid(relid))
+		rs_wake_at_commit(relid);
 }
 
 void
@@ -83,7 +104,7 @@ rs_wake_prepared_at_commit(void)
 		if (lock->pid == 0 && lock->locktag.locktag_type == LOCKTAG_RELATION &&
 			lock->locktag.locktag_field1 == MyDatabaseId &&
 			(lock->holdMask & LOCKBIT_ON(RowExclusiveLock)) != 0)
-			rs_wake_at_commit(lock->locktag.locktag_field2);
+			rs_wake_table_at_commit(lock->locktag.locktag_field2);
 	}
 }
 

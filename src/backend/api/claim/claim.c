@@ -568,7 +568,8 @@ TimestampTz
 rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 {
 	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
-	TimestampTz skipped_until = rs_skipped_until(engine);
+	TimestampTz skipped_until =
+		outlook->skipped_until != 0 ? outlook->skipped_until : rs_skipped_until(engine);
 
 	if (outlook->next_due != 0)
 		next = Min(next, rs_steady_time(outlook->next_due));

@@ -14,6 +14,7 @@
 #include "backend/api/drain/drain.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
@@ -342,7 +343,7 @@ deliver_all(void *arg)
 			case RS_PROGRESS_TRANSIENT:
 				break;
 			case RS_PROGRESS_SKIPPED:
-				wait_until(rs_skipped_until(engine));
+				wait_until(result.outlook.skipped_until);
 				break;
 			case RS_PROGRESS_NOTHING:
 			case RS_PROGRESS_QUIET:
@@ -383,6 +384,7 @@ check_can_deliver(const RsSubscription *subscription)
 {
 	const char *reason;
 
+	rs_refuse_distributed(&subscription->queue);
 	/* When a procedure fails, all connections to SPI end, including the caller's. */
 	if (subscription->handler.is_procedure && is_nested)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),

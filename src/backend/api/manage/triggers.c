@@ -63,7 +63,7 @@ wake_with_ancestors(Relation relation)
 		foreach (cell, get_partition_ancestors(relid))
 			rs_wake_at_commit(lfirst_oid(cell));
 	}
-	rs_wake_at_commit(relid);
+	rs_wake_table_at_commit(relid);
 }
 
 /*
