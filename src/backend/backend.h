@@ -69,7 +69,8 @@ typedef struct RsQueue
 typedef struct RsLeaf
 {
 	Oid relid;
-	LOCKTAG move_lock; /* for a shard: the lock that keeps it on this node (catalog/citus.c) */
+	LOCKTAG move_lock;     /* for a shard: the lock that keeps it on this node (catalog/citus.c) */
+	Oid dead_letter_table; /* the subscription's, or the shard of that table beside this shard */
 } RsLeaf;
 
 /* The first argument of a handler. */

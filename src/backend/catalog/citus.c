@@ -88,7 +88,7 @@ rs_refuse_distributed(const RsQueue *queue)
 static RsLeaf *
 read_shard(Oid shell, HeapTuple tuple, TupleDesc columns)
 {
-	RsLeaf *leaf = SPI_palloc(sizeof(RsLeaf));
+	RsLeaf *leaf = palloc0(sizeof(RsLeaf));
 	const char *name = SPI_getvalue(tuple, columns, 1);
 	bool isnull;
 
@@ -96,7 +96,7 @@ read_shard(Oid shell, HeapTuple tuple, TupleDesc columns)
 	/* Citus knows a shard only by its name, under which another role could create a table. */
 	if (rs_relation_owner(leaf->relid) != rs_relation_owner(shell))
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
-				errmsg("shard %s of queue %s is missing, or has another owner than the queue", name,
+				errmsg("shard %s of table %s is missing, or has another owner than the table", name,
 					   rs_relation_label(shell)),
 				errhint("Compare the tables of this node with the view citus_shards."));
 	SET_LOCKTAG_ADVISORY(
@@ -132,5 +132,30 @@ rs_local_shards(Oid shell)
 		shards = lappend(shards, read_shard(shell, SPI_tuptable->vals[i], SPI_tuptable->tupdesc));
 	SPI_finish();
 	rs_become_again(&caller);
+	return shards;
+}
+
+List *
+rs_bind_shards(const RsSubscription *subscription)
+{
+	Oid queue = subscription->queue.relid;
+	Oid dead_letter_table = subscription->dead_letter_table;
+	NullableDatum tables[] = {{ObjectIdGetDatum(queue), false},
+							  {ObjectIdGetDatum(dead_letter_table), false}};
+	List *shards = rs_local_shards(queue);
+	ListCell *shard;
+	ListCell *beside;
+	List *dead_letter_shards;
+
+	if (!OidIsValid(dead_letter_table))
+		return shards;
+	(void) rs_call_own("internal_check_colocated", lengthof(tables), tables);
+	/*
+	 * Colocated shards move together, and under one lock.  If some move between the two queries,
+	 * the pairs are wrong, but the queue has then been invalidated, so no claim uses them.
+	 */
+	dead_letter_shards = rs_local_shards(dead_letter_table);
+	forboth(shard, shards, beside, dead_letter_shards)((RsLeaf *) lfirst(shard))
+		->dead_letter_table = ((RsLeaf *) lfirst(beside))->relid;
 	return shards;
 }

@@ -31,4 +31,10 @@ extern void rs_refuse_distributed(const RsQueue *queue);
  */
 extern List *rs_local_shards(Oid shell);
 
+/*
+ * Return the leaves of a subscription to a distributed queue.  Raise 0A000 if its dead-letter table
+ * does not have a shard beside each of them.
+ */
+extern List *rs_bind_shards(const RsSubscription *subscription);
+
 #endif /* RUSTSTREAM_CITUS_H */

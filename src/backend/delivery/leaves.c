@@ -204,7 +204,7 @@ use_leaf(RsEngine *engine, RsLeafState *state)
 	if (state->plans == NULL)
 	{
 		state->plans = rs_plans_create(state->queue, engine->context);
-		rs_plans_set_destination(state->plans, subscription->dead_letter_table,
+		rs_plans_set_destination(state->plans, state->leaf.dead_letter_table,
 								 &subscription->destination);
 	}
 	switch_to(engine, state);
@@ -296,8 +296,10 @@ rs_leaves_lock_again(RsEngine *engine)
 	/* A split of another shard may have given this one another lock. */
 	foreach (cell, rs_local_shards(queue->relid))
 	{
-		if (memcmp(lfirst(cell), leaf, sizeof(RsLeaf)) == 0)
-			return true;
+		const RsLeaf *shard = lfirst(cell);
+
+		if (shard->relid == leaf->relid)
+			return memcmp(&shard->move_lock, &leaf->move_lock, sizeof(LOCKTAG)) == 0;
 	}
 	return false;
 }
