@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 
 #include "access/xact.h"
@@ -480,6 +481,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 		interval_setting(row, RS_SUBSCRIPTION_POLL_INTERVAL, "poll_interval", 10000, USECS_PER_DAY);
 	if (!subscription->has_runs)
 		check_claim_index(subscription);
+	rs_nodes_check_queue(subscription, handler);
 	/* Workers outside the server claim the rows. */
 	if (handler[0] == '\0')
 	{

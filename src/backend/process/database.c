@@ -41,6 +41,7 @@
 #include "utils/syscache.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
@@ -450,6 +451,8 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	Oid new_owner = InvalidOid;
 	List *owners = reassigned_owners(command, &new_owner);
 	bool follows = changes_function_owner(command);
+	bool renames_role =
+		IsA(command, RenameStmt) && ((RenameStmt *) command)->renameType == OBJECT_ROLE;
 
 	if (!XactReadOnly)
 		make_room(command, context == PROCESS_UTILITY_TOPLEVEL);
@@ -473,6 +476,8 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		reassign_subscriptions(owners, new_owner);
 	if (follows)
 		follow_handlers();
+	if (renames_role)
+		rs_nodes_send_names();
 }
 
 void

@@ -35,6 +35,7 @@
 #include "utils/snapmgr.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -171,6 +172,16 @@ take_row(HeapTuple tuple, TupleDesc desc)
 	}
 }
 
+/* On a node of Citus, update the subscriptions of distributed queues. */
+static void
+follow_coordinator(void)
+{
+	int msec = rs_nodes_supervise();
+
+	if (msec > 0)
+		read_again_at = TimestampTzPlusMilliseconds(rs_steady_now(), msec);
+}
+
 /* Read the subscriptions.  Return false if the database does not have the extension. */
 static bool
 read_subscriptions(void)
@@ -196,6 +207,7 @@ read_subscriptions(void)
 	present = (rs_objects(true) != NULL);
 	if (present)
 	{
+		follow_coordinator();
 		SPI_connect();
 		PushActiveSnapshot(GetTransactionSnapshot());
 		if (SPI_execute("SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
@@ -262,7 +274,8 @@ set_duties(void)
 	}
 	/* Our latch is not set when a problem is fixed or a duty is freed, so check again later. */
 	if (has_problems || lacks_duties)
-		read_again_at = TimestampTzPlusMilliseconds(rs_steady_now(), PROBLEM_MSEC);
+		read_again_at =
+			Min(read_again_at, TimestampTzPlusMilliseconds(rs_steady_now(), PROBLEM_MSEC));
 	rs_supervisor_settled(subscriptions != NIL, lacks_duties);
 
 	/* A session that is about to drain can ask for a heartbeat only after its duty exists. */

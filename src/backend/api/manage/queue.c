@@ -12,6 +12,8 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
+#include "backend/catalog/nodes.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 
@@ -28,6 +30,7 @@
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/fmgroids.h"
+#include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/reltrigger.h"
@@ -81,15 +84,28 @@ has_wake_trigger(Oid relid)
 	return result;
 }
 
+/* Citus creates and drops the triggers of shards only with a setting, which any role may change. */
+static void
+execute_trigger_command(const char *sql)
+{
+	int nest_level = NewGUCNestLevel();
+
+	if (rs_has_citus())
+		(void) set_config_option("citus.enable_unsafe_triggers", "on", PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_SAVE, true, 0, false);
+	rs_execute_as_caller(sql);
+	AtEOXact_GUC(true, nest_level);
+}
+
 static void
 create_wake_trigger(Oid relid)
 {
 	/* A restored table can have the trigger already. */
 	if (!has_wake_trigger(relid))
-		rs_execute_as_caller(psprintf("CREATE TRIGGER " WAKE_TRIGGER
-									  " AFTER INSERT ON %s FOR EACH STATEMENT"
-									  " EXECUTE FUNCTION ruststream.wake()",
-									  rs_relation_label(relid)));
+		execute_trigger_command(psprintf("CREATE TRIGGER " WAKE_TRIGGER
+										 " AFTER INSERT ON %s FOR EACH STATEMENT"
+										 " EXECUTE FUNCTION ruststream.wake()",
+										 rs_relation_label(relid)));
 	rs_require_same(has_wake_trigger(relid), rs_relation_label(relid));
 }
 
@@ -97,7 +113,7 @@ static void
 drop_wake_trigger(Oid relid)
 {
 	if (has_wake_trigger(relid))
-		rs_execute_as_caller(
+		execute_trigger_command(
 			psprintf("DROP TRIGGER " WAKE_TRIGGER " ON %s", rs_relation_label(relid)));
 	rs_require_same(!has_wake_trigger(relid), rs_relation_label(relid));
 }
@@ -230,7 +246,7 @@ attach(RsRow *row)
 	}
 	rs_queue_bind(row, &queue);
 	refuse_inheritance(relid);
-	if (changes)
+	if (changes || (queue.is_distributed && !rs_nodes_know(relid, "")))
 		store_description(relid, row);
 
 	missing = rs_queue_missing_indexes(&queue);

@@ -13,6 +13,7 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
@@ -40,6 +41,7 @@ PG_FUNCTION_INFO_V1(rs_sql_alter_subscription);
 PG_FUNCTION_INFO_V1(rs_sql_unsubscribe);
 PG_FUNCTION_INFO_V1(rs_sql_pause);
 PG_FUNCTION_INFO_V1(rs_sql_resume);
+PG_FUNCTION_INFO_V1(rs_sql_forget_deaths);
 
 /* ------------------------------------------------------------------- settings */
 
@@ -353,6 +355,7 @@ check(RsRow *row)
 	if (subscription->policy.dead_letter_is_table)
 		rs_check_dead_letter_columns(subscription);
 	rs_subscription_check_level(subscription);
+	rs_nodes_check_handler(subscription);
 	if (subscription->workers > 0)
 		check_can_connect(subscription->owner);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER, CStringGetTextDatum(subscription->handler.name));
@@ -621,5 +624,13 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	bring_back(row);
 	check(row);
 	rs_catalog_update(rs_objects(false)->subscription, row);
+	rs_nodes_resume(row);
+	PG_RETURN_VOID();
+}
+
+Datum
+rs_sql_forget_deaths(PG_FUNCTION_ARGS)
+{
+	rs_ends_forget_all(PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }

@@ -1,0 +1,33 @@
+/*-------------------------------------------------------------------------
+ *
+ * nodes.h
+ *	  The definitions of distributed queues on all nodes of Citus.
+ *
+ * sql/extension/nodes.sql explains how they get there.  Without Citus, these functions do nothing.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_NODES_H
+#define RUSTSTREAM_NODES_H
+
+#include "backend/catalog/catalog.h"
+
+/* Return true if the nodes know a subscription of a distributed queue.  "" stands for the queue. */
+extern bool rs_nodes_know(Oid queue, const char *subscription);
+
+/* Raise an error if a queue is distributed, but the nodes do not know it or lack a handler. */
+extern void rs_nodes_check_queue(const RsSubscription *subscription, const char *handler);
+
+/* Raise 42883 if a queue is distributed, but Citus has not sent the handler to the nodes. */
+extern void rs_nodes_check_handler(const RsSubscription *subscription);
+
+/* Make the nodes bring back the rows that they have set aside for this subscription. */
+extern void rs_nodes_resume(const RsRow *row);
+
+/* Tell the nodes the current names of the roles in subscriptions. */
+extern void rs_nodes_send_names(void);
+
+/* Update this node's rows.  Return the milliseconds until the next call is due, or 0 for never. */
+extern int rs_nodes_supervise(void);
+
+#endif /* RUSTSTREAM_NODES_H */
