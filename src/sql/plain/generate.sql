@@ -187,6 +187,7 @@ BEGIN
 		'own_rows', ruststream.internal_own_rows(s, queue),
 		'order', ruststream.internal_claim_order(queue),
 		'id_type', ruststream.internal_type_name(queue, queue.id_column),
+		'id_may_repeat', NOT (ruststream.internal_id_indexes(queue)).is_unique,
 		'payload_type', ruststream.internal_type_name(queue, queue.payload_column),
 		'headers_type', ruststream.internal_type_name(queue, queue.headers_column),
 		-- The count stops at the column's largest value, because an overflow would fail the claim.

@@ -25,13 +25,42 @@ BEGIN
 	END::ruststream.form;
 END $$;
 
+-- Return true if an index has this column at this place, counted from 0, and compares it as our statements do.
+CREATE OR REPLACE FUNCTION ruststream.internal_index_compares(i pg_catalog.pg_index, place integer, column_name name)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = i.indrelid AND a.attname = column_name AND a.attnum = i.indkey[place] AND a.attcollation = i.indcollation[place]
+			AND (SELECT o.opcfamily FROM pg_opclass AS o WHERE o.oid = i.indclass[place]) = (
+				SELECT o.opcfamily FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
+				WHERE m.amname = 'btree' AND o.opcdefault
+					AND o.opcintype = (SELECT coalesce(nullif(ruststream.internal_column_type(a.attrelid, a.attname), 'varchar'::regtype), 'text'::regtype))));
+END $$;
+
+-- Return true if a valid index of all rows has the id as its only column, in a unique key, or as its first column.
+CREATE OR REPLACE FUNCTION ruststream.internal_id_indexes(queue ruststream.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
+RETURNS record
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan
+AS $$
+BEGIN
+	SELECT bool_or(i.indisunique AND i.indimmediate AND i.indnkeyatts = 1) IS TRUE, bool_or(i.indisunique AND i.indimmediate) IS TRUE, bool_or(n = 0) IS TRUE
+		INTO is_unique, is_in_key, is_first
+		FROM pg_index AS i, generate_series(0, i.indnkeyatts - 1) AS n
+		WHERE i.indrelid = queue.relation AND i.indisvalid AND i.indpred IS NULL AND ruststream.internal_index_compares(i, n, queue.id_column);
+END $$;
+
 /*
  * Return true if a table has a valid B-tree index on exactly these columns, which compares them as our statements do.
  * "options" are the values of pg_index.indoption, and NULL allows any order.  If "tested" names a column, the index's
  * predicate is that this column is null, or is not null.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_has_index(
-	relation regclass, columns name[], options integer[], tested name, is_null boolean, is_unique boolean)
+CREATE OR REPLACE FUNCTION ruststream.internal_has_index(relation regclass, columns name[], options integer[], tested name, is_null boolean)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -39,18 +68,13 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
 	RETURN EXISTS (SELECT FROM pg_index AS i
-		WHERE i.indrelid = relation AND i.indisvalid AND i.indnkeyatts = cardinality(columns) AND (i.indisunique AND i.indimmediate OR NOT is_unique)
+		WHERE i.indrelid = relation AND i.indisvalid AND i.indnkeyatts = cardinality(columns)
 			-- pg_get_expr would wait for a lock on the table.
 			AND CASE WHEN tested IS NULL THEN i.indpred IS NULL ELSE i.indpred::text ~ (
 				SELECT format('^[{]NULLTEST :arg [{]VAR :varno 1 :varattno %s [^{}]*[}] :nulltesttype %s ', a.attnum, (NOT is_null)::integer)
 				FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = tested) END
 			AND i.indnkeyatts = (SELECT count(*) FROM generate_subscripts(columns, 1) AS n
-				JOIN pg_attribute AS a ON a.attrelid = relation AND a.attname = columns[n]
-				WHERE a.attnum = i.indkey[n - 1] AND a.attcollation = i.indcollation[n - 1] AND (options[n] = i.indoption[n - 1]) IS NOT FALSE
-					AND (SELECT o.opcfamily FROM pg_opclass AS o WHERE o.oid = i.indclass[n - 1]) = (
-						SELECT o.opcfamily FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
-						WHERE m.amname = 'btree' AND o.opcdefault
-							AND o.opcintype = (SELECT coalesce(nullif(ruststream.internal_column_type(relation, a.attname), 'varchar'::regtype), 'text'::regtype)))));
+				WHERE (options[n] = i.indoption[n - 1]) IS NOT FALSE AND ruststream.internal_index_compares(i, n - 1, columns[n])));
 END $$;
 
 -- Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
@@ -67,7 +91,7 @@ BEGIN
 	RETURN QUERY
 	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
 			' WHERE (' || quote_ident(v.tested) || CASE WHEN v.is_null THEN ' IS NULL)' ELSE ' IS NOT NULL)' END),
-		ruststream.internal_has_index(queue.relation, k.columns, k.options, v.tested, v.is_null, false)
+		ruststream.internal_has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
 	FROM (VALUES
 			(1, true, queue.group_column || order_columns, queue.processed_at_column, true),
 			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns, queue.processed_at_column, true),
@@ -90,6 +114,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN QUERY SELECT i.statement FROM ruststream.internal_indexes(queue, ruststream.internal_nulls_first(queue)) AS i WHERE NOT i.is_present;
+	-- Settlements find a row by its id.  The claim index does that if it has no other role.
+	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column) FROM ruststream.internal_id_indexes(queue) AS i
+		WHERE NOT i.is_first AND num_nonnulls(queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
 END $$;
 
 -- Return the parts of a name that is written as in SQL, or NULL if it is invalid.  Unlike parse_ident, accept my-queue.
@@ -197,6 +224,50 @@ BEGIN
 	END IF;
 END $$;
 
+/*
+ * Refuse an id that does not identify a row.  Each unique index of a partitioned table must contain the columns that
+ * divide it.  So we rely on generated ids, and the functions of a subscription refuse two rows with one id.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_check_id(queue ruststream.queue, is_generated boolean)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	indexes record := ruststream.internal_id_indexes(queue);
+	subject text := format('id column %I of table %s', queue.id_column, queue.relation);
+BEGIN
+	IF indexes.is_unique THEN
+		RETURN;
+	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind = 'p') THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = subject || ' is not unique on its own',
+			DETAIL = 'It must be the only column of a valid unique index. The index must use the column''s collation, and be neither partial nor deferrable.',
+			HINT = format('Run CREATE UNIQUE INDEX ON %s (%I).', queue.relation, queue.id_column);
+	ELSIF NOT indexes.is_in_key THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = subject || ' is not part of a unique key',
+			HINT = 'Add a primary key that has the id first, and then the columns that divide the table.';
+	ELSIF NOT is_generated THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = subject || ' is not generated',
+			DETAIL = 'The unique key has other columns, so two tasks could have the same id.',
+			HINT = 'Use an identity column, a column with a default, or a uuid.';
+	END IF;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_twins(queue regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RAISE unique_violation USING
+		MESSAGE = format('two rows of table %s have the same id', queue),
+		DETAIL = 'A settlement could end the wrong one.',
+		HINT = 'Give one of them another id, and let the column''s default choose ids.';
+END $$;
+
 -- Refuse a column that cannot have its role.  "types" are those of internal_roles.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_column(queue ruststream.queue, role text, types regtype[])
 RETURNS void
@@ -210,7 +281,7 @@ DECLARE
 	base oid;
 	typmod integer;
 BEGIN
-	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.attnotnull, c.attcollation INTO a
+	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.atthasdef, c.attnotnull, c.attcollation INTO a
 		FROM pg_attribute AS c WHERE c.attrelid = queue.relation AND c.attname = name AND c.attnum > 0 AND NOT c.attisdropped;
 	IF NOT FOUND THEN
 		RAISE undefined_column USING
@@ -241,11 +312,8 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I SET NOT NULL.', queue.relation, name);
-	ELSIF role = 'id' AND NOT ruststream.internal_has_index(queue.relation, ARRAY[name], NULL, NULL, NULL, true) THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('id column %I of table %s is not unique on its own', name, queue.relation),
-			DETAIL = 'It must be the only column of a valid unique index. The index must use the column''s collation, and be neither partial nor deferrable.',
-			HINT = format('Run CREATE UNIQUE INDEX ON %s (%I).', queue.relation, name);
+	ELSIF role = 'id' THEN
+		PERFORM ruststream.internal_check_id(queue, a.atthasdef OR a.attidentity <> '' OR base = 'uuid'::regtype);
 	ELSIF (role = 'partition_key' OR role = 'group' AND queue.fifo)
 		AND EXISTS (SELECT FROM pg_collation AS c WHERE c.oid = a.attcollation AND NOT c.collisdeterministic)
 	THEN

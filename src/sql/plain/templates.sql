@@ -247,9 +247,17 @@ DECLARE
 	[[series: series {series_type} := d.series;]]
 	row_count bigint;
 BEGIN
+	-- The number of changed rows would not show a twin, because these statements may skip rows.
+	[[id_may_repeat: IF operation = 'end_others' OR operation = 'park_others' THEN
+		{use_path}
+		PERFORM ruststream.internal_refuse_twins({queue}) FROM {table} AS q WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
+	END IF;]]
 	CASE operation $template$ || string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$
 	END CASE;
 	GET DIAGNOSTICS row_count=ROW_COUNT;
+	[[id_may_repeat: IF row_count > 1 AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ]) THEN
+		PERFORM ruststream.internal_refuse_twins({queue});
+	END IF;]]
 	RETURN row_count;
 END$template$
 FROM (VALUES
@@ -273,6 +281,7 @@ FROM (VALUES
 			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] FOR UPDATE SKIP LOCKED;$template$),
 	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows} [[attempt: AND {counted} = {next_attempt}]]
 			[[retry_after: AND COALESCE(q.{retry_after}, '-infinity') = COALESCE(d.due, '-infinity')]];$template$),
+	('visible', $template$PERFORM FROM {table} AS q WHERE {is_named} AND q.{id} = id;$template$),
 	('check', 'SET CONSTRAINTS ALL IMMEDIATE;'),
 	('end', $template${end} WHERE {this_row};$template$),
 	-- In the other forms, the claim has counted the attempt.
@@ -330,6 +339,7 @@ BEGIN
 		d.cause := 'lost';
 		IF task.{id} IS NOT NULL THEN
 			BEGIN
+				{refuse_twin}
 				-- The handler gets the row as it was before the claim.
 				[[!row_lock: [[attempt: task.{attempt} := d.attempt;]] [[lease: task.{locked_until} := NULL;]] ]]
 				[[input: SELECT {input} INTO input;
@@ -432,6 +442,8 @@ DECLARE
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
 				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]] ], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL)::ruststream.internal_delivery'],
+		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the twin.
+		['refuse_twin', $template$[[id_may_repeat: PERFORM ruststream.internal_operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
 		['head_is_due', '(true [[fifo: {due} OR q.{id} = ANY (skipped)]])'],
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
@@ -500,6 +512,7 @@ DECLARE
 BEGIN
 	{use_path}
 	FOREACH d IN ARRAY deliveries LOOP
+		{refuse_twin}
 		RETURN QUERY SELECT d.id, LEAST(d.attempt, 2147483647)::integer,
 				[[payload: ruststream.internal_as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
 				[[headers: ruststream.internal_as_json(q.{headers})]] [[!headers: NULL::jsonb]],
