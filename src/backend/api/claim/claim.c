@@ -104,6 +104,8 @@ load(RsEngine *engine)
 	rs_engine_take_subscription(engine, loaded);
 	/* A claim returns whole rows, even if the subscription has a handler that takes the payload. */
 	engine->subscription->handler.input = RS_INPUT_ROW;
+	/* A settlement names no leaf, so it must use the whole queue. */
+	engine->subscription->claims_whole = true;
 }
 
 /*
@@ -260,6 +262,20 @@ find_unclaimed(RsClaim *claim)
 	return count;
 }
 
+/* Return false if a glance at each partition shows that a claim, which costs more, would fail. */
+static bool
+may_have_rows(RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+	const RsQueue *queue = &engine->subscription->queue;
+
+	/* Only a claim ends the round of the skipped rows. */
+	if (!queue->id_may_repeat || queue->is_distributed || rs_skipped_until(engine) != 0)
+		return true;
+	rs_leaves_begin_search(engine);
+	return rs_leaves_choose(engine, &claim->outlook);
+}
+
 /* Claim up to "limit" rows. */
 static RsClaim
 claim_rows(RsEngine *engine, int limit)
@@ -271,7 +287,7 @@ claim_rows(RsEngine *engine, int limit)
 	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
-	if (limit <= 0)
+	if (limit <= 0 || !may_have_rows(&claim))
 		return claim;
 
 	rs_claim_allocate(&claim, limit);
@@ -293,6 +309,23 @@ claim_rows(RsEngine *engine, int limit)
 	return claim;
 }
 
+/*
+ * Raise 23505 if another row has the id of a claimed row.  The settlement would not notice that, if
+ * the worker had ended its own row.
+ */
+static void
+refuse_twins(const RsClaim *claim)
+{
+	for (int i = 0; i < claim->count && claim->engine->subscription->queue.id_may_repeat; i++)
+	{
+		RsValues values;
+
+		rs_values_init(&values);
+		rs_value_set(&values, RS_PARAM_ID, claim->deliveries[i].row.id);
+		(void) rs_execute(claim->engine->plans, RS_OP_VISIBLE, &values);
+	}
+}
+
 static char *
 text_argument(FunctionCallInfo fcinfo, int number, const char *name)
 {
@@ -305,7 +338,8 @@ text_argument(FunctionCallInfo fcinfo, int number, const char *name)
 /*
  * ruststream.claim(subscription text, max_rows int) returns setof (id, attempt, payload, headers,
  * row, lease).  Errors: 42704 no such subscription, 42501 not a member of its owner, 0A000 the
- * queue or the isolation level does not allow claims, 55000 the subscription is copied.
+ * queue or the isolation level does not allow claims, 55000 the subscription is copied, 23505 two
+ * rows have one id.
  */
 Datum
 rs_sql_claim(PG_FUNCTION_ARGS)
@@ -324,6 +358,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1));
+	refuse_twins(&claim);
 	for (int i = 0; i < claim.count; i++)
 	{
 		const RsDelivery *delivery = &claim.deliveries[i];
