@@ -139,7 +139,7 @@ EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		NULL;
 	WHEN lock_not_available THEN
-		blocker := 'another session has locked a table of the subscription';
+		blocker := 'another session holds a lock on ' || coalesce((ruststream.internal_table_holder(s.queue)).label, 'a table of the subscription');
 	WHEN OTHERS OR assert_failure THEN
 		-- For a queue, ruststream.why gives the remedy.
 		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;

@@ -17,6 +17,19 @@ WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction
 		AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()));
 $$;
 
+-- Return another session that keeps claims from a queue, and the table or partition that it has locked.
+CREATE OR REPLACE FUNCTION ruststream.internal_table_holder(queue regclass, OUT pid integer, OUT label text)
+RETURNS record
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT l.pid, ruststream.internal_label(l.relation)
+FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database JOIN unnest(ruststream.internal_tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
+WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.pid <> pg_backend_pid()
+	AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+ORDER BY l.granted DESC, t.n LIMIT 1;
+$$;
+
 -- Return the cause, explanation and remedy for a lock that process "holder" has on "what".  The explanation includes
 -- the details from pg_stat_activity that the caller may see.
 CREATE OR REPLACE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
@@ -89,12 +102,15 @@ DECLARE
 	task ruststream.internal_task;
 	locker xid;
 	lock_key text;
+	row_count bigint;
 BEGIN
 	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L', queue.id_column,
 		coalesce('q.' || quote_ident(queue.group_column), 'NULL'), coalesce('q.' || series_column, 'NULL'),
 		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'), coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'), coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
 		own_rows, id) INTO task;
+	GET DIAGNOSTICS row_count = ROW_COUNT;
+	PERFORM ruststream.internal_refuse_twins(queue.relation) WHERE row_count > 1;
 	IF task.is_found IS NULL THEN
 		task.id := id;
 		task.is_found := false;
@@ -364,7 +380,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	found_queue ruststream.queue;
-	holder integer;
+	holder record;
 	answer text[];
 	hint text;
 BEGIN
@@ -386,12 +402,9 @@ BEGIN
 			RETURN;
 	END;
 	PERFORM pg_stat_clear_snapshot();
-	SELECT l.pid INTO holder FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
-		WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.relation = queue AND l.pid <> pg_backend_pid()
-			AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
-		ORDER BY l.granted DESC;
-	IF holder IS NOT NULL THEN
-		answer := ruststream.internal_locked('table_locked', holder, ruststream.internal_label(queue));
+	SELECT * INTO holder FROM ruststream.internal_table_holder(queue);
+	IF holder.pid IS NOT NULL THEN
+		answer := ruststream.internal_locked('table_locked', holder.pid, holder.label);
 	ELSE
 		PERFORM ruststream.internal_check_caller(queue || ARRAY(SELECT s.dead_letter_table FROM ruststream.subscription AS s WHERE s.queue = $1));
 		answer := ruststream.internal_explain(found_queue, id);
@@ -427,6 +440,7 @@ BEGIN
 			MESSAGE = format('task %s does not exist, or another session has locked it', id),
 			HINT = format('SELECT * FROM ruststream.why(%L, %L) says more.', s.queue, id);
 	END IF;
+	PERFORM ruststream.internal_operate(state, s, 'visible', d); -- refuse a twin
 	rows_before := ruststream.internal_changed_rows('{}');
 	began := clock_timestamp();
 	d := (ruststream.internal_handle(state, s.id, ARRAY[d], ends => false))[1];

@@ -43,8 +43,8 @@ PG_FUNCTION_INFO_V1(rs_sql_depth);
 #define DEPTH_LIMIT 10000
 
 /*
- * Count at least this many rows despite the time limit, so that short queues are counted on a busy
- * server.
+ * Count at least this many rows of each partition despite the time limit, so that short queues are
+ * counted on a busy server, and also if opening many partitions has used up the time.
  */
 #define LEAST_STEPS 100
 
@@ -236,6 +236,7 @@ read_relation(Rows *rows, Oid relid, Oid index, Depth *depth)
 
 	if (relation == NULL)
 		return;
+	rows->steps = 0;
 	if (OidIsValid(rows->index) && relid != rows->table)
 		index = index_get_partition(relation, index);
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
@@ -413,7 +414,8 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 			depth.problem = TextDatumGetCString(values[PROBLEM]);
 	}
 	if (OidIsValid(depth.locked))
-		depth.holder = "another session holds a lock on the table or one of its indexes";
+		depth.holder =
+			psprintf("another session holds a lock on %s", rs_relation_label(depth.locked));
 	if (depth.problem != NULL)
 	{
 		values[PROBLEM] = CStringGetTextDatum(seen == RS_SEES_ALL ? depth.problem : "not shown");

@@ -58,9 +58,10 @@ typedef struct Search
 	const RsQueue *queue;
 	RsTask *task;
 	Oid *locked;
+	bool seeks_twin; /* go on after the first row */
 } Search;
 
-/* Read a row that has the task's id.  Return false if it is a dead letter of another queue. */
+/* Read a row that has the task's id.  Return false if the search must go on. */
 typedef bool (*ReadRow)(Search *search, TupleTableSlot *slot);
 
 /* Return the task's id as a value of the table's id column. */
@@ -250,6 +251,11 @@ read_task(Search *search, TupleTableSlot *slot)
 	rs_role role = rs_series_role(table);
 	RsTask *task = search->task;
 
+	if (task->found)
+	{
+		task->has_twin = true;
+		return true;
+	}
 	if (TTS_IS_BUFFERTUPLE(slot))
 	{
 		HeapTupleHeader row = ExecFetchSlotHeapTuple(slot, false, NULL)->t_data;
@@ -267,7 +273,7 @@ read_task(Search *search, TupleTableSlot *slot)
 		task->series_text = read_text(search, slot, role);
 	if (table->lock_key != NULL)
 		task->lock_key = rs_row_key(table->lock_key, slot);
-	return true;
+	return !search->seeks_twin;
 }
 
 /* Read only the headers of a dead letter, because its table may lack other columns. */
@@ -307,8 +313,12 @@ rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked)
 	SnapshotData dirty;
 
 	*task = (RsTask){.id = id, .id_text = rs_datum_text(id, queue->type[RS_ROLE_ID])};
-	if (!find_row(&search, queue->relid, snapshot, read_task) && !OidIsValid(*locked))
+	search.seeks_twin = queue->id_may_repeat;
+	(void) find_row(&search, queue->relid, snapshot, read_task);
+	if (!task->found && !OidIsValid(*locked))
 	{
+		/* This snapshot can see several versions of one row. */
+		search.seeks_twin = false;
 		InitDirtySnapshot(dirty);
 		(void) find_row(&search, queue->relid, &dirty, read_task);
 	}

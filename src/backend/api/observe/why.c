@@ -163,7 +163,8 @@ load_queue(void *arg)
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
  * subscription's owner, or its temporary objects hide others; 22P02 the id is not valid for its
- * type.  With (subscription, key) instead, the answer comes from shared/change_status.sql.
+ * type; 23505 two rows have the id.  With (subscription, key) instead, the answer comes from
+ * shared/change_status.sql.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
@@ -202,6 +203,8 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	{
 		rs_task_find(why.queue, rs_task_id(why.queue, text_to_cstring(PG_GETARG_TEXT_PP(1))),
 					 &why.task, &why.locked);
+		if (why.task.has_twin && why.sees_all)
+			rs_check_ids_differ(why.queue, 2, 1);
 		find_cause(&why);
 	}
 	else
