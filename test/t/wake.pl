@@ -62,8 +62,11 @@ is($node->safe_psql('postgres', $since), $before, 'an INSERT that is rolled back
 $node->safe_psql('postgres',
 	"BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'");
 is($node->safe_psql('postgres', $since), $before, 'PREPARE TRANSACTION wakes no worker');
+my $supervisor = "FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND datname = 'postgres'";
+$before = $node->safe_psql('postgres', "SELECT query_start $supervisor");
 $node->safe_psql('postgres', "COMMIT PREPARED 'p'");
 wait_for_empty($node, 'jobs', 'COMMIT PREPARED in another session wakes a worker');
+is($node->safe_psql('postgres', "SELECT query_start $supervisor"), $before || 'a time', 'but not the supervisor');
 
 wait_until($node, $idle);
 $node->safe_psql('postgres', "SET session_replication_role = replica; INSERT INTO jobs (payload) VALUES ('{}')");

@@ -10,9 +10,9 @@
  * closing and terminates its supervisor, workers and heartbeats.  None of them starts again
  * until the command's transaction has committed or rolled back.
  *
- * The hook also handles some other commands.  COMMIT PREPARED wakes workers.  After that command
- * and ALTER DATABASE .. ALLOW_CONNECTIONS, a supervisor looks for new subscriptions.  REASSIGN
- * OWNED also gives subscriptions to the new owner.
+ * The hook also handles some other commands.  COMMIT PREPARED wakes workers, and the supervisor if
+ * subscriptions have changed.  After ALTER DATABASE .. ALLOW_CONNECTIONS, a supervisor looks for
+ * new subscriptions.  REASSIGN OWNED also gives subscriptions to the new owner.
  *
  * The hook does not check commands itself.  If a command is not allowed or cannot work, the
  * standard code raises the error, and the workers continue.
@@ -447,6 +447,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	Node *command = pstmt->utilityStmt;
 	bool prepared = IsA(command, TransactionStmt) &&
 					((TransactionStmt *) command)->kind == TRANS_STMT_COMMIT_PREPARED;
+	bool had_extension = prepared && has_extension();
 	Oid opened = opened_database(command);
 	Oid new_owner = InvalidOid;
 	List *owners = reassigned_owners(command, &new_owner);
@@ -457,7 +458,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	if (!XactReadOnly)
 		make_room(command, context == PROCESS_UTILITY_TOPLEVEL);
 
-	if (prepared && has_extension())
+	if (had_extension)
 		rs_wake_prepared_at_commit();
 
 	if (previous_process_utility != NULL)
@@ -467,8 +468,8 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
 								qc);
 
-	/* The prepared transaction may have changed subscriptions, or created the extension. */
-	if (prepared && has_extension())
+	/* The prepared transaction may have created the extension. */
+	if (prepared && !had_extension && has_extension())
 		rs_wake_supervisor_at_commit();
 	if (OidIsValid(opened))
 		rs_announce_at_commit(opened);

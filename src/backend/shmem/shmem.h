@@ -118,7 +118,7 @@ extern void rs_wake_table_at_commit(Oid relid);
 /* After this transaction has committed, wake an idle worker for this subscription only. */
 extern void rs_wake_subscription_at_commit(Oid queue, int32 subscription);
 
-/* Wake the workers of the queues that prepared transactions wrote.  Call before COMMIT PREPARED. */
+/* Wake the processes whose tables prepared transactions wrote.  Call before COMMIT PREPARED. */
 extern void rs_wake_prepared_at_commit(void);
 
 /* Return true if this transaction may have inserted into the queue. */

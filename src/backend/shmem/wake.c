@@ -15,6 +15,7 @@
 #include "postgres.h"
 
 #include "access/xact.h"
+#include "catalog/namespace.h"
 #include "miscadmin.h"
 #include "storage/proclist.h"
 #include "utils/lsyscache.h"
@@ -87,6 +88,22 @@ rs_wake_subscription_at_commit(Oid queue, int32 subscription)
 		marked_all = true;
 }
 
+/* Return true if the supervisor depends on a table.  That includes the shard of the definitions. */
+static bool
+concerns_supervisor(Oid relid, Oid our_schema)
+{
+	static const char *const prefixes[] = {"queue", "subscription", "source", "derived",
+										   "internal_node_definition"};
+	const char *name = get_rel_namespace(relid) == our_schema ? get_rel_name(relid) : NULL;
+
+	for (int i = 0; name != NULL && i < (int) lengthof(prefixes); i++)
+	{
+		if (strncmp(name, prefixes[i], strlen(prefixes[i])) == 0)
+			return true;
+	}
+	return false;
+}
+
 /*
  * The marks of a prepared transaction are lost, because any session can commit it, even after a
  * restart.  But its locks show the tables that it has written.  Mark those of all prepared
@@ -96,15 +113,20 @@ void
 rs_wake_prepared_at_commit(void)
 {
 	const LockData *data = GetLockStatusData();
+	Oid our_schema = get_namespace_oid("ruststream", true);
 
 	for (int i = 0; i < data->nelements; i++)
 	{
 		const LockInstanceData *lock = &data->locks[i];
 
-		if (lock->pid == 0 && lock->locktag.locktag_type == LOCKTAG_RELATION &&
-			lock->locktag.locktag_field1 == MyDatabaseId &&
-			(lock->holdMask & LOCKBIT_ON(RowExclusiveLock)) != 0)
+		if (lock->pid != 0 || lock->locktag.locktag_type != LOCKTAG_RELATION ||
+			lock->locktag.locktag_field1 != MyDatabaseId)
+			continue;
+		if ((lock->holdMask & LOCKBIT_ON(RowExclusiveLock)) != 0)
 			rs_wake_table_at_commit(lock->locktag.locktag_field2);
+		if (lock->holdMask >= LOCKBIT_ON(RowExclusiveLock) &&
+			concerns_supervisor(lock->locktag.locktag_field2, our_schema))
+			rs_wake_supervisor_at_commit();
 	}
 }
 
