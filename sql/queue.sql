@@ -96,6 +96,7 @@ SELECT refused($$SELECT ruststream.create_queue('bad_key', form => 'advisory_loc
 SELECT refused($$SELECT ruststream.create_queue('bad_key', form => 'advisory_lock', lock_key => '{retry_after}')$$);
 SELECT refused($$SELECT ruststream.create_queue('dirty', isolation => 'read uncommitted')$$);
 SELECT refused($$SELECT ruststream.create_queue('dirty', isolation => 'chaos')$$);
+SELECT refused($$SELECT ruststream.create_queue('beside', colocate_with => 'pg_class')$$);
 SELECT refused($$SELECT ruststream.create_queue('fifo_key', form => 'advisory_lock', groups => true,
     fifo => true, lock_key => '{group_name}')$$);
 SELECT refused($$SELECT ruststream.create_queue('fifo_by_key', groups => true, fifo => true, partition_key => true)$$);

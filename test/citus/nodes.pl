@@ -3,6 +3,7 @@ use strict;
 use warnings;
 
 use CitusCluster;
+use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
 
@@ -44,5 +45,112 @@ sql($coordinator, 'BEGIN', q{SELECT ruststream.resume('work')}, 'ROLLBACK');
 is(on_nodes('SELECT paused FROM ruststream.subscription'), 't t', 'a change that is rolled back reaches no node');
 sql($coordinator, q{SELECT ruststream.resume('work')});
 delivers('the nodes deliver again after resume');
+
+my $ids = on_nodes('SELECT id FROM ruststream.subscription');
+
+like(error_of($nodes[0], $_), qr/^0A000 .*cannot be changed on a node.*Connect to the coordinator/s, "a node refuses $_")
+  for map { "SELECT ruststream.$_" } q{pause('work')}, q{resume('work')}, q{unsubscribe('work')}, q{alter_subscription('work', workers => 2)},
+  q{subscribe('other', 'jobs', 'handle')}, q{detach_queue('jobs')};
+like(error_of($coordinator, q{SELECT ruststream.subscribe('outside', 'jobs', NULL)}), qr/^0A000 .*needs a handler/, 'a subscription needs a handler');
+
+sql($nodes[0], 'SET citus.enable_ddl_propagation = off', q{SELECT ruststream.create_queue('own')}, q{SELECT ruststream.subscribe('taken', 'own', NULL)});
+like(error_of($coordinator, q{SELECT ruststream.subscribe('taken', 'jobs', 'handle')}), qr/^42710 .*already exists on a node/, 'a name can be taken on a node');
+is(on_nodes(q{SELECT string_agg(name, ',' ORDER BY name) FROM ruststream.subscription}), 'taken,work work', 'no node gets that subscription');
+sql($nodes[0], 'SET citus.enable_ddl_propagation = off', 'DROP TABLE own');
+
+# Rows that were set aside.
+$nodes[0]->safe_psql('postgres', q{UPDATE ruststream.subscription SET set_aside = '{0}'});
+sql($coordinator, q{SELECT ruststream.alter_subscription('work', retry_delay => '90 s')});
+is(on_nodes('SELECT retry_delay, set_aside FROM ruststream.subscription'), '00:01:30|{0} 00:01:30|', 'a change keeps the rows that a node has set aside');
+sql($coordinator, q{SELECT ruststream.resume('work')});
+is(on_nodes('SELECT set_aside IS NULL FROM ruststream.subscription'), 't t', 'resume brings them back');
+
+# A node that is down.
+$nodes[1]->stop;
+isnt(error_of($coordinator, q{SELECT ruststream.pause('work')}), '', 'a change fails while a node is down');
+is(error_of($coordinator, q{SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)}, q{SELECT ruststream.subscribe('work', 'jobs', 'handle', retry_delay => '90 s')}),
+	'', 'a deployment that changes nothing does not need that node');
+$nodes[1]->start;
+is(sql($coordinator, 'SELECT paused FROM ruststream.subscriptions') . ' ' . on_nodes('SELECT paused FROM ruststream.subscription'), 'f f f', 'no server has the change');
+
+# New names.  The old names go to objects that must get no tasks.
+sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential', 'CREATE SCHEMA first',
+	'ALTER TABLE jobs RENAME TO tasks', 'ALTER FUNCTION handle RENAME TO work', 'ALTER FUNCTION work SET SCHEMA first', 'ALTER SCHEMA first RENAME TO second',
+	q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}, q{CREATE FUNCTION handle(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'}, 'COMMIT');
+delivers('the nodes follow new names of the queue, the handler and its schema', 'tasks');
+$coordinator->safe_psql('postgres', $_) for 'ALTER ROLE app RENAME TO renamed';
+wait_for($nodes[0], 'SELECT owner_name, owner::regrole FROM ruststream.subscription', 'a node follows the new name of the owner', 'renamed|renamed');
+$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'REASSIGN OWNED BY renamed TO app';
+is(on_nodes('SELECT owner::regrole FROM ruststream.subscription'), 'app app', 'REASSIGN OWNED reaches the nodes');
+delivers('the nodes deliver as the new owner', 'tasks');
+is(on_nodes('SELECT id FROM ruststream.subscription'), $ids, 'each node has kept its subscription, and so its counters');
+
+# Other roles.
+$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE mallory LOGIN', 'GRANT pg_write_all_data, pg_read_all_data TO mallory', 'GRANT CREATE ON SCHEMA second TO mallory';
+my $shard = $nodes[0]->safe_psql('postgres', q{SELECT shard_name(logicalrelid, shardid) FROM pg_dist_shard WHERE logicalrelid = 'ruststream.internal_node_definition'::regclass});
+
+sub as_mallory
+{
+	my ($server, $statements) = @_;
+
+	return ($server->psql('postgres', $statements, extra_params => [ '-U', 'mallory' ]))[2];
+}
+like(as_mallory($_, 'DELETE FROM ruststream.internal_node_definition'), qr/only its owner can write/, 'another role cannot write the definitions') for $coordinator, $nodes[0];
+like(as_mallory($nodes[0], "SET citus.enable_manual_changes_to_shards = on; DELETE FROM $shard"), qr/only its owner can write/, 'nor their shard');
+like(as_mallory($nodes[0], 'SELECT ruststream.internal_follow_coordinator(NULL)'), qr/permission denied/, 'nor make a node forget them');
+my $handler = q{CREATE FUNCTION second.work(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'};
+sql($coordinator, 'DROP FUNCTION second.work');
+is(as_mallory($coordinator, $handler), '', 'another role creates a function with the name of the dropped handler');
+wait_for($nodes[0], q{SELECT explanation ~ 'cannot replace the dropped handler' FROM ruststream.status WHERE subscription = 'work'}, 'a node does not run it');
+sql($coordinator, 'DROP FUNCTION second.work', $handler);
+delivers(q{it runs the owner's new function}, 'tasks');
+
+# create_queue.
+is(error_of($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}), '', 'create_queue can be repeated');
+sql($coordinator, 'CREATE TABLE accounts (id varchar(9) COLLATE "C")', q{SELECT create_distributed_table('accounts', 'id')},
+	q{SELECT ruststream.create_queue('mail', colocate_with => 'accounts')});
+like(error_of($coordinator, q{SELECT ruststream.create_queue('mail', colocate_with => 'effect')}), qr/^42P07 /, 'but not with another distribution');
+like(error_of($coordinator, q{SELECT ruststream.publish('mail', '{}')}), qr/^0A000 .*"accounts_id".*Use INSERT/s, 'publish needs a distribution value');
+sql($coordinator, q{ALTER TABLE mail ALTER accounts_id SET DEFAULT 'a'});
+sql($_, q{SELECT ruststream.publish('mail', '{}')}) for $coordinator, @nodes;
+is(sql($coordinator, 'SELECT count(DISTINCT id) FROM mail'), 3, 'with a default, each server can publish, and draws its own ids');
+
+# A queue that is distributed after it was attached.
+sql($coordinator, 'CREATE TABLE late (id bigint GENERATED BY DEFAULT AS IDENTITY (START 1000000) PRIMARY KEY, account integer)',
+	q{CREATE FUNCTION handle_late(job late) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'},
+	my $attach = q{SELECT ruststream.attach_queue('late', 'id', delete_finished => true, wake => false)}, q{SELECT ruststream.subscribe('late', 'late', 'handle_late')},
+	q{SELECT create_distributed_table('late', 'id')});
+wait_for($coordinator, q{SELECT state, explanation ~ 'the nodes do not know' FROM ruststream.status WHERE subscription = 'late'}, 'a queue that is distributed later is broken', 'broken|t');
+sql($coordinator, $attach);
+my ($remedy) = error_of($coordinator, q{SELECT ruststream.subscribe('late', 'late', 'handle_late')}) =~ /^42883 .*does not exist on the nodes.*Run (SELECT .*\))\./s;
+ok($remedy, 'subscribe refuses a handler that the nodes lack');
+sql($coordinator, $remedy);
+delivers('attach_queue and the remedy repair the subscription', 'late');
+
+# A new node.
+my $spare = new_server('spare');
+add_node($coordinator, $spare);
+$coordinator->safe_psql('postgres', sprintf q{SELECT citus_move_shard_placement(shardid, nodename, nodeport, '%s', %d, 'block_writes')
+	FROM citus_shards WHERE table_name = 'tasks'::regclass AND shardid = get_shard_id_for_distribution_column('tasks', 1)}, $spare->host, $spare->port);
+delivers('a new node serves the shard that was moved to it', 'tasks');
+push @nodes, $spare;
+sql($coordinator, q{SELECT ruststream.pause('work')});
+is(on_nodes(q{SELECT paused FROM ruststream.subscription WHERE name = 'work'}), 't t t', 'changes reach the new node');
+
+# The end of the definitions.
+my ($dump) = run_command([ 'pg_dump', $coordinator->connstr('postgres') ]);
+ok($dump =~ /COPY ruststream.subscription/ && $dump !~ /internal_node_definition/, 'a dump has the subscriptions only once');
+sql($coordinator, q{SELECT ruststream.unsubscribe('late')}, q{SELECT ruststream.detach_queue('mail')}, 'DROP TABLE tasks CASCADE');
+is(on_nodes(q{SELECT count(*), (SELECT string_agg(relation::text, ',' ORDER BY relation::text) FROM ruststream.queue) FROM ruststream.subscription}),
+	'0|jobs,late 0|jobs,late 0|jobs,late', 'unsubscribe, detach_queue and DROP TABLE reach the nodes');
+is(on_nodes(q{SELECT count(*) FROM pg_trigger WHERE tgname ~ '^ruststream_wake' AND tgrelid::regclass::text ~ '^mail'}), '0 0 0', 'detach_queue drops the triggers of the shards');
+$coordinator->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
+is(on_nodes(q{SELECT to_regnamespace('ruststream') IS NULL}), 't t t', 'DROP EXTENSION leaves nothing on the nodes');
+$coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream');
+sql($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}, 'TRUNCATE effect',
+	q{CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'},
+	q{SELECT ruststream.subscribe('work', 'jobs', 'handle')});
+$published = 0;
+delivers('the extension can be created again');
 
 done_testing();

@@ -28,6 +28,14 @@ is_node(void)
 	return DatumGetBool(rs_call_own("internal_is_node", 0, NULL).value);
 }
 
+char *
+rs_distribution_column(Oid relid)
+{
+	NullableDatum table = {ObjectIdGetDatum(relid)};
+
+	return NameStr(*DatumGetName(rs_call_own("internal_distribution_column", 1, &table).value));
+}
+
 bool
 rs_nodes_know(Oid queue, const char *subscription)
 {

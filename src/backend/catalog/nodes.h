@@ -3,7 +3,7 @@
  * nodes.h
  *	  The definitions of distributed queues on all nodes of Citus.
  *
- * sql/extension/nodes.sql explains how they get there.  Without Citus, these functions do nothing.
+ * sql/extension/nodes.sql explains how they get there.
  *
  *-------------------------------------------------------------------------
  */
@@ -11,6 +11,9 @@
 #define RUSTSTREAM_NODES_H
 
 #include "backend/catalog/catalog.h"
+
+/* Return the column by which a table is distributed.  Raise 0A000 for another table. */
+extern char *rs_distribution_column(Oid relid);
 
 /* Return true if the nodes know a subscription of a distributed queue.  "" stands for the queue. */
 extern bool rs_nodes_know(Oid queue, const char *subscription);

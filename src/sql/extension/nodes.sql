@@ -384,3 +384,36 @@ CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststre
 	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_keep_to_coordinator();
 CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream.subscription FOR EACH ROW
 	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_keep_to_coordinator();
+
+/* ------------------------------------------------------------- create_queue */
+
+-- Return the column by which a table is distributed.
+CREATE FUNCTION ruststream.internal_distribution_column(relation regclass)
+RETURNS name
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream.internal_citus_kind(relation) IS DISTINCT FROM 'distributed table' THEN
+		RAISE feature_not_supported USING MESSAGE = format('%s is not a distributed table of Citus', relation),
+			HINT = 'Distribute it with create_distributed_table, or leave out colocate_with.';
+	END IF;
+	RETURN column_to_column_name(p.logicalrelid, p.partkey) FROM pg_dist_partition AS p WHERE p.logicalrelid = relation;
+END $$;
+
+-- Distribute a new table beside another one.  Of an existing table, only check that it is distributed in that way.
+CREATE FUNCTION ruststream.internal_colocate(queue regclass, is_new boolean, by_column name, other regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF is_new THEN
+		PERFORM create_distributed_table(queue, by_column, colocate_with => other::text);
+	ELSIF NOT EXISTS (SELECT FROM pg_dist_partition AS q JOIN pg_dist_partition AS o USING (colocationid)
+		WHERE q.logicalrelid = queue AND o.logicalrelid = other AND column_to_column_name(queue, q.partkey) = by_column)
+	THEN
+		RAISE duplicate_table USING MESSAGE = format('table %s already exists, but is not distributed by "%s" beside %s', queue, by_column, other),
+			HINT = 'Pass the arguments that created the table, or use ruststream.attach_queue.';
+	END IF;
+END $$;

@@ -16,6 +16,8 @@
  *	lock_key		for the advisory_lock form: the template of the key, such as
  *					'account-{id}'
  *	isolation		the isolation level of its deliveries; NULL: the server's default
+ *	colocate_with	a distributed table of Citus: add a column like its distribution
+ *					column, and distribute the queue beside it; extension only
  *
  * The table always has the columns id, priority, retry_after, attempt,
  * published_at, headers and payload, and the indexes that claims need.  Runs
@@ -33,7 +35,8 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	keep_processed boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,
-	isolation text DEFAULT NULL)
+	isolation text DEFAULT NULL,
+	colocate_with regclass DEFAULT NULL)
 RETURNS regclass
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_create_queue';

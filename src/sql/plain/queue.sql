@@ -404,7 +404,7 @@ END $$;
 -- Implement create_queue.  This gets the caller's search path as an argument.
 CREATE OR REPLACE FUNCTION ruststream.internal_create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
-	keep_processed boolean, payload_type regtype, lock_key text, isolation text)
+	keep_processed boolean, payload_type regtype, lock_key text, isolation text, colocate_with regclass)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -415,7 +415,10 @@ DECLARE
 	queue ruststream.queue;
 BEGIN
 	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
-		RAISE null_value_not_allowed USING MESSAGE = 'only the arguments lock_key and isolation may be null';
+		RAISE null_value_not_allowed USING MESSAGE = 'only the arguments lock_key, isolation and colocate_with may be null';
+	ELSIF colocate_with IS NOT NULL THEN
+		RAISE feature_not_supported USING MESSAGE = 'colocate_with needs the extension',
+			DETAIL = 'This is the plain SQL edition of ruststream.', HINT = 'Install the extension on all nodes of Citus.';
 	ELSIF NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = payload_type) THEN
 		RAISE undefined_object USING
 			MESSAGE = format('type with OID %s does not exist', payload_type), HINT = 'Name the type of the payload, for example ''jsonb''.';
@@ -541,12 +544,13 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	keep_processed boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,
-	isolation text DEFAULT NULL)
+	isolation text DEFAULT NULL,
+	colocate_with regclass DEFAULT NULL)
 RETURNS regclass
 LANGUAGE sql
 AS $$
 SELECT ruststream.internal_create_queue(pg_catalog.current_setting('search_path'),
-	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation);
+	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation, colocate_with);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.attach_queue(

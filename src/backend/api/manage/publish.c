@@ -13,6 +13,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
@@ -94,7 +95,8 @@ column_lacks_default(Oid relid, AttrNumber attnum)
 
 	if (!HeapTupleIsValid(tuple))
 		elog(ERROR, "cache lookup failed for attribute %d of relation %u", attnum, relid);
-	result = !((Form_pg_attribute) GETSTRUCT(tuple))->atthasdef;
+	result = !((Form_pg_attribute) GETSTRUCT(tuple))->atthasdef &&
+			 ((Form_pg_attribute) GETSTRUCT(tuple))->attidentity == '\0';
 	ReleaseSysCache(tuple);
 	return result;
 }
@@ -155,6 +157,26 @@ keep_given_columns(Publisher *publisher, uint32 given)
 	}
 }
 
+/* Check that the column that chooses a task's shard gets a value, from an argument or a default. */
+static void
+check_distribution_column(const RsQueue *queue)
+{
+	const char *name = rs_distribution_column(queue->relid);
+
+	for (int i = ARG_PAYLOAD; i < ARG_COUNT; i++)
+	{
+		const char *given = queue->table.column[arguments[i].role];
+
+		if (given != NULL && strcmp(given, name) == 0)
+			return;
+	}
+	if (column_lacks_default(queue->relid, get_attnum(queue->relid, name)))
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("ruststream.publish has no value for distribution column \"%s\" of queue %s",
+					   name, rs_relation_label(queue->relid)),
+				errhint("Use INSERT, and give that column a value."));
+}
+
 static Publisher *
 make_publisher(const PublishKey *key)
 {
@@ -172,6 +194,8 @@ make_publisher(const PublishKey *key)
 	publisher->generation = rs_catalog_generation();
 	rs_queue_load(key->queue, queue);
 	keep_given_columns(publisher, key->given);
+	if (queue->is_distributed)
+		check_distribution_column(queue);
 
 	/* Pass values of the base types.  A domain then checks them when they are inserted. */
 	for (int i = ARG_PAYLOAD; i < ARG_COUNT; i++)
