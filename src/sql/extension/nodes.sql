@@ -104,7 +104,7 @@ AS $$
 DECLARE
 	changed jsonb := to_jsonb(coalesce(NEW, OLD));
 	subscription text := coalesce(changed ->> 'name', '');
-	shell oid := coalesce(changed ->> 'relation', changed ->> 'queue')::regclass;
+	shell oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue'))); -- a cast fails for a dropped table
 BEGIN
 	-- A worker that sets a row aside must not need other nodes.
 	IF ruststream.internal_is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
@@ -365,7 +365,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	changed jsonb := to_jsonb(coalesce(NEW, OLD));
-	shell regclass := coalesce(changed ->> 'relation', changed ->> 'queue');
+	shell regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
 	IF NOT ruststream.internal_is_node() OR ruststream.internal_is_local_queue(shell)
 		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND jsonb_typeof(changed -> 'set_aside') = 'array' AND to_jsonb(OLD) <> changed
