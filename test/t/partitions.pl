@@ -32,6 +32,8 @@ BEGIN
 			RAISE 'bad task';
 		ELSIF job.payload = 'again' THEN
 			INSERT INTO jobs (tenant, payload) VALUES (job.tenant, 'again');
+		ELSIF job.payload = 'sleep' THEN
+			PERFORM pg_sleep(3600);
 		ELSIF job.payload = 'move' THEN
 			UPDATE jobs SET tenant = 1 + tenant % 2 WHERE id = job.id;
 		END IF;
@@ -118,6 +120,17 @@ sql("SELECT ruststream.resume('s')");
 wait_for($node, 'SELECT count(*) = 2 FROM done', 'a locked leaf does not stop the others');
 $locker->do('COMMIT');
 wait_for_empty($node, 'jobs', '.. and is served when the lock is gone');
+
+make_queue(", lease => ''1 s'', dead_letter => ''dead'', max_attempts => 1", $forms{lease});
+publish(2, 1, 'sleep');
+wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+$locker->do('BEGIN; LOCK jobs_1');
+my $lease = sql('SELECT locked_until FROM jobs_2');
+wait_for($node, "SELECT locked_until > '$lease' FROM jobs_2", 'the heartbeat extends a lease although another leaf is locked');
+$locker->do('COMMIT');
+is(sql("SELECT ruststream.cancel('jobs', '1')"), 't', 'cancel finds a delivery of a leaf');
+wait_for($node, "SELECT grp = 'dead' FROM jobs", '.. and ends it');
+make_queue('');
 
 sql(<<'SQL');
 CREATE TABLE late (payload text, key text, locked_until timestamptz, attempt int, retry_after timestamptz, priority int,

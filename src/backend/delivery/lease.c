@@ -101,7 +101,7 @@ rs_start_leases(RsDelivery *deliveries, int count)
 	leased_left = leased_count = count;
 	leased = engine->session->is_process ? deliveries : NULL;
 	for (int i = 0; i < count; i++)
-		rs_lease_start(engine->subscription, &deliveries[i]);
+		rs_lease_start(engine->subscription, engine->table->relid, &deliveries[i]);
 	rs_lease_unreserve();
 }
 

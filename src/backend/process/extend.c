@@ -12,6 +12,7 @@
  */
 #include "postgres.h"
 
+#include "access/table.h"
 #include "access/xact.h"
 #include "commands/trigger.h"
 #include "datatype/timestamp.h"
@@ -38,7 +39,7 @@
 #define BLOCKED_PAUSE_MSEC 10
 #define MIN_FAILED_PAUSE_MSEC 100
 
-/* The current description of a queue, and the statement that extends its leases. */
+/* The current description of a queue or its leaf, and the statement that extends its leases. */
 typedef struct BeatQueue
 {
 	RsQueue queue;
@@ -52,6 +53,7 @@ typedef struct Extension
 	RsLease *lease;
 	uint64 serial;
 	Oid queue;
+	Oid table;
 	TimestampTz token;
 	TimestampTz until;
 	TimestampTz deadline; /* of the attempt */
@@ -112,6 +114,7 @@ announce(const RsSeenLease *chosen, Extension *extension)
 		extension->lease = lease;
 		extension->serial = lease->serial;
 		extension->queue = lease->queue;
+		extension->table = lease->table;
 		extension->token = lease->token;
 		extension->until = lease->announced;
 		strlcpy(extension->id, lease->id, RS_LEASE_ID_BYTES);
@@ -190,12 +193,25 @@ forget_queues(void)
 	queues = NIL;
 }
 
+/* Describe a leaf.  Its statements do not wait for a lock on another partition. */
+static void
+narrow_to_leaf(RsQueue *queue, Oid relid)
+{
+	Relation leaf = table_open(relid, NoLock);
+
+	rs_watch_relation(relid);
+	/* The leaf may have been detached since the claim. */
+	rs_check_superuser(my_owner, relid);
+	*queue = *rs_leaf_queue(queue, leaf);
+	table_close(leaf, NoLock);
+}
+
 /*
- * Return the current description of the queue.  The caller has locked the table, so all earlier
- * changes are known.
+ * Return the current description of the row's table.  The caller has locked that table and the
+ * queue, so all earlier changes are known.
  */
 static BeatQueue *
-get_queue(Oid relid)
+get_queue(const Extension *extension)
 {
 	MemoryContext context;
 	MemoryContext save;
@@ -208,7 +224,7 @@ get_queue(Oid relid)
 	foreach (cell, queues)
 	{
 		entry = lfirst(cell);
-		if (entry->queue.relid == relid)
+		if (entry->queue.relid == extension->table)
 			return entry;
 	}
 
@@ -218,8 +234,10 @@ get_queue(Oid relid)
 	save = MemoryContextSwitchTo(context);
 	entry = palloc0(sizeof(BeatQueue));
 	entry->context = context;
-	rs_queue_load(relid, &entry->queue);
-	rs_check_superuser(my_owner, relid);
+	rs_queue_load(extension->queue, &entry->queue);
+	rs_check_superuser(my_owner, extension->queue);
+	if (extension->table != extension->queue)
+		narrow_to_leaf(&entry->queue, extension->table);
 	if (entry->queue.table.column[RS_ROLE_LOCKED_UNTIL] == NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("the queue no longer has leases"));
@@ -247,11 +265,12 @@ write_token(const Extension *extension)
 
 	/* Lock the table first, so that its description stays valid. */
 	LockRelationOid(extension->queue, RowExclusiveLock);
+	LockRelationOid(extension->table, RowExclusiveLock);
 
 	/* The table's triggers may change settings.  This nest level lets us restore them. */
 	nest_level = NewGUCNestLevel();
 	PushActiveSnapshot(GetTransactionSnapshot());
-	entry = get_queue(extension->queue);
+	entry = get_queue(extension);
 	getTypeInputInfo(entry->queue.type[RS_ROLE_ID], &input, &parameter);
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_ID,

@@ -326,7 +326,7 @@ rs_lease_reserve(int rows)
 }
 
 void
-rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery)
+rs_lease_start(const RsSubscription *subscription, Oid table, RsDelivery *delivery)
 {
 	int64 length = subscription->lease;
 	TimestampTz due = delivery->lease.token - length / 2;
@@ -352,6 +352,7 @@ rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery)
 	mine->database = MyDatabaseId;
 	mine->owner = subscription->owner;
 	mine->queue = subscription->queue.relid;
+	mine->table = table;
 	mine->token = delivery->lease.token;
 	mine->announced = delivery->lease.token;
 	mine->length = length;

@@ -44,9 +44,10 @@ extern void rs_lease_unreserve(void);
 /*
  * Let the heartbeat extend the lease of this delivery from now on, whenever half of the lease's
  * length has passed.  The claim has written and committed the first token.  The launcher has
- * started the heartbeat, because the owner has lease subscriptions.
+ * started the heartbeat, because the owner has lease subscriptions.  "table" is the queue or the
+ * leaf that has the row.
  */
-extern void rs_lease_start(const RsSubscription *subscription, RsDelivery *delivery);
+extern void rs_lease_start(const RsSubscription *subscription, Oid table, RsDelivery *delivery);
 
 /*
  * Stop extending the lease, and cancel a running extension without waiting for it.

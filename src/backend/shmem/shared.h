@@ -305,6 +305,7 @@ typedef struct RsLease
 	Oid database;
 	Oid owner;
 	Oid queue;
+	Oid table; /* the queue, or the leaf from which the row was claimed */
 	TimestampTz token;
 	TimestampTz announced;
 	int64 length;    /* microseconds */
