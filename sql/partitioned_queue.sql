@@ -185,6 +185,10 @@ UPDATE job SET attempt = 7 WHERE tenant = 1;
 CALL try($$SELECT ruststream.purge('job', '0')$$);
 CALL try($$SELECT ruststream.redrive('dead')$$);
 SELECT * FROM open_job WHERE tenant = 1;
+TRUNCATE job;
+INSERT INTO job (id, tenant, grp, headers) SELECT 100, t, 'dead', jsonb_build_object('ruststream-origin-group', 'g' || t) FROM generate_series(1, 2) AS t;
+CALL try($$SELECT ruststream.redrive('dead')$$);
+SELECT tenant, grp IN ('dead', 'g' || tenant) AS is_right FROM open_job;
 
 SELECT ruststream.detach_queue('job');
 DROP SCHEMA rs_parts, rs_parts_other CASCADE;

@@ -23,6 +23,7 @@
 #include "utils/acl.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
+#include "utils/datum.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -218,6 +219,22 @@ refuse_row(const Redrive *redrive, const char *origin)
 
 /* ----------------------------------------------------------------- from a group */
 
+/* Raise 23505 if two found rows have one id, because the statement would give both one group. */
+static void
+refuse_twins(const RsQueue *queue, const RsFound *found, int count)
+{
+	Form_pg_attribute id = TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1);
+
+	for (int i = 0; i < count && queue->id_may_repeat; i++)
+	{
+		for (int j = 0; j < i; j++)
+		{
+			if (datum_image_eq(found[i].id, found[j].id, id->attbyval, id->attlen))
+				rs_check_ids_differ(queue, 2, 1);
+		}
+	}
+}
+
 static int64
 redrive_to_groups(void *arg, RsFound *found, int count)
 {
@@ -227,6 +244,7 @@ redrive_to_groups(void *arg, RsFound *found, int count)
 	RsValues values;
 	int64 done;
 
+	refuse_twins(&target->queue, found, count);
 	for (int i = 0; i < count; i++)
 	{
 		char *group = found[i].origin;
