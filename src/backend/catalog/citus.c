@@ -15,6 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
 
+#include "access/xact.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_namespace_d.h"
 #include "catalog/pg_type_d.h"
@@ -157,5 +158,40 @@ rs_bind_shards(const RsSubscription *subscription)
 	dead_letter_shards = rs_local_shards(dead_letter_table);
 	forboth(shard, shards, beside, dead_letter_shards)((RsLeaf *) lfirst(shard))
 		->dead_letter_table = ((RsLeaf *) lfirst(beside))->relid;
+	return shards;
+}
+
+List *
+rs_lock_shards(const RsSubscription *subscription)
+{
+	List *shards;
+	List *again;
+	bool is_locked = true;
+	ListCell *cell;
+	ListCell *other;
+
+	if (IsolationUsesXactSnapshot())
+		ereport(
+			ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			errmsg(
+				"the shards of queue %s can be changed only at the isolation level read committed",
+				rs_relation_label(subscription->queue.relid)),
+			errdetail("An older snapshot may show a shard that has moved to another node."),
+			errhint("Set default_transaction_isolation to read committed for your role."));
+	shards = rs_bind_shards(subscription);
+	foreach (cell, shards)
+		is_locked &= LockAcquire(&((RsLeaf *) lfirst(cell))->move_lock, ShareLock, false, true) !=
+					 LOCKACQUIRE_NOT_AVAIL;
+	/* A move may have ended before we got its lock. */
+	again = rs_bind_shards(subscription);
+	forboth(cell, shards, other, again)
+	{
+		is_locked &= memcmp(lfirst(cell), lfirst(other), sizeof(RsLeaf)) == 0;
+	}
+	if (!is_locked || list_length(shards) != list_length(again))
+		ereport(ERROR, errcode(ERRCODE_LOCK_NOT_AVAILABLE),
+				errmsg("Citus is moving or splitting a shard of queue %s",
+					   rs_relation_label(subscription->queue.relid)),
+				errhint("Try again when that has ended."));
 	return shards;
 }

@@ -91,16 +91,16 @@ rs_statement_init(void)
 	post_parse_analyze_hook = check_query;
 }
 
-void
-rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
+static void
+execute(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values, int kind)
 {
 	const RsOwnStatement *outer = rs_own_statement;
 
 	rs_own_statement = statement;
 	PG_TRY();
 	{
-		if (SPI_execute_with_args(statement->text, nargs, types, values, NULL, true, 0) !=
-			SPI_OK_SELECT)
+		if (SPI_execute_with_args(statement->text, nargs, types, values, NULL,
+								  kind == SPI_OK_SELECT, 0) != kind)
 			elog(ERROR, "could not execute \"%s\"", statement->text);
 	}
 	PG_FINALLY();
@@ -108,4 +108,16 @@ rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
 		rs_own_statement = outer;
 	}
 	PG_END_TRY();
+}
+
+void
+rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
+{
+	execute(statement, nargs, types, values, SPI_OK_SELECT);
+}
+
+void
+rs_delete(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
+{
+	execute(statement, nargs, types, values, SPI_OK_DELETE);
 }

@@ -33,6 +33,9 @@ extern void rs_statement_init(void);
  */
 extern void rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 
+/* The same for a DELETE. */
+extern void rs_delete(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
+
 /*
  * Raise 40001 if is_same is false, which means that this name has found another object than the one
  * that we checked.  After DDL, pass whether the command has had its effect on the right table.

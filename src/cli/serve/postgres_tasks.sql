@@ -72,6 +72,8 @@ SELECT CASE
 		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks', 'hint', format('Connect as %s.', q.owner))
 	WHEN EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(session_user, r.oid, 'MEMBER'))
 		THEN jsonb_build_object('refused', true, 'error', 'a superuser cannot list tasks', 'hint', 'Connect as a role that cannot become a superuser.')
+	WHEN ruststream.internal_citus_kind(q.queue) IS NOT NULL
+		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed', 'hint', 'Read or change its rows in SQL.')
 	WHEN $3 = 'tasks' THEN jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('tasks', to_jsonb(ARRAY(%s) || ARRAY(%s)), 'matches', (%s))$$,
 		format($$SELECT to_jsonb(t) || coalesce((SELECT jsonb_build_object('reason', f.message, 'sqlstate', f.sqlstate, 'detail', f.detail) FROM failure AS f WHERE f.id = t.id), '{}')
 			FROM (SELECT %s, CASE WHEN %s THEN 'running' WHEN %s > now() THEN 'waiting' ELSE 'ready' END AS state, coalesce(%3$s, %s) AS at

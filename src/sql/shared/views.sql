@@ -3,26 +3,28 @@
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN ANALYZE
  * counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
+ *
+ * On the coordinator of Citus, "x" has the figures or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
  */
 
--- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states.
+-- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states, except "unreachable".
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
-	t.answer[1] AS state,
-	t.answer[2] AS explanation,
-	coalesce(c.workers, 0) AS workers,
+	u.answer[1] AS state,
+	u.answer[2] AS explanation,
+	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
-	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END AS ready,
-	d.waiting,
-	w.running,
-	d.dead,
-	d.capped,
-	d.oldest,
-	c.rate,
-	coalesce(c.acked, 0) AS delivered,
-	coalesce(c.failed, 0) AS failed,
-	f.message AS last_error,
-	f.at AS last_error_at,
+	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END + coalesce(x.ready, 0) AS ready,
+	d.waiting + coalesce(x.waiting, 0) AS waiting,
+	w.running + coalesce(x.running, 0) AS running,
+	d.dead + coalesce(x.dead, 0) AS dead,
+	d.capped OR x.is_partial IS TRUE AS capped,
+	greatest(d.oldest, x.oldest) AS oldest,
+	coalesce(c.rate + x.rate, c.rate, x.rate) AS rate,
+	coalesce(c.acked, 0) + coalesce(x.delivered, 0) AS delivered,
+	coalesce(c.failed, 0) + coalesce(x.failed, 0) AS failed,
+	CASE WHEN x.last_error_at > coalesce(f.at, '-infinity') THEN x.last_error ELSE f.message END AS last_error,
+	greatest(f.at, x.last_error_at) AS last_error_at,
 	d.progress,
 	CASE WHEN NOT s.paused THEN d.time_left END AS time_left
 FROM ruststream.internal_subscription AS s
@@ -59,6 +61,15 @@ FROM ruststream.internal_subscription AS s
 			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
 		END AS answer) AS t
+	LEFT JOIN ruststream.internal_status_of_nodes() AS x ON x.subscription_id = s.id
+	CROSS JOIN LATERAL (
+		SELECT CASE
+			WHEN x.state IS NULL THEN t.answer
+			-- A coordinator without shards needs no workers.
+			WHEN ruststream.internal_urgency(x.state) > ruststream.internal_urgency(t.answer[1]) OR NOT x.has_shards AND t.answer[1] IN ('workers_off', 'no_slot')
+				THEN ARRAY[x.state, x.explanation]
+			ELSE t.answer
+		END AS answer) AS u
 	LEFT JOIN LATERAL (
 		SELECT h.message, h.at
 		FROM ruststream.failure_history AS h
@@ -80,27 +91,33 @@ WHERE t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()')) AND t.tg
 	AND NOT EXISTS (SELECT FROM ruststream.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
 GROUP BY 1;
 
--- The counters of each subscription since stats_reset.
+-- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.
 CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
-	coalesce(c.workers, 0) AS workers,
-	coalesce(c.deliveries, 0) AS deliveries,
-	coalesce(c.acked, 0) AS acked,
-	coalesce(c.retried, 0) AS retried,
-	coalesce(c.delayed, 0) AS delayed,
-	coalesce(c.discarded, 0) AS discarded,
-	coalesce(c.dead_lettered, 0) AS dead_lettered,
-	coalesce(c.failed, 0) AS failed,
-	coalesce(c.decode_failed, 0) AS decode_failed,
-	coalesce(c.settle_failed, 0) AS settle_failed,
-	coalesce(c.transient, 0) AS transient,
-	coalesce(c.lease_lost, 0) AS lease_lost,
-	c.rate,
-	c.stats_reset,
-	p.waiting_p50, p.waiting_p95, p.waiting_p99, p.running_p50, p.running_p95, p.running_p99
+	coalesce(c.workers, 0) + coalesce((x.total ->> 'workers')::integer, 0) AS workers,
+	coalesce(c.deliveries, 0) + coalesce((x.total ->> 'deliveries')::bigint, 0) AS deliveries,
+	coalesce(c.acked, 0) + coalesce((x.total ->> 'acked')::bigint, 0) AS acked,
+	coalesce(c.retried, 0) + coalesce((x.total ->> 'retried')::bigint, 0) AS retried,
+	coalesce(c.delayed, 0) + coalesce((x.total ->> 'delayed')::bigint, 0) AS delayed,
+	coalesce(c.discarded, 0) + coalesce((x.total ->> 'discarded')::bigint, 0) AS discarded,
+	coalesce(c.dead_lettered, 0) + coalesce((x.total ->> 'dead_lettered')::bigint, 0) AS dead_lettered,
+	coalesce(c.failed, 0) + coalesce((x.total ->> 'failed')::bigint, 0) AS failed,
+	coalesce(c.decode_failed, 0) + coalesce((x.total ->> 'decode_failed')::bigint, 0) AS decode_failed,
+	coalesce(c.settle_failed, 0) + coalesce((x.total ->> 'settle_failed')::bigint, 0) AS settle_failed,
+	coalesce(c.transient, 0) + coalesce((x.total ->> 'transient')::bigint, 0) AS transient,
+	coalesce(c.lease_lost, 0) + coalesce((x.total ->> 'lease_lost')::bigint, 0) AS lease_lost,
+	coalesce(c.rate + (x.total ->> 'rate')::float8, c.rate, (x.total ->> 'rate')::float8) AS rate,
+	greatest(c.stats_reset, (x.total ->> 'stats_reset')::timestamptz) AS stats_reset,
+	greatest(p.waiting_p50, (x.total ->> 'waiting_p50')::interval) AS waiting_p50,
+	greatest(p.waiting_p95, (x.total ->> 'waiting_p95')::interval) AS waiting_p95,
+	greatest(p.waiting_p99, (x.total ->> 'waiting_p99')::interval) AS waiting_p99,
+	greatest(p.running_p50, (x.total ->> 'running_p50')::interval) AS running_p50,
+	greatest(p.running_p95, (x.total ->> 'running_p95')::interval) AS running_p95,
+	greatest(p.running_p99, (x.total ->> 'running_p99')::interval) AS running_p99
 FROM ruststream.internal_subscription AS s
 	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
-	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id;
+	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id
+	LEFT JOIN ruststream.internal_counters_of_nodes() AS x ON x.subscription = s.name;
 
 /*
  * One row per queue, for members of the table's owner, and for roles that see one
@@ -111,14 +128,20 @@ CREATE OR REPLACE VIEW ruststream.stat_queue WITH (security_barrier) AS
 SELECT q.relation AS queue,
 	count(s.id)::integer AS subscriptions,
 	(sum(s.ready - CASE WHEN s.capped THEN 0 ELSE least(s.group_running, s.ready) END)
-		FILTER (WHERE s.nth_of_group = 1))::bigint AS ready,
-	(sum(s.waiting) FILTER (WHERE s.nth_of_group = 1))::bigint AS waiting,
-	coalesce(sum(s.running), 0)::bigint AS running,
-	(sum(s.dead) FILTER (WHERE s.nth_of_dead_letter = 1))::bigint AS dead,
-	bool_or(s.capped) AS capped,
-	max(s.oldest) AS oldest
+		FILTER (WHERE s.nth_of_group = 1) + coalesce(max(x.ready), 0))::bigint AS ready,
+	(sum(s.waiting) FILTER (WHERE s.nth_of_group = 1) + coalesce(max(x.waiting), 0))::bigint AS waiting,
+	(coalesce(sum(s.running), 0) + coalesce(max(x.running), 0))::bigint AS running,
+	(sum(s.dead) FILTER (WHERE s.nth_of_dead_letter = 1) + coalesce(max(x.dead), 0))::bigint AS dead,
+	bool_or(s.capped OR x.capped IS TRUE) AS capped,
+	max(greatest(s.oldest, x.oldest)) AS oldest
 FROM ruststream.queue AS q
 	JOIN pg_catalog.pg_class AS r ON r.oid = q.relation
+	LEFT JOIN (
+		SELECT n.queue, sum(e.ready) AS ready, sum(e.waiting) AS waiting, sum(e.running) AS running, sum(e.dead) AS dead,
+			bool_or(e.capped IS NOT FALSE) AS capped, max(e.oldest) AS oldest
+		FROM ruststream.internal_rows_of_nodes('stat_queue') AS n,
+			jsonb_to_record(n.entry) AS e (ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval)
+		GROUP BY n.queue) AS x ON x.queue = q.relation
 	LEFT JOIN LATERAL (
 		SELECT v.id, d.ready, d.waiting, d.dead, d.capped, d.oldest, w.running,
 			sum(w.running) OVER (PARTITION BY g.group_name)::bigint AS group_running,
@@ -148,25 +171,38 @@ HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 CREATE OR REPLACE VIEW ruststream.stat_worker WITH (security_barrier) AS
 SELECT w.pid, s.name AS subscription, w.state,
 	CASE WHEN s.is_member THEN w.row_id END AS delivery,
-	w.since
+	w.since, NULL::text AS node
 FROM ruststream.internal_workers() AS w
-	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id;
+	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
+UNION ALL
+SELECT e.*, x.node
+FROM ruststream.internal_rows_of_nodes('stat_worker') AS x,
+	jsonb_to_record(x.entry) AS e (pid integer, subscription text, state text, delivery text, since timestamptz);
 
 -- The rows whose handlers are running.  A batch shows only its first row.
 CREATE OR REPLACE VIEW ruststream.running_delivery WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, w.row_id AS id, w.attempt, w.pid,
-	w.delivery_since AS since, w.lease_until
+	w.delivery_since AS since, w.lease_until, NULL::text AS node
 FROM ruststream.internal_workers() AS w
 	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
-WHERE s.is_member AND w.delivery_since IS NOT NULL;
+WHERE s.is_member AND w.delivery_since IS NOT NULL
+UNION ALL
+SELECT e.subscription, x.queue, e.id, e.attempt, e.pid, e.since, NULL, x.node
+FROM ruststream.internal_rows_of_nodes('running_delivery') AS x,
+	jsonb_to_record(x.entry) AS e (subscription text, id text, attempt bigint, pid integer, since timestamptz);
 
 -- The newest failures of each subscription.
 CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
-SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
-	f.sqlstate, f.message, f.detail, f.hint, f.context
+(SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
+	f.sqlstate, f.message, f.detail, f.hint, f.context, NULL::text AS node
 FROM ruststream.internal_subscription AS s
 	CROSS JOIN LATERAL (SELECT * FROM ruststream.failure_history AS h WHERE h.subscription_id = s.id AND s.is_member OFFSET 0) AS f
-ORDER BY f.id;
+ORDER BY f.id)
+UNION ALL
+(SELECT e.at, e.subscription, x.queue, e.id, e.attempt, e.sqlstate, e.message, e.detail, e.hint, e.context, x.node
+FROM ruststream.internal_rows_of_nodes('failure') AS x,
+	jsonb_to_record(x.entry) AS e (at timestamptz, subscription text, id text, attempt bigint, sqlstate text, message text, detail text, hint text, context text)
+ORDER BY e.at);
 
 -- One row per subscription: its settings.
 CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS

@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/observe/call_nodes.h"
 #include "backend/catalog/catalog.h"
 #include "backend/shmem/shared.h"
 
@@ -64,6 +65,15 @@ cancel_in_slot(RsSlot *slot, List *subscriptions, Oid queue, uint64 id_hash, con
 	return kill(slot->entry.pid, SIGINT) == 0;
 }
 
+static bool
+cancel_on_nodes(Oid queue, const char *id)
+{
+	char *call = psprintf("ruststream.cancel(%s, %s)::integer",
+						  quote_literal_cstr(rs_relation_label(queue)), quote_literal_cstr(id));
+
+	return rs_call_on_nodes(list_make1_oid(queue), call, 1) > 0;
+}
+
 /*
  * ruststream.cancel(queue regclass, id text) returns boolean: cancel the running
  * handler of this row.  The delivery counts as failed.  Returns false if no handler
@@ -92,5 +102,5 @@ rs_sql_cancel(PG_FUNCTION_ARGS)
 	for (int i = 0; i < rs_shared->slots; i++)
 		cancelled |= cancel_in_slot(&rs_shared->slot[i], subscriptions, queue, id_hash, id);
 	LWLockRelease(rs_shared->lock);
-	PG_RETURN_BOOL(cancelled);
+	PG_RETURN_BOOL(cancelled || cancel_on_nodes(queue, id));
 }

@@ -11,7 +11,9 @@
 #include "postgres.h"
 
 #include "backend/api/manage/sweep.h"
+#include "backend/catalog/own_statement.h"
 
+#include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_purge);
@@ -33,6 +35,29 @@ purge_portion(void *arg, RsFound *found, int count)
 	rs_value_set(&values, RS_PARAM_IDS, rs_found_ids(purge->queue->type[RS_ROLE_ID], found, count));
 	done = rs_execute(purge->plans, RS_OP_PURGE, &values);
 	rs_check_swept(done, count, "deleted", purge->queue->relid);
+	return done;
+}
+
+/* Citus cannot skip locked rows in several shards, so this statement waits for them. */
+static int64
+purge_distributed(const RsQueue *queue, Datum until)
+{
+	RsOwnStatement statement = {
+		.text = psprintf("DELETE FROM %s WHERE %s OPERATOR(pg_catalog.<=) $1",
+						 rs_relation_label(queue->relid),
+						 quote_identifier(queue->table.column[RS_ROLE_PROCESSED_AT])),
+		.table = queue->relid};
+	Oid role = rs_role_for_table(queue->relid, InvalidOid);
+	Oid type = TIMESTAMPTZOID;
+	RsIdentity caller;
+	int64 done;
+
+	SPI_connect();
+	rs_become(role, &caller);
+	rs_delete(&statement, 1, &type, &until);
+	done = (int64) SPI_processed;
+	rs_become_again(&caller);
+	SPI_finish();
 	return done;
 }
 
@@ -70,6 +95,9 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 				errmsg("derived table %s cannot be purged", rs_relation_label(relid)),
 				errhint("Remove the rows from its view instead."));
 
+	if (queue.is_distributed)
+		PG_RETURN_INT64(
+			purge_distributed(&queue, TimestampTzGetDatum(GetCurrentTimestamp() - age)));
 	rs_values_init(&work.values);
 	rs_value_set(&work.values, RS_PARAM_UNTIL, TimestampTzGetDatum(GetCurrentTimestamp() - age));
 	SPI_connect();

@@ -11,12 +11,15 @@
 #include "postgres.h"
 
 #include "backend/api/manage/sweep.h"
+#include "backend/api/observe/call_nodes.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/relation.h"
+#include "access/xact.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
@@ -447,9 +450,64 @@ redrive_to(Redrive *redrive, Target *target, int64 limit)
 		relation_close(dead, NoLock);
 	}
 	rs_plans_free(target->plans);
-	if (done > 0)
-		rs_wake_at_commit(target->queue.relid);
 	return done;
+}
+
+/* ---------------------------------------------------------- distributed queues */
+
+/* Move the rows of a distributed target's shards on this node.  Return their number. */
+static int64
+redrive_shards(const Redrive *redrive, Target *target, int64 limit)
+{
+	RsSubscription tables = {.queue = target->queue, .dead_letter_table = redrive->dead_table};
+	Redrive of_shard = *redrive;
+	int64 done = 0;
+	ListCell *cell;
+
+	foreach (cell, rs_lock_shards(&tables))
+	{
+		const RsLeaf *leaf = lfirst(cell);
+		Relation shard = relation_open(leaf->relid, RowExclusiveLock);
+
+		target->queue = *rs_leaf_queue(&tables.queue, shard);
+		of_shard.dead_table = leaf->dead_letter_table;
+		done += redrive_to(&of_shard, target, limit < 0 ? -1 : limit - done);
+		relation_close(shard, NoLock);
+	}
+	target->queue = tables.queue;
+	return done;
+}
+
+/* Let the other nodes move the rows of the distributed targets.  Return their number. */
+static int64
+redrive_on_nodes(const Redrive *redrive, const char *subscription, int64 limit)
+{
+	const char *source =
+		redrive->dead_group != NULL ? redrive->dead_group : rs_relation_label(redrive->dead_table);
+	List *queues = NIL;
+	ListCell *cell;
+
+	foreach (cell, redrive->targets)
+	{
+		const Target *target = lfirst(cell);
+
+		if (target->queue.is_distributed)
+			queues = lappend_oid(queues, target->queue.relid);
+	}
+	if (queues == NIL || rs_is_asked())
+		return 0;
+	if (IsTransactionBlock())
+		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
+				errmsg("distributed queue %s cannot be redriven inside a transaction block",
+					   rs_relation_label(linitial_oid(queues))),
+				errdetail("Each node commits separately, so a rollback would not undo the call."),
+				errhint("Call ruststream.redrive outside a transaction block."));
+	return rs_call_on_nodes(
+		queues,
+		psprintf("ruststream.redrive(%s, max_rows, %s, %s)", quote_literal_cstr(source),
+				 subscription != NULL ? quote_literal_cstr(subscription) : "NULL",
+				 redrive->id != NULL ? quote_literal_cstr(redrive->id) : "NULL"),
+		limit);
 }
 
 /*
@@ -465,8 +523,9 @@ Datum
 rs_sql_redrive(PG_FUNCTION_ARGS)
 {
 	int64 limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1);
+	char *subscription = PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2));
 	Redrive redrive = {0};
-	int64 done = 0;
+	int64 done;
 	ListCell *cell;
 
 	if (PG_ARGISNULL(0))
@@ -478,11 +537,24 @@ rs_sql_redrive(PG_FUNCTION_ARGS)
 	redrive.source = text_to_cstring(PG_GETARG_TEXT_PP(0));
 	if (!PG_ARGISNULL(3))
 		redrive.id = text_to_cstring(PG_GETARG_TEXT_PP(3));
-	find_targets(&redrive, PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2)));
+	find_targets(&redrive, subscription);
+	done = redrive_on_nodes(&redrive, subscription, limit);
 
 	SPI_connect();
 	foreach (cell, redrive.targets)
-		done += redrive_to(&redrive, lfirst(cell), limit < 0 ? -1 : limit - done);
+	{
+		Target *target = lfirst(cell);
+		int64 rest = limit < 0 ? -1 : limit - done;
+		int64 moved = 0;
+
+		if (target->queue.is_distributed)
+			moved = redrive_shards(&redrive, target, rest);
+		else if (!rs_is_asked()) /* the other node does not mean this node's ordinary queues */
+			moved = redrive_to(&redrive, target, rest);
+		if (moved > 0)
+			rs_wake_at_commit(target->queue.relid);
+		done += moved;
+	}
 	SPI_finish();
 	PG_RETURN_INT64(done);
 }

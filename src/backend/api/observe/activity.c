@@ -10,6 +10,7 @@
 
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/shmem/lease.h"
 #include "backend/shmem/shared.h"
@@ -418,5 +419,7 @@ rs_sql_reset_stats(PG_FUNCTION_ARGS)
 		if (rs_shared != NULL && rs_subscription_visibility(lfirst_int(cell)) == RS_SEES_ALL)
 			rs_stats_reset(lfirst_int(cell));
 	}
+	if (rs_has_citus())
+		(void) rs_call_own("internal_reset_on_nodes", 1, fcinfo->args);
 	PG_RETURN_VOID();
 }

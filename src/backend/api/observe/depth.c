@@ -253,6 +253,31 @@ read_relation(Rows *rows, Oid relid, Oid index, Depth *depth)
 	table_close(relation, NoLock);
 }
 
+/* Count the rows of a distributed queue, or of its dead-letter table, on this node. */
+static void
+read_shards(Rows *rows, const RsSubscription *subscription, Depth *depth)
+{
+	ListCell *cell;
+
+	foreach (cell, subscription->leaves)
+	{
+		const RsLeaf *leaf = lfirst(cell);
+		Relation shard = rs_open_without_waiting(leaf->relid, &depth->locked);
+
+		if (shard == NULL)
+			continue;
+		if (LockAcquire(&leaf->move_lock, ShareLock, false, true) == LOCKACQUIRE_NOT_AVAIL)
+			depth->holder = "Citus is moving or splitting a shard of the queue";
+		rows->steps = 0;
+		if (OidIsValid(rows->index))
+			read_index(rows, shard,
+					   rs_queue_claim_index(rs_leaf_queue(&subscription->queue, shard)), depth);
+		else
+			read_relation(rows, leaf->dead_letter_table, InvalidOid, depth);
+		table_close(shard, NoLock);
+	}
+}
+
 /* ------------------------------------------------------------------ a subscription */
 
 /*
@@ -265,6 +290,8 @@ count(Rows *rows, const RsSubscription *subscription, Depth *depth)
 {
 	if (check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
 		rows->partial = true;
+	else if (subscription->queue.is_distributed)
+		read_shards(rows, subscription, depth);
 	else
 		read_relation(rows, rows->table, rows->index, depth);
 	depth->capped |= rows->partial;

@@ -13,6 +13,7 @@
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/task.h"
+#include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 
@@ -178,6 +179,22 @@ find_row(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
 	return found;
 }
 
+/* Like find_row, but for a distributed queue search the table's shards on this node. */
+static bool
+find_here(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
+{
+	ListCell *cell;
+	bool found = false;
+
+	if (!search->queue->is_distributed)
+		return find_row(search, relid, snapshot, read);
+	foreach (cell, rs_local_shards(relid))
+		found = found || find_row(search, ((RsLeaf *) lfirst(cell))->relid, snapshot, read);
+	if (OidIsValid(search->task->unread))
+		search->task->unread = relid;
+	return found;
+}
+
 /* Read the column that has a role.  Return false if it is NULL or does not exist. */
 static bool
 read_column(const Search *search, TupleTableSlot *slot, rs_role role, Datum *value)
@@ -264,6 +281,7 @@ read_task(Search *search, TupleTableSlot *slot)
 		task->locker = find_locker(row);
 	}
 	task->found = true;
+	task->table = slot->tts_tableOid;
 	task->group = read_text(search, slot, RS_ROLE_GROUP);
 	task->headers = read_text(search, slot, RS_ROLE_HEADERS);
 	task->retry_after = read_time(search, slot, RS_ROLE_RETRY_AFTER);
@@ -314,13 +332,13 @@ rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked)
 
 	*task = (RsTask){.id = id, .id_text = rs_datum_text(id, queue->type[RS_ROLE_ID])};
 	search.seeks_twin = queue->id_may_repeat;
-	(void) find_row(&search, queue->relid, snapshot, read_task);
+	(void) find_here(&search, queue->relid, snapshot, read_task);
 	if (!task->found && !OidIsValid(*locked))
 	{
 		/* This snapshot can see several versions of one row. */
 		search.seeks_twin = false;
 		InitDirtySnapshot(dirty);
-		(void) find_row(&search, queue->relid, &dirty, read_task);
+		(void) find_here(&search, queue->relid, &dirty, read_task);
 	}
 	UnregisterSnapshot(snapshot);
 }
@@ -330,5 +348,5 @@ rs_task_find_dead(const RsQueue *queue, Oid table, RsTask *task, Oid *locked)
 {
 	Search search = {.queue = queue, .task = task, .locked = locked};
 
-	return find_row(&search, table, GetActiveSnapshot(), read_headers);
+	return find_here(&search, table, GetActiveSnapshot(), read_headers);
 }

@@ -21,11 +21,26 @@
 #include "backend/compat.h"
 
 #include "access/table.h"
+#include "executor/executor.h"
 #include "funcapi.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_why);
+
+/* Describe the table on which statements find the task. */
+static const RsQueue *
+table_of_task(const RsQueue *queue, const RsTask *task)
+{
+	Relation shard;
+
+	if (!queue->is_distributed)
+		return queue;
+	shard = table_open(task->table, NoLock);
+	queue = rs_leaf_queue(queue, shard);
+	table_close(shard, NoLock);
+	return queue;
+}
 
 /* Called as the owner of the subscription. */
 static void
@@ -38,7 +53,7 @@ look(RsSubscription *subscription, void *arg)
 
 	why->subscription = subscription;
 	rs_distrust_caller(subscription->search_path);
-	why->plans = rs_plans_create(&subscription->queue, context);
+	why->plans = rs_plans_create(table_of_task(&subscription->queue, task), context);
 	SPI_connect();
 	MemoryContextSwitchTo(context);
 	rs_values_init(&values);
@@ -210,6 +225,15 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	else
 		rs_why_explain(&why);
 
+	if (why.queue != NULL && why.queue->is_distributed && strcmp(why.word, "gone") == 0)
+	{
+		Datum answer = rs_call_own("internal_why_on_nodes", 2, fcinfo->args).value;
+		bool is_unknown;
+
+		(void) GetAttributeByNum(DatumGetHeapTupleHeader(answer), 1, &is_unknown);
+		if (!is_unknown)
+			return answer;
+	}
 	values[0] = CStringGetTextDatum(why.sentence);
 	values[1] = CStringGetTextDatum(why.word);
 	nulls[2] = why.remedy == NULL;

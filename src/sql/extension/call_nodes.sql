@@ -1,0 +1,84 @@
+/*
+ * Call a function on the other nodes of Citus, for a distributed queue (shared/ask_nodes.sql).  None of this is undone by a rollback.
+ */
+
+/*
+ * Evaluate an expression on each other node that has shards of these queues, and return the sum.  The expression can refer to
+ * max_rows, which is reduced by the results so far.  If a node fails, go on with the others, and then raise its error,
+ * unless the others have reached max_rows.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_call_on_nodes(queues regclass[], expression text, max_rows bigint)
+RETURNS bigint
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	other text;
+	answer record;
+	failure record;
+	has_failed boolean := false;
+	done bigint := 0;
+BEGIN
+	FOR other IN SELECT DISTINCT n.node FROM ruststream.internal_nodes_of(queues) AS n WHERE n.node IS NOT NULL AND NOT ruststream.internal_is_asked() ORDER BY 1 LOOP
+		EXIT WHEN done >= max_rows;
+		SELECT * INTO answer
+		FROM ruststream.internal_ask(ARRAY[other], format('SELECT %s AS done FROM CAST(%L AS bigint) AS max_rows', expression, max_rows - done));
+		IF answer.entries IS NULL THEN
+			failure := answer;
+			has_failed := true;
+		END IF;
+		done := done + coalesce((answer.entries -> 0 -> 'done')::bigint, 0);
+	END LOOP;
+	IF has_failed AND done IS DISTINCT FROM max_rows THEN
+		RAISE USING ERRCODE = failure.code, MESSAGE = format('node %s: %s', failure.node, failure.message),
+			DETAIL = format('The work of the other nodes stays done. Their result was %s.', done), HINT = coalesce(failure.hint, 'Check the log of the node.');
+	END IF;
+	RETURN done;
+END $$;
+
+-- Reset the counters of a subscription on the other nodes; NULL: of all subscriptions whose owner the caller is a member of.
+CREATE OR REPLACE FUNCTION ruststream.internal_reset_on_nodes(subscription text)
+RETURNS void
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+	SELECT count(ruststream.internal_call_on_nodes(ARRAY[s.queue], format('count(ruststream.reset_stats(%L))', s.name), NULL))
+	FROM ruststream.internal_subscription AS s
+	WHERE s.is_member AND s.name = coalesce(subscription, s.name)
+$$;
+
+/*
+ * Ask the other nodes why a task waits.  Return NULLs if they know nothing of it.  Raise the error of a node that may have it.
+ * A remedy that works only on the task's node, for example because it names a process, becomes part of the explanation.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_why_on_nodes(queue regclass, id text, OUT explanation text, OUT cause text, OUT remedy text)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	answer record;
+BEGIN
+	SELECT a.*, w.* INTO answer
+	FROM ruststream.internal_ask(
+			(SELECT array_agg(n.node) FROM ruststream.internal_nodes_of(ARRAY[queue]) AS n WHERE n.node IS NOT NULL AND NOT ruststream.internal_is_asked()),
+			format('SELECT * FROM ruststream.why(%L, %L)', queue, id)) AS a,
+		jsonb_to_record(a.entries -> 0) AS w (explanation text, cause text, remedy text)
+	WHERE w.cause IS DISTINCT FROM 'gone' OR w.remedy IS NOT NULL
+	-- A node can give these causes without having the task.
+	ORDER BY w.cause IS NOT DISTINCT FROM 'gone', w.cause IN ('broken', 'table_locked'), a.node
+	LIMIT 1;
+	IF NOT FOUND THEN
+		RETURN;
+	ELSIF answer.entries IS NULL THEN
+		RAISE USING ERRCODE = answer.code, MESSAGE = format('node %s: %s', answer.node, answer.message),
+			DETAIL = 'No other node has the task.', HINT = coalesce(answer.hint, 'Check the log of the node.');
+	END IF;
+	explanation := format('On node %s: %s', answer.node, answer.explanation);
+	cause := answer.cause;
+	IF cause IN ('dead_letter', 'gone', 'finished', 'no_subscription', 'paused', 'hidden', 'set_aside', 'not_due') THEN
+		remedy := answer.remedy;
+	ELSIF NOT starts_with(answer.remedy, 'CALL ruststream.drain') THEN
+		explanation := format('%s The remedy must run on that node: %s', explanation, answer.remedy);
+	END IF;
+END $$;

@@ -1,0 +1,218 @@
+/*
+ * Ask the other nodes of Citus about their shards of a distributed queue.
+ *
+ * Each node has its own counters, failures and workers.  The coordinator reads a view on the nodes, and adds their rows to
+ * its own.  A function that needs the shards calls itself on the other nodes.
+ *
+ * Citus opens a new connection as the current user for each question.  So the nodes check the privileges themselves, and
+ * their work is not part of the caller's transaction.
+ */
+
+-- Return true if this session answers another node.  It then looks only at this node.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_asked()
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$ SELECT current_setting('ruststream_node.is_asked', true) IS NOT DISTINCT FROM 'on' $$;
+
+-- Run a query for another node, and return its rows or its error.  Citus passes on only one value, and no SQLSTATE.
+CREATE OR REPLACE FUNCTION ruststream.internal_answer(query text)
+RETURNS jsonb
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET intervalstyle = postgres
+SET lock_timeout = '2s'
+AS $$
+DECLARE
+	answer jsonb;
+	hint text;
+BEGIN
+	PERFORM set_config('ruststream_node.is_asked', 'on', true);
+	EXECUTE format('SELECT coalesce(jsonb_agg(r.*), ''[]'') FROM (%s) AS r', query) INTO answer;
+	RETURN jsonb_build_object('rows', answer);
+EXCEPTION WHEN OTHERS THEN
+	GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+	RETURN jsonb_build_object('sqlstate', SQLSTATE, 'message', SQLERRM, 'hint', nullif(hint, ''));
+END $$;
+
+-- List the nodes that have shards of these queues, as "host:port".  This node is NULL.
+CREATE OR REPLACE FUNCTION ruststream.internal_nodes_of(queues regclass[], OUT queue regclass, OUT node text)
+RETURNS SETOF record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY
+	SELECT DISTINCT t.logicalrelid, CASE WHEN p.groupid <> l.groupid THEN n.nodename || ':' || n.nodeport END
+	FROM pg_dist_partition AS t
+		JOIN pg_dist_shard AS s USING (logicalrelid)
+		JOIN pg_dist_placement AS p USING (shardid)
+		LEFT JOIN pg_dist_node AS n ON n.groupid = p.groupid AND n.noderole = 'primary'
+		CROSS JOIN pg_dist_local_group AS l
+	WHERE t.logicalrelid = ANY (queues) AND ruststream.internal_citus_kind(t.logicalrelid) = 'distributed table';
+END $$;
+
+-- Run a query on these nodes in parallel.  Return an array of each node's rows, or else its error: 08006 if it cannot be reached.
+CREATE OR REPLACE FUNCTION ruststream.internal_ask(nodes text[], query text,
+	OUT node text, OUT entries jsonb, OUT code text, OUT message text, OUT hint text)
+RETURNS SETOF record
+LANGUAGE plpgsql STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	patience CONSTANT text := current_setting('citus.node_connection_timeout');
+BEGIN
+	-- Only a superuser could put this into a SET clause, if Citus is not loaded.
+	PERFORM set_config('citus.node_connection_timeout', '2s', true);
+	RETURN QUERY
+	SELECT r.node_name || ':' || r.node_port, a.answer -> 'rows', a.answer ->> 'sqlstate', a.answer ->> 'message', a.answer ->> 'hint'
+	FROM (
+		SELECT array_agg(substring(n FROM '^(.*):')), array_agg(substring(n FROM '[0-9]+$')::integer),
+			array_agg(format('SELECT ruststream.internal_answer(%L)', query))
+		FROM unnest(nodes) AS n) AS c (hosts, ports, commands)
+		CROSS JOIN LATERAL master_run_on_worker(c.hosts, c.ports, c.commands, true) AS r
+		CROSS JOIN LATERAL (
+			SELECT CASE
+				WHEN r.success THEN r.result::jsonb
+				WHEN starts_with(r.result, 'failed to connect') THEN jsonb_build_object('sqlstate', '08006',
+					'message', format('it is down, or role %I cannot connect to it', current_user), 'hint', 'Start the node, or check its log.')
+				ELSE jsonb_build_object('sqlstate', '55000', 'message', r.result, 'hint', 'Check that ruststream is installed on the node.')
+			END) AS a (answer);
+	PERFORM set_config('citus.node_connection_timeout', patience, true);
+END $$;
+
+-- Return true if the views of this server include the other nodes.
+CREATE OR REPLACE FUNCTION ruststream.internal_adds_up_nodes()
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF to_regclass('pg_catalog.pg_dist_local_group') IS NULL THEN
+		RETURN false;
+	END IF;
+	RETURN l.groupid = 0 AND NOT ruststream.internal_is_asked() AND ruststream.internal_no_workers(0) IS DISTINCT FROM 'plain'
+	FROM pg_dist_local_group AS l;
+END $$;
+
+-- Return the rows that a view has on the other nodes, for the distributed queues.  Warn if a node does not answer.
+CREATE OR REPLACE FUNCTION ruststream.internal_rows_of_nodes(view name, OUT queue regclass, OUT node text, OUT entry jsonb)
+RETURNS SETOF record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	queues regclass[];
+	answer record;
+BEGIN
+	IF NOT ruststream.internal_adds_up_nodes() THEN
+		RETURN;
+	END IF;
+	queues := ARRAY(SELECT s.queue FROM ruststream.internal_subscription AS s);
+	FOR answer IN
+		SELECT * FROM ruststream.internal_ask(
+			(SELECT array_agg(DISTINCT n.node) FROM ruststream.internal_nodes_of(queues) AS n WHERE n.node IS NOT NULL),
+			format(CASE view WHEN 'stat_worker' THEN 'SELECT v.*, s.queue FROM ruststream.%I AS v JOIN ruststream.internal_subscription AS s ON s.name = v.subscription'
+				ELSE 'TABLE ruststream.%I' END, view))
+	LOOP
+		IF answer.entries IS NULL THEN
+			RAISE WARNING USING ERRCODE = answer.code, MESSAGE = format('ruststream.%s lacks node %s: %s', view, answer.node, answer.message),
+				HINT = 'Look up the affected subscriptions in ruststream.status.';
+		END IF;
+		RETURN QUERY
+		SELECT n.queue, n.node, e.value
+		FROM ruststream.internal_nodes_of(queues) AS n
+			JOIN jsonb_array_elements(answer.entries) AS e ON e.value ->> 'queue' = n.queue::text
+		WHERE n.node = answer.node;
+	END LOOP;
+END $$;
+
+-- Combine stat_subscription of the other nodes, as an object: the sum of each number, and the largest of each time.
+CREATE OR REPLACE FUNCTION ruststream.internal_counters_of_nodes(OUT subscription text, OUT total jsonb)
+RETURNS SETOF record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT ruststream.internal_adds_up_nodes() THEN
+		RETURN;
+	END IF;
+	RETURN QUERY
+	SELECT c.name, jsonb_object_agg(c.key, c.value)
+	FROM (
+		SELECT n.entry ->> 'subscription', e.key, coalesce(
+			to_jsonb(sum(e.value::numeric) FILTER (WHERE jsonb_typeof(n.entry -> e.key) = 'number')),
+			to_jsonb(max(e.value::interval) FILTER (WHERE e.key ~ '_p[0-9]+$')),
+			to_jsonb(max(e.value::timestamptz) FILTER (WHERE e.key = 'stats_reset')))
+		FROM ruststream.internal_rows_of_nodes('stat_subscription') AS n, jsonb_each_text(n.entry) AS e
+		GROUP BY 1, 2) AS c (name, key, value)
+	GROUP BY c.name;
+END $$;
+
+-- Return a digest of a subscription's settings, which must be the same on all nodes.
+CREATE OR REPLACE FUNCTION ruststream.internal_digest(subscription text)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET intervalstyle = postgres
+AS $$
+BEGIN
+	RETURN sha256(convert_to(to_jsonb(u.*)::text || s.paused, 'UTF8'))::text
+	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
+	WHERE u.name = subscription;
+END $$;
+
+-- Return a larger number for a state that needs attention more urgently.
+CREATE OR REPLACE FUNCTION ruststream.internal_urgency(state text)
+RETURNS integer
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+	SELECT array_position('{running, external, no_workers, standby, paused, unserved, locked, set_aside, no_slot, workers_off, copied, broken, unreachable}'::text[], state)
+$$;
+
+/*
+ * Add up ruststream.status of the other nodes, for each subscription to a distributed queue.  The state is the most urgent one.
+ * is_partial: some rows were not counted.  has_shards: this node has shards of the queue, too.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_status_of_nodes(
+	OUT subscription_id integer, OUT state text, OUT explanation text, OUT workers integer,
+	OUT ready bigint, OUT waiting bigint, OUT running bigint, OUT dead bigint, OUT is_partial boolean, OUT oldest interval,
+	OUT rate double precision, OUT delivered bigint, OUT failed bigint, OUT last_error text, OUT last_error_at timestamptz, OUT has_shards boolean)
+RETURNS SETOF record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT ruststream.internal_adds_up_nodes() THEN
+		RETURN;
+	END IF;
+	RETURN QUERY
+	WITH placed AS MATERIALIZED (
+		SELECT * FROM ruststream.internal_nodes_of(ARRAY(SELECT s.queue FROM ruststream.internal_subscription AS s))),
+	answer AS MATERIALIZED (
+		SELECT * FROM ruststream.internal_ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
+			'SELECT *, ruststream.internal_digest(subscription) AS digest FROM ruststream.status'))
+	SELECT s.id,
+		(array_agg(t.verdict[1] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC))[1],
+		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC, a.node))[1],
+		sum(r.workers)::integer, sum(r.ready)::bigint, sum(r.waiting)::bigint, sum(r.running)::bigint, sum(r.dead)::bigint,
+		bool_or(r.capped IS NOT FALSE), max(r.oldest), sum(r.rate), sum(r.delivered)::bigint, sum(r.failed)::bigint,
+		(array_agg(r.last_error ORDER BY r.last_error_at DESC NULLS LAST))[1], max(r.last_error_at),
+		EXISTS (SELECT FROM placed AS h WHERE h.queue = s.queue AND h.node IS NULL)
+	FROM ruststream.internal_subscription AS s
+		JOIN placed AS p ON p.queue = s.queue
+		JOIN answer AS a ON a.node = p.node
+		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
+		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (digest text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
+			dead bigint, capped boolean, oldest interval, rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
+		CROSS JOIN LATERAL (
+			SELECT CASE
+				WHEN a.code = '08006' THEN ARRAY['unreachable', a.message]
+				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
+				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
+				WHEN r.digest <> ruststream.internal_digest(s.name) THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
+				ELSE ARRAY[r.state, r.explanation]
+			END) AS t (verdict)
+	GROUP BY s.id, s.queue;
+END $$;
