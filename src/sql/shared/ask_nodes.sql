@@ -8,7 +8,7 @@
  * their work is not part of the caller's transaction.
  */
 
--- Return true if this session answers another node.  It then looks only at this node.
+-- Return true if this session must look only at this node, because it answers another node, or because rs_ask says so.
 CREATE OR REPLACE FUNCTION ruststream.internal_is_asked()
 RETURNS boolean
 LANGUAGE sql STABLE
@@ -35,6 +35,13 @@ EXCEPTION WHEN OTHERS THEN
 	RETURN jsonb_build_object('sqlstate', SQLSTATE, 'message', SQLERRM, 'hint', nullif(hint, ''));
 END $$;
 
+-- Return true for a distributed table.  This is STABLE, so that a query can test it before it asks the nodes.
+CREATE OR REPLACE FUNCTION ruststream.internal_has_shards(queue regclass)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$ SELECT ruststream.internal_citus_kind(queue) = 'distributed table' $$;
+
 -- List the nodes that have shards of these queues, as "host:port".  This node is NULL.
 CREATE OR REPLACE FUNCTION ruststream.internal_nodes_of(queues regclass[], OUT queue regclass, OUT node text)
 RETURNS SETOF record
@@ -49,7 +56,7 @@ BEGIN
 		JOIN pg_dist_placement AS p USING (shardid)
 		LEFT JOIN pg_dist_node AS n ON n.groupid = p.groupid AND n.noderole = 'primary'
 		CROSS JOIN pg_dist_local_group AS l
-	WHERE t.logicalrelid = ANY (queues) AND ruststream.internal_citus_kind(t.logicalrelid) = 'distributed table';
+	WHERE t.logicalrelid = ANY (queues) AND ruststream.internal_has_shards(t.logicalrelid);
 END $$;
 
 -- Run a query on these nodes in parallel.  Return an array of each node's rows, or else its error: 08006 if it cannot be reached.

@@ -61,7 +61,11 @@ FROM ruststream.internal_subscription AS s
 			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
 		END AS answer) AS t
-	LEFT JOIN ruststream.internal_status_of_nodes() AS x ON x.subscription_id = s.id
+	-- The server calls this function at most once per query, and only if the query selects a distributed queue.
+	LEFT JOIN LATERAL (
+		SELECT * FROM ruststream.internal_status_of_nodes() AS o
+		WHERE o.subscription_id = s.id AND to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND ruststream.internal_has_shards(s.queue)
+		OFFSET 0) AS x ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN x.state IS NULL THEN t.answer

@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/look.h"
+#include "backend/catalog/citus.h"
 #include "backend/catalog/distrust.h"
 
 #include "access/table.h"
@@ -16,6 +17,7 @@
 #include "executor/spi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
+#include "utils/guc.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "utils/resowner.h"
@@ -115,6 +117,10 @@ rs_ask(const char *sql, int64 number, const char *text, char **answers)
 
 	rs_become(GetUserId(), &caller);
 	rs_ignore_search_path();
+	/* Keep the views from asking other nodes, whose processes may have the same pids as ours. */
+	if (rs_has_citus())
+		(void) set_config_option("ruststream_node.is_asked", "on", PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_SAVE, true, 0, false);
 	SPI_connect();
 	if (SPI_execute_with_args(sql, 2, types, values, NULL, false, 1) != SPI_OK_SELECT)
 		elog(ERROR, "could not execute \"%s\"", sql);
