@@ -320,7 +320,7 @@ CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststre
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
 CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream.internal_node_definition
 	FOR EACH ROW EXECUTE FUNCTION ruststream.internal_definition_changed();
-ALTER TABLE ruststream.internal_node_definition ENABLE ALWAYS TRIGGER changed, ENABLE ALWAYS TRIGGER apply;
+ALTER TABLE ruststream.internal_node_definition ENABLE ALWAYS TRIGGER changed;
 
 /*
  * The supervisor's call of internal_follow_coordinator.  Return the milliseconds until its next call, or NULL on the coordinator.
