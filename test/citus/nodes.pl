@@ -80,7 +80,8 @@ sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential
 delivers('the nodes follow new names of the queue, the handler and its schema', 'tasks');
 $coordinator->safe_psql('postgres', $_) for 'ALTER ROLE app RENAME TO renamed';
 wait_for($nodes[0], 'SELECT owner_name, owner::regrole FROM ruststream.subscription', 'a node follows the new name of the owner', 'renamed|renamed');
-$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'REASSIGN OWNED BY renamed TO app';
+$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'GRANT renamed TO app';
+sql($coordinator, 'REASSIGN OWNED BY renamed TO app');
 is(on_nodes('SELECT owner::regrole FROM ruststream.subscription'), 'app app', 'REASSIGN OWNED reaches the nodes');
 delivers('the nodes deliver as the new owner', 'tasks');
 is(on_nodes('SELECT id FROM ruststream.subscription'), $ids, 'each node has kept its subscription, and so its counters');

@@ -103,6 +103,12 @@ rs_nodes_resume(const RsRow *row)
 			1, &type, &name, NULL);
 }
 
+const char *
+rs_nodes_own_subscriptions(void)
+{
+	return has_definitions() ? "NOT ruststream.internal_is_from_coordinator(queue)" : "true";
+}
+
 void
 rs_nodes_send_names(void)
 {

@@ -27,6 +27,9 @@ extern void rs_nodes_check_handler(const RsSubscription *subscription);
 /* Make the nodes bring back the rows that they have set aside for this subscription. */
 extern void rs_nodes_resume(const RsRow *row);
 
+/* Return the SQL condition for the subscriptions that this server may change. */
+extern const char *rs_nodes_own_subscriptions(void);
+
 /* Tell the nodes the current names of the roles in subscriptions. */
 extern void rs_nodes_send_names(void);
 

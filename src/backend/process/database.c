@@ -401,12 +401,16 @@ reassign_subscriptions(const List *owners, Oid new_owner)
 	foreach (cell, owners)
 	{
 		values[2] = ObjectIdGetDatum(lfirst_oid(cell));
-		(void) rs_catalog_execute("UPDATE ruststream.subscription SET owner = $1, owner_name = $2 "
-								  "WHERE owner = $3 AND system_identifier = $4",
-								  lengthof(values), types, values, NULL);
-		(void) rs_catalog_execute("UPDATE ruststream.subscription SET handler_owner = $1 "
-								  "WHERE handler_owner = $3 AND system_identifier = $4",
-								  lengthof(values), types, values, NULL);
+		(void) rs_catalog_execute(
+			psprintf("UPDATE ruststream.subscription SET owner = $1, owner_name = $2 "
+					 "WHERE owner = $3 AND system_identifier = $4 AND %s",
+					 rs_nodes_own_subscriptions()),
+			lengthof(values), types, values, NULL);
+		(void) rs_catalog_execute(
+			psprintf("UPDATE ruststream.subscription SET handler_owner = $1 "
+					 "WHERE handler_owner = $3 AND system_identifier = $4 AND %s",
+					 rs_nodes_own_subscriptions()),
+			lengthof(values), types, values, NULL);
 	}
 }
 

@@ -52,7 +52,7 @@ BEGIN
 	IF dropped = '{}' OR to_regclass('ruststream.queue') IS NULL THEN
 		RETURN;
 	END IF;
-	IF EXISTS (SELECT FROM ruststream.queue AS q WHERE q.relation = ANY (dropped)) THEN
+	IF EXISTS (SELECT FROM ruststream.queue AS q WHERE q.relation = ANY (dropped) AND NOT ruststream.internal_is_from_coordinator(q.relation)) THEN
 		DELETE FROM ruststream.failure_history AS f
 			USING ruststream.subscription AS s
 			WHERE f.subscription_id = s.id AND s.queue = ANY (dropped);

@@ -353,11 +353,25 @@ EXCEPTION
 END $$;
 
 /*
- * Row trigger on ruststream.queue and ruststream.subscription: on a node, refuse changes to the rows of distributed queues.
+ * Return true if this server is a node, and has a queue from the coordinator.  Of a dropped table, assume so if Citus dropped it.
  *
- * Citus repeats commands such as DROP TABLE and REASSIGN OWNED on the nodes.  Skip their changes.  The same changes arrive in
- * another connection of the same transaction, which would wait for the row forever.
+ * Citus repeats DROP TABLE and REASSIGN OWNED on the nodes, where they must not lock the rows of such a queue.  The coordinator's
+ * change arrives in another connection of the same transaction, which would wait for these rows forever.
  */
+CREATE FUNCTION ruststream.internal_is_from_coordinator(queue regclass)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
+		RETURN false;
+	END IF;
+	RETURN ruststream.internal_is_node() AND NOT ruststream.internal_is_local_queue(queue)
+		AND (EXISTS (SELECT FROM pg_class WHERE oid = queue) OR starts_with(current_setting('application_name'), 'citus_internal'));
+END $$;
+
+-- Row trigger on ruststream.queue and ruststream.subscription: on a node, refuse to change what the coordinator has defined.
 CREATE FUNCTION ruststream.internal_keep_to_coordinator()
 RETURNS trigger
 LANGUAGE plpgsql
@@ -367,14 +381,11 @@ DECLARE
 	changed jsonb := to_jsonb(coalesce(NEW, OLD));
 	shell regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
-	IF NOT ruststream.internal_is_node() OR ruststream.internal_is_local_queue(shell)
-		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND jsonb_typeof(changed -> 'set_aside') = 'array' AND to_jsonb(OLD) <> changed
+	-- Workers may set rows aside.
+	IF NOT ruststream.internal_is_from_coordinator(shell)
+		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND jsonb_typeof(changed -> 'set_aside') = 'array'
 	THEN
 		RETURN coalesce(NEW, OLD);
-	ELSIF starts_with(current_setting('application_name'), 'citus_internal') THEN
-		RETURN NULL;
-	ELSIF ruststream.internal_citus_kind(shell) IS NULL THEN
-		RETURN coalesce(NEW, OLD); -- a queue of this node was dropped
 	END IF;
 	RAISE feature_not_supported USING MESSAGE = format('distributed queue %s and its subscriptions cannot be changed on a node', shell),
 		HINT = 'Connect to the coordinator. To stop the workers of one node, set ruststream.workers = off there.';
