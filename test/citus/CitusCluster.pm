@@ -10,9 +10,10 @@ use warnings;
 
 use Carp qw(croak);
 use Exporter 'import';
+use PostgreSQL::Test::Utils;
 use RuststreamTest;
 
-our @EXPORT = qw(new_cluster new_server add_node sql error_of crash);
+our @EXPORT = qw(new_cluster new_server add_node sql error_of crash install_plain);
 
 # Start a server that has Citus and belongs to no cluster yet.  Options: with preload => 0, the
 # server does not preload ruststream.  conf contains lines for postgresql.conf.
@@ -90,6 +91,15 @@ sub crash
 	my ($server) = @_;
 
 	$server->stop('immediate');
+	return;
+}
+
+# Install the plain SQL edition as the role app.
+sub install_plain
+{
+	my ($coordinator) = @_;
+
+	$coordinator->safe_psql('postgres', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
 	return;
 }
 

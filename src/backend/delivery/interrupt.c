@@ -21,6 +21,7 @@
 #include <signal.h>
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 
@@ -219,6 +220,14 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 	PG_CATCH();
 	{
 		leave_run(subscription);
+		if (geterrcode() == ERRCODE_QUERY_CANCELED && session_cancelled && rs_is_citus_deadlock())
+		{
+			MemoryContextSwitchTo(context);
+			FlushErrorState();
+			ereport(ERROR, errcode(ERRCODE_T_R_DEADLOCK_DETECTED),
+					errmsg("Citus has cancelled the handler to end a deadlock between nodes"),
+					errhint("Let all transactions change their rows in the same order."));
+		}
 		if (cause == CAUSE_NONE || (session_cancelled && geterrcode() == ERRCODE_QUERY_CANCELED))
 			PG_RE_THROW();
 		MemoryContextSwitchTo(context);

@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
@@ -221,6 +222,7 @@ rs_sql_call_function(PG_FUNCTION_ARGS)
 	call.keys = PointerGetDatum(PG_GETARG_ARRAYTYPE_P(1));
 	(void) set_config_option("search_path", text_to_cstring(PG_GETARG_TEXT_PP(2)), PGC_USERSET,
 							 PGC_S_SESSION, GUC_ACTION_SAVE, true, 0, false);
+	rs_fence_commit(); /* for run_pending */
 	SPI_connect();
 	if (call.engine == NULL)
 		execute(&call);
@@ -241,6 +243,8 @@ count_run(RsEngine *engine, int keys, bool has_failed)
 	{
 		rs_stats_count(RS_COUNT_DELIVERIES);
 		rs_stats_count(i < keys ? RS_COUNT_ACKED : RS_COUNT_FAILED);
+		if (rs_was_two_phase())
+			rs_stats_count(RS_COUNT_TWO_PHASE);
 	}
 	engine->has_recorded_failures |= has_failed;
 }

@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
@@ -360,6 +361,8 @@ rs_conclude(RsDelivery *delivery)
 	rs_ends_forget(engine->subscription->id, delivery->row.id_text);
 
 	rs_stats_count(RS_COUNT_DELIVERIES);
+	if (rs_was_two_phase())
+		rs_stats_count(RS_COUNT_TWO_PHASE);
 	if (!delivery->is_unsettled)
 		rs_stats_count(counter[outcome]);
 	if (delivery->cause == RS_CAUSE_DECODE_ERROR)

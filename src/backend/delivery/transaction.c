@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/xact.h"
@@ -120,6 +121,7 @@ rs_engine_commit(RsEngine *engine, bool is_claim)
 	if (is_claim && engine->subscription->policy.max_attempts == 0)
 		(void) set_config_option("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_LOCAL, true, 0, false);
+	rs_fence_commit();
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);
 }

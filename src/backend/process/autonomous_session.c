@@ -35,6 +35,7 @@
 #include "utils/syscache.h"
 
 #include "backend/api/autonomous/autonomous.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -169,7 +170,7 @@ execute(RsReader *reader, uint64 number)
 	int code;
 
 	SetCurrentStatementStartTimestamp();
-	StartTransactionCommand();
+	rs_start_user_transaction();
 	publish_transaction(number);
 	/* All settings and roles that are SET from here on end with the call. */
 	nest_level = NewGUCNestLevel();
@@ -181,6 +182,9 @@ execute(RsReader *reader, uint64 number)
 	debug_query_string = sql;
 	pgstat_report_activity(STATE_RUNNING, sql);
 	options.params = read_arguments(reader);
+	/* Citus crashes on an empty list. */
+	if (options.params->numParams == 0)
+		options.params = NULL;
 	for (int i = 0; rs_autonomous_settings[i] != NULL; i++)
 		(void) set_config_option(rs_autonomous_settings[i], settings[i], PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_SET, true, 0, false);
@@ -200,7 +204,7 @@ execute(RsReader *reader, uint64 number)
 	PortalHashTableDeleteAll();
 	PopActiveSnapshot();
 	AtEOXact_GUC(false, nest_level);
-	CommitTransactionCommand();
+	rs_commit_user_transaction();
 	return rows;
 }
 

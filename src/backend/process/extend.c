@@ -29,6 +29,7 @@
 #include "utils/timeout.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/heartbeat.h"
@@ -303,7 +304,7 @@ attempt(const Extension *extension)
 	bool written;
 
 	SetCurrentStatementStartTimestamp();
-	StartTransactionCommand();
+	rs_start_user_transaction();
 	rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
 	snprintf(lock_timeout, sizeof(lock_timeout), "%ld", extension->lock_msec);
 	(void) set_config_option("lock_timeout", lock_timeout, PGC_USERSET, PGC_S_SESSION,
@@ -318,7 +319,7 @@ attempt(const Extension *extension)
 
 	/* Hold interrupts until the result of the commit is stored in the lease. */
 	HOLD_INTERRUPTS();
-	CommitTransactionCommand();
+	rs_commit_user_transaction();
 	RS_FAILPOINT("extension_committed");
 	note_committed(extension, written);
 	RESUME_INTERRUPTS();

@@ -13,6 +13,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -85,7 +86,7 @@ static void
 worker_begin(rs_isolation isolation)
 {
 	SetCurrentStatementStartTimestamp();
-	StartTransactionCommand();
+	rs_start_user_transaction();
 	rs_set_isolation(isolation);
 	SPI_connect();
 }
@@ -94,7 +95,7 @@ static void
 worker_commit(void)
 {
 	SPI_finish();
-	CommitTransactionCommand();
+	rs_commit_user_transaction();
 }
 
 static void

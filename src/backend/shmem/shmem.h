@@ -28,7 +28,8 @@
 	X(RS_COUNT_DECODE_FAILED, "decode_failed")                                                     \
 	X(RS_COUNT_SETTLE_FAILED, "settle_failed")                                                     \
 	X(RS_COUNT_TRANSIENT, "transient")                                                             \
-	X(RS_COUNT_LEASE_LOST, "lease_lost")
+	X(RS_COUNT_LEASE_LOST, "lease_lost")                                                           \
+	X(RS_COUNT_TWO_PHASE, "two_phase")
 
 typedef enum RsCounter
 {

@@ -94,6 +94,11 @@ static const metric metrics[] = {
 	 "Deliveries that were undone because their lease had been lost.",
 	 NULL,
 	 {{"lease_lost", NULL}}},
+	{"ruststream_two_phase_deliveries",
+	 "counter",
+	 "Deliveries that were committed in two phases, because they wrote to another node of Citus.",
+	 NULL,
+	 {{"two_phase", NULL}}},
 };
 
 static void

@@ -17,6 +17,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT settle_failed bigint,
 	OUT transient bigint,
 	OUT lease_lost bigint,
+	OUT two_phase bigint,
 	OUT rate double precision,
 	OUT broken text, -- the reason why workers cannot deliver
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason

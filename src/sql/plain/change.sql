@@ -88,6 +88,7 @@ BEGIN
 			PERFORM set_config(names[i], settings[i], false);
 		END IF;
 	END LOOP;
+	PERFORM ruststream.internal_citus_fence();
 EXCEPTION
 	WHEN query_canceled THEN
 		RAISE query_canceled USING MESSAGE = 'the handler was cancelled', DETAIL = SQLERRM;

@@ -243,7 +243,7 @@ BEGIN
 	state := ruststream.internal_conclude(state, s, d);
 	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the error.
 	PERFORM ruststream.internal_operate(state, s, 'check', d), ruststream.internal_count(s.id, state.events, state.acked),
-		ruststream.internal_store_session(s, state, claimed || jsonb_build_object(id, NULL));
+		ruststream.internal_store_session(s, state, claimed || jsonb_build_object(id, NULL)), ruststream.internal_citus_fence();
 	-- The next handler may need its constraints to be deferred.  Only a rollback could restore their earlier modes.
 	SET CONSTRAINTS ALL DEFERRED;
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');

@@ -498,6 +498,7 @@ BEGIN
 		WHEN state.step = 'take' THEN ruststream.internal_take_candidates(state, s, queue)
 		WHEN state.step = 'handle' OR locks_rows THEN ruststream.internal_deliver(state, s, queue)
 		ELSE ruststream.internal_claim_ahead(state, s, queue) END;
+	PERFORM ruststream.internal_citus_fence();
 	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
 		result := ruststream.internal_reserve(result);
 	END IF;

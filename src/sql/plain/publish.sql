@@ -86,5 +86,6 @@ BEGIN
 	IF NOT is_queue THEN
 		RAISE serialization_failure USING MESSAGE = 'another table has taken the name of the queue', HINT = 'Repeat the transaction.';
 	END IF;
+	PERFORM ruststream.internal_citus_fence();
 	RETURN id;
 END $$;

@@ -207,6 +207,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_counters(
 	OUT settle_failed bigint,
 	OUT transient bigint,
 	OUT lease_lost bigint,
+	OUT two_phase bigint,
 	OUT rate double precision,
 	OUT broken text, -- the reason why workers cannot deliver
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
@@ -218,7 +219,7 @@ LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
-	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::double precision, p.problem, NULL::text, false,
+	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision, p.problem, NULL::text, false,
 	greatest(c.latest, r.latest), c.since
 FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream.internal_counter AS o GROUP BY o.subscription_id) AS c

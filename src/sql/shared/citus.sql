@@ -29,3 +29,38 @@ BEGIN
 	FROM pg_dist_partition AS p
 	WHERE p.logicalrelid = relation;
 END $$;
+
+/*
+ * Make Citus commit in two phases, if this transaction has written both here and on another node.  Citus does not count
+ * writes to ordinary tables, so it would commit a single remote writer first, in one phase.
+ *
+ * An INSERT .. SELECT that Citus evaluates here switches to two phases, even without rows, and connects to no node.  It names
+ * a table that this transaction has written, because planning it may run code of the table's owner.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_citus_fence()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	written record;
+BEGIN
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
+		RETURN;
+	ELSIF pg_current_xact_id_if_assigned() IS NULL OR (get_current_transaction_id()).transaction_number = 0 THEN
+		RETURN;
+	END IF;
+	SELECT p.logicalrelid AS relation, a.attname, has_column_privilege(a.attrelid, a.attnum, 'INSERT') AND has_schema_privilege(c.relnamespace, 'USAGE') AS is_allowed
+		INTO written
+		FROM pg_locks AS l JOIN pg_dist_partition AS p ON p.logicalrelid = l.relation JOIN pg_class AS c ON c.oid = l.relation
+			JOIN pg_attribute AS a ON a.attrelid = l.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+		WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND (p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey))
+		ORDER BY is_allowed DESC, p.partmethod, p.logicalrelid, a.attnum LIMIT 1;
+	IF written.is_allowed THEN
+		EXECUTE format('INSERT INTO %s (%I) OVERRIDING SYSTEM VALUE SELECT NULL WHERE false', written.relation, written.attname);
+	ELSIF FOUND THEN
+		RAISE insufficient_privilege USING MESSAGE = format('the write to table %s cannot be committed atomically', written.relation),
+			DETAIL = 'To make Citus use two phases, ruststream runs an INSERT without rows on that table.',
+			HINT = format('Run GRANT INSERT (%I) ON %s TO %I, and grant USAGE on its schema.', written.attname, written.relation, current_user);
+	END IF;
+END $$;

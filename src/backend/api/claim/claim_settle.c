@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
@@ -121,6 +122,7 @@ rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 	/* The worker itself has sent the error, so do not report it again. */
 	delivery->is_reported = true;
 	delivery->is_unsettled = false;
+	rs_fence_commit();
 	rs_decide(delivery);
 	if (!(delivery->settlement.outcome == RS_OUTCOME_ACK ? rs_write_settlement(delivery)
 														 : write_failure(delivery)))

@@ -14,6 +14,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
+#include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
@@ -421,6 +422,7 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	if (as_other)
 		rs_become_again(&caller);
 
+	rs_fence_commit();
 	/* Wake workers here, because the table may have no wake trigger. */
 	rs_wake_at_commit(key.queue);
 	if (id == NULL)
