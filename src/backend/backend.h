@@ -27,6 +27,7 @@
 
 extern bool rs_workers_enabled;    /* ruststream.workers */
 extern int rs_max_workers;         /* ruststream.max_workers */
+extern int rs_max_worker_memory;   /* ruststream.max_worker_memory, kB */
 extern int rs_idle_timeout;        /* ruststream.idle_timeout, ms */
 extern int rs_crash_restart_delay; /* ruststream.crash_restart_delay, ms */
 extern bool rs_skips_dead_pages;   /* ruststream.skip_dead_pages */

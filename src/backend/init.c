@@ -72,6 +72,12 @@ define_settings(void)
 		"The last worker of a role stays, unless another role needs its slot.", &rs_idle_timeout,
 		10000, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MS, NULL, NULL, NULL);
 
+	DefineCustomIntVariable("ruststream.max_worker_memory",
+							"Sets how much private memory a worker may have before it is replaced.",
+							"The worker exits between two deliveries. 0 turns the limit off.",
+							&rs_max_worker_memory, 1024 * 1024, 0, MAX_KILOBYTES, PGC_SIGHUP,
+							GUC_UNIT_KB, NULL, NULL, NULL);
+
 	DefineCustomBoolVariable("ruststream.skip_dead_pages",
 							 "Lets claims skip index pages that contain only ended rows.",
 							 "If off, claims use only the B-tree scan of PostgreSQL, and an old "

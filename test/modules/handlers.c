@@ -13,11 +13,13 @@
 #include "fmgr.h"
 #include "storage/ipc.h"
 #include "utils/builtins.h"
+#include "utils/memutils.h"
 
 PG_MODULE_MAGIC;
 
 PG_FUNCTION_INFO_V1(note_payload);
 PG_FUNCTION_INFO_V1(fail_on_row);
+PG_FUNCTION_INFO_V1(leak);
 PG_FUNCTION_INFO_V1(ignore_signal);
 PG_FUNCTION_INFO_V1(end_process);
 PG_FUNCTION_INFO_V1(stop_at_exit);
@@ -52,6 +54,17 @@ fail_on_row(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
+/* leak(text) returns void: loses 32 MB, which come from palloc or malloc. */
+Datum
+leak(PG_FUNCTION_ARGS)
+{
+	const size_t size = 32 * 1024 * 1024;
+	bool uses_malloc = strcmp(text_to_cstring(PG_GETARG_TEXT_PP(0)), "malloc") == 0;
+
+	memset(uses_malloc ? malloc(size) : MemoryContextAlloc(TopMemoryContext, size), 1, size);
+	PG_RETURN_VOID();
+}
+
 /* ignore_signal(integer) returns void: the process ignores this signal from now on. */
 Datum
 ignore_signal(PG_FUNCTION_ARGS)
@@ -60,7 +73,8 @@ ignore_signal(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/* end_process(text) returns void: ends the process by kill, abort, exit, _exit or an error of level FATAL. */
+/* end_process(text) returns void: ends the process by kill, abort, exit, _exit or an error of level
+ * FATAL. */
 Datum
 end_process(PG_FUNCTION_ARGS)
 {
@@ -84,7 +98,8 @@ stop_process(int code, Datum arg)
 	raise(SIGSTOP);
 }
 
-/* stop_at_exit(jsonb) returns void: adds an exit callback in which the process waits for SIGCONT. */
+/* stop_at_exit(jsonb) returns void: adds an exit callback in which the process waits for SIGCONT.
+ */
 Datum
 stop_at_exit(PG_FUNCTION_ARGS)
 {

@@ -13,6 +13,8 @@
  */
 #include "postgres.h"
 
+#include <unistd.h>
+
 #include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
@@ -25,6 +27,7 @@
 #include "commands/sequence.h"
 #include "pgstat.h"
 #include "postmaster/bgworker.h"
+#include "storage/fd.h"
 #include "storage/ipc.h"
 #include "storage/lock.h"
 #include "tcop/tcopprot.h"
@@ -39,6 +42,11 @@
  * changed settings of its role apply, and its caches do not grow forever.
  */
 #define WORKER_LIFE_MSEC (10 * 60 * 1000)
+
+/* A busy worker measures its memory once in this time. */
+#define MEMORY_CHECK_MSEC 100
+
+int rs_max_worker_memory;
 
 /* The largest number of subscriptions that stay loaded, with their prepared plans. */
 #define MAX_ENGINES 256
@@ -61,6 +69,9 @@ static Engine *current = NULL;
 
 /* The end of the last delivery.  A poll that finds nothing does not keep the worker alive. */
 static TimestampTz busy_at;
+
+/* True if the worker has delivered since it has measured its memory. */
+static bool may_have_grown = false;
 
 /* The name that pg_stat_activity shows. */
 static char our_name[NAMEDATALEN];
@@ -358,6 +369,7 @@ serve(RsEngine *engine)
 		case RS_PROGRESS_DELIVERED:
 		case RS_PROGRESS_TRANSIENT:
 			busy_at = rs_steady_now();
+			may_have_grown = true;
 			pgstat_report_stat(false);
 			rs_duty_release(true, DT_NOEND, DT_NOEND);
 			break;
@@ -448,6 +460,47 @@ wait_until(TimestampTz until)
 	ResetLatch(MyLatch);
 }
 
+/*
+ * Return the kilobytes of this process's resident memory that is not shared.  Without Linux's
+ * /proc, count only the memory contexts, which miss what a library has taken from malloc.
+ */
+static int64
+private_memory(void)
+{
+	FILE *file = AllocateFile("/proc/self/statm", "r");
+	long resident;
+	long shared;
+	bool is_known = file != NULL && fscanf(file, "%*s %ld %ld", &resident, &shared) == 2;
+
+	if (file != NULL)
+		FreeFile(file);
+	if (!is_known)
+		return (int64) (MemoryContextMemAllocated(TopMemoryContext, true) / 1024);
+	return (resident - shared) * (sysconf(_SC_PAGESIZE) / 1024);
+}
+
+/* Exit if deliveries have taken too much memory.  Every worker delivers at least once. */
+static void
+check_memory(TimestampTz now)
+{
+	static TimestampTz checks_at = DT_NOBEGIN;
+	int64 used;
+
+	if (rs_max_worker_memory == 0 || !may_have_grown || now < checks_at)
+		return;
+	may_have_grown = false;
+	checks_at = TimestampTzPlusMilliseconds(now, MEMORY_CHECK_MSEC);
+	used = private_memory();
+	if (used <= rs_max_worker_memory)
+		return;
+	ereport(
+		LOG,
+		errmsg("ruststream worker is replaced because it uses %lld kB of memory", (long long) used),
+		errdetail("Its last activity was \"%s\".", activity),
+		errhint("Look for a leak in the handlers, or raise ruststream.max_worker_memory."));
+	leave_to_successor();
+}
+
 /* Serve all duties in turn, until this worker is told to exit or is no longer needed. */
 static void
 work(void)
@@ -467,6 +520,7 @@ work(void)
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
 		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
 			leave_to_successor();
+		check_memory(now);
 
 		duty = rs_duty_take(now, &until);
 		if (duty == NULL)
