@@ -16,7 +16,7 @@ SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy headers citus)
 SQL_AFTER = $(call sql_files,shared,publish schedule change_log source_key source_shape source change_run change_wait change_status \
 	derive_view derive_source derive_target derive_advice derive_queue derive_run derive derive_verify ask_nodes views dump)
-SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dead_letter queue subscription change trace schedule publish \
+SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dead_letter citus_replace queue subscription change trace schedule publish \
 	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) src/sql/shared/comments.sql $(call sql_files,extension,change_gate privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription record change templates generate \
 	keys cursor settle deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) \

@@ -54,11 +54,12 @@ rs_check_citus_queue(const RsQueue *queue)
 	if (kind.isnull)
 		return false;
 	if (strcmp(TextDatumGetCString(kind.value), "distributed table") != 0)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("%s is a %s of Citus, which cannot be a queue",
-					   rs_relation_label(queue->relid), TextDatumGetCString(kind.value)),
-				errhint("Distribute the table by a column, or use an ordinary table without a "
-						"foreign key to a reference table."));
+		ereport(
+			ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			errmsg("%s is a %s of Citus, which cannot be a queue", rs_relation_label(queue->relid),
+				   TextDatumGetCString(kind.value)),
+			errhint("Distribute the table by a column, or use an ordinary table that is not in a "
+					"distributed schema, and has no foreign key to a reference table."));
 	if (get_rel_relkind(queue->relid) != RELKIND_RELATION)
 		refuse_queue(queue, "partitions", "Its shards would be partitioned, too.",
 					 "Distribute a table that is not partitioned.");
@@ -72,6 +73,17 @@ rs_check_citus_queue(const RsQueue *queue)
 					 "first.",
 					 "Leave out fifo and the partition key, or do not distribute the queue.");
 	return true;
+}
+
+void
+rs_refuse_citus_dead_letters(Oid table)
+{
+	NullableDatum arguments[] = {
+		{.value = ObjectIdGetDatum(table)},
+		{.value = CStringGetTextDatum("the dead-letter table of this queue")}};
+
+	if (rs_has_citus())
+		(void) rs_call_own("internal_refuse_citus", lengthof(arguments), arguments);
 }
 
 void

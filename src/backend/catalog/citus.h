@@ -22,6 +22,9 @@ extern bool rs_has_citus(void);
  */
 extern bool rs_check_citus_queue(const RsQueue *queue);
 
+/* Raise 0A000 if the dead-letter table of an ordinary queue is a table of Citus. */
+extern void rs_refuse_citus_dead_letters(Oid table);
+
 /* Raise 0A000 for a distributed queue, because the caller would see only the empty shell. */
 extern void rs_refuse_distributed(const RsQueue *queue);
 

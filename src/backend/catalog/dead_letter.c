@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/citus.h"
 
 #include "access/relation.h"
 #include "catalog/pg_class.h"
@@ -171,6 +172,8 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 				errhint("Name another table with the same columns."));
 
 	rs_watch_relation(relid);
+	if (!subscription->queue.is_distributed)
+		rs_refuse_citus_dead_letters(relid);
 	destination = try_relation_open(relid, AccessShareLock);
 	if (destination == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),

@@ -16,7 +16,7 @@ GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscripti
 
 REVOKE ALL ON FUNCTION ruststream.internal_changed(), ruststream.internal_forget_dropped(),
 	ruststream.internal_follow_handlers(), ruststream.internal_follow_sources(), ruststream.internal_follow_views(),
-	ruststream.internal_settle_schedule(), ruststream.internal_announce() FROM PUBLIC;
+	ruststream.internal_refuse_replacement(), ruststream.internal_settle_schedule(), ruststream.internal_announce() FROM PUBLIC;
 REVOKE ALL ON FUNCTION ruststream.internal_definitions_for_nodes, ruststream.internal_send_definition, ruststream.internal_tell_nodes,
 	ruststream.internal_send_names, ruststream.internal_follow_names, ruststream.internal_store_on_node, ruststream.internal_follow_coordinator,
 	ruststream.internal_forget_deaths, ruststream.internal_definition_changed, ruststream.internal_supervise_node,

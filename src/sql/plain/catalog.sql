@@ -299,6 +299,7 @@ DECLARE
 BEGIN
 	FOR dropped IN SELECT q.relation FROM ruststream.queue AS q
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)
+			AND NOT (ruststream.internal_keeps_orphans() AND EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = q.relation))
 		FOR UPDATE SKIP LOCKED
 	LOOP
 		PERFORM ruststream.internal_delete_queue(dropped);

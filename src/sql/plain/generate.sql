@@ -308,6 +308,9 @@ BEGIN
 		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id),
 			(SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = s.id));
 	END IF;
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
+		settings := concat(settings, ARRAY(SELECT ruststream.internal_citus_kind(t) FROM unnest(ruststream.internal_tables_of(s)) AS t));
+	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (d.target::oid, d.columns, d.reset) FROM ruststream.derived AS d WHERE d.target IN (s.queue, s.dead_letter_table)),
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),

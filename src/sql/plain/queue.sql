@@ -332,7 +332,7 @@ SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
-	PERFORM ruststream.internal_check_description(queue);
+	PERFORM ruststream.internal_check_description(queue), ruststream.internal_refuse_citus(queue.relation, 'a queue of the plain SQL edition');
 	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
 		RAISE undefined_table USING
 			MESSAGE = format('the table of the queue with OID %s does not exist', queue.relation::oid),

@@ -19,7 +19,8 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	pg_has_role(n.nspowner, 'USAGE') AS is_own
 FROM ruststream.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
 -- Hide a subscription that internal_sweep will delete, because its queue, its target or its last source was dropped.
-WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream.change'::regclass OR coalesce(
+-- With Citus, it stays (internal_keeps_orphans).
+WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream.change'::regclass OR coalesce(
 	(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) FROM ruststream.derived AS d WHERE d.subscription_id = s.id),
 	(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation)) FROM ruststream.source AS o WHERE o.subscription_id = s.id), true))
 OFFSET 0;

@@ -344,7 +344,7 @@ AS $$
 DECLARE
 	dead record;
 BEGIN
-	PERFORM ruststream.internal_refuse_log(s.dead_letter_table);
+	PERFORM ruststream.internal_refuse_log(s.dead_letter_table), ruststream.internal_refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING

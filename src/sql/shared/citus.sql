@@ -17,6 +17,11 @@ BEGIN
 	END IF;
 	IF relation_is_a_known_shard(relation) THEN
 		RETURN 'shard';
+	ELSIF to_regclass('pg_catalog.pg_dist_schema') IS NOT NULL THEN
+		-- Citus leaves a table local if a function creates it in such a schema.
+		IF EXISTS (SELECT FROM pg_class AS c JOIN pg_dist_schema AS s ON s.schemaid = c.relnamespace WHERE c.oid = relation) THEN
+			RETURN 'table in a distributed schema';
+		END IF;
 	END IF;
 	RETURN CASE
 			WHEN p.partmethod = 'h' AND p.repmodel = 's' THEN 'distributed table'
@@ -28,6 +33,34 @@ BEGIN
 		END
 	FROM pg_dist_partition AS p
 	WHERE p.logicalrelid = relation;
+END $$;
+
+-- Raise 0A000 for a table of Citus.  "role" says what the table was meant to be.
+CREATE OR REPLACE FUNCTION ruststream.internal_refuse_citus(relation regclass, role text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	kind text := ruststream.internal_citus_kind(relation);
+BEGIN
+	IF kind IS NOT NULL THEN
+		RAISE feature_not_supported USING MESSAGE = format('%s is a %s of Citus, which cannot be %s', relation, kind, role),
+			HINT = 'Use an ordinary table that is not in a distributed schema, and has no foreign key to a reference table.';
+	END IF;
+END $$;
+
+/*
+ * Return true if subscriptions outlive their tables, as broken ones.  The plain edition has no event triggers, so it cannot
+ * tell a dropped table from one that Citus has replaced.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_keeps_orphans()
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND NOT EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream');
 END $$;
 
 /*

@@ -116,6 +116,7 @@ DECLARE
 	is_super boolean := EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER'));
 	t record;
 BEGIN
+	PERFORM ruststream.internal_refuse_citus(source, 'a source or a derived table');
 	-- Check the source, and one partition of each sort.
 	FOR t IN SELECT min(c.oid)::regclass AS label, c.oid = source AS is_source, c.relkind, c.relispartition, c.relpersistence, c.relowner,
 			c.relrowsecurity AND c.relforcerowsecurity AS hides_rows
@@ -146,7 +147,8 @@ BEGIN
 		END IF;
 	END LOOP;
 	IF NOT FOUND THEN
-		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', source::oid), HINT = 'Follow another table.';
+		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', source::oid),
+			HINT = CASE WHEN ruststream.internal_keeps_orphans() THEN 'Unsubscribe, because the table was dropped, or Citus has replaced it.' ELSE 'Follow another table.' END;
 	END IF;
 END $$;
 
@@ -495,6 +497,7 @@ BEGIN
 		WHERE EXISTS (SELECT FROM unnest(ARRAY[d.target, d.view]) AS r WHERE r IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = r)) ORDER BY u.id
 	LOOP
 		IF gone.is_target THEN
+			CONTINUE WHEN ruststream.internal_keeps_orphans();
 			PERFORM ruststream.internal_drop_triggers(gone.name, NULL), ruststream.internal_forget_subscription(gone.id, 'its derived table');
 		ELSE
 			-- A concurrent call of derive may have stored a new view.
@@ -504,6 +507,7 @@ BEGIN
 	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources FROM ruststream.source AS s JOIN ruststream.subscription AS u ON u.id = s.subscription_id
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id ORDER BY u.id
 	LOOP
+		EXIT WHEN ruststream.internal_keeps_orphans();
 		DELETE FROM ruststream.source AS s WHERE s.id = ANY (gone.sources);
 		CONTINUE WHEN NOT FOUND;
 		IF EXISTS (SELECT FROM ruststream.source AS s WHERE s.subscription_id = gone.id)
