@@ -154,6 +154,12 @@ choose_postgres() {
 	want "postgresql-server-dev-$PG_MAJOR" "/usr/include/postgresql/$PG_MAJOR/server/postgres.h"
 }
 
+# Fail unless the chosen PostgreSQL has Citus, which Debian does not package.
+need_citus() {
+	[ -e "$("$PG_CONFIG" --sharedir)/extension/citus.control" ] ||
+		die "Citus is not installed for PostgreSQL $PG_MAJOR.  Install it, or set PG_CONFIG to an installation that has it."
+}
+
 # The packages for tests that start a MariaDB server.  They contain the programs, but no service.
 want_mariadb() {
 	want mariadb-server-core /usr/sbin/mariadbd /usr/bin/mariadb-install-db
