@@ -58,6 +58,12 @@ like(error_of($coordinator, q{SELECT ruststream.subscribe('taken', 'jobs', 'hand
 is(on_nodes(q{SELECT string_agg(name, ',' ORDER BY name) FROM ruststream.subscription}), 'taken,work work', 'no node gets that subscription');
 sql($nodes[0], 'SET citus.enable_ddl_propagation = off', 'DROP TABLE own');
 
+# Citus lets only one role write reference tables in a transaction.
+sql($coordinator, 'CREATE TABLE country (code text PRIMARY KEY)', q{SELECT create_reference_table('country')});
+my @writes_reference = ('BEGIN', 'SET LOCAL citus.enable_local_execution = off', q{INSERT INTO country VALUES ('fr')});
+like(error_of($coordinator, @writes_reference, q{SELECT ruststream.pause('work')}), qr/^25001 .*Use a separate transaction/s, 'a change cannot follow a write to a reference table');
+is(error_of($coordinator, @writes_reference, 'ALTER TABLE country ADD name text', 'COMMIT'), '', 'but other DDL can');
+
 # Rows that were set aside.
 $nodes[0]->safe_psql('postgres', q{UPDATE ruststream.subscription SET set_aside = '{0}'});
 sql($coordinator, q{SELECT ruststream.alter_subscription('work', retry_delay => '90 s')});

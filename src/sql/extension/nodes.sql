@@ -18,6 +18,11 @@ CREATE TABLE ruststream.internal_node_definition (
 	PRIMARY KEY (queue, name)
 );
 
+-- The coordinator reads this local copy, because a read through Citus restricts what the user's transaction can do afterwards.
+CREATE TABLE ruststream.internal_sent_definition (queue oid, name text, definition jsonb NOT NULL, PRIMARY KEY (queue, name));
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.internal_sent_definition
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+
 -- Return true on a server of Citus that is not the coordinator.  Needs Citus.
 CREATE FUNCTION ruststream.internal_is_node()
 RETURNS boolean
@@ -68,32 +73,34 @@ CREATE FUNCTION ruststream.internal_send_definition(shell regclass, subscription
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET citus.enable_unsafe_triggers = on
 AS $$
 DECLARE
 	wanted jsonb := (SELECT w.definition FROM ruststream.internal_definitions_for_nodes(shell) AS w WHERE w.name = subscription);
 	key oid := shell;
 BEGIN
-	IF ruststream.internal_citus_kind('ruststream.internal_node_definition') IS NULL THEN
-		SET LOCAL citus.enable_unsafe_triggers = on;
+	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted) THEN
+		RETURN;
+	ELSIF ruststream.internal_citus_kind('ruststream.internal_node_definition') IS NULL THEN
 		PERFORM create_reference_table('ruststream.internal_node_definition');
 	END IF;
-	PERFORM FROM ruststream.internal_node_definition AS d WHERE d.queue = key AND d.name = subscription AND d.definition = wanted;
-	IF NOT FOUND AND wanted IS NOT NULL THEN
-		INSERT INTO ruststream.internal_node_definition VALUES (key, subscription, wanted)
-		ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
-	END IF;
+	INSERT INTO ruststream.internal_sent_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+	INSERT INTO ruststream.internal_node_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+EXCEPTION
+	WHEN active_sql_transaction THEN
+		RAISE active_sql_transaction USING MESSAGE = format('the definitions of distributed queue %s cannot change in this transaction', shell),
+			DETAIL = format('They are in a reference table of the extension''s owner. Citus reports: %s.', SQLERRM),
+			HINT = 'Use a separate transaction, in which you change no reference table.';
 END $$;
 
 -- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was attached.
 CREATE FUNCTION ruststream.internal_is_on_nodes(shell oid, subscription text)
 RETURNS boolean
-LANGUAGE plpgsql SECURITY DEFINER
+LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
-BEGIN
-	PERFORM FROM ruststream.internal_node_definition AS d WHERE d.queue = shell AND d.name = subscription;
-	RETURN FOUND;
-END $$;
+SELECT EXISTS (SELECT FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription);
+$$;
 
 -- Row trigger on ruststream.queue and ruststream.subscription: pass a change on to the nodes.
 CREATE FUNCTION ruststream.internal_tell_nodes()
@@ -110,7 +117,8 @@ BEGIN
 	IF ruststream.internal_is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
 		NULL;
 	ELSIF TG_OP = 'DELETE' THEN
-		IF ruststream.internal_is_on_nodes(shell, subscription) THEN
+		DELETE FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription;
+		IF FOUND THEN
 			DELETE FROM ruststream.internal_node_definition AS d WHERE d.queue = shell AND d.name = subscription;
 		END IF;
 	ELSIF ruststream.internal_citus_kind(shell) = 'distributed table' THEN
@@ -138,12 +146,7 @@ AS $$
 DECLARE
 	sent record;
 BEGIN
-	IF ruststream.internal_citus_kind(to_regclass('ruststream.internal_node_definition')) IS NULL THEN
-		RETURN;
-	ELSIF ruststream.internal_is_node() THEN
-		RETURN;
-	END IF;
-	FOR sent IN SELECT * FROM ruststream.internal_node_definition ORDER BY queue, name LOOP
+	FOR sent IN SELECT * FROM ruststream.internal_sent_definition ORDER BY queue, name LOOP
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
 		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.internal_definitions_for_nodes(sent.queue) AS w WHERE w.name = sent.name
 			AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}' <> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
@@ -159,7 +162,7 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND to_regclass('ruststream.internal_sent_definition') IS NOT NULL THEN
 		PERFORM ruststream.internal_send_names();
 	END IF;
 END $$;
