@@ -137,6 +137,9 @@ like(sql($coordinator, 'BEGIN', q{SELECT ruststream.publish('late', NULL)}), qr/
 
 # A new node.
 my $spare = new_server('spare');
+$spare->safe_psql('postgres', $_) for 'DROP EXTENSION citus', 'CREATE EXTENSION ruststream';
+wait_until($spare, q{SELECT state = 'idle' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND datname = 'postgres'});
+$spare->safe_psql('postgres', 'CREATE EXTENSION citus');
 add_node($coordinator, $spare);
 $coordinator->safe_psql('postgres', 'SELECT replicate_reference_tables()');
 $coordinator->safe_psql('postgres', sprintf q{SELECT citus_move_shard_placement(shardid, nodename, nodeport, '%s', %d, 'block_writes')

@@ -455,6 +455,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	Oid opened = opened_database(command);
 	Oid new_owner = InvalidOid;
 	List *owners = reassigned_owners(command, &new_owner);
+	bool creates_extension = IsA(command, CreateExtensionStmt);
 	bool follows = changes_function_owner(command);
 	bool renames_role =
 		IsA(command, RenameStmt) && ((RenameStmt *) command)->renameType == OBJECT_ROLE;
@@ -472,8 +473,9 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
 								qc);
 
-	/* The prepared transaction may have created the extension. */
-	if (prepared && !had_extension && has_extension())
+	/* The prepared transaction may have created the extension.  With Citus, we may become a node.
+	 */
+	if (((prepared && !had_extension) || creates_extension) && has_extension())
 		rs_wake_supervisor_at_commit();
 	if (OidIsValid(opened))
 		rs_announce_at_commit(opened);

@@ -5,7 +5,8 @@
  *	  deletes old failures.
  *
  * Its latch is set when a subscription has changed, the configuration was reloaded, or a failure
- * was recorded.  The supervisor then reads the subscriptions in a short transaction.
+ * was recorded.  The supervisor then reads the subscriptions in a short transaction.  On a node of
+ * Citus, it first takes over those of the coordinator, and does so regularly.
  *
  * Deliveries do not need the supervisor.  So an idle supervisor exits if its process is needed, or
  * after ruststream.idle_timeout unless it is the server's last one.  An error may also end it at
