@@ -14,7 +14,7 @@ DECLARE
 	replaced oid[];
 	used record;
 BEGIN
-	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL OR to_regclass('ruststream.derived') IS NULL THEN
+	IF to_regclass('pg_catalog.pg_dist_shardid_seq') IS NULL OR to_regclass('ruststream.derived') IS NULL THEN
 		RETURN;
 	ELSIF TG_EVENT = 'sql_drop' THEN
 		replaced := ARRAY(SELECT o.objid FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type = 'table' AND EXISTS (
