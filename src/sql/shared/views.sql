@@ -60,7 +60,8 @@ FROM ruststream.internal_subscription AS s
 			WHEN n.no_workers = 'no_supervisor' THEN ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
 			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
-		END AS answer) AS t
+		END AS answer
+		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses
 	-- The server calls this function at most once per query, and only if the query selects a distributed queue.
 	LEFT JOIN LATERAL (
 		SELECT * FROM ruststream.internal_status_of_nodes() AS o
