@@ -38,6 +38,7 @@ for my $label (qw(symbol hidden))
 	$mover->do('ROLLBACK');
 	run("INSERT INTO jobs (account, target) VALUES ($here, $there)");
 	wait_for($node, $counts, "$label: a write to another node commits in two phases", '3|1|1');
+	is(run('SELECT two_phase FROM ruststream.stat_subscription'), '1', '.. which the coordinator shows');
 	last if $label eq 'hidden';
 
 	$mover->disconnect;
