@@ -24,7 +24,6 @@
 #include "utils/jsonb.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
-#include "utils/pg_locale.h"
 #include "utils/rel.h"
 
 /* ------------------------------------------------------------------ columns */
@@ -288,7 +287,8 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 		nest_level = NewGUCNestLevel();
 		rs_ignore_search_path();
 		/* If this server lacks the locale, runs fail, but the writer must not. */
-		if (recorder->monetary != NULL && strcmp(recorder->monetary, locale_monetary) != 0)
+		if (recorder->monetary != NULL &&
+			strcmp(recorder->monetary, GetConfigOption("lc_monetary", false, false)) != 0)
 			(void) set_config_option("lc_monetary", recorder->monetary, PGC_USERSET, PGC_S_SESSION,
 									 GUC_ACTION_SAVE, true, DEBUG1, false);
 	}
