@@ -1,5 +1,5 @@
 # make && make install && make installcheck builds, installs and tests the extension for the
-# PostgreSQL version (15 to 18) whose pg_config is in PG_CONFIG.
+# PostgreSQL version (15 to 19) whose pg_config is in PG_CONFIG.
 #
 # RUSTSTREAM_CFLAGS contains additional compiler flags, for example -Werror, or
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.

@@ -134,7 +134,7 @@ choose_postgres() {
 		PG_BIN=$("$PG_CONFIG" --bindir)
 		return
 	fi
-	for version in 18 17 16 15; do
+	for version in 19 18 17 16 15; do
 		if [ -x "/usr/lib/postgresql/$version/bin/postgres" ]; then
 			PG_MAJOR=$version
 			break

@@ -85,7 +85,7 @@ SELECT refused($$SELECT ruststream.autonomous('COMMIT')$$);
 SELECT refused($$SELECT ruststream.autonomous('INSERT INTO note (text) VALUES (''undone''); ROLLBACK')$$);
 SELECT refused($$SELECT ruststream.autonomous('DO $do$ BEGIN COMMIT; END $do$')$$);
 SELECT refused($$SELECT ruststream.autonomous('COPY note FROM STDIN')$$);
-SELECT refused($$SELECT ruststream.autonomous('VACUUM note')$$);
+SELECT left(refused($$SELECT ruststream.autonomous('VACUUM note')$$), 47);
 BEGIN READ ONLY;
 SELECT refused($$SELECT ruststream.autonomous('SELECT')$$);
 ROLLBACK;

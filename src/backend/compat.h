@@ -1,13 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * compat.h
- *	  Hide the differences between PostgreSQL 15, 16, 17 and 18.
+ *	  Hide the differences between PostgreSQL 15 to 19.
  *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_COMPAT_H
 #define RUSTSTREAM_COMPAT_H
 
+#include "access/tableam.h"
 #include "miscadmin.h"
 #include "pgstat.h"
 #include "utils/acl.h"
@@ -81,13 +82,46 @@
 		 : dlist_head_element(PROCLOCK, procLink, &MyProc->myProcLocks[partition]))
 #endif
 
+/* PostgreSQL 19 keeps the part of a setting that depends on its type in a union. */
+#if PG_VERSION_NUM < 190000
+#define rs_boot_value(setting, type) (((struct config_##type *) (setting))->boot_val)
+#define rs_enum_word(setting, value)                                                               \
+	config_enum_lookup_by_value((struct config_enum *) (setting), value)
+#else
+#define rs_boot_value(setting, type) ((setting)->_##type.boot_val)
+#define rs_enum_word(setting, value) config_enum_lookup_by_value(setting, value)
+#endif
+
+/* In PostgreSQL 19, copyObject needs C23 if the server was compiled as such. */
+#define rs_copy_node(node) copyObjectImpl(node)
+
+/* Pass on the arguments of a signal handler.  PostgreSQL 19 adds the sender. */
+#if PG_VERSION_NUM < 190000
+#define RS_SIGNAL_VALUES postgres_signal_arg
+#define PG_SIG_IGN SIG_IGN
+#else
+#define RS_SIGNAL_VALUES postgres_signal_arg, pg_siginfo
+#endif
+
+/* From PostgreSQL 19 on, the functions that begin a scan have a last argument, for flags. */
+#if PG_VERSION_NUM < 190000
+#define RS_NO_SCAN_FLAGS
+#else
+#define RS_NO_SCAN_FLAGS , SO_NONE
+#endif
+#define rs_table_beginscan(relation, snapshot, count, keys)                                        \
+	table_beginscan(relation, snapshot, count, keys RS_NO_SCAN_FLAGS)
+#define rs_table_beginscan_tidrange(relation, snapshot, first, last)                               \
+	table_beginscan_tidrange(relation, snapshot, first, last RS_NO_SCAN_FLAGS)
+#define rs_table_index_fetch_begin(relation) table_index_fetch_begin(relation RS_NO_SCAN_FLAGS)
+
 /* From PostgreSQL 18 on, this function has another argument, for statistics. */
 #if PG_VERSION_NUM < 180000
 #define rs_index_beginscan(relation, index, snapshot, keys)                                        \
 	index_beginscan(relation, index, snapshot, keys, 0)
 #else
 #define rs_index_beginscan(relation, index, snapshot, keys)                                        \
-	index_beginscan(relation, index, snapshot, NULL, keys, 0)
+	index_beginscan(relation, index, snapshot, NULL, keys, 0 RS_NO_SCAN_FLAGS)
 #endif
 
 /*

@@ -56,18 +56,17 @@ built_in_value(struct config_generic *setting)
 	switch (setting->vartype)
 	{
 		case PGC_BOOL:
-			return ((struct config_bool *) setting)->boot_val ? "on" : "off";
+			return rs_boot_value(setting, bool) ? "on" : "off";
 		case PGC_INT:
-			return psprintf("%d", ((struct config_int *) setting)->boot_val);
+			return psprintf("%d", rs_boot_value(setting, int));
 		case PGC_REAL:
-			return psprintf("%g", ((struct config_real *) setting)->boot_val);
+			return psprintf("%g", rs_boot_value(setting, real));
 		case PGC_ENUM:
-			return config_enum_lookup_by_value((struct config_enum *) setting,
-											   ((struct config_enum *) setting)->boot_val);
+			return rs_enum_word(setting, rs_boot_value(setting, enum));
 		case PGC_STRING:
 			break;
 	}
-	text = ((struct config_string *) setting)->boot_val;
+	text = rs_boot_value(setting, string);
 	return text != NULL ? text : "";
 }
 

@@ -278,7 +278,11 @@ count_fitting(const char *name, const RsHandlerUse *use, RsHandler *handler, int
 	names = stringToQualifiedNameList(name, NULL);
 #endif
 	*count = 0;
+#if PG_VERSION_NUM < 190000
 	candidate = FuncnameGetCandidates(names, -1, NIL, false, false, false, true);
+#else
+	candidate = FuncnameGetCandidates(names, -1, NIL, false, false, false, true, &(int){0});
+#endif
 	for (; candidate != NULL; candidate = candidate->next)
 	{
 		RsHandler trial = {0};

@@ -64,8 +64,14 @@ check_tables(Node *node, void *is_own)
 	return false;
 }
 
+#if PG_VERSION_NUM < 190000
+typedef JumbleState *Jumble;
+#else
+typedef const JumbleState *Jumble;
+#endif
+
 static void
-check_query(ParseState *state, Query *query, JumbleState *jumble)
+check_query(ParseState *state, Query *query, Jumble jumble)
 {
 	const RsOwnStatement *own = rs_own_statement;
 	bool is_own = own != NULL && state->p_sourcetext == own->text;

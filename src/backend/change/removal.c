@@ -46,7 +46,7 @@ record_table(const RsRecorder *recorder, Relation table)
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream row", ALLOCSET_DEFAULT_SIZES);
 	TupleTableSlot *slot = table_slot_create(table, NULL);
 	Snapshot snapshot = RegisterSnapshot(GetLatestSnapshot());
-	TableScanDesc scan = table_beginscan(table, snapshot, 0, NULL);
+	TableScanDesc scan = rs_table_beginscan(table, snapshot, 0, NULL);
 
 	while (table_scan_getnextslot(scan, ForwardScanDirection, slot))
 	{

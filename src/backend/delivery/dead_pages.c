@@ -24,6 +24,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/own_statement.h"
+#include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 
 #include "access/nbtree.h"
@@ -74,7 +75,7 @@ static bool
 is_dead(IndexScanDesc scan, Page page)
 {
 	TupleTableSlot *slot = table_slot_create(scan->heapRelation, NULL);
-	IndexFetchTableData *fetch = table_index_fetch_begin(scan->heapRelation);
+	IndexFetchTableData *fetch = rs_table_index_fetch_begin(scan->heapRelation);
 	SnapshotData dirty;
 	bool found = false;
 
@@ -199,6 +200,8 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 void
 rs_skip_dead_pages(Oid table)
 {
+	/* From PostgreSQL 19 on, all B-trees share one constant structure, so use a copy. */
+	static IndexAmRoutine skipping;
 	Relation relation = rs_skips_dead_pages ? RelationIdGetRelation(table) : NULL;
 	ListCell *cell;
 
@@ -210,8 +213,12 @@ rs_skip_dead_pages(Oid table)
 
 		if (index == NULL)
 			continue;
-		if (index->rd_rel->relam == BTREE_AM_OID)
-			index->rd_indam->amgettuple = next_entry;
+		if (index->rd_rel->relam == BTREE_AM_OID && index->rd_indam != &skipping)
+		{
+			skipping = *index->rd_indam;
+			skipping.amgettuple = next_entry;
+			index->rd_indam = &skipping;
+		}
 		RelationClose(index);
 	}
 	RelationClose(relation);

@@ -29,6 +29,8 @@
 #ifndef RUSTSTREAM_DELIVERY_H
 #define RUSTSTREAM_DELIVERY_H
 
+#include <signal.h>
+
 #include "backend/delivery/engine.h"
 #include "backend/delivery/handler.h"
 
@@ -427,6 +429,10 @@ extern bool rs_is_session_cancel(const ErrorData *error);
 /* Install our signal handlers before the first delivery; restore the session's after the last. */
 extern void rs_signals_take(void);
 extern void rs_signals_give_back(void);
+
+/* In a signal handler, call the one that it has replaced.  PostgreSQL 19 asks for the sender. */
+extern void rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t *info,
+							   void *context);
 
 /* Call this after user code has run, because it may replace signal handlers.  See signals.c. */
 extern void rs_signals_suspect(void);

@@ -73,7 +73,7 @@ run_timed_out(void)
 }
 
 static void
-run_signalled(int signal_number)
+run_signalled(int signal_number, siginfo_t *info, void *context)
 {
 	int save_errno = errno;
 
@@ -88,7 +88,7 @@ run_signalled(int signal_number)
 		/* lock_timeout also sends SIGINT, but that does not count as a cancel of the session. */
 		if (!get_timeout_indicator(LOCK_TIMEOUT, false))
 			session_cancelled = true;
-		session_action.sa_handler(signal_number);
+		rs_signals_pass_on(&session_action, signal_number, info, context);
 	}
 	errno = save_errno;
 }
@@ -99,7 +99,7 @@ run_signalled(int signal_number)
 static void
 take_signal(struct sigaction *previous)
 {
-	struct sigaction action = {.sa_handler = run_signalled, .sa_flags = SA_RESTART};
+	struct sigaction action = {.sa_sigaction = run_signalled, .sa_flags = SA_RESTART | SA_SIGINFO};
 
 	sigemptyset(&action.sa_mask);
 	sigaction(SIGINT, &action, previous);

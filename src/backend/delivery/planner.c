@@ -24,6 +24,7 @@
 #include "backend/delivery/execute.h"
 
 #include "nodes/pathnodes.h"
+#include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
 #include "optimizer/planner.h"
 #include "utils/guc.h"
@@ -38,19 +39,37 @@
 /* True while one of our own statements is being planned. */
 static bool planning_own;
 
+/* PostgreSQL 19 has another hook for a table's sizes, and another argument for the planner. */
+#if PG_VERSION_NUM < 190000
+#define relation_hook get_relation_info_hook
+#define RELATION_PARAMETERS PlannerInfo *root, Oid relation, bool inhparent, RelOptInfo *rel
+#define RELATION_VALUES root, relation, inhparent, rel
+#define PLANNER_PARAMETERS                                                                         \
+	Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params
+#define PLANNER_VALUES parse, query_string, cursor_options, bound_params
+#else
+#define relation_hook build_simple_rel_hook
+#define RELATION_PARAMETERS PlannerInfo *root, RelOptInfo *rel, RangeTblEntry *entry
+#define RELATION_VALUES root, rel, entry
+#define PLANNER_PARAMETERS                                                                         \
+	Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params,        \
+		ExplainState *explain
+#define PLANNER_VALUES parse, query_string, cursor_options, bound_params, explain
+#endif
+
 static planner_hook_type previous_planner_hook;
-static get_relation_info_hook_type previous_relation_info_hook;
+static void (*previous_relation_info_hook)(RELATION_PARAMETERS);
 static get_relation_stats_hook_type previous_relation_stats_hook;
 static get_index_stats_hook_type previous_index_stats_hook;
 
 static void
-assume_relation(PlannerInfo *root, Oid relation, bool inhparent, RelOptInfo *rel)
+assume_relation(RELATION_PARAMETERS)
 {
 	ListCell *cell;
 
 	if (previous_relation_info_hook)
-		previous_relation_info_hook(root, relation, inhparent, rel);
-	if (!planning_own)
+		previous_relation_info_hook(RELATION_VALUES);
+	if (!planning_own || rel->rtekind != RTE_RELATION)
 		return;
 	rel->tuples = ASSUMED_ROWS;
 	rel->pages = ASSUMED_PAGES;
@@ -86,11 +105,11 @@ assume_index_column(PlannerInfo *root, Oid index, AttrNumber attnum, VariableSta
 }
 
 static PlannedStmt *
-plan(Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params)
+plan(PLANNER_PARAMETERS)
 {
 	if (previous_planner_hook)
-		return previous_planner_hook(parse, query_string, cursor_options, bound_params);
-	return standard_planner(parse, query_string, cursor_options, bound_params);
+		return previous_planner_hook(PLANNER_VALUES);
+	return standard_planner(PLANNER_VALUES);
 }
 
 /*
@@ -98,8 +117,7 @@ plan(Query *parse, const char *query_string, int cursor_options, ParamListInfo b
  * server may plan other statements.  Those get the user's settings.
  */
 static PlannedStmt *
-plan_as(bool own, Query *parse, const char *query_string, int cursor_options,
-		ParamListInfo bound_params)
+plan_as(bool own, PLANNER_PARAMETERS)
 {
 	bool save = planning_own;
 	PlannedStmt *result;
@@ -107,7 +125,7 @@ plan_as(bool own, Query *parse, const char *query_string, int cursor_options,
 	planning_own = own;
 	PG_TRY();
 	{
-		result = plan(parse, query_string, cursor_options, bound_params);
+		result = plan(PLANNER_VALUES);
 	}
 	PG_FINALLY();
 	{
@@ -118,7 +136,7 @@ plan_as(bool own, Query *parse, const char *query_string, int cursor_options,
 }
 
 static PlannedStmt *
-rs_planner(Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params)
+rs_planner(PLANNER_PARAMETERS)
 {
 	static const struct
 	{
@@ -147,8 +165,8 @@ rs_planner(Query *parse, const char *query_string, int cursor_options, ParamList
 		!rs_own_statement->uses_index)
 	{
 		if (!planning_own)
-			return plan(parse, query_string, cursor_options, bound_params);
-		return plan_as(false, parse, query_string, cursor_options, bound_params);
+			return plan(PLANNER_VALUES);
+		return plan_as(false, PLANNER_VALUES);
 	}
 
 	/* After an error, the abort of the (sub)transaction resets the level. */
@@ -156,7 +174,7 @@ rs_planner(Query *parse, const char *query_string, int cursor_options, ParamList
 	for (size_t i = 0; i < lengthof(settings); i++)
 		(void) set_config_option(settings[i].name, settings[i].value, PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_SAVE, true, 0, false);
-	result = plan_as(true, parse, query_string, cursor_options, bound_params);
+	result = plan_as(true, PLANNER_VALUES);
 	AtEOXact_GUC(true, nest_level);
 	return result;
 }
@@ -166,8 +184,8 @@ rs_planner_init(void)
 {
 	previous_planner_hook = planner_hook;
 	planner_hook = rs_planner;
-	previous_relation_info_hook = get_relation_info_hook;
-	get_relation_info_hook = assume_relation;
+	previous_relation_info_hook = relation_hook;
+	relation_hook = assume_relation;
 	previous_relation_stats_hook = get_relation_stats_hook;
 	get_relation_stats_hook = assume_column;
 	previous_index_stats_hook = get_index_stats_hook;

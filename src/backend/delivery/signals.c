@@ -54,14 +54,24 @@ static TimestampTz restored_at = 0;
 
 static volatile sig_atomic_t terminated_by_other = false;
 
+void
+rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t *info,
+				   void *context)
+{
+	if ((action->sa_flags & SA_SIGINFO) != 0)
+		action->sa_sigaction(signal_number, info, context);
+	else
+		action->sa_handler(signal_number);
+}
+
 /* Call the handler that the session had before. */
 static void
-call_session(int signal_number)
+call_session(int signal_number, siginfo_t *info, void *context)
 {
 	for (int i = 0; i < (int) lengthof(signals); i++)
 	{
 		if (signals[i].number == signal_number)
-			signals[i].session.sa_handler(signal_number);
+			rs_signals_pass_on(&signals[i].session, signal_number, info, context);
 	}
 }
 
@@ -70,7 +80,7 @@ terminated(int signal_number, siginfo_t *info, void *context)
 {
 	if (info->si_pid != MyProcPid)
 		terminated_by_other = true;
-	call_session(signal_number);
+	call_session(signal_number, info, context);
 }
 
 static void
@@ -78,7 +88,7 @@ told_to_quit(int signal_number, siginfo_t *info, void *context)
 {
 	if (rs_my_slot != NULL)
 		rs_my_slot->delivering = false;
-	call_session(signal_number);
+	call_session(signal_number, info, context);
 }
 
 void

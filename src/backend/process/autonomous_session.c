@@ -61,7 +61,7 @@ static void
 cancel_call(SIGNAL_ARGS)
 {
 	if (running)
-		StatementCancelHandler(postgres_signal_arg);
+		StatementCancelHandler(RS_SIGNAL_VALUES);
 }
 
 /* Clear our pid at exit, so that no other process signals it any more.  See RsAutonomous. */

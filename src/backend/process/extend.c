@@ -85,7 +85,7 @@ void
 rs_extend_cancel(SIGNAL_ARGS)
 {
 	if (extending)
-		StatementCancelHandler(postgres_signal_arg);
+		StatementCancelHandler(RS_SIGNAL_VALUES);
 }
 
 void

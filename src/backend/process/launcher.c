@@ -544,7 +544,7 @@ void
 rs_launcher_main(Datum arg)
 {
 	/* The launcher runs no statement that could be cancelled. */
-	rs_process_signals(SIG_IGN);
+	rs_process_signals(PG_SIG_IGN);
 	BackgroundWorkerInitializeConnection(NULL, NULL, 0);
 	rs_process_name("ruststream launcher");
 

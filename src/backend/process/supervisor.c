@@ -32,6 +32,7 @@
 #include "postmaster/interrupt.h"
 #include "storage/ipc.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
@@ -370,7 +371,7 @@ rs_supervisor_main(Datum arg)
 	TimestampTz leaves_at = 0;
 
 	memcpy(&args, MyBgworkerEntry->bgw_extra, sizeof(args));
-	rs_process_signals(SIG_IGN);
+	rs_process_signals(PG_SIG_IGN);
 
 	/* Attach before connecting, for the reason given in rs_worker_main. */
 	if (rs_shared == NULL || !rs_supervisor_attach(args.database, args.cookie))

@@ -247,7 +247,7 @@ worker_cancel(SIGNAL_ARGS)
 	if (!delivering)
 		return;
 	cancel_seen = true;
-	StatementCancelHandler(postgres_signal_arg);
+	StatementCancelHandler(RS_SIGNAL_VALUES);
 }
 
 static RsDelivered

@@ -36,6 +36,7 @@
 #include "storage/ipc.h"
 #include "storage/proc.h"
 
+#include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
 #define ENDS_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.ends"
@@ -197,7 +198,7 @@ static void
 told_to_quit(SIGNAL_ARGS)
 {
 	rs_ends_stop_helping();
-	SignalHandlerForCrashExit(postgres_signal_arg);
+	SignalHandlerForCrashExit(RS_SIGNAL_VALUES);
 }
 
 /* Return true if the process runs this slot's delivery, or a part of it. */

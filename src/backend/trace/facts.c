@@ -39,6 +39,7 @@
 
 #include "access/relation.h"
 #include "catalog/pg_collation.h"
+#include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"

@@ -84,7 +84,7 @@ static RsPart *
 add_view(RsTree *tree, RsPart *parent, Oid view)
 {
 	Relation relation = relation_open(view, AccessShareLock);
-	Query *query = copyObject(get_view_query(relation));
+	Query *query = rs_copy_node(get_view_query(relation));
 
 	relation_close(relation, NoLock);
 	tree->views = list_append_unique_oid(tree->views, view);
@@ -108,7 +108,7 @@ add_cte(RsTree *tree, RsPart *parent, RangeTblEntry *entry)
 			(is_too_large(tree) && list_member_ptr(tree->expanded, cte)))
 			continue;
 		tree->expanded = lappend(tree->expanded, cte);
-		part = add_level(tree, parent, owner, (Query *) copyObject(cte->ctequery));
+		part = add_level(tree, parent, owner, (Query *) rs_copy_node(cte->ctequery));
 		if (cte->cterecursive)
 			part->opaque = "it is read by a recursive CTE";
 		return part;

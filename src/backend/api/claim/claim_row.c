@@ -16,6 +16,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/fmgrprotos.h"
+#include "utils/tuplestore.h"
 
 /*
  * A lease is passed as its time in microseconds since 1970, because some drivers lose the

@@ -218,7 +218,7 @@ read_table(Rows *rows, Relation relation, Depth *depth)
 		next = block + Min(DEPTH_BLOCKS, blocks - block);
 		ItemPointerSet(&first, block, FirstOffsetNumber);
 		ItemPointerSet(&last, next - 1, PG_UINT16_MAX);
-		scan = table_beginscan_tidrange(relation, GetActiveSnapshot(), &first, &last);
+		scan = rs_table_beginscan_tidrange(relation, GetActiveSnapshot(), &first, &last);
 		while (table_scan_getnextslot_tidrange(scan, ForwardScanDirection, slot) &&
 			   may_go_on(rows, depth))
 			count_row(rows, slot, depth);

@@ -18,6 +18,7 @@
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
+#include "utils/tuplestore.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_is_here);
 PG_FUNCTION_INFO_V1(rs_sql_no_workers);

@@ -102,7 +102,7 @@ find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot
 	ScanKeyEntryInitialize(&key, 0, id, BTEqualStrategyNumber, InvalidOid, attribute->attcollation,
 						   get_opcode(equal), id_value(search, relation, id));
 	slot = table_slot_create(relation, NULL);
-	scan = table_beginscan(relation, snapshot, 1, &key);
+	scan = rs_table_beginscan(relation, snapshot, 1, &key);
 	while (!found && table_scan_getnextslot(scan, ForwardScanDirection, slot))
 		found = read(search, slot);
 	table_endscan(scan);
