@@ -41,7 +41,7 @@ validation:
 nav:
   - Home: README.md
   - Start:
-      - Tour: docs/tour.md
+      - Tutorial: docs/tutorial.md
       - Installing: docs/installing.md
       - Derived tables: docs/derive.md
       - Functions that run after a change: docs/on-change.md
@@ -51,8 +51,6 @@ nav:
   - Workers in your language:
       - Python: docs/python.md
       - Django: docs/django.md
-      - TypeScript: docs/workers-typescript.md
-      - Go: docs/workers-go.md
       - Any other: docs/workers.md
   - Concepts:
       - Deliveries: docs/concepts.md
@@ -81,7 +79,6 @@ nav:
       - Beside ruststream-sqlx: docs/beside-ruststream-sqlx.md
       - Reliability: docs/reliability.md
       - Benchmarks: docs/benchmarks.md
-      - Conformance: docs/conformance.md
   - Source:
       - The source: src/README.md
       - The conformance suite: test/conformance/README.md

@@ -29,7 +29,7 @@ sub anchors
 }
 
 my @broken;
-foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*.md', 'examples/*.md')
+foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{
@@ -41,11 +41,11 @@ foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/*.md', 'src/*
 }
 is_deeply(\@broken, [], 'all links between the pages are valid');
 
-my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/*.md';
+my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/*.md', 'examples/workers/*/*.md';
 is_deeply(
 	[ sort(slurp_file(source_dir() . '/mkdocs.yml') =~ m{: docs/(\S+)$}mg) ],
-	[ sort map { m{/docs/([^/]+)\z} } @pages ],
-	"the website's navigation lists each page once");
+	[ sort grep { $_ ne 'conformance.md' } map { m{/docs/([^/]+)\z} } @pages ],
+	"the website's navigation lists each page once, except the generated report");
 is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
 	[], 'all blocks of SQL are marked as such, so that they run');
 
@@ -96,7 +96,7 @@ $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_defau
 my @with_tabs;
 foreach my $file (@files)
 {
-	my $name = basename($file);
+	my $name = $file =~ m{/workers/(\w+/README\.md)\z} ? $1 : basename($file);
 	my $database = lc $name =~ s/\W/_/gr;
 	my $text = slurp_file($file);
 	my $sql = $name =~ /\.sql\z/ ? $text : join '', $text =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg;

@@ -232,10 +232,10 @@ sub test_cases
 foreach my $language (sort keys %languages)
 {
 	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
-	my @shown = slurp_file(source_dir() . '/docs/workers-' . lc($language) . '.md') =~ /^```\w+\n(.*?)^```$/msg;
+	my @shown = slurp_file(source_dir() . '/examples/workers/' . lc($language) . '/README.md') =~ /^```\w+\n(.*?)^```$/msg;
 	foreach my $code (grep { !/^SELECT/ } @shown)
 	{
-		ok((grep { $_ eq $code } @files), "docs/workers-@{[ lc $language ]}.md shows the files of the example");
+		ok((grep { $_ eq $code } @files), "$language: the README shows the files of the example");
 	}
 	system_or_bail('cp', '-r', source_dir() . '/examples/workers/' . lc $language, "$directory/$language");
 	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
