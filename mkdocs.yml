@@ -56,8 +56,7 @@ nav:
       - Deliveries: docs/concepts.md
       - Order: docs/order.md
       - Batches: docs/batches.md
-      - Leases: docs/leases.md
-      - Advisory locks: docs/advisory-locks.md
+      - Transactions: docs/transactions.md
   - Operating:
       - Operations: docs/operations.md
       - Privileges: docs/privileges.md
@@ -66,13 +65,11 @@ nav:
       - Security: SECURITY.md
   - Reference:
       - SQL reference: docs/sql-reference.md
+      - Editions: docs/editions.md
       - Changes: CHANGELOG.md
   - Client:
       - The client: docs/client.md
-      - SQLite: docs/client-sqlite.md
-      - MySQL and MariaDB: docs/client-mysql.md
-      - PostgreSQL: docs/client-postgresql.md
-      - HTTP handlers: docs/http.md
+      - Client reference: docs/client-reference.md
   - Choosing:
       - Comparison: docs/comparison.md
       - Migrating: docs/migrating.md

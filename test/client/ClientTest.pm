@@ -142,12 +142,12 @@ sub wait_for
 	return eventually { sql($text) eq $wanted };
 }
 
-# Return the part of docs/client.md that the pattern captures.
+# Return the part of a page in docs/ that the pattern captures.
 sub documented
 {
-	my ($pattern) = @_;
-	open(my $in, '<', dirname(__FILE__) . '/../../docs/client.md') or die "docs/client.md: $!";
-	return (join('', <$in>) =~ $pattern)[0] // die "docs/client.md does not match $pattern";
+	my ($page, $pattern) = @_;
+	open(my $in, '<', dirname(__FILE__) . "/../../docs/$page") or die "docs/$page: $!";
+	return (join('', <$in>) =~ $pattern)[0] // die "docs/$page does not match $pattern";
 }
 
 1;

@@ -207,7 +207,7 @@ for my $case (
 
 # The commands of the introduction in docs/client.md, and their output.
 {
-	my $example = documented(qr/^## Five minutes\n+```\n(.*?)^```$/ms);
+	my $example = documented('client.md', qr/^## Five minutes\n+```\n(.*?)^```$/ms);
 	my $place = tempdir(CLEANUP => 1);
 	symlink(program(), "$place/ruststream") or die "symlink: $!";
 	for my $part (split /^\$[ ]/m, $example)

@@ -49,8 +49,8 @@ is_deeply(
 is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
 	[], 'all blocks of SQL are marked as such, so that they run');
 
-# The reference prints signatures of functions.  The SQL in the client's manual is for other databases, too.
-my @files = grep { !m{docs/(?:sql-reference|client)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
+# The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
+my @files = grep { !m{docs/(?:sql|client)-reference\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');

@@ -1,5 +1,5 @@
 # Run the regression files and isolation specs on both editions, and expect the same rows and
-# SQLSTATEs.  test/plain-differences.txt lists the exceptions, and docs/plain-sql.md shows its table.
+# SQLSTATEs.  test/plain-differences.txt lists the exceptions, and docs/editions.md shows its table.
 #
 # The environment variable FILES selects tests, as in FILES='queue.sql keys.spec'.
 use strict;
@@ -44,7 +44,7 @@ for (split /^== /m, slurp_file("$source/test/plain-differences.txt") =~ s/\A.*?^
 		else { $is_left_out{$file} = 1; }
 	}
 }
-is((slurp_file("$source/docs/plain-sql.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)[0],
+is((slurp_file("$source/docs/editions.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)[0],
 	$table, 'the documentation has the same differences');
 
 # ---------------------------------------------------------------- the servers
