@@ -69,16 +69,16 @@ print_comparison() {
 	say
 	say "PostgreSQL $(ask 'SHOW server_version'), $(nproc) cores; ${EXTENSION[0]} rows for the extension, ${PLAIN[0]} for the plain edition"
 	say
-	say '| | wanted | extension | plain edition |'
-	say '| --- | ---: | ---: | ---: |'
+	say '| | extension | plain edition |'
+	say '| --- | ---: | ---: |'
 	paste -d '|' - extension.figures plain.figures <<'TITLES' | grep -v '||$' | print_rows
-fill / one set-based statement|at most 5
-the writer of a fifth of the rows / without a trigger|at most 1.5
-the same with catching up / the writer and one set-based statement|at most 2
-CPU of a single-row writer / without a trigger|at most 1.4
-CPU per key for an empty function of one key|at most 12 us
-a live change behind the mapped keys of all rows, median|at most 50 ms
-commit to result, idle server, not flushed, median|at most 1.2 ms
-the speed of an expensive function, 2 workers / 1|at least 1.6
+fill / one set-based statement
+the writer of a fifth of the rows / without a trigger
+the same with catching up / the writer and one set-based statement
+CPU of a single-row writer / without a trigger
+CPU per key for an empty function of one key
+a live change behind the mapped keys of all rows, median
+commit to result, idle server, not flushed, median
+the speed of an expensive function, 2 workers / 1
 TITLES
 }
