@@ -1,8 +1,6 @@
 # The website, which docs/build-website builds with Zensical.
 site_name: ruststream
 site_description: Any PostgreSQL table as a transactional task queue
-site_url: https://ruststream.github.io/ruststream/
-repo_url: https://github.com/ruststream/ruststream
 docs_dir: pages
 site_dir: website
 
