@@ -167,6 +167,17 @@ want_mariadb() {
 	want libmariadb-dev /usr/include/mariadb/mysql.h
 }
 
+# A test uses the time zone CET.  Newer systems have moved it from tzdata to a package of its own.
+want_old_time_zones() {
+	[ ! -e /usr/share/zoneinfo/CET ] || return 0
+	apt_update
+	if grep -q '^Version:' < <(apt-cache show tzdata-legacy 2>/dev/null); then
+		want tzdata-legacy /usr/share/zoneinfo/CET
+	else
+		want tzdata /usr/share/zoneinfo/CET
+	fi
+}
+
 want_build_tools() {
 	want gcc /usr/bin/gcc
 	want make /usr/bin/make

@@ -1,0 +1,39 @@
+# Run script/test on each supported version of PostgreSQL.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: PostgreSQL ${{ matrix.postgres }}
+    runs-on: ubuntu-24.04
+    # The runner's own system has PostgreSQL and MySQL installed, and MySQL's packages conflict with MariaDB's.
+    container:
+      image: debian:bookworm
+      # The tests kill servers, so a process must reap their orphans.
+      options: --init
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        postgres: [15, 16, 17, 18, 19]
+    env:
+      DEBIAN_FRONTEND: noninteractive
+      VERSION: ${{ matrix.postgres }}
+    steps:
+      - name: Install PostgreSQL from the PGDG repository
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git gnupg postgresql-common
+          echo 'create_main_cluster = false' >>/etc/postgresql-common/createcluster.conf
+          /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
+          apt-get install -y --no-install-recommends "postgresql-$VERSION"
+      - uses: actions/checkout@v4
+      # The script takes the installed version, and installs the other packages.
+      - run: script/test
