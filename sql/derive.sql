@@ -259,6 +259,19 @@ SELECT refused(format('SELECT ruststream.derive(%s)', arguments)) FROM unnest(AR
 	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT id FROM changed JOIN rs_derive.item USING (id)"}'$$]) AS arguments;
 
 --
+-- A view reads only a generated column.  From PostgreSQL 18 on it is virtual, so a trigger sees only its inputs.
+--
+SELECT CASE WHEN current_setting('server_version_num')::int >= 180000 THEN 'VIRTUAL' ELSE 'STORED' END AS kind \gset
+CREATE TABLE number (id int PRIMARY KEY, n int, twice int GENERATED ALWAYS AS (n * 2) :kind);
+INSERT INTO number VALUES (1, 1);
+CREATE VIEW doubles AS SELECT id, twice FROM number;
+SELECT ruststream.derive('doubled', 'doubles', '{id}', key_queries => '{"number": "SELECT id FROM changed"}', workers => 0);
+CALL ruststream.drain('doubled');
+UPDATE number SET n = 2;
+CALL ruststream.drain('doubled');
+TABLE doubled;
+
+--
 -- Views whose result can change without a write
 --
 CREATE TABLE t (id int PRIMARY KEY, at timestamptz, word text);

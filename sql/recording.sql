@@ -113,6 +113,19 @@ COMMIT;
 SELECT replace(handled('typed'), ' 2001', E'\n2001');
 
 --
+-- A key that is too long for an index is filled, recorded and deleted like any other.
+--
+CREATE TABLE link (url text);
+CREATE FUNCTION see_length(url text) RETURNS void LANGUAGE sql AS 'INSERT INTO seen VALUES (length(url))';
+INSERT INTO link SELECT string_agg(md5(i::text), '') FROM generate_series(1, 300) AS i UNION ALL SELECT 'short';
+SELECT ruststream.on_change('link', 'see_length', key => '{url}', name => 'link', workers => 0);
+SELECT handled('link');
+UPDATE link SET url = url || '/';
+SELECT handled('link');
+TRUNCATE link;
+SELECT handled('link');
+
+--
 -- Partitions, whose columns have other numbers.
 --
 CREATE TABLE event (id int NOT NULL, body text) PARTITION BY RANGE (id);
