@@ -63,6 +63,7 @@ nav:
   - Operating:
       - Operations: docs/operations.md
       - Privileges: docs/privileges.md
+      - More than one server: docs/more-than-one-server.md
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md
       - Security: SECURITY.md
