@@ -32,7 +32,7 @@ CREATE TABLE local_published (LIKE published INCLUDING DEFAULTS);
 -- Make commits on other nodes slow, so that many kills come between the commits of two servers.
 CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM pg_sleep(0.01);
+	PERFORM pg_sleep(0.04);
 	RETURN NULL;
 END $$;
 SET citus.enable_unsafe_triggers = on;
