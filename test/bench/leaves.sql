@@ -8,7 +8,7 @@ CREATE TABLE result (tenant int, task bigint);
 	CREATE TABLE task (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, retry_after timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (id, tenant))
 	PARTITION BY LIST (tenant);
 	SELECT format('CREATE TABLE task_%s PARTITION OF task FOR VALUES IN (%s)', tenant % :leaves, string_agg(tenant::text, ', '))
-	FROM generate_series(0, 1999) AS tenant GROUP BY tenant % :leaves \gexec
+	FROM generate_series(0, 399) AS tenant GROUP BY tenant % :leaves \gexec
 \elif :{?on_shards}
 	CREATE TABLE task (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, retry_after timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (id, tenant));
 	SELECT create_distributed_table(name, 'tenant') FROM unnest('{task,account,result}'::regclass[]) AS name;
@@ -19,7 +19,7 @@ CREATE TABLE result (tenant int, task bigint);
 	SELECT create_distributed_table(name, 'tenant') FROM unnest('{account,result}'::regclass[]) AS name;
 \endif
 CREATE INDEX ON task (retry_after, id);
-INSERT INTO account SELECT generate_series(0, 1999);
+INSERT INTO account SELECT generate_series(0, 399);
 
 CREATE FUNCTION handle(t task) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
