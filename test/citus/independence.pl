@@ -43,7 +43,10 @@ sub prepares
 	sql($node, publish($tenant));
 	wait_until($node, "SELECT count(*) = 0 FROM jobs WHERE tenant = $here");
 	$server->safe_psql('postgres', 'CHECKPOINT');
-	my ($records, $error) = run_command([ 'pg_waldump', '-p', $server->data_dir . '/pg_wal', '-r', 'Transaction', '-s', $start, '-e', $server->lsn('flush') ]);
+	my $end = $server->lsn('flush');
+	# Name the files, or pg_waldump may read the size of a segment from one that is still empty.
+	my @files = map { $server->data_dir . '/pg_wal/' . $server->safe_psql('postgres', "SELECT pg_walfile_name('$_')") } $start, $end;
+	my ($records, $error) = run_command([ 'pg_waldump', '-r', 'Transaction', '-s', $start, '-e', $end, @files ]);
 	$records =~ /desc: (?:COMMIT|PREPARE)/ or die "pg_waldump shows no transaction: $error";
 	return scalar(() = $records =~ /desc: PREPARE/g);
 }
