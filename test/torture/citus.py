@@ -239,10 +239,15 @@ class Cluster:
 			# Any task can use up its attempts while a server is down.
 			is_dead = kind.endswith(('rejected', 'hopeless')) or (token, 'dead letter') in found
 			expected.update((token, word) for word in (['dead letter'] if is_dead else kind.split()) if word != 'fails')
-		missing = [*(expected - found), *(committed - {token for token, _ in published})]
-		surplus = list((found - expected).elements())
-		print(f'{len(published)} tasks, {len(dead)} dead letters, {found.total() - len(dead)} writes of handlers: {len(missing)} lost, {len(surplus)} repeated or unwanted')
-		return [f'{name}: {rows[:10]}' for name, rows in (('lost', missing), ('repeated or unwanted', surplus)) if rows]
+		wrong = {
+			'lost': list(expected - found),
+			'repeated': [row for row in found - expected if row in expected],
+			'unwanted': [row for row in found if row not in expected],
+			# ruststream never changes the table published.
+			'records lost by Citus': list(committed - {token for token, _ in published})}
+		print(f'{len(published)} tasks, {len(dead)} dead letters, {found.total() - len(dead)} writes of handlers: '
+			+ ', '.join(f'{len(rows)} {name}' for name, rows in wrong.items()))
+		return [f'{name}: {rows[:10]}' for name, rows in wrong.items() if rows]
 
 
 def torture(cluster, wanted):
