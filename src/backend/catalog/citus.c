@@ -46,11 +46,11 @@ refuse_queue(const RsQueue *queue, const char *feature, const char *reason, cons
 bool
 rs_check_citus_queue(const RsQueue *queue)
 {
+	NullableDatum table = {.value = ObjectIdGetDatum(queue->relid)};
 	NullableDatum kind = {.isnull = true};
 
 	if (rs_has_citus())
-		kind = rs_call_own("internal_citus_kind", 1,
-						   &(NullableDatum){.value = ObjectIdGetDatum(queue->relid)});
+		kind = rs_call_own("internal_citus_kind", 1, &table);
 	if (kind.isnull)
 		return false;
 	if (strcmp(TextDatumGetCString(kind.value), "distributed table") != 0)
