@@ -36,46 +36,41 @@ validation:
   links:
     anchors: warn
 
+# script/test static counts the words from "Tutorial" to "Reference".
 nav:
   - Home: README.md
-  - Start:
-      - Tutorial: docs/tutorial.md
+  - Tutorial: docs/tutorial.md
+  - Guides:
       - Installing: docs/installing.md
       - Derived tables: docs/derive.md
       - Functions that run after a change: docs/on-change.md
-      - The plain SQL edition: docs/plain-sql.md
       - Schedules: docs/schedules.md
-      - Recipes: examples/README.md
-  - Workers in your language:
       - Python: docs/python.md
       - Django: docs/django.md
-      - Any other: docs/workers.md
-  - Concepts:
-      - Deliveries: docs/concepts.md
-      - Order: docs/order.md
-      - Batches: docs/batches.md
-      - Transactions: docs/transactions.md
-  - Operating:
+      - Workers in other languages: docs/workers.md
+      - The plain SQL edition: docs/plain-sql.md
+      - SQLite and MySQL: docs/client.md
       - Operations: docs/operations.md
-      - Privileges: docs/privileges.md
       - More than one server: docs/more-than-one-server.md
-      - Why does a task wait?: docs/why.md
-      - The web page and metrics: docs/serve.md
-      - Security: SECURITY.md
+      - Migrating: docs/migrating.md
   - Reference:
       - SQL reference: docs/sql-reference.md
-      - Editions: docs/editions.md
-      - Changes: CHANGELOG.md
-  - Client:
-      - The client: docs/client.md
       - Client reference: docs/client-reference.md
-  - Choosing:
-      - Comparison: docs/comparison.md
-      - Migrating: docs/migrating.md
-      - Beside ruststream-sqlx: docs/beside-ruststream-sqlx.md
+      - Why does a task wait?: docs/why.md
+      - The web page and metrics: docs/serve.md
+      - Privileges: docs/privileges.md
+      - Differences between the editions: docs/editions.md
+      - Recipes: examples/README.md
+      - Security: SECURITY.md
+      - Changes: CHANGELOG.md
+  - Explanations:
+      - Concepts: docs/concepts.md
+      - Transactions: docs/transactions.md
+      - Order: docs/order.md
+      - Batches: docs/batches.md
       - Reliability: docs/reliability.md
       - Benchmarks: docs/benchmarks.md
-  - Source:
+      - Comparison: docs/comparison.md
+      - Beside ruststream-sqlx: docs/beside-ruststream-sqlx.md
       - The source: src/README.md
-      - The conformance suite: test/conformance/README.md
       - Contributing: CONTRIBUTING.md
