@@ -1,5 +1,5 @@
 -- The advisory lock form with each outcome, transactional and not.  Each test shows the trace of a
--- delivery beside the expected steps from ruststream.transaction_plan, and then the tables.
+-- delivery, and then the tables.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -67,11 +67,8 @@ LANGUAGE sql AS $$
 	FROM jsonb_each(r - 'payload')
 $$;
 
-/*
- * Deliver one row once, and show its state afterwards.  "wanted" is the
- * expected outcome, whose plan is printed before the trace.
- */
-CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
+-- Deliver one row once, and show its state afterwards.
+CREATE PROCEDURE try(subscription text, job jsonb, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
 DECLARE
 	s record;
@@ -86,9 +83,6 @@ BEGIN
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
-	RAISE NOTICE 'plan of %: %', wanted, (SELECT string_agg(p.action, ', ' ORDER BY p.step)
-		FROM ruststream.transaction_plan p
-		WHERE p.form = 'advisory_lock' AND p.transactional = coalesce(s.transactional, true) AND p.outcome = wanted);
 
 	CALL ruststream.drain(subscription, 1);
 
@@ -114,25 +108,25 @@ SELECT ruststream.subscribe('full', 'full', 'handle', group_name => 'work', tran
 SELECT ruststream.subscribe('kept', 'kept', 'handle', transactional => true, workers => 0,
 	dead_letter => 'rs_keys.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare', 'bare', 'handle', transactional => true, workers => 0, retry_delay => '0');
-CALL try('full', '{"do": "ack"}', 'ack');
-CALL try('full', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full', '{"do": "discard"}', 'discard', 2);
-CALL try('full', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('full', '{"do": "error"}', 'retry_after', 2);
-CALL try('full', '{"do": "error"}', 'dead_letter', 3);
-CALL try('kept', '{"do": "ack"}', 'ack');
-CALL try('kept', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept', '{"do": "discard"}', 'discard', 2);
-CALL try('kept', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept', '{"do": "error"}', 'retry_after', 2);
-CALL try('kept', '{"do": "error"}', 'dead_letter', 3);
-CALL try('bare', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare', '{"do": "discard"}', 'discard', NULL);
-CALL try('bare', '{"do": "error"}', 'retry', NULL);
+CALL try('full', '{"do": "ack"}');
+CALL try('full', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full', '{"do": "discard"}', 2);
+CALL try('full', '{"do": "dead_letter"}', 2);
+CALL try('full', '{"do": "error"}', 2);
+CALL try('full', '{"do": "error"}', 3);
+CALL try('kept', '{"do": "ack"}');
+CALL try('kept', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept', '{"do": "discard"}', 2);
+CALL try('kept', '{"do": "dead_letter"}', 2);
+CALL try('kept', '{"do": "error"}', 2);
+CALL try('kept', '{"do": "error"}', 3);
+CALL try('bare', '{"do": "ack"}', NULL);
+CALL try('bare', '{"do": "retry"}', NULL);
+CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare', '{"do": "discard"}', NULL);
+CALL try('bare', '{"do": "error"}', NULL);
 
 -- each outcome, not transactional: the handler's writes remain
 SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work', transactional => false, workers => 0,
@@ -140,53 +134,53 @@ SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work'
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
 	dead_letter => 'rs_keys.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
-CALL try('full apart', '{"do": "ack"}', 'ack');
-CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full apart', '{"do": "discard"}', 'discard', 2);
-CALL try('full apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('full apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('full apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('kept apart', '{"do": "ack"}', 'ack');
-CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept apart', '{"do": "discard"}', 'discard', 2);
-CALL try('kept apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('kept apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('bare apart', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare apart', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "discard"}', 'discard', NULL);
-CALL try('bare apart', '{"do": "error"}', 'retry', NULL);
+CALL try('full apart', '{"do": "ack"}');
+CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full apart', '{"do": "discard"}', 2);
+CALL try('full apart', '{"do": "dead_letter"}', 2);
+CALL try('full apart', '{"do": "error"}', 2);
+CALL try('full apart', '{"do": "error"}', 3);
+CALL try('kept apart', '{"do": "ack"}');
+CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept apart', '{"do": "discard"}', 2);
+CALL try('kept apart', '{"do": "dead_letter"}', 2);
+CALL try('kept apart', '{"do": "error"}', 2);
+CALL try('kept apart', '{"do": "error"}', 3);
+CALL try('bare apart', '{"do": "ack"}', NULL);
+CALL try('bare apart', '{"do": "retry"}', NULL);
+CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare apart', '{"do": "discard"}', NULL);
+CALL try('bare apart', '{"do": "error"}', NULL);
 
 -- the key is held while the handler runs, and released afterwards
 CREATE FUNCTION key_of(key text) RETURNS bigint LANGUAGE sql RETURN hashtextextended(key, 0);
 CREATE VIEW held AS SELECT count(*) AS held FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid();
-CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT (classid::bigint << 32) | objid::bigint = rs_keys.key_of($$keys-1$$) FROM pg_locks WHERE locktype = $$advisory$$ AND pid = pg_backend_pid()); END $d$"}', 'ack');
+CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT (classid::bigint << 32) | objid::bigint = rs_keys.key_of($$keys-1$$) FROM pg_locks WHERE locktype = $$advisory$$ AND pid = pg_backend_pid()); END $d$"}');
 SELECT held FROM held;
 
 -- a handler that releases the key loses its row, unless the session has locked the key a second time
-CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock_all()"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}', 'ack');
-CALL try('kept', '{"do": "retry_after", "delay": "1 hour", "sql": "SELECT pg_advisory_unlock_all()"}', 'retry_after');
-CALL try('kept apart', '{"do": "ack", "sql": "SELECT pg_advisory_unlock_all()"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_lock(rs_keys.key_of($$keys-1$$))"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_xact_lock(rs_keys.key_of($$keys-1$$)), pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}', 'ack');
+CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock_all()"}');
+CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}');
+CALL try('kept', '{"do": "retry_after", "delay": "1 hour", "sql": "SELECT pg_advisory_unlock_all()"}');
+CALL try('kept apart', '{"do": "ack", "sql": "SELECT pg_advisory_unlock_all()"}');
+CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_lock(rs_keys.key_of($$keys-1$$))"}');
+CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_xact_lock(rs_keys.key_of($$keys-1$$)), pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}');
 SELECT held FROM held;
 
 -- if a handler has ended its own row, an ack succeeds
-CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_keys.full"}', 'ack');
-CALL try('full', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}', 'retry_after');
-CALL try('full apart', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}', 'retry_after');
+CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_keys.full"}');
+CALL try('full', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}');
+CALL try('full apart', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}');
 
 -- a failing deferred constraint is an error of the handler; a row whose settlement fails is tried
 -- again
 CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
-CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_keys.child VALUES (1)"}', 'retry_after');
+CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_keys.child VALUES (1)"}');
 CREATE TABLE referrer (id bigint REFERENCES "full");
-CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_keys.referrer VALUES (1)"}', 'retry_after');
+CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_keys.referrer VALUES (1)"}');
 DROP TABLE referrer;
 SELECT held FROM held;
 
@@ -226,7 +220,7 @@ CALL ruststream.drain('odd', 1);
 
 -- the caller's own locks remain
 SELECT pg_advisory_lock(key_of('keys-1')), pg_advisory_lock(5);
-CALL try('full', '{"do": "ack"}', 'ack');
+CALL try('full', '{"do": "ack"}');
 SELECT held FROM held;
 SELECT pg_advisory_unlock_all();
 

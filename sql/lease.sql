@@ -1,5 +1,5 @@
 -- The lease form with each outcome, transactional and not.  Each test shows the trace of a delivery
--- beside its plan, and then the tables.  A background process extends leases, so drain fails if the
+-- and then the tables.  A background process extends leases, so drain fails if the
 -- library is not preloaded (lease_1.out).
 \set VERBOSITY terse
 SET client_min_messages = error;
@@ -68,11 +68,8 @@ LANGUAGE sql AS $$
 	FROM jsonb_each(r - 'payload')
 $$;
 
-/*
- * Deliver one row once, and show its state afterwards.  "wanted" is the
- * expected outcome, whose plan is printed before the trace.
- */
-CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
+-- Deliver one row once, and show its state afterwards.
+CREATE PROCEDURE try(subscription text, job jsonb, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
 DECLARE
 	s record;
@@ -87,9 +84,6 @@ BEGIN
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
-	RAISE NOTICE 'plan of %: %', wanted, (SELECT string_agg(p.action, ', ' ORDER BY p.step)
-		FROM ruststream.transaction_plan p
-		WHERE p.form = 'lease' AND p.transactional = coalesce(s.transactional, true) AND p.outcome = wanted);
 
 	CALL ruststream.drain(subscription, 1);
 
@@ -128,25 +122,25 @@ SELECT ruststream.subscribe('full', 'full', 'handle', group_name => 'work', tran
 SELECT ruststream.subscribe('kept', 'kept', 'handle', transactional => true, workers => 0,
 	dead_letter => 'rs_lease.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare', 'bare', 'handle', transactional => true, workers => 0, retry_delay => '0');
-CALL try('full', '{"do": "ack"}', 'ack');
-CALL try('full', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full', '{"do": "discard"}', 'discard', 2);
-CALL try('full', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('full', '{"do": "error"}', 'retry_after', 2);
-CALL try('full', '{"do": "error"}', 'dead_letter', 3);
-CALL try('kept', '{"do": "ack"}', 'ack');
-CALL try('kept', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept', '{"do": "discard"}', 'discard', 2);
-CALL try('kept', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept', '{"do": "error"}', 'retry_after', 2);
-CALL try('kept', '{"do": "error"}', 'dead_letter', 3);
-CALL try('bare', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare', '{"do": "discard"}', 'discard', NULL);
-CALL try('bare', '{"do": "error"}', 'retry', NULL);
+CALL try('full', '{"do": "ack"}');
+CALL try('full', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full', '{"do": "discard"}', 2);
+CALL try('full', '{"do": "dead_letter"}', 2);
+CALL try('full', '{"do": "error"}', 2);
+CALL try('full', '{"do": "error"}', 3);
+CALL try('kept', '{"do": "ack"}');
+CALL try('kept', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept', '{"do": "discard"}', 2);
+CALL try('kept', '{"do": "dead_letter"}', 2);
+CALL try('kept', '{"do": "error"}', 2);
+CALL try('kept', '{"do": "error"}', 3);
+CALL try('bare', '{"do": "ack"}', NULL);
+CALL try('bare', '{"do": "retry"}', NULL);
+CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare', '{"do": "discard"}', NULL);
+CALL try('bare', '{"do": "error"}', NULL);
 
 -- each outcome, not transactional: the handler's writes remain
 SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work', transactional => false, workers => 0,
@@ -154,52 +148,52 @@ SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work'
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
 	dead_letter => 'rs_lease.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
-CALL try('full apart', '{"do": "ack"}', 'ack');
-CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full apart', '{"do": "discard"}', 'discard', 2);
-CALL try('full apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('full apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('full apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('kept apart', '{"do": "ack"}', 'ack');
-CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept apart', '{"do": "discard"}', 'discard', 2);
-CALL try('kept apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('kept apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('bare apart', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare apart', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "discard"}', 'discard', NULL);
-CALL try('bare apart', '{"do": "error"}', 'retry', NULL);
+CALL try('full apart', '{"do": "ack"}');
+CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full apart', '{"do": "discard"}', 2);
+CALL try('full apart', '{"do": "dead_letter"}', 2);
+CALL try('full apart', '{"do": "error"}', 2);
+CALL try('full apart', '{"do": "error"}', 3);
+CALL try('kept apart', '{"do": "ack"}');
+CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept apart', '{"do": "discard"}', 2);
+CALL try('kept apart', '{"do": "dead_letter"}', 2);
+CALL try('kept apart', '{"do": "error"}', 2);
+CALL try('kept apart', '{"do": "error"}', 3);
+CALL try('bare apart', '{"do": "ack"}', NULL);
+CALL try('bare apart', '{"do": "retry"}', NULL);
+CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare apart', '{"do": "discard"}', NULL);
+CALL try('bare apart', '{"do": "error"}', NULL);
 
 -- the row has its lease while the handler runs, and ruststream.delivery() returns it
-CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT locked_until = (ruststream.delivery()).lease_until AND attempt = 2 AND ruststream.attempt() = 1 AND locked_until > clock_timestamp() FROM rs_lease.full); END $d$"}', 'ack');
+CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT locked_until = (ruststream.delivery()).lease_until AND attempt = 2 AND ruststream.attempt() = 1 AND locked_until > clock_timestamp() FROM rs_lease.full); END $d$"}');
 
 -- a handler can update its own row, but if it changes the lease, the lease is lost
-CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET payload = $$1$$"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET locked_until = NULL"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_lease.kept"}', 'ack');
-CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_lease.kept"}', 'retry');
-CALL try('kept apart', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET locked_until = $$2099-01-01$$"}', 'ack');
-CALL try('kept apart', '{"do": "dead_letter", "sql": "DELETE FROM rs_lease.kept"}', 'dead_letter');
+CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET payload = $$1$$"}');
+CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET locked_until = NULL"}');
+CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_lease.kept"}');
+CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_lease.kept"}');
+CALL try('kept apart', '{"do": "ack", "sql": "UPDATE rs_lease.kept SET locked_until = $$2099-01-01$$"}');
+CALL try('kept apart', '{"do": "dead_letter", "sql": "DELETE FROM rs_lease.kept"}');
 
 -- a failing deferred constraint is an error of the handler; a row whose settlement fails is tried
 -- again
 CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
-CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_lease.child VALUES (1)"}', 'retry_after');
-CALL try('full apart', '{"do": "discard", "sql": "INSERT INTO rs_lease.child VALUES (1)"}', 'retry_after');
+CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_lease.child VALUES (1)"}');
+CALL try('full apart', '{"do": "discard", "sql": "INSERT INTO rs_lease.child VALUES (1)"}');
 CREATE TABLE referrer (id bigint REFERENCES "full");
-CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}', 'retry_after');
-CALL try('full apart', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}', 'retry_after');
+CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}');
+CALL try('full apart', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}');
 DROP TABLE referrer;
 -- the id exists already in the dead-letter table
 INSERT INTO dead VALUES (1);
 CREATE FUNCTION keep_one() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE unique_violation; END';
 CREATE TRIGGER keep_one BEFORE INSERT ON dead FOR EACH ROW EXECUTE FUNCTION keep_one();
-CALL try('kept', '{"do": "dead_letter"}', 'dead_letter', 2);
+CALL try('kept', '{"do": "dead_letter"}', 2);
 DROP TRIGGER keep_one ON dead;
 
 -- a payload that cannot be decoded

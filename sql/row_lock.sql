@@ -1,4 +1,4 @@
--- The row lock form with each outcome.  Each test shows the trace of a delivery beside its plan,
+-- The row lock form with each outcome.  Each test shows the trace of a delivery,
 -- and then the tables.
 \set VERBOSITY terse
 SET client_min_messages = error;
@@ -101,11 +101,8 @@ LANGUAGE sql AS $$
 			- clock_timestamp()) / 60) AS m(minutes)
 $$;
 
-/*
- * Deliver one row once, and show its state afterwards.  "wanted" is the
- * expected outcome, whose plan is printed before the trace.
- */
-CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
+-- Deliver one row once, and show its state afterwards.
+CREATE PROCEDURE try(subscription text, job jsonb, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
 DECLARE
 	queue regclass := (SELECT s.queue FROM ruststream.subscription s WHERE s.name = subscription);
@@ -119,8 +116,6 @@ BEGIN
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', queue, queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', queue, subscription, job, attempt;
-	RAISE NOTICE 'plan of %: %', wanted, (SELECT string_agg(p.action, ', ' ORDER BY p.step)
-		FROM ruststream.transaction_plan p WHERE p.form = 'row_lock' AND p.transactional AND p.outcome = wanted);
 
 	CALL ruststream.drain(subscription, 1);
 
@@ -138,9 +133,6 @@ BEGIN
 	END LOOP;
 END $$;
 
-SELECT form, outcome, string_agg(action, ', ' ORDER BY step) AS plan
-FROM ruststream.transaction_plan WHERE form = 'row_lock' AND transactional GROUP BY form, outcome ORDER BY outcome;
-
 SET ruststream.trace = on;
 
 -- no row is due
@@ -150,153 +142,153 @@ CALL ruststream.drain('full');
 CALL ruststream.drain('full', 0);
 
 -- each outcome: finished rows are deleted, and attempt and retry_after are written
-CALL try('full', '{"do": "ack"}', 'ack');
-CALL try('full', '{"do": "retry"}', 'retry');
-CALL try('full', '{"do": "retry", "reason": "not yet"}', 'retry', 7);
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full', '{"do": "retry_after", "delay": null}', 'retry_after');
-CALL try('full', '{"do": "retry_after", "delay": "-1 hour"}', 'retry_after', 2);
-CALL try('full', '{"do": "retry_after", "delay": "0"}', 'retry_after', 2);
+CALL try('full', '{"do": "ack"}');
+CALL try('full', '{"do": "retry"}');
+CALL try('full', '{"do": "retry", "reason": "not yet"}', 7);
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full', '{"do": "retry_after", "delay": null}');
+CALL try('full', '{"do": "retry_after", "delay": "-1 hour"}', 2);
+CALL try('full', '{"do": "retry_after", "delay": "0"}', 2);
 -- the latest possible time, and a later one
-CALL try('full', '{"do": "retry_after", "delay": "290000 years"}', 'retry_after', 2);
-CALL try('full', '{"do": "retry_after", "delay": "300000 years"}', 'retry_after', 2);
-CALL try('full', '{"do": "discard", "reason": "useless"}', 'discard', 3);
+CALL try('full', '{"do": "retry_after", "delay": "290000 years"}', 2);
+CALL try('full', '{"do": "retry_after", "delay": "300000 years"}', 2);
+CALL try('full', '{"do": "discard", "reason": "useless"}', 3);
 -- dead_letter without a destination is a failure
-CALL try('full', '{"do": "dead_letter"}', 'retry_after');
-CALL try('full', '{"do": "error"}', 'retry_after');
-CALL try('full', '{"do": "null"}', 'retry_after');
-CALL try('full', '{"do": "odd", "word": "done"}', 'retry_after');
-CALL try('full', '{"do": "odd", "word": "ACK"}', 'retry_after');
-CALL try('full', '{"do": "odd"}', 'retry_after');
-CALL try('full', '{"do": "no such case"}', 'retry_after');
+CALL try('full', '{"do": "dead_letter"}');
+CALL try('full', '{"do": "error"}');
+CALL try('full', '{"do": "null"}');
+CALL try('full', '{"do": "odd", "word": "done"}');
+CALL try('full', '{"do": "odd", "word": "ACK"}');
+CALL try('full', '{"do": "odd"}');
+CALL try('full', '{"do": "no such case"}');
 
 -- dead letters go to a group
 SELECT ruststream.alter_subscription('full', dead_letter => 'graveyard');
-CALL try('full', '{"do": "dead_letter", "reason": "hopeless"}', 'dead_letter', 4);
+CALL try('full', '{"do": "dead_letter", "reason": "hopeless"}', 4);
 -- a destination without max_attempts does not limit attempts
-CALL try('full', '{"do": "error"}', 'retry_after', 100);
-CALL try('full', '{"do": "retry"}', 'retry', 100);
+CALL try('full', '{"do": "error"}', 100);
+CALL try('full', '{"do": "retry"}', 100);
 
 -- each error policy
 SELECT ruststream.alter_subscription('full', on_error => 'retry');
-CALL try('full', '{"do": "error"}', 'retry');
+CALL try('full', '{"do": "error"}');
 SELECT ruststream.alter_subscription('full', on_error => 'retry_after');
-CALL try('full', '{"do": "error"}', 'retry_after');
+CALL try('full', '{"do": "error"}');
 SELECT ruststream.alter_subscription('full', on_error => 'discard');
-CALL try('full', '{"do": "error"}', 'discard', 2);
+CALL try('full', '{"do": "error"}', 2);
 SELECT ruststream.alter_subscription('full', on_error => 'dead_letter');
-CALL try('full', '{"do": "error"}', 'dead_letter', 2);
+CALL try('full', '{"do": "error"}', 2);
 SELECT ruststream.alter_subscription('full', reset => '{on_error}');
 
 -- max_attempts => 1
 SELECT ruststream.alter_subscription('full', max_attempts => 1);
-CALL try('full', '{"do": "error"}', 'dead_letter');
-CALL try('full', '{"do": "retry"}', 'dead_letter');
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'dead_letter');
-CALL try('full', '{"do": "ack"}', 'ack');
-CALL try('full', '{"do": "discard"}', 'discard');
-CALL try('full', '{"do": "dead_letter"}', 'dead_letter');
+CALL try('full', '{"do": "error"}');
+CALL try('full', '{"do": "retry"}');
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full', '{"do": "ack"}');
+CALL try('full', '{"do": "discard"}');
+CALL try('full', '{"do": "dead_letter"}');
 -- max_attempts => 3
 SELECT ruststream.alter_subscription('full', max_attempts => 3);
-CALL try('full', '{"do": "error"}', 'retry_after', 2);
-CALL try('full', '{"do": "error"}', 'dead_letter', 3);
-CALL try('full', '{"do": "retry"}', 'retry', 2);
-CALL try('full', '{"do": "retry"}', 'dead_letter', 3);
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after', 2);
-CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 'dead_letter', 3);
-CALL try('full', '{"do": "error"}', 'dead_letter', 4);
+CALL try('full', '{"do": "error"}', 2);
+CALL try('full', '{"do": "error"}', 3);
+CALL try('full', '{"do": "retry"}', 2);
+CALL try('full', '{"do": "retry"}', 3);
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 2);
+CALL try('full', '{"do": "retry_after", "delay": "1 hour"}', 3);
+CALL try('full', '{"do": "error"}', 4);
 -- with on_error => discard, a row is not tried again, so max_attempts does not matter
 SELECT ruststream.alter_subscription('full', on_error => 'discard');
-CALL try('full', '{"do": "error"}', 'discard', 3);
+CALL try('full', '{"do": "error"}', 3);
 
 -- processed_at, and an attempt column that can be NULL
 SELECT ruststream.subscribe('kept', 'kept', 'handle', group_name => 'work', workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
-CALL try('kept', '{"do": "ack"}', 'ack');
-CALL try('kept', '{"do": "ack"}', 'ack', NULL);
-CALL try('kept', '{"do": "retry"}', 'retry', NULL);
-CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept', '{"do": "discard"}', 'discard', 2);
-CALL try('kept', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept', '{"do": "error"}', 'retry_after', NULL);
-CALL try('kept', '{"do": "error"}', 'dead_letter', 3);
+CALL try('kept', '{"do": "ack"}');
+CALL try('kept', '{"do": "ack"}', NULL);
+CALL try('kept', '{"do": "retry"}', NULL);
+CALL try('kept', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept', '{"do": "discard"}', 2);
+CALL try('kept', '{"do": "dead_letter"}', 2);
+CALL try('kept', '{"do": "error"}', NULL);
+CALL try('kept', '{"do": "error"}', 3);
 
 -- dead letters go to a table
 SELECT ruststream.subscribe('plain', 'plain', 'handle', workers => 0, dead_letter => 'rs_row_lock.plain_dead',
 	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
-CALL try('plain', '{"do": "ack"}', 'ack');
-CALL try('plain', '{"do": "retry"}', 'retry', 2);
-CALL try('plain', '{"do": "retry_after", "delay": null}', 'retry_after', 2);
-CALL try('plain', '{"do": "discard"}', 'discard', 2);
-CALL try('plain', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('plain', '{"do": "error"}', 'retry_after', 2);
-CALL try('plain', '{"do": "error"}', 'dead_letter', 3);
-CALL try('plain', '{"do": "retry"}', 'dead_letter', 3);
-CALL try('plain', '{"do": "retry_after", "delay": "1 hour"}', 'dead_letter', 3);
+CALL try('plain', '{"do": "ack"}');
+CALL try('plain', '{"do": "retry"}', 2);
+CALL try('plain', '{"do": "retry_after", "delay": null}', 2);
+CALL try('plain', '{"do": "discard"}', 2);
+CALL try('plain', '{"do": "dead_letter"}', 2);
+CALL try('plain', '{"do": "error"}', 2);
+CALL try('plain', '{"do": "error"}', 3);
+CALL try('plain', '{"do": "retry"}', 3);
+CALL try('plain', '{"do": "retry_after", "delay": "1 hour"}', 3);
 SELECT ruststream.alter_subscription('plain', max_attempts => 1);
-CALL try('plain', '{"do": "error"}', 'dead_letter', NULL);
+CALL try('plain', '{"do": "error"}', NULL);
 
 -- a table without retry_after: the outcome retry_after logs a warning, and an error does not
 SELECT ruststream.subscribe('counted', 'counted', 'handle', workers => 0, retry_delay => '0');
-CALL try('counted', '{"do": "retry_after", "delay": "1 hour"}', 'retry');
-CALL try('counted', '{"do": "retry"}', 'retry', 2);
-CALL try('counted', '{"do": "error"}', 'retry', 3);
-CALL try('counted', '{"do": "dead_letter"}', 'retry', 3);
+CALL try('counted', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('counted', '{"do": "retry"}', 2);
+CALL try('counted', '{"do": "error"}', 3);
+CALL try('counted', '{"do": "dead_letter"}', 3);
 SELECT ruststream.alter_subscription('counted', on_error => 'retry_after');
-CALL try('counted', '{"do": "error"}', 'retry', 4);
+CALL try('counted', '{"do": "error"}', 4);
 
 -- a table without attempt
 SELECT ruststream.subscribe('delayed', 'delayed', 'handle', workers => 0, retry_delay => '10 min',
 	backoff => 'constant');
-CALL try('delayed', '{"do": "retry"}', 'retry', NULL);
-CALL try('delayed', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after', NULL);
-CALL try('delayed', '{"do": "error"}', 'retry_after', NULL);
+CALL try('delayed', '{"do": "retry"}', NULL);
+CALL try('delayed', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('delayed', '{"do": "error"}', NULL);
 
 -- a table with neither column: a retry writes nothing
 SELECT ruststream.subscribe('bare', 'bare', 'handle', workers => 0, retry_delay => '0');
-CALL try('bare', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare', '{"do": "error"}', 'retry', NULL);
-CALL try('bare', '{"do": "discard"}', 'discard', NULL);
+CALL try('bare', '{"do": "ack"}', NULL);
+CALL try('bare', '{"do": "retry"}', NULL);
+CALL try('bare', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare', '{"do": "error"}', NULL);
+CALL try('bare', '{"do": "discard"}', NULL);
 
 SELECT ruststream.subscribe('kept_bare', 'kept_bare', 'handle', workers => 0, retry_delay => '0');
-CALL try('kept_bare', '{"do": "ack"}', 'ack', NULL);
-CALL try('kept_bare', '{"do": "discard"}', 'discard', NULL);
-CALL try('kept_bare', '{"do": "retry"}', 'retry', NULL);
+CALL try('kept_bare', '{"do": "ack"}', NULL);
+CALL try('kept_bare', '{"do": "discard"}', NULL);
+CALL try('kept_bare', '{"do": "retry"}', NULL);
 
 -- a handler that returns void has acked
 SELECT ruststream.subscribe('void', 'plain', 'handle_void', workers => 0, retry_delay => '10 min',
 	backoff => 'constant');
-CALL try('void', '{}', 'ack');
-CALL try('void', '{"do": "error"}', 'retry_after', 2);
+CALL try('void', '{}');
+CALL try('void', '{"do": "error"}', 2);
 
 -- an SQL function that returns NULL
 SELECT ruststream.subscribe('null', 'plain', 'handle_null', workers => 0, retry_delay => '10 min',
 	backoff => 'constant');
-CALL try('null', '{}', 'retry_after');
+CALL try('null', '{}');
 
 -- if a handler has ended its own row, an ack succeeds
-CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.full WHERE id = 1"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}', 'ack');
-CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_row_lock.kept SET processed_at = now() WHERE id = 1"}', 'ack');
-CALL try('bare', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.bare WHERE id = 1"}', 'ack', NULL);
+CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.full WHERE id = 1"}');
+CALL try('kept', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}');
+CALL try('kept', '{"do": "ack", "sql": "UPDATE rs_row_lock.kept SET processed_at = now() WHERE id = 1"}');
+CALL try('bare', '{"do": "ack", "sql": "DELETE FROM rs_row_lock.bare WHERE id = 1"}', NULL);
 -- other outcomes undo every change that the handler has made to its own row
-CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}', 'retry');
-CALL try('plain', '{"do": "retry_after", "delay": "1 hour", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}', 'dead_letter');
-CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}', 'discard');
-CALL try('full', '{"do": "dead_letter", "sql": "UPDATE rs_row_lock.full SET priority = 50"}', 'dead_letter');
+CALL try('kept', '{"do": "retry", "sql": "DELETE FROM rs_row_lock.kept WHERE id = 1"}');
+CALL try('plain', '{"do": "retry_after", "delay": "1 hour", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}');
+CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_row_lock.plain SET attempt = 50"}');
+CALL try('full', '{"do": "dead_letter", "sql": "UPDATE rs_row_lock.full SET priority = 50"}');
 
 -- a row that the handler inserts appears only with the ack
-CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}', 'ack');
-CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}', 'discard');
-CALL try('delayed', '{"do": "retry", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry', NULL);
-CALL try('delayed', '{"do": "retry_after", "delay": "1 hour", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry_after', NULL);
-CALL try('delayed', '{"do": "error", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', 'retry_after', NULL);
-CALL try('full', '{"do": "dead_letter", "sql": "INSERT INTO rs_row_lock.full VALUES (2, $$work$$)"}', 'dead_letter');
+CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}');
+CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}');
+CALL try('delayed', '{"do": "retry", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
+CALL try('delayed', '{"do": "retry_after", "delay": "1 hour", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
+CALL try('delayed', '{"do": "error", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
+CALL try('full', '{"do": "dead_letter", "sql": "INSERT INTO rs_row_lock.full VALUES (2, $$work$$)"}');
 DELETE FROM bare;
-CALL try('plain', '{"do": "discard", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$1$$)"}', 'discard');
-CALL try('plain', '{"do": "ack", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$2$$)"}', 'ack');
+CALL try('plain', '{"do": "discard", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$1$$)"}');
+CALL try('plain', '{"do": "ack", "sql": "SELECT ruststream.publish($$rs_row_lock.bare$$, $$2$$)"}');
 SELECT payload FROM bare;
 
 -- one call delivers all rows of a queue, one transaction each

@@ -67,11 +67,8 @@ LANGUAGE sql AS $$
 	FROM jsonb_each(r - 'payload')
 $$;
 
-/*
- * Deliver one row once, and show its state afterwards.  "wanted" is the
- * expected outcome, whose plan is printed before the trace.
- */
-CREATE PROCEDURE try(subscription text, job jsonb, wanted text, attempt int DEFAULT 1)
+-- Deliver one row once, and show its state afterwards.
+CREATE PROCEDURE try(subscription text, job jsonb, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
 DECLARE
 	s record;
@@ -86,9 +83,6 @@ BEGIN
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
-	RAISE NOTICE 'plan of %: %', wanted, (SELECT string_agg(p.action, ', ' ORDER BY p.step)
-		FROM ruststream.transaction_plan p
-		WHERE p.form = 'row_lock' AND p.transactional = coalesce(s.transactional, true) AND p.outcome = wanted);
 
 	CALL ruststream.drain(subscription, 1);
 
@@ -114,35 +108,35 @@ SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work'
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
 	dead_letter => 'rs_apart.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
-CALL try('full apart', '{"do": "ack"}', 'ack');
-CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('full apart', '{"do": "discard"}', 'discard', 2);
-CALL try('full apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('full apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('full apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('kept apart', '{"do": "ack"}', 'ack');
-CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 'retry', 2);
-CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry_after');
-CALL try('kept apart', '{"do": "discard"}', 'discard', 2);
-CALL try('kept apart', '{"do": "dead_letter"}', 'dead_letter', 2);
-CALL try('kept apart', '{"do": "error"}', 'retry_after', 2);
-CALL try('kept apart', '{"do": "error"}', 'dead_letter', 3);
-CALL try('bare apart', '{"do": "ack"}', 'ack', NULL);
-CALL try('bare apart', '{"do": "retry"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', 'retry', NULL);
-CALL try('bare apart', '{"do": "discard"}', 'discard', NULL);
-CALL try('bare apart', '{"do": "error"}', 'retry', NULL);
+CALL try('full apart', '{"do": "ack"}');
+CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('full apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('full apart', '{"do": "discard"}', 2);
+CALL try('full apart', '{"do": "dead_letter"}', 2);
+CALL try('full apart', '{"do": "error"}', 2);
+CALL try('full apart', '{"do": "error"}', 3);
+CALL try('kept apart', '{"do": "ack"}');
+CALL try('kept apart', '{"do": "retry", "reason": "not yet"}', 2);
+CALL try('kept apart', '{"do": "retry_after", "delay": "1 hour"}');
+CALL try('kept apart', '{"do": "discard"}', 2);
+CALL try('kept apart', '{"do": "dead_letter"}', 2);
+CALL try('kept apart', '{"do": "error"}', 2);
+CALL try('kept apart', '{"do": "error"}', 3);
+CALL try('bare apart', '{"do": "ack"}', NULL);
+CALL try('bare apart', '{"do": "retry"}', NULL);
+CALL try('bare apart', '{"do": "retry_after", "delay": "1 hour"}', NULL);
+CALL try('bare apart', '{"do": "discard"}', NULL);
+CALL try('bare apart', '{"do": "error"}', NULL);
 
 -- if a handler has ended its own row, an ack succeeds
-CALL try('full apart', '{"do": "discard", "sql": "DELETE FROM rs_apart.full"}', 'discard');
-CALL try('full apart', '{"do": "retry", "sql": "DELETE FROM rs_apart.full"}', 'retry');
+CALL try('full apart', '{"do": "discard", "sql": "DELETE FROM rs_apart.full"}');
+CALL try('full apart', '{"do": "retry", "sql": "DELETE FROM rs_apart.full"}');
 -- a failing deferred constraint is an error of the handler, whatever it returned
 CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
-CALL try('full apart', '{"do": "retry", "sql": "INSERT INTO rs_apart.child VALUES (1)"}', 'retry_after');
+CALL try('full apart', '{"do": "retry", "sql": "INSERT INTO rs_apart.child VALUES (1)"}');
 -- the handler cannot commit
-CALL try('full apart', '{"do": "ack", "sql": "COMMIT"}', 'retry_after');
+CALL try('full apart', '{"do": "ack", "sql": "COMMIT"}');
 
 SET client_min_messages = error;
 DROP SCHEMA rs_apart CASCADE;

@@ -272,10 +272,6 @@ SELECT ruststream.unsubscribe('mine');
 RESET ROLE;
 SELECT DISTINCT subscription FROM ruststream.failure_history;
 
--- transaction_plan shows the steps of deliveries.
-SELECT form, transactional, outcome, string_agg(action, ', ' ORDER BY step) AS steps
-FROM ruststream.transaction_plan GROUP BY form, transactional, outcome ORDER BY form, transactional DESC, outcome;
-
 --
 -- Copies: a subscription that was made in another database does not deliver until it is resumed
 --

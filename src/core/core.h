@@ -78,8 +78,8 @@
 	X(RS_BACKOFF_EXPONENTIAL, "exponential")
 
 /*
- * The steps of a delivery, as ruststream.transaction_plan and ruststream.trace show them.  In that
- * output, the outcome follows the word SETTLE, and the number of rows follows the word CLAIM.
+ * The steps of a delivery, as ruststream.trace shows them.  In that output, the outcome follows the
+ * word SETTLE, and the number of rows follows the word CLAIM.
  */
 #define RS_STEPS(X)                                                                                \
 	X(RS_STEP_END, "")                                                                             \
@@ -644,13 +644,6 @@ typedef struct rs_settlement
  */
 extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause,
 							   rs_outcome answer, bool has_answer_delay, int64_t attempt);
-
-/*
- * Return the steps of a delivery up to the handler, and the steps after it for each outcome.  Both
- * lists end with RS_STEP_END. ruststream.transaction_plan prints them.
- */
-extern const rs_step *rs_form_opening(rs_form form, bool transactional);
-extern const rs_step *rs_form_ending(rs_form form, bool transactional, rs_outcome outcome);
 
 /* ------------------------------------------------------------------- time.c */
 

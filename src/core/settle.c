@@ -11,10 +11,9 @@
  */
 #include "core.h"
 
-/* All steps of a form, from the claim to the settlement. */
+/* The steps of a form after the handler. */
 typedef struct form_steps
 {
-	const rs_step *opening;
 	const rs_step *endings[RS_OUTCOME_COUNT]; /* after each outcome that a handler returned */
 	const rs_step *after_error;               /* NULL: as after an outcome */
 	const rs_step *after_failed_ack;          /* the delivery's transaction has ended */
@@ -26,26 +25,6 @@ typedef struct form_steps
 		[RS_OUTCOME_RETRY_AFTER] = (other), [RS_OUTCOME_DISCARD] = (other),                        \
 		[RS_OUTCOME_DEAD_LETTER] = (other),                                                        \
 	}
-
-static const rs_step row_lock_opening[] = {RS_STEP_BEGIN, RS_STEP_CLAIM, RS_STEP_SAVEPOINT,
-										   RS_STEP_HANDLER, RS_STEP_END};
-
-/*
- * The claim's transaction ends before the handler's transaction starts, so the lease stays in the
- * row even if the handler is rolled back.
- */
-static const rs_step lease_opening[] = {RS_STEP_BEGIN, RS_STEP_CLAIM,   RS_STEP_COMMIT,
-										RS_STEP_BEGIN, RS_STEP_HANDLER, RS_STEP_END};
-static const rs_step lease_opening_apart[] = {RS_STEP_BEGIN, RS_STEP_CLAIM, RS_STEP_COMMIT,
-											  RS_STEP_HANDLER, RS_STEP_END};
-
-/* The key is locked between two transactions, because the lock belongs to the session. */
-static const rs_step advisory_opening[] = {
-	RS_STEP_BEGIN, RS_STEP_CLAIM,  RS_STEP_COMMIT, RS_STEP_LOCK,    RS_STEP_BEGIN,
-	RS_STEP_TAKE,  RS_STEP_COMMIT, RS_STEP_BEGIN,  RS_STEP_HANDLER, RS_STEP_END};
-static const rs_step advisory_opening_apart[] = {RS_STEP_BEGIN,  RS_STEP_CLAIM,   RS_STEP_COMMIT,
-												 RS_STEP_LOCK,   RS_STEP_BEGIN,   RS_STEP_TAKE,
-												 RS_STEP_COMMIT, RS_STEP_HANDLER, RS_STEP_END};
 
 /* The handler's writes and the end of the row are one commit. */
 static const rs_step keeping[] = {RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_END};
@@ -72,24 +51,17 @@ static const rs_step apart_unlock[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_CO
 
 /* The decision table: form x transactional x outcome -> steps. */
 static const form_steps steps_of_form[RS_FORM_COUNT][2] = {
-	[RS_FORM_ROW_LOCK] = {[false] = {.opening = row_lock_opening,
-									 .endings = ENDINGS(keeping, keeping),
+	[RS_FORM_ROW_LOCK] = {[false] = {.endings = ENDINGS(keeping, keeping),
 									 .after_error = dropping_to_savepoint,
 									 .after_failed_ack = dropping},
-						  [true] = {.opening = row_lock_opening,
-									.endings = ENDINGS(keeping, dropping_to_savepoint),
+						  [true] = {.endings = ENDINGS(keeping, dropping_to_savepoint),
 									.after_failed_ack = dropping}},
-	[RS_FORM_LEASE] = {[false] = {.opening = lease_opening_apart,
-								  .endings = ENDINGS(apart, apart),
-								  .after_failed_ack = dropping},
-					   [true] = {.opening = lease_opening,
-								 .endings = ENDINGS(keeping, dropping),
+	[RS_FORM_LEASE] = {[false] = {.endings = ENDINGS(apart, apart), .after_failed_ack = dropping},
+					   [true] = {.endings = ENDINGS(keeping, dropping),
 								 .after_failed_ack = dropping}},
-	[RS_FORM_ADVISORY_LOCK] = {[false] = {.opening = advisory_opening_apart,
-										  .endings = ENDINGS(apart_unlock, apart_unlock),
+	[RS_FORM_ADVISORY_LOCK] = {[false] = {.endings = ENDINGS(apart_unlock, apart_unlock),
 										  .after_failed_ack = dropping_unlock},
-							   [true] = {.opening = advisory_opening,
-										 .endings = ENDINGS(keeping_unlock, dropping_unlock),
+							   [true] = {.endings = ENDINGS(keeping_unlock, dropping_unlock),
 										 .after_failed_ack = dropping_unlock}},
 };
 
@@ -101,18 +73,6 @@ static const rs_operation operations[RS_OUTCOME_COUNT] = {
 	[RS_OUTCOME_DISCARD] = RS_OP_ACK,
 	[RS_OUTCOME_DEAD_LETTER] = RS_OP_MOVE_GROUP,
 };
-
-const rs_step *
-rs_form_opening(rs_form form, bool transactional)
-{
-	return steps_of_form[form][transactional].opening;
-}
-
-const rs_step *
-rs_form_ending(rs_form form, bool transactional, rs_outcome outcome)
-{
-	return steps_of_form[form][transactional].endings[outcome];
-}
 
 rs_outcome
 rs_default_on_error(const rs_table *table)

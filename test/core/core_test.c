@@ -4,7 +4,7 @@
  *	  Prints the core's decisions and texts, one section per run.  The files in
  *	  expected/ contain the correct output.
  *
- *	  core_test steps | settle | statement | problem | key | isolation |
+ *	  core_test settle | statement | problem | key | isolation |
  *				backoff | buffer | time | schedule | scan | statement_sqlite | statement_mysql
  *
  *-------------------------------------------------------------------------
@@ -213,26 +213,6 @@ print_problem(rs_problem problem)
 
 	if ((hole != NULL) != (problem.subject != NULL))
 		printf("BROKEN: subject and %%s do not match\n");
-}
-
-/* ------------------------------------------------------------------ steps */
-
-static void
-test_steps(void)
-{
-	for (int i = 0; i < 2 * RS_FORM_COUNT; i++)
-	{
-		rs_form form = (rs_form) (i / 2);
-		bool transactional = i % 2 == 0;
-
-		printf("%s, %stransactional\n  opening: ", rs_form_word(form), transactional ? "" : "not ");
-		print_steps(rs_form_opening(form, transactional));
-		for (int outcome = 0; outcome < RS_OUTCOME_COUNT; outcome++)
-		{
-			printf("  %s: ", rs_outcome_word((rs_outcome) outcome));
-			print_steps(rs_form_ending(form, transactional, (rs_outcome) outcome));
-		}
-	}
 }
 
 /* ----------------------------------------------------------------- settle */
@@ -1161,7 +1141,6 @@ main(int argc, char **argv)
 		const char *name;
 		void (*print)(void);
 	} sections[] = {
-		{"steps", test_steps},
 		{"settle", test_settle},
 		{"statement", test_statement},
 		{"problem", test_problem},

@@ -172,12 +172,9 @@ like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extens
 
 # The subscriptions have the owner of the schema, even if that has changed.
 $node->safe_psql('from_plain', 'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
-my $plan = 'SELECT * FROM ruststream.transaction_plan ORDER BY 1, 2, 3, 4';
-my $plain_plan = $node->safe_psql('from_plain', $plan);
 $node->safe_psql('from_plain', "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
 wait_for($node, 'SELECT count(*) = 2 FROM app.handled', 'workers deliver the tasks that the plain SQL edition has left', 't', 'from_plain');
 is($node->safe_psql('from_plain', $members), $fresh, 'after replacing the plain SQL edition, the catalog is that of a new installation');
-is($plain_plan, $node->safe_psql('from_plain', $plan), 'both editions have the same transaction plan');
 
 sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
 from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET title = 'changed' WHERE id = 1});

@@ -160,7 +160,7 @@ extern void rs_engine_check_enabled(const RsEngine *engine);
 /* Set the isolation level of the transaction that has just begun. */
 extern void rs_set_isolation(rs_isolation isolation);
 
-/* Report a step by its name in ruststream.transaction_plan, if ruststream.trace is on. */
+/* Report a step by its name, if ruststream.trace is on. */
 extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
 
 /* Build an error in the claim's memory without raising it, or extend an error's detail. */

@@ -9,7 +9,7 @@ GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.sources,
-	ruststream.transaction_plan, ruststream.internal_subscription, ruststream.internal_definition TO PUBLIC;
+	ruststream.internal_subscription, ruststream.internal_definition TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.subscription_id, ruststream.schedule,
 	ruststream.source, ruststream.derived, ruststream.change TO pg_database_owner;

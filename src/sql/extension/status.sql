@@ -85,16 +85,6 @@ RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
-CREATE OR REPLACE FUNCTION ruststream.internal_transaction_plan(
-	OUT form text,
-	OUT transactional boolean,
-	OUT outcome text,
-	OUT step integer,
-	OUT action text)
-RETURNS SETOF record
-LANGUAGE c STABLE ROWS 250
-AS 'MODULE_PATHNAME', 'rs_sql_transaction_plan';
-
 /*
  * Members of a subscription's owner and of pg_monitor see the subscription.  Only
  * members of its owner see the texts of errors and the ids of rows.

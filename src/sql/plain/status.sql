@@ -317,26 +317,3 @@ BEGIN
 	-- This edition has no shared memory for the histograms.
 	RETURN;
 END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.internal_transaction_plan(
-	OUT form text,
-	OUT transactional boolean,
-	OUT outcome text,
-	OUT step integer,
-	OUT action text)
-RETURNS SETOF record
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT f.form, t.transactional, o.outcome, s.step::integer, s.action
-FROM (VALUES ('row_lock', 'SAVEPOINT ruststream_claim', NULL), ('lease', 'COMMIT', NULL),
-		('advisory_lock', 'COMMIT,LOCK,BEGIN,TAKE,COMMIT', 'UNLOCK')) AS f (form, opening, closing),
-	(VALUES (true), (false)) AS t (transactional),
-	unnest('{ack,retry,retry_after,discard,dead_letter}'::text[]) AS o (outcome),
-	regexp_split_to_table(concat_ws(',', 'BEGIN,CLAIM', f.opening, CASE
-		WHEN f.form = 'row_lock' AND t.transactional AND o.outcome <> 'ack' THEN 'HANDLER,ROLLBACK TO SAVEPOINT ruststream_claim'
-		WHEN f.form = 'row_lock' THEN 'HANDLER'
-		WHEN NOT t.transactional THEN 'HANDLER,BEGIN'
-		WHEN o.outcome = 'ack' THEN 'BEGIN,HANDLER'
-		ELSE 'BEGIN,HANDLER,ROLLBACK,BEGIN' END, 'SETTLE ' || o.outcome, 'COMMIT', f.closing), ',') WITH ORDINALITY AS s (action, step);
-$$;

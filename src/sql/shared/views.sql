@@ -253,11 +253,6 @@ FROM ruststream.internal_subscription AS s
 		LIMIT 1) AS f ON f.at >= l.started_at
 OFFSET 0;
 
--- The steps of a delivery for each form, mode and outcome.  The workers execute these same steps.
-CREATE OR REPLACE VIEW ruststream.transaction_plan AS
-SELECT p.form::ruststream.form AS form, p.transactional, p.outcome, p.step, p.action
-FROM ruststream.internal_transaction_plan() AS p;
-
 COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, workers, numbers of rows, rate, last error';
 COMMENT ON VIEW ruststream.stat_subscription IS 'counters of each subscription since stats_reset';
 COMMENT ON VIEW ruststream.stat_queue IS 'numbers of rows in each queue, counted up to 10,000 per subscription';
@@ -266,4 +261,3 @@ COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running'
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
-COMMENT ON VIEW ruststream.transaction_plan IS 'the steps of a delivery for each form, mode and outcome';

@@ -1,8 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * status.c
- *	  Other functions that the views call: the state of this server, the privileges
- *	  of the reader, and the transaction plan.
+ *	  Other functions that the views call: the state of this server, and the
+ *	  privileges of the reader.
  *
  *-------------------------------------------------------------------------
  */
@@ -15,14 +15,11 @@
 
 #include "access/xlog.h"
 #include "catalog/pg_authid.h"
-#include "funcapi.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
-#include "utils/tuplestore.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_is_here);
 PG_FUNCTION_INFO_V1(rs_sql_no_workers);
-PG_FUNCTION_INFO_V1(rs_sql_transaction_plan);
 
 /* ------------------------------------------------------------------ this server */
 
@@ -73,59 +70,4 @@ rs_subscription_visibility(int32 id)
 	RsRow *row = rs_subscription_row_by_id(id);
 
 	return row == NULL ? RS_SEES_NOTHING : visibility(row);
-}
-
-/* ------------------------------------------------------------- transaction plan */
-
-/* Add the steps of one part of a delivery.  Return the number of the last one. */
-static int
-put_steps(ReturnSetInfo *result, rs_form form, bool transactional, rs_outcome outcome,
-		  const rs_step *steps, int number)
-{
-	for (; *steps != RS_STEP_END; steps++)
-	{
-		char *action = pstrdup(rs_step_word(*steps));
-		Datum values[5];
-		bool nulls[5] = {false};
-
-		if (*steps == RS_STEP_SETTLE)
-			action = psprintf("%s %s", action, rs_outcome_word(outcome));
-		values[0] = CStringGetTextDatum(rs_form_word(form));
-		values[1] = BoolGetDatum(transactional);
-		values[2] = CStringGetTextDatum(rs_outcome_word(outcome));
-		values[3] = Int32GetDatum(++number);
-		values[4] = CStringGetTextDatum(action);
-		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
-	}
-	return number;
-}
-
-/* Add the steps of a form, outcome by outcome. */
-static void
-put_form(ReturnSetInfo *result, rs_form form, bool transactional)
-{
-	for (int i = 0; i < RS_OUTCOME_COUNT; i++)
-	{
-		rs_outcome outcome = (rs_outcome) i;
-		int number = put_steps(result, form, transactional, outcome,
-							   rs_form_opening(form, transactional), 0);
-
-		(void) put_steps(result, form, transactional, outcome,
-						 rs_form_ending(form, transactional, outcome), number);
-	}
-}
-
-/* internal_transaction_plan() returns setof (form, transactional, outcome, step, action) */
-Datum
-rs_sql_transaction_plan(PG_FUNCTION_ARGS)
-{
-	ReturnSetInfo *result = (ReturnSetInfo *) fcinfo->resultinfo;
-
-	InitMaterializedSRF(fcinfo, 0);
-	for (int form = 0; form < RS_FORM_COUNT; form++)
-	{
-		put_form(result, (rs_form) form, true);
-		put_form(result, (rs_form) form, false);
-	}
-	return (Datum) 0;
 }
