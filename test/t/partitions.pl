@@ -3,6 +3,7 @@
 use strict;
 use warnings;
 
+use DBD::Pg qw(:async);
 use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
@@ -147,6 +148,40 @@ sql('DROP TABLE jobs_2');
 publish('3 + i % 3', 9);
 wait_for_empty($node, 'jobs', 'the other leaves are served after a partition is detached and another dropped');
 is(sql('SELECT count(*) FROM late'), 1, '.. and the detached one is not');
+
+# The claim waits in a trigger until a migration waits for the claim, so the migration precedes the handler.
+my $migration = $node->open_session('postgres');
+make_queue('', $forms{lease});
+sql(<<'SQL');
+CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
+CREATE TRIGGER hold BEFORE UPDATE ON jobs_1 FOR EACH ROW EXECUTE FUNCTION hold();
+SQL
+$locker->do('BEGIN; SELECT pg_advisory_xact_lock(1)');
+publish(1, 1);
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
+$migration->do(<<'SQL', { pg_async => PG_ASYNC });
+ALTER TABLE jobs DETACH PARTITION jobs_1;
+CREATE TABLE jobs_rest PARTITION OF jobs DEFAULT;
+INSERT INTO jobs (id, tenant, payload) SELECT id, tenant, 'copy' FROM jobs_1;
+SQL
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE pid = $migration->{pg_pid} AND NOT granted");
+$locker->do('COMMIT');
+$migration->pg_result;
+wait_until($node, 'SELECT count(*) = 1 FROM done');
+is(sql('SELECT payload FROM done'), 'copy', 'a leased task whose partition is detached and copied back is delivered only as the copy');
+
+# A partition of the second level can be detached without a lock on the queue.
+sql(<<'SQL');
+DROP TABLE jobs_1;
+SELECT make(', workers => 0', '', 'id');
+CREATE TABLE jobs_rest PARTITION OF jobs DEFAULT PARTITION BY LIST (tenant);
+CREATE TABLE leaving PARTITION OF jobs_rest DEFAULT;
+SQL
+$locker->do('BEGIN; ALTER TABLE jobs_rest DETACH PARTITION leaving; ALTER TABLE leaving RENAME id TO other');
+$migration->do("CALL ruststream.drain('s')", { pg_async => PG_ASYNC });
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE pid = $migration->{pg_pid} AND NOT granted");
+$locker->do('COMMIT');
+ok(eval { $migration->pg_result }, 'drain passes a leaf that was detached and altered while it waited');
 
 # Without retry_after, a failed row is due again immediately, and only the worker remembers it.
 sql("SELECT make(', retry_delay => ''1 ms''', '', 'id')");

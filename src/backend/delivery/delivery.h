@@ -193,7 +193,13 @@ extern void rs_engine_renew(RsEngine *engine);
 /* Lock a table.  A worker returns false instead of waiting, because it has other subscriptions. */
 extern bool rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode);
 
-/* Lock the queue again after the claim.  Raise a transient error if its row type has changed. */
+/*
+ * Lock the partition that the claim has used as a leaf, if any.  Return false if it has changed or
+ * left the queue.  Its rows may have been copied back then, and a settlement would miss the copy.
+ */
+extern bool rs_lock_partition(const RsEngine *engine);
+
+/* Lock the queue and that partition again.  Raise a transient error if one of them has changed. */
 extern void rs_lock_queue(const RsEngine *engine);
 
 /* ------------------------------------------------------------------- row.c */
@@ -301,7 +307,7 @@ extern void rs_leaves_begin_search(RsEngine *engine);
 extern bool rs_leaves_choose(RsEngine *engine, RsOutlook *outlook);
 extern bool rs_leaves_pass(RsEngine *engine);
 
-/* Lock the claim's shard, if any, in a later transaction.  Return false if it is moving or gone. */
+/* Lock the claim's leaf, if any, in a later transaction.  Return false if it is moving or gone. */
 extern bool rs_leaves_lock_again(RsEngine *engine);
 
 /* ---------------------------------------------------------------- glance.c */

@@ -135,7 +135,10 @@ rs_leaves_forget(RsEngine *engine)
 	engine->leaves.has_turn = false;
 }
 
-/* Open a leaf that is locked, and describe it at its first use.  Return NULL if it was dropped. */
+/*
+ * Open a leaf that is locked, and describe it at its first use.  Return NULL if it was dropped.
+ * The engine must be up to date, because a leaf that has left the queue can have any columns.
+ */
 static Relation
 open_leaf(RsEngine *engine, RsLeafState *state)
 {
@@ -166,7 +169,8 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
 
 	CurrentResourceOwner = owner;
 	/* If the leaf is locked, the claim will wait, or report that it is blocked. */
-	result = OidIsValid(rs_try_lock_table(state->leaf.relid, AccessShareLock));
+	result = OidIsValid(rs_try_lock_table(state->leaf.relid, AccessShareLock)) ||
+			 rs_engine_is_outdated(engine);
 	if (!result)
 		relation = open_leaf(engine, state);
 	if (relation != NULL)
@@ -254,7 +258,7 @@ rs_leaves_choose(RsEngine *engine, RsOutlook *outlook)
 			return true;
 		if (!lock_leaf(engine, &state->leaf))
 			outlook->was_blocked = true;
-		else if (use_leaf(engine, state))
+		else if (rs_engine_is_outdated(engine) || use_leaf(engine, state))
 			break;
 	}
 	if (leaves->unseen > 0 && !leaves->has_turn)
@@ -287,7 +291,7 @@ rs_leaves_lock_again(RsEngine *engine)
 	ListCell *cell;
 
 	if (!queue->is_distributed)
-		return true;
+		return rs_lock_partition(engine);
 	leaf = &engine->leaves.current->leaf;
 	if (!lock_leaf(engine, leaf))
 		return false;

@@ -12,6 +12,7 @@
 #include "backend/delivery/delivery.h"
 
 #include "access/xact.h"
+#include "catalog/partition.h"
 #include "commands/trigger.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
@@ -150,13 +151,28 @@ rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
 	return true;
 }
 
+bool
+rs_lock_partition(const RsEngine *engine)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	const RsQueue *leaf = engine->table;
+
+	if (leaf == queue || queue->is_distributed)
+		return true;
+	LockRelationOid(leaf->relid, AccessShareLock);
+	return !rs_engine_is_outdated(engine) ||
+		   (rs_queue_has_its_shape(leaf) &&
+			list_member_oid(get_partition_ancestors(leaf->relid), queue->relid));
+}
+
 void
 rs_lock_queue(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
 
 	LockRelationOid(subscription->queue.relid, AccessShareLock);
-	if (rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(&subscription->queue))
+	if (!rs_lock_partition(engine) ||
+		(rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(&subscription->queue)))
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("the queue of subscription \"%s\" changed during a delivery",
 					   subscription->name));
