@@ -189,6 +189,15 @@ publish('1 + i % 2', 40, 'fail');
 publish('1 + i % 3', 3);
 wait_for($node, 'SELECT count(*) = 3 FROM done', 'failing rows starve neither their leaf nor another');
 
+sql("SELECT make('', '', 'id')");
+sql("ALTER SYSTEM SET ruststream.max_worker_memory = '1kB'");
+$_->disconnect for $locker, $migration;
+$node->restart;
+sql("INSERT INTO jobs (tenant, payload) SELECT 1 + i % 2, CASE WHEN i <= 4 THEN 'fail' END FROM generate_series(1, 6) AS i");
+wait_for($node, 'SELECT count(*) = 2 FROM done', '.. also if each delivery has a new worker');
+sql('ALTER SYSTEM RESET ruststream.max_worker_memory');
+$node->reload;
+
 make_queue('');
 sql(<<'SQL');
 CREATE TABLE statements (number serial);

@@ -297,6 +297,9 @@ extern void rs_end_handed_floor(RsEngine *engine);
 extern void rs_leaves_take(RsEngine *engine);
 extern void rs_leaves_forget(RsEngine *engine);
 
+/* Return the skipped rows and the table of the leaf with this number, counted from 0. */
+extern RsSkipList *rs_leaves_skipped(RsEngine *engine, int number, Oid *relid);
+
 /*
  * Search the leaves for a due row.  In each claim's transaction, rs_leaves_choose locks the leaf
  * whose turn it is and sets the engine's table and plans, or returns false if no leaf is left.
@@ -322,7 +325,7 @@ extern bool rs_glance(const RsSubscription *subscription, const RsQueue *leaf, R
 /* -------------------------------------------------------------- handover.c */
 
 /* Leave the position to the next worker, and, in a transaction, continue from an earlier one's. */
-extern void rs_hand_over(const RsEngine *engine);
+extern void rs_hand_over(RsEngine *engine);
 extern void rs_take_over(RsEngine *engine);
 
 /* ----------------------------------------------------------------- place.c */

@@ -6,7 +6,7 @@
  * A worker that exits hands over its position, or workers that take turns would all fail on the
  * same rows.  Its last failed row becomes the floor (skip.c) of the next worker, which also
  * continues the walk (series.c).  This floor can hide urgent new rows, so it ends soon after the
- * failures do.
+ * failures do.  Each leaf has its own floors.
  *
  *-------------------------------------------------------------------------
  */
@@ -15,12 +15,15 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
+#include "lib/stringinfo.h"
 #include "utils/datum.h"
 
-/* What a worker leaves to the next one. */
+/* What a worker leaves to the next one is a series of these.  The last one has no id_type. */
 typedef struct Handover
 {
 	Oid id_type;
+	Oid leaf; /* InvalidOid: the whole queue */
+	int size;
 	int floor_claims;
 	int failures;        /* see RsYield */
 	RsPosition floor[2]; /* of the round and of a yield.  A NULL id in "values" means none */
@@ -28,18 +31,24 @@ typedef struct Handover
 	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
 } Handover;
 
-void
-rs_hand_over(const RsEngine *engine)
+static Handover *
+append(StringInfo buffer, Size size)
 {
-	const RsSkipList *skipped = &engine->skipped;
+	enlargeStringInfo(buffer, (int) size);
+	buffer->len += (int) size;
+	return memset(buffer->data + buffer->len - size, 0, size);
+}
+
+static void
+hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, StringInfo buffer)
+{
 	const RsIdType *id_type = &engine->id_type;
 	const RsSkipped *floor[2] = {skipped->floor, skipped->yield.floor};
 	int floor_claims = skipped->floor_claims > 0 ? skipped->floor_claims : RS_HANDOVER_CLAIMS;
 	RsIdType series_type = {.oid = InvalidOid};
 	NullableDatum series = rs_walk_position(engine, &series_type);
-	Size size =
-		offsetof(Handover, values) +
-		datumEstimateSpace(series.value, series.isnull, series_type.byval, series_type.length);
+	Size size = sizeof(Handover) + datumEstimateSpace(series.value, series.isnull,
+													  series_type.byval, series_type.length);
 	RsPosition position[2] = {{0}};
 	Handover *handover;
 	ListCell *cell;
@@ -50,10 +59,8 @@ rs_hand_over(const RsEngine *engine)
 		if (((RsSkipped *) lfirst(cell))->waits_for_round)
 			floor[0] = lfirst(cell);
 	}
-	/* The next worker would not know to which leaf the floors belong. */
-	if (engine->leaves.current != NULL)
-		return;
-	if (floor[0] == NULL && skipped->yield.failures == 0 && !OidIsValid(series_type.oid))
+	if (floor[0] == NULL && skipped->yield.failures == 0 &&
+		(OidIsValid(leaf) || !OidIsValid(series_type.oid)))
 		return;
 	for (int i = 0; i < 2; i++)
 	{
@@ -62,8 +69,10 @@ rs_hand_over(const RsEngine *engine)
 		size +=
 			datumEstimateSpace(position[i].id, floor[i] == NULL, id_type->byval, id_type->length);
 	}
-	handover = palloc(Max(size, sizeof(Handover)));
+	handover = append(buffer, MAXALIGN(size));
 	*handover = (Handover){.id_type = id_type->oid,
+						   .leaf = leaf,
+						   .size = (int) MAXALIGN(size),
 						   .floor_claims = floor_claims,
 						   .failures = skipped->yield.failures,
 						   .floor = {position[0], position[1]},
@@ -72,24 +81,53 @@ rs_hand_over(const RsEngine *engine)
 	for (int i = 0; i < 2; i++)
 		datumSerialize(position[i].id, floor[i] == NULL, id_type->byval, id_type->length, &values);
 	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
-	rs_duty_leave_handover(engine->subscription_id, handover, size);
 }
 
 void
-rs_take_over(RsEngine *engine)
+rs_hand_over(RsEngine *engine)
 {
-	RsSkipList *skipped = &engine->skipped;
-	RsSkipped **floor[2] = {&skipped->floor, &skipped->yield.floor};
-	Handover *handover;
-	NullableDatum series;
-	char *values;
+	StringInfoData buffer;
 
-	if (rs_skipped_until(engine) != 0)
+	initStringInfo(&buffer);
+	if (engine->leaves.current == NULL)
+		hand_over_leaf(engine, InvalidOid, &engine->skipped, &buffer);
+	for (int i = 0; i < list_length(engine->leaves.states); i++)
+	{
+		Oid leaf;
+		const RsSkipList *skipped = rs_leaves_skipped(engine, i, &leaf);
+
+		hand_over_leaf(engine, leaf, skipped, &buffer);
+	}
+	if (buffer.len == 0)
 		return;
-	handover = rs_duty_take_handover(engine->subscription_id);
-	if (handover == NULL || handover->id_type != engine->id_type.oid)
-		return;
-	values = handover->values;
+	(void) append(&buffer, sizeof(Handover));
+	rs_duty_leave_handover(engine->subscription_id, buffer.data, buffer.len);
+}
+
+/* Return the skipped rows of a leaf, or of the whole queue.  Return NULL if the engine has none. */
+static RsSkipList *
+skipped_of(RsEngine *engine, Oid leaf)
+{
+	if (!OidIsValid(leaf))
+		return engine->leaves.current == NULL ? &engine->skipped : NULL;
+	for (int i = 0; i < list_length(engine->leaves.states); i++)
+	{
+		Oid relid;
+		RsSkipList *skipped = rs_leaves_skipped(engine, i, &relid);
+
+		if (relid == leaf)
+			return skipped;
+	}
+	return NULL;
+}
+
+static void
+take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
+{
+	RsSkipped **floor[2] = {&skipped->floor, &skipped->yield.floor};
+	char *values = handover->values;
+	NullableDatum series;
+
 	for (int i = 0; i < 2; i++)
 	{
 		bool isnull;
@@ -108,4 +146,22 @@ rs_take_over(RsEngine *engine)
 	skipped->yield.failures = handover->failures;
 	series.value = datumRestore(&values, &series.isnull);
 	rs_continue_walk(engine, handover->series_type, series);
+}
+
+void
+rs_take_over(RsEngine *engine)
+{
+	Handover *handover;
+
+	if (rs_skipped_until(engine) != 0)
+		return;
+	for (handover = rs_duty_take_handover(engine->subscription_id);
+		 handover != NULL && handover->id_type == engine->id_type.oid;
+		 handover = (Handover *) ((char *) handover + handover->size))
+	{
+		RsSkipList *skipped = skipped_of(engine, handover->leaf);
+
+		if (skipped != NULL && skipped->rows == NIL && skipped->floor == NULL)
+			take_over_leaf(engine, handover, skipped);
+	}
 }

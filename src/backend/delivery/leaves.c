@@ -60,6 +60,15 @@ switch_to(RsEngine *engine, RsLeafState *state)
 	leaves->current = state;
 }
 
+RsSkipList *
+rs_leaves_skipped(RsEngine *engine, int number, Oid *relid)
+{
+	RsLeafState *state = list_nth(engine->leaves.states, number);
+
+	*relid = state->leaf.relid;
+	return state == engine->leaves.current ? &engine->skipped : &state->skipped;
+}
+
 /* ------------------------------------------------------------------ loading */
 
 /* Remove a leaf's state from a list and return it, or return a new one. */
