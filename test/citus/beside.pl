@@ -79,6 +79,11 @@ sub test_sessions
 		1, "$label: so does settle");
 	is(prepared_by(sub { run('BEGIN', q{SELECT FROM effect WHERE name = 'a'}, "SELECT ruststream.publish('$name', '1')", 'COMMIT') }), 0, "$label: a remote read needs one phase");
 	is(prepared_by(sub { run("SELECT ruststream.publish('$name', '1')", $write) }), 0, "$label: the fence ends with its transaction");
+	run(q{CREATE FUNCTION delegated(key text) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (key); END'},
+		q{SELECT create_distributed_function('delegated(text)', 'key', colocate_with => 'effect', force_delegation => true)});
+	is(prepared_by(sub { run('BEGIN', "SELECT delegated('$name')", "SELECT ruststream.publish('$name', '1')", 'COMMIT') }),
+		1, "$label: the write of a delegated function commits in two phases");
+	run('DROP FUNCTION delegated');
 	return;
 }
 

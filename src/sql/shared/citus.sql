@@ -68,7 +68,8 @@ END $$;
  * writes to ordinary tables, so it would commit a single remote writer first, in one phase.
  *
  * An INSERT .. SELECT that Citus evaluates here switches to two phases, even without rows, and connects to no node.  It names
- * a table that this transaction has written, because planning it may run code of the table's owner.
+ * a table that this transaction has written, because planning it may run code of the table's owner.  A function with
+ * force_delegation writes without a lock here, so the role's own tables beside such a function count as written.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_citus_fence()
 RETURNS void
@@ -85,9 +86,13 @@ BEGIN
 	END IF;
 	SELECT p.logicalrelid AS relation, a.attname, has_column_privilege(a.attrelid, a.attnum, 'INSERT') AND has_schema_privilege(c.relnamespace, 'USAGE') AS is_allowed
 		INTO written
-		FROM pg_locks AS l JOIN pg_dist_partition AS p ON p.logicalrelid = l.relation JOIN pg_class AS c ON c.oid = l.relation
+		FROM (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock'
+				UNION ALL
+				SELECT c.oid FROM pg_dist_object AS f JOIN pg_dist_partition AS p USING (colocationid) JOIN pg_class AS c ON c.oid = p.logicalrelid
+				WHERE f.force_delegation AND pg_get_userbyid(c.relowner) = current_user) AS l
+			JOIN pg_dist_partition AS p ON p.logicalrelid = l.relation JOIN pg_class AS c ON c.oid = l.relation
 			JOIN pg_attribute AS a ON a.attrelid = l.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
-		WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND (p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey))
+		WHERE p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey)
 		ORDER BY is_allowed DESC, p.partmethod, p.logicalrelid, a.attnum LIMIT 1;
 	IF written.is_allowed THEN
 		EXECUTE format('INSERT INTO %s (%I) OVERRIDING SYSTEM VALUE SELECT NULL WHERE false', written.relation, written.attname);
