@@ -215,4 +215,17 @@ wait_until_empty($node, 'jobs');
 is(sql('SELECT array_agg(id ORDER BY number) = array_agg(id ORDER BY id) FROM done'),
 	't', 'the tasks of a partition key keep their order across leaves');
 
+sql(<<'SQL');
+CREATE TABLE ranked (id serial, priority int, PRIMARY KEY (id, priority)) PARTITION BY LIST (priority);
+CREATE TABLE ranked_2 PARTITION OF ranked FOR VALUES IN (2);
+CREATE TABLE ranked_1 PARTITION OF ranked FOR VALUES IN (1);
+CREATE INDEX ON ranked (priority, id);
+CREATE FUNCTION rank_it(ranked) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.attach_queue('ranked', 'id', priority_column => 'priority', delete_finished => true);
+SELECT ruststream.subscribe('ranked', 'ranked', 'rank_it', workers => 0);
+INSERT INTO ranked (priority) VALUES (2), (1);
+CALL ruststream.drain('ranked', 1);
+SQL
+is(sql('SELECT priority FROM ranked'), 2, 'priorities hold in a queue that is partitioned by them');
+
 done_testing();

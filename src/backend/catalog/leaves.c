@@ -28,12 +28,16 @@
 #include "utils/rel.h"
 #include "utils/syscache.h"
 
-/* Return true if a settlement can move a row to another partition of this table. */
+/*
+ * Return true if a settlement can move a row to another partition of this table, or if turns of its
+ * partitions would cancel the priorities.
+ */
 static bool
 is_partitioned_by_state(const RsQueue *queue, Oid relid)
 {
-	static const rs_role written[] = {RS_ROLE_GROUP,        RS_ROLE_RETRY_AFTER,  RS_ROLE_ATTEMPT,
-									  RS_ROLE_PROCESSED_AT, RS_ROLE_LOCKED_UNTIL, RS_ROLE_HEADERS};
+	static const rs_role state[] = {RS_ROLE_GROUP,        RS_ROLE_RETRY_AFTER,  RS_ROLE_ATTEMPT,
+									RS_ROLE_PROCESSED_AT, RS_ROLE_LOCKED_UNTIL, RS_ROLE_HEADERS,
+									RS_ROLE_PRIORITY};
 	HeapTuple tuple = SearchSysCache1(PARTRELID, ObjectIdGetDatum(relid));
 	Form_pg_partitioned_table key;
 	bool result = false;
@@ -43,9 +47,9 @@ is_partitioned_by_state(const RsQueue *queue, Oid relid)
 	key = (Form_pg_partitioned_table) GETSTRUCT(tuple);
 	for (int i = 0; i < key->partnatts; i++)
 	{
-		for (int j = 0; j < (int) lengthof(written); j++)
+		for (int j = 0; j < (int) lengthof(state); j++)
 		{
-			const char *column = queue->table.column[written[j]];
+			const char *column = queue->table.column[state[j]];
 
 			result |= column != NULL && get_attnum(relid, column) == key->partattrs.values[i];
 		}
