@@ -109,7 +109,6 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * - Only a claim from the beginning can say that nothing is due.
  */
 #define RS_MARK_LIFE 20
-#define RS_MARK_MAX_LIFE 250000 /* microseconds */
 
 void
 rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)

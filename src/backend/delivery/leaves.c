@@ -235,6 +235,19 @@ end_turn(RsLeaves *leaves)
 	leaves->position++;
 }
 
+/*
+ * The end of a turn drops the mark (claim.c).  Without it, a claim must pass all skipped rows,
+ * which can take longer than a turn.  So a leaf with such rows keeps its turn while the mark lasts.
+ */
+static bool
+turn_is_over(const RsEngine *engine, TimestampTz now)
+{
+	bool needs_mark = engine->skipped.rows != NIL && engine->mark.is_set &&
+					  GetCurrentTimestamp() < engine->mark.until;
+
+	return now >= engine->leaves.turn_ends + (needs_mark ? RS_MARK_MAX_LIFE : 0);
+}
+
 void
 rs_leaves_begin_search(RsEngine *engine)
 {
@@ -244,7 +257,7 @@ rs_leaves_begin_search(RsEngine *engine)
 	if (leaves->unseen == 0)
 		return;
 	leaves->search_began = rs_steady_now();
-	if (leaves->has_turn && leaves->search_began >= leaves->turn_ends)
+	if (leaves->has_turn && turn_is_over(engine, leaves->search_began))
 		end_turn(leaves);
 }
 
