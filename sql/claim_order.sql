@@ -122,6 +122,18 @@ CALL drain_ids('varchar(8)', '{b,a}');
 CREATE DOMAIN positive AS int CHECK (VALUE > 0);
 CALL drain_ids('rs_order.positive', '{3,1,2}');
 
+-- domains for priority and retry_after
+CREATE DOMAIN moment AS timestamptz;
+CREATE TABLE ranks (id int PRIMARY KEY, priority positive, due moment);
+CREATE INDEX ON ranks (priority NULLS FIRST, due NULLS FIRST, id);
+SELECT ruststream.attach_queue('ranks', 'id', priority_column => 'priority', retry_after_column => 'due', delete_finished => true);
+SELECT ruststream.subscribe('ranks', 'ranks', NULL);
+INSERT INTO ranks VALUES (1, 3, NULL), (2, 1, 'infinity'), (3, 2, '2000-01-01');
+SELECT id, ruststream.settle('ranks', id) FROM ruststream.claim('ranks', 5);
+SELECT id FROM ruststream.claim('ranks');
+SELECT ruststream.detach_queue('ranks');
+DROP TABLE ranks;
+
 -- a partitioned table
 TRUNCATE noted;
 CREATE TABLE parts (id int PRIMARY KEY, retry_after timestamptz, attempt int, payload jsonb) PARTITION BY RANGE (id);

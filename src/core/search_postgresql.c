@@ -46,7 +46,7 @@
 						  " 100 THEN 1 ELSE 300 END) AS ruststream_ahead (priority, due)"
 #define LEVELS(series, first)                                                                      \
 	"WITH RECURSIVE ruststream_level (priority, number) AS ((",                                    \
-		PRIORITIES("ruststream_row.{priority}, 1", series, first, OF_A_PRIORITY),                  \
+		PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", series, first, OF_A_PRIORITY), \
 		"1) UNION ALL SELECT (SELECT COALESCE(pg_catalog.min(ruststream_ahead.priority)"           \
 		" FILTER (WHERE ruststream_ahead.due IS NULL"                                              \
 		" OR ruststream_ahead.due OPERATOR(pg_catalog.<=) :now),"                                  \
@@ -71,7 +71,7 @@
  * and with priority as well
  *
  * WITH RECURSIVE ruststream_level (priority, number) AS (
- *     (SELECT ruststream_row."priority", 1 FROM ..
+ *     (SELECT ruststream_row."priority"::pg_catalog.int8, 1 FROM ..
  *      WHERE .. AND ruststream_row."priority" IS NOT NULL
  *      ORDER BY ruststream_row."priority" NULLS FIRST LIMIT 1)
  *     UNION ALL SELECT
@@ -253,7 +253,8 @@ static const char *const keys_behind_by_level[] = WALK_KEYS(KEYS_BEHIND, SERIES_
 	" LIMIT 1)"
 static const char *const next_due_by_level[] = {
 	"WITH RECURSIVE ruststream_level (priority, due, number) AS ((",
-	PRIORITIES("ruststream_row.{priority}, NULL::pg_catalog.timestamptz, 1", "", "", OF_A_PRIORITY),
+	PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, NULL::pg_catalog.timestamptz, 1", "",
+			   "", OF_A_PRIORITY),
 	"1) UNION ALL SELECT ruststream_next.priority, ruststream_next.due,"
 	" ruststream_level.number OPERATOR(pg_catalog.+) 1 FROM ruststream_level CROSS JOIN LATERAL"
 	" (SELECT pg_catalog.max(ruststream_ahead.priority), pg_catalog.min(ruststream_ahead.due)"

@@ -134,7 +134,8 @@ fetch_toasted(int row, int column, Oid type, bool *isnull)
 	Datum value;
 
 	/* An ALTER TABLE may have changed the column since the subscription was loaded. */
-	if (attribute->atttypid != type)
+	/* The column of a role may have a domain. */
+	if (attribute->atttypid != type && getBaseType(attribute->atttypid) != type)
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column %d of a claim is of type %s, not %s", column,
 					   format_type_be(attribute->atttypid), format_type_be(type)));
