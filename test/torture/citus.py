@@ -5,6 +5,7 @@ import collections
 import concurrent.futures
 import contextlib
 import itertools
+import os
 import random
 import signal
 import subprocess
@@ -289,6 +290,9 @@ def main():
 	parser.add_argument('--settings', required=True)
 	parser.add_argument('events', type=int)
 	options = parser.parse_args()
+	# A node would use this name when it subscribes to a moving shard.  Citus hides shards from such a session, so the
+	# subscription would have no tables, and the move would lose all writes that happen during it.
+	os.environ.pop('PGAPPNAME', None)
 	place = tempfile.mkdtemp()
 	with contextlib.ExitStack() as cleanup:
 		servers = []
