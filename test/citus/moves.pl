@@ -110,4 +110,17 @@ is(sql($old, "SELECT count(*) FROM jobs_$shard"), $moving, 'the moving shard is 
 $mover->do('ROLLBACK');
 wait_for($coordinator, $effects, 'after the rollback of the move, the shard is served again', '40|40');
 
+# A new colocation group gives the shard another lock, so the move does not wait for the delivery.
+sql($coordinator, 'DELETE FROM effect', q{SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'due', delete_finished => true, isolation => 'repeatable read')});
+my $keeper = $old->open_session('postgres');
+
+$keeper->do($_) for 'BEGIN', 'LOCK gate';
+sql($coordinator, 'INSERT INTO jobs (tenant) VALUES (1)');
+wait_until($old, q{SELECT count(*) = 1 FROM pg_locks WHERE relation = 'gate'::regclass AND NOT granted});
+$coordinator->safe_psql('postgres', $_) for q{SELECT update_distributed_table_colocation('jobs', 'none')}, move('block_writes', $shard, $old, $new);
+wait_until($coordinator, 'SELECT count(*) = 1 FROM effect');
+$keeper->do('COMMIT');
+wait_until($old, 'SELECT count(*) = 0 FROM ruststream.running_delivery');
+is(sql($coordinator, $effects), '1|1', 'a delivery does not commit if its shard has moved meanwhile');
+
 done_testing();

@@ -22,6 +22,7 @@
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
+#include "utils/snapmgr.h"
 
 /*
  * The last field of the advisory lock by which Citus protects the placement of colocated shards.
@@ -138,7 +139,9 @@ rs_local_shards(Oid shell)
 	rs_become(GetUserId(), &caller);
 	rs_ignore_search_path();
 	SPI_connect();
-	if (SPI_execute_with_args(query, 1, &type, &value, NULL, false, 0) != SPI_OK_SELECT)
+	/* The transaction's snapshot may show a shard that has moved. */
+	if (SPI_execute_snapshot(SPI_prepare(query, 1, &type), &value, NULL, GetLatestSnapshot(),
+							 InvalidSnapshot, false, false, 0) != SPI_OK_SELECT)
 		elog(ERROR, "could not list the shards of %s", rs_relation_label(shell));
 	MemoryContextSwitchTo(context);
 	for (uint64 i = 0; i < SPI_processed; i++)

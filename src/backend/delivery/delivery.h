@@ -314,6 +314,9 @@ extern bool rs_leaves_pass(RsEngine *engine);
 /* Lock the claim's leaf, if any, in a later transaction.  Return false if it is moving or gone. */
 extern bool rs_leaves_lock_again(RsEngine *engine);
 
+/* Before a claim's commit, raise 40001 if the lock on its shard no longer prevents a move. */
+extern void rs_leaves_check_place(RsEngine *engine);
+
 /* ---------------------------------------------------------------- glance.c */
 
 /*

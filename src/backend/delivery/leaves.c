@@ -329,3 +329,16 @@ rs_leaves_lock_again(RsEngine *engine)
 	}
 	return false;
 }
+
+/*
+ * The lock's tag changes with the colocation group, and with a split of any earlier shard.  Neither
+ * waits for a delivery, so a move may since have copied the claimed rows to another node.
+ */
+void
+rs_leaves_check_place(RsEngine *engine)
+{
+	if (!rs_leaves_lock_again(engine))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("Citus changed the shards of queue %s during a delivery",
+					   rs_relation_label(engine->subscription->queue.relid)));
+}
