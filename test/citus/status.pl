@@ -143,6 +143,12 @@ is(questions($_), '0', "an ordinary queue needs no node: $_") for q{* FROM rusts
 
 # ---------------------------------------------------- a node does not deliver
 
+my $address = sprintf q{'%s', %d}, $nodes[1]->host, $nodes[1]->port;
+as_superuser("SELECT stop_metadata_sync_to_node($address, clear_metadata => false)");
+like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: it gets no metadata/, 'status names a node that would not notice a move');
+as_superuser("SELECT start_metadata_sync_to_node($address)");
+wait_for($coordinator, status('state'), 'the remedy works', 'running');
+
 $nodes[1]->stop;
 like(ask(status('state, capped, waiting, explanation')), qr/^unreachable\|t\|1\|node \Q$names[1]\E: it is down/, 'status names a node that is down');
 my (undef, undef, $warning) = $coordinator->psql('postgres', 'TABLE ruststream.failure');

@@ -216,6 +216,9 @@ BEGIN
 		CROSS JOIN LATERAL (
 			SELECT CASE
 				WHEN a.code = '08006' THEN ARRAY['unreachable', a.message]
+				-- Such a node would not notice a move, and would deliver the tasks of the old copy, too.
+				WHEN a.node IN (SELECT n.nodename || ':' || n.nodeport FROM pg_dist_node AS n WHERE NOT n.hasmetadata)
+					THEN ARRAY['broken', 'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
 				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
 				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
 				WHEN r.digest <> ruststream.internal_digest(s.name) THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
