@@ -113,6 +113,14 @@ as_mallory($coordinator, 'DROP FUNCTION second.work(tasks)');
 sql($coordinator, $handler);
 delivers(q{it runs the owner's new function}, 'tasks');
 
+# The nodes know an owner by its name.
+$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE leaver LOGIN IN ROLE app',
+  q{CREATE FUNCTION ignore(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'},
+  q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore')}, 'DROP ROLE leaver', 'CREATE ROLE leaver LOGIN IN ROLE app';
+sql($coordinator, q{SELECT ruststream.pause('work')}, q{SELECT ruststream.resume('work')});    # makes the nodes read all definitions
+is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream.subscription WHERE name = 'orphan'}), 'f f', 'a new role does not inherit the subscription of a dropped one');
+$coordinator->safe_psql('postgres', q{SELECT ruststream.unsubscribe('orphan')});
+
 # create_queue.
 is(error_of($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}), '', 'create_queue can be repeated');
 sql($coordinator, 'CREATE TABLE accounts (id varchar(9) COLLATE "C")', q{SELECT create_distributed_table('accounts', 'id')},

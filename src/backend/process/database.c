@@ -457,8 +457,9 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	List *owners = reassigned_owners(command, &new_owner);
 	bool creates_extension = IsA(command, CreateExtensionStmt);
 	bool follows = changes_function_owner(command);
-	bool renames_role =
-		IsA(command, RenameStmt) && ((RenameStmt *) command)->renameType == OBJECT_ROLE;
+	bool frees_role_name =
+		IsA(command, DropRoleStmt) ||
+		(IsA(command, RenameStmt) && ((RenameStmt *) command)->renameType == OBJECT_ROLE);
 
 	if (!XactReadOnly)
 		make_room(command, context == PROCESS_UTILITY_TOPLEVEL);
@@ -483,7 +484,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		reassign_subscriptions(owners, new_owner);
 	if (follows)
 		follow_handlers();
-	if (renames_role)
+	if (frees_role_name)
 		rs_nodes_send_names();
 }
 
