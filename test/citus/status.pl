@@ -143,6 +143,9 @@ is(questions($_), '0', "an ordinary queue needs no node: $_") for q{* FROM rusts
 
 # ---------------------------------------------------- a node does not deliver
 
+ask('ALTER FUNCTION handle RENAME TO renamed');
+is(ask(status('state')), 'running', 'the nodes may know the handler by another name');
+
 my $address = sprintf q{'%s', %d}, $nodes[1]->host, $nodes[1]->port;
 as_superuser("SELECT stop_metadata_sync_to_node($address, clear_metadata => false)");
 like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: it gets no metadata/, 'status names a node that would not notice a move');

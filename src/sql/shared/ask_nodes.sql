@@ -156,7 +156,8 @@ BEGIN
 	GROUP BY c.name;
 END $$;
 
--- Return a digest of a subscription's settings, which must be the same on all nodes.
+-- Return a digest of a subscription's settings, which must be the same on all nodes.  The handler's name may differ: the
+-- coordinator keeps the one from subscribe, and the nodes get the current one, with shorter names of types.
 CREATE OR REPLACE FUNCTION ruststream.internal_digest(subscription text)
 RETURNS text
 LANGUAGE plpgsql
@@ -164,7 +165,7 @@ SET search_path = pg_catalog, pg_temp
 SET intervalstyle = postgres
 AS $$
 BEGIN
-	RETURN sha256(convert_to(to_jsonb(u.*)::text || s.paused, 'UTF8'))::text
+	RETURN sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text
 	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
 	WHERE u.name = subscription;
 END $$;
