@@ -92,6 +92,14 @@ is(on_nodes('SELECT owner::regrole FROM ruststream.subscription'), 'app app', 'R
 delivers('the nodes deliver as the new owner', 'tasks');
 is(on_nodes('SELECT id FROM ruststream.subscription'), $ids, 'each node has kept its subscription, and so its counters');
 
+# The nodes know an owner by its name.
+$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE leaver LOGIN IN ROLE app',
+  q{CREATE FUNCTION ignore(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'},
+  q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore')}, 'DROP ROLE leaver', 'CREATE ROLE leaver LOGIN IN ROLE app';
+sql($coordinator, q{SELECT ruststream.resume('work')});    # makes the nodes read all definitions
+is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream.subscription WHERE name = 'orphan'}), 'f f', 'a new role does not inherit the subscription of a dropped one');
+$coordinator->safe_psql('postgres', q{SELECT ruststream.unsubscribe('orphan')});
+
 # Other roles.
 $coordinator->safe_psql('postgres', $_) for 'CREATE ROLE mallory LOGIN', 'GRANT pg_write_all_data, pg_read_all_data TO mallory', 'GRANT ALL ON SCHEMA second TO mallory';
 my $shard = $nodes[0]->safe_psql('postgres', q{SELECT shard_name(logicalrelid, shardid) FROM pg_dist_shard WHERE logicalrelid = 'ruststream.internal_node_definition'::regclass});
@@ -112,14 +120,6 @@ wait_for($nodes[0], q{SELECT explanation ~ 'cannot replace the dropped handler' 
 as_mallory($coordinator, 'DROP FUNCTION second.work(tasks)');
 sql($coordinator, $handler);
 delivers(q{it runs the owner's new function}, 'tasks');
-
-# The nodes know an owner by its name.
-$coordinator->safe_psql('postgres', $_) for 'CREATE ROLE leaver LOGIN IN ROLE app',
-  q{CREATE FUNCTION ignore(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'},
-  q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore')}, 'DROP ROLE leaver', 'CREATE ROLE leaver LOGIN IN ROLE app';
-sql($coordinator, q{SELECT ruststream.pause('work')}, q{SELECT ruststream.resume('work')});    # makes the nodes read all definitions
-is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream.subscription WHERE name = 'orphan'}), 'f f', 'a new role does not inherit the subscription of a dropped one');
-$coordinator->safe_psql('postgres', q{SELECT ruststream.unsubscribe('orphan')});
 
 # create_queue.
 is(error_of($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}), '', 'create_queue can be repeated');
@@ -156,6 +156,15 @@ delivers('a new node serves the shard that was moved to it', 'tasks');
 push @nodes, $spare;
 sql($coordinator, q{SELECT ruststream.pause('work')});
 is(on_nodes(q{SELECT paused FROM ruststream.subscription WHERE name = 'work'}), 't t t', 'changes reach the new node');
+
+# Another role takes the id of a shard that was split.
+my $freed = sql($coordinator, q{SELECT max(shardid) FROM pg_dist_shard WHERE logicalrelid = 'tasks'::regclass});
+$coordinator->safe_psql('postgres', qq{SELECT citus_split_shard_by_split_points(shardid, ARRAY[(shardminvalue::int + 9)::text],
+	ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid > 0 LIMIT 2), 'block_writes') FROM pg_dist_shard WHERE shardid = $freed});
+is(as_mallory($coordinator, "SET citus.next_shard_id = $freed; SET citus.shard_count = 1; CREATE TABLE second.bait (id bigint);
+	SELECT create_distributed_table('second.bait', 'id', colocate_with => 'none')"), '', 'another role reuses the id of a shard');
+sql($coordinator, q{SELECT ruststream.pause('late')});
+is(on_nodes(q{SELECT queue FROM ruststream.subscription WHERE name = 'work'}), 'tasks tasks tasks', 'the nodes do not take its table for the queue');
 
 # The end of the definitions.
 my ($dump) = run_command([ 'pg_dump', $coordinator->connstr('postgres') ]);

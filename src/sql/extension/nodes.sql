@@ -42,7 +42,9 @@ LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN jsonb_build_object('name', relation, 'shard', max(s.shardid)) FROM pg_dist_shard AS s WHERE s.logicalrelid = relation;
+	RETURN jsonb_build_object('name', relation, 'shard', jsonb_build_object('id', max(s.shardid),
+		'owner', (SELECT pg_get_userbyid(c.relowner) FROM pg_class AS c WHERE c.oid = relation)))
+	FROM pg_dist_shard AS s WHERE s.logicalrelid = relation;
 END $$;
 
 -- Return the rows that internal_node_definition should have for a queue.  A copied subscription has to wait for resume.
@@ -176,7 +178,7 @@ ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
 
 /*
  * Return the table that internal_table_for_nodes has identified, or NULL if it is not visible yet.  Shard ids increase, so an
- * older table that still has the name is not taken for it.
+ * older table that still has the name is not taken for it.  After a split, any role can give the free id to a table of its own.
  */
 CREATE FUNCTION ruststream.internal_table_on_node(identity jsonb)
 RETURNS regclass
@@ -184,10 +186,10 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	shard bigint := identity ->> 'shard';
+	shard bigint := identity #>> '{shard, id}';
 BEGIN
-	RETURN s.logicalrelid FROM pg_dist_shard AS s
-	WHERE s.shardid = shard OR s.shardid > shard AND s.logicalrelid = to_regclass(identity ->> 'name')
+	RETURN s.logicalrelid FROM pg_dist_shard AS s JOIN pg_class AS c ON c.oid = s.logicalrelid
+	WHERE s.shardid = shard AND pg_get_userbyid(c.relowner) = identity #>> '{shard, owner}' OR s.shardid >= shard AND s.logicalrelid = to_regclass(identity ->> 'name')
 	ORDER BY s.shardid LIMIT 1;
 END $$;
 
