@@ -3,6 +3,7 @@
 use strict;
 use warnings;
 
+use DBD::Pg qw(:async);
 use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
@@ -148,11 +149,54 @@ publish('3 + i % 3', 9);
 wait_for_empty($node, 'jobs', 'the other leaves are served after a partition is detached and another dropped');
 is(sql('SELECT count(*) FROM late'), 1, '.. and the detached one is not');
 
+# The claim waits in a trigger until a migration waits for the claim, so the migration precedes the handler.
+my $migration = $node->open_session('postgres');
+make_queue('', $forms{lease});
+sql(<<'SQL');
+CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
+CREATE TRIGGER hold BEFORE UPDATE ON jobs_1 FOR EACH ROW EXECUTE FUNCTION hold();
+SQL
+$locker->do('BEGIN; SELECT pg_advisory_xact_lock(1)');
+publish(1, 1);
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
+$migration->do(<<'SQL', { pg_async => PG_ASYNC });
+ALTER TABLE jobs DETACH PARTITION jobs_1;
+CREATE TABLE jobs_rest PARTITION OF jobs DEFAULT;
+INSERT INTO jobs (id, tenant, payload) SELECT id, tenant, 'copy' FROM jobs_1;
+SQL
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE pid = $migration->{pg_pid} AND NOT granted");
+$locker->do('COMMIT');
+$migration->pg_result;
+wait_until($node, 'SELECT count(*) = 1 FROM done');
+is(sql('SELECT payload FROM done'), 'copy', 'a leased task whose partition is detached and copied back is delivered only as the copy');
+
+# A partition of the second level can be detached without a lock on the queue.
+sql(<<'SQL');
+DROP TABLE jobs_1;
+SELECT make(', workers => 0', '', 'id');
+CREATE TABLE jobs_rest PARTITION OF jobs DEFAULT PARTITION BY LIST (tenant);
+CREATE TABLE leaving PARTITION OF jobs_rest DEFAULT;
+SQL
+$locker->do('BEGIN; ALTER TABLE jobs_rest DETACH PARTITION leaving; ALTER TABLE leaving RENAME id TO other');
+$migration->do("CALL ruststream.drain('s')", { pg_async => PG_ASYNC });
+wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE pid = $migration->{pg_pid} AND NOT granted");
+$locker->do('COMMIT');
+ok(eval { $migration->pg_result }, 'drain passes a leaf that was detached and altered while it waited');
+
 # Without retry_after, a failed row is due again immediately, and only the worker remembers it.
 sql("SELECT make(', retry_delay => ''1 ms''', '', 'id')");
 publish('1 + i % 2', 40, 'fail');
 publish('1 + i % 3', 3);
 wait_for($node, 'SELECT count(*) = 3 FROM done', 'failing rows starve neither their leaf nor another');
+
+sql("SELECT make('', '', 'id')");
+sql("ALTER SYSTEM SET ruststream.max_worker_memory = '1kB'");
+$_->disconnect for $locker, $migration;
+$node->restart;
+sql("INSERT INTO jobs (tenant, payload) SELECT 1 + i % 2, CASE WHEN i <= 4 THEN 'fail' END FROM generate_series(1, 6) AS i");
+wait_for($node, 'SELECT count(*) = 2 FROM done', '.. also if each delivery has a new worker');
+sql('ALTER SYSTEM RESET ruststream.max_worker_memory');
+$node->reload;
 
 make_queue('');
 sql(<<'SQL');
@@ -170,5 +214,18 @@ SQL
 wait_until_empty($node, 'jobs');
 is(sql('SELECT array_agg(id ORDER BY number) = array_agg(id ORDER BY id) FROM done'),
 	't', 'the tasks of a partition key keep their order across leaves');
+
+sql(<<'SQL');
+CREATE TABLE ranked (id serial, priority int, PRIMARY KEY (id, priority)) PARTITION BY LIST (priority);
+CREATE TABLE ranked_2 PARTITION OF ranked FOR VALUES IN (2);
+CREATE TABLE ranked_1 PARTITION OF ranked FOR VALUES IN (1);
+CREATE INDEX ON ranked (priority, id);
+CREATE FUNCTION rank_it(ranked) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.attach_queue('ranked', 'id', priority_column => 'priority', delete_finished => true);
+SELECT ruststream.subscribe('ranked', 'ranked', 'rank_it', workers => 0);
+INSERT INTO ranked (priority) VALUES (2), (1);
+CALL ruststream.drain('ranked', 1);
+SQL
+is(sql('SELECT priority FROM ranked'), 2, 'priorities hold in a queue that is partitioned by them');
 
 done_testing();

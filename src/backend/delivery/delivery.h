@@ -195,7 +195,13 @@ extern void rs_engine_renew(RsEngine *engine);
 /* Lock a table.  A worker returns false instead of waiting, because it has other subscriptions. */
 extern bool rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode);
 
-/* Lock the queue again after the claim.  Raise a transient error if its row type has changed. */
+/*
+ * Lock the partition that the claim has used as a leaf, if any.  Return false if it has changed or
+ * left the queue.  Its rows may have been copied back then, and a settlement would miss the copy.
+ */
+extern bool rs_lock_partition(const RsEngine *engine);
+
+/* Lock the queue and that partition again.  Raise a transient error if one of them has changed. */
 extern void rs_lock_queue(const RsEngine *engine);
 
 /* ------------------------------------------------------------------- row.c */
@@ -250,6 +256,7 @@ extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 
 /* Set the mark, so that the next claim starts its search after this ended row. */
 extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
+#define RS_MARK_MAX_LIFE 250000 /* microseconds */
 
 /* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
@@ -293,6 +300,9 @@ extern void rs_end_handed_floor(RsEngine *engine);
 extern void rs_leaves_take(RsEngine *engine);
 extern void rs_leaves_forget(RsEngine *engine);
 
+/* Return the skipped rows and the table of the leaf with this number, counted from 0. */
+extern RsSkipList *rs_leaves_skipped(RsEngine *engine, int number, Oid *relid);
+
 /*
  * Search the leaves for a due row.  In each claim's transaction, rs_leaves_choose locks the leaf
  * whose turn it is and sets the engine's table and plans, or returns false if no leaf is left.
@@ -303,8 +313,11 @@ extern void rs_leaves_begin_search(RsEngine *engine);
 extern bool rs_leaves_choose(RsEngine *engine, RsOutlook *outlook);
 extern bool rs_leaves_pass(RsEngine *engine);
 
-/* Lock the claim's shard, if any, in a later transaction.  Return false if it is moving or gone. */
+/* Lock the claim's leaf, if any, in a later transaction.  Return false if it is moving or gone. */
 extern bool rs_leaves_lock_again(RsEngine *engine);
+
+/* Before a claim's commit, raise 40001 if the lock on its shard no longer prevents a move. */
+extern void rs_leaves_check_place(RsEngine *engine);
 
 /* ---------------------------------------------------------------- glance.c */
 
@@ -318,7 +331,7 @@ extern bool rs_glance(const RsSubscription *subscription, const RsQueue *leaf, R
 /* -------------------------------------------------------------- handover.c */
 
 /* Leave the position to the next worker, and, in a transaction, continue from an earlier one's. */
-extern void rs_hand_over(const RsEngine *engine);
+extern void rs_hand_over(RsEngine *engine);
 extern void rs_take_over(RsEngine *engine);
 
 /* ----------------------------------------------------------------- place.c */

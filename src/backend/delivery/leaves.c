@@ -60,6 +60,15 @@ switch_to(RsEngine *engine, RsLeafState *state)
 	leaves->current = state;
 }
 
+RsSkipList *
+rs_leaves_skipped(RsEngine *engine, int number, Oid *relid)
+{
+	RsLeafState *state = list_nth(engine->leaves.states, number);
+
+	*relid = state->leaf.relid;
+	return state == engine->leaves.current ? &engine->skipped : &state->skipped;
+}
+
 /* ------------------------------------------------------------------ loading */
 
 /* Remove a leaf's state from a list and return it, or return a new one. */
@@ -135,7 +144,10 @@ rs_leaves_forget(RsEngine *engine)
 	engine->leaves.has_turn = false;
 }
 
-/* Open a leaf that is locked, and describe it at its first use.  Return NULL if it was dropped. */
+/*
+ * Open a leaf that is locked, and describe it at its first use.  Return NULL if it was dropped.
+ * The engine must be up to date, because a leaf that has left the queue can have any columns.
+ */
 static Relation
 open_leaf(RsEngine *engine, RsLeafState *state)
 {
@@ -166,7 +178,8 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
 
 	CurrentResourceOwner = owner;
 	/* If the leaf is locked, the claim will wait, or report that it is blocked. */
-	result = OidIsValid(rs_try_lock_table(state->leaf.relid, AccessShareLock));
+	result = OidIsValid(rs_try_lock_table(state->leaf.relid, AccessShareLock)) ||
+			 rs_engine_is_outdated(engine);
 	if (!result)
 		relation = open_leaf(engine, state);
 	if (relation != NULL)
@@ -222,6 +235,19 @@ end_turn(RsLeaves *leaves)
 	leaves->position++;
 }
 
+/*
+ * The end of a turn drops the mark (claim.c).  Without it, a claim must pass all skipped rows,
+ * which can take longer than a turn.  So a leaf with such rows keeps its turn while the mark lasts.
+ */
+static bool
+turn_is_over(const RsEngine *engine, TimestampTz now)
+{
+	bool needs_mark = engine->skipped.rows != NIL && engine->mark.is_set &&
+					  GetCurrentTimestamp() < engine->mark.until;
+
+	return now >= engine->leaves.turn_ends + (needs_mark ? RS_MARK_MAX_LIFE : 0);
+}
+
 void
 rs_leaves_begin_search(RsEngine *engine)
 {
@@ -231,7 +257,7 @@ rs_leaves_begin_search(RsEngine *engine)
 	if (leaves->unseen == 0)
 		return;
 	leaves->search_began = rs_steady_now();
-	if (leaves->has_turn && leaves->search_began >= leaves->turn_ends)
+	if (leaves->has_turn && turn_is_over(engine, leaves->search_began))
 		end_turn(leaves);
 }
 
@@ -254,7 +280,7 @@ rs_leaves_choose(RsEngine *engine, RsOutlook *outlook)
 			return true;
 		if (!lock_leaf(engine, &state->leaf))
 			outlook->was_blocked = true;
-		else if (use_leaf(engine, state))
+		else if (rs_engine_is_outdated(engine) || use_leaf(engine, state))
 			break;
 	}
 	if (leaves->unseen > 0 && !leaves->has_turn)
@@ -287,7 +313,7 @@ rs_leaves_lock_again(RsEngine *engine)
 	ListCell *cell;
 
 	if (!queue->is_distributed)
-		return true;
+		return rs_lock_partition(engine);
 	leaf = &engine->leaves.current->leaf;
 	if (!lock_leaf(engine, leaf))
 		return false;
@@ -302,4 +328,17 @@ rs_leaves_lock_again(RsEngine *engine)
 			return memcmp(&shard->move_lock, &leaf->move_lock, sizeof(LOCKTAG)) == 0;
 	}
 	return false;
+}
+
+/*
+ * The lock's tag changes with the colocation group, and with a split of any earlier shard.  Neither
+ * waits for a delivery, so a move may since have copied the claimed rows to another node.
+ */
+void
+rs_leaves_check_place(RsEngine *engine)
+{
+	if (!rs_leaves_lock_again(engine))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("Citus changed the shards of queue %s during a delivery",
+					   rs_relation_label(engine->subscription->queue.relid)));
 }

@@ -156,7 +156,8 @@ BEGIN
 	GROUP BY c.name;
 END $$;
 
--- Return a digest of a subscription's settings, which must be the same on all nodes.
+-- Return a digest of a subscription's settings, which must be the same on all nodes.  The handler's name may differ: the
+-- coordinator keeps the one from subscribe, and the nodes get the current one, with shorter names of types.
 CREATE OR REPLACE FUNCTION ruststream.internal_digest(subscription text)
 RETURNS text
 LANGUAGE plpgsql
@@ -164,7 +165,7 @@ SET search_path = pg_catalog, pg_temp
 SET intervalstyle = postgres
 AS $$
 BEGIN
-	RETURN sha256(convert_to(to_jsonb(u.*)::text || s.paused, 'UTF8'))::text
+	RETURN sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text
 	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
 	WHERE u.name = subscription;
 END $$;
@@ -216,6 +217,9 @@ BEGIN
 		CROSS JOIN LATERAL (
 			SELECT CASE
 				WHEN a.code = '08006' THEN ARRAY['unreachable', a.message]
+				-- Such a node would not notice a move, and would deliver the tasks of the old copy, too.
+				WHEN a.node IN (SELECT n.nodename || ':' || n.nodeport FROM pg_dist_node AS n WHERE NOT n.hasmetadata)
+					THEN ARRAY['broken', 'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
 				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
 				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
 				WHEN r.digest <> ruststream.internal_digest(s.name) THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
