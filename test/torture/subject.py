@@ -24,7 +24,7 @@ Result = collections.namedtuple('Result', 'queue tasks lost repeated out_of_orde
 
 
 def read_file(name):
-	with open(os.path.join(sys.path[0], name), encoding='utf-8') as file:
+	with open(os.path.join(sys.path[0], name), encoding='utf-8', errors='replace') as file:
 		return file.read()
 
 
