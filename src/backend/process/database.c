@@ -37,6 +37,7 @@
 #include "tcop/utility.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
+#include "utils/inval.h"
 #include "utils/resowner.h"
 #include "utils/syscache.h"
 
@@ -474,6 +475,9 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
 								qc);
 
+	/* From PostgreSQL 18 on, a cache remembers that the extension was missing. */
+	if (prepared && !had_extension)
+		AcceptInvalidationMessages();
 	/* The prepared transaction may have created the extension.  With Citus, we may become a node.
 	 */
 	if (((prepared && !had_extension) || creates_extension) && has_extension())
