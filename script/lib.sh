@@ -24,7 +24,8 @@ done
 # Do not use the caller's connection settings.
 GIVEN_PG_CONFIG=${PG_CONFIG:-}
 unset "${!PG@}"
-export LC_ALL=C.UTF-8 PGAPPNAME=ruststream
+# PostgreSQL's test modules unset LC_ALL.  Without LANG, their databases would have no encoding.
+export LC_ALL=C.UTF-8 LANG=C.UTF-8 PGAPPNAME=ruststream
 
 say() { printf '%s\n' "$*"; }
 warn() { printf '%s\n' "$*" >&2; }
