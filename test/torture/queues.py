@@ -1,5 +1,6 @@
 """The two editions, with handlers that run inside the server."""
 
+import json
 import random
 import time
 
@@ -24,9 +25,17 @@ QUEUES = {
 }
 DEAD_LETTERS = {'row lock, dead letters': 'dead_rows', 'lease, dead letters': 'dead_leases'}
 
+# The tables that must equal their views in the end, and their keys.
+MAINTAINED = {
+	'on_change': ('category_size', 'category_id'),
+	'derive, a join': ('byline', 'id'),
+	'derive, a rollup of that join': ('category_authors', 'category_id'),
+}
+
 ALL_WORKERS = 'all workers at once'
 CLOCK = 'the clock jumped'
 TIMEOUT = 'a handler timed out'
+INTERRUPTED_RUN = 'a run of derive was interrupted before its commit'
 
 
 class Queues(Postgres):
@@ -34,9 +43,11 @@ class Queues(Postgres):
 
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
+	key_queries: that argument of derive, for each derived table that needs it
 	"""
 
 	settings = ''
+	key_queries = {}
 	accidents = {
 		CLOCK: None,
 		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
@@ -49,6 +60,8 @@ class Queues(Postgres):
 		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
 		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
+		self.derive('byline', 'id')
+		self.derive('category_authors', 'category_id')
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
@@ -68,6 +81,14 @@ class Queues(Postgres):
 				$$ SELECT leave_effect('{name}', id, seconds => 0.001) FROM unnest(tasks) $$""")
 		self.sql(f"""SELECT ruststream.subscribe('{name}', '"{name}"', '{handler}', workers => 2, retry_delay => '10 ms',
 			max_retry_delay => '100 ms' {self.settings} {subscription and ',' + subscription})""")
+
+	def derive(self, target, key):
+		queries = f", key_queries => '{json.dumps(self.key_queries[target])}'" if self.key_queries else ''
+		self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}'{queries})")
+
+	def read_log(self, text):
+		super().read_log(text)
+		self.events[INTERRUPTED_RUN] += text.count('a run lingers') - text.count('a run goes on')
 
 	def publish(self):
 		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles()')
@@ -144,7 +165,7 @@ class Queues(Postgres):
 		for name in filter(set_aside.get, set_aside):
 			self.wait_for_end(name)
 		results = [examine(name, self.published(name), self.effects(name), set_aside[name], self.dead_letters(name)) for name in QUEUES]
-		results += [self.result_of_schedule(), self.result_of_changes()]
+		results += [self.result_of_schedule(), *self.results_of_changes()]
 		# This fails if the prepared transaction has not survived the whole run.
 		self.sql("ROLLBACK PREPARED 'held'")
 		return results
@@ -160,13 +181,14 @@ class Queues(Postgres):
 		effects = self.effects('schedule')
 		return examine('schedule', set(range(min(effects)[0], max(effects)[0] + 1)), effects)
 
-	def result_of_changes(self):
-		"""Treat each category as a task, which is lost if its number of articles is wrong."""
+	def results_of_changes(self):
+		"""Treat each key as a task, which is lost if its row differs from that of the view."""
 		with self.reported():
 			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream.change', role='postgres')[0][0], 'the last changes')
-		sizes = self.sql("""SELECT coalesce(a.count, 0) <> coalesce(c.articles, 0) FROM category_size AS c
-			FULL JOIN (SELECT category_id, count(*) FROM article GROUP BY category_id) AS a USING (category_id)""")
-		return Result('on_change', len(sizes), sum(is_wrong for is_wrong, in sizes), None, None, 0, 0)
+		for name, (table, key) in MAINTAINED.items():
+			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
+				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")
+			yield Result(name, keys, wrong, None, None, 0, 0)
 
 
 class Extension(Queues):
@@ -206,6 +228,10 @@ client_min_messages = error
 """
 	# A new session serves the subscriptions in name order, each for 100 ms, so it needs this long to reach the last one.
 	pause = 2
+	key_queries = {
+		'byline': {'article': 'SELECT id FROM changed', 'author': 'SELECT r.id FROM changed JOIN article AS r ON r.author_id = changed.id'},
+		'category_authors': {'byline': 'SELECT category_id FROM changed'},
+	}
 	sessions = ()
 
 	def install(self):

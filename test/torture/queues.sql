@@ -37,24 +37,47 @@ CREATE FUNCTION note_time(at timestamptz) RETURNS void LANGUAGE sql AS $$
 	SELECT leave_effect('schedule', extract(epoch FROM at)::bigint, false, 'schedule');
 $$;
 
--- Derived data: the number of articles in each category.
-CREATE TABLE article (id int PRIMARY KEY, category_id int);
+-- For on_change: the number of articles in each category.
+CREATE TABLE article (id int PRIMARY KEY, category_id int NOT NULL, author_id int NOT NULL);
 CREATE INDEX ON article (category_id);
+CREATE INDEX ON article (author_id);
 CREATE TABLE category_size (category_id int PRIMARY KEY, articles bigint);
+CREATE VIEW category_size_view AS SELECT category_id, count(*) AS articles FROM article GROUP BY category_id;
 
 CREATE FUNCTION count_articles(changed_id int) RETURNS void LANGUAGE sql AS $$
-	INSERT INTO category_size SELECT changed_id, count(*) FROM article WHERE category_id = changed_id
-	ON CONFLICT (category_id) DO UPDATE SET articles = excluded.articles;
+	DELETE FROM category_size WHERE category_id = changed_id;
+	INSERT INTO category_size SELECT * FROM category_size_view WHERE category_id = changed_id;
 $$;
 
--- Insert, move and delete articles.  If a change were lost, a later change in the same category would
--- repair the count and hide the loss.  So each article has its own category, and after its insertion
--- it is either moved, deleted or never changed again.
+-- For derive: a join, and a rollup of that derived table.
+CREATE TABLE author (id int PRIMARY KEY, name text);
+CREATE VIEW byline_view AS SELECT r.id, r.category_id, a.name FROM article AS r JOIN author AS a ON a.id = r.author_id;
+CREATE TABLE byline (id int PRIMARY KEY, category_id int NOT NULL, name text);
+CREATE INDEX ON byline (category_id);
+CREATE VIEW category_authors_view AS SELECT category_id, string_agg(name, ', ' ORDER BY name) AS names FROM byline GROUP BY category_id;
+CREATE TABLE category_authors (category_id int PRIMARY KEY, names text);
+
+-- Keep a run open after it has written, so that kills hit it.  The log shows how often they did.
+CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE LOG 'a run lingers';
+	PERFORM pg_sleep(0.01);
+	RAISE LOG 'a run goes on';
+	RETURN NULL;
+END $$;
+CREATE TRIGGER linger AFTER INSERT ON byline EXECUTE FUNCTION linger();
+CREATE TRIGGER linger AFTER INSERT ON category_authors EXECUTE FUNCTION linger();
+
+-- Insert, move and delete articles, and rename authors.  If a change were lost, a later change of the same key
+-- would repair the result and hide the loss.  So each article has its own category and author, and is
+-- changed only once after its insertion.
 CREATE FUNCTION change_articles() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
 	last int := (SELECT coalesce(max(id), 0) FROM article);
 BEGIN
-	INSERT INTO article SELECT id, id FROM generate_series(last + 1, last + 3) AS id;
+	INSERT INTO author SELECT id, 'author ' || id FROM generate_series(last + 1, last + 4) AS id;
+	INSERT INTO article SELECT id, id, id FROM generate_series(last + 1, last + 4) AS id;
 	UPDATE article SET category_id = -category_id WHERE id = last - 1;
 	DELETE FROM article WHERE id = last - 2;
+	UPDATE author SET name = upper(name) WHERE id = last - 3;
 END $$;
