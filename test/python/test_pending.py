@@ -165,6 +165,28 @@ def test_a_row_without_a_limit_does_not_keep_the_test_running(db, connection):
 
 
 @pytest.mark.long
+def test_sql_ascii(db, edition):
+    seen = []
+    task = ruststream.task(lambda connection, text: seen.append(text))
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute(
+            f"CREATE DATABASE ascii_{edition} OWNER app"
+            " TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'"
+        )
+    if edition == "extension":
+        with psycopg.connect(dbname="ascii_extension") as admin:
+            admin.execute("CREATE EXTENSION ruststream")
+    url = f"dbname=ascii_{edition} user=app client_encoding="
+    with pytest.raises(ValueError, match="client_encoding=utf8"):
+        ruststream.apply(url + "sql_ascii")
+    with psycopg.connect(url + "utf8") as connection:
+        ruststream.apply(connection)
+        task.enqueue(connection, "caf\u00e9")
+        ruststream.run_pending(connection)
+    assert seen == ["caf\u00e9"]
+
+
+@pytest.mark.long
 def test_cron(db, work):
     times = []
     ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))

@@ -20,11 +20,18 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 _SETTINGS = {"autocommit": True, "prepare_threshold": None}
 
 
+def check_encoding(connection: Any) -> None:
+    """Raise an error if psycopg would return each text as bytes."""
+    if connection.pgconn.parameter_status(b"client_encoding") == b"SQL_ASCII":
+        raise ValueError("the encoding is SQL_ASCII: connect with client_encoding=utf8")
+
+
 def execute(connection: Any, query: Any, values: Any = None) -> list[Any]:
     """Run statements on a psycopg connection, and return the rows of the last one.
 
     The client binds the values, so several statements need only one round trip.
     """
+    check_encoding(connection)
     with psycopg.ClientCursor(connection, row_factory=tuple_row) as cursor:
         cursor.execute(query, values)
         while cursor.nextset():
@@ -160,6 +167,7 @@ class AsyncGiven(Given):
                 pass
             return await cursor.fetchall() if cursor.rownumber is not None else []
 
+        check_encoding(connection)
         return self.finish(run())
 
 

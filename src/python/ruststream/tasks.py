@@ -16,7 +16,7 @@ from psycopg import sql
 from psycopg.rows import tuple_row
 
 from . import definitions
-from .adapters import adapt, execute
+from .adapters import adapt, check_encoding, execute
 from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
@@ -113,6 +113,7 @@ class Task(Handler):
         self, connection: psycopg.AsyncConnection[Any], /, *args: Any, **kwargs: Any
     ) -> str:
         """Add a task in the async connection's transaction, and return its id."""
+        check_encoding(connection)
         async with psycopg.AsyncClientCursor(connection, row_factory=tuple_row) as c:
             await c.execute(*self._publish(args, kwargs))
             return self._id(await c.fetchall())
@@ -123,9 +124,9 @@ class Task(Handler):
         return rows[0][0]
 
     def _publish(self, args: Sequence[Any], kwargs: Any) -> tuple[str, list[Any]]:
-        payload = json.dumps(
-            {"task": self.name, "args": args, "kwargs": kwargs}, allow_nan=False
-        )
+        fields = {"task": self.name, "args": args, "kwargs": kwargs}
+        # A database with the encoding SQL_ASCII refuses escapes for other characters.
+        payload = json.dumps(fields, allow_nan=False, ensure_ascii=False)
         delay = self.delay
         if isinstance(delay, int | float):
             delay = timedelta(seconds=delay)
