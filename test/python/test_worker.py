@@ -69,6 +69,29 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
 
 
 @pytest.mark.long
+def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, caplog):
+    db.execute(
+        "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
+        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        "SELECT ruststream.publish('q', '1')"
+    )
+    runs = []
+
+    @ruststream.handler("q")
+    def handle(connection, row):
+        runs.append(row["payload"])
+        try:
+            connection.execute("COMMIT")
+        finally:
+            db.until(lambda: len(runs) > 1 or "still runs" in caplog.text)
+
+    work(concurrency=2)
+    db.until("NOT EXISTS (SELECT FROM q)")
+    assert runs == [1]
+    assert ["must not commit" in message for message in db.failures()] == [True]
+
+
+@pytest.mark.long
 def test_row_locks(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"

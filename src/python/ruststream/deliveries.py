@@ -158,6 +158,9 @@ class Runner:
         self.adapter = adapter
         # Failures that the row's next delivery reports: it is unreadable, or lost its lock.
         self.unreported: dict[tuple[str, str], BaseException] = {}
+        # The rows of queues without leases that the threads are delivering.
+        self.running: set[tuple[str, str]] = set()
+        self.running_changed = threading.Condition()
 
     def holding(
         self, subscription: Subscription, claimed: list[Delivery]
@@ -209,17 +212,35 @@ class Runner:
             for claimed in self.claim(adapter, connection, subscription, 1):
                 on_claim()
                 key = subscription.name, claimed.id
-                error = self.unreported.get(key)
-                if error is None:
-                    error = self.attempt(adapter, connection, handler, claimed)
-                if error is not None:
-                    self.unreported[key] = error
-                    # If the transaction has ended, so has the lock on the row.
-                    if _status(connection) == TransactionStatus.INTRANS:
-                        self.fail(adapter, connection, subscription, claimed, error)
-                        self.unreported.pop(key, None)
+                with self.alone(key):
+                    error = self.unreported.get(key)
+                    if error is None:
+                        error = self.attempt(adapter, connection, handler, claimed)
+                    if error is not None:
+                        self.unreported[key] = error
+                        # If the transaction has ended, so has the lock on the row.
+                        if _status(connection) == TransactionStatus.INTRANS:
+                            self.fail(adapter, connection, subscription, claimed, error)
+                            self.unreported.pop(key, None)
                 return True
         return False
+
+    @contextmanager
+    def alone(self, key: tuple[str, str]) -> Iterator[None]:
+        """Wait for another thread whose handler has lost its lock on this row.
+
+        Raise an error after a second, because that handler may be waiting for our lock.
+        """
+        with self.running_changed:
+            if not self.running_changed.wait_for(lambda: key not in self.running, 1):
+                raise TimeoutError(f"task {key[1]} still runs without its transaction")
+            self.running.add(key)
+        try:
+            yield
+        finally:
+            with self.running_changed:
+                self.running.remove(key)
+                self.running_changed.notify_all()
 
     def adapter_for(self, handler: Handler) -> Adapter:
         is_async = inspect.iscoroutinefunction(handler.function)
