@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.core.management.sql import emit_post_migrate_signal
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
@@ -212,6 +213,11 @@ class Commits(TransactionTestCase):
         Product.objects.create(title="a", price=1)
         call_command("flush", interactive=False)
         self.assertEqual(run_pending(), 0)
+
+    def test_the_signal_of_flush_alone_deletes_nothing(self):
+        write.enqueue("kept")
+        emit_post_migrate_signal(0, False, "default")
+        self.assertEqual(run_pending(), 1)
 
 
 class Migrations(TransactionTestCase):

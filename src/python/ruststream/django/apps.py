@@ -1,6 +1,7 @@
 """The application, which lets migrate apply the definitions."""
 
 import sys
+import traceback
 from typing import Any
 
 from django.apps import AppConfig
@@ -42,7 +43,11 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
     if using != DEFAULT_DB_ALIAS:
         return
     if "plan" not in kwargs:
-        return flush()
+        # Data migrations send the same signal to create permissions.
+        modules = {f.f_globals.get("__name__") for f, _ in traceback.walk_stack(None)}
+        if "django.core.management.commands.flush" in modules:
+            flush()
+        return
     with transaction.atomic():
         definitions.apply(Django())
         lines = [f"removed {name}, which the code no longer has" for name in prune()]
