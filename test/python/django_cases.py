@@ -140,6 +140,12 @@ class Tasks(TestCase):
             with self.assertRaisesRegex(ImproperlyConfigured, "INSTALLED_APPS"):
                 Backend("other", {})
 
+    def test_a_function_does_not_lower_the_attempts_of_other_tasks(self):
+        with patch.dict(definitions.queues, clear=True):
+            Backend("other", {}).define_queues()
+            definitions.queue("default", max_attempts=1)
+            self.assertEqual(definitions.queues["default"]["max_attempts"], 10)
+
     def test_cron(self):
         rows = query("SELECT name, schedule FROM ruststream.schedules")
         self.assertEqual(rows, [("shop.tasks.report", "0 3 * * *")])

@@ -44,6 +44,8 @@ class Backend(BaseTaskBackend):
     def define_queues(self) -> None:
         """Make the queues known to migrate and to the worker."""
         options = {k: v for k, v in self.options.items() if k != "timeout"}
+        # Tasks of Django are not registered, so only this raises the queue's limit.
+        options.setdefault("max_attempts", definitions.MAX_ATTEMPTS)
         for name in sorted(self.queues):
             definitions.queue(name, **options)
 
