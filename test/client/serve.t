@@ -173,13 +173,24 @@ sub act { my $answer = (ask('POST', "${place}api/$_[0]_chosen?name=first&choice=
 my @twins = map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(id => '1')))[1]{tasks} };
 like(act('delete', error => 'first', total => 3), qr/has changed/, 'a dead letter that the user has not seen is not deleted');
 like(act('redrive', keys => [ $twins[0] ]), qr/not chosen also has the id 1/, 'a dead letter that the user has not selected is not redriven');
+like((ask('POST', "${place}api/redrive?name=first&id=1", %page))[1]{error}, qr/several dead letters have the id 1/, '.. nor by the short list, which knows only ids');
 is(act('redrive', error => 'first', total => 1), 1, 'a redrive moves no more dead letters than the user has seen');
 is(act('redrive', error => 'first', total => 3), 2, '.. and skips an id that is shared with another error');
 is(act('redrive', keys => \@twins), 2, '.. unless both dead letters are selected');
 is(app('SELECT (SELECT count(*) FROM first), (SELECT count(*) FROM second)'), '4|1', '.. and each one returns to its queue');
 app(q{SELECT ruststream.alter_subscription('first', dead_letter => 'second')});
 like((ask('POST', "${place}api/delete_chosen?name=first&choice=" . choice(error => 'x'), %page))[1]{error}, qr/is itself a queue/, 'the rows of another queue are not deleted');
-app('DROP TABLE first, second, dead_both');
+app(q{SELECT ruststream.unsubscribe('first')}, 'DROP TABLE first, second, dead_both');
+
+# Two partitions have a task 1 in the dead-letter group.
+app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant)',
+	(map { "CREATE TABLE parted_$_ PARTITION OF parted FOR VALUES IN ($_)" } 1, 2), 'CREATE INDEX ON parted (kind, id)',
+	q{SELECT ruststream.attach_queue('parted', 'id', group_column => 'kind', delete_finished => true)}, q{SELECT ruststream.subscribe('first', 'parted', NULL, dead_letter => 'gone')},
+	q{INSERT INTO parted VALUES (1, 1, 'gone'), (1, 2, 'gone'), (2, 1, 'gone')});
+my ($single, $double) = map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(state => 'dead')))[1]{tasks} };
+like(act('redrive', keys => [$double]), qr/not chosen also has the id 1/, 'a dead letter with the same id in another partition is not redriven');
+is(act('redrive', keys => [$single]), 1, '.. but one with an id of its own is');
+app('DROP TABLE parted');
 stop($child);
 
 # Each answer is a transaction.  A slow machine may need another one every two seconds, and the chart takes its samples.

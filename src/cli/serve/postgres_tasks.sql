@@ -5,7 +5,7 @@
  *	state	ready, waiting, running or dead
  *	id		instead of a state: the task with this id
  *	error	only dead letters with this reason; numbers in it may differ
- *	keys	only these dead letters; an id is not enough, because several queues can share a dead-letter table
+ *	keys	only these dead letters; an id is not enough, because queues can share a dead-letter table, or have partitions
  *	skip	the number of tasks on earlier pages
  *	total	for an action: the number of chosen dead letters that the user has seen
  *
@@ -50,9 +50,9 @@ clause AS (
 				WHEN 'running' THEN r.is_running
 				WHEN 'dead' THEN 'false' END) AS is_live,
 		concat_ws(' AND ', (coalesce(p.choice ->> 'state', 'dead') = 'dead')::text, r.has_id,
-			'q.' || quote_ident(p.group_column) || ' = ' || quote_literal(p.dead_letter) || ' AND ' || p.is_open,
 			'regexp_replace(' || r.reason || ', ''[0-9]+'', ''0'', ''g'') = ' || quote_literal(regexp_replace(p.choice ->> 'error', '[0-9]+', '0', 'g')),
-			quote_literal(p.choice -> 'keys') || '::jsonb ? ' || r.key) AS is_dead,
+			quote_literal(p.choice -> 'keys') || '::jsonb ? ' || r.key) AS is_chosen,
+		coalesce('q.' || quote_ident(p.group_column) || ' = ' || quote_literal(p.dead_letter) || ' AND ' || p.is_open, 'true') AS is_dead,
 		r.key
 	FROM part AS p, LATERAL (
 		SELECT format('(%s = ANY (%L) OR %s)', p.id,
@@ -63,10 +63,10 @@ clause AS (
 query AS (
 	SELECT c.*,
 		format('WITH failure AS MATERIALIZED (SELECT DISTINCT ON (f.id) f.* FROM ruststream.failure AS f WHERE f.subscription = %L ORDER BY f.id, f.at DESC) ', c.name) AS head,
-		t.from_table, t.from_table || ' WHERE ' || c.is_dead AS from_dead,
+		t.from_all_dead, t.from_all_dead || ' AND ' || c.is_chosen AS from_dead,
 		-- A page has 20 tasks.  One more shows that there is another page.
 		format('OFFSET %s LIMIT 21', coalesce((c.choice ->> 'skip')::bigint, 0)) AS page
-	FROM clause AS c, LATERAL (SELECT 'FROM ' || c.dead_name || ' AS q LEFT JOIN failure AS f ON f.id = ' || c.id || '::text') AS t (from_table))
+	FROM clause AS c, LATERAL (SELECT 'FROM ' || c.dead_name || ' AS q LEFT JOIN failure AS f ON f.id = ' || c.id || '::text WHERE ' || c.is_dead) AS t (from_all_dead))
 SELECT CASE
 	WHEN q.owner::text NOT IN (current_user::text, quote_ident(current_user))
 		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks', 'hint', format('Connect as %s.', q.owner))
@@ -98,7 +98,7 @@ SELECT CASE
 			ELSE jsonb_build_object('execute', format('SELECT pg_catalog.generate_series(1, ruststream.redrive(%%L, NULL, %%L, id)) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id',
 				%L, %L, array_agg(t.id) FILTER (WHERE t.is_chosen))) END
 		FROM (SELECT %s::text, bool_and((%s) IS TRUE) %s GROUP BY %3$s HAVING bool_or(%4$s) ORDER BY 2 DESC, %3$s LIMIT least(100, %6$L::bigint)) AS t (id, is_chosen)$$,
-		q.dead_letter, q.name, q.id, q.is_dead, CASE WHEN q.group_column IS NULL THEN q.from_table ELSE q.from_dead END, q.choice ->> 'total'))
+		q.dead_letter, q.name, q.id, q.is_chosen, q.from_all_dead, q.choice ->> 'total'))
 	-- A key names a row that the user has seen.  An error also matches the rows that have died since then.
 	ELSE jsonb_build_object('query', q.head || format($$SELECT CASE WHEN %s
 			THEN jsonb_build_object('error', 'the number of these dead letters has changed', 'hint', 'Check the list again. If tasks keep failing, pause the subscription first.')
