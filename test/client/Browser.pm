@@ -54,11 +54,11 @@ sub value
 	return $self->ask('POST', '/execute/sync', { script => "return $expression", args => [] });
 }
 
-# Wait until an expression is true, for half a minute at most.
+# Wait until an expression is true, for two minutes at most.
 sub wait_for
 {
 	my ($self, $expression) = @_;
-	my $until = time() + 30;
+	my $until = time() + 120;
 	while (time() < $until)
 	{
 		return 1 if $self->value("Boolean($expression)");
@@ -67,13 +67,32 @@ sub wait_for
 	return 0;
 }
 
+# Wait for an element, and return its path.
 sub element
 {
 	my ($self, $selector) = @_;
+	$self->wait_for('document.querySelector(' . JSON::PP->new->allow_nonref->encode($selector) . ')');
 	return '/element/' . (values %{ $self->ask('POST', '/element', { using => 'css selector', value => $selector }) })[0];
 }
 
-sub click { my ($self, $selector) = @_; return $self->ask('POST', $self->element($selector) . '/click'); }
+# Wait until the mouse could click an element, and click it.  One script does both, because the page may move or replace
+# the element between two commands.
+sub click
+{
+	my ($self, $selector) = @_;
+	my $quoted = JSON::PP->new->allow_nonref->encode($selector);
+	return $self->wait_for(<<"SCRIPT") || die "cannot click $selector\n";
+(element => {
+	if (!element || element.disabled)
+		return false;
+	element.scrollIntoView({block: 'nearest'});
+	const box = element.getClientRects()[0];
+	const hit = box && document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2);
+	return element.contains(hit) && (hit.click(), true);
+})(document.querySelector($quoted))
+SCRIPT
+}
+
 sub type { my ($self, $selector, $text) = @_; return $self->ask('POST', $self->element($selector) . '/value', { text => $text }); }
 
 # Send a command of the Chrome DevTools protocol.

@@ -37,6 +37,13 @@ my $browser = Browser->new;
 
 sub tab { return $browser->click(qq{.tabs [data-choice='{"state":"$_[0]"}']}); }
 
+# Wait until the text of an element matches.  A busy server may omit a figure from one answer.
+sub shows
+{
+	my ($selector, $pattern, $what) = @_;
+	return becomes(sub { my $text = $browser->value("document.querySelector(`$selector`)?.innerText") // ''; $text =~ $pattern ? 'a match' : $text }, 'a match', $what);
+}
+
 # Wait until the list of tasks has these ids.
 sub lists
 {
@@ -48,10 +55,10 @@ sub lists
 
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
-like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
+shows('a[href="#events"]', qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
 is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}), '836+', '.. also if a busy server has stopped counting early');
-like($browser->value(q{document.querySelector('a[href="#events"]').innerText}), qr/oldest\s+\d/, '.. and has the age of the oldest task');
-like($browser->value(q{document.querySelector('a[href="#report"]').innerText}), qr/next run in \d/, '.. and the next time of a schedule');
+shows('a[href="#events"]', qr/oldest\s+\d/, '.. and has the age of the oldest task');
+shows('a[href="#report"]', qr/next run in \d/, '.. and the next time of a schedule');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);
@@ -67,7 +74,7 @@ $browser->type('input[name=id]', "1000000\n");
 lists(1000000, '.. and finds a task by its id');
 ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}), '.. which explains the last one');
 $browser->click('nav a');
-$browser->wait_for(q{document.querySelector('.row')});
+shows('a[href="#mails"]', qr/dead\s+3/, 'the overview counts dead letters');
 
 # ------------------------------------------------------------ a subscription
 
@@ -98,16 +105,17 @@ $browser->resize(1200, 900);
 # ------------------------------------------------------------------ actions
 
 sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
+sub delete_chosen { $browser->value("void (window.confirm = () => $_[0])"); return $browser->click(button('delete_chosen')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
 tab('waiting');
 lists(4, 'a delayed task is listed as waiting');
-like($browser->value(q{document.querySelector('.task').innerText}), qr/due in (1 h|\d+ min)/, '.. with its time');
+shows('.task', qr/due in (1 h|\d+ min)/, '.. with its time');
 $browser->click('[data-why="4"]');
 ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');
 $browser->click(button('retry', 4));
 becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
-ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer').innerText)}), '.. and the explanation is updated');
+ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer')?.innerText ?? 'not due')}), '.. and the explanation is updated');
 
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');
@@ -128,11 +136,9 @@ app(q{DELETE FROM mails}, q{INSERT INTO dead_mails SELECT (jsonb_populate_record
 tab('dead');
 lists(join(' ', 303, 302, 301, reverse 214 .. 230), 'dead letters come in pages');
 $browser->click('[aria-label="Select task 302"]');
-$browser->click(button('delete_chosen'));
-$browser->ask('POST', '/alert/dismiss');
+delete_chosen('false');
 $browser->click("[aria-label='Select task $_']") for 302, 303;
-$browser->click(button('delete_chosen'));
-$browser->ask('POST', '/alert/accept');
+delete_chosen('true');
 lists(join(' ', 302, 301, reverse 213 .. 230), 'delete a selected dead letter, but only after a confirmation');
 $browser->click('.task:last-child .link');
 ok($browser->wait_for(q{/Redrive all 130/.test(document.body.innerText)}), 'choose all dead letters with one error');
@@ -143,8 +149,7 @@ tab('dead');
 lists('302 301', '.. but leaves other errors');
 $browser->click('.task .link');
 ok($browser->wait_for(q{/Delete all 2/.test(document.body.innerText)}), 'choose the other error');
-$browser->click(button('delete_chosen'));
-$browser->ask('POST', '/alert/accept');
+delete_chosen('true');
 becomes(sub { app('SELECT count(*) FROM dead_mails') }, 0, '.. and delete its dead letters');
 app(q{DELETE FROM mails});
 $browser->click(button('resume'));
@@ -152,10 +157,13 @@ becomes(sub { state() ne 'paused' }, 1, 'resume');
 
 if (has_extension())
 {
+	# Percentiles cover only the last minutes.
+	app(q{SELECT ruststream.publish('mails', '{}')});
+	eventually { app('SELECT count(*) FROM mails') == 0 };
 	my $id = app(q{SELECT ruststream.publish('mails', '{"slow": true}')});
 	tab('running');
 	ok($browser->wait_for(qq{document.querySelector("@{[ button('cancel', $id) ]}")}), 'a running task is shown');
-	like($browser->value(q{document.querySelector('table').innerText}), qr/median.*waiting\s+\d.*running\s+\d/s, '.. and so are percentiles');
+	shows('table', qr/median.*waiting\s+\d.*running\s+\d/s, '.. and so are percentiles');
 	$browser->type('input[name=id]', "$id\n");
 	ok($browser->wait_for(q{/running/.test(document.querySelector('.answer')?.innerText)}), 'why answers');
 	$browser->click(button('cancel', $id));
@@ -175,7 +183,7 @@ ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.val
 is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and the queues have none');
 $browser->click('a[href="#items"]');
 ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
-like($browser->value(q{document.querySelector('.progress').innerText}), qr/25 % \S+ [\d.]+ \w+ left/, '.. with the remaining time');
+shows('.progress', qr/25 % \S+ [\d.,]+ \w+ left/, '.. with the remaining time');
 $browser->type('input[name=id]', "40\n");
 ok($browser->wait_for(q{/^Key 40 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
 app(q{CALL ruststream.drain('items')});
@@ -184,7 +192,7 @@ ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar v
 app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
 $browser->go("$place#");
 ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}), 'a missing worker is shown as a problem');
-like($browser->value(q{document.querySelector('h1').innerText}), qr/cannot deliver/, '.. also in the headline');
+shows('h1', qr/cannot deliver/, '.. also in the headline');
 
 # The second target reads the first one, and also that target's source.
 app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0,
@@ -194,7 +202,7 @@ app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "
 	q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
 my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
 ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
-ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
+ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.,]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
 app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
 ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
 $browser->click('.graph a');
@@ -214,7 +222,7 @@ app(q{SELECT ruststream.subscribe('more_' || n, 'mails', 'send', workers => 0) F
 $browser->go($place =~ s{//}{//me:a-token-of-many-characters\@}r);
 ok($browser->wait_for(q{document.querySelector('[type=search]')}), 'a token in the URL opens the page');
 $browser->type('[type=search]', 'report');
-$browser->click('.row');
+$browser->click('.row:only-child');
 ok($browser->wait_for(q{document.querySelector('dl') && !document.querySelector('[data-action]')}), 'a read-only page has no actions');
 $browser->click('.back');
 ok($browser->wait_for(q{document.querySelector('[type=search]')?.value === 'report'}), 'the overview still shows its filter');

@@ -1,4 +1,4 @@
-"""The settings of examples/django, with short delays and a template for the tests."""
+"""The settings of examples/django, with an option and a template for the tests."""
 
 import os
 
@@ -7,4 +7,4 @@ from settings import DATABASES, DEFAULT_AUTO_FIELD, INSTALLED_APPS, TASKS, TIME_
 __all__ = ["DATABASES", "DEFAULT_AUTO_FIELD", "INSTALLED_APPS", "TASKS", "TIME_ZONE"]
 
 DATABASES["default"]["TEST"] = {"TEMPLATE": os.environ["TEMPLATE"]}
-TASKS["default"]["OPTIONS"] = {"lease": "2 s", "max_attempts": 9}
+TASKS["default"]["OPTIONS"] = {"max_attempts": 9}

@@ -28,8 +28,8 @@ def insert(connection, n):
     if n == 0:
         os._exit(9)
 
-# On a busy machine, threads take over each other's leases, and each time is an attempt.
-ruststream.task(name="app.patient", max_attempts=1000)(insert.function)
+# With short leases, the threads of a busy machine would take over each other's tasks.
+ruststream.task(name="app.patient", queue="patient")(insert.function)
 """
 
 
@@ -60,10 +60,10 @@ def worker(python):
     )
 
 
-def enqueue(db, first, last, task="insert"):
+def enqueue(db, first, last, task="insert", queue="default"):
     db.execute(
         "SELECT ruststream.publish('ruststream_tasks.task', jsonb_build_object("
-        f"'task', 'app.{task}', 'args', ARRAY[n]), 'default')"
+        f"'task', 'app.{task}', 'args', ARRAY[n]), '{queue}')"
         f" FROM generate_series({first}, {last}) AS n"
     )
 
@@ -125,15 +125,19 @@ def pooler(db):
 
 def test_a_kill_behind_pgbouncer(db, worker, pooler):
     options = "--database", pooler, "--concurrency", "8"
-    enqueue(db, 1, 60, "patient")
+    enqueue(db, 1, 60, "patient", "patient")
     db.execute("SELECT pg_advisory_lock(30)")
     process = worker(*options)
     db.until(RUNNING)
     process.kill()
     process.wait()
     db.execute("SELECT pg_advisory_unlock(30)")
+    # Do not wait for the leases to expire.
+    db.execute(
+        "UPDATE ruststream_tasks.task SET locked_until = now() WHERE locked_until > now()"
+    )
     worker(*options)
-    db.until(EMPTY)
+    db.until(lambda: not db.groups())
     assert db.done() == list(range(1, 61))
 
 

@@ -69,6 +69,8 @@ PYTHON
 	$worker->signal('KILL');
 	eval { $worker->finish };
 	$terminate->();
+	# Short leases would let the threads of a busy machine take over each other's tasks.  So end the long ones here.
+	$sql->('UPDATE ruststream_tasks.task SET locked_until = now() WHERE locked_until > now()');
 	($worker, $output) = $manage->('ruststream_worker', '--concurrency=4');
 	$reach_gate->('after their worker was killed');
 	$terminate->();
