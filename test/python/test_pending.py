@@ -191,6 +191,8 @@ def test_cron(db, work):
     times = []
     ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))
     ruststream.cron("0 3 1 1 *", name="two")(lambda connection, at: times.append(at))
+    # Another role could create this function in a shared schema.
+    db.execute("CREATE FUNCTION jsonb_build_array(timestamptz) RETURNS int RETURN 0")
     work()
     db.execute("SELECT ruststream.run_now(name) FROM ruststream.schedules")
     db.until(lambda: len(times) == 2)

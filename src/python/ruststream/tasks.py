@@ -155,9 +155,11 @@ class Task(Handler):
         signature = f"{SCHEMA}.publish_{digest}({', '.join(types)})"
         arguments = ", ".join(f"${n + 1}" for n in range(len(types)))
         prefix = f"{self.name} " if in_turn else None
+        # Functions in other schemas could match the arguments better than variadic ones.
         body = sql.SQL(
-            f"SELECT ruststream.publish('{TABLE}'::regclass, jsonb_build_object("
-            f"'task', {{}}, 'args', jsonb_build_array({arguments})), {{}}, {{}},"
+            f"SELECT ruststream.publish('{TABLE}'::regclass,"
+            " pg_catalog.jsonb_build_object('task', {},"
+            f" 'args', pg_catalog.jsonb_build_array({arguments})), {{}}, {{}},"
             " partition_key => {} || $1::text) WHERE {}"
         ).format(self.name, self.queue, self.priority, prefix, sql.SQL(condition))
         create = sql.SQL(
