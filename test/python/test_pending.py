@@ -139,7 +139,7 @@ def test_async(db, url):
 
 @pytest.mark.long
 def test_changes_and_tasks_cause_each_other(db, connection):
-    @ruststream.task
+    @ruststream.task(name="count_down")
     def count_down(connection, n):
         if n > 0:
             connection.execute(INSERT, [n - 1])
@@ -197,6 +197,9 @@ def test_cron(db, work):
     db.execute("SELECT ruststream.run_now(name) FROM ruststream.schedules")
     db.until(lambda: len(times) == 2)
     assert all(isinstance(at, datetime) and at.tzinfo for at in times)
+    ruststream.cron("@daily", name="x" * 64)(print)
+    with pytest.raises(ValueError, match="the name x+ exceeds"):
+        ruststream.apply(db.connection)
 
 
 @pytest.mark.long

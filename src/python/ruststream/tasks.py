@@ -151,6 +151,8 @@ class Task(Handler):
         handler for ruststream.schedule or ruststream.on_change.  With in_turn, tasks
         with the same first argument run one at a time.  The condition is SQL, with $1.
         """
+        if len(self.name.encode()) > 63:  # It also names the subscription.
+            raise ValueError(f"the name {self.name} exceeds 63 bytes, so pass another")
         digest = hashlib.sha256(self.name.encode()).hexdigest()[:16]
         signature = f"{SCHEMA}.publish_{digest}({', '.join(types)})"
         arguments = ", ".join(f"${n + 1}" for n in range(len(types)))
