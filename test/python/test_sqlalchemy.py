@@ -40,6 +40,8 @@ def test_worker(db, orm, work):
     commit = ruststream.task(lambda session: session.connection().commit())
     work(engine)
     with engine.connect() as connection:
+        with pytest.raises(TypeError, match="pass an Engine"):
+            ruststream.Worker(connection)
         insert.enqueue(connection, 10)
         connection.rollback()
         commit.enqueue(connection)
@@ -60,3 +62,21 @@ def test_run_pending(db, orm):
         assert ruststream.run_pending(session) == 1
         assert session.scalars(text("SELECT n FROM done ORDER BY n")).all() == [1, 2]
     assert db.done() == []
+
+
+def test_a_scoped_session_sees_the_writes_of_run_pending(orm):
+    from sqlalchemy import Column, Integer, inspect
+    from sqlalchemy.orm import declarative_base, scoped_session, sessionmaker
+
+    class Done(declarative_base()):
+        __tablename__ = "done"
+        n = Column(Integer, primary_key=True, autoincrement=False)
+
+    engine, insert = orm
+    session = scoped_session(sessionmaker(engine))
+    session.add(row := Done(n=0))
+    insert.enqueue(session, 1)
+    ruststream.run_pending(session)
+    is_expired = inspect(row).expired
+    session.remove()
+    assert is_expired

@@ -6,7 +6,7 @@ from typing import Any
 
 import psycopg
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session
 
 from .adapters import Adapter
 
@@ -54,5 +54,5 @@ class SQLAlchemy(Adapter):
         with Session(outer, join_transaction_mode="create_savepoint") as session:
             yield session
             session.commit()
-        if isinstance(self.bind, Session):
+        if isinstance(self.bind, Session | scoped_session):
             self.bind.expire_all()  # The test must see the handler's writes.

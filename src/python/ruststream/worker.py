@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from . import deliveries
-from .adapters import Pooled, adapt
+from .adapters import Pooled, adapt, is_sqlalchemy
 from .deliveries import LEASE_LOST, Runner, Subscription, log, sqlstate
 from .tasks import Delivery, Handler
 
@@ -51,6 +51,8 @@ class Worker(Runner):
             raise ValueError("concurrency must be positive")
         if isinstance(database, psycopg.Connection):
             raise TypeError("a worker needs several connections, so pass a URL")
+        if is_sqlalchemy(database) and not hasattr(database, "pool"):
+            raise TypeError("a worker needs several connections, so pass an Engine")
         if isinstance(database, str):
             # A pool would hide the reason why it cannot connect.
             psycopg.connect(database).close()
