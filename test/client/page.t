@@ -209,6 +209,9 @@ $browser->click('.graph a');
 ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
 unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
 
+$browser->value(q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))});
+shows('main', qr/Cannot read the tasks and failures: it broke/, '.. and reports an error instead of omitting its details');
+
 # A page of another origin: the browser shows chromedriver's status, and runs an attacker's script there.
 $browser->go($browser->{place} =~ s{/session/.*}{/status}r);
 my $attack = "fetch('${place}api/pause?name=mails', {method: 'POST'";

@@ -373,7 +373,8 @@ function subscriptionPage(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
 	if (!row)
 		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}" that you may see.`));
-	const more = detail && detail.name === name ? detail : null;
+	const error = detail?.name === name && detail.error;
+	const more = detail?.name === name && !error ? detail : null;
 	const lists = more && !more.letters;
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
@@ -381,6 +382,7 @@ function subscriptionPage(name) {
 		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
 			h('div', {class: 'actions'}, ['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
+		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
 		h('div', {class: 'figures'}, figures(row)),
 		progressPart(row),
 		hourPart(row),
@@ -431,12 +433,14 @@ async function ask(question, parameters, method = 'GET') {
 /* Return the details of a subscription with the chosen tasks.  If the program cannot list tasks, add the newest dead letters. */
 async function askDetail(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
-	const one = row && await ask('subscription', {name}).catch(() => null);
+	const failed = error => ({error: error.message, refused: error.refused});
+	const one = row && await ask('subscription', {name}).catch(failed);
 	if (!one || name !== chosen())
 		return null;
+	if (one.error)
+		return {...one, name};
 	if (choice.state === undefined && choice.id === undefined)
 		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? 'ready'};
-	const failed = error => ({error: error.message, refused: error.refused});
 	Object.assign(one, {name, choice});
 	one.list = one.has_tasks && await ask('tasks', {name, choice: JSON.stringify(choice)}).catch(failed);
 	if (!one.list || one.list.refused)
