@@ -113,6 +113,7 @@ sub as_mallory
 like(as_mallory($_, 'DELETE FROM ruststream.internal_node_definition'), qr/only its owner can write/, 'another role cannot write the definitions') for $coordinator, $nodes[0];
 like(as_mallory($nodes[0], "SET citus.enable_manual_changes_to_shards = on; DELETE FROM $shard"), qr/only its owner can write/, 'nor their shard');
 like(as_mallory($nodes[0], 'SELECT ruststream.internal_follow_coordinator(NULL)'), qr/permission denied/, 'nor make a node forget them');
+sql($coordinator, q{SELECT ruststream.alter_subscription('work', handler => 'second.work')});
 my $handler = q{CREATE FUNCTION second.work(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'};
 sql($coordinator, 'DROP FUNCTION second.work(tasks)');
 is(as_mallory($coordinator, $handler), '', 'another role creates a function with the name of the dropped handler');
@@ -120,6 +121,11 @@ wait_for($nodes[0], q{SELECT explanation ~ 'cannot replace the dropped handler' 
 as_mallory($coordinator, 'DROP FUNCTION second.work(tasks)');
 sql($coordinator, $handler);
 delivers(q{it runs the owner's new function}, 'tasks');
+
+my $namesake = $handler =~ s/second\.work/second.retired/r =~ s/INSERT.*;/NULL;/r;
+sql($coordinator, 'ALTER FUNCTION second.work RENAME TO retired', $handler,
+	'DROP FUNCTION second.retired', $namesake);
+delivers('after a renamed handler is dropped, the nodes run the function with the name from subscribe', 'tasks');
 
 # create_queue.
 is(error_of($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}), '', 'create_queue can be repeated');

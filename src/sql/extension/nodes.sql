@@ -157,7 +157,10 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see process/database.c.
+/*
+ * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see process/database.c.
+ * A DROP can change the name too, because the successor of a renamed handler has the name from subscribe.
+ */
 CREATE FUNCTION ruststream.internal_follow_names()
 RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER
@@ -170,7 +173,8 @@ BEGIN
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_names ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE')
+	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
+		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA', 'DROP OWNED')
 	EXECUTE FUNCTION ruststream.internal_follow_names();
 ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
 
