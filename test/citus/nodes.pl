@@ -73,7 +73,8 @@ is(on_nodes('SELECT set_aside IS NULL FROM ruststream.subscription'), 't t', 're
 
 # A node that is down.
 $nodes[1]->stop;
-isnt(error_of($coordinator, q{SELECT ruststream.pause('work')}), '', 'a change fails while a node is down');
+like(error_of($coordinator, "SELECT ruststream.$_('work')"), qr/^08006 .*queue public.jobs cannot change while a node is unreachable.*workers = off/s, "$_ fails while a node is down")
+  for qw(pause unsubscribe);
 is(error_of($coordinator, q{SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)}, q{SELECT ruststream.subscribe('work', 'jobs', 'handle', retry_delay => '90 s')}),
 	'', 'a deployment that changes nothing does not need that node');
 $nodes[1]->start;

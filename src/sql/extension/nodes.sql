@@ -88,11 +88,6 @@ BEGIN
 	END IF;
 	INSERT INTO ruststream.internal_sent_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
 	INSERT INTO ruststream.internal_node_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
-EXCEPTION
-	WHEN active_sql_transaction THEN
-		RAISE active_sql_transaction USING MESSAGE = format('the definitions of distributed queue %s cannot change in this transaction', shell),
-			DETAIL = format('They are in a reference table of the extension''s owner. Citus reports: %s.', SQLERRM),
-			HINT = 'Use a separate transaction, in which you change no reference table.';
 END $$;
 
 -- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was attached.
@@ -130,6 +125,15 @@ BEGIN
 		FROM (SELECT o.name FROM ruststream.subscription AS o WHERE o.queue = shell AND subscription = '' ORDER BY o.id FOR UPDATE) AS s;
 	END IF;
 	RETURN NULL;
+EXCEPTION
+	WHEN active_sql_transaction THEN
+		RAISE active_sql_transaction USING MESSAGE = format('the definitions of distributed queue %s cannot change in this transaction', shell::regclass),
+			DETAIL = format('They are in a reference table of the extension''s owner. Citus reports: %s.', SQLERRM),
+			HINT = 'Use a separate transaction, in which you change no reference table.';
+	WHEN connection_failure THEN
+		RAISE connection_failure USING MESSAGE = format('the definitions of distributed queue %s cannot change while a node is unreachable', shell::regclass),
+			DETAIL = format('A change must reach all nodes. Citus reports: %s', SQLERRM),
+			HINT = 'Start the node. To stop all deliveries meanwhile, set ruststream.workers = off on the other nodes.';
 END $$;
 
 CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream.queue FOR EACH ROW
