@@ -476,6 +476,12 @@ check_id(Relation relation, Form_pg_attribute attribute, RsQueue *queue)
 	queue->id_may_repeat = !has_id_index(relation, ID_IS_UNIQUE, attribute->attnum);
 	if (!queue->id_may_repeat)
 		return;
+	/* The index that the next error suggests would keep Citus from distributing the table. */
+	if (!is_divided && rs_has_citus() && has_id_index(relation, ID_IS_IN_KEY, attribute->attnum))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("id column %s of table %s is not unique on its own", name, label),
+				errhint("For a distributed queue, call create_distributed_table first. Otherwise, "
+						"create a unique index on the id alone."));
 	if (!is_divided)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s is not unique on its own", name, label),
