@@ -98,7 +98,9 @@ is(ask(status('delivered')), '0', 'reset_stats reaches the nodes');
 
 for my $call (q{SELECT ruststream.claim('work')}, q{CALL ruststream.wait('work', '0')}, q{CALL ruststream.drain('work')}, "SELECT ruststream.rehearse('work', '$later')")
 {
-	like(error_of($coordinator, $call), qr/^0A000 .*distributed queue/s, "refused: $call");
+	my ($function) = $call =~ /ruststream\.(\w+)/;
+
+	like(error_of($coordinator, $call), qr/^0A000 .*\b$function\b.*distributed queue/, "refused: $call");
 }
 
 my (undef, undef, $skipped) = $coordinator->psql('postgres', q{CALL ruststream.work('0')}, extra_params => [qw(-U app)]);

@@ -88,15 +88,15 @@ rs_refuse_citus_dead_letters(Oid table)
 }
 
 void
-rs_refuse_distributed(const RsQueue *queue)
+rs_refuse_distributed(const RsQueue *queue, const char *functions)
 {
 	if (queue->is_distributed)
 		ereport(
 			ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-			errmsg("this is not supported for distributed queue %s",
+			errmsg("%s do not support distributed queue %s", functions,
 				   rs_relation_label(queue->relid)),
 			errdetail("Only the workers of a node can claim the rows of its shards."),
-			errhint("Subscribe with a handler, and read or change the rows with ordinary SQL."));
+			errhint("Set workers to 1 or more, and read or change the rows with ordinary SQL."));
 }
 
 static RsLeaf *

@@ -25,8 +25,8 @@ extern bool rs_check_citus_queue(const RsQueue *queue);
 /* Raise 0A000 if the dead-letter table of an ordinary queue is a table of Citus. */
 extern void rs_refuse_citus_dead_letters(Oid table);
 
-/* Raise 0A000 for a distributed queue, because the caller would see only the empty shell. */
-extern void rs_refuse_distributed(const RsQueue *queue);
+/* Raise 0A000 for a distributed queue, because these functions would see only the empty shell. */
+extern void rs_refuse_distributed(const RsQueue *queue, const char *functions);
 
 /*
  * Return a distributed table's shards on this node, as a list of RsLeaf.  Needs a snapshot that was

@@ -384,7 +384,7 @@ check_can_deliver(const RsSubscription *subscription)
 {
 	const char *reason;
 
-	rs_refuse_distributed(&subscription->queue);
+	rs_refuse_distributed(&subscription->queue, "drain and work");
 	/* When a procedure fails, all connections to SPI end, including the caller's. */
 	if (subscription->handler.is_procedure && is_nested)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
