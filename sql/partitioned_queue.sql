@@ -190,5 +190,20 @@ INSERT INTO job (id, tenant, grp, headers) SELECT 100, t, 'dead', jsonb_build_ob
 CALL try($$SELECT ruststream.redrive('dead')$$);
 SELECT tenant, grp IN ('dead', 'g' || tenant) AS is_right FROM open_job;
 
+-- A handler deletes its own row, so the ack would meet only the twin.  A row without a twin may do that.
+CREATE FUNCTION end_itself(task job) RETURNS void LANGUAGE sql AS 'DELETE FROM rs_parts.job WHERE (id, tenant) = (task.id, task.tenant)';
+\set ends_itself 'SELECT ruststream.subscribe(''job'', ''job'', ''end_itself'', workers => 0)'
+CALL begin_again();
+:ends_itself;
+INSERT INTO job (tenant) VALUES (1);
+:twins;
+CALL ruststream.drain('job', 2);
+TABLE open_job;
+SELECT ruststream.unsubscribe('job');
+SELECT ruststream.attach_queue('job', 'id', group_column => 'grp', retry_after_column => 'due', processed_at_column => 'done', lock_key => '{id}');
+:ends_itself;
+CALL ruststream.drain('job', 1);
+TABLE open_job;
+
 SELECT ruststream.detach_queue('job');
 DROP SCHEMA rs_parts, rs_parts_other CASCADE;

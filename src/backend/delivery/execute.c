@@ -228,11 +228,22 @@ list_values(const RsPlan *plan, const RsValues *values, Datum *value, char *null
  * snapshot, so that the snapshot cannot show the rows of a later schedule.
  */
 static int
-execute_plan(const RsQueue *queue, SPIPlanPtr plan, Datum *value, const char *nulls)
+execute_plan(const RsQueue *queue, SPIPlanPtr plan, Datum *value, const char *nulls,
+			 bool ignores_own_writes)
 {
 	/* Take a snapshot, because there is no portal that provides one. */
 	Snapshot snapshot = GetTransactionSnapshot();
 
+	if (ignores_own_writes)
+	{
+		int rc;
+
+		PushCopiedSnapshot(snapshot);
+		GetActiveSnapshot()->curcid = FirstCommandId;
+		rc = SPI_execute_plan(plan, value, nulls, true, 0);
+		PopActiveSnapshot();
+		return rc;
+	}
 	if (queue->schedule == 0 || rs_subscription_row_by_id(queue->schedule) != NULL)
 		return SPI_execute_snapshot(plan, value, nulls, snapshot, InvalidSnapshot, false, true, 0);
 	SPI_processed = 0;
@@ -270,7 +281,7 @@ run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, P
 		if (portal != NULL)
 			*portal = SPI_cursor_open(NULL, plan->plan, value, nulls, false);
 		else
-			rc = execute_plan(plans->queue, plan->plan, value, nulls);
+			rc = execute_plan(plans->queue, plan->plan, value, nulls, values->ignores_own_writes);
 		if (rc < 0)
 			elog(ERROR, "could not execute \"%s\": %s", plan->own.text, SPI_result_code_string(rc));
 	}
@@ -303,7 +314,10 @@ rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected)
 		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
 				errmsg("two rows of table %s have the same id", rs_relation_label(queue->relid)),
 				errdetail("A settlement could end the wrong one."),
-				errhint("Give one of them another id, and let the column's default choose ids."));
+				errhint("Find the id with SELECT %s FROM %s GROUP BY 1 HAVING count(*) > 1, and "
+						"give one of the rows another id.",
+						quote_identifier(queue->table.column[RS_ROLE_ID]),
+						rs_relation_label(queue->relid)));
 }
 
 /* Return how many rows a statement can meet if ids are unique. */
@@ -368,6 +382,17 @@ rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values)
 	SPI_freetuptable(SPI_tuptable);
 	SPI_tuptable = NULL;
 	return processed;
+}
+
+void
+rs_refuse_twin(RsPlans *plans, Datum id, bool before_own_writes)
+{
+	RsValues values;
+
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_ID, id);
+	values.ignores_own_writes = before_own_writes;
+	(void) rs_execute(plans, RS_OP_VISIBLE, &values);
 }
 
 Portal

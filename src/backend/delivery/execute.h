@@ -20,6 +20,7 @@ typedef struct RsValues
 {
 	Datum value[RS_PARAM_COUNT];
 	bool isnull[RS_PARAM_COUNT];
+	bool ignores_own_writes; /* a SELECT sees no change that its transaction has made */
 } RsValues;
 
 typedef struct RsPlans RsPlans;
@@ -56,6 +57,9 @@ extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *va
 
 /* Raise 23505 if a statement has met more rows than it could with unique ids. */
 extern void rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected);
+
+/* Raise 23505 if two rows have this id, or had it before the writes of this transaction. */
+extern void rs_refuse_twin(RsPlans *plans, Datum id, bool before_own_writes);
 
 /* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
 extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);

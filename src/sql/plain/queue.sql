@@ -265,7 +265,8 @@ BEGIN
 	RAISE unique_violation USING
 		MESSAGE = format('two rows of table %s have the same id', queue),
 		DETAIL = 'A settlement could end the wrong one.',
-		HINT = 'Give one of them another id, and let the column''s default choose ids.';
+		HINT = format('Find the id with SELECT %I FROM %s GROUP BY 1 HAVING count(*) > 1, and give one of the rows another id.',
+			(ruststream.internal_queue_of(queue)).id_column, queue);
 END $$;
 
 -- Refuse a column that cannot have its role.  "types" are those of internal_roles.

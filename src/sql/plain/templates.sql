@@ -248,8 +248,9 @@ DECLARE
 	row_count bigint;
 BEGIN
 	-- The number of changed rows would not show a twin, because these statements may skip rows.
-	[[id_may_repeat: IF operation = 'end_others' OR operation = 'park_others' THEN
+	[[id_may_repeat: IF operation = ANY (ARRAY[ 'end_others', 'park_others' [[!attempt: , 'take']] ]) THEN
 		{use_path}
+		others := CASE WHEN operation = 'take' THEN ARRAY[ id ] ELSE others END;
 		PERFORM ruststream.internal_refuse_twins({queue}) FROM {table} AS q WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
 	END IF;]]
 	CASE operation $template$ || string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$

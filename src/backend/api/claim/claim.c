@@ -317,13 +317,7 @@ static void
 refuse_twins(const RsClaim *claim)
 {
 	for (int i = 0; i < claim->count && claim->engine->subscription->queue.id_may_repeat; i++)
-	{
-		RsValues values;
-
-		rs_values_init(&values);
-		rs_value_set(&values, RS_PARAM_ID, claim->deliveries[i].row.id);
-		(void) rs_execute(claim->engine->plans, RS_OP_VISIBLE, &values);
-	}
+		rs_refuse_twin(claim->engine->plans, claim->deliveries[i].row.id, false);
 }
 
 static char *
