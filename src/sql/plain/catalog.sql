@@ -222,14 +222,9 @@ BEGIN
 		INSERT INTO ruststream.queue SELECT ($1).*;
 		RETURN;
 	END IF;
-	IF EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = existing.relation) AND (existing.id_column, existing.locked_until_column, existing.lock_key)
-		IS DISTINCT FROM (queue.id_column, queue.locked_until_column, queue.lock_key)
-	THEN
-		RAISE object_in_use USING
-			MESSAGE = format('queue %s has subscriptions', queue.relation),
-			DETAIL = 'Its id_column, locked_until_column and lock_key cannot change, because a row that is being handled could be handled twice.',
-			HINT = 'Detach the queue first. That deletes its subscriptions.';
-	END IF;
+	PERFORM ruststream.internal_check_protection(queue.relation, existing.id_column, queue.id_column,
+			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key)
+		WHERE EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = existing.relation);
 	UPDATE ruststream.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
 			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, wake, published_at_column) = ROW(($1).*)

@@ -168,26 +168,24 @@ subscriptions_of(Oid relid)
 						   ObjectIdGetDatum(relid));
 }
 
-/*
- * Refuse to change the columns by which deliveries find and lock their rows, while the queue has
- * subscriptions.  Otherwise, a delivery with the new description could take a row that a delivery
- * with the old description is handling.
- */
+/* Refuse to change how deliveries find and lock their rows, while the queue has subscriptions. */
 static void
 check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 {
-	if (old == NULL)
+	static const AttrNumber columns[] = {RS_QUEUE_ID_COLUMN, RS_QUEUE_LOCKED_UNTIL_COLUMN,
+										 RS_QUEUE_LOCK_KEY};
+	NullableDatum arguments[1 + 2 * lengthof(columns)] = {{ObjectIdGetDatum(relid)}};
+
+	if (old == NULL || subscriptions_of(relid) == NIL)
 		return;
-	if (is_same(old, new, RS_QUEUE_ID_COLUMN, NAMEDATALEN) &&
-		is_same(old, new, RS_QUEUE_LOCKED_UNTIL_COLUMN, NAMEDATALEN) &&
-		is_same(old, new, RS_QUEUE_LOCK_KEY, -1))
-		return;
-	if (subscriptions_of(relid) != NIL)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_IN_USE),
-				errmsg("queue %s has subscriptions", rs_relation_label(relid)),
-				errdetail("Its id_column, locked_until_column and lock_key cannot change, because "
-						  "a row that is being handled could be handled twice."),
-				errhint("Detach the queue first.  That deletes its subscriptions."));
+	for (int i = 0; i < 2 * (int) lengthof(columns); i++)
+	{
+		const RsRow *row = i % 2 == 0 ? old : new;
+
+		arguments[1 + i] =
+			(NullableDatum){rs_row_get(row, columns[i / 2]), rs_row_isnull(row, columns[i / 2])};
+	}
+	(void) rs_call_own("internal_check_protection", lengthof(arguments), arguments);
 }
 
 /* Give the isolation level the spelling of the core.  rs_queue_bind refuses an invalid level. */
