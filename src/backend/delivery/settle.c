@@ -16,11 +16,13 @@
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "catalog/partition.h"
 #include "common/pg_prng.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 
 /* ------------------------------------------------------------------ deciding */
 
@@ -67,6 +69,29 @@ is_gone(const RsDelivery *delivery, const RsValues *values)
 		engine->subscription->queue.is_distributed ? engine->plans : engine->queue_plans;
 
 	return may_be_gone && rs_execute(plans, RS_OP_UNSETTLED, values) == 0;
+}
+
+/*
+ * Undo the handler's writes if its row may have left the queue with a partition, because the task
+ * would run again after ATTACH PARTITION.  DETACH CONCURRENTLY hides a partition before it waits
+ * for our locks.  Only the row lock form knows a row's partition.
+ */
+static void
+check_not_detached(const RsDelivery *delivery)
+{
+	const RsEngine *engine = delivery->engine;
+	Oid queue = engine->subscription->queue.relid;
+	Oid partition = delivery->row.place_table;
+
+	if (engine->handler_apart || get_rel_relkind(queue) != RELKIND_PARTITIONED_TABLE ||
+		engine->subscription->queue.is_distributed)
+		return;
+	if (engine->form->locks_rows ? get_rel_name(partition) != NULL &&
+									   !list_member_oid(get_partition_ancestors(partition), queue)
+								 : rs_engine_is_outdated(engine))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("the partitions of the queue changed during the delivery of row %s",
+					   delivery->row.id_text));
 }
 
 /*
@@ -168,6 +193,7 @@ rs_write_settlement(RsDelivery *delivery)
 							"owner from ending or changing the row."));
 		if (delivery->lease.token != 0)
 			return false;
+		check_not_detached(delivery);
 	}
 	/* The other rows of a run end with the newest one, or wait for its retry. */
 	if (delivery->row.has_others)

@@ -267,6 +267,11 @@ BEGIN
 				HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending or changing the row.';
 		ELSIF d.lease IS NOT NULL THEN
 			RETURN ruststream.internal_lose(s, d);
+		-- DETACH CONCURRENTLY hides a partition before it waits for our lock.  The task would run again after ATTACH PARTITION.
+		ELSIF EXISTS (SELECT FROM pg_inherits AS i WHERE i.inhdetachpending AND s.queue IN (SELECT pg_partition_ancestors(i.inhparent))
+			AND i.inhrelid IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid()))
+		THEN
+			RAISE serialization_failure USING MESSAGE = format('the partitions of the queue changed during the delivery of row %s', d.id);
 		END IF;
 	END IF;
 	IF d.others IS NOT NULL THEN
