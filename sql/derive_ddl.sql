@@ -187,6 +187,14 @@ TABLE state;
 -- The values of a column cannot be converted.
 CREATE VIEW dated AS SELECT id AS number, date '2026-01-01' AS price FROM item;
 SELECT ruststream.derive('target', 'dated', '{number}', key_queries => :'item');
+-- A key query sees the padding of char(n), as the view does.
+DROP VIEW v, dated;
+ALTER TABLE item ALTER id TYPE char(3);
+CREATE VIEW v AS SELECT concat(id, '!') AS number, cost AS price FROM item;
+SELECT ruststream.derive('target', 'v', '{number}', key_queries => '{"item": "SELECT concat(id, ''!'') FROM changed"}');
+SELECT outcome();
+UPDATE item SET id = 'b';
+SELECT outcome();
 
 --
 -- Drop the target

@@ -33,7 +33,7 @@ typedef struct RsOrigin
 typedef struct RsRecordedColumn
 {
 	AttrNumber number; /* InvalidAttrNumber: it was dropped, and is recorded as NULL */
-	bool is_padded;    /* its type is char(n) */
+	bool is_trimmed;   /* it is a key of type char(n); a key query needs the padding */
 	FmgrInfo output;
 } RsRecordedColumn;
 

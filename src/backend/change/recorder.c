@@ -166,7 +166,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		type = TupleDescAttr(RelationGetDescr(table), column->number - 1)->atttypid;
 		getTypeOutputInfo(type, &output, &is_varlena);
 		fmgr_info(output, &column->output);
-		column->is_padded = getBaseType(type) == BPCHAROID;
+		column->is_trimmed = recorder->origin.holds_keys && getBaseType(type) == BPCHAROID;
 		recorder->uses_settings |= uses_settings(type);
 	}
 	return recorder;
@@ -237,7 +237,7 @@ append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
 			continue;
 		}
 		appendStringInfoString(text, OutputFunctionCall(&column->output, value));
-		while (column->is_padded && text->data[text->len - 1] == ' ')
+		while (column->is_trimmed && text->data[text->len - 1] == ' ')
 			text->len--;
 		appendStringInfoCharMacro(text, '\0');
 	}

@@ -37,7 +37,7 @@ AS $$
 BEGIN
 	RETURN (SELECT format('ARRAY[%s]', coalesce(string_agg(format(CASE
 				WHEN c.name IS NULL THEN 'NULL::text'
-				WHEN t.typoutput = 'bpcharout'::regproc THEN 'rtrim(ruststream.internal_portable_text(%s.%s))'
+				WHEN t.typoutput = 'bpcharout'::regproc AND s.key_query IS NULL THEN 'rtrim(ruststream.internal_portable_text(%s.%s))'
 				WHEN t.typoutput = ANY ('{int2out, int4out, int8out, textout, varcharout, uuid_out}'::regproc[])
 					THEN 'CASE WHEN %1$s.%2$s IS NOT NULL THEN concat(%1$s.%2$s) END'
 				ELSE 'ruststream.internal_portable_text(%s.%s)' END, of_row, quote_ident(c.name)), ', ' ORDER BY r.n), 'NULL::text'))

@@ -152,6 +152,7 @@ BEGIN
 	plan.joined_by := plan.joined_by || ARRAY(SELECT o.id FROM unnest(joiners) AS o)::text;
 	plan.key_positions := array_append(plan.key_positions, (SELECT array_position(s.recorded_numbers, a.attnum) FROM pg_attribute AS a
 		WHERE a.attrelid = s.relation AND ARRAY[a.atttypid::regtype] = (plan.derived).run_types AND NOT (plan.derived).reads_whole
+			AND a.atttypid <> 'bpchar'::regtype -- only a mapping removes its padding
 			AND a.attname = substring(s.key_query FROM E'^SELECT ([a-z0-9_]+)(?: AS [a-z0-9_]+)? FROM changed(?: WHERE \\1 IS NOT NULL)?$')));
 	-- A query that may call the user's code runs like a given one, because that code needs the user's search path.
 	plan.traced_ids := plan.traced_ids || CASE WHEN s.is_traced AND s.key_query !~ '[.]("[^"]*"|[^ ()]+)[(]|OPERATOR[(]' THEN ARRAY[s.id] END;
