@@ -60,6 +60,26 @@ is(fresh_rows('listing'), '(1,a,0) (2,b,0)', 'wait_for waits until a worker has 
 ask($app, 'TRUNCATE listing');
 wait_for($node, 'SELECT count(*) FROM listing', 'a worker fills a truncated target', 2, 'shop');
 
+ask($app, 'CREATE VIEW kinds AS TABLE kind; CREATE VIEW whole AS SELECT id, to_jsonb(kinds) AS fields FROM kinds');
+ask($app, "SELECT ruststream.derive('document', 'whole', '{id}')");
+fresh_rows('document');
+ask($app, 'ALTER TABLE kinds RENAME name TO label');
+wait_for($node, "SELECT count(*) FROM document WHERE fields ? 'label'", 'a worker notices other DDL for a view below', 2, 'shop');
+ask($app, 'DROP TABLE document');
+
+# A function turns row-level security on between the check of the view and the statement of a run.
+ask($app, <<'SQL');
+BEGIN;
+CREATE TABLE secret AS SELECT 1 AS id;
+CREATE VIEW secrets AS TABLE secret;
+CREATE FUNCTION hide(int[]) RETURNS void LANGUAGE sql AS 'ALTER TABLE secret ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY';
+SELECT ruststream.on_change('kind', 'hide', backfill => false), ruststream.derive('told', 'secrets', '{id}'), ruststream.run_pending('told');
+UPDATE kind SET name = 'x';
+INSERT INTO secret VALUES (2)
+SQL
+like(eval { ask($app, 'SELECT ruststream.run_pending()') } // $@, qr/row-level security/, 'a run does not take hidden rows for missing ones');
+ask($app, 'ROLLBACK');
+
 # The worker needs a trigger on a table that an open transaction has written.
 ask($app, 'CREATE TABLE busy (id int)');
 ask($twin, 'BEGIN; INSERT INTO busy VALUES (1)');

@@ -14,6 +14,7 @@
 #include "catalog/pg_inherits.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
+#include "utils/array.h"
 #include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -134,6 +135,19 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 							 &subscription->destination);
 }
 
+/* Load the subscription again after DDL for a relation below its view. */
+static void
+watch_view(NullableDatum id)
+{
+	ArrayType *relations = DatumGetArrayTypeP(rs_call_own("internal_view_relations", 1, &id).value);
+	ArrayIterator iterator = array_create_iterator(relations, 0, NULL);
+	Datum relation;
+	bool isnull;
+
+	while (array_iterate(iterator, &relation, &isnull))
+		rs_watch_relation(DatumGetObjectId(relation));
+}
+
 /*
  * Take a subscription that has runs.  If it can run here, first compare its sources with the
  * catalog, and make its plan.  That raises an error if it is broken.
@@ -150,6 +164,7 @@ take_with_plan(RsEngine *engine, RsSubscription *subscription)
 		Datum plan;
 		MemoryContext save;
 
+		watch_view(id);
 		(void) rs_call_own("internal_follow", 1, &id);
 		plan = rs_call_own("internal_make_plan", 1, &id).value;
 		save = MemoryContextSwitchTo(subscription->context);

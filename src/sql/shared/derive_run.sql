@@ -121,8 +121,9 @@ BEGIN
 	plan.key_types := ruststream.internal_type_names((plan.derived).run_types);
 	plan.takes_arrays := true;
 	-- Each run would compile its statement again, which can take a second even for one key.
-	plan.settings := plan.settings || '{"jit": "off"}';
-	plan.setting_names := plan.setting_names || 'jit'::text;
+	-- row_security turns rows that a policy has hidden since the last check into an error.
+	plan.settings := plan.settings || '{"jit": "off", "row_security": "off"}';
+	plan.setting_names := plan.setting_names || '{jit, row_security}'::text[];
 	plan.call := ruststream.internal_recompute(plan.derived, false);
 	plan.whole_call := ruststream.internal_recompute(plan.derived, true);
 	plan.all_keys := ruststream.internal_present_keys(plan.derived, NULL, NULL);

@@ -103,6 +103,22 @@ BEGIN
 		SELECT u.id FROM used AS u ORDER BY 1);
 END $$;
 
+-- Return the relations whose DDL can change the view of a subscription: its tables, its nested views, and those that define its row types.
+CREATE OR REPLACE FUNCTION ruststream.internal_view_relations(subscription_id integer)
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	view oid := (ruststream.internal_log_derived(subscription_id)).view;
+BEGIN
+	IF view IS NULL THEN
+		RETURN '{}';
+	END IF;
+	RETURN ARRAY(SELECT p.id FROM ruststream.internal_view_parts(view) AS p WHERE p.catalog = 'pg_class'::regclass
+		UNION SELECT t.typrelid FROM pg_type AS t WHERE t.oid = ANY ((SELECT ruststream.internal_view_types(view))::oid[]) AND t.typrelid <> 0);
+END $$;
+
 -- Return the names of a relation's columns, in their order.
 CREATE OR REPLACE FUNCTION ruststream.internal_columns_of(relation oid)
 RETURNS name[]
