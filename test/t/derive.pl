@@ -144,6 +144,42 @@ $copy = copy('plain', 'inherited', 'heir', 'heir', '--no-owner');
 ask($copy, $_) for 'SELECT ruststream.resume()', 'INSERT INTO item VALUES (3, 2)', "CALL ruststream.drain('listing')";
 is(rows_of($copy, 'listing'), '(1,c) (3,b)', 'another role can restore a derived table of the plain edition');
 
+# A reader keeps a concurrent DETACH from finishing.  The key comes from two tables, and the other one changes meanwhile.
+for my $database ('shop', 'plain')
+{
+	my ($owner, $reader) = map { $node->open_session($database, 'app') } 1 .. 2;
+	my $sales = sub { ask($owner, "SELECT ruststream.run_pending('sales')"); return rows_of($owner, 'sales') };
+	my $begin_detach = sub {
+		ask($reader, "BEGIN; SELECT FROM $_[0]");
+		$owner->do("ALTER TABLE $_[0] DETACH PARTITION $_[1] CONCURRENTLY", { pg_async => PG_ASYNC });
+		wait_until($node, 'SELECT count(*) FROM pg_inherits WHERE inhdetachpending', 1, $database);
+		$owner->pg_cancel;
+		ask($reader, 'COMMIT');
+	};
+
+	ask($owner, <<'SQL');
+CREATE TABLE till AS SELECT 1 AS till, 1 AS store;
+CREATE TABLE sale (till int, day int) PARTITION BY LIST (day);
+CREATE TABLE sale_1 PARTITION OF sale FOR VALUES IN (1);
+CREATE TABLE sale_2 PARTITION OF sale FOR VALUES IN (2);
+INSERT INTO sale VALUES (1, 1), (1, 2);
+CREATE VIEW sold AS SELECT store, day FROM sale JOIN till USING (till);
+CREATE TABLE sales (LIKE sold, PRIMARY KEY (store, day)) PARTITION BY RANGE (day);
+CREATE TABLE sales_1 PARTITION OF sales FOR VALUES FROM (0) TO (9);
+SELECT ruststream.derive('sales', 'sold', '{store, day}', workers => 0, key_queries => jsonb_build_object(
+	'sale', 'SELECT store, day FROM changed JOIN till USING (till)', 'till', 'SELECT store, day FROM changed JOIN sale USING (till)'))
+SQL
+	$sales->();
+	$begin_detach->('sale', 'sale_2');
+	ask($owner, 'UPDATE till SET store = 2');
+	is($sales->(), '(2,1)', "$database: the rows of a partition leave the target while its DETACH is pending");
+	ask($owner, $_) for 'INSERT INTO sales VALUES (0, 0)', 'ALTER TABLE sale DETACH PARTITION sale_2 FINALIZE';
+	is($sales->(), '(2,1)', "$database: the end of that DETACH refreshes all keys");
+	$begin_detach->('sales', 'sales_1');
+	like(eval { $sales->() } // $@, qr/no partition/, "$database: a pending DETACH of the target's partition is noticed too");
+	ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
+}
+
 my $worker = $node->open_session('plain', 'app');
 $worker->do("CALL ruststream.work('1 h')", { pg_async => PG_ASYNC });
 wait_until($node, 'SELECT count(*) FROM listing', 1, 'plain');

@@ -79,6 +79,7 @@ $first->query_safe('BEGIN; SELECT FROM event');
 $node->psql('postgres', "SET lock_timeout = '10 ms'; ALTER TABLE event DETACH PARTITION event_67 CONCURRENTLY");
 $first->query_safe('COMMIT');
 is(sql('SELECT count(*) FROM pg_inherits WHERE inhdetachpending'), '1', 'the DETACH is pending');
+is(keys_after('event', ''), '6 7', 'the keys of its hidden rows are handled');
 is(keys_after('event', 'DELETE FROM event_67 WHERE id = 6; ALTER TABLE event DETACH PARTITION event_67 FINALIZE'), '6 7',
 	'a partition is recorded until its DETACH is final');
 

@@ -269,6 +269,10 @@ before_drop(Oid relid)
  * Record the rows of a partition that is being detached.  PostgreSQL has deleted its row in
  * pg_inherits, but still marks it as a partition.  That mark is missing during ATTACH.  CREATE
  * TABLE .. PARTITION OF comes here too, but its table is empty.
+ *
+ * DETACH CONCURRENTLY, which takes a weaker lock, has hidden the rows since an earlier commit.  Key
+ * queries may have missed them meanwhile.  So a derived table keeps the partition in its list, and
+ * internal_log_follow asks for all keys.
  */
 static void
 after_inheritance_change(Oid child, Oid parent)
@@ -276,7 +280,15 @@ after_inheritance_change(Oid child, Oid parent)
 	List *sources = get_rel_relispartition(child) ? sources_above(parent) : NIL;
 	List *tables = sources == NIL ? NIL : find_all_inheritors(child, AccessExclusiveLock, NULL);
 	ListCell *cell;
+	LOCKTAG tag;
 
+	SET_LOCKTAG_RELATION(tag, MyDatabaseId, parent);
+	foreach (cell, sources)
+	{
+		if (!rs_lock_held_by_me(&tag, AccessExclusiveLock) &&
+			rs_derived_row(DatumGetInt32(rs_row_get(lfirst(cell), RS_SOURCE_SUBSCRIPTION_ID))))
+			sources = foreach_delete_current(sources, cell);
+	}
 	foreach (cell, tables)
 		release_partition(sources, lfirst_oid(cell));
 }

@@ -202,7 +202,7 @@ BEGIN
 	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part
 		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
 	LOOP
-		CONTINUE WHEN e.part IS NOT NULL AND NOT EXISTS (SELECT FROM pg_partition_tree(plan.relations[e.i]) AS t WHERE t.relid = e.part);
+		CONTINUE WHEN e.part IS NOT NULL AND e.part <> ALL (ruststream.internal_tree(plan.relations[e.i]));
 		keys := keys || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
 			THEN format('SELECT %s FROM %s', plan.columns[e.i], coalesce(e.part, plan.relations[e.i]::regclass)) ELSE plan.logged[e.i] END,
 			plan.key_queries[e.i],

@@ -155,7 +155,8 @@ BEGIN
 				AND (SELECT bool_or(ruststream.internal_query_tree(p.id) LIKE '% :subLinkType 2 %') FROM ruststream.internal_view_parts(d.view) AS p)
 			ORDER BY a.attrelid, a.attnum),
 		ARRAY(SELECT (a.attname, a.attnum, a.atttypid) FROM pg_attribute AS a WHERE a.attrelid = d.target AND a.attname = ANY (columns) ORDER BY a.attnum),
-		ARRAY(SELECT c.relfilenode FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
+		-- A partition has another root as soon as DETACH CONCURRENTLY hides its rows.
+		ARRAY(SELECT (c.relfilenode, pg_partition_root(c.oid)::oid) FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
 END $$;
 
 -- Return why the result of a view can change without a change of its tables' rows, and the way out.  Return no row if it cannot.

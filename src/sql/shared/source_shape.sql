@@ -4,7 +4,8 @@
  * source.shape has these members:
  *
  *	name	the table's name
- *	tables	for each leaf, by OID: its file, and the versions (xmin) of our two triggers
+ *	tables	for each leaf, by OID: its file, the versions (xmin) of our two triggers, and whether DETACH CONCURRENTLY has
+ *			begun to hide its rows
  *	columns	for each watched or recorded column, by name: its number, type, generating expression and version.  Former
  *			names stay, so that we notice when another column takes one of them
  *	numbers	the numbers of these columns
@@ -260,6 +261,7 @@ DECLARE
 	ownership jsonb;
 BEGIN
 	SELECT coalesce(array_agg(c.oid ORDER BY c.oid), '{}'), coalesce(jsonb_object_agg(c.oid, jsonb_build_object('file', c.relfilenode,
+			'is_hidden', c.oid <> s.relation AND s.relation NOT IN (SELECT pg_partition_ancestors(c.oid)),
 			'rows', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, true) AS t),
 			'truncate', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, false) AS t WHERE t.is_on))), '{}')
 		INTO s.partitions, tables
@@ -404,6 +406,7 @@ DECLARE
 	old ruststream.source;
 	new ruststream.source;
 	difference record;
+	hidden oid[];
 BEGIN
 	SELECT s.name, ruststream.internal_owner_of(s) INTO name, owner FROM ruststream.subscription AS s
 		WHERE s.id = $1 AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
@@ -428,10 +431,13 @@ BEGIN
 		PERFORM ruststream.internal_store_source(new);
 		CONTINUE WHEN new.shape ? 'gap';
 		difference := ruststream.internal_compare(old, new);
+		hidden := ARRAY(SELECT p FROM unnest(new.partitions) AS p
+			WHERE new.shape #> ARRAY['tables', p::text, 'is_hidden'] > old.shape #> ARRAY['tables', p::text, 'is_hidden']);
 		INSERT INTO ruststream.change (subscription_id, lane, source_id, part)
-			SELECT $1, 'bulk', new.id, p FROM unnest(new.partitions) AS p WHERE p <> ALL (old.partitions) AND NOT difference.is_stale;
+			SELECT $1, 'bulk', new.id, p FROM unnest(new.partitions) AS p WHERE p <> ALL (old.partitions) AND NOT difference.is_stale OR p = ANY (hidden);
 		PERFORM ruststream.internal_wake_runs($1) WHERE FOUND;
-		PERFORM ruststream.internal_log_refresh($1, difference.lost) WHERE difference.is_stale;
+		-- The key queries of a derived table cannot join hidden rows, which are neither in their table nor in the log.
+		PERFORM ruststream.internal_log_refresh($1, difference.lost) WHERE difference.is_stale OR hidden <> '{}' AND new.is_traced IS NOT NULL;
 	END LOOP;
 END $$;
 
