@@ -118,6 +118,15 @@ SELECT outcome();
 SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item');
 SELECT outcome();
 TABLE state;
+-- Since PostgreSQL 17, one partition can get another expression for a generated column.
+ALTER TABLE item ADD twice int GENERATED ALWAYS AS (price * 2) STORED;
+CREATE OR REPLACE VIEW inner_view AS SELECT id, twice AS price FROM item;
+SELECT outcome();
+DO $$ BEGIN EXECUTE CASE WHEN current_setting('server_version_num')::int >= 170000 THEN 'ALTER TABLE low ALTER twice SET EXPRESSION AS (price * 4)'
+	ELSE 'UPDATE item SET price = price * 2' END; END $$;
+SELECT outcome();
+CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item;
+ALTER TABLE item DROP twice;
 
 --
 -- Names

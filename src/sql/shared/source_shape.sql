@@ -4,8 +4,8 @@
  * source.shape has these members:
  *
  *	name	the table's name
- *	tables	for each leaf, by OID: its file, the versions (xmin) of our two triggers, and whether DETACH CONCURRENTLY has
- *			begun to hide its rows
+ *	tables	for each leaf, by OID: its file, the versions (xmin) of our two triggers, its own generating expressions,
+ *			and whether DETACH CONCURRENTLY has begun to hide its rows
  *	columns	for each watched or recorded column, by name: its number, type, generating expression and version.  Former
  *			names stay, so that we notice when another column takes one of them
  *	numbers	the numbers of these columns
@@ -262,6 +262,8 @@ DECLARE
 BEGIN
 	SELECT coalesce(array_agg(c.oid ORDER BY c.oid), '{}'), coalesce(jsonb_object_agg(c.oid, jsonb_build_object('file', c.relfilenode,
 			'is_hidden', c.oid <> s.relation AND s.relation NOT IN (SELECT pg_partition_ancestors(c.oid)),
+			'expressions', CASE WHEN c.oid <> s.relation THEN (SELECT jsonb_object_agg(a.attname, d.oid) FROM pg_attrdef AS d
+				JOIN pg_attribute AS a ON a.attrelid = d.adrelid AND a.attnum = d.adnum WHERE d.adrelid = c.oid AND a.attgenerated = 's') END,
 			'rows', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, true) AS t),
 			'truncate', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, false) AS t WHERE t.is_on))), '{}')
 		INTO s.partitions, tables
@@ -339,6 +341,8 @@ BEGIN
 	LOOP
 		IF c.is_recorded AND old.recorded_numbers <> new.recorded_numbers AND c.has_taken_name
 			OR c.now -> 'expression' <> c.was[1] -> 'expression' AND c.now ->> 'expression' IS NOT NULL
+			OR EXISTS (SELECT FROM unnest(old.partitions) AS p
+				WHERE old.shape #> ARRAY['tables', p::text, 'expressions', c.attname::text] <> new.shape #> ARRAY['tables', p::text, 'expressions', c.attname::text])
 			OR is_rewritten AND c.now -> 'version' <> c.was[1] -> 'version'
 		THEN
 			is_stale := true;
