@@ -76,5 +76,22 @@ SELECT ruststream.subscribe('embed', 'vec', 'handle', workers => 0);
 SELECT derive('{result}');
 SELECT ruststream.subscribe('embed', 'vec', 'handle', workers => 0, transactional => false);
 
+--
+-- The same holds for a partition of a derived table, and for the table above a derived partition.
+--
+CREATE TABLE parted (LIKE texts, PRIMARY KEY (id), done timestamptz) PARTITION BY RANGE (id);
+CREATE TABLE part PARTITION OF parted DEFAULT;
+SELECT ruststream.attach_queue('part', 'id', delete_finished => true), ruststream.subscribe('part', 'part', NULL);
+SELECT ruststream.derive('parted', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0);
+SELECT ruststream.unsubscribe('part'), ruststream.derive('parted', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0);
+SELECT ruststream.subscribe('part', 'part', NULL);
+CREATE INDEX ON parted (id) WHERE done IS NULL;
+SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done');
+SELECT ruststream.purge('part', '0');
+SELECT ruststream.unsubscribe('parted'), ruststream.detach_queue('part');
+SELECT ruststream.derive('part', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0), ruststream.attach_queue('parted', 'id', delete_finished => true);
+SELECT ruststream.subscribe('parted', 'parted', NULL);
+SELECT ruststream.unsubscribe('part'), ruststream.detach_queue('parted');
+
 SELECT ruststream.unsubscribe('vec'), ruststream.detach_queue('vec'), ruststream.detach_queue('other');
 DROP SCHEMA rs_slow CASCADE;

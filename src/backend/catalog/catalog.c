@@ -24,10 +24,12 @@
 #include "access/tableam.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
+#include "catalog/partition.h"
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_collation.h"
 #include "catalog/pg_extension.h"
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
 #include "commands/extension.h"
@@ -357,10 +359,24 @@ rs_derived_row(int32 subscription_id)
 									Int32GetDatum(subscription_id)));
 }
 
+/* Return true if a table, one of its partitions or one of its ancestors is a derived table. */
 bool
 rs_is_derived(Oid relid)
 {
-	return find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)) != NIL;
+	List *tables;
+	ListCell *cell;
+
+	if (!OidIsValid(relid))
+		return false;
+	tables = list_concat(find_all_inheritors(relid, NoLock, NULL), get_partition_ancestors(relid));
+	foreach (cell, tables)
+	{
+		Datum table = ObjectIdGetDatum(lfirst_oid(cell));
+
+		if (find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, table) != NIL)
+			return true;
+	}
+	return false;
 }
 
 RsRow *

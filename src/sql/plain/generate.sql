@@ -312,7 +312,8 @@ BEGIN
 		settings := concat(settings, ARRAY(SELECT ruststream.internal_citus_kind(t) FROM unnest(ruststream.internal_tables_of(s)) AS t));
 	END IF;
 	RETURN hashtextextended(concat(settings,
-		ARRAY(SELECT (d.target::oid, d.columns, d.reset) FROM ruststream.derived AS d WHERE d.target IN (s.queue, s.dead_letter_table)),
+		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid) FROM ruststream.derived AS d
+			WHERE d.target IN (s.queue, s.dead_letter_table) OR pg_partition_root(d.target) IS NOT NULL),
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),

@@ -63,7 +63,8 @@ BEGIN
 	INSERT INTO ruststream.derived SELECT (d).* ON CONFLICT ON CONSTRAINT derived_pkey DO UPDATE
 		SET (view, key, reset, columns, run_key, run_types, reads_whole, shape, version) = (d.view, d.key, d.reset, d.columns, d.run_key, d.run_types, d.reads_whole, d.shape, d.version);
 	PERFORM ruststream.internal_check_target_queue(u.queue, u.transactional, u.dead_letter_table, u.dead_letter_group IS NOT NULL) FROM ruststream.subscription AS u
-		WHERE d.target IN (u.queue, u.dead_letter_table) AND (old.columns, old.reset) IS DISTINCT FROM (d.columns, d.reset);
+		WHERE (old.columns, old.reset) IS DISTINCT FROM (d.columns, d.reset)
+			AND d.target IN (SELECT o.target FROM unnest(ARRAY[u.queue, u.dead_letter_table]) AS t, ruststream.internal_derived_with(t) AS o);
 	PERFORM ruststream.internal_log_refresh($1, NULL) WHERE is_stale OR (old.shape, old.key, old.run_key) IS DISTINCT FROM (d.shape, d.key, d.run_key);
 END $$;
 

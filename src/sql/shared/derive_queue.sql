@@ -8,6 +8,17 @@
  * A MERGE with an INSERT action always fires the statement trigger for INSERT, so a reset wakes the queue's workers.
  */
 
+-- Return the derived tables that share rows with a table: the table itself, its partitions and its ancestors.  This must run as the owner of our tables.
+CREATE OR REPLACE FUNCTION ruststream.internal_derived_with(relation regclass)
+RETURNS SETOF ruststream.derived
+LANGUAGE plpgsql STABLE STRICT ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN QUERY SELECT d.* FROM ruststream.derived AS d
+		WHERE d.target = ANY ((SELECT ruststream.internal_tree(relation) || ARRAY(SELECT pg_partition_ancestors(relation)::oid))::oid[]) ORDER BY d.subscription_id;
+END $$;
+
 /*
  * Raise an error if a subscription with these settings could make a derived table differ from its view, or leave a
  * result for a row's former values.  This must run as the owner of our tables.
@@ -21,7 +32,7 @@ DECLARE
 	bad record;
 BEGIN
 	FOR bad IN SELECT d.target, k.reason, k.hint
-		FROM ruststream.derived AS d, ruststream.queue AS q,
+		FROM unnest(ARRAY[queue, dead_letter_table]) AS t, ruststream.internal_derived_with(t) AS d, ruststream.queue AS q,
 			LATERAL (SELECT min(c::text) FROM unnest(ARRAY[q.processed_at_column, q.locked_until_column, q.attempt_column, q.retry_after_column,
 				CASE WHEN moves_group THEN q.group_column END]) AS c WHERE c = ANY (d.columns)) AS w (written),
 			LATERAL (SELECT q.processed_at_column = ANY (d.reset)) AS r (repeats),
@@ -36,7 +47,7 @@ BEGIN
 					format('Repeat the call of ruststream.derive with "%s" in reset.', q.locked_until_column)),
 				(6, r.repeats AND q.locked_until_column IS NOT NULL AND NOT transactional, 'needs a transactional subscription, because a reset must undo the handler''s writes',
 					'Leave out transactional and batch_size. For batches, use ruststream.claim with max_rows.')) AS k (n, applies, reason, hint)
-		WHERE d.target IN (queue, dead_letter_table) AND q.relation = queue AND k.applies ORDER BY k.n
+		WHERE q.relation = queue AND k.applies ORDER BY k.n
 	LOOP
 		RAISE invalid_parameter_value USING MESSAGE = format('derived table %s %s', bad.target, bad.reason), HINT = bad.hint;
 	END LOOP;

@@ -297,9 +297,7 @@ BEGIN
 	ELSIF u.handler_oid <> 'ruststream.derived_table(text[])'::regprocedure THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('subscription "%s" cannot have a handler', u.name), HINT = 'Repeat the call of ruststream.derive.';
 	END IF;
-	FOR other IN SELECT o.target FROM ruststream.derived AS o
-		WHERE o.target <> d.target AND o.target = ANY ((SELECT ruststream.internal_tree(d.target) || ARRAY(SELECT pg_partition_ancestors(d.target)::oid))::oid[])
-	LOOP
+	FOR other IN SELECT o.target FROM ruststream.internal_derived_with(d.target) AS o WHERE o.target <> d.target LOOP
 		RAISE duplicate_object USING MESSAGE = format('table %s shares rows with derived table %s', d.target, other),
 			HINT = 'Derive either a partitioned table or its partitions.';
 	END LOOP;
