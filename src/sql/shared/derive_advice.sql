@@ -320,6 +320,7 @@ BEGIN
 	END LOOP;
 	FOR finding IN SELECT k FROM unnest(d.key) AS k WHERE NOT ruststream.internal_is_refuted(path, d.view, format('%I IS NULL', k)) LOOP
 		RAISE NOTICE 'column "%" of the key may be NULL', finding USING
-			DETAIL = format('Such rows are left out of table %s.', d.target), HINT = 'If the view has such rows, and you need them, replace NULL by a value.';
+			DETAIL = format('The planner cannot rule that out, as for most expressions. Such rows are left out of table %s.', d.target),
+			HINT = 'If the view has such rows, and you need them, replace NULL by a value.';
 	END LOOP;
 END $$;
