@@ -58,6 +58,7 @@ sub publish
 publish($_) for qw(succeed succeed fail);
 publish('later', q{now() + '1 day'});
 wait_for($coordinator, status('state, ready, waiting, running, dead, capped, delivered, failed, rate > 0'), 'status adds up the nodes', 'running|0|2|0|2|f|4|2|t');
+is(ask('SET quote_all_identifiers = on', status('state, (SELECT count(*) FROM ruststream.failure)')), 'running|2', "the session's way to print names does not matter");
 is(ask(status('last_error')), ask('SELECT message FROM ruststream.failure ORDER BY at DESC LIMIT 1'), 'and has the newest error');
 is(ask('SELECT deliveries, acked, failed, running_p50 IS NOT NULL, stats_reset IS NOT NULL FROM ruststream.stat_subscription'), '6|4|2|t|t', 'stat_subscription adds them up');
 is(ask('SELECT count(DISTINCT node), min(queue::text), min(sqlstate) FROM ruststream.failure'), '2|jobs|P0001', 'failure has the rows of both nodes');

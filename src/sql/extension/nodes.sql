@@ -53,6 +53,7 @@ RETURNS TABLE (name text, definition jsonb)
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 SET IntervalStyle = iso_8601
+SET quote_all_identifiers = off
 AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream.internal_table_for_nodes(shell))
 FROM ruststream.queue AS q WHERE q.relation = shell

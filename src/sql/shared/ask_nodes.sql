@@ -21,6 +21,7 @@ RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET intervalstyle = postgres
+SET quote_all_identifiers = off
 SET lock_timeout = '2s'
 AS $$
 DECLARE
@@ -107,6 +108,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_rows_of_nodes(view name, OUT queu
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
+SET quote_all_identifiers = off
 AS $$
 DECLARE
 	queues regclass[];
@@ -190,6 +192,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_status_of_nodes(
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
+SET quote_all_identifiers = off
 AS $$
 BEGIN
 	IF NOT ruststream.internal_adds_up_nodes() THEN
