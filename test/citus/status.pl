@@ -172,6 +172,11 @@ my $state = eval { ask(status('state')) };
 kill 'CONT', $postmaster;
 is($state, 'unreachable', 'status does not wait for a node that does not answer');
 
+my $handler = ask(q{SELECT pg_get_functiondef('renamed'::regproc)});
+ask('CREATE TABLE local_log (id bigint)', 'CREATE OR REPLACE FUNCTION renamed(job jobs) RETURNS void BEGIN ATOMIC INSERT INTO local_log VALUES (job.id); END');
+like(ask(status('state, explanation')), qr/^broken\|node .*another version of the handler/, 'status shows that Citus has replaced the handler only locally');
+ask($handler);
+
 # Without a supervisor, the node does not repair its definitions.
 my $tamper = 'ALTER TABLE ruststream.subscription DISABLE TRIGGER USER';
 $nodes[1]->safe_psql('postgres', "$tamper; UPDATE ruststream.subscription SET workers = 3");

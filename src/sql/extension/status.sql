@@ -97,7 +97,8 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	m.is_member,
 	coalesce(cardinality(s.set_aside), 0) AS set_aside,
 	s.handler = '' AS is_claimed,
-	coalesce(r.rolname, s.owner_name) = current_user AS is_own
+	coalesce(r.rolname, s.owner_name) = current_user AS is_own,
+	s.handler_oid
 FROM ruststream.subscription AS s
 	CROSS JOIN LATERAL (
 		SELECT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS is_here) AS h

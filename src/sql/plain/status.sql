@@ -16,7 +16,8 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	pg_has_role(n.nspowner, 'USAGE') AS is_member,
 	coalesce(cardinality(s.set_aside), 0) AS set_aside,
 	s.handler = '' AS is_claimed,
-	pg_has_role(n.nspowner, 'USAGE') AS is_own
+	pg_has_role(n.nspowner, 'USAGE') AS is_own,
+	s.handler_oid
 FROM ruststream.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
 -- Hide a subscription that internal_sweep will delete, because its queue, its target or its last source was dropped.
 -- With Citus, it stays (internal_keeps_orphans).

@@ -172,6 +172,24 @@ BEGIN
 	WHERE u.name = subscription;
 END $$;
 
+/*
+ * Return a digest of a subscription's handler, or NULL if it is not found.  A node knows only its name.  Citus keeps a new
+ * version from the nodes if it depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_handler_digest(subscription text)
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN sha256(convert_to(p.prosrc || ARRAY(
+		SELECT DISTINCT pg_describe_object(d.refclassid, d.refobjid, 0) COLLATE "C" FROM pg_depend AS d
+		WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.deptype = 'n' ORDER BY 1)::text, 'UTF8'))::text
+	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
+		JOIN pg_proc AS p ON p.oid = s.handler_oid OR strpos(u.handler, p.proname) > 0 AND p.oid::regprocedure::text = u.handler
+	WHERE u.name = subscription ORDER BY p.oid = s.handler_oid DESC LIMIT 1;
+END $$;
+
 -- Return a larger number for a state that needs attention more urgently.
 CREATE OR REPLACE FUNCTION ruststream.internal_urgency(state text)
 RETURNS integer
@@ -203,7 +221,7 @@ BEGIN
 		SELECT * FROM ruststream.internal_nodes_of(ARRAY(SELECT s.queue FROM ruststream.internal_subscription AS s))),
 	answer AS MATERIALIZED (
 		SELECT * FROM ruststream.internal_ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
-			'SELECT *, ruststream.internal_digest(subscription) AS digest FROM ruststream.status'))
+			'SELECT *, ruststream.internal_digest(subscription) AS digest, ruststream.internal_handler_digest(subscription) AS handler FROM ruststream.status'))
 	SELECT s.id,
 		(array_agg(t.verdict[1] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC))[1],
 		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC, a.node))[1],
@@ -215,7 +233,7 @@ BEGIN
 		JOIN placed AS p ON p.queue = s.queue
 		JOIN answer AS a ON a.node = p.node
 		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
-		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (digest text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
+		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (digest text, handler text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
 			dead bigint, capped boolean, oldest interval, rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
 		CROSS JOIN LATERAL (
 			SELECT CASE
@@ -226,6 +244,8 @@ BEGIN
 				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
 				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
 				WHEN r.digest <> ruststream.internal_digest(s.name) THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
+				WHEN r.handler <> ruststream.internal_handler_digest(s.name)
+					THEN ARRAY['broken', 'it runs another version of the handler: replace the handler with one that depends on no local object']
 				ELSE ARRAY[r.state, r.explanation]
 			END) AS t (verdict)
 	GROUP BY s.id, s.queue;
