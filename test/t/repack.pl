@@ -16,7 +16,7 @@ my ($admin, $old, $delivery, $writer) = map { $node->open_session('postgres') } 
 sub ask { return RuststreamNode::rows_of(@_); }
 
 my @commands = ('VACUUM FULL %s', 'CLUSTER %1$s USING %1$s_pkey');
-push @commands, 'REPACK %s', 'REPACK (CONCURRENTLY) %s' if $node->pg_version >= 19;
+push @commands, 'REPACK %s', 'REPACK (CONCURRENTLY) %s' if $node->pg_version->major >= 19;
 
 ask($admin, <<'SQL');
 CREATE TABLE task (id int PRIMARY KEY, kind int NOT NULL DEFAULT 0);
