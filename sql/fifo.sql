@@ -273,8 +273,9 @@ SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, until) WHERE until IS NOT NULL;
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
 -- a guard is named after its FIFO group or partition key, so equal values must have the same bytes,
--- and nondeterministic collations are refused
-CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+-- and nondeterministic collations are refused.  Mark one as such, because a server may lack ICU.
+CREATE COLLATION any_case FROM "C";
+UPDATE pg_collation SET collisdeterministic = false WHERE oid = 'any_case'::regcollation;
 CREATE TABLE cased (id int PRIMARY KEY, grp text COLLATE any_case);
 SELECT refused($$SELECT ruststream.attach_queue('cased', 'id', group_column => 'grp', fifo => true, delete_finished => true)$$);
 SELECT refused($$SELECT ruststream.attach_queue('cased', 'id', partition_key_column => 'grp', delete_finished => true)$$);
