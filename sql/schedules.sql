@@ -288,6 +288,9 @@ CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', workers => 0);
 SELECT ruststream.schedule('jobs', '@daily', 'note');
 SELECT ruststream.run_now('jobs');
+
+-- Only a superuser can delete all schedules with their queue.
+SELECT ruststream.detach_queue('ruststream.schedule');
 SELECT ruststream.unsubscribe('paused');
 SELECT count(*) FROM ruststream.schedules;
 

@@ -601,6 +601,10 @@ DECLARE
 	name text;
 BEGIN
 	PERFORM ruststream.internal_require('queue', queue), ruststream.internal_queue_found(queue);
+	-- In the extension, only a superuser owns this table.
+	IF queue = 'ruststream.schedule'::regclass AND NOT (SELECT r.rolsuper FROM pg_roles AS r WHERE r.rolname = current_user) THEN
+		RAISE insufficient_privilege USING MESSAGE = 'the queue of all schedules cannot be detached', HINT = 'Use ruststream.unschedule.';
+	END IF;
 	-- Wait for running deliveries, because the table could be attached again in another form.
 	EXECUTE coalesce('LOCK ' || ruststream.internal_only(queue) || ' IN SHARE MODE', 'SELECT');
 	FOREACH name IN ARRAY ruststream.internal_delete_queue(queue) LOOP
