@@ -235,6 +235,11 @@ wait_until_empty($node, 'shared_key');
 wait_until_empty($node, 'slow');
 $_->quit for @sessions[ -2, -1 ];    # wait until both drains have ended
 
+# Only a claim finds this problem, so work remembers it.
+make('refusing', "form => 'lease'");
+sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')});
+remedy('refusing', 1, qr/^broken: .* "no_lease"/);
+
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");
 remedy('slow', 2, qr/^broken: .* does not exist/);
 

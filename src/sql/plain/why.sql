@@ -153,6 +153,7 @@ DECLARE
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
 	broken record := ruststream.internal_problem(s, ruststream.internal_queue_of(s.queue));
 BEGIN
+	broken.problem := coalesce(broken.problem, ruststream.internal_recall(s.id, 'problem'));
 	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
 	ELSIF s.paused THEN
