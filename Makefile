@@ -13,7 +13,7 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 # The SQL scripts are concatenations of files in src/sql.  A file can use the objects of earlier files.
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
-SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers citus)
+SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
 SQL_AFTER = $(call sql_files,shared,publish schedule change_log source_key source_shape source change_run change_wait change_status \
 	derive_view derive_source derive_target derive_advice derive_queue derive_run derive derive_verify ask_nodes views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dead_letter citus_replace queue subscription change trace schedule publish \

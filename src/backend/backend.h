@@ -13,6 +13,7 @@
 
 #include "executor/spi.h"
 #include "fmgr.h"
+#include "mb/pg_wchar.h"
 #include "nodes/parsenodes.h"
 #include "port/atomics.h"
 #include "storage/latch.h"
@@ -46,6 +47,19 @@ rs_call_is_atomic(FunctionCallInfo fcinfo)
 {
 	return fcinfo->context == NULL || !IsA(fcinfo->context, CallContext) ||
 		   castNode(CallContext, fcinfo->context)->atomic;
+}
+
+/*
+ * Return the length of the whole characters of a text that fit into this number of bytes.  With
+ * SQL_ASCII, assume UTF-8, because such clients would refuse a part of a character.
+ */
+static inline int
+rs_clipped_length(const char *text, int bytes)
+{
+	int length = (int) strlen(text);
+	int encoding = GetDatabaseEncoding() == PG_SQL_ASCII ? PG_UTF8 : GetDatabaseEncoding();
+
+	return length <= bytes ? length : pg_encoding_mbcliplen(encoding, text, length, bytes);
 }
 
 /* ------------------------------------------------------------ subscriptions */

@@ -183,7 +183,29 @@ def test_sql_ascii(db, edition):
         ruststream.apply(connection)
         task.enqueue(connection, "caf\u00e9")
         ruststream.run_pending(connection)
+        # Each limit for the length of this message falls inside a character.
+        connection.execute(
+            "CREATE TABLE t AS SELECT 1 AS id; ALTER TABLE t ADD PRIMARY KEY (id);"
+            "CREATE FUNCTION fail(int[]) RETURNS void LANGUAGE plpgsql"
+            " AS $$BEGIN RAISE 'x%', repeat('\u00e9', 5000); END$$;"
+            "CREATE FUNCTION fail_task(jsonb) RETURNS void RETURN fail(NULL);"
+            "SELECT ruststream.on_change('t', 'fail', workers => 0);"
+            "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
+            "SELECT ruststream.subscribe('q', 'q', 'fail_task', workers => 0,"
+            " max_attempts => 1, dead_letter => 'dead'), ruststream.publish('q', '1')"
+        )
+        connection.commit()
+        connection.autocommit = True
+        for (name,) in connection.execute(
+            "SELECT name FROM ruststream.subscriptions WHERE workers = 0"
+        ).fetchall():
+            connection.execute("CALL ruststream.drain(%s)", [name])
+        messages = connection.execute(
+            "SELECT message FROM ruststream.failure"
+            " UNION SELECT headers ->> 'ruststream-reason' FROM dead"
+        ).fetchall()
     assert seen == ["caf\u00e9"]
+    assert [message[-1] for (message,) in messages] == ["\u00e9"] * 3
 
 
 @pytest.mark.long

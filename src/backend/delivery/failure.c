@@ -16,7 +16,6 @@
 #include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
-#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/snapmgr.h"
@@ -65,10 +64,8 @@ static const char prune_text[] =
 static Datum
 clipped_text(const char *text)
 {
-	int length = strlen(text);
+	int length = rs_clipped_length(text, RS_FAILURE_TEXT_BYTES);
 
-	if (length > RS_FAILURE_TEXT_BYTES)
-		length = pg_mbcliplen(text, length, RS_FAILURE_TEXT_BYTES);
 	return PointerGetDatum(cstring_to_text_with_len(text, length));
 }
 

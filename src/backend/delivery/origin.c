@@ -23,7 +23,6 @@
 
 #include "catalog/pg_type_d.h"
 #include "lib/stringinfo.h"
-#include "mb/pg_wchar.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/datetime.h"
@@ -49,7 +48,7 @@ add(StringInfo object, const char *name, const char *value)
 static char *
 clipped(const char *reason)
 {
-	return pnstrdup(reason, pg_mbcliplen(reason, (int) strlen(reason), REASON_BYTES));
+	return pnstrdup(reason, rs_clipped_length(reason, REASON_BYTES));
 }
 
 Datum

@@ -18,7 +18,6 @@
 #include "backend/shmem/shared.h"
 
 #include "common/hashfn.h"
-#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
@@ -84,7 +83,7 @@ rs_claimant_add(const RsSubscription *subscription, const RsDelivery *delivery)
 
 	if (rs_shared == NULL)
 		return;
-	memcpy(claimant.id, id, pg_mbcliplen(id, strlen(id), RS_ID_BYTES - 1));
+	memcpy(claimant.id, id, rs_clipped_length(id, RS_ID_BYTES - 1));
 	namestrcpy(&claimant.application, application_name);
 	set = &rs_shared->claimants[claimant.row % RS_CLAIMANT_SETS];
 	SpinLockAcquire(&set->mutex);

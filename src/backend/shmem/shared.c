@@ -8,7 +8,6 @@
  */
 #include "postgres.h"
 
-#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "storage/ipc.h"
 #include "storage/shmem.h"
@@ -49,7 +48,7 @@ rs_preloaded(void)
 void
 rs_copy_clipped(char *target, const char *source, int size)
 {
-	int length = pg_mbcliplen(source, strlen(source), size - 1);
+	int length = rs_clipped_length(source, size - 1);
 
 	memcpy(target, source, length);
 	target[length] = '\0';

@@ -174,11 +174,11 @@ $$;
 -- Return as many characters of a text as fit into this number of bytes.
 CREATE OR REPLACE FUNCTION ruststream.internal_clip(value text, bytes integer)
 RETURNS text
-LANGUAGE plpgsql IMMUTABLE STRICT
+LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	value := left(value, bytes);
+	value := ruststream.internal_left(value, bytes);
 	WHILE octet_length(value) > bytes LOOP
 		value := left(value, -greatest((octet_length(value) - bytes) / 4, 1));
 	END LOOP;

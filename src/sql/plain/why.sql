@@ -40,7 +40,7 @@ AS $$
 SELECT ARRAY[cause,
 	format('Process %s has locked %s (it is a session%s).', holder, what, (
 		SELECT concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', a.xact_start),
-			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || left(a.query, 200) END)
+			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || ruststream.internal_left(a.query, 200) END)
 		FROM pg_stat_activity AS a WHERE a.pid = holder)),
 	format('SELECT pg_terminate_backend(%s)', holder)];
 $$;

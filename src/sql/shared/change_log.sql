@@ -308,7 +308,7 @@ CREATE OR REPLACE FUNCTION ruststream.internal_failure_id(source regclass, vals 
 RETURNS text
 LANGUAGE sql STABLE
 AS $$
-SELECT left(concat_ws(' ', source, CASE WHEN cardinality(vals) = 1 THEN vals[1][1] ELSE nullif(ARRAY(SELECT unnest(vals)), '{}')::text END), 2000);
+SELECT ruststream.internal_left(concat_ws(' ', source, CASE WHEN cardinality(vals) = 1 THEN vals[1][1] ELSE nullif(ARRAY(SELECT unnest(vals)), '{}')::text END), 2000);
 $$;
 
 -- Return a sentence about one failed entry, or NULL.  The entry of a running attempt is visible until that run commits.
@@ -340,8 +340,9 @@ BEGIN
 	SELECT * INTO earlier FROM ruststream.internal_take_failed(slice, CASE WHEN entry.source_id IS NULL THEN entry.vals END);
 	entry.attempt := greatest(entry.attempt, earlier.attempt, 1);
 	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
-		SELECT clock_timestamp(), s.id, s.name, s.queue, left(error.row_id, 2000), entry.attempt, error.sqlstate, left(error.message, 2000),
-			left(nullif(error.detail, ''), 2000), left(nullif(error.hint, ''), 2000), left(error.context, 2000)
+		SELECT clock_timestamp(), s.id, s.name, s.queue, ruststream.internal_left(error.row_id, 2000), entry.attempt, error.sqlstate,
+			ruststream.internal_left(error.message, 2000), ruststream.internal_left(nullif(error.detail, ''), 2000),
+			ruststream.internal_left(nullif(error.hint, ''), 2000), ruststream.internal_left(error.context, 2000)
 		WHERE s.id IS NOT NULL;
 	INSERT INTO ruststream.change
 		SELECT s.id, 'failed', slice.number,

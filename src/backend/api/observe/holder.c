@@ -178,7 +178,8 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	" ON t.transactionid = x.transaction WHERE t.virtualtransaction = l.virtualtransaction),"      \
 	" concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', "       \
 	"a.xact_start),"                                                                               \
-	" CASE WHEN a.state IS NOT NULL THEN ', last query: ' || left(a.query, 200) END),"             \
+	" CASE WHEN a.state IS NOT NULL THEN ', last query: '"                                         \
+	" || ruststream.internal_left(a.query, 200) END),"                                             \
 	" CASE WHEN l.pid = pg_backend_pid() THEN true END,"                                           \
 	" w.row_id,"                                                                                   \
 	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
