@@ -22,6 +22,19 @@ ALTER TABLE tasks ALTER id TYPE bigint;
 INSERT INTO tasks VALUES (3, '"new id type"');
 CALL ruststream.drain('tasks');
 
+-- PL/pgSQL keeps the old type of a row's field in its plans.  That costs only one attempt.
+CREATE TABLE words (id int PRIMARY KEY, word varchar(9), attempt int NOT NULL DEFAULT 1);
+CREATE FUNCTION spell(task words) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO given (payload) VALUES (task.word); END';
+SELECT ruststream.attach_queue('words', 'id', attempt_column => 'attempt', delete_finished => true);
+SELECT ruststream.subscribe('words', 'words', 'spell', workers => 0, retry_delay => '1 ms');
+INSERT INTO words VALUES (1, 'varchar');
+CALL ruststream.drain('words');
+ALTER TABLE words ALTER word TYPE text;
+INSERT INTO words VALUES (2, 'text');
+SET client_min_messages = error;
+CALL ruststream.drain('words', 2);
+RESET client_min_messages;
+
 -- The payload's type gets another name.
 CREATE TYPE mood AS ENUM ('calm', 'glad');
 CREATE TABLE moods (id int PRIMARY KEY, payload mood);

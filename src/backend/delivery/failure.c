@@ -18,6 +18,7 @@
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
+#include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
 /*
@@ -87,6 +88,10 @@ rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery
 	MemoryContext save_context = CurrentMemoryContext;
 	RsIdentity before;
 	int rc;
+
+	/* If a column has got another type, PL/pgSQL would expect the old one until we exit. */
+	if (error->sqlerrcode == ERRCODE_DATATYPE_MISMATCH)
+		ResetPlanCache();
 
 	memset(nulls, ' ', sizeof(nulls));
 	values[0] = TimestampTzGetDatum(GetCurrentTimestamp());

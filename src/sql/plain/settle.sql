@@ -155,6 +155,9 @@ BEGIN
 	END IF;
 	IF error.code = '2D000' AND error.hint = '' THEN
 		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
+	ELSIF error.code = '42804' THEN
+		-- If a column has got another type, the handler's plans would expect the old one until the session ends.
+		DISCARD PLANS;
 	END IF;
 	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
 	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code, ruststream.internal_clip(error.message, 8192),
