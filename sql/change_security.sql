@@ -41,6 +41,18 @@ SELECT ruststream.refresh('see', $$SELECT 'red'::colour$$);
 SELECT ruststream.on_change('paint', 'see', key_query => 'SELECT colour FROM changed');
 SELECT ruststream.refresh('hostile', 'SELECT 1'), ruststream.refresh('see');
 
+-- So would the runs of a superuser's own subscription, also for a domain among the arguments.
+CREATE TABLE wall (id int PRIMARY KEY, colours colour[]);
+CREATE DOMAIN number AS int;
+CREATE FUNCTION count_wall(number) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('wall', 'count_wall', workers => 0);
+ALTER TABLE wall DROP colours;
+SELECT ruststream.on_change('wall', 'count_wall', workers => 0);
+ALTER DOMAIN number OWNER TO regress_rs_hostile;
+SELECT ruststream.run_pending('count_wall');
+SELECT state FROM ruststream.status WHERE subscription = 'count_wall';
+DROP TABLE wall;
+
 -- verify executes the view, and shows keys.
 SET ROLE regress_rs_hostile;
 SET client_min_messages = error;

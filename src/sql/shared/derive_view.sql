@@ -90,17 +90,10 @@ CREATE OR REPLACE FUNCTION ruststream.internal_view_types(view oid)
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
-SET jit = off
 AS $$
 BEGIN
-	RETURN ARRAY(WITH RECURSIVE used (id) AS (
-			SELECT m[1]::oid FROM ruststream.internal_view_parts(view) AS p,
-				regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :[a-z_]*type(?:id)? ([0-9]{5,})', 'g') AS m
-			UNION
-			SELECT n.id FROM used AS u, LATERAL (SELECT unnest(ARRAY[t.typelem, t.typbasetype] || ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = t.typrelid)
-				|| ARRAY(SELECT r.rngsubtype FROM pg_range AS r WHERE t.oid IN (r.rngtypid, r.rngmultitypid))) FROM pg_type AS t WHERE t.oid = u.id) AS n (id)
-			WHERE n.id >= 16384)
-		SELECT u.id FROM used AS u ORDER BY 1);
+	RETURN ruststream.internal_with_inner_types(ARRAY(SELECT m[1]::oid FROM ruststream.internal_view_parts(view) AS p,
+		regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :[a-z_]*type(?:id)? ([0-9]{5,})', 'g') AS m));
 END $$;
 
 -- Return the relations whose DDL can change the view of a subscription: its tables, its nested views, and those that define its row types.
@@ -237,6 +230,7 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = format('role "%s" may not read view %s', role, view), HINT = format('Run GRANT SELECT ON %s TO %I.', view, role);
 	END IF;
 	PERFORM ruststream.internal_check_table(owner, t) FROM unnest(tables || target::oid) AS t WHERE t IS NOT NULL;
+	PERFORM ruststream.internal_check_type_owners(owner, NULL, tables || target::oid);
 	FOR bad IN SELECT t::regclass AS whole, p::regclass AS part FROM unnest(tables) AS t, unnest((ruststream.internal_tree(t))[2:]) AS p WHERE p = ANY (tables) LOOP
 		RAISE feature_not_supported USING MESSAGE = format('view %s reads both table %s and its partition %s', view, bad.whole, bad.part),
 			HINT = 'Read only the partitioned table, with a condition for the partition.';

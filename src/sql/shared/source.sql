@@ -280,7 +280,7 @@ BEGIN
 	PERFORM ruststream.internal_log_configure(u.id, plan.settings) WHERE has_new_settings;
 
 	function := ruststream.internal_function_of(u.id);
-	PERFORM ruststream.internal_check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]);
+	PERFORM ruststream.internal_check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]), ruststream.internal_check_type_owners(u.owner, function, ARRAY[source::oid]);
 	plan.key_types := ruststream.internal_key_types_of(function);
 	PERFORM ruststream.internal_check_comparable(plan.key_types::regtype[]);
 	s := NULL;

@@ -96,6 +96,47 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return those of these types that are not built in, with their elements, base types and fields.
+CREATE OR REPLACE FUNCTION ruststream.internal_with_inner_types(types oid[])
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN ARRAY(WITH RECURSIVE used (id) AS (
+			SELECT t FROM unnest(types) AS t WHERE t >= 16384
+			UNION
+			SELECT n.id FROM used AS u, LATERAL (SELECT unnest(ARRAY[t.typelem, t.typbasetype] || ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = t.typrelid)
+				|| ARRAY(SELECT r.rngsubtype FROM pg_range AS r WHERE t.oid IN (r.rngtypid, r.rngmultitypid))) FROM pg_type AS t WHERE t.oid = u.id) AS n (id)
+			WHERE n.id >= 16384)
+		SELECT u.id FROM used AS u ORDER BY 1);
+END $$;
+
+-- Refuse a superuser as the owner if an ordinary role owns the type of an argument or a column.  That role can add a cast or a constraint, which runs would execute.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_type_owners(owner oid, function oid, relations oid[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	types oid[];
+	bad record;
+BEGIN
+	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER')) THEN
+		RETURN;
+	END IF;
+	types := ruststream.internal_with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
+		UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = ANY (relations)));
+	FOR bad IN SELECT t.oid, t.typowner FROM pg_type AS t
+		WHERE t.oid = ANY (types) AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(t.typowner, r.oid, 'MEMBER')) ORDER BY t.oid
+	LOOP
+		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = format('Role %s is or can become a superuser, but type %s belongs to %s.', owner::regrole, bad.oid::regtype, bad.typowner::regrole),
+			HINT = 'Let an ordinary role own the table and the subscription.';
+	END LOOP;
+END $$;
+
 -- Execute a statement that contains a user's query, with the given search path.  Return its only value.  A cursor refuses several statements.
 CREATE OR REPLACE FUNCTION ruststream.internal_probe(path text, statement text)
 RETURNS text

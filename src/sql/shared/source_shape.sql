@@ -467,7 +467,8 @@ BEGIN
 	FOR s IN SELECT * FROM ruststream.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
 		s := ruststream.internal_rebind(s);
 		PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s);
-		PERFORM ruststream.internal_check_fit(s, u.handler_oid) WHERE s.is_traced IS NULL;
+		PERFORM ruststream.internal_check_fit(s, u.handler_oid), ruststream.internal_check_type_owners(ruststream.internal_owner_of(u), u.handler_oid, ARRAY[s.relation::oid])
+			WHERE s.is_traced IS NULL;
 	END LOOP;
 	IF NOT FOUND AND NOT EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1) THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = format('subscription "%s" follows no table', u.name),
