@@ -83,6 +83,17 @@ DO $$ BEGIN EXECUTE 'ALTER TABLE item ' || CASE WHEN current_setting('server_ver
 SELECT outcome();
 ALTER TYPE mood RENAME VALUE 'good' TO 'fine';
 SELECT outcome();
+-- The labels and fields of a type count at any depth.
+CREATE TYPE size AS ENUM ('small');
+CREATE TYPE parcel AS (size size, weight int);
+ALTER TABLE item ADD parcels parcel[] DEFAULT '{"(small,1)"}';
+SELECT outcome();
+ALTER TYPE size RENAME VALUE 'small' TO 'tiny';
+SELECT outcome();
+ALTER TYPE parcel DROP ATTRIBUTE weight;
+SELECT outcome();
+ALTER TABLE item DROP parcels;
+SELECT outcome();
 -- Two watched columns swap their names.
 UPDATE item SET note = 'note';
 SELECT outcome();

@@ -9,7 +9,7 @@
  *	columns	for each watched or recorded column, by name: its number, type, generating expression and version.  Former
  *			names stay, so that we notice when another column takes one of them
  *	numbers	the numbers of these columns
- *	labels	the labels of the enums of these columns, by OID
+ *	labels	the labels of the enums in these columns, by OID, and the names of their fields.  A dropped field gets another name
  *	owner	the table's owner, and the versions of that ownership and of the subscriber's membership in that role.  They show
  *			a gap that REASSIGN OWNED or REVOKE has caused, which fire no event trigger
  *	gap		if present: why changes were not recorded for a while
@@ -281,8 +281,10 @@ BEGIN
 			'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 				'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 				'expression', (SELECT d.oid FROM pg_attrdef AS d WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
-			'labels', (SELECT coalesce(jsonb_object_agg(e.oid, e.enumlabel), '{}') FROM pg_enum AS e WHERE e.enumtypid = ANY (ARRAY(
-				SELECT unnest(ARRAY[t.oid, t.typelem, t.typbasetype]) FROM pg_type AS t WHERE t.oid = ANY (ARRAY(SELECT o.atttypid FROM followed AS o))))))
+			'labels', (SELECT coalesce(jsonb_object_agg(l.id, l.name), '{}') FROM ruststream.internal_with_inner_types(ARRAY(SELECT o.atttypid FROM followed AS o)) AS u (types),
+				LATERAL (SELECT e.oid::text, e.enumlabel FROM pg_enum AS e WHERE e.enumtypid = ANY (u.types)
+					UNION ALL SELECT concat(t.oid, '.', a.attnum), a.attname FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid
+					WHERE t.oid = ANY (u.types) AND a.attnum > 0) AS l (id, name)))
 		INTO s.shape FROM followed AS f;
 	RETURN s;
 END $$;
