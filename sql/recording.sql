@@ -112,6 +112,18 @@ SELECT DISTINCT day, span, ratio, class FROM rs_recording.typed;
 COMMIT;
 SELECT replace(handled('typed'), ' 2001', E'\n2001');
 
+-- Values stay different if their collation calls them equal, and xml keeps its declaration.  A server may lack ICU or XML.
+DO $$ BEGIN CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+EXCEPTION WHEN feature_not_supported THEN CREATE COLLATION any_case FROM "C"; END $$;
+DO $$ BEGIN EXECUTE 'SELECT xml ''<a/>'''; CREATE DOMAIN markup AS xml; EXCEPTION WHEN feature_not_supported THEN CREATE DOMAIN markup AS text; END $$;
+CREATE TABLE page (title text COLLATE any_case, body markup);
+INSERT INTO page VALUES ('a', '<?xml version="1.0"?><a/>');
+CREATE FUNCTION see_text(text) RETURNS void LANGUAGE sql AS 'INSERT INTO seen VALUES ($1)';
+SELECT ruststream.on_change('page', 'see_text', key_query => 'SELECT title COLLATE "C" || body::text FROM changed', name => 'page', workers => 0, backfill => false);
+UPDATE page SET title = 'A';
+SELECT ruststream.run_pending('page');
+WITH taken AS (DELETE FROM seen RETURNING key) SELECT key FROM taken ORDER BY key COLLATE "C";
+
 --
 -- A key that is too long for an index is filled, recorded and deleted like any other.
 --

@@ -20,6 +20,7 @@
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/float.h"
+#include "utils/fmgroids.h"
 #include "utils/guc.h"
 #include "utils/jsonb.h"
 #include "utils/lsyscache.h"
@@ -165,7 +166,8 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 			continue;
 		type = TupleDescAttr(RelationGetDescr(table), column->number - 1)->atttypid;
 		getTypeOutputInfo(type, &output, &is_varlena);
-		fmgr_info(output, &column->output);
+		/* xml is stored as text, but its output function drops the declaration. */
+		fmgr_info(output == F_XML_OUT ? F_TEXTOUT : output, &column->output);
 		column->is_trimmed = recorder->origin.holds_keys && getBaseType(type) == BPCHAROID;
 		recorder->uses_settings |= uses_settings(type);
 	}

@@ -29,15 +29,19 @@ SELECT CASE WHEN has_column_privilege(relation, number, 'SELECT') IS NOT NULL
 	THEN (pg_identify_object_as_address('pg_class'::regclass, relation, number)).object_names[3] END;
 $$;
 
--- Return an expression for the array of the texts of a row's recorded columns.  The common types need no settings.
+/*
+ * Return an expression for the array of the texts of a row's recorded columns.  The common types need no settings.
+ * The array must not inherit a collation for which different texts are equal.  The output function of xml drops its declaration.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_recorded_texts(s ruststream.source, of_row text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN (SELECT format('ARRAY[%s]', coalesce(string_agg(format(CASE
+	RETURN (SELECT format('ARRAY[%s] COLLATE "default"', coalesce(string_agg(format(CASE
 				WHEN c.name IS NULL THEN 'NULL::text'
 				WHEN t.typoutput = 'bpcharout'::regproc AND s.key_query IS NULL THEN 'rtrim(ruststream.internal_portable_text(%s.%s))'
+				WHEN t.typoutput = 'xml_out'::regproc THEN '%s.%s::text'
 				WHEN t.typoutput = ANY ('{int2out, int4out, int8out, textout, varcharout, uuid_out}'::regproc[])
 					THEN 'CASE WHEN %1$s.%2$s IS NOT NULL THEN concat(%1$s.%2$s) END'
 				ELSE 'ruststream.internal_portable_text(%s.%s)' END, of_row, quote_ident(c.name)), ', ' ORDER BY r.n), 'NULL::text'))
