@@ -224,5 +224,23 @@ SELECT ruststream.run_pending('pass'), ruststream.internal_make_plan(:id) AS pla
 ALTER TYPE colour RENAME TO color;
 INSERT INTO busy VALUES (1);
 SELECT step(:'plan');
+-- PL/pgSQL keeps the old type of a row's field in its plans.  That must not make the function fail for ever.
+CREATE TABLE word (id int PRIMARY KEY, spelling varchar(9));
+CREATE TABLE spelled (spelling text);
+CREATE FUNCTION spell(ids int[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+	w record;
+BEGIN
+	FOR w IN SELECT * FROM word WHERE id = ANY (ids) LOOP
+		INSERT INTO spelled VALUES (w.spelling);
+	END LOOP;
+END $$;
+INSERT INTO word VALUES (1, 'one'), (2, 'two');
+SELECT ruststream.on_change('word', 'spell', workers => 0);
+CALL ruststream.drain('spell');
+ALTER TABLE word ALTER spelling TYPE text;
+UPDATE word SET spelling = upper(spelling);
+CALL ruststream.drain('spell');
+SELECT DISTINCT spelling COLLATE "C" FROM spelled ORDER BY 1;
 
 DROP SCHEMA rs_runs CASCADE;

@@ -395,6 +395,10 @@ DECLARE
 	other ruststream.change := entries[1];
 	rows integer := array_length(entry.vals, 1);
 BEGIN
+	-- If a column has got another type, the function's plans would expect the old one until the session ends.
+	IF error.sqlstate = '42804' THEN
+		DISCARD PLANS;
+	END IF;
 	IF cardinality(entries) > 1 THEN
 		PERFORM ruststream.internal_put_apart(plan.subscription_id, entries, 'rest');
 	ELSIF rows > 1 THEN
