@@ -125,32 +125,39 @@ foreach my $case ([ 'alone', 'one failure', 1, 1 ], [ 'sharing', 'failures that 
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$name'); DELETE FROM failing");
 }
 
-# --------------------------------------------------------------- a pause during a claim
+# ----------------------------------------------- a pause, or workers => 0, during a claim
 
-# A policy makes the claim wait until pause has returned.
+# A policy makes the claim wait until the call that stops the workers has returned.
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE SCHEMA app AUTHORIZATION app');
 foreach my $form (qw(row_lock lease advisory_lock))
 {
-	my $gate = $node->background_psql('postgres');
 	my $key = $form eq 'advisory_lock' ? q{'slow-{id}'} : 'NULL';
 	my $workers = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND usename = 'app'";
 
-	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	$node->safe_psql('postgres', <<"SQL", extra_params => [ '-U', 'app' ]);
 SELECT ruststream.create_queue('$form', form => '$form', lock_key => $key);
-INSERT INTO $form (payload) VALUES ('{}');
 CREATE POLICY slow ON $form USING (pg_advisory_xact_lock_shared(1)::text = '');
 ALTER TABLE $form ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE FUNCTION handle_$form(jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('$form', '$form', 'handle_$form');
+SELECT ruststream.subscribe('$form', '$form', 'handle_$form', workers => 0);
 SQL
-	wait_until($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'");
-	$node->safe_psql('postgres', "SELECT ruststream.pause('$form')");
-	$gate->quit;
-	wait_for($node, "SELECT count(*) = 0 $workers", "$form: the worker exits after a pause");
-	is($node->safe_psql('postgres', "SELECT attempt FROM app.$form"), '1', "$form: the claim has started no delivery");
-	$node->safe_psql('postgres', "SELECT ruststream.resume('$form')");
-	wait_for_empty($node, "app.$form", "$form: the task is delivered after resume");
+	foreach my $stop ("pause('$form')", "alter_subscription('$form', workers => 0)")
+	{
+		my $gate = $node->background_psql('postgres');
+		my $start = "SELECT ruststream.resume('$form'), ruststream.alter_subscription('$form', workers => 1)";
+
+		$gate->query_safe('SELECT pg_advisory_lock(1)');
+		$node->safe_psql('postgres', "INSERT INTO app.$form (payload) VALUES ('{}'); $start");
+		wait_until($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'");
+		$node->safe_psql('postgres', "SELECT ruststream.$stop");
+		$gate->quit;
+		wait_for($node, "SELECT count(*) = 0 $workers", "$stop: the worker exits");
+		is($node->safe_psql('postgres', "SELECT attempt FROM app.$form"), '1', "$stop: the claim has started no delivery");
+		$node->safe_psql('postgres', $start);
+		wait_for_empty($node, "app.$form", "$stop: the task is delivered afterwards");
+		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('$form', workers => 0)");
+		wait_until($node, "SELECT count(*) = 0 $workers");
+	}
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$form')");
 }
 

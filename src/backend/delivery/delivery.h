@@ -150,7 +150,7 @@ extern void rs_engine_forget_kept_plans(RsEngine *engine);
 extern bool rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress);
 
 /*
- * Raise a transient error if the subscription was paused or deleted since the claim began.  Without
+ * Raise a transient error if the subscription was stopped or deleted since the claim began. Without
  * this check, a slow claim could deliver a task that was published after pause had returned.
  */
 extern void rs_engine_check_enabled(const RsEngine *engine);

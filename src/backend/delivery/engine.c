@@ -223,6 +223,13 @@ load_subscription(RsEngine *engine)
 	return true;
 }
 
+/* Return true if the settings forbid deliveries here.  The supervisor learns that only later. */
+static bool
+is_stopped(const RsEngine *engine, bool paused, int workers)
+{
+	return paused || (engine->session->is_process && workers == 0);
+}
+
 bool
 rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress)
 {
@@ -236,7 +243,8 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 			outlook->was_blocked = true;
 			return false;
 		}
-		if (engine->subscription == NULL || engine->subscription->paused ||
+		if (engine->subscription == NULL ||
+			is_stopped(engine, engine->subscription->paused, engine->subscription->workers) ||
 			engine->subscription->copied || !OidIsValid(engine->subscription->handler.function))
 		{
 			*progress = RS_PROGRESS_QUIET;
@@ -279,8 +287,9 @@ rs_engine_check_enabled(const RsEngine *engine)
 	if (!rs_engine_is_outdated(engine))
 		return;
 	row = rs_subscription_row_by_id(engine->subscription_id);
-	if (row == NULL || DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
+	if (row == NULL || is_stopped(engine, DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)),
+								  DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS))))
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
-				errmsg("subscription \"%s\" was paused or deleted during a claim",
+				errmsg("subscription \"%s\" was stopped or deleted during a claim",
 					   engine->subscription->name));
 }
