@@ -49,8 +49,9 @@ my ($stage) = $settings =~ m{'(/[^':]*?)\Q$libraries\E:} or BAIL_OUT('where is t
 $settings =~ s/\Q$stage\E/$place\/stage/g;
 append_to_file("$place/broken.conf", $settings);
 
-($status, $report) = torture(25, "$place/broken.conf", 'extension');
+# The run ends at the first repeated task, usually after a few kills.
+($status, $report) = torture(300, "$place/broken.conf", 'extension');
 is($status, 1, 'the report of a broken build fails');
-like($report, qr/^\| (?:lease|advisory)[^|]*\| [\d,]+ \| 0 \| [1-9]/m, 'the report of a broken build shows repeated tasks') or diag($report);
+like($report, qr/^\| (?:lease|advisory|schedule)[^|]*\| [\d,]+ \| 0 \| [1-9]/m, 'the report of a broken build shows repeated tasks') or diag($report);
 
 done_testing();

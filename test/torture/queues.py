@@ -9,19 +9,20 @@ from server import FAIL_OVER, POSTMASTER, Postgres
 from subject import WORKER, Result, examine, read_file
 
 # A queue's name, further arguments of create_queue, and settings of its subscription.
+# The forms alternate, because on a slow machine only the first queues are served between two kills.
 QUEUES = {
 	'row lock': ('', ''),
+	'lease': ("form => 'lease'", "lease => '1 s'"),
+	'advisory lock': ("form => 'advisory_lock', lock_key => 'torture {id}'", ''),
 	'row lock, dead letters': ('', "dead_letter => 'dead_rows'"),
+	'lease, dead letters': ("form => 'lease'", "lease => '1 s', max_attempts => 2, dead_letter => 'dead_leases'"),
+	'row lock, FIFO groups': ('groups => true, fifo => true', "group_name => '*', on_error => 'retry'"),
+	'lease, FIFO groups': ("form => 'lease', groups => true, fifo => true", "lease => '1 s', group_name => '*', on_error => 'retry'"),
+	'row lock, partition keys': ('partition_key => true', ''),
+	'lease, partition keys': ("form => 'lease', partition_key => true", "lease => '1 s'"),
+	'advisory lock, partition keys': ("form => 'advisory_lock', lock_key => 'torture {id}', partition_key => true", ''),
 	'row lock, shared commits': ('', 'deliveries_per_commit => 20'),
 	'row lock, batches': ('', 'batch_size => 10, transactional => false'),
-	'row lock, FIFO groups': ('groups => true, fifo => true', "group_name => '*', on_error => 'retry'"),
-	'row lock, partition keys': ('partition_key => true', ''),
-	'lease': ("form => 'lease'", "lease => '1 s'"),
-	'lease, dead letters': ("form => 'lease'", "lease => '1 s', max_attempts => 2, dead_letter => 'dead_leases'"),
-	'lease, FIFO groups': ("form => 'lease', groups => true, fifo => true", "lease => '1 s', group_name => '*', on_error => 'retry'"),
-	'lease, partition keys': ("form => 'lease', partition_key => true", "lease => '1 s'"),
-	'advisory lock': ("form => 'advisory_lock', lock_key => 'torture {id}'", ''),
-	'advisory lock, partition keys': ("form => 'advisory_lock', lock_key => 'torture {id}', partition_key => true", ''),
 }
 DEAD_LETTERS = {'row lock, dead letters': 'dead_rows', 'lease, dead letters': 'dead_leases'}
 
@@ -69,6 +70,7 @@ class Queues(Postgres):
 		self.sql(*(f"SELECT publish('{name}')" for name in QUEUES), 'SELECT change_articles()')
 		self.repeat(self.publish, 0.5)
 		self.repeat(self.have_accident, 1)
+		self.repeat(self.end_at_repetition, 1)
 
 	def create(self, name, queue, subscription):
 		handler = 'handle'
@@ -92,6 +94,11 @@ class Queues(Postgres):
 
 	def publish(self):
 		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles()')
+
+	def end_at_repetition(self):
+		"""End the kills if a task was repeated, so that the cause is near the end of the log."""
+		if (cursor := self.attempt('SELECT FROM effect WHERE times > 1 LIMIT 1')) and cursor.rowcount:
+			self.is_over.set()
 
 	def have_accident(self):
 		what = random.choice([what for what in self.accidents if not self.events[what]] or list(self.accidents))
