@@ -29,6 +29,33 @@ SELECT CASE WHEN has_column_privilege(relation, number, 'SELECT') IS NOT NULL
 	THEN (pg_identify_object_as_address('pg_class'::regclass, relation, number)).object_names[3] END;
 $$;
 
+-- Return true for money, and for a type that contains it.
+CREATE OR REPLACE FUNCTION ruststream.internal_has_money(type oid)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	IF type < 16384 THEN
+		RETURN type IN ('money'::regtype, 'money[]'::regtype);
+	END IF;
+	RETURN EXISTS (SELECT FROM pg_type AS t LEFT JOIN pg_attribute AS a ON a.attrelid = t.typrelid LEFT JOIN pg_range AS r ON t.oid IN (r.rngtypid, r.rngmultitypid)
+		WHERE t.oid = ANY ((SELECT ruststream.internal_with_inner_types(ARRAY[type]))::oid[]) AND ARRAY[t.typbasetype, a.atttypid, r.rngsubtype] && '{money, money[]}'::regtype[]::oid[]);
+END $$;
+
+-- Return the text of such a value with the lc_monetary of a subscription's runs.  The SET clause restores that of the writer.
+CREATE OR REPLACE FUNCTION ruststream.internal_money_text(value anyelement, subscription_id integer, writers_locale text DEFAULT pg_catalog.current_setting('lc_monetary'))
+RETURNS text
+LANGUAGE plpgsql STABLE STRICT
+SET lc_monetary = 'C'
+AS $$
+BEGIN
+	PERFORM set_config('lc_monetary', coalesce((SELECT s.settings ->> 'lc_monetary' FROM ruststream.subscription AS s WHERE s.id = $2), writers_locale), true);
+	RETURN ruststream.internal_portable_text(value);
+EXCEPTION
+	WHEN invalid_parameter_value THEN
+		RETURN ruststream.internal_portable_text(value); -- this server lacks the locale, so runs fail, but the writer must not
+END $$;
+
 /*
  * Return an expression for the array of the texts of a row's recorded columns.  The common types need no settings.
  * The array must not inherit a collation for which different texts are equal.  The output function of xml drops its declaration.
@@ -44,7 +71,8 @@ BEGIN
 				WHEN t.typoutput = 'xml_out'::regproc THEN '%s.%s::text'
 				WHEN t.typoutput = ANY ('{int2out, int4out, int8out, textout, varcharout, uuid_out}'::regproc[])
 					THEN 'CASE WHEN %1$s.%2$s IS NOT NULL THEN concat(%1$s.%2$s) END'
-				ELSE 'ruststream.internal_portable_text(%s.%s)' END, of_row, quote_ident(c.name)), ', ' ORDER BY r.n), 'NULL::text'))
+				WHEN ruststream.internal_has_money(t.oid) THEN 'ruststream.internal_money_text(%s.%s, %s)'
+				ELSE 'ruststream.internal_portable_text(%s.%s)' END, of_row, quote_ident(c.name), s.subscription_id), ', ' ORDER BY r.n), 'NULL::text'))
 		FROM unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) CROSS JOIN ruststream.internal_column_name(s.relation, r.number) AS c (name)
 			LEFT JOIN pg_attribute AS a ON a.attrelid = s.relation AND a.attnum = r.number LEFT JOIN pg_type AS t ON t.oid = a.atttypid);
 END $$;
