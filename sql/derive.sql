@@ -202,6 +202,45 @@ TABLE graded;
 -- Two derived tables would overwrite each other's rows.
 SELECT refused($$SELECT ruststream.derive('best', 'exams', '{grade}', key_queries => '{"exam": null}')$$);
 SELECT ruststream.unsubscribe('graded');
+
+-- Nor does a user's cast read a recorded text.  This one maps every text to the same value.
+CREATE TYPE tier AS ENUM ('low', 'high');
+CREATE TYPE tier_pair AS (one tier, other tier);
+CREATE FUNCTION lowest(text) RETURNS tier IMMUTABLE LANGUAGE sql AS $$SELECT 'low'::tier$$;
+CREATE CAST (text AS tier) WITH FUNCTION lowest AS IMPLICIT;
+CREATE TABLE member (tiers tier_pair);
+CREATE VIEW members AS SELECT (tiers).one, count(*) FROM member GROUP BY 1;
+CREATE TABLE handled_tier (tier tier);
+CREATE FUNCTION handle_tier(tier) RETURNS void LANGUAGE sql AS 'INSERT INTO handled_tier VALUES ($1)';
+SELECT ruststream.derive('tier_size', 'members', '{one}', key_queries => '{"member": "SELECT (tiers).one FROM changed"}', workers => 0);
+SELECT ruststream.on_change('tier_size', 'handle_tier', workers => 0);
+SELECT ruststream.run_pending('tier_size'), ruststream.run_pending('handle_tier');
+INSERT INTO member VALUES ('(high,)');
+SELECT count(*) FROM ruststream.verify('tier_size');
+SELECT ruststream.run_pending('tier_size') > 0, ruststream.run_pending('handle_tier') > 0;
+TABLE tier_size;
+SELECT DISTINCT * FROM handled_tier;
+UPDATE tier_size SET count = 0;
+SELECT * FROM ruststream.verify('tier_size');
+SELECT ruststream.unsubscribe('handle_tier'), ruststream.unsubscribe('tier_size');
+
+-- A key query calls the same function for a domain as the view.  It gets the rows of a new partition in the order of the source's columns.
+CREATE DOMAIN cents AS int;
+CREATE FUNCTION band(int) RETURNS int IMMUTABLE RETURN $1;
+CREATE FUNCTION band(cents) RETURNS int IMMUTABLE RETURN $1 / 100;
+CREATE TABLE offer (price cents, shop int) PARTITION BY LIST (shop);
+CREATE TABLE first_offer PARTITION OF offer FOR VALUES IN (1);
+CREATE VIEW bands AS SELECT DISTINCT band(price) FROM offer;
+SELECT ruststream.derive('price_band', 'bands', '{band}', key_queries => '{"offer": "SELECT band(c.amount) FROM changed AS c (amount)"}', workers => 0);
+SELECT ruststream.run_pending('price_band');
+INSERT INTO offer VALUES (350, 1);
+SELECT ruststream.run_pending('price_band') > 0;
+TABLE price_band;
+CREATE TABLE second_offer AS SELECT 2 AS shop, 750::cents AS price;
+ALTER TABLE offer ATTACH PARTITION second_offer FOR VALUES IN (2);
+SELECT ruststream.run_pending('price_band') > 0;
+TABLE price_band ORDER BY 1;
+SELECT ruststream.unsubscribe('price_band');
 CREATE TEMPORARY VIEW passing AS TABLE exam;
 SELECT refused($$SELECT ruststream.derive('best', 'passing', '{grade}', key_queries => '{"exam": null}')$$);
 

@@ -23,6 +23,17 @@ BEGIN
 	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
+-- Return true for a domain whose values can reach another function or operator than those of its base type.  A key query needs such a domain.
+CREATE OR REPLACE FUNCTION ruststream.internal_is_overloaded(type oid)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN ruststream.internal_base_type(type) <> type AND (EXISTS (SELECT FROM pg_operator AS o WHERE type IN (o.oprleft, o.oprright))
+		OR EXISTS (SELECT FROM pg_proc AS f JOIN pg_proc AS o ON o.proname = f.proname AND o.proargtypes <> f.proargtypes WHERE type = ANY (f.proargtypes)));
+END $$;
+
 -- Return the names of types for casts.  These cut no value, unlike "character" or "bit" without a length.
 CREATE OR REPLACE FUNCTION ruststream.internal_type_names(types regtype[])
 RETURNS text[]
@@ -42,6 +53,38 @@ SET extra_float_digits = 1
 AS $$
 BEGIN
 	RETURN pg_catalog.concat(value);
+END $$;
+
+-- Read a text with the input function of the result's type.  PL/pgSQL uses that function, because no cast from cstring can exist.
+CREATE OR REPLACE FUNCTION ruststream.internal_parse(value text, INOUT result anyelement)
+RETURNS anyelement
+LANGUAGE plpgsql STABLE COST 5
+AS $$
+BEGIN
+	result := pg_catalog.textout(value);
+END $$;
+
+-- Return an expression that reads a recorded text.  A type that is not built in has a schema, and can have a cast from text that returns another value.
+CREATE OR REPLACE FUNCTION ruststream.internal_typed(value text, type text)
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+AS $$
+BEGIN
+	RETURN format(CASE WHEN type LIKE '%.%' THEN 'ruststream.internal_parse(%s, NULL::%s)' ELSE '%s::%s' END, value, type);
+END $$;
+
+-- Return a select list that reads the texts of a key as the columns c1, c2, and so on.  In "pattern", %s is the number of a column.
+CREATE OR REPLACE FUNCTION ruststream.internal_typed_key(types text[], pattern text DEFAULT 'v.c%s')
+RETURNS text
+LANGUAGE plpgsql IMMUTABLE
+AS $$
+DECLARE
+	list text;
+BEGIN
+	FOR i IN 1 .. coalesce(cardinality(types), 0) LOOP
+		list := concat_ws(', ', list, format('%s AS c%s', ruststream.internal_typed(format(pattern, i), types[i]), i));
+	END LOOP;
+	RETURN list;
 END $$;
 
 -- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
@@ -108,7 +151,7 @@ BEGIN
 	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
 	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
 		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
-		ruststream.internal_list('v.c%s::%s', f.pronargs, plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
+		ruststream.internal_typed_key(plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
 		|| CASE WHEN plan.takes_arrays THEN ' HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' ELSE '' END;
 	RETURN plan;
 END $$;
@@ -126,6 +169,7 @@ DECLARE
 	function oid := ruststream.internal_function_of(subscription_id);
 	plan ruststream.internal_plan := ruststream.internal_log_settings(subscription_id);
 	sources ruststream.source[] := coalesce(ruststream.internal_log_sources(subscription_id), '{}');
+	has_given_query boolean := EXISTS (SELECT FROM unnest(sources) AS o WHERE o.key_query <> '' AND o.is_traced IS NOT TRUE);
 	s ruststream.source;
 	columns record;
 	rows text;
@@ -135,16 +179,19 @@ BEGIN
 	plan := CASE WHEN (plan.derived).target IS NULL THEN ruststream.internal_plan_call(plan, function) ELSE ruststream.internal_plan_recompute(plan) END;
 	FOREACH s IN ARRAY sources LOOP
 		-- "changed" has all columns of a source with a key_query.  Those that the query does not read are not recorded.
-		SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY r.n, a.attnum) FILTER (WHERE s.key_query IS NULL) AS key,
-			string_agg(format('%s::%s AS %I', coalesce('v.c' || r.n, 'NULL'), format_type(ruststream.internal_base_type(a.atttypid), -1)
-				|| coalesce(' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ''), a.attname), ', ' ORDER BY a.attnum) AS typed
+		-- A partition may order its columns differently, so name them all.
+		SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY CASE WHEN s.key_query IS NULL THEN r.n END, a.attnum) AS names,
+			string_agg(concat(CASE WHEN r.n IS NULL THEN 'NULL::' || t.base ELSE ruststream.internal_typed('v.c' || r.n, t.base) END,
+				CASE WHEN r.n IS NOT NULL AND has_given_query AND ruststream.internal_is_overloaded(a.atttypid) THEN '::' || format_type(a.atttypid, -1) END,
+				' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ' AS ', quote_ident(a.attname)), ', ' ORDER BY a.attnum) AS typed
 			INTO columns
-			FROM pg_attribute AS a LEFT JOIN unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) ON r.number = a.attnum
+			FROM pg_attribute AS a LEFT JOIN unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) ON r.number = a.attnum,
+				format_type(ruststream.internal_base_type(a.atttypid), -1) AS t (base)
 			WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND (s.key_query IS NOT NULL OR r.n IS NOT NULL);
 		plan.source_ids := plan.source_ids || s.id;
 		plan.relations := plan.relations || s.relation::oid;
 		plan.key_queries := array_append(plan.key_queries, coalesce(s.key_query, 'TABLE changed'));
-		plan.columns := array_append(plan.columns, coalesce(columns.key, '*'));
+		plan.columns := array_append(plan.columns, coalesce(columns.names, '*'));
 		rows := ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1));
 		plan.logged := array_append(plan.logged,
 			format('SELECT %s FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id OPERATOR(pg_catalog.=) %s', columns.typed, rows, s.id));
@@ -176,7 +223,7 @@ LANGUAGE plpgsql IMMUTABLE
 AS $$
 BEGIN
 	RETURN format('SELECT %s, e.cause FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id IS NULL',
-		ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types), ruststream.internal_unpack('e.vals', cardinality(plan.key_types)));
+		ruststream.internal_typed_key(plan.key_types), ruststream.internal_unpack('e.vals', cardinality(plan.key_types)));
 END $$;
 
 -- Return such a query for the result of a query that a user has written.  The cause is an expression, so that runs can share the plan.
@@ -436,7 +483,7 @@ BEGIN
 		EXIT WHEN entries IS NULL;
 		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, ($1[1]).cause FROM (SELECT %s FROM (%s) AS k EXCEPT SELECT %s FROM %s) AS k',
 			ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
-			ruststream.internal_list('v.c%s::%s', cardinality(plan.key_types), plan.key_types),
+			ruststream.internal_typed_key(plan.key_types),
 			ruststream.internal_unpack('($1[1]).vals', cardinality(plan.key_types))), keys || entries, slice)
 		LOOP
 			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion, entries[1]);

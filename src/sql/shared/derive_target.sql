@@ -222,7 +222,7 @@ BEGIN
 		WHEN NOT MATCHED AND s.copies IS NOT NULL THEN INSERT (%8$s) VALUES (%9$s) $statement$,
 		d.target,
 		CASE WHEN NOT is_whole THEN format('WITH k AS MATERIALIZED (SELECT DISTINCT %s FROM %s)',
-			ruststream.internal_list('v.c%1$s::%2$s AS c%1$s', width, ruststream.internal_type_names(d.run_types)), ruststream.internal_unpack('$1', width)) END,
+			ruststream.internal_typed_key(ruststream.internal_type_names(d.run_types)), ruststream.internal_unpack('$1', width)) END,
 		ruststream.internal_differences(d, is_whole), d.view::oid, d.key,
 		(SELECT string_agg('s.v' || array_position(d.columns, k), ', ') FROM unnest(d.key) AS k),
 		ruststream.internal_key_matches(d, d.key, 't', 's.t%s::%s'), columns, vals,

@@ -84,13 +84,13 @@ BEGIN
 			SELECT *, pg_catalog.bool_or(key IS NULL) OVER (PARTITION BY %3$s) AS is_waiting
 			FROM (TABLE differing UNION ALL SELECT NULL, NULL, %12$s FROM ruststream.internal_waiting_keys($2) AS w WHERE EXISTS (TABLE differing)) AS u) AS u
 		WHERE key IS NOT NULL ORDER BY %3$s, key $statement$,
-		ruststream.internal_list('v.c%1$s::%2$s AS c%1$s', width, plan.key_types), ruststream.internal_unpack('$1', width), ruststream.internal_list('c%s', width),
+		ruststream.internal_typed_key(plan.key_types), ruststream.internal_unpack('$1', width), ruststream.internal_list('c%s', width),
 		ruststream.internal_list('ruststream.internal_portable_text(%2$s)', cardinality(key), key), CASE cardinality(key) WHEN 1 THEN '[1]' END,
 		ruststream.internal_list('CASE WHEN pg_catalog.record_image_ne(ROW(s.v%1$s), ROW(t.%2$I)) THEN %2$L END', cardinality(d.columns), d.columns::text[]),
 		d.target, ruststream.internal_key_matches(d, d.key, 't', 's.t%s::%s'),
 		ruststream.internal_list('%2$s', width, ARRAY(SELECT format('%s::%s', key[array_position(d.key, r.name)], r.type) FROM unnest(d.run_key, plan.key_types) AS r (name, type))),
 		ruststream.internal_differences(d, is_whole), ruststream.internal_list('ruststream.internal_portable_text(c%s)', width),
-		ruststream.internal_list('w.vals[%s]::%s', width, plan.key_types));
+		ruststream.internal_typed_key(plan.key_types, 'w.vals[%s]'));
 END $$;
 
 /*
