@@ -256,4 +256,38 @@ is(sql('app', 'plain_clone', q{SELECT ruststream.run_pending(), state FROM rusts
 	'plain: the copy follows its source');
 $writer->disconnect;
 
+# ------------------------------------------------------------- renamed handlers
+
+# Return the definitions' handler in a copy of a database, and the effect of a task that the copy delivers.
+sub handler_of_copy
+{
+	my ($database, $copy) = @_;
+
+	# The plain edition notices a rename when it delivers.
+	sql('app', $database, "CALL ruststream.drain('renamed')");
+	sql($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database");
+	my $named = sql('app', $copy, q{SELECT substring(d FROM 'handler => ''(.*?)[(]') FROM ruststream.definitions() AS d WHERE d LIKE '%''renamed''%'});
+	sql('app', $copy, $_) for q{SELECT ruststream.resume('renamed'), ruststream.publish('tasks', '1')}, "CALL ruststream.drain('renamed')";
+	return "$named " . sql('app', $copy, 'TABLE effect');
+}
+
+create_database('renamed', 'app');
+foreach my $database (qw(renamed plain))
+{
+	sql('app', $database, <<'SQL');
+CREATE SCHEMA first;
+CREATE TABLE effect (handler text);
+CREATE FUNCTION first.work(jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO effect VALUES ('original')$$;
+SELECT ruststream.create_queue('tasks');
+SELECT ruststream.subscribe('renamed', 'tasks', 'first.work', workers => 0);
+ALTER FUNCTION first.work RENAME TO labour;
+ALTER SCHEMA first RENAME TO second;
+CREATE SCHEMA first;
+CREATE FUNCTION first.work(jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO effect VALUES ('successor')$$;
+SQL
+	is(handler_of_copy($database, "${database}_first"), 'second.labour original', "$database: a copy runs the renamed handler, not the function with its old name");
+	sql('app', $database, 'DROP FUNCTION second.labour');
+	is(handler_of_copy($database, "${database}_second"), 'first.work successor', "$database: a copy runs the successor of a dropped handler");
+}
+
 done_testing();

@@ -74,6 +74,8 @@ ALTER EVENT TRIGGER ruststream_forget_dropped ENABLE ALWAYS;
  * and created again, the subscription accepts the new function only if it belongs to the
  * stored owner, to the subscription's owner, or to a role that can become a superuser.
  *
+ * Also store the new name of a handler for copies of the database, and delete that name when the handler is dropped.
+ *
  * Tables directly manipulated: ruststream.subscription.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_follow_handlers()
@@ -81,16 +83,32 @@ RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	changed record;
 BEGIN
-	IF to_regclass('ruststream.subscription') IS NOT NULL THEN
+	IF to_regclass('ruststream.subscription') IS NULL THEN
+		RETURN;
+	ELSIF TG_TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE') THEN
 		UPDATE ruststream.subscription AS s SET handler_owner = p.proowner
 		FROM pg_event_trigger_ddl_commands() AS c JOIN pg_proc AS p ON p.oid = c.objid
 		WHERE c.classid = 'pg_proc'::regclass AND s.handler_oid = p.oid AND s.handler_owner <> p.proowner;
 	END IF;
+	-- Even an UPDATE of no rows would make the workers load their subscriptions again.
+	FOR changed IN SELECT s.id, s.handler_oid, n.name
+		FROM ruststream.subscription AS s LEFT JOIN pg_proc AS p ON p.oid = s.handler_oid,
+			LATERAL (SELECT nullif((pg_identify_object(p.tableoid, p.oid, 0)).identity, s.handler)) AS n (name), pg_database AS d
+		WHERE s.renamed_handler IS DISTINCT FROM n.name AND d.datname = current_database()
+			AND (s.database, s.catalog) = (d.oid, s.tableoid) AND s.system_identifier = (SELECT c.system_identifier FROM pg_control_system() AS c)
+			AND (p.oid IS NULL OR EXISTS (SELECT FROM pg_event_trigger_ddl_commands() AS c WHERE c.objid IN (p.oid, p.pronamespace)))
+		ORDER BY s.id
+	LOOP
+		UPDATE ruststream.subscription AS s SET renamed_handler = changed.name
+			WHERE s.id = changed.id AND s.handler_oid = changed.handler_oid AND NOT ruststream.internal_is_from_coordinator(s.queue);
+	END LOOP;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_handlers ON ddl_command_end
-	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE')
+	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE', 'ALTER SCHEMA', 'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA')
 	EXECUTE FUNCTION ruststream.internal_follow_handlers();
 ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
 

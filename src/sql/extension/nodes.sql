@@ -58,7 +58,7 @@ AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream.internal_table_for_nodes(shell))
 FROM ruststream.queue AS q WHERE q.relation = shell
 UNION ALL
-SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, owner, set_aside}'::text[] || jsonb_build_object(
+SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, set_aside}'::text[] || jsonb_build_object(
 	'handler', coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
 	'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
 	'owner_name', pg_get_userbyid(s.owner),

@@ -350,6 +350,7 @@ DECLARE
 	function record;
 BEGIN
 	-- Keep the stored name, because a migration may rename the handler, create its successor, and then drop it.
+	followed.renamed_handler := nullif(followed.handler, s.handler);
 	followed.handler := s.handler;
 	IF followed <> s THEN
 		s := ruststream.internal_store_subscription(followed);

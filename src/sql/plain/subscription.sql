@@ -290,6 +290,7 @@ BEGIN
 	IF EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = function) THEN
 		SELECT p.oid, (pg_identify_object(p.tableoid, p.oid, 0)).identity, p.proowner INTO s.handler_oid, s.handler, s.handler_owner
 			FROM pg_proc AS p WHERE p.oid = function;
+		s.renamed_handler := NULL;
 	END IF;
 	RETURN s;
 END $$;
@@ -744,7 +745,7 @@ BEGIN
 	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		-- The stored OID may belong to another function.
 		IF s.handler <> '' THEN
-			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_for(s)));
+			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', coalesce(s.renamed_handler, s.handler), s, ruststream.internal_queue_for(s)));
 		END IF;
 	END IF;
 	s.paused := false;

@@ -100,15 +100,16 @@ FROM ruststream.subscription AS s
 	JOIN pg_class AS c ON c.oid = s.queue
 	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
 	-- The handler may have been renamed.  If it was dropped, its successor has the same signature, or takes the row.
-	CROSS JOIN LATERAL parse_ident(nullif(s.handler, ''), false) AS n (part)
+	CROSS JOIN coalesce(CASE WHEN v.copied THEN s.renamed_handler END, nullif(s.handler, '')) AS k (signature)
+	CROSS JOIN LATERAL parse_ident(k.signature, false) AS n (part)
 	CROSS JOIN LATERAL (SELECT coalesce(
 		(SELECT f.oid FROM pg_proc AS f WHERE f.oid = s.handler_oid AND NOT v.copied),
 		(SELECT f.oid
 		 FROM pg_proc AS f JOIN pg_namespace AS o ON o.oid = f.pronamespace,
-			LATERAL (SELECT s.handler IN (f.oid::regprocedure::text, (pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
+			LATERAL (SELECT k.signature IN (f.oid::regprocedure::text, (pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
 		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name AND (e.is_same OR f.proargtypes[0] = c.reltype)
 		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
-	CROSS JOIN coalesce(p.oid::regprocedure::text, nullif(s.handler, '')) AS h (handler)
+	CROSS JOIN coalesce(p.oid::regprocedure::text, k.signature) AS h (handler)
 WHERE v.is_own
 OFFSET 0;
 

@@ -66,7 +66,8 @@ CREATE TABLE ruststream.subscription (
 	coalescing boolean, -- deliver the due rows of a partition key in one run
 	min_interval interval, -- on_change: the shortest time between two runs for live changes
 	settings jsonb, -- on_change: the settings with which its runs work, by name
-	catalog oid NOT NULL -- the OID of this table, which changes if a dump is restored into the same database
+	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
+	renamed_handler text -- the handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name
 );
 CREATE INDEX subscription_queue ON ruststream.subscription (queue);
 

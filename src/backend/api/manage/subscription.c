@@ -359,6 +359,7 @@ check(RsRow *row)
 	if (subscription->workers > 0)
 		check_can_connect(subscription->owner);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER, CStringGetTextDatum(subscription->handler.name));
+	rs_row_set_null(row, RS_SUBSCRIPTION_RENAMED_HANDLER);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(subscription->handler.function));
 	if (!OidIsValid(subscription->handler.function))
 		return;
@@ -618,7 +619,12 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	note_pause(row, false);
 	/* In a copy of the database, the handler's OID is not valid. */
 	if (rs_subscription_is_copied(row))
+	{
 		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(InvalidOid));
+		if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
+			rs_row_set(row, RS_SUBSCRIPTION_HANDLER,
+					   rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
+	}
 	set_owner(row, owner);
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
 	bring_back(row);
