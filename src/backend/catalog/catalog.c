@@ -364,16 +364,17 @@ bool
 rs_is_derived(Oid relid)
 {
 	List *tables;
+	List *all_derived;
 	ListCell *cell;
 
 	if (!OidIsValid(relid))
 		return false;
 	tables = list_concat(find_all_inheritors(relid, NoLock, NULL), get_partition_ancestors(relid));
-	foreach (cell, tables)
+	all_derived =
+		find_for_writer("derived", RS_DERIVED_TARGET, F_OIDNE, ObjectIdGetDatum(InvalidOid));
+	foreach (cell, all_derived)
 	{
-		Datum table = ObjectIdGetDatum(lfirst_oid(cell));
-
-		if (find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, table) != NIL)
+		if (list_member_oid(tables, DatumGetObjectId(rs_row_get(lfirst(cell), RS_DERIVED_TARGET))))
 			return true;
 	}
 	return false;
