@@ -124,9 +124,8 @@ SELECT ruststream.attach_queue('email_jobs', 'job_id', group_column => 'for',
     processed_at_column => 'done_at', headers_column => 'meta', payload_column => 'body');
 SELECT roles('email_jobs');
 -- Attaching a queue again replaces its description.
-SELECT ruststream.attach_queue('email_jobs', 'job_id', payload_column => 'body', delete_finished => true, wake => false);
+SELECT ruststream.attach_queue('email_jobs', 'job_id', payload_column => 'body', delete_finished => true);
 SELECT roles('email_jobs');
-SELECT count(*) AS triggers FROM pg_trigger WHERE tgrelid = 'email_jobs'::regclass;
 SELECT ruststream.detach_queue('email_jobs');
 
 -- Finished rows are deleted only if the caller has asked for it.
@@ -144,8 +143,7 @@ DROP TABLE orders;
 CREATE TABLE ids_text (id text PRIMARY KEY);
 SELECT ruststream.attach_queue('ids_text', 'id', delete_finished => true);
 CREATE TABLE ids_varchar (id varchar(20) PRIMARY KEY);
-SELECT ruststream.attach_queue('ids_varchar', 'id', wake => false, delete_finished => true);
-SELECT count(*) AS triggers FROM pg_trigger WHERE tgrelid = 'ids_varchar'::regclass;
+SELECT ruststream.attach_queue('ids_varchar', 'id', delete_finished => true);
 CREATE TABLE ids_int (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY);
 SELECT ruststream.attach_queue('ids_int', 'id', delete_finished => true);
 CREATE UNLOGGED TABLE ids_smallint (id smallint PRIMARY KEY);

@@ -323,7 +323,7 @@ REVOKE ALL ON ruststream.queue, ruststream.subscription, ruststream.failure_hist
 
 -- A privilege from a predefined role does not allow writes, either.
 SET ROLE sec_writer;
-INSERT INTO ruststream.queue (relation, id_column, fifo, wake) VALUES ('pg_class', 'oid', false, false);
+INSERT INTO ruststream.queue (relation, id_column, fifo) VALUES ('pg_class', 'oid', false);
 UPDATE ruststream.subscription SET handler = 'sec_test.handle';
 DELETE FROM ruststream.subscription;
 RESET ROLE;

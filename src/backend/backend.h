@@ -73,7 +73,6 @@ typedef struct RsQueue
 	Oid type[RS_ROLE_COUNT];          /* the column's type, or InvalidOid */
 	Oid row_type;
 	TupleDesc shape; /* the table's columns when the queue was loaded */
-	bool wake;       /* a trigger wakes workers after inserts */
 	int32 schedule;  /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
 	bool may_undo;   /* a trigger or a rule may undo a settlement */
 	bool is_distributed; /* it is a shell of Citus, and has no rows itself */

@@ -31,7 +31,7 @@ sub is_broken
 
 sub table { return "CREATE TABLE $_[0] (id bigint PRIMARY KEY, country integer, payload jsonb)"; }
 sub queue { return (table($_[0]), attach($_[0]), "SELECT ruststream.subscribe('$_[0]', '$_[0]', 'handle')"); }
-sub attach { return "SELECT ruststream.attach_queue('$_[0]', 'id', payload_column => 'payload', delete_finished => true, wake => false)"; }
+sub attach { return "SELECT ruststream.attach_queue('$_[0]', 'id', payload_column => 'payload', delete_finished => true)"; }
 sub source { return (table($_[0]), "SELECT ruststream.on_change('$_[0]', 'note', name => '$_[0]')"); }
 sub add_link { return "ALTER TABLE $_[0] ADD CONSTRAINT link FOREIGN KEY (country) REFERENCES public.country"; }
 

@@ -94,7 +94,7 @@ SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo
 SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 'it''s\{id}');
 SQL
 sql('app', 'shop', $create_queues . <<'SQL');
-SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent', wake => false);
+SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent');
 CREATE TABLE "My shop".dead (LIKE "My shop".jobs);
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
 SELECT ruststream.subscribe('batch', '"My shop".leased', NULL, '*', batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');

@@ -586,7 +586,6 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	Relation relation;
 
 	describe(row, queue);
-	queue->wake = DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE));
 
 	/* Watch the table before reading it, so that no change is missed. */
 	rs_watch_relation(queue->relid);

@@ -241,8 +241,7 @@ set_mark(const RsClaim *claim)
 		if (delivery->settlement.operation != RS_OP_ACK || delivery->error != NULL)
 			return;
 	}
-	if (claim->engine->subscription->queue.wake && !claim->has_inserted && !last->row.was_delayed &&
-		!last->row.has_others)
+	if (!claim->has_inserted && !last->row.was_delayed && !last->row.has_others)
 		rs_claim_mark(claim->engine, last);
 }
 

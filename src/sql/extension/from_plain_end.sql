@@ -12,7 +12,7 @@ DO $$
 DECLARE
 	queue regclass;
 BEGIN
-	FOR queue IN SELECT relation FROM ruststream.queue JOIN pg_class ON oid = relation WHERE wake AND relnamespace <> 'ruststream'::regnamespace LOOP
+	FOR queue IN SELECT relation FROM ruststream.queue JOIN pg_class ON oid = relation WHERE relnamespace <> 'ruststream'::regnamespace LOOP
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
 

@@ -157,7 +157,7 @@ BEGIN
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
 		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.internal_definitions_for_nodes(sent.queue) AS w WHERE w.name = sent.name
 			AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}' <> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
-		UPDATE ruststream.queue SET wake = wake WHERE relation = sent.queue AND sent.name = '';
+		UPDATE ruststream.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
 		UPDATE ruststream.subscription SET paused = paused WHERE name = sent.name;
 	END LOOP;
 END $$;

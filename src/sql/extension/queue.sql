@@ -52,8 +52,6 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *	lock_key	the template of the advisory lock form's key
  *	isolation	'read committed', 'repeatable read' or 'serializable'; NULL: the
  *				server's default
- *	wake		create a trigger that wakes idle workers after an INSERT; without it,
- *				they look for rows every poll_interval
  *	published_at_column	the time at which a row was inserted, set by the column's
  *				default; status shows the age of the oldest task
  *	delete_finished	delete finished rows; required without processed_at_column,
@@ -79,7 +77,6 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	payload_column name DEFAULT NULL,
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
-	wake boolean DEFAULT true,
 	published_at_column name DEFAULT NULL,
 	delete_finished boolean DEFAULT false)
 RETURNS void

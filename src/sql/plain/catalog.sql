@@ -227,7 +227,7 @@ BEGIN
 		WHERE EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = existing.relation);
 	UPDATE ruststream.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
-			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, wake, published_at_column) = ROW(($1).*)
+			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, published_at_column) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
 	PERFORM ruststream.internal_remember(s.id, 'checked', NULL) FROM ruststream.subscription AS s WHERE s.queue = existing.relation;
 END $$;

@@ -494,7 +494,6 @@ BEGIN
 	queue.published_at_column := 'published_at';
 	queue.headers_column := 'headers';
 	queue.fifo := coalesce(queue.fifo, false);
-	queue.wake := true;
 	PERFORM ruststream.internal_check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND pg_get_userbyid(c.relowner) = current_user
 		AND current_user <> ruststream.internal_owner() AND NOT has_table_privilege(ruststream.internal_owner(), c.oid, 'DELETE'))
@@ -569,7 +568,6 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	payload_column name DEFAULT NULL,
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
-	wake boolean DEFAULT true,
 	published_at_column name DEFAULT NULL,
 	delete_finished boolean DEFAULT false)
 RETURNS void
@@ -589,7 +587,7 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'), coalesce(wake, true), published_at_column));
+		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'), published_at_column));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)

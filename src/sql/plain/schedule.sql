@@ -158,8 +158,8 @@ BEGIN
 	END IF;
 	PERFORM ruststream.internal_next_time(schedule, time_zone, now());
 	INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
-		processed_at_column, payload_column, lock_key, isolation, wake)
-	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed', false)
+		processed_at_column, payload_column, lock_key, isolation)
+	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed')
 	ON CONFLICT DO NOTHING;
 	PERFORM ruststream.internal_subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
 	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.

@@ -565,7 +565,7 @@ BEGIN
 	s.queue := queue;
 	-- on_change subscribes to the log.  A restore would collide with a row that was always there.
 	IF ruststream.internal_has_runs(s) THEN
-		INSERT INTO ruststream.queue (relation, id_column, fifo, wake) VALUES (queue, 'vals', false, true) ON CONFLICT DO NOTHING;
+		INSERT INTO ruststream.queue (relation, id_column, fifo) VALUES (queue, 'vals', false) ON CONFLICT DO NOTHING;
 	END IF;
 	PERFORM ruststream.internal_begin_anew(s, path, path_is_set, handler, settings);
 END $$;

@@ -49,7 +49,7 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue
 	'retry_after_column', q.retry_after_column, 'attempt_column', q.attempt_column,
 	'processed_at_column', q.processed_at_column, 'locked_until_column', q.locked_until_column,
 	'headers_column', q.headers_column, 'payload_column', q.payload_column, 'lock_key', q.lock_key,
-	'isolation', q.isolation, 'wake', q.wake, 'published_at_column', q.published_at_column,
+	'isolation', q.isolation, 'published_at_column', q.published_at_column,
 	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS missing
 FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
 WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')

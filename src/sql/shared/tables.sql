@@ -25,7 +25,6 @@ CREATE TABLE ruststream.queue (
 	payload_column name,
 	lock_key text,
 	isolation text,
-	wake boolean NOT NULL,
 	published_at_column name
 );
 

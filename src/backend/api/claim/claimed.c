@@ -139,7 +139,7 @@ mark_last_row(void)
 	const RsDelivery *delivery = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->delivery;
 	const RsSubscription *subscription = delivery == NULL ? NULL : delivery->engine->subscription;
 
-	if (subscription != NULL && !rs_has_leases(delivery->engine) && subscription->queue.wake &&
+	if (subscription != NULL && !rs_has_leases(delivery->engine) &&
 		!rs_wake_is_marked(subscription->queue.relid) && !delivery->row.was_delayed)
 		rs_claim_mark(delivery->engine, delivery);
 }

@@ -158,7 +158,7 @@ is_attached_as(Oid relid, const RsRow *row)
 		if (!is_same(old, row, column, get_typlen(get_atttype(rs_objects(false)->queue, column))))
 			return false;
 	}
-	return has_wake_trigger(relid) == DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE));
+	return has_wake_trigger(relid);
 }
 
 static List *
@@ -205,14 +205,11 @@ spell_isolation(RsRow *row)
 		rs_row_set(row, RS_QUEUE_ISOLATION, CStringGetTextDatum(rs_isolation_word(level)));
 }
 
-/* Store a description that was checked, and create or drop the trigger. */
+/* Store a description that was checked, and create the trigger. */
 static void
 store_description(Oid relid, const RsRow *row)
 {
-	if (DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE)))
-		create_wake_trigger(relid);
-	else
-		drop_wake_trigger(relid);
+	create_wake_trigger(relid);
 	if (rs_queue_row(relid) == NULL)
 		rs_catalog_insert(rs_objects(false)->queue, row);
 	else
@@ -227,7 +224,6 @@ static void
 attach(RsRow *row)
 {
 	Oid relid = DatumGetObjectId(rs_row_get(row, RS_QUEUE_RELATION));
-	bool wake = DatumGetBool(rs_row_get(row, RS_QUEUE_WAKE));
 	bool changes;
 	RsQueue queue;
 	List *missing;
@@ -239,7 +235,7 @@ attach(RsRow *row)
 	if (changes)
 	{
 		/* Sessions that attach the same table wait for each other. */
-		LockRelationOid(relid, wake ? ShareRowExclusiveLock : ShareUpdateExclusiveLock);
+		LockRelationOid(relid, ShareRowExclusiveLock);
 		require_owner(relid);
 		check_new_description(relid, rs_queue_row(relid), row);
 	}
@@ -290,8 +286,6 @@ rs_sql_attach_queue(PG_FUNCTION_ARGS)
 	}
 	if (rs_row_isnull(&row, RS_QUEUE_FIFO))
 		rs_row_set(&row, RS_QUEUE_FIFO, BoolGetDatum(false));
-	if (rs_row_isnull(&row, RS_QUEUE_WAKE))
-		rs_row_set(&row, RS_QUEUE_WAKE, BoolGetDatum(true));
 	check_finished_rows(!rs_row_isnull(&row, RS_QUEUE_PROCESSED_AT_COLUMN),
 						!PG_ARGISNULL(delete_finished) && PG_GETARG_BOOL(delete_finished));
 
@@ -485,7 +479,6 @@ describe_new_queue(Oid relid, const NewQueue *new_queue, RsRow *row)
 		rs_row_set_null(row, i);
 	rs_row_set(row, RS_QUEUE_RELATION, ObjectIdGetDatum(relid));
 	rs_row_set(row, RS_QUEUE_FIFO, BoolGetDatum(new_queue->fifo));
-	rs_row_set(row, RS_QUEUE_WAKE, BoolGetDatum(true));
 	set_column(row, RS_QUEUE_ID_COLUMN, "id");
 	set_column(row, RS_QUEUE_RETRY_AFTER_COLUMN, "retry_after");
 	set_column(row, RS_QUEUE_ATTEMPT_COLUMN, "attempt");

@@ -430,9 +430,9 @@ attach_table(void)
 	(void) rs_catalog_execute(
 		"INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, "
 		"retry_after_column, attempt_column, processed_at_column, payload_column, lock_key, "
-		"isolation, wake) "
+		"isolation) "
 		"VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', "
-		"'run_at', 'ruststream.schedule {name}', 'read committed', true) ON CONFLICT DO NOTHING",
+		"'run_at', 'ruststream.schedule {name}', 'read committed') ON CONFLICT DO NOTHING",
 		0, NULL, NULL, NULL);
 }
 

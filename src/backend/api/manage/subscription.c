@@ -519,8 +519,8 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	/* on_change subscribes to the log.  A restore would collide with a row that was always there.
 	 */
 	if (PG_GETARG_OID(1) == rs_objects(false)->change && rs_queue_row(PG_GETARG_OID(1)) == NULL)
-		(void) rs_catalog_execute("INSERT INTO ruststream.queue (relation, id_column, fifo, wake) "
-								  "VALUES ('ruststream.change', 'vals', false, true) "
+		(void) rs_catalog_execute("INSERT INTO ruststream.queue (relation, id_column, fifo) "
+								  "VALUES ('ruststream.change', 'vals', false) "
 								  "ON CONFLICT DO NOTHING",
 								  0, NULL, NULL, NULL);
 	subscribe(fcinfo, first_setting, existing, &row);
