@@ -48,8 +48,6 @@ SELECT id, group_name, attempt, shown(headers) FROM jobs ORDER BY id;
 -- The headers of two rows name no origin.  They move only if the caller names a subscription.
 SELECT ruststream.redrive('dead');
 SELECT count(*) FROM jobs WHERE group_name = 'dead';
-SELECT ruststream.redrive('dead', 2);
-SELECT id, group_name, attempt, headers FROM jobs WHERE group_name <> 'dead' ORDER BY id;
 SELECT ruststream.redrive('dead', subscription => 'fax "machine"');
 SELECT ruststream.redrive('dead', subscription => 'fax "machine"');
 SELECT ruststream.redrive('dead');
@@ -98,8 +96,6 @@ RESET client_min_messages;
 SELECT id, payload, attempt, tries, shown(headers) FROM "dead letters" ORDER BY payload;
 INSERT INTO "dead letters" (id, payload, headers, tries) VALUES (100, '{"bill": 2}', '{}', 4), (101, '{"bill": 3}', '{"ruststream-origin-queue": "gone.q"}', 4);
 SELECT ruststream.redrive('"dead letters"');
-SELECT ruststream.redrive('rs_redrive."dead letters"', 0);
-SELECT ruststream.redrive('rs_redrive."dead letters"', 1, 'bills');
 SELECT ruststream.redrive('rs_redrive."dead letters"', subscription => 'bills');
 SELECT count(*) FROM "dead letters";
 SELECT id, priority, attempt, retry_after, processed_at, headers, payload FROM orders ORDER BY id;
@@ -138,11 +134,9 @@ SELECT ruststream.redrive('kept');
 SELECT count(*), count(processed_at) FROM kept;
 DROP TRIGGER swallow ON orders;
 
--- redrive moves many rows in several portions, but never more than max_rows.
+-- redrive moves many rows in several portions.
 DELETE FROM kept;
 INSERT INTO kept (id, payload) OVERRIDING SYSTEM VALUE SELECT i, '{}' FROM generate_series(1, 3500) AS i;
-SELECT ruststream.redrive('kept', 1001);
-SELECT count(*), min(id) FROM kept;
 SELECT ruststream.redrive('kept');
 SELECT count(*), min(id), max(id), max(attempt) FROM orders;
 DELETE FROM orders;
@@ -153,7 +147,7 @@ CREATE TABLE parted_0 PARTITION OF parted FOR VALUES WITH (MODULUS 2, REMAINDER 
 CREATE TABLE parted_1 PARTITION OF parted FOR VALUES WITH (MODULUS 2, REMAINDER 1);
 SELECT ruststream.alter_subscription('orders', dead_letter => 'parted');
 INSERT INTO parted (id, attempt, headers, payload) SELECT i, 9, '{}', '{}' FROM generate_series(1, 40) AS i;
-SELECT ruststream.redrive('parted', 7);
+SELECT ruststream.redrive('parted', id => '7');
 SELECT (SELECT count(*) FROM parted), array_agg(id ORDER BY id) FROM orders;
 SELECT ruststream.redrive('parted');
 SELECT (SELECT count(*) FROM parted), count(*) FROM orders;
@@ -247,7 +241,6 @@ SELECT payload FROM ruststream.dead_letters('some');
 SELECT ruststream.redrive(NULL);
 SELECT * FROM ruststream.dead_letters('nobody');
 SELECT * FROM ruststream.dead_letters('single', -1);
-SELECT ruststream.redrive('dead', -1);
 SELECT ruststream.redrive('nowhere');
 SELECT ruststream.redrive('a.b.c');
 SELECT ruststream.redrive('dead', subscription => 'nobody');

@@ -124,7 +124,7 @@ static const statement statements[] = {
 	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
 	{"redrive", 2,
 	 "SELECT CASE WHEN dead_letter IS NOT NULL"
-	 " THEN ruststream.redrive(dead_letter, NULL, name, $2) END AS moved"
+	 " THEN ruststream.redrive(dead_letter, name, $2) END AS moved"
 	 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
 	 NULL, show_redriven},
 	{"status", 1,

@@ -65,7 +65,7 @@ static const char *const statements[QUESTION_COUNT] = {
 		" AND (SELECT count(*) > 1 FROM ruststream.dead_letters($1) AS d WHERE d.id = $2)"
 		" THEN jsonb_build_object('error', 'several dead letters have the id ' || $2,"
 		" 'hint', 'Call ruststream.redrive to move all of them.') ELSE"
-		" jsonb_build_object('moved', ruststream.redrive(s.dead_letter, NULL, s.name, $2)) END"
+		" jsonb_build_object('moved', ruststream.redrive(s.dead_letter, s.name, $2)) END"
 		" FROM ruststream.subscriptions AS s WHERE s.name = $1",
 	[DO_REDRIVE_CHOSEN] = rs_postgres_tasks_sql,
 	[DO_DELETE_CHOSEN] = rs_postgres_tasks_sql,

@@ -95,7 +95,7 @@ SELECT CASE
 	-- A call moves all dead letters with its id, so all of them must be chosen.  The statement returns one row per moved row.
 	WHEN $3 = 'redrive' THEN jsonb_build_object('query', q.head || format($$SELECT CASE WHEN NOT bool_or(t.is_chosen)
 			THEN jsonb_build_object('error', format('a dead letter that is not chosen also has the id %%s', min(t.id)), 'hint', 'Find that id, and select all of its dead letters.')
-			ELSE jsonb_build_object('execute', format('SELECT pg_catalog.generate_series(1, ruststream.redrive(%%L, NULL, %%L, id)) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id',
+			ELSE jsonb_build_object('execute', format('SELECT pg_catalog.generate_series(1, ruststream.redrive(%%L, %%L, id)) FROM pg_catalog.unnest(%%L::pg_catalog.text[]) AS id',
 				%L, %L, array_agg(t.id) FILTER (WHERE t.is_chosen))) END
 		FROM (SELECT %s::text, bool_and((%s) IS TRUE) %s GROUP BY %3$s HAVING bool_or(%4$s) ORDER BY 2 DESC, %3$s LIMIT least(100, %6$L::bigint)) AS t (id, is_chosen)$$,
 		q.dead_letter, q.name, q.id, q.is_chosen, q.from_all_dead, q.choice ->> 'total'))

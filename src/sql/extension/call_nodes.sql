@@ -3,11 +3,10 @@
  */
 
 /*
- * Evaluate an expression on each other node that has shards of these queues, and return the sum.  The expression can refer to
- * max_rows, which is reduced by the results so far.  If a node fails, go on with the others, and then raise its error,
- * unless the others have reached max_rows.
+ * Evaluate an expression on each other node that has shards of these queues, and return the sum.  If a node fails, go on
+ * with the others, and then raise its error.  With needs_one, stop at the first result above 0, and then ignore such errors.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_call_on_nodes(queues regclass[], expression text, max_rows bigint)
+CREATE OR REPLACE FUNCTION ruststream.internal_call_on_nodes(queues regclass[], expression text, needs_one boolean)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -20,16 +19,15 @@ DECLARE
 	done bigint := 0;
 BEGIN
 	FOR other IN SELECT DISTINCT n.node FROM ruststream.internal_nodes_of(queues) AS n WHERE n.node IS NOT NULL AND NOT ruststream.internal_is_asked() ORDER BY 1 LOOP
-		EXIT WHEN done >= max_rows;
-		SELECT * INTO answer
-		FROM ruststream.internal_ask(ARRAY[other], format('SELECT %s AS done FROM CAST(%L AS bigint) AS max_rows', expression, max_rows - done));
+		EXIT WHEN needs_one AND done > 0;
+		SELECT * INTO answer FROM ruststream.internal_ask(ARRAY[other], format('SELECT %s AS done', expression));
 		IF answer.entries IS NULL THEN
 			failure := answer;
 			has_failed := true;
 		END IF;
 		done := done + coalesce((answer.entries -> 0 -> 'done')::bigint, 0);
 	END LOOP;
-	IF has_failed AND done IS DISTINCT FROM max_rows THEN
+	IF has_failed AND NOT (needs_one AND done > 0) THEN
 		RAISE USING ERRCODE = failure.code, MESSAGE = format('node %s: %s', failure.node, failure.message),
 			DETAIL = format('The work of the other nodes stays done. Their result was %s.', done), HINT = coalesce(failure.hint, 'Check the log of the node.');
 	END IF;
@@ -42,7 +40,7 @@ RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-	SELECT count(ruststream.internal_call_on_nodes(ARRAY[s.queue], format('count(ruststream.reset_stats(%L))', s.name), NULL))
+	SELECT count(ruststream.internal_call_on_nodes(ARRAY[s.queue], format('count(ruststream.reset_stats(%L))', s.name), false))
 	FROM ruststream.internal_subscription AS s
 	WHERE s.is_member AND s.name = coalesce(subscription, s.name)
 $$;

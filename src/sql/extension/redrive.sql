@@ -26,7 +26,6 @@ AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
  * removed.  Rows that are being processed or are locked remain.
  *
  *	source			a dead-letter group or a dead-letter table
- *	max_rows		move no more rows than this; NULL: all
  *	subscription	the subscription that gets rows whose headers do not describe
  *					their origin; NULL: the only one whose dead_letter is source
  *	id				move only the dead letter with this id; NULL: all
@@ -41,7 +40,6 @@ AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
  */
 CREATE OR REPLACE FUNCTION ruststream.redrive(
 	source text,
-	max_rows bigint DEFAULT NULL,
 	subscription text DEFAULT NULL,
 	id text DEFAULT NULL)
 RETURNS bigint

@@ -3,7 +3,7 @@
  */
 
 -- Return the parts of the statements that read the dead letters "q" of a queue from table "dead", which may be the queue.
-CREATE OR REPLACE FUNCTION ruststream.internal_dead_parts(s ruststream.subscription, dead regclass, id text, max_rows bigint)
+CREATE OR REPLACE FUNCTION ruststream.internal_dead_parts(s ruststream.subscription, dead regclass, id text)
 RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -38,23 +38,22 @@ BEGIN
 			' AND (q.' || quote_ident(dead_queue.locked_until_column) || ' OPERATOR(pg_catalog.>) pg_catalog.clock_timestamp()) IS NOT TRUE',
 			CASE WHEN dead_queue.lock_key IS NOT NULL THEN format(' AND pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
 				ruststream.internal_lock_key(dead_queue), ruststream.internal_busy_keys(s)) END),
-		'order', ruststream.internal_claim_order(dead_queue),
-		'max_rows', coalesce(max_rows::text, 'ALL'))
+		'order', ruststream.internal_claim_order(dead_queue))
 	FROM ruststream.internal_roles() AS r;
 END $$;
 
 -- Move the rows of a dead-letter group to their groups.  "fallback" gets the rows whose headers name none.
-CREATE OR REPLACE FUNCTION ruststream.internal_redrive_group(path text, s ruststream.subscription, source text, fallback text, id text, max_rows bigint)
+CREATE OR REPLACE FUNCTION ruststream.internal_redrive_group(path text, s ruststream.subscription, source text, fallback text, id text)
 RETURNS bigint
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ruststream.internal_change_rows(path, s.queue,
 	'SELECT q.ctid, q.tableoid, COALESCE(CASE WHEN {origin} <> {source} THEN {origin} END, {fallback}) FROM {table} AS q
-		WHERE {is_free} AND q.{group} = {source} ORDER BY {order} LIMIT {max_rows}',
+		WHERE {is_free} AND q.{group} = {source} ORDER BY {order}',
 	'UPDATE {table} AS q SET {group}=f.destination [[attempt: , {attempt}=1]] [[retry_after: , {retry_after}=DEFAULT]]
 		[[published_at: , {published_at}=DEFAULT]] [[locked_until: , {locked_until}=NULL]] [[headers: , {headers}={new_headers}]] FROM {found}',
-	ruststream.internal_dead_parts(s, s.queue, id, max_rows)
+	ruststream.internal_dead_parts(s, s.queue, id)
 		|| jsonb_build_object('source', quote_literal(source), 'fallback', quote_nullable(nullif(nullif(fallback, '*'), source))));
 $$;
 
@@ -63,7 +62,7 @@ $$;
  * table, and "fallback" gets the rows whose headers name none of them.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_redrive_table(
-	path text, s ruststream.subscription, dead regclass, queues regclass[], fallback regclass, id text, max_rows bigint)
+	path text, s ruststream.subscription, dead regclass, queues regclass[], fallback regclass, id text)
 RETURNS bigint
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -71,7 +70,7 @@ AS $$
 SELECT ruststream.internal_change_rows(path, dead,
 	'SELECT q.ctid, q.tableoid, d.name FROM {table} AS q,
 			LATERAL (SELECT CASE WHEN {origin} = ANY ({queues}::text[]) THEN {origin} ELSE {fallback} END) AS d (name)
-		WHERE {is_free} AND (d.name = {label}) IS NOT FALSE ORDER BY {order} LIMIT {max_rows}',
+		WHERE {is_free} AND (d.name = {label}) IS NOT FALSE ORDER BY {order}',
 	'WITH q AS (DELETE FROM {table} AS q USING {found} RETURNING q.*)
 		INSERT INTO {into} ({columns} [[attempt: , {attempt}]]) OVERRIDING SYSTEM VALUE SELECT {values} [[attempt: , 1]] FROM q WHERE {into_is_named}',
 	p.parts || jsonb_build_object('queues', quote_literal(queues::text[]), 'fallback', quote_nullable(fallback), 'label', quote_literal(s.queue),
@@ -82,14 +81,14 @@ SELECT ruststream.internal_change_rows(path, dead,
 		FROM pg_attribute AS a
 		WHERE a.attrelid = s.queue AND a.attgenerated = '' AND NOT a.attisdropped AND ruststream.internal_column_type(dead, a.attname) IS NOT NULL
 			AND (a.attname IN (q.retry_after_column, q.attempt_column, q.processed_at_column, q.locked_until_column, q.published_at_column)) IS NOT TRUE))
-FROM ruststream.internal_queue_found(s.queue) AS q, ruststream.internal_dead_parts(s, dead, id, max_rows) AS p (parts);
+FROM ruststream.internal_queue_found(s.queue) AS q, ruststream.internal_dead_parts(s, dead, id) AS p (parts);
 $$;
 
 /*
  * Implement redrive.  Move each row to the origin in its headers, otherwise to the named subscription, otherwise to the
  * only queue and group that use this destination.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_redrive(path text, source text, max_rows bigint, subscription text, id text)
+CREATE OR REPLACE FUNCTION ruststream.internal_redrive(path text, source text, subscription text, id text)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -102,7 +101,7 @@ DECLARE
 	target record;
 	moved bigint := 0;
 BEGIN
-	PERFORM ruststream.internal_require('source', source), ruststream.internal_require('max_rows', coalesce(max_rows, 0), 0);
+	PERFORM ruststream.internal_require('source', source);
 	IF is_group AND is_table THEN
 		RAISE ambiguous_parameter USING
 			MESSAGE = format('"%s" is both a dead-letter group and a dead-letter table', source),
@@ -128,10 +127,10 @@ BEGIN
 		ORDER BY s.queue = named.queue DESC, min(s.id)
 	LOOP
 		IF is_group THEN
-			moved := moved + ruststream.internal_redrive_group(path, target.s, source, target.group_name, id, max_rows - moved);
+			moved := moved + ruststream.internal_redrive_group(path, target.s, source, target.group_name, id);
 		ELSE
 			moved := moved + ruststream.internal_redrive_table(path, target.s, dead, target.queues,
-				coalesce(named.queue, CASE WHEN cardinality(target.queues) = 1 THEN target.queues[1] END), id, max_rows - moved);
+				coalesce(named.queue, CASE WHEN cardinality(target.queues) = 1 THEN target.queues[1] END), id);
 		END IF;
 	END LOOP;
 	RETURN moved;
@@ -139,13 +138,12 @@ END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.redrive(
 	source text,
-	max_rows bigint DEFAULT NULL,
 	subscription text DEFAULT NULL,
 	id text DEFAULT NULL)
 RETURNS bigint
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_redrive(pg_catalog.current_setting('search_path'), source, max_rows, subscription, id);
+SELECT ruststream.internal_redrive(pg_catalog.current_setting('search_path'), source, subscription, id);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.dead_letters(

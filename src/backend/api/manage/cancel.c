@@ -71,7 +71,7 @@ cancel_on_nodes(Oid queue, const char *id)
 	char *call = psprintf("ruststream.cancel(%s, %s)::integer",
 						  quote_literal_cstr(rs_relation_label(queue)), quote_literal_cstr(id));
 
-	return rs_call_on_nodes(list_make1_oid(queue), call, 1) > 0;
+	return rs_call_on_nodes(list_make1_oid(queue), call, true) > 0;
 }
 
 /*

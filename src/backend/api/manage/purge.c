@@ -74,11 +74,8 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 	int64 age = rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "older_than", 0, RS_MAX_INTERVAL);
 	RsQueue queue = {0};
 	Purge purge = {.queue = &queue};
-	RsSweep work = {.table = relid,
-					.find = RS_OP_FIND_PROCESSED,
-					.limit = -1,
-					.work = purge_portion,
-					.arg = &purge};
+	RsSweep work = {
+		.table = relid, .find = RS_OP_FIND_PROCESSED, .work = purge_portion, .arg = &purge};
 	int64 done;
 
 	rs_queue_load(relid, &queue);

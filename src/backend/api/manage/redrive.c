@@ -417,10 +417,9 @@ set_finder(RsSweep *work, const Redrive *redrive, const RsQueue *table)
 
 /* Move the rows of one target.  Return their number. */
 static int64
-redrive_to(Redrive *redrive, Target *target, int64 limit)
+redrive_to(Redrive *redrive, Target *target)
 {
-	RsSweep work = {
-		.table = target->queue.relid, .other = redrive->dead_table, .limit = limit, .arg = redrive};
+	RsSweep work = {.table = target->queue.relid, .other = redrive->dead_table, .arg = redrive};
 	int64 done;
 
 	redrive->target = target;
@@ -457,7 +456,7 @@ redrive_to(Redrive *redrive, Target *target, int64 limit)
 
 /* Move the rows of a distributed target's shards on this node.  Return their number. */
 static int64
-redrive_shards(const Redrive *redrive, Target *target, int64 limit)
+redrive_shards(const Redrive *redrive, Target *target)
 {
 	RsSubscription tables = {.queue = target->queue, .dead_letter_table = redrive->dead_table};
 	Redrive of_shard = *redrive;
@@ -471,7 +470,7 @@ redrive_shards(const Redrive *redrive, Target *target, int64 limit)
 
 		target->queue = *rs_leaf_queue(&tables.queue, shard);
 		of_shard.dead_table = leaf->dead_letter_table;
-		done += redrive_to(&of_shard, target, limit < 0 ? -1 : limit - done);
+		done += redrive_to(&of_shard, target);
 		relation_close(shard, NoLock);
 	}
 	target->queue = tables.queue;
@@ -480,7 +479,7 @@ redrive_shards(const Redrive *redrive, Target *target, int64 limit)
 
 /* Let the other nodes move the rows of the distributed targets.  Return their number. */
 static int64
-redrive_on_nodes(const Redrive *redrive, const char *subscription, int64 limit)
+redrive_on_nodes(const Redrive *redrive, const char *subscription)
 {
 	const char *source =
 		redrive->dead_group != NULL ? redrive->dead_group : rs_relation_label(redrive->dead_table);
@@ -504,16 +503,16 @@ redrive_on_nodes(const Redrive *redrive, const char *subscription, int64 limit)
 				errhint("Call ruststream.redrive outside a transaction block."));
 	return rs_call_on_nodes(
 		queues,
-		psprintf("ruststream.redrive(%s, max_rows, %s, %s)", quote_literal_cstr(source),
+		psprintf("ruststream.redrive(%s, %s, %s)", quote_literal_cstr(source),
 				 subscription != NULL ? quote_literal_cstr(subscription) : "NULL",
 				 redrive->id != NULL ? quote_literal_cstr(redrive->id) : "NULL"),
-		limit);
+		false);
 }
 
 /*
- * ruststream.redrive(source text, max_rows bigint, subscription text, id text) returns
- * bigint: move dead letters, or only the one with this id, back to their queues, as if
- * they had just been published.  Returns their number.
+ * ruststream.redrive(source text, subscription text, id text) returns bigint: move dead
+ * letters, or only the one with this id, back to their queues, as if they had just been
+ * published.  Returns their number.
  *
  * Each row goes to the origin that its headers name, otherwise to subscription,
  * otherwise to the only queue and group that use source as dead_letter.  Locked and
@@ -522,35 +521,30 @@ redrive_on_nodes(const Redrive *redrive, const char *subscription, int64 limit)
 Datum
 rs_sql_redrive(PG_FUNCTION_ARGS)
 {
-	int64 limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1);
-	char *subscription = PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2));
+	char *subscription = PG_ARGISNULL(1) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(1));
 	Redrive redrive = {0};
 	int64 done;
 	ListCell *cell;
 
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("source must not be null"));
-	if (!PG_ARGISNULL(1) && limit < 0)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("max_rows must not be negative"));
 
 	redrive.source = text_to_cstring(PG_GETARG_TEXT_PP(0));
-	if (!PG_ARGISNULL(3))
-		redrive.id = text_to_cstring(PG_GETARG_TEXT_PP(3));
+	if (!PG_ARGISNULL(2))
+		redrive.id = text_to_cstring(PG_GETARG_TEXT_PP(2));
 	find_targets(&redrive, subscription);
-	done = redrive_on_nodes(&redrive, subscription, limit);
+	done = redrive_on_nodes(&redrive, subscription);
 
 	SPI_connect();
 	foreach (cell, redrive.targets)
 	{
 		Target *target = lfirst(cell);
-		int64 rest = limit < 0 ? -1 : limit - done;
 		int64 moved = 0;
 
 		if (target->queue.is_distributed)
-			moved = redrive_shards(&redrive, target, rest);
+			moved = redrive_shards(&redrive, target);
 		else if (!rs_is_asked()) /* the other node does not mean this node's ordinary queues */
-			moved = redrive_to(&redrive, target, rest);
+			moved = redrive_to(&redrive, target);
 		if (moved > 0)
 			rs_wake_at_commit(target->queue.relid);
 		done += moved;

@@ -69,17 +69,14 @@ rs_sweep(RsSweep *sweep)
 	portal = rs_open_cursor(sweep->finder, sweep->find, &sweep->values);
 	for (;;)
 	{
-		int64 wanted = sweep->limit < 0 ? PORTION : Min(PORTION, sweep->limit - done);
 		RsFound *found;
 		int count;
 
 		CHECK_FOR_INTERRUPTS();
-		if (wanted == 0)
-			break;
-		SPI_cursor_fetch(portal, true, wanted);
+		SPI_cursor_fetch(portal, true, PORTION);
 		/* SPI has switched to its own memory context. */
 		MemoryContextSwitchTo(portion);
-		found = palloc0(sizeof(RsFound) * wanted);
+		found = palloc0(sizeof(RsFound) * PORTION);
 		count = read_portion(sweep, found);
 		if (count > 0)
 			done += sweep->work(sweep->arg, found, count);

@@ -33,7 +33,6 @@ typedef struct RsSweep
 	 */
 	Oid id_type;
 	RsValues values; /* the parameters of the finder's statement */
-	int64 limit;     /* the largest number of rows; negative: no limit */
 
 	/*
 	 * Process a portion and return the number of processed rows.  The current memory is reset

@@ -22,11 +22,11 @@ rs_is_asked(void)
 }
 
 int64
-rs_call_on_nodes(List *queues, const char *expression, int64 limit)
+rs_call_on_nodes(List *queues, const char *expression, bool needs_one)
 {
 	Datum *relids = palloc(sizeof(Datum) * list_length(queues));
 	NullableDatum arguments[] = {
-		{0}, {CStringGetTextDatum(expression), false}, {Int64GetDatum(limit), limit < 0}};
+		{0}, {CStringGetTextDatum(expression), false}, {BoolGetDatum(needs_one), false}};
 	ListCell *cell;
 
 	if (!rs_has_citus())

@@ -15,9 +15,9 @@ extern bool rs_is_asked(void);
 
 /*
  * Evaluate an SQL expression on each other node that has shards of these queues, given as a list of
- * OIDs, and return the sum.  In the expression, max_rows is the rest of the limit, or NULL if the
- * limit is negative.  Each node commits separately.  Do nothing if rs_is_asked.
+ * OIDs, and return the sum.  With needs_one, stop at the first result above 0.
+ * Each node commits separately.  Do nothing if rs_is_asked.
  */
-extern int64 rs_call_on_nodes(List *queues, const char *expression, int64 limit);
+extern int64 rs_call_on_nodes(List *queues, const char *expression, bool needs_one);
 
 #endif /* RUSTSTREAM_CALL_NODES_H */
