@@ -227,7 +227,7 @@ SET client_min_messages = error;
 CALL ruststream.drain('single');
 CALL ruststream.drain('some');
 RESET client_min_messages;
-SELECT id, attempt, payload, shown(headers::jsonb) ->> 'ruststream-reason' AS reason FROM ruststream.dead_letters('single', 2);
+SELECT id, attempt, payload, shown(headers::jsonb) ->> 'ruststream-reason' AS reason FROM ruststream.dead_letters('single') LIMIT 2;
 SELECT attempt, payload FROM ruststream.dead_letters('some');
 SELECT ruststream.redrive('single_dead', id => '2'), ruststream.redrive('single_dead', id => '2');
 SELECT ruststream.redrive('some dead', id => (SELECT max(id)::text FROM jobs));
@@ -240,7 +240,6 @@ SELECT payload FROM ruststream.dead_letters('some');
 \set SHOW_CONTEXT never
 SELECT ruststream.redrive(NULL);
 SELECT * FROM ruststream.dead_letters('nobody');
-SELECT * FROM ruststream.dead_letters('single', -1);
 SELECT ruststream.redrive('nowhere');
 SELECT ruststream.redrive('a.b.c');
 SELECT ruststream.redrive('dead', subscription => 'nobody');

@@ -10,7 +10,7 @@ SELECT jsonb_build_object('dead_letters', coalesce(
 		'sqlstate', coalesce(ruststream.internal_header(d.headers, 'ruststream-sqlstate'), f.sqlstate),
 		'at', coalesce(ruststream.internal_header(d.headers, 'ruststream-dead-lettered-at'), to_jsonb(f.at) ->> 0))),
 	'[]'))
-FROM ruststream.dead_letters($1, 50) AS d
+FROM (SELECT * FROM ruststream.dead_letters($1) LIMIT 50) AS d
 	LEFT JOIN (
 		SELECT DISTINCT ON (o.id) o.id, o.message, o.sqlstate, o.at
 		FROM ruststream.failure AS o

@@ -3,7 +3,7 @@
  */
 
 /*
- * dead_letters: return a subscription's newest dead letters.  If there are more than 10,000,
+ * dead_letters: return a subscription's 100 newest dead letters.  If there are over 10,000,
  * it chooses among the first 10,000 that it finds.  The dead letters' headers say why and when
  * they failed.  Only members of the subscription's owner may call it, and it reads the rows as
  * that owner.  Errors: 42704 no such subscription, 42501, 55P03 the table is locked, and any
@@ -11,7 +11,6 @@
  */
 CREATE OR REPLACE FUNCTION ruststream.dead_letters(
 	subscription text,
-	max_rows integer DEFAULT 100,
 	OUT id text,
 	OUT attempt bigint,
 	OUT payload text,

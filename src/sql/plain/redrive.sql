@@ -148,7 +148,6 @@ $$;
 
 CREATE OR REPLACE FUNCTION ruststream.dead_letters(
 	subscription text,
-	max_rows integer DEFAULT 100,
 	OUT id text,
 	OUT attempt bigint,
 	OUT payload text,
@@ -163,20 +162,18 @@ DECLARE
 	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
 	source regclass := coalesce(s.dead_letter_table, CASE WHEN s.dead_letter_group IS NOT NULL THEN s.queue END);
 BEGIN
-	PERFORM ruststream.internal_require('max_rows', max_rows, 0);
 	IF source IS NULL OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
 	END IF;
 	s.handler_oid := ruststream.internal_handler_of(s);
 	PERFORM ruststream.internal_check_caller(ARRAY[source]), ruststream.internal_check_deliverable(s, queue);
 	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
-		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT %7$L) AS q',
+		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT 100) AS q',
 		queue.id_column,
 		ruststream.internal_as_text(source, queue.attempt_column),
 		ruststream.internal_as_text(source, queue.payload_column),
 		ruststream.internal_as_text(source, queue.headers_column),
 		ruststream.internal_only(source),
 		ruststream.internal_is_named(source) || CASE WHEN s.dead_letter_table IS NOT NULL THEN '' ELSE format(' AND q.%I = %L%s', queue.group_column, s.dead_letter_group,
-			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL') END,
-		max_rows);
+			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL') END);
 END $$;

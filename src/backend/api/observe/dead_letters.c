@@ -27,12 +27,6 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_dead_letters);
 
-typedef struct DeadLetters
-{
-	ReturnSetInfo *result;
-	int64 limit;
-} DeadLetters;
-
 /*
  * Return an SQL expression for the column that plays a role.  The expression is an SQL NULL if the
  * table of the dead letters has no such column.
@@ -48,7 +42,7 @@ column(const RsQueue *queue, Oid relid, rs_role role, const char *type)
 }
 
 /*
- * Return a query that reads at most $2 dead letters, from group $1 or from the dead-letter table.
+ * Return a query that reads at most 100 dead letters, from group $1 or from the dead-letter table.
  * The newest have the largest ids.  To stay fast, the query sorts only the first 10,000 dead
  * letters that it finds, so it can miss newer ones.
  */
@@ -71,7 +65,7 @@ query_text(const RsSubscription *subscription, Oid relid)
 						 quote_identifier(queue->table.column[RS_ROLE_GROUP]));
 	if (!is_table && processed_at != NULL)
 		appendStringInfo(&sql, " AND q.%s IS NULL", quote_identifier(processed_at));
-	appendStringInfo(&sql, " LIMIT 10000) AS q ORDER BY q.%s DESC LIMIT $2) AS q",
+	appendStringInfo(&sql, " LIMIT 10000) AS q ORDER BY q.%s DESC LIMIT 100) AS q",
 					 quote_identifier(queue->table.column[RS_ROLE_ID]));
 	return sql.data;
 }
@@ -80,11 +74,10 @@ query_text(const RsSubscription *subscription, Oid relid)
 static void
 look(RsSubscription *subscription, void *arg)
 {
-	const DeadLetters *letters = arg;
+	const ReturnSetInfo *result = arg;
 	const char *group = subscription->dead_letter_group;
-	Oid types[] = {TEXTOID, INT8OID};
-	Datum values[] = {CStringGetTextDatum(group != NULL ? group : ""),
-					  Int64GetDatum(letters->limit)};
+	Oid types[] = {TEXTOID};
+	Datum values[] = {CStringGetTextDatum(group != NULL ? group : "")};
 	RsOwnStatement query = {.table = OidIsValid(subscription->dead_letter_table)
 										 ? subscription->dead_letter_table
 										 : subscription->queue.relid};
@@ -95,14 +88,14 @@ look(RsSubscription *subscription, void *arg)
 	query.text = query_text(subscription, query.table);
 	rs_distrust_caller(subscription->search_path);
 	SPI_connect();
-	rs_select(&query, 2, types, values);
+	rs_select(&query, 1, types, values);
 	for (uint64 i = 0; i < SPI_processed; i++)
-		tuplestore_puttuple(letters->result->setResult, SPI_tuptable->vals[i]);
+		tuplestore_puttuple(result->setResult, SPI_tuptable->vals[i]);
 	SPI_finish();
 }
 
 /*
- * ruststream.dead_letters(subscription text, max_rows int) returns setof (id, attempt, payload,
+ * ruststream.dead_letters(subscription text) returns setof (id, attempt, payload,
  * headers), the newest first.  Errors: 42704 no such subscription; 42501 not a member of its owner;
  * 55P03 the table is locked; any error of a broken subscription.
  */
@@ -111,20 +104,15 @@ rs_sql_dead_letters(PG_FUNCTION_ARGS)
 {
 	char *name = text_to_cstring(PG_GETARG_TEXT_PP(0));
 	int32 id = rs_subscription_id(name, false);
-	DeadLetters letters = {.limit = PG_GETARG_INT32(1)};
 	Oid locked = InvalidOid;
 	ErrorData *error;
 
-	if (letters.limit < 0)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("max_rows must not be negative"));
 	if (rs_subscription_visibility(id) != RS_SEES_ALL)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("permission denied for subscription \"%s\"", name),
 				errhint("Use a role that is a member of the subscription's owner."));
 	InitMaterializedSRF(fcinfo, 0);
-	letters.result = (ReturnSetInfo *) fcinfo->resultinfo;
-	error = rs_look(rs_subscription_row_by_id(id), look, &letters, &locked);
+	error = rs_look(rs_subscription_row_by_id(id), look, fcinfo->resultinfo, &locked);
 	if (error != NULL)
 		ReThrowError(error);
 	if (OidIsValid(locked))
