@@ -53,14 +53,6 @@ define_settings(void)
 		process_shared_preload_libraries_in_progress ? PGC_POSTMASTER : PGC_SIGHUP, 0, NULL, NULL,
 		NULL);
 
-	/* This setting also determines the size of shared memory. */
-	DefineCustomIntVariable(
-		"ruststream.batch_leases",
-		"Sets how many leased rows all running batches may have, in addition to one per worker.",
-		"A claim takes only as many rows as there are free leases.", &rs_batch_leases, 1000, 0,
-		1000000, process_shared_preload_libraries_in_progress ? PGC_POSTMASTER : PGC_SIGHUP, 0,
-		NULL, NULL, NULL);
-
 	DefineCustomIntVariable("ruststream.crash_restart_delay",
 							"Sets the time after a crash of the server before workers start.",
 							"It doubles with each further crash, up to 30 times the setting.",

@@ -13,7 +13,6 @@ use Test::More;
 my $node = new_node('batch', conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
-ruststream.batch_leases = 40
 CONF
 
 sub ask
@@ -145,17 +144,17 @@ foreach my $queue (sort keys %queues)
 
 # ----------------------------------------------------------------- leases of batches
 
-# There are 40 leases in addition to one for each worker, and one role gets 30 of them.  A claim
+# There are 1,000 leases in addition to one for each worker, and one role gets 750 of them.  A claim
 # takes only as many rows as it gets leases.
-ask("SELECT ruststream.alter_subscription('leased', batch_size => 100)");
+ask("SELECT ruststream.alter_subscription('leased', batch_size => 1000)");
 ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
-ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
+ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
 wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'");
-is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '31', 'the batch has as many rows as its role gets leases');
+is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '751', 'the batch has as many rows as its role gets leases');
 ask("SELECT ruststream.alter_subscription('leased', workers => 2)");
 wait_for($node, "SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription = 'leased'",
 	'a second worker uses its own lease');
-is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '32', 'the second worker has claimed only one row');
+is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '752', 'the second worker has claimed only one row');
 ask(<<'SQL');
 CREATE ROLE modest LOGIN;
 GRANT CREATE ON SCHEMA public TO modest;
@@ -163,15 +162,15 @@ SET SESSION AUTHORIZATION modest;
 SELECT ruststream.create_queue('other', 'lease');
 CREATE TABLE batch_rows (n int);
 CREATE FUNCTION count_rows(other[]) RETURNS void LANGUAGE sql AS 'INSERT INTO batch_rows VALUES (cardinality($1))';
-INSERT INTO other (payload) SELECT '{}' FROM generate_series(1, 20);
-SELECT ruststream.subscribe('other', 'other', 'count_rows', batch_size => 100, transactional => false);
+INSERT INTO other (payload) SELECT '{}' FROM generate_series(1, 260);
+SELECT ruststream.subscribe('other', 'other', 'count_rows', batch_size => 1000, transactional => false);
 SQL
-wait_for($node, 'SELECT max(n) FROM batch_rows', 'another role gets the remaining leases', '11');
+wait_for($node, 'SELECT max(n) FROM batch_rows', 'another role gets the remaining leases', '251');
 wait_until_empty($node, 'other');
 ask("SELECT ruststream.unsubscribe('other')");
 ask('DELETE FROM wait');
 wait_until_empty($node, 'leased');
-is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '100|100', 'each row was handled once');
+is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '800|800', 'each row was handled once');
 
 # The leases are released after a delivery, and when a worker is terminated or killed.
 foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
@@ -184,9 +183,9 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	wait_for_empty($node, 'leased', "all rows end after $how");
 	ask("SELECT ruststream.alter_subscription('leased', workers => 1)");
 	ask('TRUNCATE handled; INSERT INTO wait DEFAULT VALUES');
-	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
+	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
 	# Until the supervisor has applied workers => 1, a second worker can add its own lease.
-	wait_for($node, 'SELECT count(*) = 30 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
+	wait_for($node, 'SELECT count(*) = 750 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
 		  . ' FROM leased WHERE locked_until > now()', 'all leases are available again');
 	ask('DELETE FROM wait');
 	wait_until_empty($node, 'leased');

@@ -262,7 +262,7 @@ static void
 keep_to_share(int slot)
 {
 	Oid role = role_of(slot);
-	int excess = -rs_share_of(rs_batch_leases);
+	int excess = -rs_share_of(RS_BATCH_LEASES);
 
 	pg_memory_barrier();
 	for (int i = rs_shared->slots; i < rs_shared->leases; i++)

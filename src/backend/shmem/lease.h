@@ -11,7 +11,7 @@
  * waiting for the delivery's own transaction.  Then the settlement accepts both tokens.
  *
  * Each lease needs a record in shared memory.  The first row of a batch uses the record of the
- * worker's slot, and the other rows use a pool of ruststream.batch_leases records.  A claim
+ * worker's slot, and the other rows use a pool of RS_BATCH_LEASES records.  A claim
  * reserves records before it looks for rows, takes at most one row per record, and releases the
  * unused ones.
  *
@@ -28,14 +28,14 @@
  */
 #define RS_LEASE_ID_BYTES 1024
 
-/* The setting ruststream.batch_leases: the number of leases in addition to one per process. */
-extern int rs_batch_leases;
+/* The number of leases in addition to one per process. */
+#define RS_BATCH_LEASES 1000
 
 /*
  * Reserve leases before a claim.  Return how many of the wanted rows can have one, at least 1.
  *
  * The first row uses the lease of this process.  The other rows use leases from a pool that all
- * batches share, whose size is ruststream.batch_leases.  A reserved lease is used by
+ * batches share, whose size is RS_BATCH_LEASES.  A reserved lease is used by
  * rs_lease_start, or released by rs_lease_unreserve.
  */
 extern int rs_lease_reserve(int rows);

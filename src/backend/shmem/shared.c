@@ -27,7 +27,6 @@ bool rs_workers_enabled = true;
 int rs_max_workers = 1;
 int rs_idle_timeout = 10000;
 int rs_crash_restart_delay = 1000;
-int rs_batch_leases = 1000;
 
 RsShared *rs_shared = NULL;
 
@@ -74,7 +73,7 @@ slot_count(void)
 static int
 lease_count(void)
 {
-	return slot_count() + rs_batch_leases;
+	return slot_count() + RS_BATCH_LEASES;
 }
 
 /* The leases follow the slots. */
