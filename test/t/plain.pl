@@ -234,6 +234,16 @@ is(run_as('app', $pause_all, queue('unserved', handler => 'ASSERT false;', setti
 		q{UPDATE unserved SET published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
 	"unserved\nexternal\nunserved\nexternal", 'status misses work after a minute, but not while work skips the failed rows');
 
+# Only this session counts its calls.  Checks and turns would cost several times as much as a look.
+run_as('postgres', 'GRANT SET ON PARAMETER track_functions TO app');
+is(run_as('app', $pause_all, queue('idle'), q{CALL ruststream.drain('idle')}, @work, 'SET track_functions = pl', $work, <<'SQL'), 'internal_look_',
+SELECT pg_stat_force_next_flush() \gset
+SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^internal_(look_[0-9]+|fingerprint|generate|fill|run)$'
+SQL
+	'an idle work only looks at a queue');
+is(run_as('app', q{SELECT ruststream.internal_next_look(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}), 't',
+	'it rests forty times as long as its looks took');
+
 run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
 for my $case (
 	[ 'REVOKE EXECUTE ON FUNCTION kept_safe FROM PUBLIC, app', 'GRANT EXECUTE ON FUNCTION kept_safe TO app', 'may not execute' ],

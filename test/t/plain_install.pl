@@ -117,6 +117,8 @@ sub test_grants
 	{
 		like(run_as($role, 'SELECT payload FROM jobs', q{SELECT ruststream.pause('jobs')}, q{SELECT ruststream.claim('jobs')}, q{CALL ruststream.drain('jobs')},
 			q{SELECT ruststream.detach_queue('jobs')}), qr/\A(ERROR:  (permission denied|must be owner).*\n?){5}\z/, "$when: the $role can do nothing else");
+		like(run_as($role, map { "SELECT ruststream.internal_$_" } 'store_subscription(NULL)', 'count(1, NULL, 1)'),
+			qr/\A(ERROR:  permission denied.*\n?){2}\z/, "$when: the $role cannot forge a subscription or its counters");
 	}
 	return;
 }
