@@ -92,6 +92,23 @@ RESET plan_cache_mode;
 SELECT count(*) FILTER (WHERE processed_at IS NOT NULL) AS processed, count(*) FILTER (WHERE grp = 'dead') AS dead,
 	count(*) FILTER (WHERE retry_after IS NOT NULL) AS delayed FROM keyed;
 
+-- an ack does not search the claim index for an id that no index declares unique
+CREATE TABLE tenants (tenant int, id bigserial, retry_after timestamptz, processed_at timestamptz, payload jsonb DEFAULT '{}', PRIMARY KEY (id, tenant))
+	PARTITION BY LIST (tenant);
+CREATE TABLE tenants_1 PARTITION OF tenants FOR VALUES IN (1) WITH (autovacuum_enabled = false);
+CREATE INDEX ON tenants (retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+SELECT ruststream.attach_queue('tenants', 'id', retry_after_column => 'retry_after', processed_at_column => 'processed_at', payload_column => 'payload');
+SELECT ruststream.subscribe('tenants', 'tenants', 'handle', workers => 0);
+INSERT INTO tenants (tenant) SELECT 1 FROM generate_series(1, 20000);
+ANALYZE tenants;
+\set pages 'SELECT idx_blks_hit + idx_blks_read AS pages FROM pg_statio_user_tables WHERE relid = ''tenants_1''::regclass'
+:flush
+:pages \gset before_
+CALL ruststream.drain('tenants', 20);
+:flush
+:pages \gset
+SELECT (:pages - :before_pages) / 20 < 40 AS reads_few_pages;
+
 -- a caller with an unusual search path and settings
 CREATE FUNCTION rs_plans_forms.concat(text, bigint) RETURNS text LANGUAGE sql AS $$ SELECT 'stolen' $$;
 SET search_path = rs_plans_forms, pg_catalog;

@@ -19,6 +19,7 @@ typedef struct RsOwnStatement
 	const char *label; /* with a second table: the name of the first one in the text */
 	Node *condition;   /* an expression on the table that is added to WHERE, or NULL */
 	bool uses_index;   /* planner.c plans it with our settings */
+	const char *id;    /* with uses_index: the name of the id column */
 } RsOwnStatement;
 
 /* The statement that is being prepared or executed, or NULL.  Restore it after an error, too. */

@@ -191,7 +191,8 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 								 .table = plans->queue->relid,
 								 .other = plans->destination_relid,
 								 .label = quote_qualified_identifier(table.schema, table.name),
-								 .uses_index = true};
+								 .uses_index = true,
+								 .id = table.column[RS_ROLE_ID]};
 	rs_own_statement = &plan->own;
 	prepared =
 		SPI_prepare_cursor(text, plan->statement.parameter_count, types, CURSOR_OPT_GENERIC_PLAN);
@@ -200,6 +201,7 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	source = linitial(SPI_plan_get_plan_sources(prepared));
 	plan->own.text = source->query_string;
 	plan->own.label = MemoryContextStrdup(source->context, plan->own.label);
+	plan->own.id = MemoryContextStrdup(source->context, plan->own.id);
 	if (SPI_keepplan(prepared) != 0)
 		elog(ERROR, "could not keep the plan of \"%s\"", text);
 	plan->plan = prepared;

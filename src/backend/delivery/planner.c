@@ -11,6 +11,8 @@
  * - The planner uses the default costs, assumes large tables, and sees no statistics.  Of two
  *   indexes in the right order, it then takes the one that covers more conditions.  With
  *   statistics, it could ignore the index on partition keys while all rows have one key.
+ * - The id counts as unique, even if a partitioned table has no index that says so.  Otherwise a
+ *   search by id would read the whole claim index, because a partial index seems small.
  *
  * A planner hook applies these settings, because PostgreSQL can rebuild a cached plan at any time,
  * and because a SET around each execution would be expensive.  The hook recognizes our statements
@@ -28,6 +30,7 @@
 #include "optimizer/plancat.h"
 #include "optimizer/planner.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 #include "utils/selfuncs.h"
 
 /* The assumed size of each table, which is so large that statistics cannot mislead the planner. */
@@ -91,7 +94,14 @@ assume_column(PlannerInfo *root, RangeTblEntry *entry, AttrNumber attnum,
 			  VariableStatData *statistics)
 {
 	if (planning_own)
+	{
+		const char *name =
+			entry->rtekind == RTE_RELATION ? get_attname(entry->relid, attnum, true) : NULL;
+
+		if (name != NULL && strcmp(name, rs_own_statement->id) == 0)
+			statistics->isunique = true;
 		return true;
+	}
 	return previous_relation_stats_hook &&
 		   previous_relation_stats_hook(root, entry, attnum, statistics);
 }
