@@ -98,6 +98,24 @@ SELECT * FROM runs();
 SELECT * FROM planned ORDER BY name;
 SELECT ruststream.unschedule('all');
 
+-- An interval has missed millions of times, but those of a pause do not count.  A list may repeat its values.
+SET statement_timeout = '1 min';
+SELECT plan('often', repeat('0-59,', 1000) || '0 ' || repeat('0-22,', 1000) || '0 * * *', 'note');
+SELECT plan('often', '2 s', 'note');
+\c - :superuser
+SELECT run_at - interval '2000 h' AS first FROM ruststream.schedule WHERE id = 'often' \gset
+UPDATE ruststream.schedule SET run_at = :'first', due = :'first', pauses = tstzmultirange(
+	tstzrange(:'first'::timestamptz + '1 h', :'first'::timestamptz + '1 h 10 s', '(]'),
+	tstzrange(:'first'::timestamptz + '2 h 1 s', :'first'::timestamptz + '2 h 4 s', '(]')) WHERE id = 'often';
+\c - regress_rs_schedule
+SET search_path = rs_schedule;
+SET statement_timeout = '1 min';
+CALL ruststream.drain('often', 1);
+RESET statement_timeout;
+SELECT (extract(epoch FROM next_time - :'first') / 2)::bigint - missed - (SELECT count(*) FROM runs()) AS paused
+FROM ruststream.schedules WHERE name = 'often';
+SELECT ruststream.unschedule('often');
+
 -- A handler without arguments, and a procedure that commits.
 SELECT plan('yearly', '@yearly', 'note_nothing');
 SELECT ruststream.run_now('yearly');

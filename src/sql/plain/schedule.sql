@@ -19,7 +19,7 @@ DECLARE
 BEGIN
 	FOREACH item IN ARRAY string_to_array(lower(field), ',') LOOP
 		IF item IN ('l', '$') AND last = 31 THEN
-			result := result || 0;
+			result := array_remove(result, 0) || 0;
 			CONTINUE;
 		END IF;
 		wrong := NULL;
@@ -47,8 +47,9 @@ BEGIN
 		IF wrong IS NOT NULL THEN
 			RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not valid in a schedule', item), DETAIL = wrong;
 		END IF;
+		-- Skip repeated values, because the caller combines each hour with each minute.
 		result := result || ARRAY(SELECT CASE last WHEN 7 THEN v % 7 ELSE v END
-			FROM generate_series(bounds[1], bounds[2], step::integer) AS v);
+			FROM generate_series(bounds[1], bounds[2], step::integer) AS v WHERE CASE last WHEN 7 THEN v % 7 ELSE v END <> ALL (result));
 	END LOOP;
 	RETURN result;
 END $$;
@@ -114,12 +115,22 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	following timestamptz;
+	length bigint;
+	skipped bigint;
 BEGIN
 	WHILE NOT row_of.catch_up AND row_of.run_at <= now LOOP
 		following := ruststream.internal_next_run(row_of, row_of.run_at);
 		EXIT WHEN following > now;
+		skipped := 0;
+		-- An interval can miss millions of times, so compute their number up to the next pause.
+		IF row_of.schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
+			length := ruststream.internal_read_interval(row_of.schedule, NULL);
+			skipped := div(extract(epoch FROM least(now, min(lower(p)))) - extract(epoch FROM following), length)
+				FROM unnest(row_of.pauses) AS p WHERE lower(p) >= following;
+			following := following + make_interval(secs => skipped * length);
+		END IF;
 		row_of.run_at := following;
-		row_of.missed := row_of.missed + 1;
+		row_of.missed := row_of.missed + 1 + skipped;
 	END LOOP;
 	RETURN row_of;
 END $$;
