@@ -288,6 +288,13 @@ SQL
 	is(handler_of_copy($database, "${database}_first"), 'second.labour original', "$database: a copy runs the renamed handler, not the function with its old name");
 	sql('app', $database, 'DROP FUNCTION second.labour');
 	is(handler_of_copy($database, "${database}_second"), 'first.work successor', "$database: a copy runs the successor of a dropped handler");
+	sql('app', $database, <<'SQL');
+CREATE FUNCTION first.take(tasks) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.alter_subscription('renamed', 'first.take');
+ALTER TABLE tasks RENAME TO chores;
+SQL
+	sql($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database");
+	is(error_of('app', "${database}_third", q{SELECT ruststream.resume('renamed')}), 'no error', "$database: a copy finds a handler whose argument's type was renamed");
 }
 
 done_testing();

@@ -325,7 +325,7 @@ BEGIN
 		WHERE p.oid = ANY (candidates) AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler OR fitting = ARRAY[p.oid]
 			AND (ruststream.internal_has_runs(s) OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
-	IF FOUND AND successor.proowner IS DISTINCT FROM s.handler_owner AND successor.owner <> ruststream.internal_owner()
+	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream.internal_owner()
 		AND NOT ruststream.internal_may_be_superuser(successor.owner)
 	THEN
 		RAISE insufficient_privilege USING
@@ -743,9 +743,11 @@ DECLARE
 BEGIN
 	PERFORM ruststream.internal_note_pause(s, false);
 	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
-		-- The stored OID may belong to another function.
+		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No function has the OID 1.
 		IF s.handler <> '' THEN
-			s := ruststream.internal_set_handler(s, ruststream.internal_find_handler('', coalesce(s.renamed_handler, s.handler), s, ruststream.internal_queue_for(s)));
+			SELECT coalesce(s.renamed_handler, s.handler), 1, NULL INTO s.handler, s.handler_oid, s.handler_owner;
+			s := ruststream.internal_set_handler(s, coalesce(nullif(ruststream.internal_handler_of(s), 1),
+				ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_for(s))::oid));
 		END IF;
 	END IF;
 	s.paused := false;

@@ -603,6 +603,9 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
+/* No function has this OID. */
+#define UNUSED_FUNCTION_OID 1
+
 Datum
 rs_sql_resume(PG_FUNCTION_ARGS)
 {
@@ -617,10 +620,15 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 				errhint("Subscribe again as the role that should own it."));
 
 	note_pause(row, false);
-	/* In a copy of the database, the handler's OID is not valid. */
+
+	/*
+	 * In a copy of the database, the OIDs of the handler and its owner are not valid.  Find it like
+	 * the successor of a dropped one, because the types in its signature may have been renamed.
+	 */
 	if (rs_subscription_is_copied(row))
 	{
-		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(InvalidOid));
+		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(UNUSED_FUNCTION_OID));
+		rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
 		if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
 			rs_row_set(row, RS_SUBSCRIPTION_HANDLER,
 					   rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
