@@ -94,12 +94,12 @@ sub crash
 	return;
 }
 
-# Install the plain SQL edition as the role app.
+# Install the plain SQL edition as a role, by default as app.
 sub install_plain
 {
-	my ($coordinator) = @_;
+	my ($coordinator, $role) = @_;
 
-	$coordinator->safe_psql('postgres', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
+	$coordinator->safe_psql('postgres', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', $role // 'app' ]);
 	return;
 }
 

@@ -6,7 +6,7 @@ use CitusCluster;
 use RuststreamTest;
 use Test::More;
 
-my ($coordinator) = new_cluster();
+my ($coordinator, @nodes) = new_cluster();
 my $edition;
 
 sub run { return sql($coordinator, @_); }
@@ -81,6 +81,9 @@ is(define(q{SELECT ruststream.unsubscribe('later')}, q{SELECT undistribute_table
 	'0', 'extension: Citus may replace a table after unsubscribe, and users may rename and drop tables');
 
 $coordinator->safe_psql('postgres', $_) for 'DROP EXTENSION ruststream CASCADE', 'DROP SCHEMA IF EXISTS ruststream';
+$_->safe_psql('postgres', 'SET citus.enable_ddl_propagation = off; CREATE ROLE unsent LOGIN; GRANT CREATE ON DATABASE postgres TO unsent') for $coordinator, @nodes;
+ok(eval { install_plain($coordinator, 'unsent'); 1 }, 'a role that Citus has not sent to the nodes can install the plain SQL edition');
+$coordinator->safe_psql('postgres', 'DROP SCHEMA IF EXISTS ruststream CASCADE');
 install_plain($coordinator);
 $edition = 'plain';
 test_refusals();

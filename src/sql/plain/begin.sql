@@ -12,12 +12,20 @@
 DO $file$
 DECLARE
 	owner pg_catalog.regrole;
+	propagation pg_catalog.text := pg_catalog.current_setting('citus.enable_ddl_propagation', true);
 BEGIN
 	-- Several instances of an application may run this file at the same time.
 	PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('ruststream'), pg_catalog.hashtext('install'));
 	SELECT n.nspowner INTO owner FROM pg_catalog.pg_namespace AS n WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream';
 	IF owner IS NULL THEN
+		-- If Citus has not sent our role to its nodes yet, it can do that only as a superuser, who must send the schema too.
+		IF pg_catalog.to_regclass('pg_catalog.pg_dist_object') IS NOT NULL THEN
+			PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', 'off', true) WHERE NOT EXISTS (
+				SELECT FROM pg_catalog.pg_dist_object AS o WHERE o.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_authid'::pg_catalog.regclass
+					AND pg_catalog.pg_get_userbyid(o.objid) OPERATOR(pg_catalog.=) CURRENT_USER);
+		END IF;
 		CREATE SCHEMA ruststream;
+		PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', propagation, true) WHERE propagation IS NOT NULL;
 	ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.relname OPERATOR(pg_catalog.=) 'internal_memo'
 		AND c.relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream'))
 	THEN
