@@ -130,6 +130,7 @@ delivers('after a renamed handler is dropped, the nodes run the function with th
 
 # create_queue.
 is(error_of($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}), '', 'create_queue can be repeated');
+is(error_of($coordinator, "SELECT ruststream.create_queue(repeat('q', 63), colocate_with => 'effect')", 'DROP TABLE ' . 'q' x 63), '', 'a queue can have the longest name');
 sql($coordinator, 'CREATE TABLE accounts (id varchar(9) COLLATE "C")', q{SELECT create_distributed_table('accounts', 'id')},
 	q{SELECT ruststream.create_queue('mail', colocate_with => 'accounts')});
 like(error_of($coordinator, q{SELECT ruststream.create_queue('mail', colocate_with => 'effect')}), qr/^42P07 /, 'but not with another distribution');

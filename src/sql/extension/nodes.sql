@@ -434,6 +434,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF is_new THEN
+		-- If the shards have long names, their array types compete for one truncated name, and parallel connections deadlock.
+		PERFORM set_config('citus.multi_shard_modify_mode', 'sequential', true) FROM pg_class AS c WHERE c.oid = queue AND octet_length(c.relname) > 50;
 		PERFORM create_distributed_table(queue, by_column, colocate_with => other::text);
 	ELSIF NOT EXISTS (SELECT FROM pg_dist_partition AS q JOIN pg_dist_partition AS o USING (colocationid)
 		WHERE q.logicalrelid = queue AND o.logicalrelid = other AND column_to_column_name(queue, q.partkey) = by_column)
