@@ -266,7 +266,7 @@ BEGIN
 				queues := queues || d.shell;
 				wanted := d.definition || jsonb_build_object('relation', d.shell);
 				PERFORM ruststream.internal_store_on_node('ruststream.queue', 'relation', wanted, '{}')
-				WHERE NOT EXISTS (SELECT FROM ruststream.queue AS q WHERE to_jsonb(q) = wanted);
+				WHERE NOT EXISTS (SELECT FROM ruststream.queue AS q WHERE q.relation = d.shell AND to_jsonb(q) = wanted);
 			ELSIF EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = d.name AND ruststream.internal_is_local_queue(s.queue)) THEN
 				RAISE WARNING 'subscription "%" of the coordinator cannot work on this node', d.name
 					USING DETAIL = 'This node has its own subscription with that name.', HINT = 'Unsubscribe one of them.';

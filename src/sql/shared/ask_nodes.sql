@@ -158,36 +158,32 @@ BEGIN
 	GROUP BY c.name;
 END $$;
 
--- Return a digest of a subscription's settings, which must be the same on all nodes.  The handler's name may differ: the
--- coordinator keeps the one from subscribe, and the nodes get the current one, with shorter names of types.
-CREATE OR REPLACE FUNCTION ruststream.internal_digest(subscription text)
-RETURNS text
+/*
+ * Return two digests for each subscription, which must be the same on all nodes.
+ *
+ * The settings lack the handler's name: the coordinator keeps the one from subscribe, and the nodes get the current one, with
+ * shorter names of types.
+ *
+ * The handler's digest is NULL if it is not found.  A node knows only its name.  Citus keeps a new version from the nodes if it
+ * depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
+ */
+CREATE OR REPLACE FUNCTION ruststream.internal_digests(OUT subscription text, OUT settings text, OUT handler text)
+RETURNS SETOF record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET intervalstyle = postgres
 AS $$
 BEGIN
-	RETURN sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text
-	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
-	WHERE u.name = subscription;
-END $$;
-
-/*
- * Return a digest of a subscription's handler, or NULL if it is not found.  A node knows only its name.  Citus keeps a new
- * version from the nodes if it depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
- */
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_digest(subscription text)
-RETURNS text
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN sha256(convert_to(p.prosrc || ARRAY(
-		SELECT DISTINCT pg_describe_object(d.refclassid, d.refobjid, 0) COLLATE "C" FROM pg_depend AS d
-		WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.deptype = 'n' ORDER BY 1)::text, 'UTF8'))::text
-	FROM ruststream.subscriptions AS u JOIN ruststream.internal_subscription AS s USING (name)
-		JOIN pg_proc AS p ON p.oid = s.handler_oid OR strpos(u.handler, p.proname) > 0 AND p.oid::regprocedure::text = u.handler
-	WHERE u.name = subscription ORDER BY p.oid = s.handler_oid DESC LIMIT 1;
+	RETURN QUERY
+	WITH u AS MATERIALIZED (TABLE ruststream.subscriptions), s AS MATERIALIZED (TABLE ruststream.internal_subscription)
+	SELECT u.name, sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text,
+		CASE WHEN ruststream.internal_has_shards(s.queue) THEN (
+			SELECT sha256(convert_to(p.prosrc || ARRAY(
+				SELECT DISTINCT pg_describe_object(d.refclassid, d.refobjid, 0) COLLATE "C" FROM pg_depend AS d
+				WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.deptype = 'n' ORDER BY 1)::text, 'UTF8'))::text
+			FROM pg_proc AS p WHERE p.oid = s.handler_oid OR p.proname = ANY (parse_ident(u.handler, false)::name[]) AND p.oid::regprocedure::text = u.handler
+			ORDER BY p.oid = s.handler_oid DESC LIMIT 1) END
+	FROM u JOIN s USING (name);
 END $$;
 
 -- Return a larger number for a state that needs attention more urgently.
@@ -217,11 +213,11 @@ BEGIN
 		RETURN;
 	END IF;
 	RETURN QUERY
-	WITH placed AS MATERIALIZED (
-		SELECT * FROM ruststream.internal_nodes_of(ARRAY(SELECT s.queue FROM ruststream.internal_subscription AS s))),
+	WITH s AS MATERIALIZED (TABLE ruststream.internal_subscription),
+	placed AS MATERIALIZED (SELECT * FROM ruststream.internal_nodes_of(ARRAY(SELECT s.queue FROM s))),
 	answer AS MATERIALIZED (
 		SELECT * FROM ruststream.internal_ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
-			'SELECT *, ruststream.internal_digest(subscription) AS digest, ruststream.internal_handler_digest(subscription) AS handler FROM ruststream.status'))
+			'SELECT * FROM ruststream.status LEFT JOIN ruststream.internal_digests() USING (subscription)'))
 	SELECT s.id,
 		(array_agg(t.verdict[1] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC))[1],
 		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC, a.node))[1],
@@ -229,11 +225,12 @@ BEGIN
 		bool_or(r.capped IS NOT FALSE), max(r.oldest), sum(r.rate), sum(r.delivered)::bigint, sum(r.failed)::bigint,
 		(array_agg(r.last_error ORDER BY r.last_error_at DESC NULLS LAST))[1], max(r.last_error_at),
 		EXISTS (SELECT FROM placed AS h WHERE h.queue = s.queue AND h.node IS NULL)
-	FROM ruststream.internal_subscription AS s
+	FROM s
 		JOIN placed AS p ON p.queue = s.queue
 		JOIN answer AS a ON a.node = p.node
+		LEFT JOIN ruststream.internal_digests() AS own ON own.subscription = s.name
 		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
-		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (digest text, handler text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
+		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (settings text, handler text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
 			dead bigint, capped boolean, oldest interval, rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
 		CROSS JOIN LATERAL (
 			SELECT CASE
@@ -243,8 +240,8 @@ BEGIN
 					THEN ARRAY['broken', 'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
 				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
 				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
-				WHEN r.digest <> ruststream.internal_digest(s.name) THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
-				WHEN r.handler <> ruststream.internal_handler_digest(s.name)
+				WHEN r.settings <> own.settings THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
+				WHEN r.handler <> own.handler
 					THEN ARRAY['broken', 'it runs another version of the handler: replace the handler with one that depends on no local object']
 				ELSE ARRAY[r.state, r.explanation]
 			END) AS t (verdict)
