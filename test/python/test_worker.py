@@ -93,6 +93,28 @@ def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, capl
 
 
 @pytest.mark.long
+def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
+    db.execute(
+        "SELECT ruststream.create_queue('q');"
+        "SELECT ruststream.subscribe('q', 'q', NULL, retry_delay => '1 h');"
+        "SELECT ruststream.publish('q', to_jsonb(n)) FROM generate_series(0, 1) AS n"
+    )
+
+    @ruststream.handler("q")
+    def handle(connection, row):
+        connection.execute(INSERT, [row["payload"]])
+        if row["payload"] == 0:
+            connection.execute(
+                "DECLARE c CURSOR WITH HOLD FOR SELECT current_setting('at commit')"
+            )
+
+    work(concurrency=1)
+    db.until("(SELECT array_agg(attempt) FROM q) = '{2}'")
+    assert db.done() == [1]
+    assert ["at commit" in message for message in db.failures()] == [True]
+
+
+@pytest.mark.long
 def test_row_locks(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"

@@ -156,7 +156,8 @@ class Runner:
 
     def __init__(self, adapter: Adapter) -> None:
         self.adapter = adapter
-        # Failures that the row's next delivery reports: it is unreadable, or lost its lock.
+        # Failures that the row's next delivery reports: it is unreadable, or lost its lock,
+        # or its commit has failed.
         self.unreported: dict[tuple[str, str], BaseException] = {}
         # The rows of queues without leases that the threads are delivering.
         self.running: set[tuple[str, str]] = set()
@@ -208,22 +209,43 @@ class Runner:
         """Claim and deliver one row of a queue without leases."""
         [handler] = subscription.handlers()
         adapter = self.adapter_for(handler)
-        with adapter.connection() as connection, adapter.transaction(connection):
-            for claimed in self.claim(adapter, connection, subscription, 1):
-                on_claim()
-                key = subscription.name, claimed.id
-                with self.alone(key):
-                    error = self.unreported.get(key)
-                    if error is None:
-                        error = self.attempt(adapter, connection, handler, claimed)
-                    if error is not None:
-                        self.unreported[key] = error
-                        # If the transaction has ended, so has the lock on the row.
-                        if _status(connection) == TransactionStatus.INTRANS:
-                            self.fail(adapter, connection, subscription, claimed, error)
-                            self.unreported.pop(key, None)
-                return True
+        acked = None
+        try:
+            with adapter.connection() as connection, adapter.transaction(connection):
+                for claimed in self.claim(adapter, connection, subscription, 1):
+                    on_claim()
+                    if self.deliver_locked(adapter, connection, subscription, claimed):
+                        acked = subscription.name, claimed.id
+                    return True
+        except Exception as error:
+            if acked is None or sqlstate(error) is None:
+                raise
+            # COMMIT has failed, for example on a deferred constraint on a node of Citus.
+            self.unreported[acked] = error
+            return True
         return False
+
+    def deliver_locked(
+        self,
+        adapter: Adapter,
+        connection: Any,
+        subscription: Subscription,
+        claimed: Delivery,
+    ) -> bool:
+        """Deliver a row that this transaction has locked.  Return true after an ack."""
+        [handler] = subscription.handlers()
+        key = subscription.name, claimed.id
+        with self.alone(key):
+            error = self.unreported.get(key)
+            if error is None:
+                error = self.attempt(adapter, connection, handler, claimed)
+            if error is not None:
+                self.unreported[key] = error
+                # If the transaction has ended, so has the lock on the row.
+                if _status(connection) == TransactionStatus.INTRANS:
+                    self.fail(adapter, connection, subscription, claimed, error)
+                    self.unreported.pop(key, None)
+        return error is None
 
     @contextmanager
     def alone(self, key: tuple[str, str]) -> Iterator[None]:
