@@ -9,6 +9,10 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
+# Build a locale that writes money in another way.
+$ENV{LOCPATH} = PostgreSQL::Test::Utils::tempdir();
+system_or_bail(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE");
+
 my $node = new_node('plain_change', preload => 0, extension => 0);
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE DATABASE shop OWNER app');
@@ -70,24 +74,18 @@ SELECT DISTINCT vals FROM ruststream.change;
 ROLLBACK;
 SQL
 
-SKIP:
-{
-	my ($locale) = grep { run_as('app', "SET lc_monetary = '$_'") eq '' } qw(de_DE.UTF-8 fr_FR.UTF-8 en_GB.UTF-8);
-
-	skip 'no locale writes money in another way', 1 unless $locale;
-	is(run_as('app', <<"SQL"), qq{{{\$1.50,(\$2.50)}}\n$locale}, "money is recorded with the subscription's lc_monetary, and the writer keeps its own");
+is(run_as('app', <<'SQL'), qq{{{\$1.50,(\$2.50)}}\nde_DE}, "money is recorded with the subscription's lc_monetary, and the writer keeps its own");
 BEGIN;
 SET lc_monetary = 'C';
 CREATE TYPE range_of_prices AS (lowest money);
 CREATE TABLE priced (price money, others range_of_prices);
 SELECT FROM ruststream.on_change('priced', 'see', name => 'priced', key_query => 'SELECT 1 FROM changed WHERE price > (others).lowest', backfill => false);
-SET lc_monetary = '$locale';
+SET lc_monetary = 'de_DE';
 INSERT INTO priced VALUES (1.5, ROW(2.5));
 SELECT vals FROM ruststream.change WHERE source_id IS NOT NULL;
 SHOW lc_monetary;
 ROLLBACK;
 SQL
-}
 
 like(run_as('stranger', 'CREATE TEMP TABLE item (number bigint, mood mood)',
 	q{CREATE TRIGGER forged AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('see')}, 'INSERT INTO item VALUES (7), (8)'),
