@@ -234,6 +234,17 @@ is(run_as('app', $pause_all, queue('unserved', handler => 'ASSERT false;', setti
 		q{UPDATE unserved SET published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
 	"unserved\nexternal\nunserved\nexternal", 'status misses work after a minute, but not while work skips the failed rows');
 
+# One count in 50 merges the older rows of the counters.
+is(run_as('app', <<'SQL'), 1, 'a count can follow reset_stats');
+DO $$
+BEGIN
+	FOR i IN 1 .. 500 LOOP
+		PERFORM ruststream.reset_stats(name), ruststream.internal_count(id, NULL, 1) FROM ruststream.subscription WHERE name = 'unserved';
+	END LOOP;
+END $$;
+SELECT acked FROM ruststream.stat_subscription WHERE subscription = 'unserved'
+SQL
+
 # Only this session counts its calls.  Checks and turns would cost several times as much as a look.
 run_as('postgres', 'GRANT SET ON PARAMETER track_functions TO app');
 is(run_as('app', $pause_all, queue('idle'), q{CALL ruststream.drain('idle')}, @work, 'SET track_functions = pl', $work, <<'SQL'), 'internal_look_',

@@ -190,7 +190,7 @@ RETURNS jsonb
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT jsonb_object_agg(t.key, t.total)
+SELECT coalesce(jsonb_object_agg(t.key, t.total), '{}')
 FROM (SELECT e.key, sum(e.value::bigint) AS total
 	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
 $$;
