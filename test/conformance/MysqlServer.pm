@@ -254,8 +254,8 @@ sub socket { return $_[0]{directory} . '/socket'; }
 sub client
 {
 	my ($self, @options) = @_;
-	# MariaDB's shell requires TLS since 11.4.
-	return (tool($self->{kind}), '--no-defaults', $self->is_mariadb ? '--skip-ssl' : (), '-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
+	# MariaDB's shell requires TLS since 11.4.  MySQL's refuses commands such as "connect" since 9.4.
+	return (tool($self->{kind}), '--no-defaults', $self->is_mariadb ? '--skip-ssl' : '--commands', '-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
 }
 
 # Execute statements in a new connection to a database, or to none of the tests' for ''.  Die after an error.
