@@ -68,6 +68,8 @@ for my $form (sort keys %FORM)
 {
 	for my $level ('read uncommitted', 'read committed', 'repeatable read', 'serializable')
 	{
+		# subscribe refuses this combination, which mysql.t tests.
+		next if $form eq 'lease' && $level !~ /^read/ && $server->checks_snapshot eq 'ON';
 		new_queue($form, qw(--partition-key account --retry-after retry_after --priority priority --isolation), $level);
 		sql("INSERT INTO jobs (account, payload, priority) SELECT IF(seq % 6 = 0, NULL, CONCAT('a', seq % 6)), seq, seq % 2 FROM seq_1_to_60");
 		subscribe("INSERT INTO other (id, n) SELECT 1000 + :id, COALESCE(MAX(n), 0) FROM other WHERE id = -1; $TIMED", '--workers', 2, '--retry-delay', '10ms');
