@@ -115,6 +115,29 @@ my $deployed = sql('SELECT clock_timestamp()');
 wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'repeated' AND at > '$deployed')", 'a call of schedule that changes nothing delays no run');
 $gate->query_safe("COMMIT; SELECT ruststream.unschedule('repeated')");
 
+# ------------------------------------------------------------- slow claims
+
+# A claim that finds a missed time takes no run, and only moves the schedule to its newest time.  The
+# trigger makes the first two attempts so slow that this time is missed, too.
+sql(<<'SQL');
+CREATE SEQUENCE moves;
+CREATE FUNCTION miss_time() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_sleep_until(new.run_at + interval '1 s') WHERE nextval('public.moves') <= 2;
+	RETURN NULL;
+END $$;
+CREATE TRIGGER miss_time AFTER UPDATE ON ruststream.schedule FOR EACH ROW
+	WHEN (new.name = 'overtaken' AND new.missed > old.missed) EXECUTE FUNCTION miss_time();
+BEGIN;
+SELECT ruststream.schedule('overtaken', '1 s', 'pass_gate');
+UPDATE ruststream.subscription SET poll_interval = '1 h' WHERE name = 'overtaken';
+UPDATE ruststream.schedule SET run_at = run_at - interval '1 min', due = due - interval '1 min' WHERE name = 'overtaken';
+COMMIT;
+SQL
+wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'overtaken') AND last_value >= 2 FROM moves",
+	'a run starts without a poll, although its time was missed twice during the claim');
+sql("SELECT ruststream.unschedule('overtaken'); DROP FUNCTION miss_time CASCADE");
+
 # ----------------------------------------------------------------- copies
 
 sql("SELECT ruststream.schedule('copied', '1 s', 'pass_gate', catch_up => true)");

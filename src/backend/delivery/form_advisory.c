@@ -83,16 +83,10 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 			const RsDelivery *candidate = &candidates[next];
 
 			/* Of two rows with one key, take only the earlier one. */
-			if (rs_is_repeated(candidates, next))
+			if (rs_is_repeated(candidates, next) || !rs_lock_key(engine, candidate))
 				continue;
-			if (rs_lock_key(engine, candidate))
-			{
-				deliveries[locked] = *candidate;
-				deliveries[locked++].engine = engine;
-			}
-			else
-				claim->outlook.was_blocked |=
-					candidate->row.has_series || engine->subscription->queue.schedule != 0;
+			deliveries[locked] = *candidate;
+			deliveries[locked++].engine = engine;
 		}
 		if (locked > 0)
 			taken = take_rows(engine, deliveries, locked);
@@ -102,63 +96,60 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 
 /* ------------------------------------------------------------------ the form */
 
-/*
- * Take a row of another partition key, because the first due rows could not be taken.  Try only a
- * few times, because a partition key's guard may be free while its first row's lock_key is held.
- */
-static int
-take_of_other_key(RsClaim *claim, TimestampTz began)
+static bool
+has_keys(const RsEngine *engine)
 {
-	for (int i = 0; i < RS_MAX_CANDIDATES; i++)
-	{
-		RsDelivery candidate = {0};
-		bool found;
-		int taken;
+	return rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE;
+}
 
-		rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
-		found = rs_find_series_candidate(claim, &candidate);
-		if (!found)
-			rs_look_ahead(claim, began);
-		taken = take_candidates(claim, 1, &candidate, found);
-		if (taken > 0 || !found)
-			return taken;
-	}
-	claim->outlook.was_blocked = true;
-	return 0;
+/* Find up to "sought" candidates whose keys are not locked, or one of a free partition key. */
+static int
+find_free_candidates(RsClaim *claim, RsDelivery *candidates, int sought)
+{
+	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES};
+	RsValues values;
+
+	memset(candidates, 0, sizeof(RsDelivery) * sought);
+	if (has_keys(claim->engine))
+		return rs_find_series_candidate(claim, candidates);
+	rs_claim_values(claim->engine, sought, &values);
+	return rs_find(claim->engine, search, true, &values, candidates);
 }
 
 /*
  * Claim rows.
  *
  * The first search does not exclude locked keys and rows, because that would read all locks of the
- * server.  If none of its rows can be taken, a second search excludes them.
+ * server.  If none of its rows can be taken, further searches exclude them.  Their candidates can
+ * fail, too: another session was faster, a schedule has moved to a later time (schedule.c), or the
+ * search does not see the lock.  Only a search without a candidate shows that nothing is due.
  */
 static int
 claim_rows(RsClaim *claim)
 {
-	static const rs_operation free_candidates[3] = {[2] = RS_OP_FREE_CANDIDATES};
 	RsEngine *engine = claim->engine;
-	bool has_keys = rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE;
 	int most = Min(claim->capacity, RS_MAX_GUARDS);
 	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
-	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
+	int sought = Max(most, has_keys(engine) && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
 	TimestampTz began = GetCurrentTimestamp();
 	int count = rs_find_first(claim, true, candidates, sought);
-	int taken = take_candidates(claim, most, candidates, count);
-	RsValues values;
 
-	if (count == 0 || taken > 0)
-		return taken;
-	if (has_keys)
-		return take_of_other_key(claim, began);
+	for (int searches = 0;; searches++)
+	{
+		int taken = take_candidates(claim, most, candidates, count);
 
-	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-	rs_claim_values(engine, sought, &values);
-	count = rs_find(engine, free_candidates, true, &values, candidates);
-	if (count == 0)
-		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
-	return take_candidates(claim, most, candidates, count);
+		if (taken > 0 || count == 0)
+			return taken;
+		if (searches == RS_MAX_CANDIDATES)
+			break;
+		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+		count = find_free_candidates(claim, candidates, sought);
+		if (count == 0)
+			rs_look_ahead(claim, began);
+	}
+	claim->outlook.was_blocked = true;
+	return 0;
 }
 
 static void
