@@ -210,8 +210,8 @@ sub test_cases
 	$becomes->(q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
 		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1', 'an idle worker waits on one connection');
 
-	# A lease that expires on a busy machine must not end the task.
-	$sql->(q{SELECT ruststream.alter_subscription('cases', max_attempts => 100)});
+	# On a busy machine, a short lease could expire before its extension.
+	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
 	$id = $publish->('hang');
 	$prints->(qr/started $id\b/, 'a handler hangs');
 	my ($attempt, $lease) = split /\|/, $sql->('SELECT attempt, locked_until FROM cases');
@@ -226,6 +226,23 @@ sub test_cases
 	$worker->signal('TERM');
 	$prints->(qr/cancelled $id\b/, 'the second SIGTERM cancels it');
 	ok($worker->finish, "$language: the worker then exits") or diag($output);
+
+	# A trigger makes a claim wait until both signals have been sent.
+	my $gate = $node->background_psql($database);
+	$gate->query_safe('SELECT pg_advisory_lock(1)');
+	$sql->(<<'SQL');
+DELETE FROM cases;
+CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END $$;
+CREATE TRIGGER gate BEFORE UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION pass_gate();
+SQL
+	$publish->('hang');
+	$start->();
+	wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '1');
+	$worker->signal('TERM');
+	$prints->(qr/finishing/, 'the first SIGTERM waits for a claim');
+	$worker->signal('TERM');
+	$gate->quit;
+	ok($worker->finish, "$language: the second SIGTERM also cancels the task of that claim") or diag($output);
 	return;
 }
 

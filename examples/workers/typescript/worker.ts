@@ -41,7 +41,7 @@ export async function run(subscription: string, handle: Handler, parallel = 4, t
   let stopping = false;
   const stop = () => {
     if (stopping) {
-      for (const worker of workers) worker.running?.abort(new Error("the worker was stopped"));
+      for (const worker of workers) worker.abort(new Error("the worker was stopped"));
       setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
     } else console.warn("finishing the running tasks");
     stopping = true;
@@ -100,7 +100,8 @@ const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.co
 
 /** Handles one task at a time on its own connection. */
 export class Worker {
-  running?: AbortController;
+  private running?: AbortController;
+  private aborted?: Error;
   private client?: Client;
 
   constructor(
@@ -117,6 +118,12 @@ export class Worker {
   disconnect() {
     void this.client?.end();
     this.client = undefined;
+  }
+
+  /** Abort the running handler, and fail the task of a claim that is under way. */
+  abort(reason: Error) {
+    this.aborted = reason;
+    this.running?.abort(reason);
   }
 
   /** Commit the lease of a task, which counts an attempt. */
@@ -150,6 +157,7 @@ export class Worker {
 
   /** Run the handler until it returns or is aborted, and extend the lease meanwhile. */
   private async call(client: Client, delivery: Delivery) {
+    if (this.aborted) throw this.aborted;
     const running = (this.running = new AbortController());
     const aborted = new Promise((_, reject) => {
       running.signal.addEventListener("abort", () => {
