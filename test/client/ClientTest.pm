@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish has_ended eventually said appears sql refuses wait_for url program documented long_run);
+our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -92,16 +92,19 @@ sub has_ended
 	return contents("/proc/$child->{pid}/stat") =~ /\) Z /;
 }
 
-# Poll until a function returns true, and then return true.  Die after a minute.  So a wait for a setup needs no check,
+# Return the time at which a wait that begins now fails.
+sub deadline { return time() + ($ENV{PG_TEST_TIMEOUT_DEFAULT} // 120); }
+
+# Poll until a function returns true, and then return true.  Die at the deadline.  So a wait for a setup needs no check,
 # and ok(WAIT, NAME) is only for a promise.
 sub eventually(&)
 {
 	my ($condition) = @_;
-	my $until = time() + 60;
+	my $until = deadline();
 
 	until ($condition->())
 	{
-		confess 'waited for a minute' if time() > $until;
+		confess 'the wait has timed out' if time() > $until;
 		sleep 0.02;
 	}
 	return 1;

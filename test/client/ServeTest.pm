@@ -4,7 +4,7 @@ package ServeTest;
 use strict;
 use warnings;
 
-use ClientTest qw(must start finish);
+use ClientTest qw(must start finish deadline);
 use Exporter 'import';
 use PostgresServer;
 use Test::More;
@@ -45,7 +45,7 @@ sub serve
 	my ($environment, $role, @arguments) = @_;
 	my $parameter = $role =~ s/\?(.*)// ? "&$1" : '';
 	my $child = start($environment, 'serve', $server->url =~ s{postgres\@}{$role\@}r . $parameter, '--port', '0', @arguments);
-	my $until = time() + 60;
+	my $until = deadline();
 	@running{ 'owner', $child->{pid} } = ($$, 1);
 	while (time() < $until)
 	{
@@ -67,11 +67,11 @@ sub stop
 	return (finish($child))[0];
 }
 
-# Ask until the answer is the expected one, for a minute at most.
+# Ask until the answer is the expected one, or until the deadline.
 sub becomes
 {
 	my ($question, $expected, $what) = @_;
-	my $until = time() + 60;
+	my $until = deadline();
 	my $answer = $question->();
 	while (($answer // '') ne $expected && time() < $until)
 	{
