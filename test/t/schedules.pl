@@ -19,6 +19,13 @@ sub sql
 	return $node->safe_psql($database // 'postgres', $sql);
 }
 
+# Delete a schedule whose row a run may update meanwhile.  At REPEATABLE READ, that would be a serialization failure.
+sub unschedule_busy
+{
+	my ($name) = @_;
+	return sql("BEGIN ISOLATION LEVEL READ COMMITTED; SELECT ruststream.unschedule('$name'); COMMIT");
+}
+
 # ---------------------------------------------------------------- the times
 
 my ($query, $times) = schedule_times();
@@ -113,7 +120,8 @@ sql($repeated);
 $gate->query_safe("BEGIN; $repeated");
 my $deployed = sql('SELECT clock_timestamp()');
 wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'repeated' AND at > '$deployed')", 'a call of schedule that changes nothing delays no run');
-$gate->query_safe("COMMIT; SELECT ruststream.unschedule('repeated')");
+$gate->query_safe('COMMIT');
+unschedule_busy('repeated');
 
 # ------------------------------------------------------------- slow claims
 
@@ -136,7 +144,8 @@ COMMIT;
 SQL
 wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'overtaken') AND last_value >= 2 FROM moves",
 	'a run starts without a poll, although its time was missed twice during the claim');
-sql("SELECT ruststream.unschedule('overtaken'); DROP FUNCTION miss_time CASCADE");
+unschedule_busy('overtaken');
+sql('DROP FUNCTION miss_time CASCADE');
 
 # ----------------------------------------------------------------- copies
 
