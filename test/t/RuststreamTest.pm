@@ -17,7 +17,7 @@ use RuststreamNode;
 use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty
-  poll_until backends_of long_run build_handlers schedule_times stop_while_idle);
+  poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle);
 
 # Return the top directory of the source tree.
 sub source_dir
@@ -29,6 +29,14 @@ sub source_dir
 sub long_run
 {
 	return !!$ENV{RUSTSTREAM_LONG};
+}
+
+# Give the servers that start later the locale de_DE, which writes money in another way.
+sub build_locale
+{
+	$ENV{LOCPATH} = PostgreSQL::Test::Utils::tempdir();
+	system_or_bail(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE");
+	return;
 }
 
 # Compile test/modules/handlers.c, and return the path of the library.

@@ -9,6 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
+build_locale();
 my $node = new_node('derive', extension => 0, conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
@@ -178,6 +179,36 @@ SQL
 	$begin_detach->('sales', 'sales_1');
 	like(eval { $sales->() } // $@, qr/no partition/, "$database: a pending DETACH of the target's partition is noticed too");
 	ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
+}
+
+# One session defines a derived table, and a session with other settings follows its definition and does its runs.
+for my $case (
+	[ 'shop', 'traced', 'lc_monetary = "de_DE"', 'lc_monetary = "C"' ],
+	[ 'shop', 'given', 'DateStyle = dmy', 'DateStyle = mdy' ],
+	[ 'shop', 'traced', 'standard_conforming_strings = on', 'standard_conforming_strings = off' ],
+	[ 'shop', 'given', 'standard_conforming_strings = on', 'standard_conforming_strings = off' ],
+	[ 'plain', 'given', 'standard_conforming_strings = off', 'standard_conforming_strings = on' ])
+{
+	my ($database, $kind, $defined_with, $run_with) = @$case;
+	next if "@$case" =~ /off/ && $node->pg_version->major >= 19; # where that setting is always on
+	my ($definer, $runner) = map { $node->open_session($database, 'app') } 1 .. 2;
+	my $run = "SELECT ruststream.run_pending('sizes')";
+	my $backslash = $defined_with =~ /off/ ? q{'\\\\'} : q{'\\'};
+	my $day = $defined_with =~ /dmy/ ? '31/12/2020' : '2020-12-31';
+	my $queries = $kind eq 'traced' ? 'NULL' : "jsonb_build_object('file', 'SELECT id FROM changed',
+		'folder', \$\$SELECT id FROM changed AS c JOIN file AS f ON c.path = replace(f.path, $backslash, '/') WHERE now() > '$day'\$\$)";
+
+	ask($runner, <<'SQL');
+CREATE TABLE file (id int PRIMARY KEY, path text, price money);
+CREATE TABLE folder (path text PRIMARY KEY, price money, size int);
+INSERT INTO file VALUES (1, 'a\b', 1);
+INSERT INTO folder VALUES ('a/b', 1001, 1);
+CREATE VIEW filed AS SELECT f.id, d.size FROM file AS f JOIN folder AS d ON (d.path, d.price) = (replace(f.path, '\', '/'), f.price + '1000')
+SQL
+	ask($definer, $_) for "SET $defined_with", "SELECT ruststream.derive('sizes', 'filed', '{id}', key_queries => $queries, workers => 0)";
+	is(eval { ask($runner, $_) for "SET $run_with", $run, 'UPDATE folder SET size = 2', $run; rows_of($runner, 'sizes') } // $@, '(1,2)',
+		"$database: a $kind key query that was defined with $defined_with works with $run_with");
+	ask($runner, $_) for "SELECT ruststream.unsubscribe('sizes')", 'DROP TABLE sizes, file, folder CASCADE';
 }
 
 my $worker = $node->open_session('plain', 'app');

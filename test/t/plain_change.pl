@@ -9,10 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-# Build a locale that writes money in another way.
-$ENV{LOCPATH} = PostgreSQL::Test::Utils::tempdir();
-system_or_bail(qw(localedef -i de_DE -f ISO-8859-1), "$ENV{LOCPATH}/de_DE");
-
+build_locale();
 my $node = new_node('plain_change', preload => 0, extension => 0);
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE DATABASE shop OWNER app');

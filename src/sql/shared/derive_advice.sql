@@ -64,7 +64,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ARRAY(SELECT DISTINCT m[1] FROM regexp_matches(term, '''[^'']*''|(?:::)?(?:"[^"]*"|\w+)[.](?:"[^"]*"|\w+)[(]|::[\w."]+|("[^"]*"|[a-z_]\w*)[.]', 'g') AS m
+	RETURN ARRAY(SELECT DISTINCT m[1] FROM regexp_matches(term, E'''[^'']*''|(?:::)?(?:"[^"]*"|\\w+)[.](?:"[^"]*"|\\w+)[(]|::[\\w."]+|("[^"]*"|[a-z_]\\w*)[.]', 'g') AS m
 		WHERE m[1] IS NOT NULL);
 END $$;
 
@@ -79,7 +79,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	-- The schema of a type, an operator, a collation or a function can have the same name as the alias.
-	term := regexp_replace(term, '(''[^'']*''|"[^"]*")|(?<![\w":]|OPERATOR[(]|COLLATE )' || regexp_replace(alias, '\W', '\\\&', 'g') || '[.](?!(?:"[^"]*"|\w+)[(])', '\1', 'g');
+	term := regexp_replace(term, E'(''[^'']*''|"[^"]*")|(?<![\\w":]|OPERATOR[(]|COLLATE )' || regexp_replace(alias, E'\\W', E'\\\\\\&', 'g') || E'[.](?!(?:"[^"]*"|\\w+)[(])', E'\\1', 'g');
 	-- An index on a column also serves a cast that changes no bytes, as from varchar to text.
 	term := coalesce((SELECT quote_ident(a.attname) FROM pg_attribute AS a WHERE a.attrelid = relation AND (term = quote_ident(a.attname)
 		OR starts_with(term, format('(%I)::', a.attname)) AND regexp_replace(term, '.*(::|[.])', '') IN (SELECT regexp_replace(format_type(t, -1), '.*[.]', '')
@@ -126,7 +126,7 @@ BEGIN
 	), scan AS (
 		-- The first partition stands for its table.  A join names that table by an alias that no node has.
 		SELECT DISTINCT ON (CASE WHEN c.relispartition THEN s.id[:cardinality(s.id) - 1] ELSE s.id END, r.root) s.*, r.root, quote_ident(s.n ->> 'Alias') AS alias,
-			quote_ident(s.n ->> 'Alias') || ARRAY(SELECT quote_ident(concat(regexp_replace(s.n ->> 'Alias', '_\d+$', ''), '_' || nullif(i, 0))) FROM generate_series(0, 9) AS i
+			quote_ident(s.n ->> 'Alias') || ARRAY(SELECT quote_ident(concat(regexp_replace(s.n ->> 'Alias', E'_\\d+$', ''), '_' || nullif(i, 0))) FROM generate_series(0, 9) AS i
 				WHERE c.relispartition EXCEPT SELECT quote_ident(o.n ->> 'Alias') FROM node AS o WHERE c.relispartition) AS names
 		FROM node AS s JOIN pg_namespace AS m ON m.nspname = s.n ->> 'Schema' JOIN pg_class AS c ON c.relnamespace = m.oid AND c.relname = (s.n ->> 'Relation Name')::name,
 			coalesce(pg_partition_root(c.oid)::oid, c.oid) AS r (root)
@@ -141,7 +141,7 @@ BEGIN
 	SELECT s.alias, s.root, NULL, s.advice, i.term, i.is_indexed, c.needs
 	FROM scan AS s JOIN comparison AS c ON c.level = s.level AND cardinality(c.own) = 1 AND c.own <@ s.names AND NOT c.needs && s.names,
 		ruststream.internal_index_column(path, s.root, c.own[1], c.term, c.id = s.id AND c.field LIKE '%Cond') AS i
-	WHERE (c.needs <> '{}' OR c.other ~ '[$]\d|InitPlan') AND c.term !~ '[$]\d|InitPlan|SubPlan|[.][*]' AND (c.is_equality OR i.is_indexed AND c.field LIKE '%Cond');
+	WHERE (c.needs <> '{}' OR c.other ~ E'[$]\\d|InitPlan') AND c.term !~ E'[$]\\d|InitPlan|SubPlan|[.][*]' AND (c.is_equality OR i.is_indexed AND c.field LIKE '%Cond');
 END $$;
 
 -- Return true if the planner can prove that no row of a relation meets a condition.  It reasons only about immutable expressions.

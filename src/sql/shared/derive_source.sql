@@ -14,7 +14,7 @@ DECLARE
 	relation oid;
 	e record;
 BEGIN
-	IF jsonb_typeof(key_queries) <> 'object' OR key_queries @? 'strict $.* ? (@.type() != "string" && @.type() != "null" || @ like_regex "^[;\\s]*$")' THEN
+	IF jsonb_typeof(key_queries) <> 'object' OR key_queries @? 'strict $.* ? (@.type() != "string" && @.type() != "null" || @ like_regex "^[;[:space:]]*$")' THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'key_queries must be an object whose values are queries or null',
 			HINT = 'Write jsonb_build_object(''table'', ''SELECT .. FROM changed'', ..). With null, each change of that table refreshes all keys.';
 	END IF;
@@ -39,6 +39,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
 	path text := plan.settings ->> 'search_path';
 	t record;
 BEGIN
@@ -55,6 +56,7 @@ BEGIN
 		RETURN QUERY SELECT t.relation::oid, unnest(ruststream.internal_read_columns(path, t.relation,
 			format('WITH %I AS NOT MATERIALIZED (TABLE changed) SELECT * FROM %s', t.relname, ruststream.internal_wrap_query('TABLE ' || s.relation, s.key_query))));
 	END LOOP;
+	PERFORM ruststream.internal_apply_settings(plan.setting_names, former);
 END $$;
 
 -- Return the types of these columns of a view, without domains.  Raise an error unless runs can handle such keys.
@@ -90,7 +92,8 @@ END $$;
 /*
  * Return the sources of a derived table, and its definition with the columns of its runs' keys.  "given" has the key
  * queries that replace the traced ones, as internal_given_queries returns them.  With the SET clauses, every session
- * writes the constants of a traced query in the same way, and reads them correctly.
+ * writes the constants of a traced query in the same way, and reads them correctly.  Money and backslashes have no such
+ * way, so they are written as the runs will read them.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_view_sources(INOUT d ruststream.derived, given jsonb, OUT sources ruststream.source[])
 RETURNS record
@@ -103,9 +106,11 @@ SET extra_float_digits = 1
 SET jit = off
 AS $$
 DECLARE
+	run_settings CONSTANT text[] := '{lc_monetary, standard_conforming_strings}';
 	plan ruststream.internal_plan := ruststream.internal_log_settings(d.subscription_id);
 	tables oid[] := ARRAY(SELECT t.relation FROM ruststream.internal_view_tables(d.view) AS t);
 	traced oid[] := ARRAY(SELECT t FROM unnest(tables) AS t WHERE NOT given ? t::text);
+	former jsonb := ruststream.internal_apply_settings(run_settings, plan.settings);
 	mappings ruststream.internal_mapping[] := ARRAY(SELECT m FROM ruststream.internal_trace(d.view, d.key) AS m WHERE m.source = ANY (traced));
 	coarse oid[] := ARRAY(SELECT m.source FROM unnest(mappings) AS m WHERE m.query IS NULL);
 	read_tables oid[];
@@ -151,4 +156,5 @@ BEGIN
 			WHERE a.attrelid = s.relation AND (a.attrelid, a.attname) IN (SELECT * FROM unnest(read_tables, read_columns)) ORDER BY a.attnum);
 		sources[i] := ruststream.internal_rebind(s);
 	END LOOP;
+	PERFORM ruststream.internal_apply_settings(run_settings, former);
 END $$;

@@ -18,7 +18,7 @@ RETURNS text[]
 LANGUAGE sql IMMUTABLE
 AS $$
 SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, bytea_output, xmlbinary, xmloption,
-	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time}'::pg_catalog.text[];
+	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time, standard_conforming_strings}'::pg_catalog.text[];
 $$;
 
 -- Return these settings of this session, with the caller's search path.
