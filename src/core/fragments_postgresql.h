@@ -93,7 +93,10 @@
 	", [retry_after:ruststream_row.{retry_after}][!retry_after:NULL::pg_catalog.timestamptz]"      \
 	"[published_at:, ruststream_row.{published_at} AS ruststream_published]"
 
-/* PostgreSQL hashes the subquery of NOT .. = ANY, unlike <> ALL, so it reads pg_locks once. */
+/*
+ * PostgreSQL hashes the subquery of NOT .. = ANY, unlike <> ALL, so it reads pg_locks once.  The
+ * locks of a prepared transaction have no pid.
+ */
 #define KEY_IS_FREE                                                                                \
 	WHERE " NOT pg_catalog.hashtextextended({key}, 0) OPERATOR(pg_catalog.=) ANY ("                \
 		  "SELECT (k.classid::pg_catalog.int8 OPERATOR(pg_catalog.<<) 32)"                         \
@@ -102,7 +105,7 @@
 		  " AND k.objsubid OPERATOR(pg_catalog.=) 1"                                               \
 		  " AND k.database OPERATOR(pg_catalog.=) (SELECT d.oid FROM pg_catalog.pg_database AS d"  \
 		  " WHERE d.datname OPERATOR(pg_catalog.=) pg_catalog.current_database())"                 \
-		  " AND k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid())"
+		  " AND (k.pid IS NULL OR k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()))"
 
 /* The row is due, whatever its place in a series. */
 #define DUE                                                                                        \
