@@ -13,6 +13,7 @@ use Test::More;
 my $node = new_node('forms', conf => <<'CONF');
 restart_after_crash = on
 ruststream.crash_restart_delay = 100ms
+max_prepared_transactions = 1
 CONF
 
 sub ask
@@ -214,6 +215,32 @@ wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'a lease queue can
 ask('UPDATE leased SET attempt = 2');
 ask('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
 wait_for_empty($node, 'leased', 'leased: the subscription resumes when the default level is changed back');
+
+# ------------------------------------------------------------- held keys
+
+# A prepared transaction has no pid.  With partition keys, more rows wait for it than the list of series holds.
+ask(<<'SQL');
+CREATE FUNCTION skip(jsonb) RETURNS void LANGUAGE sql AS '';
+BEGIN;
+SELECT pg_advisory_xact_lock(hashtextextended('held-0', 0));
+PREPARE TRANSACTION 'holder';
+SQL
+for my $has_keys ('false', 'true')
+{
+	my $queue = "held_$has_keys";
+	my ($column, $key) = $has_keys eq 'true' ? (', partition_key', ', 1000 + n') : ('', '');
+
+	is(ask(<<"SQL"), 0, "partition_key => $has_keys: drain finds a row behind 999 whose key a prepared transaction holds");
+DO \$\$ BEGIN
+	PERFORM ruststream.create_queue('$queue', 'advisory_lock', partition_key => $has_keys, lock_key => 'held-{priority}');
+	PERFORM ruststream.subscribe('$queue', '$queue', 'skip', workers => 0);
+END \$\$;
+INSERT INTO $queue (payload, priority $column) SELECT '1', n / 1000 $key FROM generate_series(1, 1000) AS n;
+CALL ruststream.drain('$queue');
+SELECT count(*) FROM $queue WHERE priority = 1;
+SQL
+}
+ask("ROLLBACK PREPARED 'holder'");
 
 # ------------------------------------------------- values in the TOAST table
 

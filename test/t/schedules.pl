@@ -147,6 +147,21 @@ wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'overtaken') AN
 unschedule_busy('overtaken');
 sql('DROP FUNCTION miss_time CASCADE');
 
+# The end of a row lock wakes nobody, as when a deployment is rolled back.
+sql(<<'SQL');
+BEGIN;
+SELECT ruststream.schedule('locked', '1 s', 'pass_gate');
+UPDATE ruststream.subscription SET poll_interval = '1 h' WHERE name = 'locked';
+COMMIT;
+SQL
+wait_until($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked')");
+$gate->query_safe("BEGIN ISOLATION LEVEL READ COMMITTED; SELECT FROM ruststream.schedule WHERE name = 'locked' FOR UPDATE");
+wait_until($node, "SELECT run_at < now() - interval '1 s' FROM ruststream.schedule WHERE name = 'locked'");
+my $released = sql('SELECT clock_timestamp()');
+$gate->query_safe('ROLLBACK');
+wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked' AND at > '$released')", 'a run starts without a poll, although its row was locked at its time');
+unschedule_busy('locked');
+
 # ----------------------------------------------------------------- copies
 
 sql("SELECT ruststream.schedule('copied', '1 s', 'pass_gate', catch_up => true)");

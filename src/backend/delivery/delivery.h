@@ -359,8 +359,12 @@ extern int rs_claim_series(RsClaim *claim, int limit);
 extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
 extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series);
 
-/* Find a partition key whose guard is free, and store its first row in *candidate. */
-extern bool rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate);
+/*
+ * Pass the first row of each partition key whose guard is free to "take", until that returns true.
+ * Return false if all keys have been tried.  "take" may commit, but must then begin a transaction.
+ */
+typedef bool (*RsTakeCandidate)(RsClaim *claim, const RsDelivery *candidate);
+extern bool rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take);
 
 /*
  * Return true if our lease has expired and another session has claimed, or is claiming, any row of

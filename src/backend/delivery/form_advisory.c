@@ -96,60 +96,82 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 
 /* ------------------------------------------------------------------ the form */
 
+/* Take the first row of a partition key.  If that fails, begin a transaction for the next key. */
 static bool
-has_keys(const RsEngine *engine)
+take_head(RsClaim *claim, const RsDelivery *candidate)
 {
-	return rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE;
+	if (take_candidates(claim, 1, candidate, 1) > 0)
+		return true;
+	rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
+	return false;
 }
 
-/* Find up to "sought" candidates whose keys are not locked, or one of a free partition key. */
+/* Take a row of any partition key. */
 static int
-find_free_candidates(RsClaim *claim, RsDelivery *candidates, int sought)
+take_of_other_key(RsClaim *claim, TimestampTz began)
+{
+	rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
+	if (rs_take_series_candidate(claim, take_head))
+		return 1;
+	rs_look_ahead(claim, began);
+	return take_candidates(claim, 1, NULL, 0);
+}
+
+/*
+ * Take up to "limit" rows whose keys are not locked.  The candidates of such a search can fail,
+ * too: another session was faster, or a schedule has moved to a later time (schedule.c).
+ */
+static int
+take_free_rows(RsClaim *claim, int limit, TimestampTz began)
 {
 	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES};
-	RsValues values;
+	RsEngine *engine = claim->engine;
+	int sought = Max(limit, RS_MAX_CANDIDATES);
 
-	memset(candidates, 0, sizeof(RsDelivery) * sought);
-	if (has_keys(claim->engine))
-		return rs_find_series_candidate(claim, candidates);
-	rs_claim_values(claim->engine, sought, &values);
-	return rs_find(claim->engine, search, true, &values, candidates);
+	for (int i = 0; i < RS_MAX_CANDIDATES; i++)
+	{
+		RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
+		RsValues values;
+		int count;
+		int taken;
+
+		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+		rs_claim_values(engine, sought, &values);
+		count = rs_find(engine, search, true, &values, candidates);
+		if (count == 0)
+			rs_look_ahead(claim, began);
+		taken = take_candidates(claim, limit, candidates, count);
+		if (taken > 0 || count == 0)
+			return taken;
+	}
+	claim->outlook.was_blocked = true;
+	return 0;
 }
 
 /*
  * Claim rows.
  *
  * The first search does not exclude locked keys and rows, because that would read all locks of the
- * server.  If none of its rows can be taken, further searches exclude them.  Their candidates can
- * fail, too: another session was faster, a schedule has moved to a later time (schedule.c), or the
- * search does not see the lock.  Only a search without a candidate shows that nothing is due.
+ * server.  If none of its rows can be taken, further searches pass over them.
  */
 static int
 claim_rows(RsClaim *claim)
 {
-	RsEngine *engine = claim->engine;
+	const RsQueue *queue = &claim->engine->subscription->queue;
+	bool has_keys = rs_table_series(&queue->table) != RS_SERIES_NONE;
 	int most = Min(claim->capacity, RS_MAX_GUARDS);
 	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
-	int sought = Max(most, has_keys(engine) && most == 1 ? 4 : RS_MAX_CANDIDATES);
+	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
 	TimestampTz began = GetCurrentTimestamp();
 	int count = rs_find_first(claim, true, candidates, sought);
+	int taken = take_candidates(claim, most, candidates, count);
 
-	for (int searches = 0;; searches++)
-	{
-		int taken = take_candidates(claim, most, candidates, count);
-
-		if (taken > 0 || count == 0)
-			return taken;
-		if (searches == RS_MAX_CANDIDATES)
-			break;
-		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-		count = find_free_candidates(claim, candidates, sought);
-		if (count == 0)
-			rs_look_ahead(claim, began);
-	}
-	claim->outlook.was_blocked = true;
-	return 0;
+	if (count == 0 || taken > 0)
+		return taken;
+	/* The end of a lock wakes nobody, and a schedule is polled only once a minute. */
+	claim->outlook.was_blocked |= queue->schedule != 0;
+	return has_keys ? take_of_other_key(claim, began) : take_free_rows(claim, most, began);
 }
 
 static void

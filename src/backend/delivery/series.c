@@ -208,7 +208,7 @@ revoke_leases(RsEngine *engine, const RsValues *values)
 typedef struct Search
 {
 	RsClaim *claim;
-	bool candidates;
+	RsTakeCandidate take; /* NULL unless the search is for a candidate */
 	RsDelivery *deliveries;
 	int limit;
 	int found;
@@ -292,12 +292,17 @@ try_series(Search *search, NullableDatum series)
 		search->claim->outlook.was_blocked = true;
 		return true;
 	}
-	found = rs_find(engine, operations[extent], search->candidates, &values, deliveries);
+	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
+	if (found == 0 || search->take != NULL)
+		rs_guard_release(&guard, false);
+	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
+	{
+		search->claim->outlook.was_blocked = true;
+		return true;
+	}
 	search->found += found;
 	search->has_loose |= series.isnull && found > 0;
-	if (found == 0 || search->candidates)
-		rs_guard_release(&guard, false);
-	if (found > 0 && !series.isnull && !search->candidates)
+	if (found > 0 && !series.isnull && search->take == NULL)
 		set_series(engine, deliveries, series.value);
 	else if (found == 0 && !series.isnull)
 		(void) note_waits(engine, &values, &search->claim->outlook);
@@ -475,9 +480,10 @@ search_series(Search *search)
 }
 
 bool
-rs_find_series_candidate(RsClaim *claim, RsDelivery *candidate)
+rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take)
 {
-	Search search = {.claim = claim, .candidates = true, .deliveries = candidate, .limit = 1};
+	RsDelivery candidate = {.row.is_of_walk = true};
+	Search search = {.claim = claim, .take = take, .deliveries = &candidate, .limit = 1};
 
 	search_series(&search);
 	return search.found > 0;
