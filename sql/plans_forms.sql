@@ -112,7 +112,7 @@ SELECT (:pages - :before_pages) / 20 < 40 AS reads_few_pages;
 -- a caller with an unusual search path and settings
 CREATE FUNCTION rs_plans_forms.concat(text, bigint) RETURNS text LANGUAGE sql AS $$ SELECT 'stolen' $$;
 SET search_path = rs_plans_forms, pg_catalog;
-SET standard_conforming_strings = off;
+SELECT set_config('standard_conforming_strings', (current_setting('server_version_num')::int >= 190000)::text, false) AS ignored \gset
 CALL ruststream.drain('keyed_parts', 1);
 RESET standard_conforming_strings;
 

@@ -387,7 +387,8 @@ run_as('app', queue('overloaded'), q{CREATE FUNCTION overloaded(jsonb, int DEFAU
 is(run_as('app', state_of('overloaded'), 'SELECT max(attempt) FROM overloaded', 'DROP FUNCTION overloaded(jsonb, int)', q{CALL ruststream.drain('overloaded')},
 	done('overloaded'), $pause_all), "broken\n1\n1,2", 'a handler whose call is ambiguous uses up no attempts');
 
-(undef, $error) = run_as('app', 'SET standard_conforming_strings = off', 'SET client_min_messages = error', slurp_file($script),
+# PostgreSQL 19 refuses that value.
+(undef, $error) = run_as('app', $node->pg_version->major < 19 ? 'SET standard_conforming_strings = off' : (), 'SET client_min_messages = error', slurp_file($script),
 	queue('escapes', queue => q{, 'advisory_lock', lock_key => '{id}'}), q{CALL ruststream.drain('escapes')},
 	q{CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.schedule('tick', '5 minutes', 'tick'), ruststream.unschedule('tick')}, $pause_all);
 is($error . run_as('app', done('escapes')), '1,2', 'the edition works without standard_conforming_strings');
