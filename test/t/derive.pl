@@ -90,6 +90,21 @@ ask($app, 'INSERT INTO busy VALUES (2)');
 ask($twin, 'COMMIT');
 is(fresh_rows('listing'), '(1,a,1) (2,b,1)', 'its attempts to add the trigger let other writers through, and miss none of their rows');
 
+# Another type takes the name of a column's type, after the worker has checked its plan.
+ask($app, <<'SQL');
+CREATE TYPE rank AS ENUM ('low', 'high');
+CREATE TABLE pair (a rank, b rank);
+CREATE VIEW rising AS SELECT (a < b)::int AS rises, count(*) FROM pair GROUP BY 1;
+SELECT ruststream.derive('rises', 'rising', '{rises}')
+SQL
+fresh_rows('rises');
+ask($root, 'BEGIN; LOCK ruststream.slice');
+ask($app, "INSERT INTO pair VALUES ('low', 'high')");
+wait_until($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name LIKE '%rises%' AND wait_event_type = 'Lock'", 't', 'shop');
+ask($root, "ALTER TYPE rank RENAME TO old_rank; CREATE TYPE rank AS ENUM ('high', 'low'); COMMIT");
+is(fresh_rows('rises'), '(1,1)', 'a run does not read values as the type that has taken the name of theirs');
+ask($app, 'DROP TABLE rises');
+
 # ------------------------------------------------------------------- all keys
 
 # A run of slice 1 is about to insert a key, while the holder of slice 0 lists all keys.  The view no longer has that key.
@@ -216,6 +231,17 @@ $worker->do("CALL ruststream.work('1 h')", { pg_async => PG_ASYNC });
 wait_until($node, 'SELECT count(*) FROM listing', 1, 'plain');
 ask($plain, 'CREATE OR REPLACE VIEW joined AS SELECT i.id, upper(k.name) AS name FROM item AS i JOIN kind AS k ON k.id = i.kind');
 wait_for($node, 'SELECT name FROM listing', 'an idle work notices a replaced view', 'C', 'plain');
+
+ask($plain, <<'SQL');
+CREATE DOMAIN code AS text;
+CREATE FUNCTION normal(code) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT upper($1)';
+CREATE TABLE coded AS SELECT 'a'::code;
+CREATE VIEW normals AS SELECT DISTINCT normal(code) FROM coded;
+SELECT ruststream.derive('normal', 'normals', '{normal}', key_queries => '{"coded": "SELECT normal(code) FROM changed"}')
+SQL
+my $wait = "CALL ruststream.wait_for('normal', $patience)";
+ask($plain, $_) for $wait, "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'", "INSERT INTO coded VALUES ('b')", $wait;
+is(rows_of($plain, 'normal'), '(A) (B)', 'work notices a new overload of a function that a key query calls for a domain');
 $worker->pg_cancel;
 
 my $mover = $node->open_session('plain', $superuser);

@@ -109,6 +109,9 @@ rs_sql_open_mapping(PG_FUNCTION_ARGS)
 				   PG_GETARG_BOOL(4));
 	cursor = SPI_cursor_open(NULL, plan, values, NULL, false);
 	SPI_finish();
+	/* The statement may have been parsed after a migration gave its names to other objects. */
+	if (engine != NULL && rs_engine_is_outdated(engine))
+		(void) rs_call_own("internal_check_plan", 1, (NullableDatum[]){{engine->run.plan}});
 	running = engine;
 	PG_RETURN_TEXT_P(cstring_to_text(cursor->name));
 }

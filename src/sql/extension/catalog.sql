@@ -117,7 +117,8 @@ ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
  * files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
  *
  * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, or if its
- * snapshot may be too old, an empty UPDATE makes the workers look after the commit.
+ * snapshot may be too old, an empty UPDATE makes the workers look after the commit.  So does a command that may rename
+ * a type or a similar object, because the workers' statements contain such names.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_follow_sources()
 RETURNS event_trigger
@@ -166,7 +167,7 @@ BEGIN
 				is_doubtful := true;
 		END;
 	END LOOP;
-	IF is_doubtful AND tables <> '{}' THEN
+	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)' THEN
 		UPDATE ruststream.source SET shape = shape WHERE false;
 	END IF;
 EXCEPTION
@@ -177,7 +178,8 @@ END $$;
 CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
+	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION', 'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION',
+		'ALTER TEXT SEARCH DICTIONARY', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream.internal_follow_sources();
 ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;
