@@ -53,6 +53,46 @@ SELECT ruststream.run_pending('count_wall');
 SELECT state FROM ruststream.status WHERE subscription = 'count_wall';
 DROP TABLE wall;
 
+-- The owner of a schema can swap its name with that of another, and so replace a type, a partition or an operator.
+CREATE SCHEMA rs_swapped AUTHORIZATION regress_rs_hostile;
+CREATE FUNCTION see_wall(int) RETURNS void LANGUAGE sql AS '';
+CREATE TYPE rs_swapped.shade AS ENUM ('dark');
+CREATE TABLE wall (id int PRIMARY KEY, shades rs_swapped.shade[]) PARTITION BY LIST (id);
+CREATE VIEW walls AS SELECT id FROM wall;
+SELECT ruststream.on_change('wall', 'see_wall', workers => 0);
+SELECT ruststream.derive('wall_copy', 'walls', '{id}', key_queries => '{"wall": null}', workers => 0);
+ALTER TABLE wall DROP shades;
+CREATE VIEW shaded AS SELECT id FROM wall WHERE id::text::rs_swapped.shade IS NULL;
+SELECT ruststream.derive('wall_copy', 'shaded', '{id}', key_queries => '{"wall": null}', workers => 0);
+CREATE OPERATOR rs_swapped.= (LEFTARG = int, RIGHTARG = int, FUNCTION = int4eq);
+CREATE VIEW compared AS SELECT id FROM wall WHERE id OPERATOR(rs_swapped.=) 1;
+SELECT ruststream.derive('wall_copy', 'compared', '{id}', key_queries => '{"wall": null}', workers => 0);
+SELECT ruststream.on_change('wall', 'see_wall', workers => 0);
+CREATE TABLE rs_swapped.brick PARTITION OF wall DEFAULT;
+SELECT ruststream.run_pending('see_wall');
+SELECT ruststream.unsubscribe('see_wall');
+-- This also holds for a role that can become a superuser.
+CREATE ROLE regress_rs_super SUPERUSER;
+CREATE ROLE regress_rs_admin IN ROLE regress_rs_super;
+ALTER TABLE wall OWNER TO regress_rs_admin;
+ALTER FUNCTION see_wall OWNER TO regress_rs_admin;
+GRANT USAGE ON SCHEMA rs_hostile TO regress_rs_admin;
+DROP TABLE rs_swapped.brick;
+ALTER TABLE wall SET SCHEMA rs_swapped;
+GRANT USAGE ON SCHEMA rs_swapped TO regress_rs_admin;
+SET ROLE regress_rs_admin;
+SELECT ruststream.on_change('rs_swapped.wall', 'see_wall', workers => 0);
+RESET ROLE;
+DROP SCHEMA rs_swapped CASCADE;
+DROP OWNED BY regress_rs_admin;
+DROP ROLE regress_rs_admin, regress_rs_super;
+
+-- Any role can create a temporary function.  That must not make runs check old values against a domain.
+CREATE DOMAIN code AS text;
+CREATE FUNCTION pg_temp.lower(code) RETURNS int LANGUAGE sql AS 'SELECT 1';
+CREATE OPERATOR pg_temp.- (RIGHTARG = code, FUNCTION = pg_temp.lower);
+SELECT ruststream.internal_is_overloaded('code'::regtype);
+
 -- verify executes the view, and shows keys.
 SET ROLE regress_rs_hostile;
 SET client_min_messages = error;

@@ -23,15 +23,25 @@ BEGIN
 	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
--- Return true for a domain whose values can reach another function or operator than those of its base type.  A key query needs such a domain.
+/*
+ * Return true for a domain whose values can reach another function or operator than those of its base type.  A key query
+ * needs such a domain.  Temporary objects, which any role can create, are found only by qualified names.
+ */
 CREATE OR REPLACE FUNCTION ruststream.internal_is_overloaded(type oid)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ruststream.internal_base_type(type) <> type AND (EXISTS (SELECT FROM pg_operator AS o WHERE type IN (o.oprleft, o.oprright))
-		OR EXISTS (SELECT FROM pg_proc AS f JOIN pg_proc AS o ON o.proname = f.proname AND o.proargtypes <> f.proargtypes WHERE type = ANY (f.proargtypes)));
+	IF ruststream.internal_base_type(type) = type THEN
+		RETURN false;
+	END IF;
+	RETURN EXISTS (SELECT FROM pg_depend AS d
+			LEFT JOIN pg_operator AS o ON d.classid = 'pg_operator'::regclass AND o.oid = d.objid AND type IN (o.oprleft, o.oprright)
+			LEFT JOIN pg_proc AS f ON d.classid = 'pg_proc'::regclass AND f.oid = d.objid AND type = ANY (f.proargtypes)
+		WHERE d.refclassid = 'pg_type'::regclass AND d.refobjid = type AND NOT starts_with(coalesce(o.oprnamespace, f.pronamespace)::regnamespace::text, 'pg_temp_')
+			AND (o.oid IS NOT NULL OR EXISTS (SELECT FROM pg_proc AS g
+				WHERE g.proname = f.proname AND g.proargtypes <> f.proargtypes AND NOT starts_with(g.pronamespace::regnamespace::text, 'pg_temp_'))));
 END $$;
 
 -- Return the names of types for casts.  These cut no value, unlike "character" or "bit" without a length.
@@ -114,8 +124,8 @@ BEGIN
 		ruststream.internal_list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream.internal_list('c%s', columns));
 END $$;
 
--- Refuse a superuser if an ordinary role could swap what the name of the function or of a source means in our statements.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_schemas(role name, function oid, relations oid[])
+-- Refuse a role that can become a superuser if an ordinary role owns one of these schemas.  It could swap what a name in our statements means.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_schema_owners(role name, schemas oid[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -123,15 +133,33 @@ AS $$
 DECLARE
 	bad record;
 BEGIN
-	FOR bad IN SELECT n.nspname, r.rolname FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database()
-			JOIN pg_roles AS r ON r.oid = CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END
-		WHERE NOT r.rolsuper AND EXISTS (SELECT FROM pg_roles AS o WHERE o.rolname = role AND o.rolsuper) AND n.oid IN (
-			SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function UNION ALL SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (relations))
+	FOR bad IN SELECT n.nspname, o.owner::regrole FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database(),
+			LATERAL (SELECT CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END) AS o (owner)
+		WHERE n.oid = ANY (schemas) AND (SELECT bool_or(pg_has_role(role, r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(o.owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper)
 	LOOP
 		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = format('Role %I is a superuser, but schema %I belongs to %I.', role, bad.nspname, bad.rolname),
+			DETAIL = format('Role %I is or can become a superuser, but schema %I belongs to %s.', role, bad.nspname, bad.owner),
 			HINT = 'Let an ordinary role own the table and the subscription.';
 	END LOOP;
+END $$;
+
+-- Do that for a function, for tables with their partitions, and for the types and index operators of both.
+CREATE OR REPLACE FUNCTION ruststream.internal_check_schemas(role name, function oid, relations oid[])
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	types oid[];
+BEGIN
+	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(role, r.oid, 'MEMBER')) THEN
+		RETURN;
+	END IF;
+	types := ruststream.internal_types_of(function, relations);
+	PERFORM ruststream.internal_check_schema_owners(role, ARRAY(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function
+		UNION SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream.internal_tree(r)) FROM unnest(relations) AS r))
+		UNION SELECT t.typnamespace FROM pg_type AS t WHERE t.oid = ANY (types)
+		UNION SELECT o.oprnamespace FROM pg_amop AS m JOIN pg_operator AS o ON o.oid = m.amopopr WHERE m.amoplefttype = ANY (types)));
 END $$;
 
 -- Add the types of the key to a plan, and the statement that calls the function.
@@ -587,7 +615,7 @@ BEGIN
 				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
 					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream\\.internal_|SQL statement "\n).*', ''), '');
-				-- Nothing else tells a worker that a type or a collation in its statements was renamed.
+				-- A type or a collation in the statements may have been renamed since the plan was checked.
 				PERFORM ruststream.internal_check_plan(plan) WHERE error.sqlstate = '42704' AND NOT run.is_inline;
 				IF is_derived THEN
 					entries := ruststream.internal_widen(plan, entries, step = 1, error);

@@ -113,6 +113,16 @@ BEGIN
 		SELECT u.id FROM used AS u ORDER BY 1);
 END $$;
 
+-- Return those types for the arguments of a function and the columns of relations.
+CREATE OR REPLACE FUNCTION ruststream.internal_types_of(function oid, relations oid[])
+RETURNS oid[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ruststream.internal_with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
+	UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = ANY (relations)));
+$$;
+
 -- Refuse a superuser as the owner if an ordinary role owns the type of an argument or a column.  That role can add a cast or a constraint, which runs would execute.
 CREATE OR REPLACE FUNCTION ruststream.internal_check_type_owners(owner oid, function oid, relations oid[])
 RETURNS void
@@ -126,8 +136,7 @@ BEGIN
 	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER')) THEN
 		RETURN;
 	END IF;
-	types := ruststream.internal_with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
-		UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = ANY (relations)));
+	types := ruststream.internal_types_of(function, relations);
 	FOR bad IN SELECT t.oid, t.typowner FROM pg_type AS t
 		WHERE t.oid = ANY (types) AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(t.typowner, r.oid, 'MEMBER')) ORDER BY t.oid
 	LOOP
