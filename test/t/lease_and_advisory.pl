@@ -6,6 +6,7 @@ use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
+use DBD::Pg qw(:async);
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -241,6 +242,28 @@ SELECT count(*) FROM $queue WHERE priority = 1;
 SQL
 }
 ask("ROLLBACK PREPARED 'holder'");
+
+# The trigger keeps the first keys from being taken.  A migration gets its lock between two of them.
+ask(<<'SQL');
+CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_advisory_xact_lock_shared(1) WHERE old.partition_key = '1008';
+	RETURN CASE WHEN old.partition_key = '1020' THEN new END;
+END $$;
+DELETE FROM held_true WHERE partition_key > '1020';
+CREATE TRIGGER refuse BEFORE UPDATE ON held_true FOR EACH ROW EXECUTE FUNCTION refuse();
+SQL
+my ($gate, $drainer, $migration) = map { $node->open_session('postgres', ask('SELECT current_user')) } 1 .. 3;
+$gate->do('SELECT pg_advisory_lock(1)');
+for ([ $drainer, "CALL ruststream.drain('held_true')" ], [ $migration, 'ALTER TABLE held_true RENAME TO migrated' ])
+{
+	$_->[0]->do($_->[1], { pg_async => PG_ASYNC });
+	wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $_->[0]{pg_pid}");
+}
+$gate->disconnect;
+$migration->pg_result;
+is(eval { $drainer->pg_result; ask('SELECT count(*) FROM migrated') } // $@, 19, 'drain follows a table that is renamed while it passes over keys');
+$_->disconnect for $drainer, $migration;
 
 # ------------------------------------------------- values in the TOAST table
 

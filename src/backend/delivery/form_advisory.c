@@ -24,6 +24,14 @@
 
 /* -------------------------------------------------------------------- taking */
 
+/* Begin a further transaction of a claim.  A migration may have changed the queue meanwhile. */
+static void
+begin(RsEngine *engine)
+{
+	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+	rs_lock_queue(engine);
+}
+
 /* Take the rows whose keys are locked, if they can still be claimed.  Return their number. */
 static int
 take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
@@ -32,8 +40,7 @@ take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 	int taken = 0;
 
 	RS_FAILPOINT("after_lock");
-	rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
-	rs_lock_queue(engine);
+	begin(engine);
 	for (int i = 0; i < count; i++)
 	{
 		RsDelivery delivery = deliveries[i];
@@ -102,7 +109,7 @@ take_head(RsClaim *claim, const RsDelivery *candidate)
 {
 	if (take_candidates(claim, 1, candidate, 1) > 0)
 		return true;
-	rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
+	begin(claim->engine);
 	return false;
 }
 
@@ -110,7 +117,7 @@ take_head(RsClaim *claim, const RsDelivery *candidate)
 static int
 take_of_other_key(RsClaim *claim, TimestampTz began)
 {
-	rs_engine_begin(claim->engine, RS_ISOLATION_READ_COMMITTED);
+	begin(claim->engine);
 	if (rs_take_series_candidate(claim, take_head))
 		return 1;
 	rs_look_ahead(claim, began);
@@ -135,7 +142,7 @@ take_free_rows(RsClaim *claim, int limit, TimestampTz began)
 		int count;
 		int taken;
 
-		rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+		begin(engine);
 		rs_claim_values(engine, sought, &values);
 		count = rs_find(engine, search, true, &values, candidates);
 		if (count == 0)
