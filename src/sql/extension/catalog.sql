@@ -167,7 +167,10 @@ BEGIN
 				is_doubtful := true;
 		END;
 	END LOOP;
-	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)' THEN
+	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
+		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
+			JOIN pg_depend AS d ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n' WHERE c.oid = ANY (tables))
+	THEN
 		UPDATE ruststream.source SET shape = shape WHERE false;
 	END IF;
 EXCEPTION
@@ -179,7 +182,7 @@ CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN 
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
 	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION', 'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION',
-		'ALTER TEXT SEARCH DICTIONARY', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
+		'ALTER TEXT SEARCH DICTIONARY', 'ALTER VIEW', 'ALTER MATERIALIZED VIEW', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
 	EXECUTE FUNCTION ruststream.internal_follow_sources();
 CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream.internal_follow_sources();
 ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;

@@ -319,8 +319,8 @@ BEGIN
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
 				-- A derived table chooses its statements again when a table has doubled.
 				CASE s.handler_oid WHEN 'ruststream.derived_table(text[])'::regprocedure THEN floor(log(2, greatest(c.relpages, 1))) END,
-				-- Only the types of users can be renamed or overloaded.
-				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.atttypid >= 16384 THEN
+				-- Only the collations and types of users can be renamed or overloaded.
+				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END, CASE WHEN a.atttypid >= 16384 THEN
 						(ruststream.internal_column_type(c.oid, a.attname), ruststream.internal_has_runs(s) AND ruststream.internal_is_overloaded(a.atttypid)) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
