@@ -153,6 +153,16 @@ CREATE DOMAIN baited AS int CHECK (trap(VALUE) > 0);
 ALTER DOMAIN baited OWNER TO regress_rs_deriver;
 CREATE VIEW public.rs_traced_cast AS SELECT id::baited FROM public.rs_traced_own;
 SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_cast', '{id}', workers => 0);
+-- A traced query may run with the caller's search path, where another role could add an operator that fits better.
+CREATE VIEW public.rs_traced_plain AS TABLE public.rs_traced_own;
+SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_plain', '{id}', workers => 0);
+BEGIN;
+SET LOCAL search_path = rs_missing, pg_temp;
+SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_plain', '{id}', workers => 0);
+SELECT current_database() AS database \gset
+GRANT CREATE ON DATABASE :"database" TO regress_rs_onlooker;
+SELECT ruststream.run_pending('rs_traced_target');
+ROLLBACK;
 DROP TABLE public.rs_traced_own CASCADE;
 
 SET ROLE regress_rs_onlooker;

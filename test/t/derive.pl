@@ -105,6 +105,31 @@ ask($root, "ALTER TYPE rank RENAME TO old_rank; CREATE TYPE rank AS ENUM ('high'
 is(fresh_rows('rises'), '(1,1)', 'a run does not read values as the type that has taken the name of theirs');
 ask($app, 'DROP TABLE rises');
 
+ask($app, <<'SQL');
+CREATE TABLE span (low int, high int);
+CREATE TABLE spanned (span span);
+CREATE TABLE lows (low int);
+CREATE FUNCTION note_low(int) RETURNS void LANGUAGE sql AS 'INSERT INTO lows VALUES ($1)';
+SELECT ruststream.on_change('spanned', 'note_low', key_query => 'SELECT (span).low FROM changed');
+CREATE TABLE reversed (high int, low int)
+SQL
+ask($app, $_) for "CALL ruststream.wait_for('note_low', $patience)", 'ALTER TABLE span RENAME TO old_span; ALTER TABLE reversed RENAME TO span',
+  "INSERT INTO spanned VALUES ('(1,2)')", "CALL ruststream.wait_for('note_low', $patience)";
+is(rows_of($app, 'lows'), '(1)', 'the same holds for the row type of a table');
+ask($app, "SELECT ruststream.unsubscribe('note_low')");
+
+$node->safe_psql('postgres', <<"SQL");
+CREATE EXTENSION ruststream;
+CREATE TABLE guarded (id int PRIMARY KEY);
+CREATE VIEW guards AS TABLE guarded;
+SELECT ruststream.derive('guard', 'guards', '{id}');
+CALL ruststream.wait_for('guard', $patience);
+GRANT CREATE ON DATABASE postgres TO app;
+INSERT INTO guarded VALUES (1);
+SQL
+wait_for($node, 'SELECT state FROM ruststream.status', "a superuser's worker stops when another role may create a schema of its search path", 'broken');
+$node->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
+
 # ------------------------------------------------------------------- all keys
 
 # A run of slice 1 is about to insert a key, while the holder of slice 0 lists all keys.  The view no longer has that key.
@@ -242,6 +267,16 @@ SQL
 my $wait = "CALL ruststream.wait_for('normal', $patience)";
 ask($plain, $_) for $wait, "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'", "INSERT INTO coded VALUES ('b')", $wait;
 is(rows_of($plain, 'normal'), '(A) (B)', 'work notices a new overload of a function that a key query calls for a domain');
+
+ask($plain, <<'SQL');
+CREATE COLLATION bytes FROM "C";
+CREATE TABLE word (word text COLLATE bytes);
+CREATE VIEW orders AS SELECT DISTINCT (word < 'a')::int AS is_first FROM word;
+SELECT ruststream.derive('ordered', 'orders', '{is_first}', key_queries => $${"word": "SELECT (word < 'a')::int FROM changed"}$$)
+SQL
+$wait = "CALL ruststream.wait_for('ordered', $patience)";
+ask($plain, $_) for $wait, 'ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes FROM "und-x-icu"', "INSERT INTO word VALUES ('B')", $wait;
+is(rows_of($plain, 'ordered'), '(1)', 'work notices that another collation has taken the name of a column\'s');
 $worker->pg_cancel;
 
 my $mover = $node->open_session('plain', $superuser);

@@ -88,8 +88,8 @@ relation_changed(Datum arg, Oid relid)
 }
 
 /*
- * Count each change of functions, roles, memberships and schemas.  These objects change rarely, and
- * a newly created object may fix a broken subscription.
+ * Count each change of functions, roles, memberships, schemas and databases.  These objects change
+ * rarely, and a newly created object may fix a broken subscription.
  */
 static void
 syscache_changed(Datum arg, int cacheid, uint32 hashvalue)
@@ -105,6 +105,7 @@ rs_catalog_init(void)
 	CacheRegisterSyscacheCallback(AUTHOID, syscache_changed, (Datum) 0);
 	CacheRegisterSyscacheCallback(AUTHMEMMEMROLE, syscache_changed, (Datum) 0);
 	CacheRegisterSyscacheCallback(NAMESPACEOID, syscache_changed, (Datum) 0);
+	CacheRegisterSyscacheCallback(DATABASEOID, syscache_changed, (Datum) 0);
 }
 
 /* ------------------------------------------------------------- our objects */

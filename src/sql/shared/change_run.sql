@@ -229,6 +229,7 @@ BEGIN
 	END LOOP;
 
 	PERFORM ruststream.internal_check_schemas(current_user, function, plan.relations);
+	PERFORM ruststream.internal_check_path(plan) WHERE EXISTS (SELECT FROM unnest(sources) AS o WHERE o.is_traced);
 	RETURN plan;
 END $$;
 
