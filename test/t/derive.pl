@@ -271,12 +271,12 @@ is(rows_of($plain, 'normal'), '(A) (B)', 'work notices a new overload of a funct
 ask($plain, <<'SQL');
 CREATE COLLATION bytes FROM "C";
 CREATE TABLE word (word text COLLATE bytes);
-CREATE VIEW orders AS SELECT DISTINCT (word < 'a')::int AS is_first FROM word;
-SELECT ruststream.derive('ordered', 'orders', '{is_first}', key_queries => $${"word": "SELECT (word < 'a')::int FROM changed"}$$)
+CREATE VIEW initials AS SELECT DISTINCT ascii(upper(word)) FROM word;
+SELECT ruststream.derive('initial', 'initials', '{ascii}', key_queries => '{"word": "SELECT ascii(upper(word)) FROM changed"}')
 SQL
-$wait = "CALL ruststream.wait_for('ordered', $patience)";
-ask($plain, $_) for $wait, 'ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes FROM "und-x-icu"', "INSERT INTO word VALUES ('B')", $wait;
-is(rows_of($plain, 'ordered'), '(1)', 'work notices that another collation has taken the name of a column\'s');
+$wait = "CALL ruststream.wait_for('initial', $patience)";
+ask($plain, $_) for $wait, "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')", 'INSERT INTO word VALUES (chr(233))', $wait;
+is(rows_of($plain, 'initial'), '(233)', 'work notices that another collation has taken the name of a column\'s');
 $worker->pg_cancel;
 
 my $mover = $node->open_session('plain', $superuser);
