@@ -115,7 +115,8 @@ END $$;
 
 /*
  * Compare the sources of all subscriptions with the catalog.  Return the time at which ruststream.work should do so again.
- * Each turn compares its own sources, so an idle work spends at most half a percent of its time here.
+ * Each turn compares its own sources, so an idle work spends at most half a percent of its time here.  But it waits at most
+ * a minute, because one comparison can be slow on a busy machine.
  */
 CREATE OR REPLACE FUNCTION ruststream.internal_follow_all()
 RETURNS timestamptz
@@ -135,7 +136,7 @@ BEGIN
 				NULL; -- the subscription's next turn tries again, and reports the cause
 		END;
 	END LOOP;
-	RETURN began + greatest((clock_timestamp() - began) * 200, '1 s');
+	RETURN clock_timestamp() + least(greatest((clock_timestamp() - began) * 200, '1 s'), '1 min');
 END $$;
 
 -- Return true if ruststream.work should give a subscription a turn.
