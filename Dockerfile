@@ -1,4 +1,5 @@
-# A PostgreSQL server with ruststream and a demo, and an extension image for CloudNativePG.
+# Images with ruststream, which keeps derived data fresh, and makes any table a transactional task queue:
+# a PostgreSQL server with a demo, and an extension image for CloudNativePG.
 # docs/installing.md shows how to build and run both.
 # 15 to 19.  The image for CloudNativePG needs at least 18.
 ARG PG_MAJOR=18

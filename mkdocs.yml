@@ -1,6 +1,6 @@
 # The website, which docs/build-website builds with Zensical.
 site_name: ruststream
-site_description: Any PostgreSQL table as a transactional task queue
+site_description: Derived data that stays fresh, and any PostgreSQL table as a transactional task queue
 docs_dir: pages
 site_dir: website
 

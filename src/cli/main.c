@@ -266,7 +266,8 @@ static const command commands[] = {
 static void
 print_help(void)
 {
-	printf("Use any table of a database as a transactional task queue.\n\n"
+	printf("Use any table of a database as a transactional task queue.\n"
+		   "On PostgreSQL, also watch the subscriptions that keep derived data fresh.\n\n"
 		   "Usage: ruststream COMMAND URL [ARGUMENT ..] [OPTION ..]\n\nCommands:\n");
 	for (int i = 0; i < COMMAND_COUNT; i++)
 		printf("  %-12s %-16s %s\n", commands[i].name, commands[i].words, commands[i].help);

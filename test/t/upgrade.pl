@@ -108,7 +108,7 @@ CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('article', 'handle', backfill => false, workers => 0);
 SQL
 like(($node->psql('fresh', "BEGIN; UPDATE pg_extension SET extversion = '0.2' WHERE extname = 'ruststream'; SELECT ruststream.pause('handle')"))[2],
-	qr/The extension has version 0\.2\. .*To replace a preview/s, 'the library refuses another version whose tables have the same columns');
+	qr/The extension has version 0\.2\. .*ALTER EXTENSION ruststream UPDATE/s, 'the library refuses another version whose tables have the same columns');
 my $extension_interface = $node->safe_psql('fresh', $interface);
 is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
 ALTER TABLE ruststream.subscription ADD COLUMN of_another_version text;

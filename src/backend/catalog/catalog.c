@@ -224,8 +224,7 @@ refuse_other_version(void)
 			"extension \"ruststream\" in this database does not match the version of its library"),
 		errdetail("The extension has version %s. The library has version %s.", installed_version(),
 				  RUSTSTREAM_VERSION),
-		errhint("Run ALTER EXTENSION ruststream UPDATE. To replace a preview, follow the steps in "
-				"CHANGELOG.md."));
+		errhint("Run ALTER EXTENSION ruststream UPDATE."));
 }
 
 /* The first column of each table is an integer or an OID. */

@@ -9,7 +9,7 @@
  * functions return only what their caller may see.
  */
 
-COMMENT ON SCHEMA ruststream IS 'ruststream: makes any table a transactional task queue';
+COMMENT ON SCHEMA ruststream IS 'keeps derived data fresh, and makes any table a transactional task queue';
 
 -- The way in which workers claim the rows of a queue.
 CREATE TYPE ruststream.form AS ENUM ('row_lock', 'lease', 'advisory_lock');
