@@ -75,11 +75,11 @@ DECLARE
 	r jsonb;
 	f record;
 BEGIN
-	SELECT * INTO s FROM ruststream.subscription t WHERE t.name = subscription;
+	SELECT * INTO s FROM ruststream_internal.subscription t WHERE t.name = subscription;
 	EXECUTE format('DELETE FROM %s', s.queue);
 	DELETE FROM rs_keys.dead;
 	DELETE FROM rs_keys.effect;
-	DELETE FROM ruststream.failure_history;
+	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
@@ -188,7 +188,7 @@ SELECT held FROM held;
 RESET ruststream.trace;
 DELETE FROM kept;
 DELETE FROM effect;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 CREATE FUNCTION conflict(until int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF ruststream.attempt() < until THEN

@@ -124,7 +124,7 @@ CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS
 	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, payload FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text, hint text)
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM ruststream.failure_history RETURNING *)
+	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
 	SELECT row_id, attempt, sqlstate, message, hint FROM gone ORDER BY gone.id
 $$;
 

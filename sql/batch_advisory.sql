@@ -41,7 +41,7 @@ CREATE VIEW state AS SELECT 'jobs' AS t, id, account, attempt, retry_after IS NO
 	UNION ALL SELECT 'dead', id, account, attempt, retry_after IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM ruststream.failure_history RETURNING *)
+	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
 	SELECT row_id, attempt, sqlstate, message FROM gone ORDER BY gone.id
 $$;
 

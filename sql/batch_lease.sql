@@ -42,7 +42,7 @@ CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS
 	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, locked_until IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM ruststream.failure_history RETURNING *)
+	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
 	SELECT row_id, attempt, sqlstate, message FROM gone ORDER BY gone.id
 $$;
 
@@ -165,7 +165,7 @@ CALL ruststream.drain('bl');
 SELECT string_agg(did, ', ' ORDER BY n) AS effects FROM effect;
 SELECT * FROM state;
 TRUNCATE jobs, dead, effect;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 
 -- rows that cannot be decoded are settled first, each separately
 SELECT ruststream.alter_subscription('bl', on_decode_error => 'discard');

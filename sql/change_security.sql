@@ -25,8 +25,8 @@ SET search_path = rs_hostile;
 SET ROLE regress_rs_hostile;
 CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (trap());
 CREATE DOMAIN pg_temp.timestamptz AS pg_catalog.timestamptz CHECK (trap());
-SELECT ruststream.internal_change_problem(NULL), plpgsql_validator('ruststream.internal_log_depth_unchecked'::regproc);
-SELECT ready FROM ruststream.internal_log_depth(ruststream.internal_follower('hostile'));
+SELECT ruststream_internal.change_problem(NULL), plpgsql_validator('ruststream_internal.log_depth_unchecked'::regproc);
+SELECT ready FROM ruststream_internal.log_depth(ruststream_internal.follower('hostile'));
 DROP DOMAIN pg_temp.text, pg_temp.timestamptz;
 
 -- A superuser's key_query would run the casts of the key's types.
@@ -91,7 +91,7 @@ DROP ROLE regress_rs_admin, regress_rs_super;
 CREATE DOMAIN code AS text;
 CREATE FUNCTION pg_temp.lower(code) RETURNS int LANGUAGE sql AS 'SELECT 1';
 CREATE OPERATOR pg_temp.- (RIGHTARG = code, FUNCTION = pg_temp.lower);
-SELECT ruststream.internal_is_overloaded('code'::regtype);
+SELECT ruststream_internal.is_overloaded('code'::regtype);
 
 -- verify executes the view, and shows keys.
 SET ROLE regress_rs_hostile;
@@ -108,10 +108,10 @@ SELECT count(*) FROM ruststream.verify('copy');
 
 -- Any role may call wait_for, so its errors show no key.
 SET ROLE regress_rs_hostile;
-SELECT ruststream.internal_log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}', false)::ruststream.change])
-FROM ruststream.internal_follower('hostile');
-SELECT r.is_resliced FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r;
-SELECT k.done FROM ruststream.internal_follower('hostile'), ruststream.internal_log_take(id) AS r, ruststream.internal_run_keys(ruststream.internal_make_plan(id), r) AS k;
+SELECT ruststream_internal.log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}', false)::ruststream_internal.change])
+FROM ruststream_internal.follower('hostile');
+SELECT r.is_resliced FROM ruststream_internal.follower('hostile'), ruststream_internal.log_take(id) AS r;
+SELECT k.done FROM ruststream_internal.follower('hostile'), ruststream_internal.log_take(id) AS r, ruststream_internal.run_keys(ruststream_internal.make_plan(id), r) AS k;
 SET ROLE pg_signal_backend;
 CALL ruststream.wait_for('hostile', '0');
 

@@ -37,7 +37,7 @@ INSERT INTO item VALUES (0), (102);
 INSERT INTO item VALUES (101);
 TABLE shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '101');
-SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream.change'::regclass;
+SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream_internal.change'::regclass;
 
 --
 -- A failed key waits.  The remedy tries it again.
@@ -87,20 +87,20 @@ SELECT cause('1', 'none');
 SELECT cause(NULL);
 SELECT ruststream.why('item', '1', 'items', '1');
 SELECT (ruststream.why('item', NULL)).cause;
-SELECT ruststream.why('ruststream.change', '1');
+SELECT ruststream.why('ruststream_internal.change', '1');
 SELECT ruststream.claim('items');
 SELECT ruststream.settle('items', '1', ruststream.ack());
 SELECT ruststream.extend('items', '1', '1');
 CALL ruststream.wait('items', '0');
 SELECT ruststream.rehearse('items', '1');
-SELECT ruststream.publish('ruststream.change', '{}');
-SELECT ruststream.purge('ruststream.change', '0');
+SELECT ruststream.publish('ruststream_internal.change', '{}');
+SELECT ruststream.purge('ruststream_internal.change', '0');
 SELECT ruststream.redrive('item', subscription => 'items');
-SELECT ruststream.attach_queue('ruststream.change', 'cause', delete_finished => true);
-SELECT ruststream.detach_queue('ruststream.change');
+SELECT ruststream.attach_queue('ruststream_internal.change', 'cause', delete_finished => true);
+SELECT ruststream.detach_queue('ruststream_internal.change');
 SELECT ruststream.create_queue('jobs');
 CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('jobs', 'jobs', 'job', max_attempts => 1, dead_letter => 'ruststream.change');
+SELECT ruststream.subscribe('jobs', 'jobs', 'job', max_attempts => 1, dead_letter => 'ruststream_internal.change');
 SELECT count(*) FROM ruststream.dead_letters('items');
 \set VERBOSITY terse
 SELECT ruststream.unsubscribe('pairs');
@@ -113,16 +113,16 @@ DROP FUNCTION former;
 SELECT state, explanation ~ 'handle.*\. [A-Z].*\.$' AS has_remedy, cause('1') FROM ruststream.status WHERE subscription = 'items';
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
 TABLE shown;
-INSERT INTO ruststream.change (subscription_id, lane, vals) SELECT id, 'lost', '{a partition was dropped}' FROM ruststream.subscription WHERE name = 'items';
+INSERT INTO ruststream_internal.change (subscription_id, lane, vals) SELECT id, 'lost', '{a partition was dropped}' FROM ruststream_internal.subscription WHERE name = 'items';
 SELECT state, explanation FROM ruststream.status WHERE subscription = 'items';
 SELECT * FROM ruststream.why(subscription => 'items', key => '1');
 
 -- A monitoring role sees the state, but no reason and no key.
 CREATE ROLE regress_rs_monitor IN ROLE pg_monitor;
 CREATE ROLE regress_rs_stranger;
-GRANT USAGE ON SCHEMA ruststream TO regress_rs_monitor, regress_rs_stranger;
+GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO regress_rs_monitor, regress_rs_stranger;
 GRANT SELECT ON ruststream.status TO regress_rs_monitor, regress_rs_stranger;
-GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA ruststream TO regress_rs_monitor, regress_rs_stranger;
+GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA ruststream, ruststream_internal TO regress_rs_monitor, regress_rs_stranger;
 SET ROLE regress_rs_monitor;
 SELECT state, explanation, ready FROM ruststream.status WHERE subscription = 'items';
 \set VERBOSITY sqlstate
@@ -134,9 +134,9 @@ RESET ROLE;
 -- Triggers without a source, and without a subscription, as after a restore of the schema alone.
 --
 CREATE VIEW orphans AS SELECT subscription, queue, state, explanation FROM ruststream.status WHERE explanation ~ 'only the trigger';
-DELETE FROM ruststream.source WHERE relation = 'kind'::regclass;
+DELETE FROM ruststream_internal.source WHERE relation = 'kind'::regclass;
 TABLE orphans;
-DELETE FROM ruststream.subscription WHERE name = 'items';
+DELETE FROM ruststream_internal.subscription WHERE name = 'items';
 TABLE orphans;
 SET ROLE regress_rs_monitor;
 SELECT state FROM ruststream.status WHERE subscription = 'items';

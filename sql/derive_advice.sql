@@ -46,7 +46,7 @@ INSERT INTO shape VALUES
 	('partitions', 'id = $1', 'SELECT c.id, count("N".cust) FROM cust c JOIN note "N" ON "N"."Odd Name" = c.name GROUP BY 1'),
 	('exists', 'id = $1', 'SELECT id FROM ord WHERE staff IN (SELECT store FROM staff)'),
 	('range', 'id = $1', 'SELECT c.id, count(*) FROM cust c JOIN staff s ON s.store > c.id GROUP BY 1');
-CREATE VIEW finding AS SELECT s.name, r.relation::regclass, r.index, r.advice FROM shape AS s, ruststream.internal_whole_reads('rs_advice',
+CREATE VIEW finding AS SELECT s.name, r.relation::regclass, r.index, r.advice FROM shape AS s, ruststream_internal.whole_reads('rs_advice',
 	format('SELECT * FROM (%s) AS v WHERE %s', s.query, replace(replace(replace(s.condition, '$1', '(SELECT 1)'), '$2', '(SELECT current_date)'), '$3', '(SELECT text ''a'')'))) AS r;
 CREATE TABLE found AS TABLE finding;
 SELECT name, coalesce(index, relation || ': ' || advice) FROM found;
@@ -85,7 +85,7 @@ DROP TABLE listed;
 --
 CREATE TABLE line (cust int NOT NULL, qty int) WITH (autovacuum_enabled = off);
 CREATE VIEW line_sum AS SELECT cust, sum(qty) FROM line GROUP BY 1;
-CREATE FUNCTION reads_whole(name text) RETURNS boolean RETURN (ruststream.internal_log_derived(ruststream.internal_follower(name))).reads_whole;
+CREATE FUNCTION reads_whole(name text) RETURNS boolean RETURN (ruststream_internal.log_derived(ruststream_internal.follower(name))).reads_whole;
 SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": "SELECT cust FROM changed"}');
 SELECT reads_whole('total');
 INSERT INTO line SELECT i % 500, 1 FROM generate_series(1, 10000) AS i;

@@ -172,9 +172,9 @@ CREATE VIEW spy AS SELECT id FROM sale;
 SELECT ruststream.derive('open_shop', 'own_view', '{id}');
 SELECT ruststream.derive('sale', 'own_view', '{id}', workers => 0);
 SELECT ruststream.derive('loot', 'spy', '{id}', workers => 0);
-SELECT * FROM ruststream.internal_log_old_rows(ruststream.internal_follower('open_shop'), 1);
-SELECT ruststream.internal_define_derived(ruststream.internal_follower('open_shop'));
-SELECT ruststream.internal_follow_shape(ruststream.internal_follower('open_shop'));
+SELECT * FROM ruststream_internal.log_old_rows(ruststream_internal.follower('open_shop'), 1);
+SELECT ruststream_internal.define_derived(ruststream_internal.follower('open_shop'));
+SELECT ruststream_internal.follow_shape(ruststream_internal.follower('open_shop'));
 RESET ROLE;
 
 -- The owner's next run adds the column.
@@ -200,6 +200,6 @@ SELECT count(*), nextval('planned') < 20 FROM taken;
 \c - :superuser
 SET client_min_messages = error;
 DROP SCHEMA rs_traced CASCADE;
-SELECT count(*) FROM ruststream.derived;
+SELECT count(*) FROM ruststream_internal.derived;
 DROP FOREIGN DATA WRAPPER rs_traced CASCADE;
 DROP ROLE regress_rs_deriver, regress_rs_onlooker;

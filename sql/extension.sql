@@ -9,7 +9,7 @@ RESET client_min_messages;
 --
 -- Objects
 --
--- All objects are in the schema ruststream, which contains nothing else.
+-- All objects are in our two schemas, which contain nothing else.
 SELECT classid::regclass AS kind, count(*) > 0 AS some,
     count(*) FILTER (WHERE identity !~ '^ruststream([._]|$)') AS elsewhere
 FROM pg_depend, pg_identify_object(classid, objid, 0)
@@ -20,11 +20,11 @@ GROUP BY 1 ORDER BY classid::regclass::text;
 -- Functions and relations that every role may use.
 SELECT p.proname || '(' || pg_get_function_identity_arguments(p.oid) || ')' AS not_for_everybody
 FROM pg_proc AS p
-WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('ext_user', p.oid, 'EXECUTE')
+WHERE pronamespace::regnamespace::text ~ '^ruststream' AND NOT has_function_privilege('ext_user', p.oid, 'EXECUTE')
 ORDER BY 1;
 SELECT relname AS readable, relkind
 FROM pg_class
-WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v', 'S')
+WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'v', 'S')
     AND has_table_privilege('ext_user', oid, 'SELECT, INSERT, UPDATE, DELETE')
 ORDER BY 1;
 SELECT has_schema_privilege('ext_user', 'ruststream', 'USAGE') AS usage,
@@ -32,15 +32,15 @@ SELECT has_schema_privilege('ext_user', 'ruststream', 'USAGE') AS usage,
 
 -- SECURITY DEFINER functions set their search path.  Views that hide rows are security barriers.
 -- Objects of the interface have comments.
-SELECT proname, proconfig FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace AND prosecdef ORDER BY proname;
+SELECT proname, proconfig FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream' AND prosecdef ORDER BY proname;
 SELECT relname FROM pg_class
-WHERE relnamespace = 'ruststream'::regnamespace AND relkind = 'v'
+WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind = 'v'
     AND NOT coalesce(reloptions @> '{security_barrier=true}', false);
 SELECT proname FROM pg_proc
-WHERE pronamespace = 'ruststream'::regnamespace AND proname !~ '^internal_'
+WHERE pronamespace = 'ruststream'::regnamespace
     AND obj_description(oid, 'pg_proc') IS NULL;
 SELECT relname FROM pg_class
-WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v') AND relname !~ '^internal_'
+WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v')
     AND obj_description(oid, 'pg_class') IS NULL;
 
 -- A dump contains the queues, the subscriptions and the sequence of their ids.
@@ -117,7 +117,7 @@ SET session_replication_role = replica;
 SELECT ruststream.create_queue('ext_test.second');
 DROP TABLE second;
 RESET session_replication_role;
-SELECT relation FROM ruststream.queue WHERE relation <> 'ruststream.change'::regclass;
+SELECT relation FROM ruststream_internal.queue WHERE relation <> 'ruststream_internal.change'::regclass;
 
 -- The queue's trigger depends on the extension.  DROP EXTENSION .. CASCADE drops the trigger and
 -- the handlers, but not the table.
@@ -163,5 +163,5 @@ SELECT subscription, state, explanation, ready FROM ruststream.status;
 RESET ROLE;
 SET client_min_messages = warning;
 DROP OWNED BY ext_user CASCADE;
-SELECT count(*) AS left_behind FROM ruststream.queue;
+SELECT count(*) AS left_behind FROM ruststream_internal.queue;
 DROP ROLE ext_user;

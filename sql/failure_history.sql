@@ -58,7 +58,7 @@ CALL ruststream.drain('failure');
 \set VERBOSITY terse
 
 -- reasons of outcomes; an ack has none
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('failure', on_error => 'retry_after');
 INSERT INTO jobs (id, payload) SELECT n, jsonb_build_object('answer', a)
 	FROM unnest('{ack,retry_after,discard,silent,dead_letter,retry}'::text[]) WITH ORDINALITY AS u(a, n);
@@ -67,7 +67,7 @@ SELECT id, attempt, sqlstate, message, detail, hint, context FROM ruststream.fai
 
 -- a failure is recorded together with the settlement, so only once if the settlement is repeated
 DELETE FROM jobs;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('failure', retry_delay => '0');
 CREATE FUNCTION fail_twice(jsonb, d ruststream.delivery) RETURNS void
 LANGUAGE plpgsql AS $$ BEGIN IF d.attempt < 3 THEN RAISE EXCEPTION 'attempt %', d.attempt; END IF; END $$;
@@ -93,7 +93,7 @@ SELECT subscription, count(*), min(id::int), max(id::int) FROM ruststream.failur
 SELECT ruststream.unsubscribe('failure');
 SELECT subscription, count(*) FROM ruststream.failure WHERE subscription ~ '^failure' GROUP BY 1 ORDER BY 1;
 SELECT ruststream.unsubscribe('failure too');
-SELECT count(*) FROM ruststream.failure_history WHERE subscription ~ '^failure';
+SELECT count(*) FROM ruststream_internal.failure_history WHERE subscription ~ '^failure';
 
 -------------------------------------------------------------------- visibility
 
@@ -130,13 +130,13 @@ SELECT * FROM rs_failure_owned.look();
 \connect - regress_rs_failure_nobody
 SELECT * FROM rs_failure_owned.look();
 -- other roles cannot read the tables directly
-SELECT count(*) FROM ruststream.failure_history;
-SELECT count(*) FROM ruststream.subscription;
-SELECT count(*) FROM ruststream.queue;
-DELETE FROM ruststream.failure_history;
+SELECT count(*) FROM ruststream_internal.failure_history;
+SELECT count(*) FROM ruststream_internal.subscription;
+SELECT count(*) FROM ruststream_internal.queue;
+DELETE FROM ruststream_internal.failure_history;
 \connect - regress_rs_failure_owner
-SELECT count(*) FROM ruststream.failure_history;
-INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, sqlstate) VALUES (now(), 1, 'x', 1, '00000');
+SELECT count(*) FROM ruststream_internal.failure_history;
+INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate) VALUES (now(), 1, 'x', 1, '00000');
 \connect - :superuser
 SET search_path = rs_failure;
 

@@ -50,7 +50,7 @@ CALL make('capitals', 'Repeatable READ');
 CALL make('uncommitted', 'read uncommitted');
 CALL make('snapshot', 'snapshot');
 CALL make('empty', '');
-SELECT relation, isolation FROM ruststream.queue WHERE relation::text ~ '^rs_levels|^"?(default|committed|repeatable|serial|capitals|uncommitted|snapshot|empty)' ORDER BY relation::text COLLATE "C";
+SELECT relation, isolation FROM ruststream_internal.queue WHERE relation::text ~ '^rs_levels|^"?(default|committed|repeatable|serial|capitals|uncommitted|snapshot|empty)' ORDER BY relation::text COLLATE "C";
 
 CALL ruststream.drain('default');
 CALL ruststream.drain('committed');

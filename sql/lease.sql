@@ -76,11 +76,11 @@ DECLARE
 	r jsonb;
 	f record;
 BEGIN
-	SELECT * INTO s FROM ruststream.subscription t WHERE t.name = subscription;
+	SELECT * INTO s FROM ruststream_internal.subscription t WHERE t.name = subscription;
 	EXECUTE format('DELETE FROM %s', s.queue);
 	DELETE FROM rs_lease.dead;
 	DELETE FROM rs_lease.effect;
-	DELETE FROM ruststream.failure_history;
+	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
@@ -106,7 +106,7 @@ SELECT ruststream.subscribe('first', 'bare', 'handle', workers => 0);
 \set VERBOSITY default
 CALL ruststream.drain('first');
 \set VERBOSITY terse
-SELECT current_setting('shared_preload_libraries') !~ 'ruststream' AND to_regclass('ruststream.internal_memo') IS NULL AS lacks_heartbeat \gset
+SELECT current_setting('shared_preload_libraries') !~ 'ruststream' AND to_regclass('ruststream_internal.memo') IS NULL AS lacks_heartbeat \gset
 \if :lacks_heartbeat
 SET client_min_messages = error;
 DROP SCHEMA rs_lease CASCADE;
@@ -220,7 +220,7 @@ SELECT id FROM effect ORDER BY id;
 -- failure
 DELETE FROM kept;
 DELETE FROM effect;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 CREATE FUNCTION conflict(until int) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF ruststream.attempt() < until THEN

@@ -49,7 +49,7 @@ CALL ruststream.drain('loop', 2);
 SELECT count(*) FROM loop;
 
 -- CET is also an abbreviation, but it means the zone with summer time.
-SELECT ruststream.internal_next_time('0 3 * * *', 'CET', '2030-07-01 00:00+00') = '2030-07-01 01:00+00' AS is_summer_time;
-SELECT ruststream.internal_next_time('0 3 * * *', 'CEST', now());
+SELECT ruststream_internal.next_time('0 3 * * *', 'CET', '2030-07-01 00:00+00') = '2030-07-01 01:00+00' AS is_summer_time;
+SELECT ruststream_internal.next_time('0 3 * * *', 'CEST', now());
 
 DROP SCHEMA rs_names CASCADE;

@@ -144,28 +144,28 @@ SELECT ruststream.on_change('showing', 'mixed');
 SELECT ruststream.alter_subscription('show', on_error => 'discard');
 SELECT ruststream.alter_subscription('show', max_attempts => 3, dead_letter => 'jobs');
 SELECT ruststream.alter_subscription('change_jobs', min_interval => '1 s');
-SELECT ruststream.subscribe('show', 'ruststream.change', 'show');
+SELECT ruststream.subscribe('show', 'ruststream_internal.change', 'show');
 
 --
 -- Another role can write to a source and wait, but can neither read nor change the log
 --
 GRANT UPDATE ON film TO change_writer;
-SELECT id FROM ruststream.internal_subscription WHERE name = 'index_films' \gset
+SELECT id FROM ruststream_internal.visible_subscription WHERE name = 'index_films' \gset
 \c - change_writer
 \set VERBOSITY sqlstate
 CALL ruststream.wait_for('index_films');
 UPDATE rs_change.film SET title = 'written';
-SELECT FROM ruststream.change;
-SELECT ruststream.internal_log_take(:id);
-SELECT ruststream.internal_log_take_unchecked(:id);
-SELECT ruststream.internal_log_refresh(:id, 'lost');
+SELECT FROM ruststream_internal.change;
+SELECT ruststream_internal.log_take(:id);
+SELECT ruststream_internal.log_take_unchecked(:id);
+SELECT ruststream_internal.log_refresh(:id, 'lost');
 SELECT ruststream.refresh('index_films');
 SELECT ruststream.run_pending('index_films');
 SELECT ruststream.run_pending();
 \c - change_owner
-SELECT FROM ruststream.change;
-SELECT FROM ruststream.slice FOR UPDATE;
-SELECT ruststream.attach_queue('ruststream.change', 'vals');
+SELECT FROM ruststream_internal.change;
+SELECT FROM ruststream_internal.slice FOR UPDATE;
+SELECT ruststream.attach_queue('ruststream_internal.change', 'vals');
 -- A superuser does not run the owner's function.
 \c - :me
 SELECT ruststream.run_pending('index_films');
@@ -177,9 +177,9 @@ SET search_path = rs_change;
 SELECT ruststream.run_pending('index_films');
 
 \c - :me
-SELECT id FROM ruststream.subscription WHERE name = 'show' \gset
+SELECT id FROM ruststream_internal.subscription WHERE name = 'show' \gset
 INSERT INTO rs_change.showing VALUES (1, '2030-01-01');
 SET client_min_messages = warning;
 DROP SCHEMA rs_change CASCADE;
-SELECT count(*) AS entries FROM ruststream.change WHERE subscription_id = :id;
+SELECT count(*) AS entries FROM ruststream_internal.change WHERE subscription_id = :id;
 DROP ROLE change_owner, change_writer;

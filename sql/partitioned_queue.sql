@@ -69,7 +69,7 @@ $$;
 -- Empty the queue, and attach it in another form.
 CREATE PROCEDURE begin_again(lease name = NULL, lock_key text = NULL, key name = NULL, dead_letter text = 'dead') LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM ruststream.detach_queue(relation) FROM ruststream.queue WHERE relation = 'job'::regclass;
+	PERFORM ruststream.detach_queue(relation) FROM ruststream_internal.queue WHERE relation = 'job'::regclass;
 	TRUNCATE job, effect RESTART IDENTITY;
 	PERFORM ruststream.attach_queue('job', 'id', group_column => 'grp', retry_after_column => 'due', attempt_column => 'attempt',
 		processed_at_column => 'done', headers_column => 'headers', payload_column => 'payload',

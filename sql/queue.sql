@@ -27,7 +27,7 @@ END $$;
 CREATE FUNCTION roles(queue regclass) RETURNS text LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(key || '=' || value, ' ' ORDER BY key)
-    FROM ruststream.queue AS q, jsonb_each_text(to_jsonb(q) - 'relation')
+    FROM ruststream_internal.queue AS q, jsonb_each_text(to_jsonb(q) - 'relation')
     WHERE q.relation = queue AND value IS NOT NULL
 $$;
 
@@ -46,7 +46,7 @@ $$;
 CREATE FUNCTION attached() RETURNS text LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(relation::text, ', ' ORDER BY relation::text COLLATE "C")
-    FROM ruststream.queue WHERE relation::text LIKE 'queue\_test.%'
+    FROM ruststream_internal.queue WHERE relation::text LIKE 'queue\_test.%'
 $$;
 
 SET ROLE queue_owner;
@@ -229,13 +229,13 @@ DROP TRIGGER ruststream_wake ON base;
 SET ROLE queue_stranger;
 SELECT refused($$SELECT ruststream.attach_queue('base', 'id', delete_finished => true)$$);
 SELECT refused($$SELECT ruststream.detach_queue('plain')$$);
-SELECT refused($$SELECT * FROM ruststream.queue$$);
-SELECT refused($$SELECT * FROM ruststream.subscription$$);
-SELECT refused($$DELETE FROM ruststream.failure_history$$);
-SELECT refused($$SELECT ruststream.internal_forget_dropped()$$);
+SELECT refused($$SELECT * FROM ruststream_internal.queue$$);
+SELECT refused($$SELECT * FROM ruststream_internal.subscription$$);
+SELECT refused($$DELETE FROM ruststream_internal.failure_history$$);
+SELECT refused($$SELECT ruststream_internal.forget_dropped()$$);
 RESET ROLE;
 SELECT refused($$SELECT ruststream.attach_queue('pg_catalog.pg_class', 'oid', delete_finished => true)$$);
-SELECT refused($$SELECT ruststream.attach_queue('ruststream.failure_history', 'id', delete_finished => true)$$);
+SELECT refused($$SELECT ruststream.attach_queue('ruststream_internal.failure_history', 'id', delete_finished => true)$$);
 SELECT refused($$SELECT ruststream.attach_queue('information_schema.sql_parts', 'feature_id', delete_finished => true)$$);
 SET ROLE queue_owner;
 
@@ -299,6 +299,6 @@ SELECT attached();
 RESET ROLE;
 SET client_min_messages = warning;
 DROP OWNED BY queue_owner CASCADE;
-SELECT count(*) AS queues FROM ruststream.queue WHERE relation <> 'ruststream.change'::regclass;
+SELECT count(*) AS queues FROM ruststream_internal.queue WHERE relation <> 'ruststream_internal.change'::regclass;
 
 DROP ROLE queue_owner, queue_stranger;

@@ -89,7 +89,7 @@ BEGIN;
 INSERT INTO item VALUES (1);
 DROP TABLE item;
 COMMIT;
-SELECT count(*) FROM ruststream.change AS c WHERE NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.id = c.subscription_id);
+SELECT count(*) FROM ruststream_internal.change AS c WHERE NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.id = c.subscription_id);
 
 --
 -- The settings of the writer do not change a key, and the trigger does not change the settings.

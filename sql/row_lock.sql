@@ -105,14 +105,14 @@ $$;
 CREATE PROCEDURE try(subscription text, job jsonb, attempt int DEFAULT 1)
 LANGUAGE plpgsql AS $$
 DECLARE
-	queue regclass := (SELECT s.queue FROM ruststream.subscription s WHERE s.name = subscription);
+	queue regclass := (SELECT s.queue FROM ruststream_internal.subscription s WHERE s.name = subscription);
 	r jsonb;
 	f record;
 BEGIN
 	EXECUTE format('DELETE FROM %s', queue);
 	DELETE FROM rs_row_lock.plain_dead;
 	DELETE FROM rs_row_lock.effect;
-	DELETE FROM ruststream.failure_history;
+	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', queue, queue)
 		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', queue, subscription, job, attempt;

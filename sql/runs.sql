@@ -30,7 +30,7 @@ CREATE PROCEDURE explain_timeout() LANGUAGE plpgsql AS $$
 DECLARE
 	detail text;
 BEGIN
-	PERFORM ruststream.internal_explain_wait('runs', '0');
+	PERFORM ruststream_internal.explain_wait('runs', '0');
 EXCEPTION WHEN object_not_in_prerequisite_state THEN
 	GET STACKED DIAGNOSTICS detail := PG_EXCEPTION_DETAIL;
 	RAISE INFO '%', coalesce(substring(detail FROM 'Key .*'), 'no key');
@@ -59,7 +59,7 @@ TABLE counts;
 -- wait_for names the key that still fails, although another has failed later.  It also does so when that key is due again.
 CALL explain_timeout();
 BEGIN;
-UPDATE ruststream.change SET due = now() WHERE lane = 'failed';
+UPDATE ruststream_internal.change SET due = now() WHERE lane = 'failed';
 CALL explain_timeout();
 ROLLBACK;
 -- run_pending does not wait for the delay, and raises the error.
@@ -177,50 +177,50 @@ SELECT sqlstate FROM ruststream.failure WHERE subscription = 'notes' ORDER BY 1;
 --
 CREATE TABLE busy (id int PRIMARY KEY);
 CREATE FUNCTION pass(key int) RETURNS void LANGUAGE sql AS '';
-CREATE FUNCTION step(plan ruststream.internal_plan) RETURNS int LANGUAGE sql AS $$
-	SELECT (SELECT done FROM ruststream.internal_run_keys(plan, r)) FROM ruststream.internal_log_take(plan.subscription_id) AS r WHERE r.entries IS NOT NULL $$;
+CREATE FUNCTION step(plan ruststream_internal.plan) RETURNS int LANGUAGE sql AS $$
+	SELECT (SELECT done FROM ruststream_internal.run_keys(plan, r)) FROM ruststream_internal.log_take(plan.subscription_id) AS r WHERE r.entries IS NOT NULL $$;
 SELECT ruststream.on_change('busy', 'pass', workers => 0, backfill => false);
-SELECT id, ruststream.internal_make_plan(id) AS plan FROM ruststream.internal_follower('pass') \gset
+SELECT id, ruststream_internal.make_plan(id) AS plan FROM ruststream_internal.follower('pass') \gset
 -- With several slices, a writer that is faster than the runs must not prevent every call.
 BEGIN;
 SELECT ruststream.alter_subscription('pass', workers => 2), step(:'plan');
 INSERT INTO busy SELECT generate_series(1, 8);
-SELECT ruststream.internal_flush_changes(), step(:'plan');
+SELECT ruststream_internal.flush_changes(), step(:'plan');
 INSERT INTO busy SELECT generate_series(9, 16);
-SELECT ruststream.internal_flush_changes(), step(:'plan') > 0 AS has_called;
+SELECT ruststream_internal.flush_changes(), step(:'plan') > 0 AS has_called;
 ROLLBACK;
 -- After min_interval, all changes that have waited are handled, even if they need several runs.
 BEGIN;
 SELECT ruststream.alter_subscription('pass', min_interval => '1 h'), step(:'plan');
-SELECT ruststream.internal_log_put(:id, array_fill(ROW(:id, 'live', -1, now() - '1 min'::interval, NULL, '1', 0, NULL, NULL, NULL, 1000, '{{1}}', false)::ruststream.change, '{2}'));
-UPDATE ruststream.slice SET live_at = now() - '1 h'::interval WHERE subscription_id = :id;
+SELECT ruststream_internal.log_put(:id, array_fill(ROW(:id, 'live', -1, now() - '1 min'::interval, NULL, '1', 0, NULL, NULL, NULL, 1000, '{{1}}', false)::ruststream_internal.change, '{2}'));
+UPDATE ruststream_internal.slice SET live_at = now() - '1 h'::interval WHERE subscription_id = :id;
 SELECT step(:'plan'), step(:'plan');
 INSERT INTO busy VALUES (1);
-SELECT ruststream.internal_flush_changes(), step(:'plan') IS NULL AS waits;
+SELECT ruststream_internal.flush_changes(), step(:'plan') IS NULL AS waits;
 ROLLBACK;
 -- With fewer slices, a failed key still has a time.
 BEGIN;
-SELECT ruststream.internal_log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}', false),
-	jsonb_populate_record(NULL::ruststream.failure_history, '{"sqlstate": "P0001", "message": "bad"}'));
-SELECT is_resliced FROM ruststream.internal_log_take(:id);
-SELECT next_due > now() AS has_time FROM ruststream.internal_log_take(:id);
+SELECT ruststream_internal.log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}', false),
+	jsonb_populate_record(NULL::ruststream_internal.failure_history, '{"sqlstate": "P0001", "message": "bad"}'));
+SELECT is_resliced FROM ruststream_internal.log_take(:id);
+SELECT next_due > now() AS has_time FROM ruststream_internal.log_take(:id);
 ROLLBACK;
 -- A running wait_for must also wait for a refresh that replaces a change, and notice a loss.
 BEGIN;
-SELECT ruststream.internal_log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}', false)::ruststream.change]), ruststream.refresh('pass');
-SELECT ruststream.internal_first_awaited(ARRAY[:id], '2');
+SELECT ruststream_internal.log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}', false)::ruststream_internal.change]), ruststream.refresh('pass');
+SELECT ruststream_internal.first_awaited(ARRAY[:id], '2');
 ROLLBACK;
 BEGIN;
-SELECT ruststream.internal_log_refresh(:id, 'a reason'), ruststream.internal_first_awaited(ARRAY[:id], '2');
+SELECT ruststream_internal.log_refresh(:id, 'a reason'), ruststream_internal.first_awaited(ARRAY[:id], '2');
 ROLLBACK;
 -- The old key_query must not do the refresh for a new one.
 SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT id FROM changed'), ruststream.run_pending('pass');
-SELECT ruststream.internal_make_plan(:id) AS plan, step(ruststream.internal_make_plan(:id)) \gset
+SELECT ruststream_internal.make_plan(:id) AS plan, step(ruststream_internal.make_plan(:id)) \gset
 SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM changed');
 SELECT step(:'plan');
 -- A renamed type means a new plan, not a failure.
 ALTER TABLE busy ADD colour colour;
-SELECT ruststream.run_pending('pass'), ruststream.internal_make_plan(:id) AS plan \gset
+SELECT ruststream.run_pending('pass'), ruststream_internal.make_plan(:id) AS plan \gset
 ALTER TYPE colour RENAME TO color;
 INSERT INTO busy VALUES (1);
 SELECT step(:'plan');

@@ -254,14 +254,14 @@ SELECT ruststream.unschedule('twice');
 
 -- Other roles can neither see nor change the schedule.  The table needs no policy for that, which
 -- would make pg_dump fail.
-SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND relrowsecurity;
+SELECT count(*) AS with_policies FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relrowsecurity;
 SELECT ruststream.run_now('paused');
 SELECT count(*) FROM ruststream.dead_letters('paused');
 UPDATE ruststream.schedule SET due = now();
 \c - :superuser
 SELECT id AS single_run FROM ruststream.schedule WHERE schedule IS NULL \gset
-INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, sqlstate, message)
-	SELECT '2000-01-01', id, name, queue, 'P0001', 'secret' FROM ruststream.subscription;
+INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate, message)
+	SELECT '2000-01-01', id, name, queue, 'P0001', 'secret' FROM ruststream_internal.subscription;
 \c - regress_rs_schedule_other
 SELECT count(*) FROM ruststream.schedules;
 EXPLAIN SELECT FROM ruststream.schedule;

@@ -75,7 +75,7 @@ CREATE FUNCTION path_first.deploy() RETURNS void LANGUAGE sql SET search_path = 
 SET search_path = path_second;
 SELECT path_first.deploy();
 RESET search_path;
-SELECT name, search_path FROM ruststream.subscription WHERE queue = 'path_first.jobs'::regclass ORDER BY id;
+SELECT name, search_path FROM ruststream_internal.subscription WHERE queue = 'path_first.jobs'::regclass ORDER BY id;
 
 SET client_min_messages = warning;
 DROP SCHEMA path_first, path_second, path_own CASCADE;
@@ -84,4 +84,4 @@ DROP SCHEMA path_first, path_second, path_own CASCADE;
 SELECT p.proname, v[1] AS type
 FROM pg_proc AS p, regexp_matches(p.prosrc, '(?:\mDECLARE\M.*?\mBEGIN\M){1,1}?', 'g') AS d,
 	regexp_matches(d[1], '(?:DECLARE|;)(?:\s|--[^\n]*\n)*\w+ (?:CONSTANT )?([\w.]+)', 'g') AS v
-WHERE p.pronamespace = 'ruststream'::regnamespace AND v[1] !~ '\.|^(bigint|boolean|double|integer|interval|numeric|smallint|CURSOR|ALIAS)$';
+WHERE p.pronamespace::regnamespace::text ~ '^ruststream' AND v[1] !~ '\.|^(bigint|boolean|double|integer|interval|numeric|smallint|CURSOR|ALIAS)$';

@@ -306,26 +306,26 @@ RESET ROLE;
 -- Only our functions write our tables
 --
 -- If another role can write them, nothing is delivered or subscribed.
-GRANT INSERT ON ruststream.queue TO sec_owner;
+GRANT INSERT ON ruststream_internal.queue TO sec_owner;
 SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
 CALL ruststream.drain('parts');
-REVOKE ALL ON ruststream.queue FROM sec_owner;
-GRANT UPDATE (handler) ON ruststream.subscription TO PUBLIC;
+REVOKE ALL ON ruststream_internal.queue FROM sec_owner;
+GRANT UPDATE (handler) ON ruststream_internal.subscription TO PUBLIC;
 SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
-REVOKE ALL ON ruststream.subscription FROM PUBLIC;
-GRANT TRIGGER ON ruststream.failure_history TO sec_owner;
+REVOKE ALL ON ruststream_internal.subscription FROM PUBLIC;
+GRANT TRIGGER ON ruststream_internal.failure_history TO sec_owner;
 SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
-REVOKE ALL ON ruststream.failure_history FROM sec_owner;
+REVOKE ALL ON ruststream_internal.failure_history FROM sec_owner;
 -- the privilege to read them is allowed
-GRANT SELECT ON ruststream.queue, ruststream.subscription, ruststream.failure_history TO sec_owner;
+GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.failure_history TO sec_owner;
 SELECT ruststream.alter_subscription('parts', workers => 0);
-REVOKE ALL ON ruststream.queue, ruststream.subscription, ruststream.failure_history FROM sec_owner;
+REVOKE ALL ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.failure_history FROM sec_owner;
 
 -- A privilege from a predefined role does not allow writes, either.
 SET ROLE sec_writer;
-INSERT INTO ruststream.queue (relation, id_column, fifo) VALUES ('pg_class', 'oid', false);
-UPDATE ruststream.subscription SET handler = 'sec_test.handle';
-DELETE FROM ruststream.subscription;
+INSERT INTO ruststream_internal.queue (relation, id_column, fifo) VALUES ('pg_class', 'oid', false);
+UPDATE ruststream_internal.subscription SET handler = 'sec_test.handle';
+DELETE FROM ruststream_internal.subscription;
 RESET ROLE;
 
 --
@@ -338,7 +338,7 @@ SELECT ruststream.attach_queue('constrained', 'id', payload_column => 'payload',
 CREATE FUNCTION handle_constrained(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('constrained', 'constrained', 'handle_constrained', workers => 0);
 RESET ROLE;
-UPDATE ruststream.subscription SET set_aside = '{1}' WHERE name = 'constrained';
+UPDATE ruststream_internal.subscription SET set_aside = '{1}' WHERE name = 'constrained';
 SELECT ruststream.alter_subscription('constrained', poll_interval => '2 s');
 SELECT ruststream.detach_queue('constrained');
 
@@ -356,11 +356,11 @@ FROM (
     UNION ALL
     SELECT 'type', oid::regtype::text, typowner, coalesce(typacl, acldefault('T', typowner)) FROM pg_type
 ) AS o (kind, object, owner, acl), aclexplode(o.acl) AS g LEFT JOIN pg_roles AS r ON r.oid = g.grantee
-WHERE object ~ '^ruststream(\.|$)' AND g.grantee <> o.owner;
+WHERE object ~ '^ruststream(_internal)?(\.|$)' AND g.grantee <> o.owner;
 
 CREATE TABLE granted_before AS SELECT * FROM granted;
 SELECT object, grantee, privilege_type FROM granted_before
-WHERE privilege_type NOT IN ('EXECUTE', 'SELECT') AND object !~ '^ruststream\.\w+\[\]$'
+WHERE privilege_type NOT IN ('EXECUTE', 'SELECT') AND object !~ '^ruststream\w*\.\w+\[\]$'
   AND object NOT IN (SELECT oid::regclass::text FROM pg_class)
    OR grantee <> 'PUBLIC' OR is_grantable
 ORDER BY 1, 2, 3;

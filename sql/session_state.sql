@@ -165,7 +165,7 @@ SELECT * FROM children ORDER BY id;
 
 -- a handler fails if it ends the transaction, or runs a command that is not allowed in a transaction
 DELETE FROM jobs;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 CREATE FUNCTION run(p jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -259,7 +259,7 @@ EXCEPTION WHEN OTHERS THEN
 	RAISE NOTICE 'not reached: a cancel is not among the others';
 END $$;
 DELETE FROM jobs;
-DELETE FROM ruststream.failure_history;
+DELETE FROM ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('hygiene', handler => 'sleep');
 INSERT INTO jobs (id, payload) VALUES (1, '{}'), (2, '{"do": "sleep"}'), (3, '{}');
 SET statement_timeout = '300ms';

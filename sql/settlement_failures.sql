@@ -48,7 +48,7 @@ BEGIN
 	DELETE FROM rs_settlement.jobs;
 	DELETE FROM rs_settlement.jobs_dead;
 	DELETE FROM rs_settlement.effect;
-	DELETE FROM ruststream.failure_history;
+	DELETE FROM ruststream_internal.failure_history;
 	INSERT INTO rs_settlement.jobs (id, payload) VALUES (1, job);
 	ALTER TABLE rs_settlement.jobs ENABLE TRIGGER USER;
 	PERFORM setval('rs_settlement.calls', 1, false);

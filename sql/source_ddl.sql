@@ -26,18 +26,18 @@ CREATE FUNCTION f(ids bigint[]) RETURNS void LANGUAGE sql AS
 -- Look at the sources and run, as a worker does.  Report the result.  If keys may have vanished, do what the state asks for.
 CREATE FUNCTION outcome() RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-	id integer := ruststream.internal_follower('f');
+	id integer := ruststream_internal.follower('f');
 	keys bigint;
 	lost text;
 BEGIN
-	PERFORM ruststream.internal_log_follow(id);
+	PERFORM ruststream_internal.log_follow(id);
 	BEGIN
 		keys := ruststream.run_pending('f');
 	EXCEPTION
 		WHEN OTHERS THEN
 			RETURN (SELECT state FROM ruststream.status WHERE subscription = 'f') || ': ' || SQLERRM;
 	END;
-	lost := ruststream.internal_log_lost(id);
+	lost := ruststream_internal.log_lost(id);
 	IF lost IS NOT NULL THEN
 		lost := (SELECT state FROM ruststream.status WHERE subscription = 'f') || ' until refresh: ' || lost;
 		DELETE FROM derived;
@@ -53,7 +53,7 @@ SELECT outcome();
 -- These change no value, and so ask for no key
 --
 BEGIN;
-SELECT ruststream.internal_log_follow(ruststream.internal_follower('f')), pg_current_xact_id_if_assigned() IS NULL AS has_written_nothing;
+SELECT ruststream_internal.log_follow(ruststream_internal.follower('f')), pg_current_xact_id_if_assigned() IS NULL AS has_written_nothing;
 COMMIT;
 VACUUM FULL item;
 SELECT outcome();

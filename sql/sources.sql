@@ -32,7 +32,7 @@ EXCEPTION
 		RETURN SQLSTATE || ' ' || message;
 END $$;
 CREATE VIEW recorded AS SELECT s.relation, s.recorded
-	FROM unnest(ruststream.internal_log_sources(ruststream.internal_follower('f'))) AS s WHERE s.key_query IS NOT NULL;
+	FROM unnest(ruststream_internal.log_sources(ruststream_internal.follower('f'))) AS s WHERE s.key_query IS NOT NULL;
 
 --
 -- Tables that cannot be followed
@@ -146,8 +146,8 @@ SELECT ruststream.on_change('actor', 'zone', name => repeat('z', 63)) = repeat('
 RESET TimeZone;
 SELECT ruststream.run_pending(repeat('z', 63));
 -- A caller of the internal function cannot store other settings.
-SELECT ruststream.internal_log_configure(ruststream.internal_follower(repeat('z', 63)), '{"role": "postgres", "TimeZone": "UTC"}');
-SELECT (ruststream.internal_log_settings(ruststream.internal_follower(repeat('z', 63)))).settings;
+SELECT ruststream_internal.log_configure(ruststream_internal.follower(repeat('z', 63)), '{"role": "postgres", "TimeZone": "UTC"}');
+SELECT (ruststream_internal.log_settings(ruststream_internal.follower(repeat('z', 63)))).settings;
 SELECT ruststream.unsubscribe(repeat('z', 63));
 
 --

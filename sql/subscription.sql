@@ -27,7 +27,7 @@ END $$;
 CREATE FUNCTION settings(subscription text) RETURNS text LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(s.key || '=' || s.value, ' ' ORDER BY s.key)
-    FROM ruststream.subscription AS r,
+    FROM ruststream_internal.subscription AS r,
         jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,database,catalog,system_identifier,search_path}'::text[]) AS s
     WHERE r.name = subscription AND s.value IS NOT NULL
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
@@ -248,7 +248,7 @@ SELECT subscription, state, explanation, ready FROM ruststream.status WHERE subs
 SET ROLE sub_stranger;
 SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT name FROM ruststream.subscriptions;
-SELECT count(*) FROM generate_series(1, 1000) AS id, ruststream.internal_depth(id) AS d WHERE d.ready IS NOT NULL;
+SELECT count(*) FROM generate_series(1, 1000) AS id, ruststream_internal.depth(id) AS d WHERE d.ready IS NOT NULL;
 SET ROLE sub_monitor;
 SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT count(*) FROM ruststream.stat_queue;
@@ -256,9 +256,9 @@ SELECT count(*) FROM ruststream.failure;
 RESET ROLE;
 
 -- Only members of the owner see failures, with the newest last.
-INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, hint)
+INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, hint)
 SELECT now(), id, name, queue, n::text, n, 'P0001', 'failure ' || n, 'a hint'
-FROM ruststream.subscription, generate_series(1, 2) AS n WHERE name IN ('plain', 'mine');
+FROM ruststream_internal.subscription, generate_series(1, 2) AS n WHERE name IN ('plain', 'mine');
 SET ROLE sub_owner;
 SELECT subscription, queue, id, attempt, sqlstate, message, detail, hint, context FROM ruststream.failure;
 SELECT subscription, last_error FROM ruststream.status WHERE last_error IS NOT NULL;
@@ -270,7 +270,7 @@ SELECT subscription, message FROM ruststream.failure;
 -- Deleting a subscription deletes its failures.
 SELECT ruststream.unsubscribe('mine');
 RESET ROLE;
-SELECT DISTINCT subscription FROM ruststream.failure_history;
+SELECT DISTINCT subscription FROM ruststream_internal.failure_history;
 
 --
 -- Copies: a subscription that was made in another database does not deliver until it is resumed
@@ -278,7 +278,7 @@ SELECT DISTINCT subscription FROM ruststream.failure_history;
 SET ROLE sub_owner;
 SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststream.unsubscribe('to table');
 RESET ROLE;
-UPDATE ruststream.subscription SET database = 1, owner = 1;
+UPDATE ruststream_internal.subscription SET database = 1, owner = 1;
 SET ROLE sub_owner;
 SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
 SELECT refused($$SELECT ruststream.alter_subscription('plain', workers => 1)$$);
@@ -289,7 +289,7 @@ SET ROLE sub_owner;
 SELECT ruststream.resume('plain');
 SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
 RESET ROLE;
-UPDATE ruststream.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
+UPDATE ruststream_internal.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
 SELECT subscription, owner, state, explanation FROM ruststream.status WHERE subscription = 'full';
 -- If the owner of a copied subscription does not exist here, resume fails, but the table's owner
 -- can replace the subscription.
@@ -305,8 +305,8 @@ SELECT ruststream.detach_queue('mail');
 DROP TABLE jobs CASCADE;
 SELECT count(*) FROM ruststream.status;
 RESET ROLE;
-SELECT count(*) AS subscriptions FROM ruststream.subscription;
-SELECT count(*) AS failures FROM ruststream.failure_history;
+SELECT count(*) AS subscriptions FROM ruststream_internal.subscription;
+SELECT count(*) AS failures FROM ruststream_internal.failure_history;
 SET client_min_messages = warning;
 DROP FUNCTION private;
 DROP OWNED BY sub_owner, sub_stranger CASCADE;

@@ -1,4 +1,4 @@
--- How internal_trace maps a changed row to the keys of a view.  test/t/derive_generated.pl checks that no key is missed.
+-- How trace maps a changed row to the keys of a view.  test/t/derive_generated.pl checks that no key is missed.
 \set VERBOSITY terse
 \pset format unaligned
 \pset tuples_only on
@@ -17,7 +17,7 @@ DECLARE
 	m record;
 	inputs text;
 BEGIN
-	FOR m IN SELECT * FROM ruststream.internal_trace(view, string_to_array(obj_description(view), ',')::name[]) LOOP
+	FOR m IN SELECT * FROM ruststream_internal.trace(view, string_to_array(obj_description(view), ',')::name[]) LOOP
 		SELECT string_agg(format('%s AS (SELECT %s FROM %s)', name, (SELECT string_agg(DISTINCT quote_ident(attname), ', ')
 			FROM unnest(m.read_tables, m.read_columns) r (t, c) JOIN pg_attribute ON (attrelid, attnum) = (t, c) WHERE t = id), id::regclass), ', ')
 		INTO inputs FROM (SELECT 'changed', m.source::oid UNION ALL SELECT DISTINCT j[1], j[2]::oid FROM regexp_matches(m.query, '(old_(\d+))', 'g') j) i (name, id);
@@ -115,16 +115,16 @@ CREATE OR REPLACE VIEW shown AS SELECT k FROM shown, c;
 SELECT show('shown');
 
 -- Errors
-SELECT ruststream.internal_trace('a', '{id}');
-SELECT ruststream.internal_trace('chain', '{id}');
-SELECT ruststream.internal_trace('chain', '{NULL}');
-SELECT ruststream.internal_trace('chain', '{}');
+SELECT ruststream_internal.trace('a', '{id}');
+SELECT ruststream_internal.trace('chain', '{id}');
+SELECT ruststream_internal.trace('chain', '{NULL}');
+SELECT ruststream_internal.trace('chain', '{}');
 CREATE ROLE regress_rs_trace;
 GRANT USAGE ON SCHEMA rs_trace TO regress_rs_trace;
 GRANT SELECT ON siblings TO regress_rs_trace;
 SET ROLE regress_rs_trace;
-SELECT ruststream.internal_trace('chain', '{g}');
-SELECT count(*) FROM ruststream.internal_trace('siblings', '{id}');
+SELECT ruststream_internal.trace('chain', '{g}');
+SELECT count(*) FROM ruststream_internal.trace('siblings', '{id}');
 RESET ROLE;
 
 DROP SCHEMA rs_trace CASCADE;

@@ -24,6 +24,9 @@
 
 #include "core/core.h"
 
+/* The schema of the objects that are not part of the interface. */
+#define RS_INTERNAL_SCHEMA "ruststream_internal"
+
 /* ----------------------------------------------------------------- settings */
 
 extern bool rs_workers_enabled;    /* ruststream.workers */

@@ -334,7 +334,7 @@ serve_all_functions(worker *me)
 			 "SELECT s.name FROM ruststream.subscriptions AS s"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
 			 " WHERE s.handler IS NOT NULL AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
-			 " OR pg_catalog.to_regclass('ruststream.internal_memo') IS NOT NULL)"
+			 " OR pg_catalog.to_regclass('ruststream_internal.memo') IS NOT NULL)"
 			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY 1",
 			 NULL))
 		return false;

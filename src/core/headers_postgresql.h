@@ -27,20 +27,20 @@
 
 /* The headers of a row that becomes a dead letter. */
 #define HEADERS_WITH_ORIGIN                                                                        \
-	"[json:ruststream.internal_change_headers(" HEADERS ", NULL, (" ORIGIN ")::pg_catalog.json)]"  \
+	"[json:ruststream_internal.change_headers(" HEADERS ", NULL, (" ORIGIN ")::pg_catalog.json)]"  \
 	"[!json:CASE WHEN " IS_OBJECT " THEN COALESCE(" HEADERS ", pg_catalog.jsonb_build_object())"   \
 	" OPERATOR(pg_catalog.||) " ORIGIN " ELSE " HEADERS " END]"
 
 /* The group that a dead letter came from, or its queue if the table has no groups. */
 #define ORIGIN_IN_HEADERS                                                                          \
-	"[json:ruststream.internal_header(" HEADERS ", " ORIGIN_NAME ")]"                              \
+	"[json:ruststream_internal.header(" HEADERS ", " ORIGIN_NAME ")]"                              \
 	"[!json:" HEADERS " OPERATOR(pg_catalog.->>) " ORIGIN_NAME "]"
 
 /*
  * The headers of a dead letter that moves back. :origin_headers names the headers that are removed.
  */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
-	"[json:ruststream.internal_change_headers(" HEADERS ", :origin_headers, NULL)]"                \
+	"[json:ruststream_internal.change_headers(" HEADERS ", :origin_headers, NULL)]"                \
 	"[!json:CASE WHEN " HEADERS " IS NULL THEN NULL WHEN " IS_OBJECT " THEN " HEADERS              \
 	" OPERATOR(pg_catalog.-) :origin_headers ELSE " HEADERS " END]"
 

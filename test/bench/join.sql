@@ -38,7 +38,7 @@ DECLARE
 	seconds float;
 BEGIN
 	-- Wait until the backlog is mapped.
-	WHILE EXISTS (SELECT FROM ruststream.change WHERE source_id IS NOT NULL) LOOP
+	WHILE EXISTS (SELECT FROM ruststream_internal.change WHERE source_id IS NOT NULL) LOOP
 		PERFORM pg_sleep(0.01);
 		COMMIT;
 	END LOOP;
@@ -50,7 +50,7 @@ BEGIN
 		WHILE NOT EXISTS (SELECT FROM listing WHERE id = 1 AND title = what || i) LOOP
 		END LOOP;
 		seconds := date_part('epoch', clock_timestamp()) - began;
-		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream.change WHERE lane <> 'live');
+		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream_internal.change WHERE lane <> 'live');
 		INSERT INTO measured VALUES (what, i, seconds);
 	END LOOP;
 END $$;

@@ -40,13 +40,13 @@ sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential
 delivers('one transaction of an ordinary role defines everything');
 
 sql($coordinator, q{SELECT ruststream.pause('work')});
-is(on_nodes('SELECT paused FROM ruststream.subscription'), 't t', 'a pause has reached the nodes when it returns');
+is(on_nodes('SELECT paused FROM ruststream_internal.subscription'), 't t', 'a pause has reached the nodes when it returns');
 sql($coordinator, 'BEGIN', q{SELECT ruststream.resume('work')}, 'ROLLBACK');
-is(on_nodes('SELECT paused FROM ruststream.subscription'), 't t', 'a change that is rolled back reaches no node');
+is(on_nodes('SELECT paused FROM ruststream_internal.subscription'), 't t', 'a change that is rolled back reaches no node');
 sql($coordinator, q{SELECT ruststream.resume('work')});
 delivers('the nodes deliver again after resume');
 
-my $ids = on_nodes('SELECT id FROM ruststream.subscription');
+my $ids = on_nodes('SELECT id FROM ruststream_internal.subscription');
 
 like(error_of($nodes[0], $_), qr/^0A000 .*cannot be changed on a node.*Connect to the coordinator/s, "a node refuses $_")
   for map { "SELECT ruststream.$_" } q{pause('work')}, q{resume('work')}, q{unsubscribe('work')}, q{alter_subscription('work', workers => 2)},
@@ -55,7 +55,7 @@ like(error_of($coordinator, q{SELECT ruststream.subscribe('outside', 'jobs', NUL
 
 sql($nodes[0], 'SET citus.enable_ddl_propagation = off', q{SELECT ruststream.create_queue('own')}, q{SELECT ruststream.subscribe('taken', 'own', NULL)});
 like(error_of($coordinator, q{SELECT ruststream.subscribe('taken', 'jobs', 'handle')}), qr/^42710 .*already exists on a node/, 'a name can be taken on a node');
-is(on_nodes(q{SELECT string_agg(name, ',' ORDER BY name) FROM ruststream.subscription}), 'taken,work work', 'no node gets that subscription');
+is(on_nodes(q{SELECT string_agg(name, ',' ORDER BY name) FROM ruststream_internal.subscription}), 'taken,work work', 'no node gets that subscription');
 sql($nodes[0], 'SET citus.enable_ddl_propagation = off', 'DROP TABLE own');
 
 # Citus lets only one role write reference tables in a transaction.
@@ -65,11 +65,11 @@ like(error_of($coordinator, @writes_reference, q{SELECT ruststream.pause('work')
 is(error_of($coordinator, @writes_reference, 'ALTER TABLE country ADD name text', 'COMMIT'), '', 'but other DDL can');
 
 # Rows that were set aside.
-$nodes[0]->safe_psql('postgres', q{UPDATE ruststream.subscription SET set_aside = '{0}'});
+$nodes[0]->safe_psql('postgres', q{UPDATE ruststream_internal.subscription SET set_aside = '{0}'});
 sql($coordinator, q{SELECT ruststream.alter_subscription('work', retry_delay => '90 s')});
-is(on_nodes('SELECT retry_delay, set_aside FROM ruststream.subscription'), '00:01:30|{0} 00:01:30|', 'a change keeps the rows that a node has set aside');
+is(on_nodes('SELECT retry_delay, set_aside FROM ruststream_internal.subscription'), '00:01:30|{0} 00:01:30|', 'a change keeps the rows that a node has set aside');
 sql($coordinator, q{SELECT ruststream.resume('work')});
-is(on_nodes('SELECT set_aside IS NULL FROM ruststream.subscription'), 't t', 'resume brings them back');
+is(on_nodes('SELECT set_aside IS NULL FROM ruststream_internal.subscription'), 't t', 'resume brings them back');
 
 # A node that is down.
 $nodes[1]->stop;
@@ -78,7 +78,7 @@ like(error_of($coordinator, "SELECT ruststream.$_('work')"), qr/^08006 .*queue p
 is(error_of($coordinator, q{SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)}, q{SELECT ruststream.subscribe('work', 'jobs', 'handle', retry_delay => '90 s')}),
 	'', 'a deployment that changes nothing does not need that node');
 $nodes[1]->start;
-is($coordinator->safe_psql('postgres', 'SELECT paused FROM ruststream.subscription') . ' ' . on_nodes('SELECT paused FROM ruststream.subscription'), 'f f f', 'no server has the change');
+is($coordinator->safe_psql('postgres', 'SELECT paused FROM ruststream_internal.subscription') . ' ' . on_nodes('SELECT paused FROM ruststream_internal.subscription'), 'f f f', 'no server has the change');
 
 # New names.  The old names go to objects that must get no tasks.
 sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential', 'CREATE SCHEMA first',
@@ -86,24 +86,24 @@ sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential
 	q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}, q{CREATE FUNCTION handle(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'}, 'COMMIT');
 delivers('the nodes follow new names of the queue, the handler and its schema', 'tasks');
 $coordinator->safe_psql('postgres', $_) for 'ALTER ROLE app RENAME TO renamed';
-wait_for($nodes[0], 'SELECT owner_name, owner::regrole FROM ruststream.subscription', 'a node follows the new name of the owner', 'renamed|renamed');
+wait_for($nodes[0], 'SELECT owner_name, owner::regrole FROM ruststream_internal.subscription', 'a node follows the new name of the owner', 'renamed|renamed');
 $coordinator->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'GRANT renamed TO app';
 sql($coordinator, 'REASSIGN OWNED BY renamed TO app');
-is(on_nodes('SELECT owner::regrole FROM ruststream.subscription'), 'app app', 'REASSIGN OWNED reaches the nodes');
+is(on_nodes('SELECT owner::regrole FROM ruststream_internal.subscription'), 'app app', 'REASSIGN OWNED reaches the nodes');
 delivers('the nodes deliver as the new owner', 'tasks');
-is(on_nodes('SELECT id FROM ruststream.subscription'), $ids, 'each node has kept its subscription, and so its counters');
+is(on_nodes('SELECT id FROM ruststream_internal.subscription'), $ids, 'each node has kept its subscription, and so its counters');
 
 # The nodes know an owner by its name.
 $coordinator->safe_psql('postgres', $_) for 'CREATE ROLE leaver LOGIN IN ROLE app',
   q{CREATE FUNCTION ignore(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'},
   q{SET ROLE leaver; SELECT ruststream.subscribe('orphan', 'jobs', 'ignore')}, 'DROP ROLE leaver', 'CREATE ROLE leaver LOGIN IN ROLE app';
 sql($coordinator, q{SELECT ruststream.resume('work')});    # makes the nodes read all definitions
-is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream.subscription WHERE name = 'orphan'}), 'f f', 'a new role does not inherit the subscription of a dropped one');
+is(on_nodes(q{SELECT owner = 'leaver'::regrole FROM ruststream_internal.subscription WHERE name = 'orphan'}), 'f f', 'a new role does not inherit the subscription of a dropped one');
 $coordinator->safe_psql('postgres', q{SELECT ruststream.unsubscribe('orphan')});
 
 # Other roles.
 $coordinator->safe_psql('postgres', $_) for 'CREATE ROLE mallory LOGIN', 'GRANT pg_write_all_data, pg_read_all_data TO mallory', 'GRANT ALL ON SCHEMA second TO mallory';
-my $shard = $nodes[0]->safe_psql('postgres', q{SELECT shard_name(logicalrelid, shardid) FROM pg_dist_shard WHERE logicalrelid = 'ruststream.internal_node_definition'::regclass});
+my $shard = $nodes[0]->safe_psql('postgres', q{SELECT shard_name(logicalrelid, shardid) FROM pg_dist_shard WHERE logicalrelid = 'ruststream_internal.node_definition'::regclass});
 
 sub as_mallory
 {
@@ -111,9 +111,9 @@ sub as_mallory
 
 	return ($server->psql('postgres', $statements, extra_params => [ '-U', 'mallory' ]))[2];
 }
-like(as_mallory($_, 'DELETE FROM ruststream.internal_node_definition'), qr/only its owner can write/, 'another role cannot write the definitions') for $coordinator, $nodes[0];
+like(as_mallory($_, 'DELETE FROM ruststream_internal.node_definition'), qr/only its owner can write/, 'another role cannot write the definitions') for $coordinator, $nodes[0];
 like(as_mallory($nodes[0], "SET citus.enable_manual_changes_to_shards = on; DELETE FROM $shard"), qr/only its owner can write/, 'nor their shard');
-like(as_mallory($nodes[0], 'SELECT ruststream.internal_follow_coordinator(NULL)'), qr/permission denied/, 'nor make a node forget them');
+like(as_mallory($nodes[0], 'SELECT ruststream_internal.follow_coordinator(NULL)'), qr/permission denied/, 'nor make a node forget them');
 sql($coordinator, q{SELECT ruststream.alter_subscription('work', handler => 'second.work')});
 my $handler = q{CREATE FUNCTION second.work(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'};
 sql($coordinator, 'DROP FUNCTION second.work(tasks)');
@@ -166,7 +166,7 @@ $coordinator->safe_psql('postgres', sprintf q{SELECT citus_move_shard_placement(
 delivers('a new node serves the shard that was moved to it', 'tasks');
 push @nodes, $spare;
 sql($coordinator, q{SELECT ruststream.pause('work')});
-is(on_nodes(q{SELECT paused FROM ruststream.subscription WHERE name = 'work'}), 't t t', 'changes reach the new node');
+is(on_nodes(q{SELECT paused FROM ruststream_internal.subscription WHERE name = 'work'}), 't t t', 'changes reach the new node');
 
 # Another role takes the id of a shard that was split.
 my $freed = sql($coordinator, q{SELECT max(shardid) FROM pg_dist_shard WHERE logicalrelid = 'tasks'::regclass});
@@ -175,17 +175,17 @@ $coordinator->safe_psql('postgres', qq{SELECT citus_split_shard_by_split_points(
 is(as_mallory($coordinator, "SET citus.next_shard_id = $freed; SET citus.shard_count = 1; CREATE TABLE second.bait (id bigint);
 	SELECT create_distributed_table('second.bait', 'id', colocate_with => 'none')"), '', 'another role reuses the id of a shard');
 sql($coordinator, q{SELECT ruststream.pause('late')});
-is(on_nodes(q{SELECT queue FROM ruststream.subscription WHERE name = 'work'}), 'tasks tasks tasks', 'the nodes do not take its table for the queue');
+is(on_nodes(q{SELECT queue FROM ruststream_internal.subscription WHERE name = 'work'}), 'tasks tasks tasks', 'the nodes do not take its table for the queue');
 
 # The end of the definitions.
 my ($dump) = run_command([ 'pg_dump', $coordinator->connstr('postgres') ]);
-ok($dump =~ /COPY ruststream.subscription/ && $dump !~ /internal_node_definition/, 'a dump has the subscriptions only once');
+ok($dump =~ /COPY ruststream_internal.subscription/ && $dump !~ /node_definition/, 'a dump has the subscriptions only once');
 sql($coordinator, q{SELECT ruststream.unsubscribe('late')}, q{SELECT ruststream.detach_queue('mail')}, 'DROP TABLE tasks CASCADE');
-is(on_nodes(q{SELECT count(*), (SELECT string_agg(relation::text, ',' ORDER BY relation::text) FROM ruststream.queue) FROM ruststream.subscription}),
+is(on_nodes(q{SELECT count(*), (SELECT string_agg(relation::text, ',' ORDER BY relation::text) FROM ruststream_internal.queue) FROM ruststream_internal.subscription}),
 	'0|jobs,late 0|jobs,late 0|jobs,late', 'unsubscribe, detach_queue and DROP TABLE reach the nodes');
 is(on_nodes(q{SELECT count(*) FROM pg_trigger WHERE tgname ~ '^ruststream_wake' AND tgrelid::regclass::text ~ '^mail'}), '0 0 0', 'detach_queue drops the triggers of the shards');
 $coordinator->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
-is(on_nodes(q{SELECT to_regnamespace('ruststream') IS NULL}), 't t t', 'DROP EXTENSION leaves nothing on the nodes');
+is(on_nodes(q{SELECT coalesce(to_regnamespace('ruststream'), to_regnamespace('ruststream_internal')) IS NULL}), 't t t', 'DROP EXTENSION leaves nothing on the nodes');
 $coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream');
 sql($coordinator, q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}, 'TRUNCATE effect',
 	q{CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.effect VALUES (job.account, job.id); END'},

@@ -26,7 +26,7 @@ run('CREATE TABLE effect (account integer)', q{SELECT create_distributed_table('
 my $node = $nodes[0];
 my ($here, $beside) = accounts_on($node);
 my ($there) = accounts_on($nodes[1]);
-my $counts = q{SELECT acked, two_phase, (SELECT count(*) FROM pg_dist_transaction) FROM ruststream.internal_counters()};
+my $counts = q{SELECT acked, two_phase, (SELECT count(*) FROM pg_dist_transaction) FROM ruststream_internal.counters()};
 
 for my $label (qw(symbol hidden))
 {

@@ -177,10 +177,10 @@ like(ask(status('state, explanation')), qr/^broken\|node .*another version of th
 ask($handler);
 
 # Without a supervisor, the node does not repair its definitions.
-my $tamper = 'ALTER TABLE ruststream.subscription DISABLE TRIGGER USER';
-$nodes[1]->safe_psql('postgres', "$tamper; UPDATE ruststream.subscription SET workers = 3");
+my $tamper = 'ALTER TABLE ruststream_internal.subscription DISABLE TRIGGER USER';
+$nodes[1]->safe_psql('postgres', "$tamper; UPDATE ruststream_internal.subscription SET workers = 3");
 like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: .*other settings/, 'status names a node with another definition');
-$nodes[1]->safe_psql('postgres', 'DELETE FROM ruststream.subscription');
+$nodes[1]->safe_psql('postgres', 'DELETE FROM ruststream_internal.subscription');
 like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: it lacks the subscription/, 'and a node without the subscription');
 
 done_testing();

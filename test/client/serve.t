@@ -104,7 +104,7 @@ app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_
 like((run('top', server->url))[1], qr/^items .*\n  \[#{5}\.{15}\] 25 %, \d+:\d\d:\d\d left$/m, '.. and draws the bar of a backfill');
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, '.. which has metrics');
 like((run('why', server->url, 'items', 40))[1], qr/^Key 40 waits/, '"ruststream why" answers for a key');
-server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream.subscription WHERE name = 'items'});
+server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream_internal.subscription WHERE name = 'items'});
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="items".*\} 0$/m, 'a trigger without its subscription is not healthy');
 app('DROP TABLE item', q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
 	q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
@@ -260,7 +260,7 @@ stop($child);
 
 # ----------------------------------------------------- subscriptions that wait
 
-server->sql('postgres', q{UPDATE ruststream.subscription SET database = 1 WHERE name = 'jobs'});
+server->sql('postgres', q{UPDATE ruststream_internal.subscription SET database = 1 WHERE name = 'jobs'});
 ($child, $place) = serve({}, 'app');
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="jobs".*\} 0$/m, 'a copied subscription is not healthy');
 stop($child);

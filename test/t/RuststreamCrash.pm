@@ -156,8 +156,8 @@ sub resume
 {
 	my ($self) = @_;
 
-	$self->sql('SELECT ruststream.resume(name) FROM ruststream.subscription');
-	$self->sql("DELETE FROM ruststream.failure_history WHERE sqlstate = '57P02'");
+	$self->sql('SELECT ruststream.resume(name) FROM ruststream_internal.subscription');
+	$self->sql("DELETE FROM ruststream_internal.failure_history WHERE sqlstate = '57P02'");
 	return;
 }
 

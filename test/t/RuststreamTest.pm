@@ -167,7 +167,7 @@ DECLARE
 	detail text;
 BEGIN
 	FOR i IN 1..4 LOOP
-		after := ruststream.internal_next_time(schedule, time_zone, after);
+		after := ruststream_internal.next_time(schedule, time_zone, after);
 		result := result || to_char(after AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"');
 	END LOOP;
 	RETURN array_to_string(result, ', ');

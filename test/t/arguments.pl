@@ -85,7 +85,7 @@ for (split /\n/, sql(<<'SQL'))
 SELECT p.oid::regproc, p.prokind, a.n, regexp_replace(a.type::regtype::text, '^("any"|anycompatible)$', 'text'), p.proargnames[a.n],
 	a.n > p.pronargs - p.pronargdefaults
 FROM pg_proc AS p LEFT JOIN LATERAL unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) ON true
-WHERE p.pronamespace = 'ruststream'::regnamespace AND has_function_privilege('somebody', p.oid, 'EXECUTE')
+WHERE p.pronamespace::regnamespace::text ~ '^ruststream' AND has_function_privilege('somebody', p.oid, 'EXECUTE')
 	AND p.prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)
 ORDER BY p.oid, a.n
 SQL
@@ -136,7 +136,7 @@ cmp_ok(run_all('arguments', @calls), '<', @calls, 'some calls succeed');
 my @attachments;
 for my $function (split /\n/, sql(<<'SQL'))
 SELECT oid::regproc FROM pg_proc
-WHERE pronamespace = 'ruststream'::regnamespace AND prorettype = 'trigger'::regtype
+WHERE pronamespace::regnamespace::text ~ '^ruststream' AND prorettype = 'trigger'::regtype
 	AND has_function_privilege('somebody', oid, 'EXECUTE')
 SQL
 {

@@ -99,7 +99,7 @@ sub recovers
 	wait_for($node, state_of($role), "$what: status shows that it runs", 'running');
 	# Each failed start delays the next one.  Alter the subscription to reset that delay, or this
 	# test would take minutes.
-	$node->safe_psql('postgres', "UPDATE ruststream.subscription SET name = name WHERE name = '$role'");
+	$node->safe_psql('postgres', "UPDATE ruststream_internal.subscription SET name = name WHERE name = '$role'");
 }
 
 # Start a new worker, because a worker reads the settings of its role only when it connects.
@@ -148,14 +148,14 @@ is($node->safe_psql('postgres', 'SELECT settings FROM app.done ORDER BY id DESC 
 $node->safe_psql('postgres', q{
 	ALTER ROLE app RESET search_path;
 	ALTER ROLE app RESET enable_indexscan;
-	UPDATE ruststream.queue SET isolation = 'serializable' WHERE relation = 'app.jobs'::regclass});
+	UPDATE ruststream_internal.queue SET isolation = 'serializable' WHERE relation = 'app.jobs'::regclass});
 reconnect('app');
 delivers('app', 'the owner delivers from a queue that declares an isolation level');
 is($node->safe_psql('postgres', "SELECT settings FROM app.done ORDER BY id DESC LIMIT 1"),
 	'7MB "$user", public serializable', "the declared level takes precedence over the role's default");
 $node->safe_psql('postgres', q{
 	ALTER ROLE app RESET ALL;
-	UPDATE ruststream.queue SET isolation = NULL WHERE relation = 'app.jobs'::regclass});
+	UPDATE ruststream_internal.queue SET isolation = NULL WHERE relation = 'app.jobs'::regclass});
 
 # statement_timeout does not end a delivery, because a delivery is not a statement of a client. 
 # lock_timeout does end a wait for a lock, and the delivery then fails.
@@ -408,13 +408,13 @@ foreach my $command ('ALTER FUNCTION young.handle OWNER TO elder', 'REASSIGN OWN
 	$node->safe_psql('postgres', <<"SQL");
 SELECT ruststream.unsubscribe('young');
 BEGIN ISOLATION LEVEL REPEATABLE READ;
-SELECT count(*) FROM ruststream.subscription;
+SELECT count(*) FROM ruststream_internal.subscription;
 \\! $subscribe
 $command;
 COMMIT;
 SQL
 	my ($next) = $command =~ / TO (\w+)$/;
-	is($node->safe_psql('postgres', q{SELECT handler_owner::regrole FROM ruststream.subscription WHERE name = 'young'}),
+	is($node->safe_psql('postgres', q{SELECT handler_owner::regrole FROM ruststream_internal.subscription WHERE name = 'young'}),
 		$next, "$command: the next owner may replace the handler");
 }
 is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.status WHERE subscription = 'young'}), 'app',

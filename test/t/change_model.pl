@@ -432,7 +432,7 @@ sub install
 # Let runs begin without the lock on their slice.
 sub remove_exclusion
 {
-	my $function = 'ruststream.internal_log_take' . ($edition eq 'extension' ? '_unchecked' : '');
+	my $function = 'ruststream_internal.log_take' . ($edition eq 'extension' ? '_unchecked' : '');
 	my $definition = RuststreamNode::rows_of($killer, "SELECT pg_get_functiondef('$function'::regproc)");
 
 	$definition =~ s/ FOR UPDATE SKIP LOCKED// or die "$function locks no slice";

@@ -133,7 +133,7 @@ for my $level ('read committed', 'repeatable read', 'serializable')
 		is(rows(), $answer eq 'ack'
 			? '1 done at 1 by settle, 1 ended at 1, 2 done at 1 by claim, 2 ended at 1'
 			: '1 done at 2 by claim, 1 ended at 2, 2 waits at 1', "$level, $answer: the rows");
-		is(sql('SELECT count(*) FROM ruststream.failure_history'), '0', "$level, $answer: no failure is recorded");
+		is(sql('SELECT count(*) FROM ruststream_internal.failure_history'), '0', "$level, $answer: no failure is recorded");
 	}
 }
 

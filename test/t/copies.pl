@@ -48,9 +48,9 @@ SQL
 
 # Return the descriptions of all queues and subscriptions, without OIDs.
 my $registered = <<'SQL';
-SELECT q.relation::text, q.id_column, q.group_column, q.payload_column, q.attempt_column, q.isolation FROM ruststream.queue AS q ORDER BY 1;
+SELECT q.relation::text, q.id_column, q.group_column, q.payload_column, q.attempt_column, q.isolation FROM ruststream_internal.queue AS q ORDER BY 1;
 SELECT s.name, s.queue::text, s.handler, s.owner_name, s.paused, s.group_name, s.workers, s.max_attempts,
-	s.dead_letter_group, s.retry_delay, s.backoff FROM ruststream.subscription AS s ORDER BY 1
+	s.dead_letter_group, s.retry_delay, s.backoff FROM ruststream_internal.subscription AS s ORDER BY 1
 SQL
 my $original = $node->safe_psql('original', $registered);
 
@@ -128,7 +128,7 @@ command_ok([ 'pg_restore', '--exit-on-error', '-d', $node->connstr('restored'), 
 is($node->safe_psql('restored', $registered), $original, 'the restored database has the same queues and subscriptions');
 is_quiet($node, 'restored', 'restored');
 is( $node->safe_psql('restored',
-		'SELECT last_value >= (SELECT max(id) FROM ruststream.subscription) FROM ruststream.subscription_id'),
+		'SELECT last_value >= (SELECT max(id) FROM ruststream_internal.subscription) FROM ruststream_internal.subscription_id'),
 	't', 'restored: a new subscription gets a new id');
 resume_all($node, 'restored', 'restored');
 is(sql($node, 'restored', 'SELECT count(*) FROM app.jobs'), '1', 'restored: the waiting task exists once');

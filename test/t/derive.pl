@@ -98,7 +98,7 @@ CREATE VIEW rising AS SELECT (a < b)::int AS rises, count(*) FROM pair GROUP BY 
 SELECT ruststream.derive('rises', 'rising', '{rises}')
 SQL
 fresh_rows('rises');
-ask($root, 'BEGIN; LOCK ruststream.slice');
+ask($root, 'BEGIN; LOCK ruststream_internal.slice');
 ask($app, "INSERT INTO pair VALUES ('low', 'high')");
 wait_until($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name LIKE '%rises%' AND wait_event_type = 'Lock'", 't', 'shop');
 ask($root, "ALTER TYPE rank RENAME TO old_rank; CREATE TYPE rank AS ENUM ('high', 'low'); COMMIT");

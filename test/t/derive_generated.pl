@@ -60,7 +60,7 @@ sub drop_views
 sub traced_tables
 {
 	my ($key) = @_;
-	return @{ ask("SELECT source::text FROM ruststream.internal_trace('random', '{$key}') GROUP BY 1 HAVING every(query IS NOT NULL) ORDER BY 1") };
+	return @{ ask("SELECT source::text FROM ruststream_internal.trace('random', '{$key}') GROUP BY 1 HAVING every(query IS NOT NULL) ORDER BY 1") };
 }
 
 # Derive a table from the view "random", and write for some rounds.  Return the first difference, or nothing.
@@ -82,7 +82,7 @@ sub find_difference
 
 			# An entry that has been tried before gets a run of its own.  So the next writes meet a part of the log.
 			push @history, '-- one run';
-			$admin->do('UPDATE ruststream.change SET attempt = 1');
+			$admin->do('UPDATE ruststream_internal.change SET attempt = 1');
 			run("CALL ruststream.drain('target', 1)");
 		}
 		push @history, '-- drain';
@@ -103,7 +103,7 @@ for (my $seed = $first_seed; $done < $views && @failures < 3; $seed++)
 	my $difference = eval { find_difference($key, 4, traced_tables($key)) } || $@;
 
 	push @failures, "DERIVE_SEED=$seed, key $key:\n$sql\n$difference" if $difference;
-	$fully_traced += ask("SELECT every(query IS NOT NULL)::int FROM ruststream.internal_trace('random', '{$key}')")->[0];
+	$fully_traced += ask("SELECT every(query IS NOT NULL)::int FROM ruststream_internal.trace('random', '{$key}')")->[0];
 	$done++;
 	drop_views();
 }
@@ -121,7 +121,7 @@ my @defects = (
 	[ 'any column passes a window', 419, sub { $_[0] =~ s/\w+$parentheses OVER $parentheses/(SELECT 1::bigint)/gr } ],
 	[ 'the ON of an outer join is a fact', 45, sub { $_[0] =~ s/(?:LEFT|RIGHT|FULL) JOIN/JOIN/gr } ]);
 
-$admin->do('ALTER FUNCTION ruststream.internal_trace RENAME TO real_trace');
+$admin->do('ALTER FUNCTION ruststream_internal.trace RENAME TO real_trace');
 for (@defects)
 {
 	my ($name, $known_seed, $change, $old_rows) = (@$_, '\&');
@@ -129,7 +129,7 @@ for (@defects)
 		read_tables, read_columns FROM ruststream.real_trace('app.twin'::text::regclass, key)";
 	my $found;
 
-	$admin->do("CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[]) RETURNS SETOF ruststream.internal_mapping
+	$admin->do("CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[]) RETURNS SETOF ruststream_internal.mapping
 		LANGUAGE sql STABLE AS \$\$ $mappings \$\$");
 	for my $seed ($known_seed .. 2000)
 	{
@@ -137,7 +137,7 @@ for (@defects)
 		my ($key) = create_view($seed, 'random') or next;
 		create_view($seed, 'twin', $change) or next;
 		# Write to the tables whose mappings the defect changes.
-		my @tables = @{ ask("WITH defective AS (SELECT * FROM ruststream.internal_trace('random', '{$key}'))
+		my @tables = @{ ask("WITH defective AS (SELECT * FROM ruststream_internal.trace('random', '{$key}'))
 			SELECT DISTINCT source::text FROM (SELECT source, query FROM defective EXCEPT SELECT source, query FROM ruststream.real_trace('random', '{$key}')) m
 			WHERE source NOT IN (SELECT source FROM defective WHERE query IS NULL) ORDER BY 1") } or next;
 

@@ -114,7 +114,7 @@ ask('COMMIT');
 # Wait for the workers, and return the rows that differ.  wait_for would check all definitions, which costs more than a round.
 sub differences
 {
-	wait_until_empty($node, 'ruststream.change');
+	wait_until_empty($node, 'ruststream_internal.change');
 	return ask(join ' UNION ALL ', map { "TABLE ${_}_wrong" } @views);
 }
 
@@ -141,8 +141,8 @@ is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no key query h
 # Let key queries join only the current rows.
 ask(join ';', map { "DROP TABLE ${_}_table CASCADE" } grep { $_ ne 'fork_day' } @views);
 @views = 'fork_day';
-my $definition = ask("SELECT pg_get_functiondef('ruststream.internal_plan_old_rows'::regproc)");
-$definition =~ s/AS e, %5\$s\K/ WHERE false/ or die 'internal_plan_old_rows has changed';
+my $definition = ask("SELECT pg_get_functiondef('ruststream_internal.plan_old_rows'::regproc)");
+$definition =~ s/AS e, %5\$s\K/ WHERE false/ or die 'plan_old_rows has changed';
 $node->open_session('postgres')->do($definition, { pg_direct => 1 });
 $node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 like(run_rounds(500), qr/^fork_day has /m, 'if old rows are ignored, a target keeps a row that its view has lost');

@@ -55,12 +55,12 @@ sub create_database
 sub stored
 {
 	return sql($superuser, $_[0], <<'SQL');
-SELECT to_jsonb(q)::text FROM ruststream.queue AS q
+SELECT to_jsonb(q)::text FROM ruststream_internal.queue AS q
 UNION ALL
 SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, owner_name, database, catalog, system_identifier}'::text[]
 		|| jsonb_build_object('handler', handler_oid::regprocedure,
 		'transactional', transactional IS NOT FALSE, 'coalescing', coalescing IS TRUE))::text
-FROM ruststream.subscription AS s
+FROM ruststream_internal.subscription AS s
 UNION ALL
 SELECT s::text FROM ruststream.sources AS s
 UNION ALL
@@ -127,12 +127,12 @@ shell('app', $save, 'the owner of the database dumps it, and saves its definitio
 is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
 	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '7|0', 'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
-SELECT relname FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND CASE relkind
+SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
 		OR has_any_column_privilege(oid, 'INSERT, UPDATE, REFERENCES, SELECT WITH GRANT OPTION')
 	WHEN 'S' THEN has_sequence_privilege(oid, 'USAGE, UPDATE') END
 SQL
-like(error_of('other', 'shop', 'TABLE ruststream.subscription'), qr/permission denied/, 'other roles cannot read them');
+like(error_of('other', 'shop', 'TABLE ruststream_internal.subscription'), qr/permission denied/, 'other roles cannot read them');
 is(sql('other', 'shop', 'SELECT ruststream.definitions()'), '', 'a role gets no definitions of another role');
 unlike(sql($superuser, 'shop', 'SELECT ruststream.definitions()'), qr/subscribe|on_change|schedule/,
 	'a superuser gets no statement that would take over a subscription');
@@ -162,7 +162,7 @@ foreach my $arguments ("'lease', groups => true, payload_type => 'text'", "group
 
 # ------------------------------------------------------------------ deployments
 
-sql($superuser, 'shop', q{UPDATE ruststream.subscription SET set_aside = '{99}' WHERE name = 'outside'});
+sql($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET set_aside = '{99}' WHERE name = 'outside'});
 my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
 my @before = (stored('shop'), sql('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');
@@ -216,7 +216,7 @@ shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.du
 is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
 sql('app', 'shop', 'SELECT ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT count(writer), count(DISTINCT cause) FROM ruststream.change'), '0|1', 'restored entries have no former transaction ids');
+is(sql($superuser, 'shop', 'SELECT count(writer), count(DISTINCT cause) FROM ruststream_internal.change'), '0|1', 'restored entries have no former transaction ids');
 is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
 	'the restored changes are handled, and new ones are recorded with the right column');
 

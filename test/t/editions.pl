@@ -67,7 +67,7 @@ sub regress_results
 	$output =~ s{^(ERROR|WARNING|NOTICE|INFO):  (\w{5}): ([^\n]*)(.*?)^LOCATION:  (\w+)[^\n]*\n}{
 		my ($level, $sqlstate, $message, $rest, $routine) = ($1, $2, $3, $4, $5);
 		$level eq 'ERROR' ? "ERROR $sqlstate\n"
-		  : $routine eq 'exec_stmt_raise' && $level ne 'WARNING' && $rest !~ /^CONTEXT:  PL\/pgSQL function ruststream\./m ? "$level $message\n" : ''
+		  : $routine eq 'exec_stmt_raise' && $level ne 'WARNING' && $rest !~ /^CONTEXT:  PL\/pgSQL function ruststream(_internal)?\./m ? "$level $message\n" : ''
 	}msge;
 	return $output;
 }
@@ -91,7 +91,7 @@ sub with_owner
 	my ($input, $owner) = @_;
 	my $unseen = sub { "\\set ECHO none\n$_[0]\n\\echo end of setup\n\\set ECHO all\n" };
 
-	$input =~ s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
+	$input =~ s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream, ruststream_internal CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
 		SET ROLE $owner;\n\\i $source/ruststream.sql\nRESET ROLE;")}me or die "the test does not create $owner";
 	$input =~ s{^(?=DROP ROLE (?!IF).*\b$owner\b)}{$unseen->("DROP OWNED BY $owner CASCADE;")}me;
 	return $input;

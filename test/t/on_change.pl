@@ -172,7 +172,7 @@ like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "
 # A worker that has found a subscription broken rests for a second, and status keeps its report meanwhile.
 follow('fixed', 0, 'NULL', "key_query => 'SELECT id FROM changed'");
 ask('INSERT INTO fixed VALUES (1); ALTER TABLE fixed RENAME id TO other');
-wait_until($node, "SELECT broken IS NOT NULL FROM ruststream.internal_counters() WHERE subscription_id = ruststream.internal_follower('fixed')");
+wait_until($node, "SELECT broken IS NOT NULL FROM ruststream_internal.counters() WHERE subscription_id = ruststream_internal.follower('fixed')");
 ask('ALTER TABLE fixed RENAME other TO id');
 is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_for does not fail for a cause that has been fixed');
 

@@ -88,7 +88,7 @@ for my $queue (@queues)
 # A cancel ends exactly one delivery.  Cancel rows repeatedly while many short deliveries run.  Each
 # row for which cancel returned true must have failed, and no other.
 sql(<<'SQL');
-TRUNCATE app.done, ruststream.failure_history;
+TRUNCATE app.done, ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('row_lock', workers => 2);
 INSERT INTO app.row_lock (payload) SELECT '{}' FROM generate_series(1, 4000);
 SQL

@@ -63,7 +63,7 @@ foreach my $name (sort keys %queue)
 	is(hours($name, 'waiting'), '1|2|3', "$name: the waits");
 	is(hours($name, 'running'), '0|0|0', "$name: the runs");
 }
-is(sql('SET ROLE stranger; SELECT count(*) FROM ruststream.internal_percentiles()'), 0, 'another role sees none');
+is(sql('SET ROLE stranger; SELECT count(*) FROM ruststream_internal.percentiles()'), 0, 'another role sees none');
 
 # Deliver one task after a reset of the counters.
 sub deliver

@@ -228,7 +228,7 @@ my $work = q{CALL ruststream.work('0 s')};
 my @work = ($work) x 2;
 my $pause_all = 'SELECT FROM ruststream.status, ruststream.pause(subscription)';
 
-my $age_counts = q{UPDATE ruststream.internal_counter SET since = since - interval '2 min'};
+my $age_counts = q{UPDATE ruststream_internal.counter SET since = since - interval '2 min'};
 my $unserved = state_of('unserved');
 is(run_as('app', $pause_all, queue('unserved', handler => 'ASSERT false;', settings => q{, on_error => 'retry', retry_delay => '1 h'}),
 		q{UPDATE unserved SET published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
@@ -239,7 +239,7 @@ is(run_as('app', <<'SQL'), 1, 'a count can follow reset_stats');
 DO $$
 BEGIN
 	FOR i IN 1 .. 500 LOOP
-		PERFORM ruststream.reset_stats(name), ruststream.internal_count(id, NULL, 1) FROM ruststream.subscription WHERE name = 'unserved';
+		PERFORM ruststream.reset_stats(name), ruststream_internal.count(id, NULL, 1) FROM ruststream_internal.subscription WHERE name = 'unserved';
 	END LOOP;
 END $$;
 SELECT acked FROM ruststream.stat_subscription WHERE subscription = 'unserved'
@@ -247,12 +247,12 @@ SQL
 
 # Only this session counts its calls.  Checks and turns would cost several times as much as a look.
 run_as('postgres', 'GRANT SET ON PARAMETER track_functions TO app');
-is(run_as('app', $pause_all, queue('idle'), q{CALL ruststream.drain('idle')}, @work, 'SET track_functions = pl', $work, <<'SQL'), 'internal_look_',
+is(run_as('app', $pause_all, queue('idle'), q{CALL ruststream.drain('idle')}, @work, 'SET track_functions = pl', $work, <<'SQL'), 'look_',
 SELECT pg_stat_force_next_flush() \gset
-SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^internal_(look_[0-9]+|fingerprint|generate|fill|run)$'
+SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^(look_[0-9]+|fingerprint|generate|fill|run)$'
 SQL
 	'an idle work only looks at a queue');
-is(run_as('app', q{SELECT ruststream.internal_next_look(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}), 't',
+is(run_as('app', q{SELECT ruststream_internal.next_look(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}), 't',
 	'it rests forty times as long as its looks took');
 
 run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
@@ -395,8 +395,8 @@ is($error . run_as('app', done('escapes')), '1,2', 'the edition works without st
 
 # The histories are nearly full.  Then the subscriptions fail in turns.
 is(run_as('app', (map { queue($_, settings => q{, on_error => 'discard'}, handler => q{RAISE 'no';}) } qw(ping pong)), <<'SQL'), "1000\n1000", 'each history is bounded');
-INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, sqlstate)
-	SELECT now(), id, name, queue, 'P0001' FROM ruststream.subscription, generate_series(1, 999) WHERE name IN ('ping', 'pong');
+INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate)
+	SELECT now(), id, name, queue, 'P0001' FROM ruststream_internal.subscription, generate_series(1, 999) WHERE name IN ('ping', 'pong');
 SELECT FROM ruststream.claim('ping') AS c, ruststream.settle('ping', c.id, ruststream.failed('no'));
 CALL ruststream.drain('pong');
 SELECT FROM ruststream.claim('ping') AS c, ruststream.settle('ping', c.id, ruststream.failed('no'));
@@ -464,7 +464,7 @@ wait_for($node, 'SELECT count(*) > 0 FROM pg_locks WHERE NOT granted', 'alter_su
 $pausing->query_safe('COMMIT');
 $pausing->quit;
 $altering->finish;
-is(run_as('postgres', q{SELECT paused, workers FROM ruststream.subscription WHERE name = 'locked'}), 't|2', 'both changes are kept');
+is(run_as('postgres', q{SELECT paused, workers FROM ruststream_internal.subscription WHERE name = 'locked'}), 't|2', 'both changes are kept');
 
 # ------------------------------------------------------------ names and types
 

@@ -34,8 +34,8 @@ CREATE TABLE item (id int PRIMARY KEY, mood mood, note text);
 CREATE TABLE seen (key text);
 CREATE FUNCTION see(ids bigint[]) RETURNS void LANGUAGE sql AS 'INSERT INTO seen SELECT unnest(ids)';
 GRANT ALL ON item TO stranger;
-GRANT USAGE ON SCHEMA ruststream TO stranger;
-GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO stranger;
+GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO stranger;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO stranger;
 SQL
 
 # ----------------------------------------------------------------- the trigger
@@ -53,9 +53,9 @@ is(keys_after(), '2', "a writer's session survives a new type of the key");
 
 is(keys_after(q{UPDATE item SET note = 'not watched'}), '', 'an update of another column is not recorded');
 is(run_as('app', 'BEGIN', 'ALTER TABLE item DROP mood, ADD mood mood', q{UPDATE item SET mood = 'bad' WHERE number = 1},
-	'SELECT vals FROM ruststream.change', 'ROLLBACK'), '{{1}}', 'a column that has taken a watched name is watched immediately');
+	'SELECT vals FROM ruststream_internal.change', 'ROLLBACK'), '{{1}}', 'a column that has taken a watched name is watched immediately');
 
-is(run_as('app', 'BEGIN', 'INSERT INTO item SELECT generate_series(11, 1012)', 'SELECT lane, count(*) FROM ruststream.change GROUP BY 1 ORDER BY 1', 'ROLLBACK'),
+is(run_as('app', 'BEGIN', 'INSERT INTO item SELECT generate_series(11, 1012)', 'SELECT lane, count(*) FROM ruststream_internal.change GROUP BY 1 ORDER BY 1', 'ROLLBACK'),
 	"bulk|2\nlive|1000", 'the later rows of a large transaction are not live changes');
 
 is(run_as('app', <<'SQL'), '{{good}}', 'the trigger runs no cast of a user');
@@ -67,7 +67,7 @@ CREATE FUNCTION feel(mood) RETURNS void LANGUAGE sql AS '';
 SELECT FROM ruststream.on_change('moods', 'feel', backfill => false);
 INSERT INTO moods VALUES ('good');
 TRUNCATE moods;
-SELECT DISTINCT vals FROM ruststream.change;
+SELECT DISTINCT vals FROM ruststream_internal.change;
 ROLLBACK;
 SQL
 
@@ -79,16 +79,16 @@ CREATE TABLE priced (price money, others range_of_prices);
 SELECT FROM ruststream.on_change('priced', 'see', name => 'priced', key_query => 'SELECT 1 FROM changed WHERE price > (others).lowest', backfill => false);
 SET lc_monetary = 'de_DE';
 INSERT INTO priced VALUES (1.5, ROW(2.5));
-SELECT vals FROM ruststream.change WHERE source_id IS NOT NULL;
+SELECT vals FROM ruststream_internal.change WHERE source_id IS NOT NULL;
 SHOW lc_monetary;
 ROLLBACK;
 SQL
 
 like(run_as('stranger', 'CREATE TEMP TABLE item (number bigint, mood mood)',
-	q{CREATE TRIGGER forged AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('see')}, 'INSERT INTO item VALUES (7), (8)'),
+	q{CREATE TRIGGER forged AFTER INSERT ON item FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('see')}, 'INSERT INTO item VALUES (7), (8)'),
 	qr/\AWARNING:  changes of table item are not recorded for subscription "see"\z/, 'the trigger of another table warns once');
 is(run_as('stranger', 'CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (current_user = session_user)', 'BEGIN',
-	'SELECT ruststream.internal_record_row(0, 0, 0, NULL, NULL)', 'INSERT INTO item VALUES (9)', 'ROLLBACK'), 't', "the trigger runs no check of a writer's domain");
+	'SELECT ruststream_internal.record_row(0, 0, 0, NULL, NULL)', 'INSERT INTO item VALUES (9)', 'ROLLBACK'), 't', "the trigger runs no check of a writer's domain");
 is(keys_after(q{SET ruststream_session.cause = 'junk'}, 'INSERT INTO item VALUES (3)'), '3', 'it adds no key, and an invalid cause does not fail a writer');
 
 $writer->do('BEGIN ISOLATION LEVEL REPEATABLE READ; TRUNCATE item; COMMIT');
@@ -99,7 +99,7 @@ $writer->disconnect;
 # -------------------------------------------------------------- work and drain
 
 # These tests need two keys in one run, but a slow call on a busy machine shrinks the next run to one key.
-my $large_runs = 'UPDATE ruststream.slice SET size = 10';
+my $large_runs = 'UPDATE ruststream_internal.slice SET size = 10';
 
 is(run_as('app', <<'SQL'), "4,5\n2|2\n\"\$user\", public|read committed", "work does runs, counts them, and restores the settings that it needs");
 SELECT FROM ruststream.refresh('see') AS a, ruststream.reset_stats() AS b;
@@ -112,7 +112,7 @@ BEGIN
 END $$;
 CALL ruststream.drain('see');
 TRUNCATE seen;
-UPDATE ruststream.slice SET size = 10;
+UPDATE ruststream_internal.slice SET size = 10;
 INSERT INTO item VALUES (4), (5);
 CALL ruststream.work('0 s');
 SELECT string_agg(key, ',') FROM seen;
@@ -139,8 +139,8 @@ $other->disconnect;
 
 # The first cancel divides the run, and the second makes the key wait.
 run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, 'INSERT INTO item VALUES (13), (14)');
-my $age_counts = q{UPDATE ruststream.internal_counter SET since = since - interval '2 min'};
-like(run_as('app', $age_counts, q{UPDATE ruststream.change SET due = due - interval '2 min'}, q{UPDATE ruststream.slice SET live_at = '-infinity'},
+my $age_counts = q{UPDATE ruststream_internal.counter SET since = since - interval '2 min'};
+like(run_as('app', $age_counts, q{UPDATE ruststream_internal.change SET due = due - interval '2 min'}, q{UPDATE ruststream_internal.slice SET live_at = '-infinity'},
 		'SELECT state, explanation FROM ruststream.status', q{SELECT cause FROM ruststream.why(subscription => 'see', key => '14')}),
 	qr/^unserved\|.*start a session that calls ruststream.work\nno_workers$/, 'status and why say that old changes wait for work');
 for (1 .. 2)
@@ -158,7 +158,7 @@ is(run_as('app', q{CALL ruststream.drain('see')}, 'TABLE seen', 'SELECT id, sqls
 	'a key whose function hangs does not stop the others');
 
 is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be the owner of subscription "see"', "a superuser does not run the owner's function");
-is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream.change), count(*) FROM pg_proc WHERE proname ~ '^internal_recorder_'}),
+is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream_internal.change), count(*) FROM pg_proc WHERE proname ~ '^recorder_'}),
 	'0|0', 'work deletes a subscription with its last source');
 
 # As a worker does, a session finds that the view was dropped.  It waits for a transaction that gives the derived table a new one.
@@ -166,7 +166,7 @@ my $derive = q{CREATE VIEW keys AS SELECT DISTINCT key FROM seen; SELECT FROM ru
 run_as('app', $derive, 'DROP VIEW keys');
 $other = $node->open_session('shop', 'app');
 $other->do("SET client_min_messages = warning; BEGIN; $derive");
-my $waiter = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', 'SELECT ruststream.internal_forget_sources()' ], '<', \undef, '&>', \my $ignored);
+my $waiter = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', 'SELECT ruststream_internal.forget_sources()' ], '<', \undef, '&>', \my $ignored);
 wait_until($node, 'SELECT count(*) > 0 FROM pg_locks WHERE NOT granted');
 $other->do('COMMIT');
 $waiter->finish;

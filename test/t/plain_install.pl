@@ -86,17 +86,17 @@ run_as('member', q{SELECT ruststream.subscribe('leased', 'leased', 'handle')});
 # The objects that belong to another role, or on which PUBLIC or the stranger has a privilege.
 my $exposed = <<'SQL';
 SELECT DISTINCT o.name FROM (
-	SELECT nspname, nspowner, nspacl FROM pg_namespace WHERE nspname = 'ruststream'
-	UNION ALL SELECT relname, relowner, relacl FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace
-	UNION ALL SELECT proname, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace
+	SELECT nspname, nspowner, nspacl FROM pg_namespace WHERE nspname ~ '^ruststream'
+	UNION ALL SELECT relname, relowner, relacl FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream'
+	UNION ALL SELECT proname, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream'
 	UNION ALL SELECT typname, typowner, coalesce(typacl, acldefault('T', typowner)) FROM pg_type
-		WHERE typnamespace = 'ruststream'::regnamespace AND typelem = 0
+		WHERE typnamespace::regnamespace::text ~ '^ruststream' AND typelem = 0
 ) AS o (name, owner, acl) LEFT JOIN aclexplode(o.acl) AS g ON true
 WHERE o.owner <> 'app'::regrole OR g.grantee IN (0, 'stranger'::regrole)
 SQL
 is(run_as('app', $exposed), '', 'all objects belong to the owner, and default privileges grant nothing');
 is(run_as('stranger', 'TABLE ruststream.status', q{SELECT ruststream.schedule('x', '1 day', 'pg_stat_clear_snapshot')},
-	q{SELECT ruststream.internal_store_subscription(NULL)}), join("\n", ('ERROR:  permission denied for schema ruststream') x 3),
+	q{SELECT ruststream_internal.store_subscription(NULL)}), join("\n", map { "ERROR:  permission denied for schema $_" } qw(ruststream ruststream ruststream_internal)),
 	'another role can read nothing and call nothing');
 is(run_as('stranger', $script), 'ERROR:  must be owner of schema ruststream', 'it cannot upgrade the edition');
 is(run_as($_, q{INSERT INTO item SELECT count(*) FROM item}, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '',
@@ -117,7 +117,7 @@ sub test_grants
 	{
 		like(run_as($role, 'SELECT payload FROM jobs', q{SELECT ruststream.pause('jobs')}, q{SELECT ruststream.claim('jobs')}, q{CALL ruststream.drain('jobs')},
 			q{SELECT ruststream.detach_queue('jobs')}), qr/\A(ERROR:  (permission denied|must be owner).*\n?){5}\z/, "$when: the $role can do nothing else");
-		like(run_as($role, map { "SELECT ruststream.internal_$_" } 'store_subscription(NULL)', 'count(1, NULL, 1)'),
+		like(run_as($role, map { "SELECT ruststream_internal.$_" } 'store_subscription(NULL)', 'count(1, NULL, 1)'),
 			qr/\A(ERROR:  permission denied.*\n?){2}\z/, "$when: the $role cannot forge a subscription or its counters");
 	}
 	return;
@@ -165,16 +165,16 @@ SQL
 
 # ------------------------------------------------------------------ upgrading
 
-# Version 99 has another column, a table and a function that publish calls.  It lacks internal_obsolete and a variant of pause.
+# Version 99 has another column, a table and a function that publish calls.  It lacks obsolete() and a variant of pause.
 my $next = $script =~ s/'\Q$version\E'/'99'/gr;
 $next =~ s/only append columns\.\n\s*\*\/\n\K/IF installed < '{99}' THEN
-	ALTER TABLE ruststream.subscription ADD COLUMN invented text;
-	CREATE TABLE ruststream.internal_invented ();
+	ALTER TABLE ruststream_internal.subscription ADD COLUMN invented text;
+	CREATE TABLE ruststream_internal.invented ();
 END IF;\n/ or die 'the file has no place for steps';
-$next =~ s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/CREATE OR REPLACE FUNCTION ruststream.internal_added() RETURNS int RETURN 1;\n/m or die;
-$next =~ s/FUNCTION ruststream.internal_publishing\(.*?^BEGIN\n\K/PERFORM ruststream.internal_added();\n/ms or die;
-run_as('app', 'TRUNCATE handled', map { ("CREATE FUNCTION ruststream.$_ RETURNS int RETURN 1", "REVOKE ALL ON FUNCTION ruststream.$_ FROM PUBLIC, stranger",
-	"GRANT EXECUTE ON FUNCTION ruststream.$_ TO publisher, monitor") } 'internal_obsolete()', 'pause(int)', 'of_the_user()');
+$next =~ s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/CREATE OR REPLACE FUNCTION ruststream_internal.added() RETURNS int RETURN 1;\n/m or die;
+$next =~ s/FUNCTION ruststream_internal.publishing\(.*?^BEGIN\n\K/PERFORM ruststream_internal.added();\n/ms or die;
+run_as('app', 'TRUNCATE handled', map { ("CREATE FUNCTION $_ RETURNS int RETURN 1", "REVOKE ALL ON FUNCTION $_ FROM PUBLIC, stranger",
+	"GRANT EXECUTE ON FUNCTION $_ TO publisher, monitor") } qw{ruststream_internal.obsolete() ruststream.pause(int) ruststream.of_the_user()});
 
 my $definitions = run_as('app', 'SELECT ruststream.definitions()');
 my $handled = q{SELECT string_agg(task #>> '{}', ',' ORDER BY task) FROM handled};
@@ -191,7 +191,7 @@ wait_until_blocked('upgrade');
 push @sessions, start('status', 'monitor', file_of('status', 'SELECT FROM ruststream.status'), \$output{status});
 wait_until_blocked('status');
 $gate->do('SELECT pg_advisory_unlock(1)');
-wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'ruststream.queue'::regclass AND mode = 'AccessExclusiveLock'}, 't', $database);
+wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'ruststream_internal.queue'::regclass AND mode = 'AccessExclusiveLock'}, 't', $database);
 $gate->do(q{SELECT ruststream.pause('tick'), ruststream.resume('tick'); COMMIT});
 wait_for($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name IN ('work', 'upgrade')}, 'the upgrade ends the running CALL of work');
 $_->finish for @sessions;
@@ -199,13 +199,13 @@ is_deeply(\%output, { work => '', upgrade => '', status => '' }, 'no session get
 is(run_as('app', 'INSERT INTO item VALUES (7)', map({ "CALL ruststream.drain('$_')" } qw(jobs leased follow)), $handled,
 	'SELECT ruststream.version(), count(*) FROM ruststream.failure'), "open,slow,waits,7\n99|0", 'each task is delivered once');
 is(run_as('app', 'SELECT ruststream.definitions()'), $definitions, 'the upgrade keeps the definitions');
-is(run_as('app', q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('internal_obsolete', 'pause', 'of_the_user', 'internal_install') ORDER BY proname}),
+is(run_as('app', q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('obsolete', 'pause', 'of_the_user', 'install') ORDER BY proname}),
 	"ruststream.of_the_user()\nruststream.pause(text)", 'it drops only obsolete routines');
-is(run_as($superuser, $next =~ s/internal_added/internal_later/gr, $exposed), '', 'after upgrades by a member and a superuser, the owner has all objects');
+is(run_as($superuser, $next =~ s/\.added\b/.later/gr, $exposed), '', 'after upgrades by a member and a superuser, the owner has all objects');
 run_as('app', q{CALL ruststream.work('0 s')});
 test_grants('upgraded');
 like(run_as('app', $script), qr/^ERROR:  ruststream 99 is installed, which is newer/, 'an older file is refused');
-$gate->do('BEGIN; TABLE ruststream.queue');
+$gate->do('BEGIN; TABLE ruststream_internal.queue');
 is(run_as('app', 'SET lock_timeout = 1', $next), 'ERROR:  canceling statement due to lock timeout', 'an upgrade obeys lock_timeout');
 $gate->disconnect;
 
@@ -242,7 +242,7 @@ if (long_run())
 	test_copy('app', 'a dump');
 	shell('app', "pg_restore -1 --clean -d restored $directory/dump");
 	test_copy('app', '--clean');
-	run_as('app', q{SELECT ruststream.subscribe('newer', 'jobs', NULL)}, 'DROP SCHEMA ruststream CASCADE');
+	run_as('app', q{SELECT ruststream.subscribe('newer', 'jobs', NULL)}, 'DROP SCHEMA ruststream, ruststream_internal CASCADE');
 	shell('app', "pg_restore -1 --clean --if-exists -d restored $directory/dump");
 	test_copy('app', '--clean after changes');
 	$node->safe_psql('postgres', "DROP DATABASE $_") for qw(clone restored);

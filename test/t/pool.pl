@@ -195,7 +195,7 @@ for my $kill (1 .. (long_run() ? 5 : 2))
 	poll_until($node, 'SELECT true');
 	# The subscription's limit also holds after the supervisor has restarted or the subscription has changed.
 	eval {
-		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription(name, retry_delay => '$kill s') FROM ruststream.subscription;"
+		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription(name, retry_delay => '$kill s') FROM ruststream_internal.subscription;"
 			  . " SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
 	};
 }

@@ -31,7 +31,7 @@ SQL
 $node->safe_psql('postgres', q{CALL ruststream.drain('first')}, @low);
 is($node->safe_psql('postgres', q{SELECT string_agg(id, ' ' ORDER BY id) FROM low.done}), '1 2 3',
 	'each row was handled once in a new session');
-is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure_history'), '0', 'no delivery has failed');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream_internal.failure_history'), '0', 'no delivery has failed');
 
 # A delivery inside a delivery would confuse the state of the session.
 $node->safe_psql('postgres', <<'SQL', @low);

@@ -117,7 +117,7 @@ wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 
 # Waiting for a lock resets the supervisor's latch.  It must still notice a change that was
 # committed while it waited, and that its snapshot does not show.
 my $locker = $node->background_psql('postgres');
-$locker->query_safe('BEGIN; LOCK TABLE ruststream.subscription IN ACCESS EXCLUSIVE MODE');
+$locker->query_safe('BEGIN; LOCK TABLE ruststream_internal.subscription IN ACCESS EXCLUSIVE MODE');
 $node->reload;
 wait_until($node,
 	"SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");

@@ -28,7 +28,7 @@ sub keys_after
 $sql;
 SELECT ruststream.run_pending('$subscription') \\gset
 WITH taken AS (DELETE FROM seen RETURNING key)
-SELECT concat(string_agg(DISTINCT key, ' '), ruststream.internal_log_lost(ruststream.internal_follower('$subscription'))) FROM taken;
+SELECT concat(string_agg(DISTINCT key, ' '), ruststream_internal.log_lost(ruststream_internal.follower('$subscription'))) FROM taken;
 SQL
 }
 
@@ -98,8 +98,8 @@ BEGIN;
 SET LOCAL session_replication_role = replica;
 SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgrelid = 'narrow_2'::regclass AND tgparentid = 0 \gexec
 TRUNCATE narrow_2;
-SELECT ruststream.internal_flush_changes() \gset
-SELECT vals FROM ruststream.change WHERE writer = pg_current_xact_id();
+SELECT ruststream_internal.flush_changes() \gset
+SELECT vals FROM ruststream_internal.change WHERE writer = pg_current_xact_id();
 ROLLBACK;
 SQL
 is(sql($without_trigger), '{{2}}', 'TRUNCATE of a partition that lacks the trigger');
@@ -116,8 +116,8 @@ is(keys_after('item', "BEGIN; INSERT INTO item VALUES (2); SAVEPOINT a; INSERT I
 is(keys_after('item', "COMMIT PREPARED 'p'"), '2 3', 'until it is committed');
 
 $_->query_safe('BEGIN ISOLATION LEVEL SERIALIZABLE') for $first, $second;
-$first->query_safe('INSERT INTO item VALUES (4); SELECT ruststream.internal_flush_changes()');
-$second->query_safe('INSERT INTO item VALUES (5); SELECT ruststream.internal_flush_changes()');
+$first->query_safe('INSERT INTO item VALUES (4); SELECT ruststream_internal.flush_changes()');
+$second->query_safe('INSERT INTO item VALUES (5); SELECT ruststream_internal.flush_changes()');
 is(sql("SELECT count(*) FROM pg_locks WHERE mode = 'SIReadLock'"), '0', 'the trigger takes no predicate lock');
 $_->query_safe('COMMIT') for $first, $second;
 is(keys_after('item', ''), '4 5', 'so serializable writers do not conflict');
@@ -126,17 +126,17 @@ $_->quit for $first, $second;
 is(sql(<<'SQL'), "live|1\nbulk|1000\nbulk|500", 'a small change is live, and a large one is not');
 BEGIN;
 INSERT INTO item VALUES (6);
-SELECT ruststream.internal_flush_changes() \gset
+SELECT ruststream_internal.flush_changes() \gset
 INSERT INTO item SELECT generate_series(1001, 2500);
-SELECT ruststream.internal_flush_changes() \gset
-SELECT lane, rows FROM ruststream.change WHERE writer = pg_current_xact_id() ORDER BY due, rows DESC;
+SELECT ruststream_internal.flush_changes() \gset
+SELECT lane, rows FROM ruststream_internal.change WHERE writer = pg_current_xact_id() ORDER BY due, rows DESC;
 ROLLBACK;
 SQL
 
 my (undef, undef, $warnings) = $node->psql('postgres', <<'SQL');
 CREATE TABLE stray (id int);
-CREATE TRIGGER missing AFTER INSERT ON stray FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('missing');
-CREATE TRIGGER other AFTER INSERT ON stray FOR EACH ROW EXECUTE FUNCTION ruststream.record_change('item');
+CREATE TRIGGER missing AFTER INSERT ON stray FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('missing');
+CREATE TRIGGER other AFTER INSERT ON stray FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('item');
 INSERT INTO stray VALUES (7), (8);
 ALTER TABLE stray ADD note text;
 INSERT INTO stray VALUES (9);
@@ -158,13 +158,13 @@ RESET ROLE;
 ALTER TABLE former.person OWNER TO CURRENT_USER;
 INSERT INTO former.person VALUES (1);
 TRUNCATE former.person;
-SELECT ruststream.internal_flush_changes() \gset
-SELECT count(*) FROM ruststream.change WHERE writer = pg_current_xact_id();
+SELECT ruststream_internal.flush_changes() \gset
+SELECT count(*) FROM ruststream_internal.change WHERE writer = pg_current_xact_id();
 ROLLBACK;
 SQL
 
-like(($node->psql('postgres', 'BEGIN; ALTER TABLE ruststream.change DROP total; INSERT INTO item VALUES (10); COMMIT'))[2],
-	qr/table ruststream.change was altered/, 'an altered log does not crash the writer');
+like(($node->psql('postgres', 'BEGIN; ALTER TABLE ruststream_internal.change DROP total; INSERT INTO item VALUES (10); COMMIT'))[2],
+	qr/table ruststream_internal.change was altered/, 'an altered log does not crash the writer');
 
 if (long_run())
 {
@@ -212,7 +212,7 @@ INSERT INTO large VALUES (0);
 INSERT INTO large SELECT generate_series(2, $rows);
 SELECT max(bytes) - min(bytes) FROM memory;
 SQL
-	is(sql("SELECT sum(rows) FROM ruststream.change AS c JOIN ruststream.subscription AS s ON s.id = c.subscription_id WHERE s.name = 'large'"),
+	is(sql("SELECT sum(rows) FROM ruststream_internal.change AS c JOIN ruststream_internal.subscription AS s ON s.id = c.subscription_id WHERE s.name = 'large'"),
 		$rows, 'and records all of them');
 
 	$session->quit;

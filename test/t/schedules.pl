@@ -109,7 +109,7 @@ $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, 'SELECT count(*) FROM run', '.. and runs after it', '3');
 
 # No advisory lock of a user stops a schedule.
-$gate->query_safe("SELECT pg_advisory_lock(hashtextextended(replace(lock_key, '{name}', 'again'), 0)) FROM ruststream.queue");
+$gate->query_safe("SELECT pg_advisory_lock(hashtextextended(replace(lock_key, '{name}', 'again'), 0)) FROM ruststream_internal.queue");
 sql("SELECT ruststream.run_now('again')");
 wait_for($node, 'SELECT count(*) FROM run', 'a schedule runs while a session holds the lock of its name', '4');
 sql("SELECT ruststream.unschedule('again')");
@@ -138,7 +138,7 @@ CREATE TRIGGER miss_time AFTER UPDATE ON ruststream.schedule FOR EACH ROW
 	WHEN (new.name = 'overtaken' AND new.missed > old.missed) EXECUTE FUNCTION miss_time();
 BEGIN;
 SELECT ruststream.schedule('overtaken', '1 s', 'pass_gate');
-UPDATE ruststream.subscription SET poll_interval = '1 h' WHERE name = 'overtaken';
+UPDATE ruststream_internal.subscription SET poll_interval = '1 h' WHERE name = 'overtaken';
 UPDATE ruststream.schedule SET run_at = run_at - interval '1 min', due = due - interval '1 min' WHERE name = 'overtaken';
 COMMIT;
 SQL
@@ -151,7 +151,7 @@ sql('DROP FUNCTION miss_time CASCADE');
 sql(<<'SQL');
 BEGIN;
 SELECT ruststream.schedule('locked', '1 s', 'pass_gate');
-UPDATE ruststream.subscription SET poll_interval = '1 h' WHERE name = 'locked';
+UPDATE ruststream_internal.subscription SET poll_interval = '1 h' WHERE name = 'locked';
 COMMIT;
 SQL
 wait_until($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked')");

@@ -174,8 +174,8 @@ for my $table ('parts_all', 'dead_all')
 	wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
 		"a superuser does not deliver if another role owns $table");
 	wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
-	sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
-	wait_for($node, "SELECT broken FROM ruststream.internal_counters() AS c JOIN ruststream.subscription AS s"
+	sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
+	wait_for($node, "SELECT broken FROM ruststream_internal.counters() AS c JOIN ruststream_internal.subscription AS s"
 		  . " ON s.id = c.subscription_id WHERE s.name = 'parts'",
 		'the supervisor starts no other worker', qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
 		  . " but the owner of table public.$table is not");
@@ -183,7 +183,7 @@ for my $table ('parts_all', 'dead_all')
 	sql("ALTER TABLE $table OWNER TO CURRENT_USER");
 	wait_for_empty($node, 'parts', "the task is delivered when a superuser owns $table again");
 	wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
-	sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
+	sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
 }
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
@@ -196,13 +196,13 @@ wait_for_empty($node, 'parts', 'the task is delivered when a superuser owns the 
 wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
 
 # A running worker also notices a GRANT.
-sql(q{UPDATE ruststream.subscription SET name = name WHERE name = 'parts'});
-sql('GRANT UPDATE (handler) ON ruststream.subscription TO bob');
+sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
+sql('GRANT UPDATE (handler) ON ruststream_internal.subscription TO bob');
 put('parts', 'VALUES (4)');
 wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
 	'a superuser does not deliver if another role may write the tables of ruststream');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
-sql('REVOKE ALL ON ruststream.subscription FROM bob');
+sql('REVOKE ALL ON ruststream_internal.subscription FROM bob');
 wait_for_empty($node, 'parts', 'the task is delivered when that privilege was revoked');
 
 # --------------------------------------------------------------- visibility
@@ -223,16 +223,16 @@ SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
 sql('DROP FUNCTION work.broken_handler', 'dora');
 put('work.broken', q{(payload) VALUES ('{}')}, 'dora');
-wait_until($node, q{SELECT count(*) > 0 FROM ruststream.internal_counters() AS c WHERE c.broken LIKE '%broken_handler%'});
+wait_until($node, q{SELECT count(*) > 0 FROM ruststream_internal.counters() AS c WHERE c.broken LIKE '%broken_handler%'});
 
-my %number = map { $_ => sql("SELECT id FROM ruststream.subscription WHERE name = '$_'") } 'jobs', 'broken';
+my %number = map { $_ => sql("SELECT id FROM ruststream_internal.subscription WHERE name = '$_'") } 'jobs', 'broken';
 my $numbers = join ', ', values %number;
 my %question = (
 	counters => "SELECT count(*), count(broken) FILTER (WHERE broken LIKE '%broken_handler%')"
-	  . " FROM ruststream.internal_counters() WHERE subscription_id IN ($numbers)",
-	workers => "SELECT count(*), count(row_id) FROM ruststream.internal_workers() WHERE subscription_id = $number{jobs}",
-	depth => "SELECT ready IS NOT NULL, problem FROM ruststream.internal_depth($number{jobs})",
-	problem => "SELECT problem LIKE '%broken_handler%' FROM ruststream.internal_depth($number{broken})",
+	  . " FROM ruststream_internal.counters() WHERE subscription_id IN ($numbers)",
+	workers => "SELECT count(*), count(row_id) FROM ruststream_internal.workers() WHERE subscription_id = $number{jobs}",
+	depth => "SELECT ready IS NOT NULL, problem FROM ruststream_internal.depth($number{jobs})",
+	problem => "SELECT problem LIKE '%broken_handler%' FROM ruststream_internal.depth($number{broken})",
 );
 my %answer = (
 	dora => { counters => '2|1', workers => '1|1', depth => 't|', problem => 't' },
@@ -248,8 +248,9 @@ for my $role (sort keys %answer)
 		is(asked($role, $question{$function}), $answer{$role}{$function}, "$role asks for $function");
 	}
 }
-is(asked('stranger', 'SELECT count(*) FROM ruststream.' . $_), '0', "a stranger sees nothing in $_")
-  for 'status', 'stat_subscription', 'stat_queue', 'stat_worker', 'running_delivery', 'failure', 'internal_subscription', 'internal_definition';
+is(asked('stranger', 'SELECT count(*) FROM ' . $_), '0', "a stranger sees nothing in $_")
+  for map({ "ruststream.$_" } qw(status stat_subscription stat_queue stat_worker running_delivery failure)),
+  map { "ruststream_internal.$_" } qw(visible_subscription definition);
 is(asked('monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_handler%' OR last_error IS NOT NULL)
 	FROM ruststream.status}), '0', 'pg_monitor sees no texts of errors');
 is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');
@@ -257,7 +258,7 @@ is(asked('monitor', 'SELECT (SELECT count(*) FROM ruststream.running_delivery) +
 	'0', 'pg_monitor sees no running deliveries and no failures');
 is(asked('monitor', q{SELECT state, failed FROM ruststream.status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}),
 	"broken|0\nrunning|1", 'pg_monitor sees numbers and states');
-like(asked('stranger', 'SELECT FROM ruststream.' . $_), qr/permission denied/, "no ordinary role can read $_")
+like(asked('stranger', 'SELECT FROM ruststream_internal.' . $_), qr/permission denied/, "no ordinary role can read $_")
   for 'queue', 'subscription', 'failure_history', 'subscription_id';
 
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";

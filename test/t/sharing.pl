@@ -74,8 +74,8 @@ ask("SELECT ruststream.unsubscribe('leased')");
 ask(<<'SQL');
 SELECT ruststream.pause('slow');
 SET session_replication_role = replica;
-INSERT INTO ruststream.subscription OVERRIDING SYSTEM VALUE
-SELECT c.* FROM ruststream.subscription AS s, generate_series(1, 6142) AS i,
+INSERT INTO ruststream_internal.subscription OVERRIDING SYSTEM VALUE
+SELECT c.* FROM ruststream_internal.subscription AS s, generate_series(1, 6142) AS i,
 	jsonb_populate_record(s, jsonb_build_object('id', -i, 'name', 'copy' || i)) AS c
 WHERE s.name = 'slow';
 RESET session_replication_role;
@@ -89,7 +89,7 @@ SET SESSION AUTHORIZATION modest;
 SELECT ruststream.subscribe('late', ruststream.create_queue('late'), 'nothing'), ruststream.publish('late', '{}');
 SQL
 wait_for_empty($node, 'late', 'a later subscription of another role is served');
-ask("SET session_replication_role = replica; DELETE FROM ruststream.subscription WHERE id < 0;"
+ask("SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
 	  . " RESET session_replication_role; SELECT ruststream.unsubscribe('slow')");
 wait_for_empty($node, 'excess', 'the subscription is served when its role has fewer');
 

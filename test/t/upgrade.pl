@@ -62,15 +62,15 @@ SQL
 my $interface = <<'SQL';
 SELECT concat_ws(' ', prokind, proname, '(' || pg_get_function_arguments(oid) || ')', pg_get_function_result(oid),
 	CASE WHEN proisstrict THEN 'STRICT' END)
-FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace AND proname !~ '^internal_'
+FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace
 UNION ALL
 SELECT concat_ws(' ', relkind, relname, attnum, attname, format_type(atttypid, atttypmod))
 FROM pg_class AS c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0
-WHERE relnamespace = 'ruststream'::regnamespace AND relname !~ '^internal_'
+WHERE relnamespace = 'ruststream'::regnamespace
 UNION ALL
 SELECT concat_ws(' ', typtype, typname, enumsortorder, enumlabel)
 FROM pg_type AS t LEFT JOIN pg_enum ON enumtypid = t.oid
-WHERE typnamespace = 'ruststream'::regnamespace AND typname !~ '^_?internal_'
+WHERE typnamespace = 'ruststream'::regnamespace
 ORDER BY 1
 SQL
 
@@ -111,9 +111,9 @@ like(($node->psql('fresh', "BEGIN; UPDATE pg_extension SET extversion = '0.2' WH
 	qr/The extension has version 0\.2\. .*ALTER EXTENSION ruststream UPDATE/s, 'the library refuses another version whose tables have the same columns');
 my $extension_interface = $node->safe_psql('fresh', $interface);
 is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
-ALTER TABLE ruststream.subscription ADD COLUMN of_another_version text;
+ALTER TABLE ruststream_internal.subscription ADD COLUMN of_another_version text;
 INSERT INTO article VALUES (1);
-SELECT vals[1][1] FROM ruststream.change;
+SELECT vals[1][1] FROM ruststream_internal.change;
 SQL
 
 # ------------------------------------------------------------ the plain edition
@@ -192,15 +192,15 @@ is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription IN ('i
 
 # ------------------------------------------------------------- the next version
 
-# Invent version 99, which has one more column in ruststream.queue, and install it.
+# Invent version 99, which has one more column in ruststream_internal.queue, and install it.
 sub install_next_version
 {
 	edit("$source/ruststream.control", qr/default_version = \K'.*'/, "'99'");
 	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
-	append_to_file("$source/src/sql/shared/tables.sql", "ALTER TABLE ruststream.queue ADD COLUMN invented text;\n");
+	append_to_file("$source/src/sql/shared/tables.sql", "ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;\n");
 	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
-LOCK TABLE ruststream.subscription, ruststream.queue;
-ALTER TABLE ruststream.queue ADD COLUMN invented text;
+LOCK TABLE ruststream_internal.subscription, ruststream_internal.queue;
+ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS $$ SELECT '99'::pg_catalog.text $$;
 SQL
 	# To save time, compile only the file that compares the library with the tables.

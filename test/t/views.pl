@@ -188,7 +188,7 @@ INSERT INTO thrown (payload) SELECT '{}' FROM generate_series(1, 1200);
 SELECT ruststream.subscribe('thrown', 'thrown', 'handle_thrown');
 SQL
 wait_for_empty($node, 'keeper.thrown', 'all rows are discarded');
-wait_for($node, 'SELECT count(*) = 1000 FROM ruststream.failure_history',
+wait_for($node, 'SELECT count(*) = 1000 FROM ruststream_internal.failure_history',
 	'old reasons are deleted, like old errors');
 
 # Without workers, drain deletes old failures.
@@ -214,7 +214,7 @@ INSERT INTO jobs (payload) VALUES ('{"do": "count"}'), ('{"do": "cancel"}');
 SQL
 isnt($plain->psql('postgres', "CALL ruststream.drain('jobs')"), 0, 'a drain is cancelled');
 is($plain->safe_psql('postgres', 'SELECT failures FROM seen'), 1100, 'the drain has deleted old failures during its deliveries');
-is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure_history'),
+is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream_internal.failure_history'),
 	1000, 'the drain has deleted old failures at its end');
 $plain->stop;
 

@@ -281,7 +281,7 @@ wait_for($node, "SELECT acked, discarded, failed FROM ruststream.stat_subscripti
 	'one delivery in ten has failed', 9 * $tenth . "|$tenth|$tenth");
 cmp_ok($after - $before, '<', 1024, "the worker grew by less than 1 MB ($before kB to $after kB)");
 is(app('SELECT n FROM tally'), 9 * $tenth, 'every ack has one effect');
-wait_for($node, 'SELECT count(*) <= 1000 FROM ruststream.failure_history'
+wait_for($node, 'SELECT count(*) <= 1000 FROM ruststream_internal.failure_history'
 	  . " WHERE subscription = 'many'", 'old failures are deleted');
 
 for my $table ('tally', 'many')

@@ -149,7 +149,7 @@ class Queues(Postgres):
 	# --------------------------------------------------------------------- results
 
 	def set_aside(self, name):
-		return self.ids(f"""SELECT unnest(set_aside) FROM ruststream.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
+		return self.ids(f"""SELECT unnest(set_aside) FROM ruststream_internal.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
 
 	def wait_for_end(self, name):
 		"""Wait until a queue has only rows that are set aside.  Return their ids."""
@@ -191,7 +191,7 @@ class Queues(Postgres):
 	def results_of_changes(self):
 		"""Treat each key as a task, which is lost if its row differs from that of the view."""
 		with self.reported():
-			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream.change', role='postgres')[0][0], 'the last changes')
+			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream_internal.change', role='postgres')[0][0], 'the last changes')
 		for name, (table, key) in MAINTAINED.items():
 			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
 				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")

@@ -38,8 +38,8 @@
 /* ------------------------------------------------------- the columns of roles */
 
 /*
- * For each role, the column of ruststream.queue that stores the name of the role's column.  The
- * arguments of attach_queue have the same order.
+ * For each role, the column of ruststream_internal.queue that stores the name of the role's column.
+ * The arguments of attach_queue have the same order.
  */
 static const AttrNumber role_attribute[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = RS_QUEUE_ID_COLUMN,
@@ -419,7 +419,8 @@ optional_text(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
-/* Fill in the description from its row in ruststream.queue, without reading the queue's table. */
+/* Fill in the description from its row in ruststream_internal.queue, without reading the queue's
+ * table. */
 static void
 describe(const RsRow *row, RsQueue *queue)
 {
@@ -450,8 +451,7 @@ check_relation(Relation relation)
 	if (relid < FirstNormalObjectId || IsCatalogRelation(relation))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("%s is a system table", label),
 				errhint("Use a table of your own."));
-	if (RelationGetNamespace(relation) == rs_objects(false)->schema &&
-		relid != rs_objects(false)->schedule)
+	if (RelationGetNamespace(relation) == rs_objects(false)->schema)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("table %s belongs to the extension", label),
 				errhint("Use a table of your own."));
@@ -670,7 +670,7 @@ rs_refuse_log(Oid relid)
 {
 	if (relid == rs_objects(false)->change)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
-				errmsg("table ruststream.change is not a queue of tasks"),
+				errmsg("table ruststream_internal.change is not a queue of tasks"),
 				errdetail("It is the private log of all subscriptions of ruststream.on_change."),
 				errhint("Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., "
 						"key => ..)."));

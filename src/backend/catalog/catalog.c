@@ -124,19 +124,19 @@ find_type(const char *name, Oid schema)
 static bool
 find_objects(RsObjects *objects)
 {
-	if (!OidIsValid(get_extension_oid("ruststream", true)))
-		return false;
-	objects->schema = get_namespace_oid("ruststream", true);
-	if (!OidIsValid(objects->schema))
+	Oid interface = get_namespace_oid("ruststream", true);
+
+	objects->schema = get_namespace_oid(RS_INTERNAL_SCHEMA, true);
+	if (!OidIsValid(get_extension_oid("ruststream", true)) || !OidIsValid(objects->schema))
 		return false;
 	objects->queue = get_relname_relid("queue", objects->schema);
 	objects->subscription = get_relname_relid("subscription", objects->schema);
 	objects->failure_history = get_relname_relid("failure_history", objects->schema);
-	objects->schedule = get_relname_relid("schedule", objects->schema);
+	objects->schedule = get_relname_relid("schedule", interface);
 	objects->source = get_relname_relid("source", objects->schema);
 	objects->change = get_relname_relid("change", objects->schema);
-	objects->outcome_type = find_type("outcome", objects->schema);
-	objects->delivery_type = find_type("delivery", objects->schema);
+	objects->outcome_type = find_type("outcome", interface);
+	objects->delivery_type = find_type("delivery", interface);
 	objects->owner = rs_relation_owner(objects->subscription);
 	return OidIsValid(objects->queue) && OidIsValid(objects->subscription) &&
 		   OidIsValid(objects->failure_history) && OidIsValid(objects->schedule) &&
@@ -308,7 +308,7 @@ rs_subscription_row(const char *name)
 static Oid
 subscription_table(void)
 {
-	Oid schema = get_namespace_oid("ruststream", true);
+	Oid schema = get_namespace_oid(RS_INTERNAL_SCHEMA, true);
 
 	return OidIsValid(schema) ? get_relname_relid("subscription", schema) : InvalidOid;
 }
@@ -317,7 +317,7 @@ subscription_table(void)
 static List *
 find_for_writer(const char *table, AttrNumber column, RegProcedure equal, Datum key)
 {
-	Oid catalog = get_relname_relid(table, get_namespace_oid("ruststream", true));
+	Oid catalog = get_relname_relid(table, get_namespace_oid(RS_INTERNAL_SCHEMA, true));
 
 	if (!OidIsValid(catalog))
 		return NIL;
@@ -508,7 +508,7 @@ write_row(Oid catalog, const RsRow *row, bool update)
 {
 	Relation relation = table_open(catalog, RowExclusiveLock);
 	TupleDesc descriptor = RelationGetDescr(relation);
-	const char *name = RelationGetRelationName(relation);
+	const char *name = rs_relation_label(catalog);
 	StringInfoData sql;
 	Oid types[RS_MAX_NATTS];
 	Datum values[RS_MAX_NATTS];
@@ -516,9 +516,9 @@ write_row(Oid catalog, const RsRow *row, bool update)
 
 	initStringInfo(&sql);
 	if (update)
-		appendStringInfo(&sql, "UPDATE ruststream.%s SET", name);
+		appendStringInfo(&sql, "UPDATE %s SET", name);
 	else
-		appendStringInfo(&sql, "INSERT INTO ruststream.%s VALUES (", name);
+		appendStringInfo(&sql, "INSERT INTO %s VALUES (", name);
 
 	for (int i = 0; i < descriptor->natts; i++)
 	{

@@ -3,8 +3,9 @@
  * catalog.h
  *	  The directory catalog/: read our tables, and check queues, subscriptions and privileges.
  *
- * An RsRow is a row of ruststream.queue or ruststream.subscription.  A load combines such rows with
- * the table, the handler and the owner, checks them, and returns an RsQueue or an RsSubscription.
+ * An RsRow is a row of ruststream_internal.queue or ruststream_internal.subscription.  A load
+ *combines such rows with the table, the handler and the owner, checks them, and returns an RsQueue
+ *or an RsSubscription.
  *
  * Each session counts the invalidation messages for these objects in the catalog's generation.  The
  * triggers of our own tables send such messages, too.  An engine loads its subscription again when
@@ -21,7 +22,7 @@
 #include "utils/relcache.h"
 
 /*
- * The columns of ruststream.queue and ruststream.subscription, in the order of
+ * The columns of ruststream_internal.queue and ruststream_internal.subscription, in the order of
  * the install script.  The first column of each is its key.
  */
 enum
@@ -84,7 +85,7 @@ enum
 	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_RENAMED_HANDLER
 };
 
-/* The first columns of ruststream.source. */
+/* The first columns of ruststream_internal.source. */
 enum
 {
 	RS_SOURCE_ID = 1,
@@ -97,7 +98,7 @@ enum
 	RS_SOURCE_WATCHED_NUMBERS
 };
 
-/* The first columns of ruststream.derived. */
+/* The first columns of ruststream_internal.derived. */
 enum
 {
 	RS_DERIVED_SUBSCRIPTION_ID = 1,
@@ -145,9 +146,9 @@ rs_row_set_null(RsRow *row, AttrNumber column)
 /* The oids of our own objects in this database. */
 typedef struct RsObjects
 {
-	Oid schema;
-	Oid owner; /* the extension's owner; we write our tables as this role */
-	Oid queue; /* the table ruststream.queue */
+	Oid schema; /* RS_INTERNAL_SCHEMA */
+	Oid owner;  /* the extension's owner; we write our tables as this role */
+	Oid queue;  /* the table ruststream_internal.queue */
 	Oid subscription;
 	Oid failure_history;
 	Oid schedule; /* the queue of the schedules */
@@ -203,13 +204,13 @@ extern RsRow *rs_subscription_row_by_id(int32 id);
 extern RsRow *rs_subscription_row_for_writer(const char *name);
 extern RsRow *rs_subscription_row_for_writer_by_id(int32 id);
 
-/* Return the rows of ruststream.source that belong to a subscription, in the same way. */
+/* Return the rows of ruststream_internal.source that belong to a subscription, in the same way. */
 extern List *rs_source_rows(int32 subscription_id);
 
-/* Return the rows of ruststream.source for a table, in the same way. */
+/* Return the rows of ruststream_internal.source for a table, in the same way. */
 extern List *rs_source_rows_of_table(Oid relid);
 
-/* Return the row of ruststream.derived for a subscription in the same way, or NULL. */
+/* Return the row of ruststream_internal.derived for a subscription in the same way, or NULL. */
 extern RsRow *rs_derived_row(int32 subscription_id);
 
 /* Return true if ruststream.derive keeps this table equal to a view. */
@@ -270,7 +271,8 @@ extern char *rs_relation_label(Oid relid);
  */
 extern void rs_queue_load(Oid relid, RsQueue *queue);
 
-/* Raise 42809 if the table is ruststream.change, the "queue" of the subscriptions of on_change. */
+/* Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of
+ * on_change. */
 extern void rs_refuse_log(Oid relid);
 
 /*

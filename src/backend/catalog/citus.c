@@ -51,7 +51,7 @@ rs_check_citus_queue(const RsQueue *queue)
 	NullableDatum kind = {.isnull = true};
 
 	if (rs_has_citus())
-		kind = rs_call_own("internal_citus_kind", 1, &table);
+		kind = rs_call_own("citus_kind", 1, &table);
 	if (kind.isnull)
 		return false;
 	if (strcmp(TextDatumGetCString(kind.value), "distributed table") != 0)
@@ -84,7 +84,7 @@ rs_refuse_citus_dead_letters(Oid table)
 		{.value = CStringGetTextDatum("the dead-letter table of this queue")}};
 
 	if (rs_has_citus())
-		(void) rs_call_own("internal_refuse_citus", lengthof(arguments), arguments);
+		(void) rs_call_own("refuse_citus", lengthof(arguments), arguments);
 }
 
 void
@@ -165,7 +165,7 @@ rs_bind_shards(const RsSubscription *subscription)
 
 	if (!OidIsValid(dead_letter_table))
 		return shards;
-	(void) rs_call_own("internal_check_colocated", lengthof(tables), tables);
+	(void) rs_call_own("check_colocated", lengthof(tables), tables);
 	/*
 	 * Colocated shards move together, and under one lock.  If some move between the two queries,
 	 * the pairs are wrong, but the queue has then been invalidated, so no claim uses them.

@@ -8,7 +8,7 @@
  * write, but not the settlement.  The fence sets the flag that makes Citus prepare all remote
  * writers.  The flag has no effect on a transaction without them.
  *
- * Citus has a function for that, but PostgreSQL 16 and later hide its symbol.  internal_citus_fence
+ * Citus has a function for that, but PostgreSQL 16 and later hide its symbol.  citus_fence
  * then runs a statement that sets the flag.
  *
  *-------------------------------------------------------------------------
@@ -120,7 +120,7 @@ fence(void)
 	if (citus->use_two_phases != NULL)
 		citus->use_two_phases();
 	else if (!is_safe_already(citus) && rs_objects(true) != NULL)
-		(void) rs_call_own("internal_citus_fence", 0, NULL);
+		(void) rs_call_own("citus_fence", 0, NULL);
 }
 
 static bool

@@ -397,7 +397,7 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	ListCell *cell;
 
 	check_run_settings(row);
-	subscription->queue.table.schema = "ruststream";
+	subscription->queue.table.schema = RS_INTERNAL_SCHEMA;
 	subscription->queue.table.name = "change";
 	subscription->policy.transactional = true;
 	(void) interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
@@ -424,7 +424,7 @@ check_target_queue(const RsSubscription *subscription)
 		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
 
 	if (rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table))
-		(void) rs_call_own("internal_check_target_queue", lengthof(arguments), arguments);
+		(void) rs_call_own("check_target_queue", lengthof(arguments), arguments);
 }
 
 static void

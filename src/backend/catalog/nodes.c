@@ -19,13 +19,13 @@ static bool
 has_definitions(void)
 {
 	return rs_has_citus() && rs_objects(true) != NULL &&
-		   OidIsValid(get_relname_relid("internal_node_definition", rs_objects(false)->schema));
+		   OidIsValid(get_relname_relid("node_definition", rs_objects(false)->schema));
 }
 
 static bool
 is_node(void)
 {
-	return DatumGetBool(rs_call_own("internal_is_node", 0, NULL).value);
+	return DatumGetBool(rs_call_own("is_node", 0, NULL).value);
 }
 
 char *
@@ -33,7 +33,7 @@ rs_distribution_column(Oid relid)
 {
 	NullableDatum table = {ObjectIdGetDatum(relid)};
 
-	return NameStr(*DatumGetName(rs_call_own("internal_distribution_column", 1, &table).value));
+	return NameStr(*DatumGetName(rs_call_own("distribution_column", 1, &table).value));
 }
 
 bool
@@ -43,7 +43,7 @@ rs_nodes_know(Oid queue, const char *subscription)
 
 	/* A node has its rows from the coordinator. */
 	return is_node() ||
-		   DatumGetBool(rs_call_own("internal_is_on_nodes", lengthof(arguments), arguments).value);
+		   DatumGetBool(rs_call_own("is_on_nodes", lengthof(arguments), arguments).value);
 }
 
 void
@@ -99,21 +99,21 @@ rs_nodes_resume(const RsRow *row)
 		rs_nodes_know(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)),
 					  TextDatumGetCString(name)))
 		(void) rs_catalog_execute(
-			"UPDATE ruststream.internal_node_definition SET resumes = resumes + 1 WHERE name = $1",
+			"UPDATE ruststream_internal.node_definition SET resumes = resumes + 1 WHERE name = $1",
 			1, &type, &name, NULL);
 }
 
 const char *
 rs_nodes_own_subscriptions(void)
 {
-	return has_definitions() ? "NOT ruststream.internal_is_from_coordinator(queue)" : "true";
+	return has_definitions() ? "NOT ruststream_internal.is_from_coordinator(queue)" : "true";
 }
 
 void
 rs_nodes_send_names(void)
 {
 	if (has_definitions())
-		(void) rs_catalog_execute("SELECT ruststream.internal_send_names()", 0, NULL, NULL, NULL);
+		(void) rs_catalog_execute("SELECT ruststream_internal.send_names()", 0, NULL, NULL, NULL);
 }
 
 int
@@ -122,6 +122,6 @@ rs_nodes_supervise(void)
 	NullableDatum msec = {.isnull = true};
 
 	if (has_definitions())
-		msec = rs_call_own("internal_supervise_node", 0, NULL);
+		msec = rs_call_own("supervise_node", 0, NULL);
 	return msec.isnull ? 0 : DatumGetInt32(msec.value);
 }

@@ -41,7 +41,7 @@ PG_FUNCTION_INFO_V1(rs_sql_flush_changes);
 
 #define REMEMBERED_ROWS 128
 
-/* The columns of ruststream.change. */
+/* The columns of ruststream_internal.change. */
 enum
 {
 	LOG_SUBSCRIPTION_ID,
@@ -141,7 +141,7 @@ check_log(Relation log, CatalogIndexState indexes)
 		fits = indexes->ri_IndexRelationInfo[i]->ii_Expressions == NIL;
 	if (!fits)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("table ruststream.change was altered"),
+				errmsg("table ruststream_internal.change was altered"),
 				errdetail("Its columns have changed, or it has an index on an expression."),
 				errhint("Undo that change."));
 }
@@ -312,7 +312,7 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 }
 
 /*
- * ruststream.internal_flush_changes(): write all buffers.  Keep those of outer subtransactions,
+ * ruststream_internal.flush_changes(): write all buffers.  Keep those of outer subtransactions,
  * because the current one may roll back their entries.
  */
 Datum

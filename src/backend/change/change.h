@@ -52,8 +52,8 @@ extern List *rs_table_and_ancestors(Oid relid);
 
 /*
  * Return the recorder of a source for a table, in the current context.  The arguments are rows of
- * ruststream.subscription and ruststream.source.  Return NULL if the subscription's owner no longer
- * has the privileges of the source's owner.
+ * ruststream_internal.subscription and ruststream_internal.source.  Return NULL if the
+ * subscription's owner no longer has the privileges of the source's owner.
  */
 extern RsRecorder *rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table);
 

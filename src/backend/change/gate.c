@@ -57,7 +57,7 @@ check_member(int32 id)
 	known_generation = generation;
 }
 
-/* ruststream.internal_log_*(subscription_id, ..): call the unchecked function of the same name. */
+/* ruststream_internal.log_*(subscription_id, ..): call the unchecked function of the same name. */
 Datum
 rs_sql_gate(PG_FUNCTION_ARGS)
 {
@@ -89,7 +89,7 @@ rs_sql_gate(PG_FUNCTION_ARGS)
 	return result;
 }
 
-/* ruststream.internal_alter_table(relation, statement) */
+/* ruststream_internal.alter_table(relation, statement) */
 Datum
 rs_sql_alter_table(PG_FUNCTION_ARGS)
 {

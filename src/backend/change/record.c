@@ -145,7 +145,8 @@ is_proper_call(const TriggerData *trigger)
 				: TRIGGER_FIRED_AFTER(event) && TRIGGER_FIRED_FOR_ROW(event));
 }
 
-/* ruststream.record_change(subscription): record a changed row, or all rows before a TRUNCATE. */
+/* ruststream_internal.record_change(subscription): record a changed row, or all rows before a
+ * TRUNCATE. */
 Datum
 rs_sql_record_change(PG_FUNCTION_ARGS)
 {
@@ -153,12 +154,15 @@ rs_sql_record_change(PG_FUNCTION_ARGS)
 	const RsRecorder *recorder;
 
 	if (!CALLED_AS_TRIGGER(fcinfo))
-		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-				errmsg("function \"ruststream.record_change\" can only be called by a trigger"));
+		ereport(
+			ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
+			errmsg(
+				"function \"ruststream_internal.record_change\" can only be called by a trigger"));
 	if (!is_proper_call(trigger))
-		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-				errmsg("function \"ruststream.record_change\" must be called after each row"),
-				errhint("Let ruststream.on_change create the trigger."));
+		ereport(
+			ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
+			errmsg("function \"ruststream_internal.record_change\" must be called after each row"),
+			errhint("Let ruststream.on_change create the trigger."));
 
 	if (TRIGGER_FIRED_BY_TRUNCATE(trigger->tg_event))
 	{

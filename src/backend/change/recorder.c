@@ -149,7 +149,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
 		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY),
 		.width = Max(list_length(recorded), 1),
-		.log = get_relname_relid("change", get_namespace_oid("ruststream", false)),
+		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};
 	recorder->watched = find_watched(source, is_copied, table);
 	recorder->monetary = find_monetary(subscription);

@@ -6,7 +6,7 @@
  *
  * A trigger reports TRUNCATE.  A hook reports DROP and DETACH, and the TRUNCATE of a partition that
  * lacks the trigger.  The hook exists only if the library is preloaded.  Without it, the partition
- * stays in source.partitions, so internal_log_follow finds that keys were lost.
+ * stays in source.partitions, so log_follow finds that keys were lost.
  *
  *-------------------------------------------------------------------------
  */
@@ -123,7 +123,8 @@ is_being_dropped(Oid relid)
 	return rs_lock_held_by_me(&tag, AccessExclusiveLock);
 }
 
-/* Return the rows of ruststream.source for a table and its ancestors.  Skip dropped sources. */
+/* Return the rows of ruststream_internal.source for a table and its ancestors.  Skip dropped
+ * sources. */
 static List *
 sources_above(Oid relid)
 {
@@ -181,7 +182,7 @@ release_partition(const List *sources, Oid relid)
 			continue;
 		/* The last transaction of DETACH CONCURRENTLY has no snapshot. */
 		PushActiveSnapshot(GetTransactionSnapshot());
-		(void) rs_catalog_execute("UPDATE ruststream.source "
+		(void) rs_catalog_execute("UPDATE ruststream_internal.source "
 								  "SET partitions = array_remove(partitions, $2) "
 								  "WHERE id = $1 AND $2 = ANY (partitions)",
 								  lengthof(values), types, values, NULL);
@@ -272,7 +273,7 @@ before_drop(Oid relid)
  *
  * DETACH CONCURRENTLY, which takes a weaker lock, has hidden the rows since an earlier commit.  Key
  * queries may have missed them meanwhile.  So a derived table keeps the partition in its list, and
- * internal_log_follow asks for all keys.
+ * log_follow asks for all keys.
  */
 static void
 after_inheritance_change(Oid child, Oid parent)

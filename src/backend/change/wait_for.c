@@ -61,7 +61,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	NullableDatum awaited[2] = {{0}}; /* the ids of the subscriptions, and the horizon */
 	TimestampTz explain_at = rs_steady_now() + EXPLAIN_USEC;
 	TimestampTz deadline;
-	int links; /* the further horizons: see internal_first_awaited */
+	int links; /* the further horizons: see first_awaited */
 
 	if (rs_call_is_atomic(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
@@ -76,11 +76,11 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	begin_anew();
-	awaited[0] = rs_call_own("internal_awaited", 1, fcinfo->args);
+	awaited[0] = rs_call_own("awaited", 1, fcinfo->args);
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
-	(void) call_as_extension("internal_check_awaited", 1, awaited);
+	(void) call_as_extension("check_awaited", 1, awaited);
 	/* Read the horizon after the check, which may have asked for a refresh. */
 	begin_anew();
 	awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
@@ -91,7 +91,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
-		name = call_as_extension("internal_first_awaited", 2, awaited);
+		name = call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull && links-- <= 0)
 			break;
 		if (name.isnull)
@@ -102,7 +102,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 		is_late = rs_steady_now() >= deadline;
 		if (is_late || rs_steady_now() >= explain_at)
 		{
-			(void) rs_call_own("internal_explain_wait", 2,
+			(void) rs_call_own("explain_wait", 2,
 							   (NullableDatum[]){name, {PG_GETARG_DATUM(1), !is_late}});
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}

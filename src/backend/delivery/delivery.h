@@ -544,7 +544,7 @@ extern RsDelivered rs_recover(RsClaim *claim);
 /* ---------------------------------------------------------------- failure.c */
 
 /*
- * Record a failure of a delivery in ruststream.failure_history, in the current
+ * Record a failure of a delivery in ruststream_internal.failure_history, in the current
  * transaction, as the owner of our catalogs.  Needs SPI and a snapshot.
  */
 extern void rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,

@@ -139,7 +139,7 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 static void
 watch_view(NullableDatum id)
 {
-	ArrayType *relations = DatumGetArrayTypeP(rs_call_own("internal_view_relations", 1, &id).value);
+	ArrayType *relations = DatumGetArrayTypeP(rs_call_own("view_relations", 1, &id).value);
 	ArrayIterator iterator = array_create_iterator(relations, 0, NULL);
 	Datum relation;
 	bool isnull;
@@ -165,8 +165,8 @@ take_with_plan(RsEngine *engine, RsSubscription *subscription)
 		MemoryContext save;
 
 		watch_view(id);
-		(void) rs_call_own("internal_follow", 1, &id);
-		plan = rs_call_own("internal_make_plan", 1, &id).value;
+		(void) rs_call_own("follow", 1, &id);
+		plan = rs_call_own("make_plan", 1, &id).value;
 		save = MemoryContextSwitchTo(subscription->context);
 		engine->run.plan = datumCopy(plan, false, -1);
 		MemoryContextSwitchTo(save);

@@ -173,7 +173,7 @@ typedef struct RsEngine
 	RsIdType id_type;
 	struct
 	{
-		Datum plan; /* a ruststream.internal_plan, in the subscription's memory */
+		Datum plan; /* a ruststream_internal.plan, in the subscription's memory */
 		List *kept; /* the SPI plans of its mappings and of its call */
 	} run;          /* instead of plans and form, if the subscription has runs (run.c) */
 

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * failure.c
- *	  The history of failures: ruststream.failure_history.
+ *	  The history of failures: ruststream_internal.failure_history.
  *
  * A failure is recorded in the transaction that settles its row, so each failed delivery has
  * exactly one record.  The owner of our catalogs writes it, because the subscription's owner has no
@@ -32,10 +32,10 @@
 /* The statement that records a failure.  Each backend prepares it once. */
 static SPIPlanPtr insert_plan;
 
-static const char insert_text[] =
-	"INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, "
-	"attempt, sqlstate, message, detail, hint, context) "
-	"VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+static const char insert_text[] = "INSERT INTO ruststream_internal.failure_history (at, "
+								  "subscription_id, subscription, queue, row_id, "
+								  "attempt, sqlstate, message, detail, hint, context) "
+								  "VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
 
 /*
  * Keep the newest RS_FAILURES_KEPT failures of each subscription, and delete those of deleted
@@ -45,18 +45,19 @@ static const char insert_text[] =
  */
 static const char prune_text[] =
 	"WITH c AS MATERIALIZED (SELECT d.subscription_id, "
-	"              (SELECT h.id FROM ruststream.failure_history AS h "
+	"              (SELECT h.id FROM ruststream_internal.failure_history AS h "
 	"               WHERE h.subscription_id OPERATOR(pg_catalog.=) d.subscription_id "
 	"               ORDER BY h.id DESC OFFSET " CppAsString2(
 		RS_FAILURES_KEPT) " LIMIT 1) AS cut, "
-						  "              EXISTS (SELECT 1 FROM ruststream.subscription AS s "
+						  "              EXISTS (SELECT 1 FROM ruststream_internal.subscription AS "
+						  "s "
 						  "                      WHERE s.id OPERATOR(pg_catalog.=) "
 						  "d.subscription_id) AS known "
 						  "       FROM (SELECT DISTINCT g.subscription_id FROM "
-						  "ruststream.failure_history AS g) AS d) "
-						  "DELETE FROM ruststream.failure_history AS f "
+						  "ruststream_internal.failure_history AS g) AS d) "
+						  "DELETE FROM ruststream_internal.failure_history AS f "
 						  "WHERE f.id OPERATOR(pg_catalog.=) ANY (ARRAY("
-						  "SELECT o.id FROM c JOIN ruststream.failure_history AS o "
+						  "SELECT o.id FROM c JOIN ruststream_internal.failure_history AS o "
 						  "ON o.subscription_id OPERATOR(pg_catalog.=) c.subscription_id "
 						  "WHERE o.id OPERATOR(pg_catalog.<=) c.cut OR NOT c.known "
 						  "FOR UPDATE OF o SKIP LOCKED))";

@@ -11,8 +11,8 @@
  * called.  A row is also set aside if it has reached max_attempts but cannot become a dead letter,
  * for example because a foreign key refers to it.
  *
- * ends.c counts the process deaths.  The column ruststream.subscription.set_aside stores the ids
- * of the rows that are set aside.
+ * ends.c counts the process deaths.  The column ruststream_internal.subscription.set_aside stores
+ *the ids of the rows that are set aside.
  *
  *-------------------------------------------------------------------------
  */
@@ -136,7 +136,7 @@ rs_set_aside(const RsDelivery *delivery)
 
 	PushActiveSnapshot(GetTransactionSnapshot());
 	(void) rs_catalog_execute(
-		"UPDATE ruststream.subscription "
+		"UPDATE ruststream_internal.subscription "
 		"SET set_aside = ARRAY(SELECT unnest(set_aside) UNION SELECT unnest($2)) "
 		"WHERE id = $1",
 		2, types, values, NULL);

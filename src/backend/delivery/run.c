@@ -32,7 +32,7 @@ PG_FUNCTION_INFO_V1(rs_sql_open_mapping);
 /* Each set of sources has its own mapping. */
 #define MAX_KEPT_PLANS 40
 
-/* The first fields of ruststream.internal_run, and the results of internal_run_keys. */
+/* The first fields of ruststream_internal.run, and the results of run_keys. */
 enum
 {
 	ENTRIES = 1,
@@ -92,7 +92,7 @@ prepare(RsEngine *engine, const char *statement, int count, Oid *types, bool is_
 	return plan;
 }
 
-/* ruststream.internal_open_mapping(statement, entries, slice, skipped, is_small) */
+/* ruststream_internal.open_mapping(statement, entries, slice, skipped, is_small) */
 Datum
 rs_sql_open_mapping(PG_FUNCTION_ARGS)
 {
@@ -111,7 +111,7 @@ rs_sql_open_mapping(PG_FUNCTION_ARGS)
 	SPI_finish();
 	/* The statement may have been parsed after a migration gave its names to other objects. */
 	if (engine != NULL && rs_engine_is_outdated(engine))
-		(void) rs_call_own("internal_check_plan", 1, (NullableDatum[]){{engine->run.plan}});
+		(void) rs_call_own("check_plan", 1, (NullableDatum[]){{engine->run.plan}});
 	running = engine;
 	PG_RETURN_TEXT_P(cstring_to_text(cursor->name));
 }
@@ -146,7 +146,7 @@ execute(void *arg)
 }
 
 /*
- * Execute the call of an engine.  internal_run_keys tells a cancel of the session by its message,
+ * Execute the call of an engine.  run_keys tells a cancel of the session by its message,
  * so reword the error if the function has only raised that SQLSTATE, as after a remote timeout.
  */
 static void
@@ -210,7 +210,7 @@ call_for_engine(Call *call)
 	rs_stats_ran(shown.claimed_at);
 }
 
-/* ruststream.internal_call_function(statement, keys, search_path, timeout) */
+/* ruststream_internal.call_function(statement, keys, search_path, timeout) */
 Datum
 rs_sql_call_function(PG_FUNCTION_ARGS)
 {
@@ -257,7 +257,7 @@ rs_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	NullableDatum id = {.value = Int32GetDatum(engine->subscription_id)};
-	NullableDatum taken = rs_call_own("internal_log_take", 1, &id);
+	NullableDatum taken = rs_call_own("log_take", 1, &id);
 	NullableDatum outcome;
 	bool has_failed;
 	int keys;
@@ -276,7 +276,7 @@ rs_run(RsClaim *claim)
 	rs_stats_state(RS_WORKER_DELIVERING);
 
 	running = engine;
-	outcome = rs_call_own("internal_run_keys", 2, (NullableDatum[]){{engine->run.plan}, taken});
+	outcome = rs_call_own("run_keys", 2, (NullableDatum[]){{engine->run.plan}, taken});
 	running = NULL;
 	keys = DatumGetInt32(field(outcome, DONE));
 	has_failed = DatumGetBool(field(outcome, HAS_FAILED));

@@ -403,12 +403,12 @@ reassign_subscriptions(const List *owners, Oid new_owner)
 	{
 		values[2] = ObjectIdGetDatum(lfirst_oid(cell));
 		(void) rs_catalog_execute(
-			psprintf("UPDATE ruststream.subscription SET owner = $1, owner_name = $2 "
+			psprintf("UPDATE ruststream_internal.subscription SET owner = $1, owner_name = $2 "
 					 "WHERE owner = $3 AND system_identifier = $4 AND %s",
 					 rs_nodes_own_subscriptions()),
 			lengthof(values), types, values, NULL);
 		(void) rs_catalog_execute(
-			psprintf("UPDATE ruststream.subscription SET handler_owner = $1 "
+			psprintf("UPDATE ruststream_internal.subscription SET handler_owner = $1 "
 					 "WHERE handler_owner = $3 AND system_identifier = $4 AND %s",
 					 rs_nodes_own_subscriptions()),
 			lengthof(values), types, values, NULL);
@@ -437,10 +437,10 @@ static void
 follow_handlers(void)
 {
 	if (rs_objects(true) != NULL)
-		(void) rs_catalog_execute(
-			"UPDATE ruststream.subscription AS s SET handler_owner = p.proowner FROM pg_proc AS p "
-			"WHERE s.handler_oid = p.oid AND s.handler_owner <> p.proowner",
-			0, NULL, NULL, NULL);
+		(void) rs_catalog_execute("UPDATE ruststream_internal.subscription AS s SET handler_owner "
+								  "= p.proowner FROM pg_proc AS p "
+								  "WHERE s.handler_oid = p.oid AND s.handler_owner <> p.proowner",
+								  0, NULL, NULL, NULL);
 }
 
 static void

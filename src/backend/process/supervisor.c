@@ -134,7 +134,7 @@ get_subscription(int32 id)
 	return subscription;
 }
 
-/* Read one row of ruststream.subscription. */
+/* Read one row of ruststream_internal.subscription. */
 static void
 take_row(HeapTuple tuple, TupleDesc desc)
 {
@@ -203,7 +203,7 @@ read_subscriptions(void)
 
 	rs_supervisor_looks();
 	read_again_at = DT_NOEND;
-	pgstat_report_activity(STATE_RUNNING, "reading ruststream.subscription");
+	pgstat_report_activity(STATE_RUNNING, "reading ruststream_internal.subscription");
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
 	present = (rs_objects(true) != NULL);
@@ -212,13 +212,14 @@ read_subscriptions(void)
 		follow_coordinator();
 		SPI_connect();
 		PushActiveSnapshot(GetTransactionSnapshot());
-		if (SPI_execute("SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
-						"s.system_identifier, s.paused OR s.handler OPERATOR(pg_catalog.=) '', "
-						"s.workers, s.xmin, "
-						"q.locked_until_column IS NOT NULL, s.dead_letter_table::pg_catalog.oid "
-						"FROM ruststream.subscription AS s JOIN ruststream.queue AS q "
-						"ON q.relation OPERATOR(pg_catalog.=) s.queue ORDER BY s.id",
-						true, 0) != SPI_OK_SELECT)
+		if (SPI_execute(
+				"SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
+				"s.system_identifier, s.paused OR s.handler OPERATOR(pg_catalog.=) '', "
+				"s.workers, s.xmin, "
+				"q.locked_until_column IS NOT NULL, s.dead_letter_table::pg_catalog.oid "
+				"FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q "
+				"ON q.relation OPERATOR(pg_catalog.=) s.queue ORDER BY s.id",
+				true, 0) != SPI_OK_SELECT)
 			elog(ERROR, "could not read the subscriptions");
 		for (uint64 i = 0; i < SPI_processed; i++)
 			take_row(SPI_tuptable->vals[i], SPI_tuptable->tupdesc);
@@ -319,7 +320,7 @@ prune_failures(void)
 		return due;
 
 	last_prune = now;
-	pgstat_report_activity(STATE_RUNNING, "pruning ruststream.failure_history");
+	pgstat_report_activity(STATE_RUNNING, "pruning ruststream_internal.failure_history");
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
 	rs_failure_prune();

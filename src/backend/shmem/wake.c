@@ -93,7 +93,7 @@ static bool
 concerns_supervisor(Oid relid, Oid our_schema)
 {
 	static const char *const prefixes[] = {"queue", "subscription", "source", "derived",
-										   "internal_node_definition"};
+										   "node_definition"};
 	const char *name = get_rel_namespace(relid) == our_schema ? get_rel_name(relid) : NULL;
 
 	for (int i = 0; name != NULL && i < (int) lengthof(prefixes); i++)
@@ -113,7 +113,7 @@ void
 rs_wake_prepared_at_commit(void)
 {
 	const LockData *data = GetLockStatusData();
-	Oid our_schema = get_namespace_oid("ruststream", true);
+	Oid our_schema = get_namespace_oid(RS_INTERNAL_SCHEMA, true);
 
 	for (int i = 0; i < data->nelements; i++)
 	{

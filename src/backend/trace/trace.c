@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * trace.c
- *	  ruststream.internal_trace: return the mappings of all tables of a view.
+ *	  ruststream_internal.trace: return the mappings of all tables of a view.
  *
  *-------------------------------------------------------------------------
  */

@@ -88,7 +88,7 @@ typedef struct RsRoute
 	int found;   /* the number of those terms */
 } RsRoute;
 
-/* The result columns of ruststream.internal_trace. */
+/* The result columns of ruststream_internal.trace. */
 typedef struct RsMapping
 {
 	Oid source;

@@ -99,7 +99,7 @@ const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+'
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const plain = name => name.replace(/^public\./, '');
-const hasKeys = row => row.queue === 'ruststream.change'; // a subscription of on_change
+const hasKeys = row => row.queue === 'ruststream_internal.change'; // a subscription of on_change
 const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
 /* ----------------------------------------------------------------- parts */

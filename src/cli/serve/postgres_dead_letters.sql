@@ -5,10 +5,10 @@ SELECT jsonb_build_object('dead_letters', coalesce(
 		'id', d.id,
 		'attempt', d.attempt,
 		'payload', left(d.payload, 20000),
-		'origin', coalesce(ruststream.internal_header(d.headers, 'ruststream-origin-group'), ruststream.internal_header(d.headers, 'ruststream-origin-queue')),
-		'reason', coalesce(ruststream.internal_header(d.headers, 'ruststream-reason'), f.message),
-		'sqlstate', coalesce(ruststream.internal_header(d.headers, 'ruststream-sqlstate'), f.sqlstate),
-		'at', coalesce(ruststream.internal_header(d.headers, 'ruststream-dead-lettered-at'), to_jsonb(f.at) ->> 0))),
+		'origin', coalesce(ruststream_internal.header(d.headers, 'ruststream-origin-group'), ruststream_internal.header(d.headers, 'ruststream-origin-queue')),
+		'reason', coalesce(ruststream_internal.header(d.headers, 'ruststream-reason'), f.message),
+		'sqlstate', coalesce(ruststream_internal.header(d.headers, 'ruststream-sqlstate'), f.sqlstate),
+		'at', coalesce(ruststream_internal.header(d.headers, 'ruststream-dead-lettered-at'), to_jsonb(f.at) ->> 0))),
 	'[]'))
 FROM (SELECT * FROM ruststream.dead_letters($1) LIMIT 50) AS d
 	LEFT JOIN (

@@ -1,6 +1,6 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
-	'has_tasks', s.queue NOT IN ('ruststream.change'::regclass, 'ruststream.schedule'::regclass),
+	'has_tasks', s.queue NOT IN ('ruststream_internal.change'::regclass, 'ruststream.schedule'::regclass),
 	'settings', (to_jsonb(s) || jsonb_build_object(
 		'retry_delay', extract(epoch FROM s.retry_delay),
 		'max_retry_delay', extract(epoch FROM s.max_retry_delay),
@@ -12,14 +12,14 @@ SELECT jsonb_build_object(
 		-- Remove the settings that have no effect on this subscription.
 		- '{retry_after_column, queue_settings}'::text[]
 		- CASE s.queue
-			WHEN 'ruststream.change'::regclass THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
+			WHEN 'ruststream_internal.change'::regclass THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
 			WHEN 'ruststream.schedule'::regclass THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL) THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
 		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[]
-		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream.change'::regclass THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
+		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream_internal.change'::regclass THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r

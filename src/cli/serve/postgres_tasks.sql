@@ -31,7 +31,7 @@ part AS (
 			WHEN s.headers_column IS NULL THEN 'nullif(NULL, %L)'
 			WHEN EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.dead_table AND a.attname = s.headers_column AND a.atttypid = 'jsonb'::regtype)
 				THEN '(q.' || replace(quote_ident(s.headers_column), '%', '%%') || ' ->> %L)'
-			ELSE 'ruststream.internal_header(q.' || replace(quote_ident(s.headers_column), '%', '%%') || '::json, %L)' END AS header,
+			ELSE 'ruststream_internal.header(q.' || replace(quote_ident(s.headers_column), '%', '%%') || '::json, %L)' END AS header,
 		-- Sort as the index for claims does.
 		CASE WHEN EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = s.queue AND 2 = ANY (i.indoption)) THEN ' NULLS FIRST, ' ELSE ', ' END AS nulls
 	FROM subscription AS s),
@@ -72,7 +72,7 @@ SELECT CASE
 		THEN jsonb_build_object('refused', true, 'error', 'only the owner of the subscription can list its tasks', 'hint', format('Connect as %s.', q.owner))
 	WHEN EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(session_user, r.oid, 'MEMBER'))
 		THEN jsonb_build_object('refused', true, 'error', 'a superuser cannot list tasks', 'hint', 'Connect as a role that cannot become a superuser.')
-	WHEN ruststream.internal_citus_kind(q.queue) IS NOT NULL
+	WHEN ruststream_internal.citus_kind(q.queue) IS NOT NULL
 		THEN jsonb_build_object('refused', true, 'error', 'the tasks of a distributed queue cannot be listed', 'hint', 'Read or change its rows in SQL.')
 	WHEN $3 = 'tasks' THEN jsonb_build_object('query', q.head || format($$SELECT jsonb_build_object('tasks', to_jsonb(ARRAY(%s) || ARRAY(%s)), 'matches', (%s))$$,
 		format($$SELECT to_jsonb(t) || coalesce((SELECT jsonb_build_object('reason', f.message, 'sqlstate', f.sqlstate, 'detail', f.detail) FROM failure AS f WHERE f.id = t.id), '{}')

@@ -105,7 +105,7 @@ class Worker(Runner):
     def start(self) -> None:
         self.subscriptions = deliveries.load(self.adapter, self.queues)
         with self.adapter.connection() as connection:
-            query = "SELECT to_regclass('ruststream.internal_memo') IS NOT NULL"
+            query = "SELECT to_regclass('ruststream_internal.memo') IS NOT NULL"
             [(self.is_plain,)] = self.adapter.execute(connection, query)
         if not self.subscriptions and not self.is_plain:
             raise LookupError("no imported module defines a task")

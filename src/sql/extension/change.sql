@@ -3,43 +3,43 @@
  */
 
 -- The trigger function of a source.  Its argument is the name of the subscription.
-CREATE OR REPLACE FUNCTION ruststream.record_change()
+CREATE OR REPLACE FUNCTION ruststream_internal.record_change()
 RETURNS trigger
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_record_change';
 
 -- Write the changes that this transaction has collected in memory to the log.
-CREATE OR REPLACE FUNCTION ruststream.internal_flush_changes()
+CREATE OR REPLACE FUNCTION ruststream_internal.flush_changes()
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_flush_changes';
 
 -- After the commit, wake a worker for a subscription.
-CREATE OR REPLACE FUNCTION ruststream.internal_wake_runs(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.wake_runs(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_wake_runs';
 
 -- Check a subscription's settings and privileges, and return its function.  Error: 42501 not a member of its owner.
-CREATE OR REPLACE FUNCTION ruststream.internal_function_of(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.function_of(subscription_id integer)
 RETURNS oid
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_function_of';
 
 -- Execute DDL for a table.  A superuser does so as the table's owner, because opening a table may evaluate its partition key.
-CREATE OR REPLACE FUNCTION ruststream.internal_alter_table(relation regclass, statement text)
+CREATE OR REPLACE FUNCTION ruststream_internal.alter_table(relation regclass, statement text)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
--- Open a cursor for the statement of internal_portions, with the next three arguments.  Workers and drains keep the plans of small runs.
-CREATE OR REPLACE FUNCTION ruststream.internal_open_mapping(statement text, entries ruststream.change[], slice integer, skipped integer, is_small boolean)
+-- Open a cursor for the statement of portions, with the next three arguments.  Workers and drains keep the plans of small runs.
+CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[], slice integer, skipped integer, is_small boolean)
 RETURNS refcursor
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_open_mapping';
 
 -- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
-CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_call_function';
@@ -58,7 +58,7 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait_for';
 
 -- Return the role as which a subscription runs.  The subscription must not be a copy.
-CREATE OR REPLACE FUNCTION ruststream.internal_owner_of(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.owner_of(s ruststream_internal.subscription)
 RETURNS oid
 LANGUAGE sql STABLE
 AS $$

@@ -2,7 +2,7 @@
  * Raise 0A000 unless each shard of a distributed queue has a shard of the dead-letter table beside it, in which its rows belong.
  * A dead letter then moves within a node, and follows the queue's shard to another one.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_colocated(queue regclass, dead_letter regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_colocated(queue regclass, dead_letter regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -16,7 +16,7 @@ BEGIN
 		RAISE feature_not_supported USING
 			MESSAGE = format('dead-letter table %s is not distributed like queue %s', dead_letter, queue),
 			HINT = format('Run SELECT %s(%L, %L, colocate_with => %L).',
-				CASE WHEN ruststream.internal_citus_kind(dead_letter) = 'distributed table' THEN 'alter_distributed_table' ELSE 'create_distributed_table' END,
+				CASE WHEN ruststream_internal.citus_kind(dead_letter) = 'distributed table' THEN 'alter_distributed_table' ELSE 'create_distributed_table' END,
 				dead_letter, divided_by, queue);
 	END IF;
 END $$;

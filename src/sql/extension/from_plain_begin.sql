@@ -10,6 +10,7 @@
 
 DO $$
 DECLARE
+	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;
 	command text;
 BEGIN
 	IF ruststream.version() <> '@VERSION@' THEN
@@ -20,7 +21,7 @@ BEGIN
 
 	-- The shared files create their triggers on our tables again.  Those of the sources stay, with record_change.
 	FOR command IN SELECT format('DROP TRIGGER %I ON %s', t.tgname, t.tgrelid::regclass) FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
-		WHERE p.pronamespace = 'ruststream'::regnamespace AND starts_with(p.proname, 'internal_')
+		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
 	LOOP
 		EXECUTE command;
 	END LOOP;
@@ -29,18 +30,16 @@ BEGIN
 	EXECUTE (
 		SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ')
 		FROM pg_proc AS p
-		WHERE p.pronamespace = 'ruststream'::regnamespace AND starts_with(p.proname, 'internal_')
+		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
 			AND NOT EXISTS (
 				SELECT FROM pg_depend AS d JOIN pg_rewrite AS r ON r.oid = d.objid JOIN pg_class AS v ON v.oid = r.ev_class
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
-					AND v.relnamespace = p.pronamespace));
+					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 
 	-- The extension's writers cannot maintain a partial index (buffer.c).
-	DROP INDEX ruststream.internal_old_rows;
+	DROP INDEX ruststream_internal.old_rows;
 
-	EXECUTE (SELECT 'DROP TABLE ' || string_agg(c.oid::regclass::text, ', ') FROM pg_class AS c
-		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'r');
-	EXECUTE (SELECT 'DROP TYPE ' || string_agg(c.reltype::regtype::text, ', ') FROM pg_class AS c
-		WHERE c.relnamespace = 'ruststream'::regnamespace AND starts_with(c.relname, 'internal_') AND c.relkind = 'c'
-			AND c.relname NOT IN ('internal_plan', 'internal_run', 'internal_mapping'));
+	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter;
+	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
+		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error;
 END $$;

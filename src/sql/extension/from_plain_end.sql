@@ -5,21 +5,21 @@
 
 -- Store the system identifier, which the plain edition may not have been allowed to read.  Add the triggers that wake
 -- workers.
-UPDATE ruststream.subscription SET system_identifier = c.system_identifier
+UPDATE ruststream_internal.subscription SET system_identifier = c.system_identifier
 FROM pg_control_system() AS c WHERE subscription.system_identifier = 0;
 
 DO $$
 DECLARE
 	queue regclass;
 BEGIN
-	FOR queue IN SELECT relation FROM ruststream.queue JOIN pg_class ON oid = relation WHERE relnamespace <> 'ruststream'::regnamespace LOOP
+	FOR queue IN SELECT relation FROM ruststream_internal.queue JOIN pg_class ON oid = relation WHERE relnamespace NOT IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace) LOOP
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
 
 	-- No event trigger has reported the sources that were dropped.
-	PERFORM ruststream.internal_forget_sources();
+	PERFORM ruststream_internal.forget_sources();
 
 	-- Every role may use the row types of the extension's tables and views.
 	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', ')) FROM pg_class AS c
-		WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v', 'c'));
+		WHERE c.relnamespace IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace) AND c.relkind IN ('r', 'v', 'c'));
 END $$;

@@ -2,15 +2,15 @@
  * Bring the definitions of distributed queues from the coordinator of Citus to all nodes.
  *
  * Our tables contain OIDs, so Citus cannot share them.  A trigger on the coordinator translates their rows into
- * internal_node_definition, which is a reference table.  So a change reaches all nodes or none, and Citus copies the table to a
- * new node.  On each node, internal_follow_coordinator translates the rows back.
+ * node_definition, which is a reference table.  So a change reaches all nodes or none, and Citus copies the table to a
+ * new node.  On each node, follow_coordinator translates the rows back.
  *
  * A trigger on the node calls that function, so a pause takes effect with its commit.  But that trigger runs in a connection of
  * the extension's owner, which does not see objects that the same transaction has created in the user's connection.  So the
  * node's supervisor calls the function again.  That also serves a new node, because copying a shard fires no trigger.
  */
 
-CREATE TABLE ruststream.internal_node_definition (
+CREATE TABLE ruststream_internal.node_definition (
 	queue oid, -- on the coordinator
 	name text, -- of a subscription; empty in the row of the queue
 	definition jsonb NOT NULL,
@@ -19,12 +19,12 @@ CREATE TABLE ruststream.internal_node_definition (
 );
 
 -- The coordinator reads this local copy, because a read through Citus restricts what the user's transaction can do afterwards.
-CREATE TABLE ruststream.internal_sent_definition (queue oid, name text, definition jsonb NOT NULL, PRIMARY KEY (queue, name));
-CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.internal_sent_definition
-	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
+CREATE TABLE ruststream_internal.sent_definition (queue oid, name text, definition jsonb NOT NULL, PRIMARY KEY (queue, name));
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.sent_definition
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
 
 -- Return true on a server of Citus that is not the coordinator.  Needs Citus.
-CREATE FUNCTION ruststream.internal_is_node()
+CREATE FUNCTION ruststream_internal.is_node()
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -36,7 +36,7 @@ END $$;
 /* ---------------------------------------------------------- the coordinator */
 
 -- Identify a table for all nodes.  The id of a shard survives a rename, and the name survives the split of a shard.
-CREATE FUNCTION ruststream.internal_table_for_nodes(relation regclass)
+CREATE FUNCTION ruststream_internal.table_for_nodes(relation regclass)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -47,23 +47,23 @@ BEGIN
 	FROM pg_dist_shard AS s WHERE s.logicalrelid = relation;
 END $$;
 
--- Return the rows that internal_node_definition should have for a queue.  A copied subscription has to wait for resume.
-CREATE FUNCTION ruststream.internal_definitions_for_nodes(shell regclass)
+-- Return the rows that node_definition should have for a queue.  A copied subscription has to wait for resume.
+CREATE FUNCTION ruststream_internal.definitions_for_nodes(shell regclass)
 RETURNS TABLE (name text, definition jsonb)
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 SET IntervalStyle = iso_8601
 SET quote_all_identifiers = off
 AS $$
-SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream.internal_table_for_nodes(shell))
-FROM ruststream.queue AS q WHERE q.relation = shell
+SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream_internal.table_for_nodes(shell))
+FROM ruststream_internal.queue AS q WHERE q.relation = shell
 UNION ALL
 SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, set_aside}'::text[] || jsonb_build_object(
 	'handler', coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
 	'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
 	'owner_name', pg_get_userbyid(s.owner),
-	'dead_letter_table', ruststream.internal_table_for_nodes(s.dead_letter_table))
-FROM ruststream.subscription AS s, pg_database AS d, pg_control_system() AS c
+	'dead_letter_table', ruststream_internal.table_for_nodes(s.dead_letter_table))
+FROM ruststream_internal.subscription AS s, pg_database AS d, pg_control_system() AS c
 WHERE s.queue = shell AND d.datname = current_database()
 	AND (s.database, s.catalog, s.system_identifier) = (d.oid, s.tableoid, c.system_identifier);
 $$;
@@ -72,36 +72,36 @@ $$;
  * Store the definition of a subscription, or of the queue if the name is empty.  The caller has locked its row.  If nothing has
  * changed, write nothing, because a write needs all nodes.
  */
-CREATE FUNCTION ruststream.internal_send_definition(shell regclass, subscription text)
+CREATE FUNCTION ruststream_internal.send_definition(shell regclass, subscription text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET citus.enable_unsafe_triggers = on
 AS $$
 DECLARE
-	wanted jsonb := (SELECT w.definition FROM ruststream.internal_definitions_for_nodes(shell) AS w WHERE w.name = subscription);
+	wanted jsonb := (SELECT w.definition FROM ruststream_internal.definitions_for_nodes(shell) AS w WHERE w.name = subscription);
 	key oid := shell;
 BEGIN
-	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted) THEN
+	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted) THEN
 		RETURN;
-	ELSIF ruststream.internal_citus_kind('ruststream.internal_node_definition') IS NULL THEN
-		PERFORM create_reference_table('ruststream.internal_node_definition');
+	ELSIF ruststream_internal.citus_kind('ruststream_internal.node_definition') IS NULL THEN
+		PERFORM create_reference_table('ruststream_internal.node_definition');
 	END IF;
-	INSERT INTO ruststream.internal_sent_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
-	INSERT INTO ruststream.internal_node_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+	INSERT INTO ruststream_internal.sent_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+	INSERT INTO ruststream_internal.node_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
 END $$;
 
 -- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was attached.
-CREATE FUNCTION ruststream.internal_is_on_nodes(shell oid, subscription text)
+CREATE FUNCTION ruststream_internal.is_on_nodes(shell oid, subscription text)
 RETURNS boolean
 LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription);
+SELECT EXISTS (SELECT FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription);
 $$;
 
--- Row trigger on ruststream.queue and ruststream.subscription: pass a change on to the nodes.
-CREATE FUNCTION ruststream.internal_tell_nodes()
+-- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: pass a change on to the nodes.
+CREATE FUNCTION ruststream_internal.tell_nodes()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -112,18 +112,18 @@ DECLARE
 	shell oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue'))); -- a cast fails for a dropped table
 BEGIN
 	-- A worker that sets a row aside must not need other nodes.
-	IF ruststream.internal_is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
+	IF ruststream_internal.is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
 		NULL;
 	ELSIF TG_OP = 'DELETE' THEN
-		DELETE FROM ruststream.internal_sent_definition AS d WHERE d.queue = shell AND d.name = subscription;
+		DELETE FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription;
 		IF FOUND THEN
-			DELETE FROM ruststream.internal_node_definition AS d WHERE d.queue = shell AND d.name = subscription;
+			DELETE FROM ruststream_internal.node_definition AS d WHERE d.queue = shell AND d.name = subscription;
 		END IF;
-	ELSIF ruststream.internal_citus_kind(shell) = 'distributed table' THEN
-		PERFORM ruststream.internal_send_definition(shell, subscription);
+	ELSIF ruststream_internal.citus_kind(shell) = 'distributed table' THEN
+		PERFORM ruststream_internal.send_definition(shell, subscription);
 		-- The table may have had subscriptions before it was distributed.
-		PERFORM ruststream.internal_send_definition(shell, s.name)
-		FROM (SELECT o.name FROM ruststream.subscription AS o WHERE o.queue = shell AND subscription = '' ORDER BY o.id FOR UPDATE) AS s;
+		PERFORM ruststream_internal.send_definition(shell, s.name)
+		FROM (SELECT o.name FROM ruststream_internal.subscription AS o WHERE o.queue = shell AND subscription = '' ORDER BY o.id FOR UPDATE) AS s;
 	END IF;
 	RETURN NULL;
 EXCEPTION
@@ -137,15 +137,15 @@ EXCEPTION
 			HINT = 'Start the node. To stop all deliveries meanwhile, set ruststream.workers = off on the other nodes.';
 END $$;
 
-CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream.queue FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_tell_nodes();
-CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream.subscription FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_tell_nodes();
-ALTER TABLE ruststream.queue ENABLE ALWAYS TRIGGER tell_nodes;
-ALTER TABLE ruststream.subscription ENABLE ALWAYS TRIGGER tell_nodes;
+CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.tell_nodes();
+CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.tell_nodes();
+ALTER TABLE ruststream_internal.queue ENABLE ALWAYS TRIGGER tell_nodes;
+ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER tell_nodes;
 
 -- Send the definitions again in which a name has changed.
-CREATE FUNCTION ruststream.internal_send_names()
+CREATE FUNCTION ruststream_internal.send_names()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -153,12 +153,12 @@ AS $$
 DECLARE
 	sent record;
 BEGIN
-	FOR sent IN SELECT * FROM ruststream.internal_sent_definition ORDER BY queue, name LOOP
+	FOR sent IN SELECT * FROM ruststream_internal.sent_definition ORDER BY queue, name LOOP
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
-		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.internal_definitions_for_nodes(sent.queue) AS w WHERE w.name = sent.name
+		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.definitions_for_nodes(sent.queue) AS w WHERE w.name = sent.name
 			AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}' <> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
-		UPDATE ruststream.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
-		UPDATE ruststream.subscription SET paused = paused WHERE name = sent.name;
+		UPDATE ruststream_internal.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
+		UPDATE ruststream_internal.subscription SET paused = paused WHERE name = sent.name;
 	END LOOP;
 END $$;
 
@@ -166,30 +166,30 @@ END $$;
  * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see process/database.c.
  * A DROP can change the name too, because the successor of a renamed handler has the name from subscribe.
  */
-CREATE FUNCTION ruststream.internal_follow_names()
+CREATE FUNCTION ruststream_internal.follow_names()
 RETURNS event_trigger
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND to_regclass('ruststream.internal_sent_definition') IS NOT NULL THEN
-		PERFORM ruststream.internal_send_names();
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND to_regclass('ruststream_internal.sent_definition') IS NOT NULL THEN
+		PERFORM ruststream_internal.send_names();
 	END IF;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_names ON ddl_command_end
 	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
 		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA', 'DROP OWNED')
-	EXECUTE FUNCTION ruststream.internal_follow_names();
+	EXECUTE FUNCTION ruststream_internal.follow_names();
 ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
 
 /* ---------------------------------------------------------------- the nodes */
 
 /*
- * Return the table that internal_table_for_nodes has identified, or NULL if it is not visible yet.  Shard ids increase, so an
+ * Return the table that table_for_nodes has identified, or NULL if it is not visible yet.  Shard ids increase, so an
  * older table that still has the name is not taken for it.  After a split, any role can give the free id to a table of its own.
  */
-CREATE FUNCTION ruststream.internal_table_on_node(identity jsonb)
+CREATE FUNCTION ruststream_internal.table_on_node(identity jsonb)
 RETURNS regclass
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -203,16 +203,16 @@ BEGIN
 END $$;
 
 -- Return true if a node has a queue for itself, and not from the coordinator.
-CREATE FUNCTION ruststream.internal_is_local_queue(relation regclass)
+CREATE FUNCTION ruststream_internal.is_local_queue(relation regclass)
 RETURNS boolean
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_class WHERE oid = relation) AND ruststream.internal_citus_kind(relation) IS DISTINCT FROM 'distributed table';
+SELECT EXISTS (SELECT FROM pg_class WHERE oid = relation) AND ruststream_internal.citus_kind(relation) IS DISTINCT FROM 'distributed table';
 $$;
 
 -- Make a row of one of our tables contain the wanted values.  A new row also gets the initial values.
-CREATE FUNCTION ruststream.internal_store_on_node(catalog regclass, key name, wanted jsonb, initial jsonb)
+CREATE FUNCTION ruststream_internal.store_on_node(catalog regclass, key name, wanted jsonb, initial jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -224,22 +224,22 @@ BEGIN
 END $$;
 
 -- Return the columns of a subscription that show that it was made in this database.
-CREATE FUNCTION ruststream.internal_made_here()
+CREATE FUNCTION ruststream_internal.made_here()
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT jsonb_build_object('database', d.oid, 'catalog', 'ruststream.subscription'::regclass::oid, 'system_identifier', c.system_identifier)
+SELECT jsonb_build_object('database', d.oid, 'catalog', 'ruststream_internal.subscription'::regclass::oid, 'system_identifier', c.system_identifier)
 FROM pg_database AS d, pg_control_system() AS c WHERE d.datname = current_database();
 $$;
 
 /*
- * Make this node's rows for distributed queues equal to the definitions in its shard of internal_node_definition.  Without a
+ * Make this node's rows for distributed queues equal to the definitions in its shard of node_definition.  Without a
  * shard, delete these rows.  Return false if a table or a role is not visible yet.  The caller has locked the shard.
  *
  * No statement runs needlessly, because each one wakes the supervisor.  The replication role turns off the trigger keep_to_coordinator.
  */
-CREATE FUNCTION ruststream.internal_follow_coordinator(shard regclass)
+CREATE FUNCTION ruststream_internal.follow_coordinator(shard regclass)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -257,7 +257,7 @@ DECLARE
 	d record;
 BEGIN
 	IF shard IS NOT NULL THEN
-		FOR d IN EXECUTE format('SELECT d.name, d.definition, ruststream.internal_table_on_node(q.definition -> ''relation'') AS shell '
+		FOR d IN EXECUTE format('SELECT d.name, d.definition, ruststream_internal.table_on_node(q.definition -> ''relation'') AS shell '
 			'FROM %1$s AS d JOIN %1$s AS q ON q.queue = d.queue AND q.name = '''' ORDER BY d.name', shard)
 		LOOP
 			IF d.shell IS NULL THEN
@@ -265,92 +265,92 @@ BEGIN
 			ELSIF d.name = '' THEN
 				queues := queues || d.shell;
 				wanted := d.definition || jsonb_build_object('relation', d.shell);
-				PERFORM ruststream.internal_store_on_node('ruststream.queue', 'relation', wanted, '{}')
-				WHERE NOT EXISTS (SELECT FROM ruststream.queue AS q WHERE q.relation = d.shell AND to_jsonb(q) = wanted);
-			ELSIF EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = d.name AND ruststream.internal_is_local_queue(s.queue)) THEN
+				PERFORM ruststream_internal.store_on_node('ruststream_internal.queue', 'relation', wanted, '{}')
+				WHERE NOT EXISTS (SELECT FROM ruststream_internal.queue AS q WHERE q.relation = d.shell AND to_jsonb(q) = wanted);
+			ELSIF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = d.name AND ruststream_internal.is_local_queue(s.queue)) THEN
 				RAISE WARNING 'subscription "%" of the coordinator cannot work on this node', d.name
 					USING DETAIL = 'This node has its own subscription with that name.', HINT = 'Unsubscribe one of them.';
 			ELSE
 				names := names || d.name;
 				dead_letter := CASE WHEN d.definition -> 'dead_letter_table' <> 'null' THEN
-					coalesce(ruststream.internal_table_on_node(d.definition -> 'dead_letter_table'), missing) END;
+					coalesce(ruststream_internal.table_on_node(d.definition -> 'dead_letter_table'), missing) END;
 				wanted := d.definition - '{database, catalog, system_identifier}'::text[] || jsonb_build_object(
 					'queue', d.shell, 'dead_letter_table', dead_letter, 'handler_oid', missing,
 					'owner', coalesce(to_regrole(quote_ident(d.definition ->> 'owner_name'))::oid, missing),
 					'handler_owner', coalesce(to_regrole(quote_ident(d.definition ->> 'handler_owner'))::oid, missing));
 				is_complete := is_complete AND dead_letter IS DISTINCT FROM missing AND missing::text NOT IN (wanted ->> 'owner', wanted ->> 'handler_owner');
-				PERFORM ruststream.internal_store_on_node('ruststream.subscription', 'name', wanted,
-					ruststream.internal_made_here() || jsonb_build_object('id', nextval('ruststream.subscription_id')))
-				WHERE NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = d.name AND to_jsonb(s) @> wanted);
+				PERFORM ruststream_internal.store_on_node('ruststream_internal.subscription', 'name', wanted,
+					ruststream_internal.made_here() || jsonb_build_object('id', nextval('ruststream_internal.subscription_id')))
+				WHERE NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = d.name AND to_jsonb(s) @> wanted);
 			END IF;
 		END LOOP;
 	END IF;
 
-	FOR d IN SELECT s.id FROM ruststream.subscription AS s WHERE s.name <> ALL (names) AND NOT ruststream.internal_is_local_queue(s.queue) LOOP
-		DELETE FROM ruststream.failure_history WHERE subscription_id = d.id;
-		DELETE FROM ruststream.subscription WHERE id = d.id;
+	FOR d IN SELECT s.id FROM ruststream_internal.subscription AS s WHERE s.name <> ALL (names) AND NOT ruststream_internal.is_local_queue(s.queue) LOOP
+		DELETE FROM ruststream_internal.failure_history WHERE subscription_id = d.id;
+		DELETE FROM ruststream_internal.subscription WHERE id = d.id;
 	END LOOP;
-	FOR d IN SELECT q.relation FROM ruststream.queue AS q WHERE q.relation <> ALL (queues) AND NOT ruststream.internal_is_local_queue(q.relation) LOOP
-		DELETE FROM ruststream.queue WHERE relation = d.relation;
+	FOR d IN SELECT q.relation FROM ruststream_internal.queue AS q WHERE q.relation <> ALL (queues) AND NOT ruststream_internal.is_local_queue(q.relation) LOOP
+		DELETE FROM ruststream_internal.queue WHERE relation = d.relation;
 	END LOOP;
 	RETURN is_complete;
 END $$;
 
 -- Reset a subscription's counts of process deaths on this server.
-CREATE FUNCTION ruststream.internal_forget_deaths(subscription_id integer)
+CREATE FUNCTION ruststream_internal.forget_deaths(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_forget_deaths';
 
--- Row trigger on each shard of internal_node_definition: apply a change in the transaction that makes it.
-CREATE FUNCTION ruststream.internal_definition_changed()
+-- Row trigger on each shard of node_definition: apply a change in the transaction that makes it.
+CREATE FUNCTION ruststream_internal.definition_changed()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET session_replication_role = replica
 AS $$
 BEGIN
-	IF NOT ruststream.internal_is_node() THEN
+	IF NOT ruststream_internal.is_node() THEN
 		RETURN NULL;
-	ELSIF TG_OP = 'INSERT' AND EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = NEW.name AND ruststream.internal_is_local_queue(s.queue)) THEN
+	ELSIF TG_OP = 'INSERT' AND EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name AND ruststream_internal.is_local_queue(s.queue)) THEN
 		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already exists on a node, for a queue of that node', NEW.name),
 			HINT = 'Choose another name, or unsubscribe on that node first.';
 	END IF;
-	PERFORM ruststream.internal_follow_coordinator(TG_RELID);
+	PERFORM ruststream_internal.follow_coordinator(TG_RELID);
 	IF NEW.resumes > OLD.resumes THEN
-		UPDATE ruststream.subscription AS s SET set_aside = NULL WHERE s.name = NEW.name AND NOT ruststream.internal_is_local_queue(s.queue);
-		PERFORM ruststream.internal_forget_deaths(s.id) FROM ruststream.subscription AS s WHERE s.name = NEW.name;
+		UPDATE ruststream_internal.subscription AS s SET set_aside = NULL WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
+		PERFORM ruststream_internal.forget_deaths(s.id) FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
 	END IF;
 	-- If the whole cluster is a copy, the command that starts a subscription on the coordinator starts it here too.
 	IF NEW.resumes > OLD.resumes OR NEW.definition -> 'system_identifier' <> OLD.definition -> 'system_identifier' THEN
-		UPDATE ruststream.subscription AS s SET (database, catalog, system_identifier) =
-			(SELECT h.database, h.catalog, h.system_identifier FROM jsonb_populate_record(s, ruststream.internal_made_here()) AS h)
-		WHERE s.name = NEW.name AND NOT ruststream.internal_is_local_queue(s.queue);
+		UPDATE ruststream_internal.subscription AS s SET (database, catalog, system_identifier) =
+			(SELECT h.database, h.catalog, h.system_identifier FROM jsonb_populate_record(s, ruststream_internal.made_here()) AS h)
+		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
 	END IF;
 	RETURN NULL;
 END $$;
 
-CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.internal_node_definition
-	FOR EACH STATEMENT EXECUTE FUNCTION ruststream.internal_changed();
-CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream.internal_node_definition
-	FOR EACH ROW EXECUTE FUNCTION ruststream.internal_definition_changed();
-ALTER TABLE ruststream.internal_node_definition ENABLE ALWAYS TRIGGER changed;
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.node_definition
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
+CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.node_definition
+	FOR EACH ROW EXECUTE FUNCTION ruststream_internal.definition_changed();
+ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
 
 /*
- * The supervisor's call of internal_follow_coordinator.  Return the milliseconds until its next call, or NULL on the coordinator.
+ * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call, or NULL on the coordinator.
  * It must call regularly, because nothing tells it that Citus has made this server a node, or has copied the definitions to it.
  */
-CREATE FUNCTION ruststream.internal_supervise_node()
+CREATE FUNCTION ruststream_internal.supervise_node()
 RETURNS integer
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '100 ms'
 AS $$
 DECLARE
-	definitions CONSTANT regclass := 'ruststream.internal_node_definition';
+	definitions CONSTANT regclass := 'ruststream_internal.node_definition';
 	shard regclass;
 BEGIN
-	IF NOT ruststream.internal_is_node() THEN
+	IF NOT ruststream_internal.is_node() THEN
 		RETURN CASE WHEN NOT EXISTS (SELECT FROM pg_dist_node) THEN 10000 END;
 	END IF;
 	shard := to_regclass(shard_name(definitions, s.shardid))
@@ -359,7 +359,7 @@ BEGIN
 		SET LOCAL citus.enable_manual_changes_to_shards = on;
 		EXECUTE format('LOCK TABLE %s IN SHARE MODE', shard);
 	END IF;
-	RETURN CASE WHEN ruststream.internal_follow_coordinator(shard) AND (shard IS NOT NULL OR ruststream.internal_citus_kind(definitions) IS NULL)
+	RETURN CASE WHEN ruststream_internal.follow_coordinator(shard) AND (shard IS NOT NULL OR ruststream_internal.citus_kind(definitions) IS NULL)
 		THEN 10000 ELSE 500 END;
 EXCEPTION
 	WHEN lock_not_available THEN
@@ -372,7 +372,7 @@ END $$;
  * Citus repeats DROP TABLE and REASSIGN OWNED on the nodes, where they must not lock the rows of such a queue.  The coordinator's
  * change arrives in another connection of the same transaction, which would wait for these rows forever.
  */
-CREATE FUNCTION ruststream.internal_is_from_coordinator(queue regclass)
+CREATE FUNCTION ruststream_internal.is_from_coordinator(queue regclass)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -381,12 +381,12 @@ BEGIN
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
 		RETURN false;
 	END IF;
-	RETURN ruststream.internal_is_node() AND NOT ruststream.internal_is_local_queue(queue)
+	RETURN ruststream_internal.is_node() AND NOT ruststream_internal.is_local_queue(queue)
 		AND (EXISTS (SELECT FROM pg_class WHERE oid = queue) OR starts_with(current_setting('application_name'), 'citus_internal'));
 END $$;
 
--- Row trigger on ruststream.queue and ruststream.subscription: on a node, refuse to change what the coordinator has defined.
-CREATE FUNCTION ruststream.internal_keep_to_coordinator()
+-- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: on a node, refuse to change what the coordinator has defined.
+CREATE FUNCTION ruststream_internal.keep_to_coordinator()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -396,7 +396,7 @@ DECLARE
 	shell regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
 	-- Workers may set rows aside.
-	IF NOT ruststream.internal_is_from_coordinator(shell)
+	IF NOT ruststream_internal.is_from_coordinator(shell)
 		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND jsonb_typeof(changed -> 'set_aside') = 'array'
 	THEN
 		RETURN coalesce(NEW, OLD);
@@ -405,21 +405,21 @@ BEGIN
 		HINT = 'Connect to the coordinator. To stop the workers of one node, set ruststream.workers = off there.';
 END $$;
 
-CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream.queue FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_keep_to_coordinator();
-CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream.subscription FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream.internal_keep_to_coordinator();
+CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
+CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
 
 /* ------------------------------------------------------------- create_queue */
 
 -- Return the column by which a table is distributed.
-CREATE FUNCTION ruststream.internal_distribution_column(relation regclass)
+CREATE FUNCTION ruststream_internal.distribution_column(relation regclass)
 RETURNS name
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream.internal_citus_kind(relation) IS DISTINCT FROM 'distributed table' THEN
+	IF ruststream_internal.citus_kind(relation) IS DISTINCT FROM 'distributed table' THEN
 		RAISE feature_not_supported USING MESSAGE = format('%s is not a distributed table of Citus', relation),
 			HINT = 'Distribute it with create_distributed_table, or leave out colocate_with.';
 	END IF;
@@ -427,7 +427,7 @@ BEGIN
 END $$;
 
 -- Distribute a new table beside another one.  Of an existing table, only check that it is distributed in that way.
-CREATE FUNCTION ruststream.internal_colocate(queue regclass, is_new boolean, by_column name, other regclass)
+CREATE FUNCTION ruststream_internal.colocate(queue regclass, is_new boolean, by_column name, other regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

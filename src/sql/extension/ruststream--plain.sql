@@ -10,23 +10,24 @@
 
 DO $$
 DECLARE
+	schemas pg_catalog.oid[] := ARRAY[to_regnamespace('ruststream'), to_regnamespace('ruststream_internal')];
 	object text;
 	follows boolean;
 BEGIN
-	IF to_regclass('ruststream.internal_memo') IS NULL THEN
+	IF to_regclass('ruststream_internal.memo') IS NULL THEN
 		RAISE undefined_table USING
 			MESSAGE = 'this database does not have the plain SQL edition of ruststream',
 			HINT = 'Use CREATE EXTENSION ruststream, without a version.';
 	END IF;
 
 	-- The extension runs each subscription as its own owner.
-	UPDATE ruststream.subscription SET owner = n.nspowner, owner_name = pg_get_userbyid(n.nspowner)
+	UPDATE ruststream_internal.subscription SET owner = n.nspowner, owner_name = pg_get_userbyid(n.nspowner)
 	FROM pg_namespace AS n WHERE n.nspname = 'ruststream';
 
 	-- The functions of each subscription.
 	FOR object IN
 		SELECT oid::regprocedure FROM pg_proc
-		WHERE pronamespace = 'ruststream'::regnamespace AND proname ~ '^internal_[a-z]+_[0-9]+$'
+		WHERE pronamespace = 'ruststream_internal'::regnamespace AND proname ~ '^[a-z]+_[0-9]+$'
 	LOOP
 		EXECUTE 'DROP FUNCTION ' || object;
 	END LOOP;
@@ -35,18 +36,18 @@ BEGIN
 	FOR object, follows IN
 		SELECT o.object, EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = o.class AND d.objid = o.id AND d.deptype = 'i')
 		FROM (
-			SELECT 'SCHEMA ruststream', 'pg_namespace'::regclass, 'ruststream'::regnamespace::oid
+			SELECT 'SCHEMA ' || nspname, 'pg_namespace'::regclass, oid FROM pg_namespace WHERE oid = ANY (schemas)
 			UNION ALL
 			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' WHEN 'v' THEN 'VIEW ' ELSE 'TABLE ' END || oid::regclass,
 				'pg_class'::regclass, oid
-			FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'S', 'v')
+			FROM pg_class WHERE relnamespace = ANY (schemas) AND relkind IN ('r', 'S', 'v')
 			UNION ALL
 			SELECT 'ROUTINE ' || oid::regprocedure, 'pg_proc'::regclass, oid
-			FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace
+			FROM pg_proc WHERE pronamespace = ANY (schemas)
 			UNION ALL
 			SELECT CASE typtype WHEN 'd' THEN 'DOMAIN ' ELSE 'TYPE ' END || t.oid::regtype, 'pg_type'::regclass, t.oid
 			FROM pg_type AS t LEFT JOIN pg_class AS c ON c.oid = t.typrelid
-			WHERE typnamespace = 'ruststream'::regnamespace AND typcategory <> 'A' AND coalesce(c.relkind, 'c') = 'c'
+			WHERE typnamespace = ANY (schemas) AND typcategory <> 'A' AND coalesce(c.relkind, 'c') = 'c'
 		) AS o (object, class, id)
 	LOOP
 		IF NOT follows THEN

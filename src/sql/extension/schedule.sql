@@ -49,13 +49,13 @@ RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_unschedule';
 
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_schedule()
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_schedule()
 RETURNS trigger
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_settle_schedule';
 
 -- Return the first time of a schedule that is later than the given one.
-CREATE OR REPLACE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.next_time(schedule text, time_zone text, after timestamptz)
 RETURNS timestamptz
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_next_time';

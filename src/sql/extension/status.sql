@@ -3,7 +3,7 @@
  */
 
 -- Return the counters of this database's subscriptions, from shared memory.
-CREATE OR REPLACE FUNCTION ruststream.internal_counters(
+CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT subscription_id integer,
 	OUT workers integer,
 	OUT deliveries bigint,
@@ -29,7 +29,7 @@ LANGUAGE c VOLATILE ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_counters';
 
 -- Return how long tasks have waited and handlers have run in the last minutes, from shared memory.
-CREATE OR REPLACE FUNCTION ruststream.internal_percentiles(
+CREATE OR REPLACE FUNCTION ruststream_internal.percentiles(
 	OUT subscription_id integer,
 	OUT waiting_p50 interval,
 	OUT waiting_p95 interval,
@@ -42,7 +42,7 @@ LANGUAGE c VOLATILE ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_percentiles';
 
 -- Return this database's workers, drains and claimed rows, from shared memory.
-CREATE OR REPLACE FUNCTION ruststream.internal_workers(
+CREATE OR REPLACE FUNCTION ruststream_internal.workers(
 	OUT pid integer,
 	OUT subscription_id integer,
 	OUT state text,
@@ -58,7 +58,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_workers';
 
 -- Count the waiting rows of a subscription, up to 10,000, or return the problem that
 -- stops the subscription.  blocker describes a lock of another session that delays deliveries.
-CREATE OR REPLACE FUNCTION ruststream.internal_depth(
+CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	subscription_id integer,
 	OUT ready bigint,
 	OUT waiting bigint,
@@ -74,13 +74,13 @@ LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';
 
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_is_here';
 
 -- Return why no workers can run for a subscription, or NULL if they can: not_preloaded, standby, off, no_supervisor, too_many or plain.
-CREATE OR REPLACE FUNCTION ruststream.internal_no_workers(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.no_workers(subscription_id integer)
 RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
@@ -89,7 +89,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
  * Members of a subscription's owner and of pg_monitor see the subscription.  Only
  * members of its owner see the texts of errors and the ids of rows.
  */
-CREATE OR REPLACE VIEW ruststream.internal_subscription WITH (security_barrier) AS
+CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
 SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused, NOT h.is_here AS copied,
 	coalesce(r.rolname, s.owner_name) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
@@ -99,9 +99,9 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	s.handler = '' AS is_claimed,
 	coalesce(r.rolname, s.owner_name) = current_user AS is_own,
 	s.handler_oid
-FROM ruststream.subscription AS s
+FROM ruststream_internal.subscription AS s
 	CROSS JOIN LATERAL (
-		SELECT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS is_here) AS h
+		SELECT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS is_here) AS h
 	LEFT JOIN pg_catalog.pg_roles AS r
 		ON CASE WHEN h.is_here THEN r.oid = s.owner ELSE r.rolname = s.owner_name END
 	CROSS JOIN LATERAL (

@@ -111,11 +111,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
  * resume: deliver again, including the rows that were set aside.  After a database
  * was copied, resume also starts the subscription in the copy.  It then looks up
  * the owner by name.
- * internal_unsubscribe: delete the subscription and its failure history, for unsubscribe.
+ * unsubscribe: delete the subscription and its failure history, for unsubscribe.
  * Only members of the owner may call them.  Errors: 42704 no such subscription,
  * 42501.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_unsubscribe(name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribe(name text)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_unsubscribe';

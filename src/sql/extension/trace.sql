@@ -12,7 +12,7 @@
  *
  * Errors: 42809 not a view, 42501 no privilege to read it, 42703 no such column, 22023 an empty key.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[])
-RETURNS SETOF ruststream.internal_mapping
+CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[])
+RETURNS SETOF ruststream_internal.mapping
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_trace';

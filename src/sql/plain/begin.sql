@@ -5,7 +5,7 @@
  * Install or upgrade it as a role that may create a schema: psql -v ON_ERROR_STOP=1 -f ruststream.sql
  *
  * The file is a single statement, so it is atomic, and it can be part of a larger transaction.  The function
- * internal_install does the work, because it runs as the schema's owner, and its settings end with it.
+ * install() does the work, because it runs as the schema's owner, and its settings end with it.
  *
  * "make plain" concatenates the script from the files of src/sql.
  */
@@ -17,7 +17,11 @@ BEGIN
 	-- Several instances of an application may run this file at the same time.
 	PERFORM pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtext('ruststream'), pg_catalog.hashtext('install'));
 	SELECT n.nspowner INTO owner FROM pg_catalog.pg_namespace AS n WHERE n.nspname OPERATOR(pg_catalog.=) 'ruststream';
-	IF owner IS NULL THEN
+	IF owner IS NULL AND pg_catalog.to_regnamespace('ruststream_internal') IS NOT NULL THEN
+		RAISE duplicate_schema USING
+			MESSAGE = 'schema "ruststream_internal" exists, but schema "ruststream" does not',
+			HINT = 'Run DROP SCHEMA ruststream_internal CASCADE to remove the rest of an earlier installation.';
+	ELSIF owner IS NULL THEN
 		-- If Citus has not sent our role to its nodes yet, it can do that only as a superuser, who must send the schema too.
 		IF pg_catalog.to_regclass('pg_catalog.pg_dist_object') IS NOT NULL THEN
 			PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', 'off', true) WHERE NOT EXISTS (
@@ -25,9 +29,10 @@ BEGIN
 					AND pg_catalog.pg_get_userbyid(o.objid) OPERATOR(pg_catalog.=) CURRENT_USER);
 		END IF;
 		CREATE SCHEMA ruststream;
+		CREATE SCHEMA ruststream_internal;
 		PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', propagation, true) WHERE propagation IS NOT NULL;
-	ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.relname OPERATOR(pg_catalog.=) 'internal_memo'
-		AND c.relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream'))
+	ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.relname OPERATOR(pg_catalog.=) 'memo'
+		AND c.relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream_internal'))
 	THEN
 		IF EXISTS (SELECT FROM pg_catalog.pg_extension AS e WHERE e.extname OPERATOR(pg_catalog.=) 'ruststream') THEN
 			RAISE duplicate_object USING
@@ -40,7 +45,7 @@ BEGIN
 			MESSAGE = 'must be owner of schema ruststream', HINT = pg_catalog.format('Connect as %s to upgrade ruststream.', owner);
 	END IF;
 
-CREATE FUNCTION ruststream.internal_install(is_new boolean)
+CREATE FUNCTION ruststream_internal.install(is_new boolean)
 RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -51,12 +56,13 @@ AS $install$
 DECLARE
 	installed integer[]; -- the numbers of the version
 	installing integer[] := string_to_array(substring('@VERSION@' FROM E'\\d+(?:\\.\\d+)*'), '.');
-	namespace oid := 'ruststream'::regnamespace;
+	internal oid := 'ruststream_internal'::regnamespace;
+	schemas oid[] := ARRAY['ruststream'::regnamespace, internal];
 	old_objects oid[] := '{}';
 	old_routines tid[]; -- a routine gets a new place in pg_proc when it is replaced
 	executors text; -- the roles that may execute all routines
 	patience text := current_setting('lock_timeout');
-	awaited regclass := to_regclass('ruststream.subscription');
+	awaited regclass := to_regclass('ruststream_internal.subscription');
 	views_first boolean := false;
 	locking record;
 	command text;

@@ -6,7 +6,7 @@
  */
 
 -- Refuse an argument that is null or negative.
-CREATE OR REPLACE FUNCTION ruststream.internal_require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -20,7 +20,7 @@ BEGIN
 END $$;
 
 -- Return the seconds of an interval.  A month counts as 30 days, also in a whole year.
-CREATE OR REPLACE FUNCTION ruststream.internal_seconds(span interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.seconds(span interval)
 RETURNS numeric
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -30,7 +30,7 @@ BEGIN
 END $$;
 
 -- Return a delay or an age without days and months, whose lengths vary.  Errors: 22023 it is negative or too long.
-CREATE OR REPLACE FUNCTION ruststream.internal_duration(argument text, span interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.duration(argument text, span interval)
 RETURNS interval
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -39,11 +39,11 @@ BEGIN
 	IF span NOT BETWEEN '0' AND '36500 days' THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('%s is out of range', argument), HINT = 'Use an interval from 0 to 36500 days.';
 	END IF;
-	RETURN make_interval(secs => ruststream.internal_seconds(span));
+	RETURN make_interval(secs => ruststream_internal.seconds(span));
 END $$;
 
 -- Return 0 if the server does not show its identifier to the caller.
-CREATE OR REPLACE FUNCTION ruststream.internal_system_identifier()
+CREATE OR REPLACE FUNCTION ruststream_internal.system_identifier()
 RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -56,52 +56,52 @@ EXCEPTION
 END $$;
 
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_here(database oid, catalog oid, system_identifier bigint)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM FROM pg_database AS d WHERE d.oid = database AND d.datname = current_database();
-	RETURN FOUND AND catalog = 'ruststream.subscription'::regclass
-		AND (system_identifier = 0 OR ruststream.internal_system_identifier() IN (0, system_identifier));
+	RETURN FOUND AND catalog = 'ruststream_internal.subscription'::regclass
+		AND (system_identifier = 0 OR ruststream_internal.system_identifier() IN (0, system_identifier));
 END $$;
 
 -- Return the description of a queue, or NULL if the table is not attached.
-CREATE OR REPLACE FUNCTION ruststream.internal_queue_of(relation regclass)
-RETURNS ruststream.queue
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_of(relation regclass)
+RETURNS ruststream_internal.queue
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT q FROM ruststream.queue AS q WHERE q.relation = $1);
+	RETURN (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
 END $$;
 
--- Raise 42809 if the table is ruststream.change, the "queue" of the subscriptions of on_change.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_log(relation regclass)
+-- Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of on_change.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_log(relation regclass)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF relation = 'ruststream.change'::regclass THEN
-		RAISE wrong_object_type USING MESSAGE = 'table ruststream.change is not a queue of tasks',
+	IF relation = 'ruststream_internal.change'::regclass THEN
+		RAISE wrong_object_type USING MESSAGE = 'table ruststream_internal.change is not a queue of tasks',
 			DETAIL = 'It is the private log of all subscriptions of ruststream.on_change.',
 			HINT = 'Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., key => ..).';
 	END IF;
 END $$;
 
 -- The same, but raise an error if the table is not attached.
-CREATE OR REPLACE FUNCTION ruststream.internal_queue_found(relation regclass)
-RETURNS ruststream.queue
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_found(relation regclass)
+RETURNS ruststream_internal.queue
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	found_queue ruststream.queue := ruststream.internal_queue_of(relation);
+	found_queue ruststream_internal.queue := ruststream_internal.queue_of(relation);
 BEGIN
-	IF found_queue.relation IS NULL OR relation = 'ruststream.change'::regclass THEN
-		PERFORM ruststream.internal_refuse_log(relation);
+	IF found_queue.relation IS NULL OR relation = 'ruststream_internal.change'::regclass THEN
+		PERFORM ruststream_internal.refuse_log(relation);
 		RAISE undefined_object USING
 			MESSAGE = format('table %s is not a queue', relation),
 			HINT = 'Attach it with ruststream.attach_queue, or make a queue with ruststream.create_queue.';
@@ -110,56 +110,56 @@ BEGIN
 END $$;
 
 -- Return true for a subscription of on_change.
-CREATE OR REPLACE FUNCTION ruststream.internal_has_runs(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.has_runs(s ruststream_internal.subscription)
 RETURNS boolean
 LANGUAGE sql STABLE
 AS $$
-SELECT s.queue OPERATOR(pg_catalog.=) 'ruststream.change'::pg_catalog.regclass;
+SELECT s.queue OPERATOR(pg_catalog.=) 'ruststream_internal.change'::pg_catalog.regclass;
 $$;
 
 -- Return the queue of a subscription, or NULL if it has runs.
-CREATE OR REPLACE FUNCTION ruststream.internal_queue_for(s ruststream.subscription)
-RETURNS ruststream.queue
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_for(s ruststream_internal.subscription)
+RETURNS ruststream_internal.queue
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN CASE WHEN NOT ruststream.internal_has_runs(s) THEN ruststream.internal_queue_found(s.queue) END;
+	RETURN CASE WHEN NOT ruststream_internal.has_runs(s) THEN ruststream_internal.queue_found(s.queue) END;
 END $$;
 
 -- Return the tables whose code a subscription runs: its sources, or its queue and its dead-letter table or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_tables_of(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.tables_of(s ruststream_internal.subscription)
 RETURNS regclass[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream.internal_has_runs(s) THEN
-		RETURN ARRAY(SELECT o.relation FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id)
-			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream.derived AS d WHERE d.subscription_id = s.id);
+	IF ruststream_internal.has_runs(s) THEN
+		RETURN ARRAY(SELECT o.relation FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id ORDER BY o.id)
+			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id);
 	END IF;
 	RETURN ARRAY[s.queue, s.dead_letter_table];
 END $$;
 
 -- Return the subscription with this name, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_subscription_of(name text)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.subscription_of(name text)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT s FROM ruststream.subscription AS s WHERE s.name = $1);
+	RETURN (SELECT s FROM ruststream_internal.subscription AS s WHERE s.name = $1);
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_subscription_found(name text)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.subscription_found(name text)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(name);
+	s ruststream_internal.subscription := ruststream_internal.subscription_of(name);
 BEGIN
 	IF s.id IS NULL THEN
-		PERFORM ruststream.internal_require('subscription', name);
+		PERFORM ruststream_internal.require('subscription', name);
 		RAISE undefined_object USING
 			MESSAGE = format('subscription "%s" does not exist', name),
 			HINT = 'Look up the name in the view ruststream.status.';
@@ -168,17 +168,17 @@ BEGIN
 END $$;
 
 -- Lock a subscription and return it, so that storing it later undoes no change of another session.
-CREATE OR REPLACE FUNCTION ruststream.internal_subscription_locked(name text)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.subscription_locked(name text)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM FROM ruststream.subscription AS s WHERE s.name = $1 FOR NO KEY UPDATE;
-	RETURN ruststream.internal_subscription_found(name);
+	PERFORM FROM ruststream_internal.subscription AS s WHERE s.name = $1 FOR NO KEY UPDATE;
+	RETURN ruststream_internal.subscription_found(name);
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_owns_table(relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.owns_table(relation oid)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -187,93 +187,93 @@ SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation AND pg_has_role(
 $$;
 
 -- Return a subscription's memo of this kind, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_recall(subscription_id integer, kind text)
+CREATE OR REPLACE FUNCTION ruststream_internal.recall(subscription_id integer, kind text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT m.value FROM ruststream.internal_memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
+	RETURN (SELECT m.value FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
 END $$;
 
 -- Replace a subscription's memo of this kind.  NULL deletes it.
-CREATE OR REPLACE FUNCTION ruststream.internal_remember(subscription_id integer, kind text, value text)
+CREATE OR REPLACE FUNCTION ruststream_internal.remember(subscription_id integer, kind text, value text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	DELETE FROM ruststream.internal_memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = ANY (ARRAY(
-		SELECT o.number FROM ruststream.internal_memo AS o WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
-	INSERT INTO ruststream.internal_memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
+	DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = ANY (ARRAY(
+		SELECT o.number FROM ruststream_internal.memo AS o WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
+	INSERT INTO ruststream_internal.memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
 END $$;
 
 -- Insert or replace the description of a queue.
-CREATE OR REPLACE FUNCTION ruststream.internal_store_queue(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.store_queue(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing ruststream.queue;
+	existing ruststream_internal.queue;
 BEGIN
-	SELECT q.* INTO existing FROM ruststream.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
+	SELECT q.* INTO existing FROM ruststream_internal.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
 	IF NOT FOUND THEN
-		INSERT INTO ruststream.queue SELECT ($1).*;
+		INSERT INTO ruststream_internal.queue SELECT ($1).*;
 		RETURN;
 	END IF;
-	PERFORM ruststream.internal_check_protection(queue.relation, existing.id_column, queue.id_column,
+	PERFORM ruststream_internal.check_protection(queue.relation, existing.id_column, queue.id_column,
 			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key)
-		WHERE EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = existing.relation);
-	UPDATE ruststream.queue AS q
+		WHERE EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation);
+	UPDATE ruststream_internal.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
 			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, published_at_column) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
-	PERFORM ruststream.internal_remember(s.id, 'checked', NULL) FROM ruststream.subscription AS s WHERE s.queue = existing.relation;
+	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation;
 END $$;
 
 -- Insert or replace a subscription, and return it with its id.
-CREATE OR REPLACE FUNCTION ruststream.internal_store_subscription(subscription ruststream.subscription)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.store_subscription(subscription ruststream_internal.subscription)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	SELECT s.id INTO subscription.id FROM ruststream.subscription AS s WHERE s.name = subscription.name FOR NO KEY UPDATE;
+	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s WHERE s.name = subscription.name FOR NO KEY UPDATE;
 	IF NOT FOUND THEN
-		subscription.id := nextval('ruststream.subscription_id');
-		INSERT INTO ruststream.subscription SELECT subscription.*;
+		subscription.id := nextval('ruststream_internal.subscription_id');
+		INSERT INTO ruststream_internal.subscription SELECT subscription.*;
 	ELSE
-		EXECUTE (SELECT format('UPDATE ruststream.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
+		EXECUTE (SELECT format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
 				string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum))
-			FROM pg_attribute AS a WHERE a.attrelid = 'ruststream.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
+			FROM pg_attribute AS a WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
 			USING subscription;
 	END IF;
 	RETURN subscription;
 END $$;
 
--- Delete a subscription with its history.  The caller must then call internal_sweep.
-CREATE OR REPLACE FUNCTION ruststream.internal_delete_subscription(s ruststream.subscription)
+-- Delete a subscription with its history.  The caller must then call sweep.
+CREATE OR REPLACE FUNCTION ruststream_internal.delete_subscription(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DELETE FROM ruststream.subscription AS o WHERE o.id = s.id;
-DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = s.id;
-SELECT ruststream.internal_remember(s.id, 'deleted', s.queue::oid::text);
+DELETE FROM ruststream_internal.subscription AS o WHERE o.id = s.id;
+DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = s.id;
+SELECT ruststream_internal.remember(s.id, 'deleted', s.queue::oid::text);
 $$;
 
--- Delete a queue and its subscriptions, and return their names.  The caller must then call internal_sweep.
-CREATE OR REPLACE FUNCTION ruststream.internal_delete_queue(relation regclass)
+-- Delete a queue and its subscriptions, and return their names.  The caller must then call sweep.
+CREATE OR REPLACE FUNCTION ruststream_internal.delete_queue(relation regclass)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names text[] := ARRAY(SELECT s.name FROM ruststream.subscription AS s WHERE s.queue = relation ORDER BY s.name);
+	names text[] := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
 BEGIN
-	PERFORM ruststream.internal_delete_subscription(s) FROM ruststream.subscription AS s WHERE s.queue = relation;
-	DELETE FROM ruststream.queue AS q WHERE q.relation = $1;
+	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s WHERE s.queue = relation;
+	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
 	RETURN names;
 END $$;
 
@@ -282,7 +282,7 @@ END $$;
  * functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so may
  * still be delivering.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_sweep()
+CREATE OR REPLACE FUNCTION ruststream_internal.sweep()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -292,25 +292,25 @@ DECLARE
 	deleted integer;
 	generated regprocedure;
 BEGIN
-	FOR dropped IN SELECT q.relation FROM ruststream.queue AS q
+	FOR dropped IN SELECT q.relation FROM ruststream_internal.queue AS q
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)
-			AND NOT (ruststream.internal_keeps_orphans() AND EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.queue = q.relation))
+			AND NOT (ruststream_internal.keeps_orphans() AND EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = q.relation))
 		FOR UPDATE SKIP LOCKED
 	LOOP
-		PERFORM ruststream.internal_delete_queue(dropped);
+		PERFORM ruststream_internal.delete_queue(dropped);
 	END LOOP;
-	PERFORM ruststream.internal_forget_sources();
-	FOR deleted IN SELECT m.subscription_id FROM ruststream.internal_memo AS m
+	PERFORM ruststream_internal.forget_sources();
+	FOR deleted IN SELECT m.subscription_id FROM ruststream_internal.memo AS m
 		-- A handler can delete its own subscription.
 		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''
 			AND m.value NOT IN (SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
 		FOR UPDATE SKIP LOCKED
 	LOOP
-		DELETE FROM ruststream.internal_memo AS m WHERE m.subscription_id = deleted;
-		DELETE FROM ruststream.internal_counter AS c WHERE c.subscription_id = deleted;
-		DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = deleted;
+		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = deleted;
+		DELETE FROM ruststream_internal.counter AS c WHERE c.subscription_id = deleted;
+		DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = deleted;
 		FOR generated IN SELECT p.oid FROM pg_proc AS p
-			WHERE p.pronamespace = 'ruststream'::regnamespace AND p.proname ~ ('^internal_[a-z]+_' || deleted || '$')
+			WHERE p.pronamespace = 'ruststream_internal'::regnamespace AND p.proname ~ ('^[a-z]+_' || deleted || '$')
 		LOOP
 			EXECUTE 'DROP FUNCTION ' || generated;
 		END LOOP;

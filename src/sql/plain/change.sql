@@ -3,7 +3,7 @@
  */
 
 -- Do nothing, because ruststream.work polls.
-CREATE OR REPLACE FUNCTION ruststream.internal_wake_runs(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.wake_runs(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
@@ -11,51 +11,51 @@ BEGIN
 END $$;
 
 -- Bring the log up to date.  record_change writes each change immediately, but no event trigger reports a dropped source.
-CREATE OR REPLACE FUNCTION ruststream.internal_flush_changes()
+CREATE OR REPLACE FUNCTION ruststream_internal.flush_changes()
 RETURNS void
 LANGUAGE sql
-AS 'SELECT ruststream.internal_forget_sources()';
+AS 'SELECT ruststream_internal.forget_sources()';
 
 -- Execute DDL for a table.  Refuse a superuser for a partitioned table of an ordinary role, because opening it evaluates its key.
-CREATE OR REPLACE FUNCTION ruststream.internal_alter_table(relation regclass, statement text)
+CREATE OR REPLACE FUNCTION ruststream_internal.alter_table(relation regclass, statement text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream.internal_check_caller(ARRAY[relation]) FROM pg_partitioned_table AS p WHERE p.partrelid = relation AND statement NOT LIKE 'DROP %';
+	PERFORM ruststream_internal.check_caller(ARRAY[relation]) FROM pg_partitioned_table AS p WHERE p.partrelid = relation AND statement NOT LIKE 'DROP %';
 	EXECUTE statement;
 END $$;
 
 -- Return no row, because only the extension can trace a view.
-CREATE OR REPLACE FUNCTION ruststream.internal_trace(view regclass, key name[])
-RETURNS SETOF ruststream.internal_mapping
+CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[])
+RETURNS SETOF ruststream_internal.mapping
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
 END $$;
 
 -- Check a subscription's settings and privileges, and return its function.
-CREATE OR REPLACE FUNCTION ruststream.internal_function_of(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.function_of(subscription_id integer)
 RETURNS oid
 LANGUAGE plpgsql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = subscription_id);
+	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
 BEGIN
 	IF s.id IS NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription %s of ruststream.on_change does not exist', subscription_id),
 			HINT = 'Look up the name in the view ruststream.status.';
 	END IF;
-	PERFORM ruststream.internal_refuse_copied(s);
-	s.handler_oid := ruststream.internal_handler_of(s);
-	PERFORM ruststream.internal_check_deliverable(s, NULL);
+	PERFORM ruststream_internal.refuse_copied(s);
+	s.handler_oid := ruststream_internal.handler_of(s);
+	PERFORM ruststream_internal.check_deliverable(s, NULL);
 	RETURN s.handler_oid;
 END $$;
 
--- Open a cursor for the statement of internal_portions.  This runs with the subscription's search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_open_mapping(statement text, entries ruststream.change[], slice integer, skipped integer, is_small boolean)
+-- Open a cursor for the statement of portions.  This runs with the subscription's search path.
+CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[], slice integer, skipped integer, is_small boolean)
 RETURNS refcursor
 LANGUAGE plpgsql STRICT
 AS $$
@@ -70,7 +70,7 @@ END $$;
  * Execute the statement that calls a run's function for these keys.  No subscription of this edition has a timeout.
  * Instead, a cancel of the session counts as one, so that a key whose function hangs does not stop each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_call_function(statement text, keys text[], path text, timeout interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -88,21 +88,21 @@ BEGIN
 			PERFORM set_config(names[i], settings[i], false);
 		END IF;
 	END LOOP;
-	PERFORM ruststream.internal_citus_fence();
+	PERFORM ruststream_internal.citus_fence();
 EXCEPTION
 	WHEN query_canceled THEN
 		RAISE query_canceled USING MESSAGE = 'the handler was cancelled', DETAIL = SQLERRM;
 END $$;
 
 -- Lock a subscription's sources, which its function will most likely read, and its target and view.  Error: 55P03 if "waits" is false.
-CREATE OR REPLACE FUNCTION ruststream.internal_lock_sources(subscription_id integer, waits boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_sources(subscription_id integer, waits boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	tables text := (SELECT string_agg(t.relation::text, ', ' ORDER BY t.n)
-		FROM ruststream.subscription AS s, unnest(ruststream.internal_tables_of(s)) WITH ORDINALITY AS t (relation, n) JOIN pg_class AS c ON c.oid = t.relation
+		FROM ruststream_internal.subscription AS s, unnest(ruststream_internal.tables_of(s)) WITH ORDINALITY AS t (relation, n) JOIN pg_class AS c ON c.oid = t.relation
 		WHERE s.id = $1);
 BEGIN
 	IF tables IS NOT NULL THEN
@@ -110,7 +110,7 @@ BEGIN
 	END IF;
 EXCEPTION
 	WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
-		NULL; -- internal_log_check explains a table that has another owner
+		NULL; -- log_check explains a table that has another owner
 END $$;
 
 /*
@@ -118,7 +118,7 @@ END $$;
  * Each turn compares its own sources, so an idle work spends at most half a percent of its time here.  But it waits at most
  * a minute, because one comparison can be slow on a busy machine.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_follow_all()
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_all()
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -128,9 +128,9 @@ DECLARE
 	began timestamptz := clock_timestamp();
 	id integer;
 BEGIN
-	FOR id IN SELECT s.id FROM ruststream.subscription AS s WHERE s.queue = 'ruststream.change'::regclass ORDER BY s.id LOOP
+	FOR id IN SELECT s.id FROM ruststream_internal.subscription AS s WHERE s.queue = 'ruststream_internal.change'::regclass ORDER BY s.id LOOP
 		BEGIN
-			PERFORM ruststream.internal_forget_sources(), ruststream.internal_log_follow(id);
+			PERFORM ruststream_internal.forget_sources(), ruststream_internal.log_follow(id);
 		EXCEPTION
 			WHEN OTHERS THEN
 				NULL; -- the subscription's next turn tries again, and reports the cause
@@ -140,7 +140,7 @@ BEGIN
 END $$;
 
 -- Return true if ruststream.work should give a subscription a turn.
-CREATE OR REPLACE FUNCTION ruststream.internal_look_for_run(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.look_for_run(subscription_id integer)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -150,24 +150,24 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 BEGIN
-	RETURN EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane IN ('live', 'rest', 'bulk'))
-		OR EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.due <= (SELECT clock_timestamp()));
+	RETURN EXISTS (SELECT FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.lane IN ('live', 'rest', 'bulk'))
+		OR EXISTS (SELECT FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.lane = 'failed' AND c.due <= (SELECT clock_timestamp()));
 END $$;
 
 -- Do one run for work or drain, in the current transaction.  The caller has found the subscription's check current.
-CREATE OR REPLACE FUNCTION ruststream.internal_do_run(state ruststream.internal_state)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.do_run(state ruststream_internal.state)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	checked text := ruststream.internal_recall(state.subscription_id, 'checked');
-	run ruststream.internal_run;
+	checked text := ruststream_internal.recall(state.subscription_id, 'checked');
+	run ruststream_internal.run;
 	outcome record;
-	cancel ruststream.internal_error;
+	cancel ruststream_internal.error;
 BEGIN
 	IF checked IS DISTINCT FROM state.watched THEN
-		PERFORM ruststream.internal_forget_sources(), ruststream.internal_follow(state.subscription_id);
+		PERFORM ruststream_internal.forget_sources(), ruststream_internal.follow(state.subscription_id);
 		state.watched := checked;
 		-- Commit what they have written, because the check may fail, and because a run must not lock the rows of sources.
 		IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
@@ -175,18 +175,18 @@ BEGIN
 		END IF;
 	END IF;
 	IF checked IS DISTINCT FROM state.planned THEN
-		state.plan := ruststream.internal_make_plan(state.subscription_id);
+		state.plan := ruststream_internal.make_plan(state.subscription_id);
 		state.planned := checked;
 	ELSIF NOT state.has_claimed THEN
-		PERFORM ruststream.internal_log_check(state.subscription_id);
+		PERFORM ruststream_internal.log_check(state.subscription_id);
 	END IF;
-	run := ruststream.internal_log_take(state.subscription_id);
+	run := ruststream_internal.log_take(state.subscription_id);
 	IF run.entries IS NULL THEN
 		state.is_idle := run.is_resliced IS NOT TRUE;
 		state.has_claimed := state.is_idle;
 		RETURN state;
 	END IF;
-	outcome := ruststream.internal_run_keys(state.plan, run);
+	outcome := ruststream_internal.run_keys(state.plan, run);
 	state.has_claimed := true;
 	state.acked := coalesce(state.acked, 0) + outcome.done;
 	state.remaining := state.remaining - outcome.done - outcome.has_failed::integer;
@@ -195,7 +195,7 @@ BEGIN
 	END IF;
 	cancel.code := (outcome.error).sqlstate;
 	cancel.message := (outcome.error).detail;
-	IF ruststream.internal_is_cancel(cancel) THEN
+	IF ruststream_internal.is_cancel(cancel) THEN
 		state.error := cancel;
 	END IF;
 	RETURN state;
@@ -212,27 +212,27 @@ DECLARE
 	horizon pg_catalog.xid8;
 	awaited pg_catalog.text;
 BEGIN
-	CALL ruststream.internal_refuse_block('wait_for');
-	PERFORM ruststream.internal_require('timeout', timeout);
-	deadline := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) ruststream.internal_duration('timeout', timeout);
-	CALL ruststream.internal_end_transaction(false, 'read committed');
-	PERFORM ruststream.internal_forget_sources() WHERE NOT pg_catalog.current_setting('transaction_read_only')::boolean;
-	ids := ruststream.internal_awaited(subscription);
-	PERFORM ruststream.internal_check_awaited(ids);
+	CALL ruststream_internal.refuse_block('wait_for');
+	PERFORM ruststream_internal.require('timeout', timeout);
+	deadline := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) ruststream_internal.duration('timeout', timeout);
+	CALL ruststream_internal.end_transaction(false, 'read committed');
+	PERFORM ruststream_internal.forget_sources() WHERE NOT pg_catalog.current_setting('transaction_read_only')::boolean;
+	ids := ruststream_internal.awaited(subscription);
+	PERFORM ruststream_internal.check_awaited(ids);
 	-- Read the horizon after the check, which may have asked for a refresh.
-	CALL ruststream.internal_end_transaction(false, 'read committed');
-	-- internal_first_awaited says why there are several horizons.
+	CALL ruststream_internal.end_transaction(false, 'read committed');
+	-- first_awaited says why there are several horizons.
 	FOR link IN 1 .. pg_catalog.cardinality(ids) LOOP
 		horizon := pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot());
 		LOOP
-			awaited := ruststream.internal_first_awaited(ids, horizon);
+			awaited := ruststream_internal.first_awaited(ids, horizon);
 			EXIT WHEN awaited IS NULL;
 			IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) LEAST(deadline, explain_at) THEN
-				PERFORM ruststream.internal_explain_wait(awaited, CASE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) deadline THEN timeout END);
+				PERFORM ruststream_internal.explain_wait(awaited, CASE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) deadline THEN timeout END);
 				explain_at := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '250 ms';
 			END IF;
 			-- pg_sleep holds a snapshot, so sleep only briefly.
-			CALL ruststream.internal_end_transaction(false, 'read committed');
+			CALL ruststream_internal.end_transaction(false, 'read committed');
 			PERFORM pg_catalog.pg_sleep(0.01);
 		END LOOP;
 	END LOOP;

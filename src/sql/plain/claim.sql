@@ -13,7 +13,7 @@
  */
 
 -- Return a lease as text, because some drivers lose the microseconds of a timestamp.
-CREATE OR REPLACE FUNCTION ruststream.internal_lease_text(lease timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.lease_text(lease timestamptz)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -22,7 +22,7 @@ BEGIN
 	RETURN (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000 + extract(microseconds FROM lease)::bigint % 1000000)::text;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_lease_of(lease text)
+CREATE OR REPLACE FUNCTION ruststream_internal.lease_of(lease text)
 RETURNS timestamptz
 LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -32,7 +32,7 @@ BEGIN
 END $$;
 
 -- Convert a value to jsonb.  If that is impossible, return its text as a string, because an error would stop all claims.
-CREATE OR REPLACE FUNCTION ruststream.internal_as_json(value anyelement)
+CREATE OR REPLACE FUNCTION ruststream_internal.as_json(value anyelement)
 RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -48,7 +48,7 @@ EXCEPTION
 END $$;
 
 -- Let the commit wait for the disk.  The worker survives a crash of the server, so its lease must survive it, too.
-CREATE OR REPLACE FUNCTION ruststream.internal_flush_commit()
+CREATE OR REPLACE FUNCTION ruststream_internal.flush_commit()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -58,18 +58,18 @@ BEGIN
 END $$;
 
 -- Refuse queues and isolation levels with which a claim would not be safe.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_claim(s ruststream.subscription, queue ruststream.queue, only_looks boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	form ruststream.form := ruststream.internal_form(queue);
+	form ruststream.form := ruststream_internal.form(queue);
 	levels text[] := '{read committed,repeatable read,serializable}';
 BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
+			MESSAGE = format('rows of queue %s cannot be claimed', ruststream_internal.label(queue.relation)),
 			DETAIL = 'The queue uses advisory locks, which belong to a session. A connection pooler can change the session between two transactions.',
 			HINT = 'Use the row lock or the lease form.';
 	ELSIF form = 'lease' AND s.coalescing THEN
@@ -79,25 +79,25 @@ BEGIN
 			HINT = 'Use the row lock form, or subscribe without coalescing.';
 	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation <> 'read committed' THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('rows of queue %s cannot be claimed', ruststream.internal_label(queue.relation)),
+			MESSAGE = format('rows of queue %s cannot be claimed', ruststream_internal.label(queue.relation)),
 			DETAIL = 'Claims in FIFO groups and partition keys need read committed, but the queue demands a higher isolation level.',
 			HINT = 'Attach the queue again without isolation.';
 	ELSIF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
 		AND current_setting('transaction_isolation') NOT IN ('read committed', 'read uncommitted')
 	THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('rows of queue %s can only be claimed at read committed', ruststream.internal_label(queue.relation)),
+			MESSAGE = format('rows of queue %s can only be claimed at read committed', ruststream_internal.label(queue.relation)),
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
 	ELSIF form = 'row_lock' AND NOT only_looks AND array_position(levels, queue.isolation) > coalesce(array_position(levels, current_setting('transaction_isolation')), 1) THEN
 		RAISE invalid_transaction_state USING
-			MESSAGE = format('rows of queue %s must be claimed at %s', ruststream.internal_label(queue.relation), queue.isolation),
+			MESSAGE = format('rows of queue %s must be claimed at %s', ruststream_internal.label(queue.relation), queue.isolation),
 			DETAIL = 'The queue was attached with this isolation level.',
 			HINT = 'Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the worker''s connections.';
 	END IF;
 END $$;
 
 -- Return the value that this session has stored for a subscription, or an empty object.
-CREATE OR REPLACE FUNCTION ruststream.internal_session_value(name text, subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.session_value(name text, subscription_id integer)
 RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -107,21 +107,21 @@ BEGIN
 END $$;
 
 -- Return this session's state for a subscription that it serves with claim and settle.
-CREATE OR REPLACE FUNCTION ruststream.internal_session_state(s ruststream.subscription, path text)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.session_state(s ruststream_internal.subscription, path text)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	state ruststream.internal_state;
+	state ruststream_internal.state;
 BEGIN
 	state.path := coalesce(s.search_path, path);
-	state.cursor := jsonb_populate_record(state.cursor, ruststream.internal_session_value('cursor', s.id));
+	state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.session_value('cursor', s.id));
 	RETURN state;
 END $$;
 
 -- Store the cursor for the session, and the claimed rows for the transaction.
-CREATE OR REPLACE FUNCTION ruststream.internal_store_session(s ruststream.subscription, state ruststream.internal_state, claimed jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.store_session(s ruststream_internal.subscription, state ruststream_internal.state, claimed jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -132,78 +132,78 @@ BEGIN
 END $$;
 
 -- Implement claim.  With only_looks, the caller only checks for due rows, and commits immediately afterwards.
-CREATE OR REPLACE FUNCTION ruststream.internal_claim_for_caller(path text, subscription text, max_rows integer, only_looks boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_for_caller(path text, subscription text, max_rows integer, only_looks boolean)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	claimed jsonb := ruststream.internal_session_value('claimed', s.id);
-	state ruststream.internal_state := ruststream.internal_session_state(s, path);
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	claimed jsonb := ruststream_internal.session_value('claimed', s.id);
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 BEGIN
-	PERFORM ruststream.internal_require('max_rows', max_rows, 0), ruststream.internal_check_claim(s, queue, only_looks), ruststream.internal_refuse_copied(s);
+	PERFORM ruststream_internal.require('max_rows', max_rows, 0), ruststream_internal.check_claim(s, queue, only_looks), ruststream_internal.refuse_copied(s);
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.claim cannot be called by a handler',
 			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
 	END IF;
-	s := ruststream.internal_prepare(s, queue);
+	s := ruststream_internal.prepare(s, queue);
 	IF max_rows = 0 OR s.paused THEN
 		RETURN;
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.
-	state := ruststream.internal_claim(state, s, queue, max_rows, ARRAY(
-		SELECT jsonb_populate_record(NULL::ruststream.internal_delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
+	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
+		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
 		RETURN;
 	END IF;
-	RETURN QUERY EXECUTE format('SELECT * FROM ruststream.internal_show_%s($1, $2)', s.id) USING state.deliveries, state.path;
+	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id) USING state.deliveries, state.path;
 	IF only_looks THEN
-		PERFORM ruststream.internal_note_worker(s);
+		PERFORM ruststream_internal.note_worker(s);
 		RETURN;
 	ELSIF queue.locked_until_column IS NOT NULL THEN
-		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_note_worker(s), ruststream.internal_flush_commit();
+		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.note_worker(s), ruststream_internal.flush_commit();
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor, jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
 	END IF;
 	-- This lock shows ruststream.why that the session is a worker.
-	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)), ruststream.internal_store_session(s, state,
+	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)), ruststream_internal.store_session(s, state,
 		claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(to_jsonb(d))) FROM unnest(state.deliveries) AS d));
 END $$;
 
 -- Return the delivery of a leased row.  Its attempt is the one before the claim, which has counted it.
-CREATE OR REPLACE FUNCTION ruststream.internal_leased(state ruststream.internal_state, s ruststream.subscription, id text, lease text)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.leased(state ruststream_internal.state, s ruststream_internal.subscription, id text, lease text)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 BEGIN
-	EXECUTE format('SELECT * FROM ruststream.internal_find_%s($1, false, $2)', s.id) INTO d USING id, state.path;
+	EXECUTE format('SELECT * FROM ruststream_internal.find_%s($1, false, $2)', s.id) INTO d USING id, state.path;
 	d.id := id;
 	d.attempt := greatest(d.attempt - 1, 1);
-	d.lease := ruststream.internal_lease_of(lease);
+	d.lease := ruststream_internal.lease_of(lease);
 	RETURN d;
 END $$;
 
 -- Implement settle.
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_for_caller(path text, subscription text, id text, outcome ruststream.outcome, lease text)
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_for_caller(path text, subscription text, id text, outcome ruststream.outcome, lease text)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	claimed jsonb := ruststream.internal_session_value('claimed', s.id);
-	state ruststream.internal_state := ruststream.internal_session_state(s, path);
-	d ruststream.internal_delivery;
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	claimed jsonb := ruststream_internal.session_value('claimed', s.id);
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	d ruststream_internal.delivery;
 BEGIN
 	IF id IS NULL OR outcome.action IS NULL THEN
-		PERFORM ruststream.internal_require('id', id), ruststream.internal_require('outcome', outcome.action);
+		PERFORM ruststream_internal.require('id', id), ruststream_internal.require('outcome', outcome.action);
 	ELSIF (queue.locked_until_column IS NOT NULL) <> (lease IS NOT NULL) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = CASE WHEN lease IS NULL THEN 'the row''s lease is missing' ELSE 'the rows of this queue have no lease' END,
@@ -214,12 +214,12 @@ BEGIN
 			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
 	IF lease IS NULL THEN
-		PERFORM ruststream.internal_check_caller(ARRAY[s.queue, s.dead_letter_table]);
+		PERFORM ruststream_internal.check_caller(ARRAY[s.queue, s.dead_letter_table]);
 		d := jsonb_populate_record(d, claimed -> id);
 		d.version := NULL;
 	ELSE
-		s := ruststream.internal_prepare(s, queue);
-		d := ruststream.internal_leased(state, s, id, lease);
+		s := ruststream_internal.prepare(s, queue);
+		d := ruststream_internal.leased(state, s, id, lease);
 	END IF;
 	IF outcome.action LIKE 'failed%' THEN
 		d.cause := 'error';
@@ -227,53 +227,53 @@ BEGIN
 			substring(outcome.action, E'\n(.*)'), NULL, NULL);
 	ELSE
 		d.cause := 'answer';
-		d.answer := ruststream.internal_check_answer('outside the server', outcome);
+		d.answer := ruststream_internal.check_answer('outside the server', outcome);
 	END IF;
 
 	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
 	-- because after an error the worker would only claim the same row again.
-	d := CASE WHEN outcome.action = 'ack' THEN ruststream.internal_settle(state, s, queue, d)
-		ELSE ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => false) END;
+	d := CASE WHEN outcome.action = 'ack' THEN ruststream_internal.settle(state, s, queue, d)
+		ELSE ruststream_internal.settle_apart(state, s, queue, d, may_set_aside => false) END;
 	IF d.outcome = 'lost' THEN
 		RAISE SQLSTATE '55R01' USING
 			MESSAGE = format('the lease of row %s is lost', id),
 			DETAIL = 'Another worker has claimed the row or a row of its group or key, or its lease was changed.',
 			HINT = 'Roll back, and claim again.';
 	END IF;
-	state := ruststream.internal_conclude(state, s, d);
+	state := ruststream_internal.conclude(state, s, d);
 	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the error.
-	PERFORM ruststream.internal_operate(state, s, 'check', d), ruststream.internal_count(s.id, state.events, state.acked),
-		ruststream.internal_store_session(s, state, claimed || jsonb_build_object(id, NULL)), ruststream.internal_citus_fence();
+	PERFORM ruststream_internal.operate(state, s, 'check', d), ruststream_internal.count(s.id, state.events, state.acked),
+		ruststream_internal.store_session(s, state, claimed || jsonb_build_object(id, NULL)), ruststream_internal.citus_fence();
 	-- The next handler may need its constraints to be deferred.  Only a rollback could restore their earlier modes.
 	SET CONSTRAINTS ALL DEFERRED;
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');
 END $$;
 
 -- Implement extend.
-CREATE OR REPLACE FUNCTION ruststream.internal_extend(path text, subscription text, id text, lease text)
+CREATE OR REPLACE FUNCTION ruststream_internal.extend(path text, subscription text, id text, lease text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	state ruststream.internal_state := ruststream.internal_session_state(s, path);
-	d ruststream.internal_delivery;
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	d ruststream_internal.delivery;
 	extended timestamptz;
 BEGIN
 	IF queue.locked_until_column IS NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
 	END IF;
-	PERFORM ruststream.internal_require('id', id), ruststream.internal_require('lease', lease);
-	s := ruststream.internal_prepare(s, queue);
-	d := ruststream.internal_leased(state, s, id, lease);
-	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream.internal_seconds(s.lease))), d.lease + interval '1 us');
-	IF ruststream.internal_operate(state, s, 'extend', d, extended) = 0 OR d.series IS NOT NULL AND ruststream.internal_operate(state, s, 'overtaken', d) > 0 THEN
+	PERFORM ruststream_internal.require('id', id), ruststream_internal.require('lease', lease);
+	s := ruststream_internal.prepare(s, queue);
+	d := ruststream_internal.leased(state, s, id, lease);
+	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream_internal.seconds(s.lease))), d.lease + interval '1 us');
+	IF ruststream_internal.operate(state, s, 'extend', d, extended) = 0 OR d.series IS NOT NULL AND ruststream_internal.operate(state, s, 'overtaken', d) > 0 THEN
 		RAISE SQLSTATE '55R01' USING MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
 	END IF;
-	PERFORM ruststream.internal_flush_commit();
-	RETURN ruststream.internal_lease_text(extended);
+	PERFORM ruststream_internal.flush_commit();
+	RETURN ruststream_internal.lease_text(extended);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
@@ -281,7 +281,7 @@ RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jso
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RETURN QUERY SELECT * FROM ruststream.internal_claim_for_caller(pg_catalog.current_setting('search_path'), subscription, max_rows, false);
+	RETURN QUERY SELECT * FROM ruststream_internal.claim_for_caller(pg_catalog.current_setting('search_path'), subscription, max_rows, false);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.settle(
@@ -293,14 +293,14 @@ RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RETURN ruststream.internal_settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
+	RETURN ruststream_internal.settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)
 RETURNS text
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
+SELECT ruststream_internal.extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
 $$;
 
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
@@ -310,11 +310,11 @@ DECLARE
 	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
 	is_due boolean;
 BEGIN
-	CALL ruststream.internal_refuse_block('wait');
-	PERFORM ruststream.internal_require('timeout', timeout, interval '0');
+	CALL ruststream_internal.refuse_block('wait');
+	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
 	LOOP
-		CALL ruststream.internal_end_transaction(false, 'read committed');
-		is_due := EXISTS (SELECT FROM ruststream.internal_claim_for_caller(pg_catalog.current_setting('search_path'), subscription, 1, true));
+		CALL ruststream_internal.end_transaction(false, 'read committed');
+		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		PERFORM pg_catalog.pg_sleep(0.1);

@@ -15,14 +15,14 @@
  */
 
 -- Return the cursor after a delivery has ended.
-CREATE OR REPLACE FUNCTION ruststream.internal_advance(
-	cursor ruststream.internal_cursor, s ruststream.subscription, d ruststream.internal_delivery)
-RETURNS ruststream.internal_cursor
+CREATE OR REPLACE FUNCTION ruststream_internal.advance(
+	cursor ruststream_internal.cursor, s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.cursor
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	place ruststream.internal_position := ROW(d.id, d.priority, d.due, NULL);
+	place ruststream_internal.position := ROW(d.id, d.priority, d.due, NULL);
 	has_failed boolean := (d.error).code IS NOT NULL;
 BEGIN
 	cursor.round := cursor.round - 1;
@@ -48,7 +48,7 @@ BEGIN
 END $$;
 
 -- Return the time at which the first skipped row may be tried again, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_skipped_until(cursor ruststream.internal_cursor)
+CREATE OR REPLACE FUNCTION ruststream_internal.skipped_until(cursor ruststream_internal.cursor)
 RETURNS timestamptz
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -58,8 +58,8 @@ BEGIN
 END $$;
 
 -- Stop skipping the rows whose delay was over at this time.
-CREATE OR REPLACE FUNCTION ruststream.internal_end_round(cursor ruststream.internal_cursor, at timestamptz)
-RETURNS ruststream.internal_cursor
+CREATE OR REPLACE FUNCTION ruststream_internal.end_round(cursor ruststream_internal.cursor, at timestamptz)
+RETURNS ruststream_internal.cursor
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -72,15 +72,15 @@ BEGIN
 END $$;
 
 -- Let status know that a worker exists, although it has not settled the due rows.  At serializable, this would make transactions fail.
-CREATE OR REPLACE FUNCTION ruststream.internal_note_worker(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.note_worker(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF current_setting('transaction_isolation') <> 'serializable' THEN
-		PERFORM ruststream.internal_count(s.id, NULL, 0)
-			WHERE NOT EXISTS (SELECT FROM ruststream.internal_counter AS c WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s');
+		PERFORM ruststream_internal.count(s.id, NULL, 0)
+			WHERE NOT EXISTS (SELECT FROM ruststream_internal.counter AS c WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s');
 	END IF;
 END $$;
 
@@ -89,20 +89,20 @@ END $$;
  * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
  * candidates whose keys are free.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_claim(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue,
-	max_rows integer, held ruststream.internal_delivery[] DEFAULT NULL)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.claim(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	max_rows integer, held ruststream_internal.delivery[] DEFAULT NULL)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
-	cursor ruststream.internal_cursor := state.cursor;
-	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_busy_keys(s) END;
+	cursor ruststream_internal.cursor := state.cursor;
+	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.busy_keys(s) END;
 	held_ids text[] := '{}';
 	running text[] := '{}';
 	skipped text[];
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY coalesce(held, '{}') LOOP
 		held_ids := held_ids || d.id;
@@ -114,14 +114,14 @@ BEGIN
 		max_rows := least(max_rows, 100);
 	END IF;
 	cursor.claims := coalesce(cursor.claims, 0) + 1;
-	IF ruststream.internal_skipped_until(cursor) <= now THEN
+	IF ruststream_internal.skipped_until(cursor) <= now THEN
 		IF queue.fifo THEN
 			-- FIFO groups take turns anyway.
-			cursor := ruststream.internal_end_round(cursor, now);
+			cursor := ruststream_internal.end_round(cursor, now);
 		ELSIF cursor.round <= 0 THEN
-			cursor := ruststream.internal_end_round(cursor, cursor.round_began);
+			cursor := ruststream_internal.end_round(cursor, cursor.round_began);
 		ELSIF cursor.round IS NULL THEN
-			cursor.round := ruststream.internal_operate(state, s, 'due', NULL);
+			cursor.round := ruststream_internal.operate(state, s, 'due', NULL);
 			cursor.round_began := now;
 		END IF;
 	END IF;
@@ -131,12 +131,12 @@ BEGIN
 			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
 		END IF;
 		-- Visiting all series again would reach the rows that the floor hides.
-		EXECUTE format('SELECT array_agg(d) FROM ruststream.internal_claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
+		EXECUTE format('SELECT array_agg(d) FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
 			INTO state.deliveries USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
 				running, (cursor.floor).id IS NULL, cursor.recent IS NOT NULL, busy, state.path;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
-			EXECUTE format('SELECT array_agg(d) FROM (SELECT d FROM unnest($1) AS r, ruststream.internal_head_%s(r, $2, $3, $4, $5) AS d
+			EXECUTE format('SELECT array_agg(d) FROM (SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5) AS d
 					WHERE d.id IS NOT NULL LIMIT $6) AS c', s.id)
 				INTO state.deliveries USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), skipped,
 					coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
@@ -149,13 +149,13 @@ BEGIN
 		EXIT WHEN state.deliveries IS NOT NULL;
 		IF (cursor.mark).id IS NOT NULL THEN
 			cursor.mark := NULL;
-		ELSIF ruststream.internal_skipped_until(cursor) <= now THEN
-			cursor := ruststream.internal_end_round(cursor, now);
+		ELSIF ruststream_internal.skipped_until(cursor) <= now THEN
+			cursor := ruststream_internal.end_round(cursor, now);
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
 			IF cursor.skipped IS NOT NULL THEN
-				PERFORM ruststream.internal_note_worker(s);
+				PERFORM ruststream_internal.note_worker(s);
 			END IF;
 			EXIT;
 		END IF;
@@ -166,19 +166,19 @@ BEGIN
 END $$;
 
 -- Write the leases of the claimed rows, and count their attempts.
-CREATE OR REPLACE FUNCTION ruststream.internal_stamp(
-	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, deliveries ruststream.internal_delivery[])
+CREATE OR REPLACE FUNCTION ruststream_internal.stamp(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, deliveries ruststream_internal.delivery[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY deliveries LOOP
 		EXIT WHEN queue.locked_until_column IS NULL AND queue.attempt_column IS NULL;
-		PERFORM ruststream.internal_operate(state, s, 'revoke', d) WHERE d.lease IS NOT NULL AND d.series IS NOT NULL;
-		IF ruststream.internal_operate(state, s, 'stamp', d) = 0 THEN
+		PERFORM ruststream_internal.operate(state, s, 'revoke', d) WHERE d.lease IS NOT NULL AND d.series IS NOT NULL;
+		IF ruststream_internal.operate(state, s, 'stamp', d) = 0 THEN
 			RAISE object_not_in_prerequisite_state USING MESSAGE = 'the claim of a row changed nothing',
 				HINT = 'Check whether a trigger keeps the owner from changing the row.';
 		END IF;

@@ -1,5 +1,5 @@
 /*
- * The transactions of a delivery.  work.sql calls internal_step once per transaction, and state.step says which it is:
+ * The transactions of a delivery.  work.sql calls step once per transaction, and state.step says which it is:
  *
  *	claim	row lock form: claim rows, call the handler, and settle them
  *			lease form: claim rows, and write their leases
@@ -14,7 +14,7 @@
  */
 
 -- Report a step of a delivery.  Tests replace this function to stop a delivery there.
-CREATE OR REPLACE FUNCTION ruststream.internal_trace_step(step text)
+CREATE OR REPLACE FUNCTION ruststream_internal.trace_step(step text)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
@@ -26,7 +26,7 @@ END $$;
  * Return the number of rows for the next claim.  Each delivery of a shared commit uses a subtransaction, and more than
  * 64 of these would slow down all sessions.  With one snapshot, the guard of a second series would come too late.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_claim_limit(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_limit(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS integer
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -41,16 +41,16 @@ BEGIN
 END $$;
 
 -- Call the handler for some deliveries, and return them with their results.  With "ends", they may be acked already.
-CREATE OR REPLACE FUNCTION ruststream.internal_handle(
-	state ruststream.internal_state, subscription_id integer, deliveries ruststream.internal_delivery[], ends boolean)
-RETURNS ruststream.internal_delivery[]
+CREATE OR REPLACE FUNCTION ruststream_internal.handle(
+	state ruststream_internal.state, subscription_id integer, deliveries ruststream_internal.delivery[], ends boolean)
+RETURNS ruststream_internal.delivery[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	cursor text;
 BEGIN
-	EXECUTE format('SELECT ruststream.internal_handle_%s($1, $2, $3, $4)', subscription_id) INTO deliveries USING deliveries, ends, state.traces, state.path;
+	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id) INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.
 	cursor := pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	-- The COMMIT would run the query of a cursor WITH HOLD, and nothing could catch its error.
@@ -64,7 +64,7 @@ END $$;
  * Return true if a handler's error may come from a constraint that should have been deferred.  An earlier delivery of a
  * shared commit has made all constraints immediate.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_may_need_deferral(error ruststream.internal_error)
+CREATE OR REPLACE FUNCTION ruststream_internal.may_need_deferral(error ruststream_internal.error)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -74,8 +74,8 @@ BEGIN
 END $$;
 
 -- Count a delivery that has ended, and warn of its failure.
-CREATE OR REPLACE FUNCTION ruststream.internal_report(state ruststream.internal_state, s ruststream.subscription, d ruststream.internal_delivery)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.report(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -84,12 +84,12 @@ BEGIN
 		RAISE WARNING 'subscription "%": delivery of row % failed (attempt %): %', s.name, d.id, d.attempt, (d.error).message
 			USING ERRCODE = (d.error).code;
 	END IF;
-	RETURN ruststream.internal_conclude(state, s, d);
+	RETURN ruststream_internal.conclude(state, s, d);
 END $$;
 
 -- Let the next steps release the leases or keys of the state's deliveries, without a failure.
-CREATE OR REPLACE FUNCTION ruststream.internal_release(state ruststream.internal_state)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.release(state ruststream_internal.state)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -112,9 +112,9 @@ END $$;
  * After a transient failure, the rows are claimed again.  After any other failure, the responsible rows are settled in
  * a new transaction.  If several deliveries shared the transaction, claims take one row at a time to find that row.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_recover(state ruststream.internal_state, s ruststream.subscription,
-	failed ruststream.internal_delivery[], error ruststream.internal_error, is_in_handler boolean)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.recover(state ruststream_internal.state, s ruststream_internal.subscription,
+	failed ruststream_internal.delivery[], error ruststream_internal.error, is_in_handler boolean)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -122,30 +122,30 @@ DECLARE
 	failures integer := coalesce((state.transients ->> (failed[1]).id)::integer, 0) + 1;
 	is_shared boolean := s.batch_size IS NULL AND cardinality(state.deliveries) > 1;
 BEGIN
-	IF ruststream.internal_is_cancel(error) THEN
+	IF ruststream_internal.is_cancel(error) THEN
 		state.error := error;
 		-- The next CALL of work begins with other rows, in case this one always takes too long.
 		failed[1].error := error;
 		failed[1].outcome := 'unsettled';
-		state.cursor := ruststream.internal_advance(state.cursor, s, failed[1]);
-		RETURN ruststream.internal_release(state);
-	ELSIF ruststream.internal_is_transient(error) THEN
+		state.cursor := ruststream_internal.advance(state.cursor, s, failed[1]);
+		RETURN ruststream_internal.release(state);
+	ELSIF ruststream_internal.is_transient(error) THEN
 		state.events := state.events || 'transient'::text;
 	END IF;
 	IF is_shared THEN
 		state.single_rows := cardinality(state.deliveries);
 		IF NOT is_in_handler THEN
-			RETURN ruststream.internal_release(state);
+			RETURN ruststream_internal.release(state);
 		END IF;
 	END IF;
-	IF ruststream.internal_is_transient(error) AND failures < 10 THEN
+	IF ruststream_internal.is_transient(error) AND failures < 10 THEN
 		state.transients := coalesce(state.transients, '{}') || jsonb_build_object((failed[1]).id, failures);
-		RETURN ruststream.internal_release(state);
+		RETURN ruststream_internal.release(state);
 	END IF;
 	IF NOT is_in_handler THEN
 		-- The other rows of a batch run again, in smaller batches.
 		state.row_limit := nullif(cardinality(state.deliveries) / 2, 0);
-		failed[1] := ruststream.internal_fail_settlement(failed[1], error);
+		failed[1] := ruststream_internal.fail_settlement(failed[1], error);
 	END IF;
 	state.deliveries := failed;
 	state.step := 'settle';
@@ -159,8 +159,8 @@ END $$;
  * The claim and the acks must share one subtransaction.  Otherwise each row would get a multixact, and later claims
  * could not mark its index entry as dead.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_deliver(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.deliver(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -168,18 +168,18 @@ DECLARE
 	locks_rows boolean := state.step = 'claim';
 	is_transactional boolean := s.transactional IS NOT false;
 	began timestamptz := clock_timestamp();
-	version tid := (SELECT o.ctid FROM ruststream.subscription AS o WHERE o.id = s.id);
+	version tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
 	stage text := 'claim';
-	call ruststream.internal_delivery[];
-	d ruststream.internal_delivery;
-	done ruststream.internal_delivery[] := '{}';
-	error ruststream.internal_error;
+	call ruststream_internal.delivery[];
+	d ruststream_internal.delivery;
+	done ruststream_internal.delivery[] := '{}';
+	error ruststream_internal.error;
 BEGIN
 	BEGIN
 		IF locks_rows THEN
-			state := ruststream.internal_claim(state, s, queue, ruststream.internal_claim_limit(state, s, queue));
+			state := ruststream_internal.claim(state, s, queue, ruststream_internal.claim_limit(state, s, queue));
 			IF state.traces THEN
-				PERFORM ruststream.internal_trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+				PERFORM ruststream_internal.trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
 			END IF;
 			state.is_idle := state.deliveries IS NULL;
 		END IF;
@@ -187,9 +187,9 @@ BEGIN
 			stage := 'handler';
 			call := state.deliveries[i : i + coalesce(s.batch_size, 1) - 1];
 			IF state.traces AND locks_rows THEN
-				PERFORM ruststream.internal_trace_step('SAVEPOINT ruststream_claim');
+				PERFORM ruststream_internal.trace_step('SAVEPOINT ruststream_claim');
 			END IF;
-			call := ruststream.internal_handle(state, s.id, call, ends => state.traces IS NOT true);
+			call := ruststream_internal.handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
 			error := d.error;
 			-- In a batch, the first rows may not have reached the handler.
@@ -199,28 +199,28 @@ BEGIN
 			-- An earlier handler has changed this row, so the next claim must read it again.
 			EXIT WHEN locks_rows AND d.cause = 'lost' AND s.batch_size IS NULL;
 			IF error.code IS NOT NULL THEN
-				IF ruststream.internal_is_transient(error) OR ruststream.internal_is_cancel(error) THEN
+				IF ruststream_internal.is_transient(error) OR ruststream_internal.is_cancel(error) THEN
 					RAISE SQLSTATE 'RS000';
 				END IF;
-				EXIT WHEN i > 1 AND ruststream.internal_may_need_deferral(error);
+				EXIT WHEN i > 1 AND ruststream_internal.may_need_deferral(error);
 			END IF;
 			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
 				IF state.traces AND is_transactional THEN
-					PERFORM ruststream.internal_trace_step('ROLLBACK');
+					PERFORM ruststream_internal.trace_step('ROLLBACK');
 				END IF;
 				state.deliveries := call;
 				state.step := 'settle';
 				RETURN state;
 			END IF;
 			IF state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack') THEN
-				PERFORM ruststream.internal_trace_step('ROLLBACK TO SAVEPOINT ruststream_claim');
+				PERFORM ruststream_internal.trace_step('ROLLBACK TO SAVEPOINT ruststream_claim');
 			END IF;
 
 			stage := 'settlement';
 			FOREACH d IN ARRAY call LOOP
 				CONTINUE WHEN d.cause = 'lost';
 				IF d.outcome IS NULL THEN
-					d := ruststream.internal_settle(state, s, queue, d);
+					d := ruststream_internal.settle(state, s, queue, d);
 				END IF;
 				IF d.outcome = 'lost' THEN
 					RAISE SQLSTATE 'RS000';
@@ -229,7 +229,7 @@ BEGIN
 			END LOOP;
 			-- A row that is retried immediately is next in claim order.
 			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer' OR clock_timestamp() - began >= s.max_commit_wait;
-			EXIT WHEN NOT EXISTS (SELECT FROM ruststream.subscription AS o WHERE o.id = s.id AND o.ctid = version);
+			EXIT WHEN NOT EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
 		END LOOP;
 	EXCEPTION
 		WHEN OTHERS OR assert_failure OR query_canceled THEN
@@ -241,30 +241,30 @@ BEGIN
 			END IF;
 			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
 				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
-				IF error.context !~ ('internal_operate_' || s.id) THEN
+				IF error.context !~ ('ruststream_internal[.]operate_' || s.id) THEN
 					RAISE;
 				END IF;
 				stage := 'settlement';
 				d := call[1];
 			END IF;
 			IF state.traces THEN
-				PERFORM ruststream.internal_trace_step('ROLLBACK');
+				PERFORM ruststream_internal.trace_step('ROLLBACK');
 			END IF;
 			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
 			state.is_undone := state.level = 'serializable';
 			IF d.outcome = 'lost' THEN
-				PERFORM ruststream.internal_trace_step('LEASE LOST') WHERE state.traces;
+				PERFORM ruststream_internal.trace_step('LEASE LOST') WHERE state.traces;
 				state.deliveries := ARRAY[d];
 				state.step := 'settle';
 				RETURN state;
 			END IF;
-			RETURN ruststream.internal_recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
+			RETURN ruststream_internal.recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
 	END;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace_step('COMMIT');
+		PERFORM ruststream_internal.trace_step('COMMIT');
 	END IF;
 	FOREACH d IN ARRAY done LOOP
-		state := ruststream.internal_report(state, s, d);
+		state := ruststream_internal.report(state, s, d);
 	END LOOP;
 	IF locks_rows AND NOT state.is_idle THEN
 		state.row_limit := CASE WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
@@ -275,21 +275,21 @@ BEGIN
 END $$;
 
 -- The step "claim" of the lease and advisory lock forms.
-CREATE OR REPLACE FUNCTION ruststream.internal_claim_ahead(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_ahead(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	wanted integer := least(ruststream.internal_claim_limit(state, s, queue), CASE WHEN queue.lock_key IS NOT NULL THEN 100 END);
-	d ruststream.internal_delivery;
-	chosen ruststream.internal_delivery[] := '{}';
+	wanted integer := least(ruststream_internal.claim_limit(state, s, queue), CASE WHEN queue.lock_key IS NOT NULL THEN 100 END);
+	d ruststream_internal.delivery;
+	chosen ruststream_internal.delivery[] := '{}';
 	keys bigint[] := '{}';
 	has_duplicates boolean;
 BEGIN
 	-- A batch has each key only once.
 	LOOP
-		state := ruststream.internal_claim(state, s, queue, wanted - cardinality(chosen), chosen);
+		state := ruststream_internal.claim(state, s, queue, wanted - cardinality(chosen), chosen);
 		has_duplicates := false;
 		FOREACH d IN ARRAY coalesce(state.deliveries, '{}') LOOP
 			has_duplicates := has_duplicates OR d.keys && keys;
@@ -301,7 +301,7 @@ BEGIN
 	END LOOP;
 	state.deliveries := CASE WHEN cardinality(chosen) > 0 THEN chosen END;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
+		PERFORM ruststream_internal.trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
 	END IF;
 	IF state.deliveries IS NULL THEN
 		state.is_idle := true;
@@ -310,28 +310,28 @@ BEGIN
 		PERFORM set_config('synchronous_commit', 'off', true);
 		state.step := 'take';
 	ELSE
-		PERFORM ruststream.internal_stamp(state, s, queue, state.deliveries), ruststream.internal_operate(state, s, 'check', NULL);
+		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.operate(state, s, 'check', NULL);
 		state.step := 'handle';
 	END IF;
 	IF state.traces THEN
-		PERFORM ruststream.internal_trace_step('COMMIT');
+		PERFORM ruststream_internal.trace_step('COMMIT');
 	END IF;
 	RETURN state;
 END $$;
 
 -- The step "take".
-CREATE OR REPLACE FUNCTION ruststream.internal_take_candidates(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.take_candidates(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	d ruststream.internal_delivery;
-	taken ruststream.internal_delivery[];
+	d ruststream_internal.delivery;
+	taken ruststream_internal.delivery[];
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
-		CONTINUE WHEN NOT ruststream.internal_take(state, s, d);
-		PERFORM ruststream.internal_stamp(state, s, queue, ARRAY[d]);
+		CONTINUE WHEN NOT ruststream_internal.take(state, s, d);
+		PERFORM ruststream_internal.stamp(state, s, queue, ARRAY[d]);
 		taken := taken || d;
 	END LOOP;
 	state.deliveries := taken;
@@ -341,48 +341,48 @@ BEGIN
 		state.is_idle := s.queue = 'ruststream.schedule'::regclass;
 		RETURN state;
 	END IF;
-	PERFORM ruststream.internal_operate(state, s, 'check', NULL);
-	PERFORM ruststream.internal_trace_step(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
+	PERFORM ruststream_internal.operate(state, s, 'check', NULL);
+	PERFORM ruststream_internal.trace_step(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
 		|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step) WHERE state.traces;
 	state.step := 'handle';
 	RETURN state;
 END $$;
 
 -- The step "settle", for the first row.  A very large batch settles several rows per step, because each step copies the rest.
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_next(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_next(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	count integer := 1 + cardinality(state.deliveries) / 101;
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
 		IF d.cause = 'lost' THEN
 			CONTINUE WHEN d.lease IS NULL;
-			d := ruststream.internal_lose(s, d);
+			d := ruststream_internal.lose(s, d);
 		END IF;
-		d := ruststream.internal_settle_apart(state, s, queue, d, may_set_aside => true);
+		d := ruststream_internal.settle_apart(state, s, queue, d, may_set_aside => true);
 		IF d.cause <> 'release' THEN
-			state := ruststream.internal_report(state, s, d);
+			state := ruststream_internal.report(state, s, d);
 		END IF;
 	END LOOP;
-	PERFORM ruststream.internal_trace_step('COMMIT') WHERE state.traces;
+	PERFORM ruststream_internal.trace_step('COMMIT') WHERE state.traces;
 	IF count = cardinality(state.deliveries) THEN
 		state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 		RETURN state;
 	END IF;
 	state.deliveries := state.deliveries[count + 1:];
 	IF queue.lock_key IS NOT NULL THEN
-		PERFORM ruststream.internal_unreserve(), CASE WHEN state.traces THEN ruststream.internal_trace_step('UNLOCK') END;
+		PERFORM ruststream_internal.unreserve(), CASE WHEN state.traces THEN ruststream_internal.trace_step('UNLOCK') END;
 	END IF;
 	RETURN state;
 END $$;
 
 -- Return the isolation level of the handler's transaction.  Errors: 0A000 if it does not fit a lease.
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_level(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_level(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -399,8 +399,8 @@ BEGIN
 	RETURN level;
 END $$;
 
--- Call internal_watch_N.  Return NULL if it is missing, or names an object that was renamed or dropped.
-CREATE OR REPLACE FUNCTION ruststream.internal_watch(subscription_id integer, waits boolean)
+-- Call watch_N.  Return NULL if it is missing, or names an object that was renamed or dropped.
+CREATE OR REPLACE FUNCTION ruststream_internal.watch(subscription_id integer, waits boolean)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -408,7 +408,7 @@ AS $$
 DECLARE
 	watched text;
 BEGIN
-	EXECUTE format('SELECT ruststream.internal_watch_%s($1)', subscription_id) INTO watched USING waits;
+	EXECUTE format('SELECT ruststream_internal.watch_%s($1)', subscription_id) INTO watched USING waits;
 	RETURN watched;
 EXCEPTION
 	WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
@@ -419,31 +419,31 @@ END $$;
  * Run the state's next step in the current transaction, which the caller has begun at state.level.  If the subscription
  * cannot deliver, or the session is cancelled, return the error in the state.  No row is at fault then.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_step(state ruststream.internal_state)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.step(state ruststream_internal.state)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = state.subscription_id);
-	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
+	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
 	watched text;
 	level text;
 	is_open boolean := false;
-	result ruststream.internal_state;
-	error ruststream.internal_error;
+	result ruststream_internal.state;
+	error ruststream_internal.error;
 BEGIN
 	state.is_undone := false;
 	state.is_idle := false;
 	IF state.step = 'unlock' THEN
-		PERFORM ruststream.internal_unreserve();
-		PERFORM ruststream.internal_trace_step('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
+		PERFORM ruststream_internal.unreserve();
+		PERFORM ruststream_internal.trace_step('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
 		state.step := 'claim';
 		state.reserved_until := NULL;
 		RETURN state;
 	ELSIF s.id IS NULL OR state.step = 'claim' AND (s.paused OR s.handler_oid = 0 OR state.remaining <= 0)
-		OR state.watched IS NULL AND NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier)
+		OR state.watched IS NULL AND NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier)
 	THEN
 		state.step := 'claim';
 		state.is_idle := true;
@@ -452,30 +452,30 @@ BEGIN
 	END IF;
 
 	-- Watch before the check, so that no change is missed.
-	IF ruststream.internal_has_runs(s) THEN
+	IF ruststream_internal.has_runs(s) THEN
 		-- A run has many keys, so it can afford the full check.
-		PERFORM ruststream.internal_lock_sources(s.id, waits => NOT state.is_work);
+		PERFORM ruststream_internal.lock_sources(s.id, waits => NOT state.is_work);
 	ELSE
-		watched := ruststream.internal_watch(s.id, waits => NOT state.is_work);
+		watched := ruststream_internal.watch(s.id, waits => NOT state.is_work);
 	END IF;
 	IF (watched = state.watched) IS NOT true THEN
 		-- The subscription may have changed while we waited for the lock.
-		s := (SELECT o FROM ruststream.subscription AS o WHERE o.id = s.id);
-		queue := ruststream.internal_queue_of(s.queue);
+		s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
+		queue := ruststream_internal.queue_of(s.queue);
 		IF s.id IS NULL OR state.step = 'claim' AND s.paused THEN
 			RETURN state;
-		ELSIF NOT ruststream.internal_open(s, queue, waits => NOT state.is_work) THEN
+		ELSIF NOT ruststream_internal.open(s, queue, waits => NOT state.is_work) THEN
 			-- Generate the functions in a short transaction of their own, which sees all earlier commits.
-			PERFORM ruststream.internal_generate(s.name) WHERE state.level = 'read committed';
+			PERFORM ruststream_internal.generate(s.name) WHERE state.level = 'read committed';
 			state.level := 'read committed';
 			RETURN state;
 		END IF;
-		IF ruststream.internal_has_runs(s) THEN
-			RETURN ruststream.internal_do_run(state);
+		IF ruststream_internal.has_runs(s) THEN
+			RETURN ruststream_internal.do_run(state);
 		END IF;
 		state.watched := watched;
 		state.path := coalesce(s.search_path, state.session_path);
-		state.handler_level := ruststream.internal_handler_level(s, queue);
+		state.handler_level := ruststream_internal.handler_level(s, queue);
 	END IF;
 	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
 	IF state.level <> level THEN
@@ -484,23 +484,23 @@ BEGIN
 	END IF;
 	is_open := true;
 	IF state.reserved_until IS NOT NULL THEN
-		state := ruststream.internal_regain_keys(state, s);
+		state := ruststream_internal.regain_keys(state, s);
 		IF state.deliveries IS NULL THEN
-			RETURN ruststream.internal_release(state);
+			RETURN ruststream_internal.release(state);
 		END IF;
 	END IF;
 
 	IF state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false) THEN
-		PERFORM ruststream.internal_trace_step('BEGIN');
+		PERFORM ruststream_internal.trace_step('BEGIN');
 	END IF;
 	result := CASE
-		WHEN state.step = 'settle' THEN ruststream.internal_settle_next(state, s, queue)
-		WHEN state.step = 'take' THEN ruststream.internal_take_candidates(state, s, queue)
-		WHEN state.step = 'handle' OR locks_rows THEN ruststream.internal_deliver(state, s, queue)
-		ELSE ruststream.internal_claim_ahead(state, s, queue) END;
-	PERFORM ruststream.internal_citus_fence();
+		WHEN state.step = 'settle' THEN ruststream_internal.settle_next(state, s, queue)
+		WHEN state.step = 'take' THEN ruststream_internal.take_candidates(state, s, queue)
+		WHEN state.step = 'handle' OR locks_rows THEN ruststream_internal.deliver(state, s, queue)
+		ELSE ruststream_internal.claim_ahead(state, s, queue) END;
+	PERFORM ruststream_internal.citus_fence();
 	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
-		result := ruststream.internal_reserve(result);
+		result := ruststream_internal.reserve(result);
 	END IF;
 	result.level := CASE WHEN result.step = 'handle' OR result.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
 	result.has_claimed := true;
@@ -514,7 +514,7 @@ EXCEPTION
 			-- The table is locked.  The subscription repeats this step in a later turn.
 			state.is_idle := true;
 			RETURN state;
-		ELSIF ruststream.internal_is_transient(error) AND state.step IN ('claim', 'take') THEN
+		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN
 			state.has_claimed := true;
 			state.planned := NULL;
 			state.events := state.events || 'transient'::text;
@@ -533,7 +533,7 @@ EXCEPTION
 			state.reserved_until := NULL;
 		END IF;
 		state.level := 'read committed';
-		RETURN ruststream.internal_release(state);
+		RETURN ruststream_internal.release(state);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.delivery()

@@ -6,7 +6,7 @@
  *
  * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
  * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
- * do it once per turn, and again whenever internal_watch_N shows a change.
+ * do it once per turn, and again whenever watch_N shows a change.
  */
 
 /*
@@ -18,7 +18,7 @@
  * Operators between two spaces, and functions and casts in lower case, are qualified with pg_catalog.  All qualified
  * operators have the same precedence.  So write SET a=b, COALESCE(..) and a > (b + c).
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_fill(template text, parts jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.fill(template text, parts jsonb)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -52,7 +52,7 @@ BEGIN
 END $$;
 
 -- Return a table's name for a statement.  The rows of inheritance children are not part of a queue.
-CREATE OR REPLACE FUNCTION ruststream.internal_only(relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.only(relation oid)
 RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -65,7 +65,7 @@ END $$;
  * Return true if claims sort priority and retry_after with NULLS FIRST.  If neither column can be null, they may use an
  * index without that option, as other queue libraries do.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_nulls_first(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.nulls_first(queue ruststream_internal.queue)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -77,30 +77,30 @@ BEGIN
 		RETURN true;
 	END IF;
 	RETURN num_nonnulls(queue.priority_column, queue.retry_after_column) > 0
-		AND (SELECT i.is_present FROM ruststream.internal_indexes(queue, true) AS i WHERE i.number = 1);
+		AND (SELECT i.is_present FROM ruststream_internal.indexes(queue, true) AS i WHERE i.number = 1);
 END $$;
 
 -- Return the order of claims, for row "q".
-CREATE OR REPLACE FUNCTION ruststream.internal_claim_order(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_order(queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	nulls text := CASE WHEN ruststream.internal_nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
+	nulls text := CASE WHEN ruststream_internal.nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
 BEGIN
 	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls, 'q.' || quote_ident(queue.retry_after_column) || nulls,
 		'q.' || quote_ident(queue.id_column));
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
-CREATE OR REPLACE FUNCTION ruststream.internal_own_rows(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.own_rows(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN concat(ruststream.internal_is_named(queue.relation),
+	RETURN concat(ruststream_internal.is_named(queue.relation),
 		' AND q.' || quote_ident(queue.group_column) || CASE coalesce(s.group_name, s.name)
 			WHEN '*' THEN coalesce(' OPERATOR(pg_catalog.<>) ' || quote_literal(s.dead_letter_group), ' IS NOT NULL')
 			ELSE ' OPERATOR(pg_catalog.=) ' || quote_literal(coalesce(s.group_name, s.name)) END,
@@ -111,7 +111,7 @@ END $$;
  * Return a condition that is true if the table's present name still means this table.  A statement that names the table
  * needs it, because renaming a schema takes no lock on the table.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_is_named(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_named(relation regclass)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -121,7 +121,7 @@ BEGIN
 END $$;
 
 -- Return the prefixes of the lock names that guard a FIFO group or partition key.  Other clients use the same names.
-CREATE OR REPLACE FUNCTION ruststream.internal_guards(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.guards(queue ruststream_internal.queue)
 RETURNS text[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -132,16 +132,16 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid 
 $$;
 
 -- Return the base type of a column, written in full.  NULL: there is no such column.
-CREATE OR REPLACE FUNCTION ruststream.internal_type_name(queue ruststream.queue, column_name name)
+CREATE OR REPLACE FUNCTION ruststream_internal.type_name(queue ruststream_internal.queue, column_name name)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ruststream.internal_type_text(ruststream.internal_column_type(queue.relation, column_name));
+	RETURN ruststream_internal.type_text(ruststream_internal.column_type(queue.relation, column_name));
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_type_text(type oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.type_text(type oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -151,7 +151,7 @@ BEGIN
 END $$;
 
 -- Return true if a trigger or a rule may undo a settlement.  The ack of a schedule leaves its row in the table anyway.
-CREATE OR REPLACE FUNCTION ruststream.internal_may_undo(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.may_undo(queue regclass)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -164,7 +164,7 @@ END $$;
  * Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.  All names
  * are quoted, because PL/pgSQL reserves more words than SQL.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_queue_parts(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_parts(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -172,40 +172,40 @@ SET quote_all_identifiers = on
 AS $$
 DECLARE
 	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	guards text[] := ruststream.internal_guards(queue);
+	guards text[] := ruststream_internal.guards(queue);
 BEGIN
-	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream.internal_role(queue, r.name))) FROM ruststream.internal_roles() AS r)
+	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name))) FROM ruststream_internal.roles() AS r)
 	|| jsonb_build_object(
-		ruststream.internal_form(queue), true,
+		ruststream_internal.form(queue), true,
 		'subscription', s.id,
 		'name', quote_literal(s.name),
 		'queue', queue.relation::oid,
 		'is_schedule', queue.relation = 'ruststream.schedule'::regclass,
-		'table', ruststream.internal_only(queue.relation),
+		'table', ruststream_internal.only(queue.relation),
 		'row_type', queue.relation,
-		'is_named', ruststream.internal_is_named(queue.relation),
-		'own_rows', ruststream.internal_own_rows(s, queue),
-		'order', ruststream.internal_claim_order(queue),
-		'id_type', ruststream.internal_type_name(queue, queue.id_column),
-		'id_may_repeat', NOT (ruststream.internal_id_indexes(queue)).is_unique,
-		'payload_type', ruststream.internal_type_name(queue, queue.payload_column),
-		'headers_type', ruststream.internal_type_name(queue, queue.headers_column),
+		'is_named', ruststream_internal.is_named(queue.relation),
+		'own_rows', ruststream_internal.own_rows(s, queue),
+		'order', ruststream_internal.claim_order(queue),
+		'id_type', ruststream_internal.type_name(queue, queue.id_column),
+		'id_may_repeat', NOT (ruststream_internal.id_indexes(queue)).is_unique,
+		'payload_type', ruststream_internal.type_name(queue, queue.payload_column),
+		'headers_type', ruststream_internal.type_name(queue, queue.headers_column),
 		-- The count stops at the column's largest value, because an overflow would fail the claim.
-		'last_counted', CASE ruststream.internal_column_type(queue.relation, queue.attempt_column)
+		'last_counted', CASE ruststream_internal.column_type(queue.relation, queue.attempt_column)
 			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
 		'fifo', queue.fifo,
 		'series', quote_ident(series),
-		'series_type', ruststream.internal_type_name(queue, series),
+		'series_type', ruststream_internal.type_name(queue, series),
 		'guard', quote_literal(guards[1]),
 		'second_guard', quote_literal(guards[2]),
-		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream.internal_lock_key(queue) END,
-		'lease_seconds', ceil(ruststream.internal_seconds(s.lease)),
+		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.lock_key(queue) END,
+		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', s.coalescing,
-		'retry_seconds', ruststream.internal_seconds(s.retry_delay),
-		'longest_retry_seconds', ruststream.internal_seconds(greatest(s.retry_delay, s.max_retry_delay)),
+		'retry_seconds', ruststream_internal.seconds(s.retry_delay),
+		'longest_retry_seconds', ruststream_internal.seconds(greatest(s.retry_delay, s.max_retry_delay)),
 		'dead_letter_group', quote_literal(s.dead_letter_group),
 		'dead_letter_table', s.dead_letter_table,
-		'dead_letter_is_named', ruststream.internal_is_named(s.dead_letter_table))
+		'dead_letter_is_named', ruststream_internal.is_named(s.dead_letter_table))
 	|| (SELECT jsonb_build_object(
 			'moved_columns', string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum),
 			'moved_values', string_agg(CASE a.attname WHEN queue.headers_column THEN 'h.value' WHEN queue.locked_until_column THEN 'NULL'
@@ -214,7 +214,7 @@ BEGIN
 END $$;
 
 -- Return the parts of the templates that describe the handler.  "input" is its first argument, made from the row "task".
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_parts(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_parts(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -222,14 +222,14 @@ AS $$
 DECLARE
 	handler pg_proc := (SELECT p FROM pg_proc AS p WHERE p.oid = s.handler_oid);
 	wanted regtype := handler.proargtypes[0];
-	stored regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
+	stored regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
 	payload text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
 	input text := CASE
 		WHEN wanted IS NULL OR s.batch_size IS NOT NULL OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
 		WHEN stored = 'bytea'::regtype AND wanted <> stored
-			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream.internal_type_text(wanted))
+			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream_internal.type_text(wanted))
 		WHEN wanted = 'bytea'::regtype AND wanted <> stored THEN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'') AS f1', payload)
-		ELSE format('%s::%s AS f1', payload, ruststream.internal_type_text(wanted)) END;
+		ELSE format('%s::%s AS f1', payload, ruststream_internal.type_text(wanted)) END;
 BEGIN
 	RETURN jsonb_build_object(
 		'handler', handler.pronamespace::regnamespace || '.' || quote_ident(handler.proname),
@@ -247,8 +247,8 @@ BEGIN
 		'takes_delivery', handler.pronargs > 1,
 		'batch', s.batch_size IS NOT NULL,
 		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND s.coalescing IS NOT TRUE
-			AND queue.locked_until_column IS NULL AND NOT ruststream.internal_may_undo(s.queue),
-		'null_arguments', (SELECT string_agg('NULL::' || ruststream.internal_type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
+			AND queue.locked_until_column IS NULL AND NOT ruststream_internal.may_undo(s.queue),
+		'null_arguments', (SELECT string_agg('NULL::' || ruststream_internal.type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
 			FROM generate_series(1, handler.pronargs) AS i),
 		'transactional', coalesce(s.transactional, true),
 		CASE handler.prorettype WHEN 'void'::regtype THEN 'returns_void' WHEN 'ruststream.outcome'::regtype THEN 'returns_one' ELSE 'returns_each' END, true);
@@ -258,26 +258,26 @@ END $$;
  * Create a PL/pgSQL function for the owner, unless it already has this body.  Do not validate the body, because a
  * statement that is never needed may name a missing column of the dead-letter table.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_define(schema name, name text, signature text, body text)
+CREATE OR REPLACE FUNCTION ruststream_internal.define(name text, signature text, body text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET check_function_bodies = off
 AS $$
 DECLARE
-	label text := format('%I.%I', schema, name);
+	label text := format('ruststream_internal.%I', name);
 	old_body text := (SELECT p.prosrc FROM pg_proc AS p WHERE p.oid = to_regproc(label));
 BEGIN
 	IF old_body IS DISTINCT FROM body THEN
 		EXECUTE format('CREATE OR REPLACE FUNCTION %s%s LANGUAGE plpgsql AS %L', label, signature, body);
 	END IF;
 	IF old_body IS NULL THEN
-		PERFORM ruststream.internal_adopt(label::regproc);
+		PERFORM ruststream_internal.adopt(label::regproc);
 	END IF;
 END $$;
 
 -- Return a function whose default arguments make a call of this handler ambiguous, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_rival(handler oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.rival(handler oid)
 RETURNS regprocedure
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -289,7 +289,7 @@ BEGIN
 END $$;
 
 -- Return a text that changes with anything on which a subscription's check or functions depend.
-CREATE OR REPLACE FUNCTION ruststream.internal_fingerprint(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -297,54 +297,54 @@ SET IntervalStyle = postgres
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
-	owner name := ruststream.internal_owner();
+	owner name := ruststream_internal.owner();
 	settings text;
 BEGIN
 	s.paused := NULL;
 	s.set_aside := NULL;
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
-	IF ruststream.internal_has_runs(s) THEN
-		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream.source AS o WHERE o.subscription_id = s.id ORDER BY o.id),
-			(SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = s.id));
+	IF ruststream_internal.has_runs(s) THEN
+		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id ORDER BY o.id),
+			(SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id));
 	END IF;
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
-		settings := concat(settings, ARRAY(SELECT ruststream.internal_citus_kind(t) FROM unnest(ruststream.internal_tables_of(s)) AS t));
+		settings := concat(settings, ARRAY(SELECT ruststream_internal.citus_kind(t) FROM unnest(ruststream_internal.tables_of(s)) AS t));
 	END IF;
 	RETURN hashtextextended(concat(settings,
-		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid) FROM ruststream.derived AS d
+		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid) FROM ruststream_internal.derived AS d
 			WHERE d.target IN (s.queue, s.dead_letter_table) OR pg_partition_root(d.target) IS NOT NULL),
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
 				-- A derived table chooses its statements again when a table has doubled.
-				CASE s.handler_oid WHEN 'ruststream.derived_table(text[])'::regprocedure THEN floor(log(2, greatest(c.relpages, 1))) END,
+				CASE s.handler_oid WHEN 'ruststream_internal.derived_table(text[])'::regprocedure THEN floor(log(2, greatest(c.relpages, 1))) END,
 				-- Only the collations and types of users can be renamed or overloaded.
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END, CASE WHEN a.atttypid >= 16384 THEN
-						(ruststream.internal_column_type(c.oid, a.attname), ruststream.internal_has_runs(s) AND ruststream.internal_is_overloaded(a.atttypid)) END)
+						(ruststream_internal.column_type(c.oid, a.attname), ruststream_internal.has_runs(s) AND ruststream_internal.is_overloaded(a.atttypid)) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
-			FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tables_of(s)::oid[])),
+			FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tables_of(s)::oid[])),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
-				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream.internal_rival(p.oid))
+				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
 END $$;
 
 /*
  * Check a subscription and generate its functions.  Return it, with the OID of a handler that was created again.
- * Errors: those of internal_check_deliverable.
+ * Errors: those of check_deliverable.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_generate(name text)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.generate(name text)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	-- The lock keeps two sessions from replacing one function, and from generating outdated code.
-	s ruststream.subscription := ruststream.internal_subscription_locked(name);
-	queue ruststream.queue := ruststream.internal_queue_for(s);
-	followed ruststream.subscription := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
+	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
+	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
+	followed ruststream_internal.subscription := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
 	parts jsonb;
 	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types change.
 	types oid[] := ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
@@ -354,24 +354,24 @@ BEGIN
 	followed.renamed_handler := nullif(followed.handler, s.handler);
 	followed.handler := s.handler;
 	IF followed <> s THEN
-		s := ruststream.internal_store_subscription(followed);
+		s := ruststream_internal.store_subscription(followed);
 	END IF;
-	PERFORM ruststream.internal_check_deliverable(s, queue);
-	IF ruststream.internal_has_runs(s) THEN
-		PERFORM ruststream.internal_define_recorder(s.id);
-		PERFORM ruststream.internal_remember(s.id, 'checked', ruststream.internal_fingerprint(s, ruststream.internal_queue_of(s.queue)));
+	PERFORM ruststream_internal.check_deliverable(s, queue);
+	IF ruststream_internal.has_runs(s) THEN
+		PERFORM ruststream_internal.define_recorder(s.id);
+		PERFORM ruststream_internal.remember(s.id, 'checked', ruststream_internal.fingerprint(s, ruststream_internal.queue_of(s.queue)));
 		RETURN s;
 	END IF;
-	parts := ruststream.internal_queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream.internal_handler_parts(s, queue) ELSE '{}' END;
-	FOR function IN SELECT * FROM ruststream.internal_templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
+	parts := ruststream_internal.queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream_internal.handler_parts(s, queue) ELSE '{}' END;
+	FOR function IN SELECT * FROM ruststream_internal.templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
 		-- The table may have columns with the names of our variables.
-		PERFORM ruststream.internal_define('ruststream', format('internal_%s_%s', function.name, s.id), function.signature,
-			format(E'#variable_conflict use_variable\n-- column types: %s\n%s', types, ruststream.internal_fill(function.body, parts)));
+		PERFORM ruststream_internal.define(format('%s_%s', function.name, s.id), function.signature,
+			format(E'#variable_conflict use_variable\n-- column types: %s\n%s', types, ruststream_internal.fill(function.body, parts)));
 	END LOOP;
-	IF s.queue = 'ruststream.schedule'::regclass AND ruststream.internal_recall(s.id, 'key') IS NULL THEN
-		PERFORM ruststream.internal_remember(s.id, 'key', '');
+	IF s.queue = 'ruststream.schedule'::regclass AND ruststream_internal.recall(s.id, 'key') IS NULL THEN
+		PERFORM ruststream_internal.remember(s.id, 'key', '');
 	END IF;
-	PERFORM ruststream.internal_remember(s.id, 'checked', ruststream.internal_fingerprint(s, queue));
+	PERFORM ruststream_internal.remember(s.id, 'checked', ruststream_internal.fingerprint(s, queue));
 	RETURN s;
 END $$;
 
@@ -379,13 +379,13 @@ END $$;
  * Lock a subscription's table, and check that the caller may run its code.  Return true if its functions are current.
  * Errors: 55P03 if the table is locked and "waits" is false, 42501, 42P01 the table was dropped.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_open(s ruststream.subscription, queue ruststream.queue, waits boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.open(s ruststream_internal.subscription, queue ruststream_internal.queue, waits boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream.internal_only(s.queue);
+	label text := ruststream_internal.only(s.queue);
 BEGIN
 	IF label IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('the table of subscription "%s" does not exist any more', s.name),
@@ -398,15 +398,15 @@ BEGIN
 			NULL;
 	END;
 	-- The session for which we have waited may have renamed or dropped the table.
-	IF label IS DISTINCT FROM ruststream.internal_only(s.queue) THEN
-		RETURN ruststream.internal_open(s, queue, waits);
+	IF label IS DISTINCT FROM ruststream_internal.only(s.queue) THEN
+		RETURN ruststream_internal.open(s, queue, waits);
 	END IF;
-	PERFORM ruststream.internal_check_caller(ruststream.internal_tables_of(s), s.handler_oid);
-	RETURN coalesce(ruststream.internal_recall(s.id, 'checked') = ruststream.internal_fingerprint(s, queue), false);
+	PERFORM ruststream_internal.check_caller(ruststream_internal.tables_of(s), s.handler_oid);
+	RETURN coalesce(ruststream_internal.recall(s.id, 'checked') = ruststream_internal.fingerprint(s, queue), false);
 END $$;
 
 -- Return the current time.  This function claims to be immutable, so a statement gets the time at which it was planned.
-CREATE OR REPLACE FUNCTION ruststream.internal_planned_at()
+CREATE OR REPLACE FUNCTION ruststream_internal.planned_at()
 RETURNS timestamptz
 LANGUAGE plpgsql IMMUTABLE
 AS $$
@@ -414,16 +414,16 @@ BEGIN
 	RETURN pg_catalog.clock_timestamp();
 END $$;
 
--- Return a subscription that is ready for this transaction.  Errors: those of internal_open and internal_generate.
-CREATE OR REPLACE FUNCTION ruststream.internal_prepare(s ruststream.subscription, queue ruststream.queue)
-RETURNS ruststream.subscription
+-- Return a subscription that is ready for this transaction.  Errors: those of open and generate.
+CREATE OR REPLACE FUNCTION ruststream_internal.prepare(s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF NOT ruststream.internal_open(s, queue, true) THEN
-		s := ruststream.internal_generate(s.name);
-		PERFORM ruststream.internal_check_caller('{}', s.handler_oid);
+	IF NOT ruststream_internal.open(s, queue, true) THEN
+		s := ruststream_internal.generate(s.name);
+		PERFORM ruststream_internal.check_caller('{}', s.handler_oid);
 	END IF;
 	RETURN s;
 END $$;

@@ -8,35 +8,35 @@
  * Another program, or a session that finds the reservation expired, can take the row in between.  The next transaction
  * then gives the row up.  That costs an attempt, but never a second ack.
  *
- * Any role can take any advisory lock.  So a schedule has a row in internal_memo in place of that lock.
+ * Any role can take any advisory lock.  So a schedule has a row in memo in place of that lock.
  */
 
 -- Return the keys that other sessions have reserved.
-CREATE OR REPLACE FUNCTION ruststream.internal_reserved_keys()
+CREATE OR REPLACE FUNCTION ruststream_internal.reserved_keys()
 RETURNS bigint[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ARRAY(SELECT unnest(r.keys) FROM ruststream.internal_reservation AS r
+	RETURN ARRAY(SELECT unnest(r.keys) FROM ruststream_internal.reservation AS r
 		WHERE r.until > clock_timestamp() AND r.pid <> pg_backend_pid() AND EXISTS (SELECT FROM pg_stat_get_activity(r.pid)));
 END $$;
 
 -- Return the keys that other sessions or prepared transactions have locked or reserved.
-CREATE OR REPLACE FUNCTION ruststream.internal_busy_keys(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.busy_keys(s ruststream_internal.subscription)
 RETURNS bigint[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ruststream.internal_reserved_keys() || ARRAY(
+	RETURN ruststream_internal.reserved_keys() || ARRAY(
 		SELECT (l.classid::bigint << 32) | l.objid::bigint FROM pg_locks AS l
 		WHERE s.queue <> 'ruststream.schedule'::regclass AND l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.pid IS DISTINCT FROM pg_backend_pid()
 			AND l.database = s.database);
 END $$;
 
 -- Lock a delivery's keys for this transaction.  Return false if another session holds one, after up to a second if "waits".
-CREATE OR REPLACE FUNCTION ruststream.internal_lock_keys(s ruststream.subscription, d ruststream.internal_delivery, waits boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_keys(s ruststream_internal.subscription, d ruststream_internal.delivery, waits boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -44,9 +44,9 @@ SET lock_timeout = '1 s'
 AS $$
 BEGIN
 	IF s.queue = 'ruststream.schedule'::regclass AND waits THEN
-		PERFORM FROM ruststream.internal_memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE;
+		PERFORM FROM ruststream_internal.memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE;
 	ELSIF s.queue = 'ruststream.schedule'::regclass THEN
-		PERFORM FROM ruststream.internal_memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE SKIP LOCKED;
+		PERFORM FROM ruststream_internal.memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE SKIP LOCKED;
 	ELSIF waits THEN
 		PERFORM pg_advisory_xact_lock(k) FROM unnest(d.keys) AS k;
 	ELSE
@@ -59,15 +59,15 @@ EXCEPTION
 END $$;
 
 -- Lock a candidate's keys and its row, and return true.  If that is impossible, lock nothing.
-CREATE OR REPLACE FUNCTION ruststream.internal_take(state ruststream.internal_state, s ruststream.subscription, d ruststream.internal_delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.take(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream.internal_lock_keys(s, d, false) THEN
+	IF ruststream_internal.lock_keys(s, d, false) THEN
 		-- This statement has a new snapshot, so it sees the reservation of the key's last holder.
-		IF NOT d.keys && ruststream.internal_reserved_keys() AND ruststream.internal_operate(state, s, 'take', d) = 1 THEN
+		IF NOT d.keys && ruststream_internal.reserved_keys() AND ruststream_internal.operate(state, s, 'take', d) = 1 THEN
 			RETURN true;
 		END IF;
 	END IF;
@@ -78,32 +78,32 @@ EXCEPTION
 END $$;
 
 -- Reserve the keys of the state's deliveries for the next transaction.
-CREATE OR REPLACE FUNCTION ruststream.internal_reserve(state ruststream.internal_state)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.reserve(state ruststream_internal.state)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	state.reserved_until := clock_timestamp() + interval '1 s';
-	INSERT INTO ruststream.internal_reservation
+	INSERT INTO ruststream_internal.reservation
 		VALUES (pg_backend_pid(), ARRAY(SELECT unnest(d.keys) FROM unnest(state.deliveries) AS d), state.reserved_until);
 	RETURN state;
 END $$;
 
 -- Lock the keys of the state's deliveries again.  Remove the deliveries whose rows another session may have taken.
-CREATE OR REPLACE FUNCTION ruststream.internal_regain_keys(state ruststream.internal_state, s ruststream.subscription)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.regain_keys(state ruststream_internal.state, s ruststream_internal.subscription)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	d ruststream.internal_delivery;
-	kept ruststream.internal_delivery[];
+	d ruststream_internal.delivery;
+	kept ruststream_internal.delivery[];
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
-		CONTINUE WHEN NOT ruststream.internal_lock_keys(s, d, true);
+		CONTINUE WHEN NOT ruststream_internal.lock_keys(s, d, true);
 		IF state.reserved_until <= clock_timestamp() THEN
-			CONTINUE WHEN d.keys && ruststream.internal_reserved_keys() OR ruststream.internal_operate(state, s, 'unchanged', d) = 0;
+			CONTINUE WHEN d.keys && ruststream_internal.reserved_keys() OR ruststream_internal.operate(state, s, 'unchanged', d) = 0;
 		END IF;
 		kept := kept || d;
 	END LOOP;
@@ -112,12 +112,12 @@ BEGIN
 END $$;
 
 -- Delete this session's reservations, and those that ended sessions have left.
-CREATE OR REPLACE FUNCTION ruststream.internal_unreserve()
+CREATE OR REPLACE FUNCTION ruststream_internal.unreserve()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	DELETE FROM ruststream.internal_reservation AS r WHERE r.ctid = ANY (ARRAY(
-		SELECT o.ctid FROM ruststream.internal_reservation AS o WHERE o.pid = pg_backend_pid() OR o.until < now() FOR UPDATE SKIP LOCKED));
+	DELETE FROM ruststream_internal.reservation AS r WHERE r.ctid = ANY (ARRAY(
+		SELECT o.ctid FROM ruststream_internal.reservation AS o WHERE o.pid = pg_backend_pid() OR o.until < now() FOR UPDATE SKIP LOCKED));
 END $$;

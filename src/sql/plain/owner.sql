@@ -6,7 +6,7 @@
  * as a superuser.
  */
 
-CREATE OR REPLACE FUNCTION ruststream.internal_owner()
+CREATE OR REPLACE FUNCTION ruststream_internal.owner()
 RETURNS name
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -16,7 +16,7 @@ BEGIN
 END $$;
 
 -- Return the role as which a subscription runs.
-CREATE OR REPLACE FUNCTION ruststream.internal_owner_of(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.owner_of(s ruststream_internal.subscription)
 RETURNS oid
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -26,7 +26,7 @@ BEGIN
 END $$;
 
 -- Return true if a role is a superuser, or can become one with SET ROLE.
-CREATE OR REPLACE FUNCTION ruststream.internal_may_be_superuser(role name)
+CREATE OR REPLACE FUNCTION ruststream_internal.may_be_superuser(role name)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -39,7 +39,7 @@ END $$;
  * Raise an error if this role is a superuser, and an ordinary role could choose the code that runs on these tables or
  * in this handler.  The owner of a schema could do so, too, by renaming the schema between our check and our statement.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_superuser(role name, tables regclass[], handler oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_superuser(role name, tables regclass[], handler oid)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -47,7 +47,7 @@ AS $$
 DECLARE
 	foreign_object record;
 BEGIN
-	IF NOT ruststream.internal_may_be_superuser(role) THEN
+	IF NOT ruststream_internal.may_be_superuser(role) THEN
 		RETURN;
 	END IF;
 	FOR foreign_object IN
@@ -66,19 +66,19 @@ BEGIN
 				THEN (SELECT d.datdba FROM pg_database AS d WHERE d.datname = current_database()) ELSE n.nspowner END
 			FROM pg_namespace AS n WHERE n.nspname = 'ruststream' OR n.oid IN (SELECT o.schema FROM object AS o)) AS o
 	LOOP
-		CONTINUE WHEN foreign_object.owner = role OR ruststream.internal_may_be_superuser(foreign_object.owner);
+		CONTINUE WHEN foreign_object.owner = role OR ruststream_internal.may_be_superuser(foreign_object.owner);
 		RAISE insufficient_privilege USING
 			MESSAGE = 'the code of an ordinary role must not run as a superuser',
 			DETAIL = format('Role %I is or can become a superuser, but %s belongs to %I.', role,
 				pg_describe_object(foreign_object.catalog, foreign_object.id, 0), foreign_object.owner),
-			HINT = CASE WHEN ruststream.internal_may_be_superuser(ruststream.internal_owner())
+			HINT = CASE WHEN ruststream_internal.may_be_superuser(ruststream_internal.owner())
 				THEN 'Install ruststream as the role that owns your tables, not as a superuser.'
-				ELSE format('Connect as %I, the owner of ruststream.', ruststream.internal_owner()) END;
+				ELSE format('Connect as %I, the owner of ruststream.', ruststream_internal.owner()) END;
 	END LOOP;
 END $$;
 
 -- Return the role that has logged in.  Unlike session_user, SET SESSION AUTHORIZATION does not change it.
-CREATE OR REPLACE FUNCTION ruststream.internal_login()
+CREATE OR REPLACE FUNCTION ruststream_internal.login()
 RETURNS name
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -87,23 +87,23 @@ BEGIN
 	RETURN (SELECT pg_get_userbyid(a.usesysid) FROM pg_stat_get_activity(pg_backend_pid()) AS a);
 END $$;
 
--- Run internal_check_superuser for the current user, and for the role that has logged in, to which user code could switch back.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_caller(tables regclass[], handler oid DEFAULT 0)
+-- Run check_superuser for the current user, and for the role that has logged in, to which user code could switch back.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_caller(tables regclass[], handler oid DEFAULT 0)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	login name := ruststream.internal_login();
+	login name := ruststream_internal.login();
 BEGIN
-	PERFORM ruststream.internal_check_superuser(current_user, tables, handler);
+	PERFORM ruststream_internal.check_superuser(current_user, tables, handler);
 	IF login <> current_user THEN
-		PERFORM ruststream.internal_check_superuser(login, tables, handler);
+		PERFORM ruststream_internal.check_superuser(login, tables, handler);
 	END IF;
 END $$;
 
 -- Give a function that a member has created to the owner, and revoke the privileges that other roles got by default.
-CREATE OR REPLACE FUNCTION ruststream.internal_adopt(function regprocedure)
+CREATE OR REPLACE FUNCTION ruststream_internal.adopt(function regprocedure)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -111,7 +111,7 @@ AS $$
 DECLARE
 	grantee text;
 BEGIN
-	EXECUTE format('ALTER FUNCTION %s OWNER TO %I', function, ruststream.internal_owner());
+	EXECUTE format('ALTER FUNCTION %s OWNER TO %I', function, ruststream_internal.owner());
 	FOR grantee IN SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC')
 		FROM pg_proc AS p CROSS JOIN aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) AS g
 		WHERE p.oid = function AND g.grantee <> p.proowner

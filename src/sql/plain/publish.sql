@@ -3,22 +3,22 @@
  */
 
 -- Check the arguments of publish, and return its statement.
-CREATE OR REPLACE FUNCTION ruststream.internal_publishing(
+CREATE OR REPLACE FUNCTION ruststream_internal.publishing(
 	queue regclass, payload text, group_name text, priority bigint, delay interval, headers jsonb, partition_key text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	q ruststream.queue;
+	q ruststream_internal.queue;
 	payload_type regtype;
 	missing text;
 BEGIN
-	PERFORM ruststream.internal_require('queue', queue);
+	PERFORM ruststream_internal.require('queue', queue);
 	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.
 	PERFORM pg_relation_size(queue);
-	q := ruststream.internal_queue_found(queue);
-	payload_type := ruststream.internal_column_type(queue, q.payload_column);
+	q := ruststream_internal.queue_found(queue);
+	payload_type := ruststream_internal.column_type(queue, q.payload_column);
 	SELECT a.argument INTO missing
 		FROM (VALUES
 				('group_name', group_name, q.group_column),
@@ -53,11 +53,11 @@ BEGIN
 	RETURN (
 		SELECT format('INSERT INTO %s AS q %s RETURNING q.%I::pg_catalog.text, %s', queue,
 			coalesce('(' || string_agg(quote_ident(v.column_name), ', ') || ') VALUES (' || string_agg(quote_literal(v.value), ', ') || ')', 'DEFAULT VALUES'),
-			q.id_column, ruststream.internal_is_named(queue))
+			q.id_column, ruststream_internal.is_named(queue))
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
-				(q.retry_after_column, to_json(clock_timestamp() + ruststream.internal_duration('delay', delay)) #>> '{}'),
+				(q.retry_after_column, to_json(clock_timestamp() + ruststream_internal.duration('delay', delay)) #>> '{}'),
 				(q.headers_column, headers::text),
 				(q.partition_key_column, partition_key),
 				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text
@@ -81,11 +81,11 @@ DECLARE
 	is_queue boolean;
 BEGIN
 	-- The queue's triggers run with the caller's search path.
-	EXECUTE ruststream.internal_publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
+	EXECUTE ruststream_internal.publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
 		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END) INTO id, is_queue;
 	IF NOT is_queue THEN
 		RAISE serialization_failure USING MESSAGE = 'another table has taken the name of the queue', HINT = 'Repeat the transaction.';
 	END IF;
-	PERFORM ruststream.internal_citus_fence();
+	PERFORM ruststream_internal.citus_fence();
 	RETURN id;
 END $$;

@@ -3,7 +3,7 @@
  */
 
 -- Return the column that has a role, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_role(queue ruststream.queue, role text)
+CREATE OR REPLACE FUNCTION ruststream_internal.role(queue ruststream_internal.queue, role text)
 RETURNS name
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -12,7 +12,7 @@ BEGIN
 	RETURN to_jsonb(queue) ->> (role || '_column');
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_form(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.form(queue ruststream_internal.queue)
 RETURNS ruststream.form
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -26,7 +26,7 @@ BEGIN
 END $$;
 
 -- Return true if an index has this column at this place, counted from 0, and compares it as our statements do.
-CREATE OR REPLACE FUNCTION ruststream.internal_index_compares(i pg_catalog.pg_index, place integer, column_name name)
+CREATE OR REPLACE FUNCTION ruststream_internal.index_compares(i pg_catalog.pg_index, place integer, column_name name)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -38,11 +38,11 @@ BEGIN
 			AND (SELECT o.opcfamily FROM pg_opclass AS o WHERE o.oid = i.indclass[place]) = (
 				SELECT o.opcfamily FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
 				WHERE m.amname = 'btree' AND o.opcdefault
-					AND o.opcintype = (SELECT coalesce(nullif(ruststream.internal_column_type(a.attrelid, a.attname), 'varchar'::regtype), 'text'::regtype))));
+					AND o.opcintype = (SELECT coalesce(nullif(ruststream_internal.column_type(a.attrelid, a.attname), 'varchar'::regtype), 'text'::regtype))));
 END $$;
 
 -- Return true if a valid index of all rows has the id as its only column, in a unique key, or as its first column.
-CREATE OR REPLACE FUNCTION ruststream.internal_id_indexes(queue ruststream.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.id_indexes(queue ruststream_internal.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -52,7 +52,7 @@ BEGIN
 	SELECT bool_or(i.indisunique AND i.indimmediate AND i.indnkeyatts = 1) IS TRUE, bool_or(i.indisunique AND i.indimmediate) IS TRUE, bool_or(n = 0) IS TRUE
 		INTO is_unique, is_in_key, is_first
 		FROM pg_index AS i, generate_series(0, i.indnkeyatts - 1) AS n
-		WHERE i.indrelid = queue.relation AND i.indisvalid AND i.indpred IS NULL AND ruststream.internal_index_compares(i, n, queue.id_column);
+		WHERE i.indrelid = queue.relation AND i.indisvalid AND i.indpred IS NULL AND ruststream_internal.index_compares(i, n, queue.id_column);
 END $$;
 
 /*
@@ -60,7 +60,7 @@ END $$;
  * "options" are the values of pg_index.indoption, and NULL allows any order.  If "tested" names a column, the index's
  * predicate is that this column is null, or is not null.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_has_index(relation regclass, columns name[], options integer[], tested name, is_null boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.has_index(relation regclass, columns name[], options integer[], tested name, is_null boolean)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -74,11 +74,11 @@ BEGIN
 				SELECT format('^[{]NULLTEST :arg [{]VAR :varno 1 :varattno %s [^{}]*[}] :nulltesttype %s ', a.attnum, (NOT is_null)::integer)
 				FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = tested) END
 			AND i.indnkeyatts = (SELECT count(*) FROM generate_subscripts(columns, 1) AS n
-				WHERE (options[n] = i.indoption[n - 1]) IS NOT FALSE AND ruststream.internal_index_compares(i, n - 1, columns[n])));
+				WHERE (options[n] = i.indoption[n - 1]) IS NOT FALSE AND ruststream_internal.index_compares(i, n - 1, columns[n])));
 END $$;
 
 -- Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
-CREATE OR REPLACE FUNCTION ruststream.internal_indexes(queue ruststream.queue, nulls_first boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.indexes(queue ruststream_internal.queue, nulls_first boolean)
 RETURNS TABLE (number integer, statement text, is_present boolean)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -91,7 +91,7 @@ BEGIN
 	RETURN QUERY
 	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
 			' WHERE (' || quote_ident(v.tested) || CASE WHEN v.is_null THEN ' IS NULL)' ELSE ' IS NOT NULL)' END),
-		ruststream.internal_has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
+		ruststream_internal.has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
 	FROM (VALUES
 			(1, true, queue.group_column || order_columns, queue.processed_at_column, true),
 			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns, queue.processed_at_column, true),
@@ -107,20 +107,20 @@ BEGIN
 END $$;
 
 -- Return CREATE INDEX commands for the indexes that claims need, and that the table lacks.
-CREATE OR REPLACE FUNCTION ruststream.internal_missing_indexes(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.missing_indexes(queue ruststream_internal.queue)
 RETURNS SETOF text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT i.statement FROM ruststream.internal_indexes(queue, ruststream.internal_nulls_first(queue)) AS i WHERE NOT i.is_present;
+	RETURN QUERY SELECT i.statement FROM ruststream_internal.indexes(queue, ruststream_internal.nulls_first(queue)) AS i WHERE NOT i.is_present;
 	-- Settlements find a row by its id.  The claim index does that if it has no other role.
-	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column) FROM ruststream.internal_id_indexes(queue) AS i
+	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column) FROM ruststream_internal.id_indexes(queue) AS i
 		WHERE NOT i.is_first AND num_nonnulls(queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
 END $$;
 
 -- Return the parts of a name that is written as in SQL, or NULL if it is invalid.  Unlike parse_ident, accept my-queue.
-CREATE OR REPLACE FUNCTION ruststream.internal_split_name(name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.split_name(name text)
 RETURNS name[]
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -132,13 +132,13 @@ WHERE name || '.' ~ ('^(?:' || v.pattern || ')+$');
 $$;
 
 -- Return the schema, if it is given, and the name of a table or function.  Refuse an invalid name.
-CREATE OR REPLACE FUNCTION ruststream.internal_parse_name(name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.parse_name(name text)
 RETURNS name[]
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream.internal_split_name(name);
+	names name[] := ruststream_internal.split_name(name);
 BEGIN
 	IF names IS NULL OR cardinality(names) > 3 THEN
 		RAISE USING ERRCODE = CASE WHEN names IS NULL THEN 'invalid_name' ELSE 'syntax_error' END,
@@ -150,7 +150,7 @@ BEGIN
 END $$;
 
 -- Refuse a table that does not exist, or that the caller does not own.
-CREATE OR REPLACE FUNCTION ruststream.internal_require_owner(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.require_owner(relation regclass)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -158,13 +158,13 @@ AS $$
 BEGIN
 	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation) THEN
 		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', relation::oid);
-	ELSIF NOT ruststream.internal_owns_table(relation) THEN
+	ELSIF NOT ruststream_internal.owns_table(relation) THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', relation);
 	END IF;
 END $$;
 
 -- Return a table's qualified name, regardless of the search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_label(relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.label(relation oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -176,7 +176,7 @@ BEGIN
 END $$;
 
 -- Return the types that columns of each role may have.
-CREATE OR REPLACE FUNCTION ruststream.internal_roles()
+CREATE OR REPLACE FUNCTION ruststream_internal.roles()
 RETURNS TABLE (name text, types regtype[])
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -196,13 +196,13 @@ VALUES
 $$;
 
 -- Refuse a description that contradicts itself.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_description(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_description(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	twice name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream.internal_roles() AS r, ruststream.internal_role(queue, r.name) AS c (name)
+	twice name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream_internal.roles() AS r, ruststream_internal.role(queue, r.name) AS c (name)
 		GROUP BY c.name HAVING count(*) > 1) AS c);
 	problem text[] := CASE
 		WHEN queue.id_column IS NULL THEN ARRAY['a queue needs an id column', 'Name it in id_column.']
@@ -228,13 +228,13 @@ END $$;
  * Refuse an id that does not identify a row.  Each unique index of a partitioned table must contain the columns that
  * divide it.  So we rely on generated ids, and the functions of a subscription refuse two rows with one id.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_id(queue ruststream.queue, is_generated boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_id(queue ruststream_internal.queue, is_generated boolean)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	indexes record := ruststream.internal_id_indexes(queue);
+	indexes record := ruststream_internal.id_indexes(queue);
 	subject text := format('id column %I of table %s', queue.id_column, queue.relation);
 BEGIN
 	IF indexes.is_unique THEN
@@ -256,7 +256,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_twins(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_twins(queue regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -266,17 +266,17 @@ BEGIN
 		MESSAGE = format('two rows of table %s have the same id', queue),
 		DETAIL = 'A settlement could end the wrong one.',
 		HINT = format('Find the id with SELECT %I FROM %s GROUP BY 1 HAVING count(*) > 1, and give one of the rows another id.',
-			(ruststream.internal_queue_of(queue)).id_column, queue);
+			(ruststream_internal.queue_of(queue)).id_column, queue);
 END $$;
 
--- Refuse a column that cannot have its role.  "types" are those of internal_roles.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_column(queue ruststream.queue, role text, types regtype[])
+-- Refuse a column that cannot have its role.  "types" are those of roles.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_column(queue ruststream_internal.queue, role text, types regtype[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name name := ruststream.internal_role(queue, role);
+	name name := ruststream_internal.role(queue, role);
 	refusal text := format('column "%s" of table %s cannot be the %s column: ', name, queue.relation, role);
 	a record;
 	base oid;
@@ -314,7 +314,7 @@ BEGIN
 			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I SET NOT NULL.', queue.relation, name);
 	ELSIF role = 'id' THEN
-		PERFORM ruststream.internal_check_id(queue, a.atthasdef OR a.attidentity <> '' OR base = 'uuid'::regtype);
+		PERFORM ruststream_internal.check_id(queue, a.atthasdef OR a.attidentity <> '' OR base = 'uuid'::regtype);
 	ELSIF (role = 'partition_key' OR role = 'group' AND queue.fifo)
 		AND EXISTS (SELECT FROM pg_collation AS c WHERE c.oid = a.attcollation AND NOT c.collisdeterministic)
 	THEN
@@ -326,39 +326,39 @@ BEGIN
 END $$;
 
 -- Refuse a description that contradicts itself or its table.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_queue(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_queue(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
-	PERFORM ruststream.internal_check_description(queue), ruststream.internal_refuse_citus(queue.relation, 'a queue of the plain SQL edition');
+	PERFORM ruststream_internal.check_description(queue), ruststream_internal.refuse_citus(queue.relation, 'a queue of the plain SQL edition');
 	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
 		RAISE undefined_table USING
 			MESSAGE = format('the table of the queue with OID %s does not exist', queue.relation::oid),
 			HINT = format('Run SELECT ruststream.detach_queue(%s).', queue.relation::oid);
 	-- System tables have OIDs below 16384.
 	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
-		AND c.oid >= 16384 AND (c.relnamespace <> 'ruststream'::regnamespace OR c.relname = 'schedule'))
+		AND c.oid >= 16384 AND c.relnamespace <> 'ruststream_internal'::regnamespace)
 	THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('%s cannot be a queue', queue.relation),
 			HINT = 'Use an ordinary or partitioned table of your own that is not temporary.';
-	ELSIF ruststream.internal_column_type(queue.relation, 'ruststream_row') IS NOT NULL THEN
+	ELSIF ruststream_internal.column_type(queue.relation, 'ruststream_row') IS NOT NULL THEN
 		RAISE reserved_name USING
 			MESSAGE = format('table %s has a column "ruststream_row"', queue.relation), HINT = 'Rename the column, because ruststream uses this name.';
 	END IF;
-	PERFORM ruststream.internal_check_column(queue, r.name, r.types) FROM ruststream.internal_roles() AS r
-		WHERE ruststream.internal_role(queue, r.name) IS NOT NULL;
-	PERFORM ruststream.internal_lock_key(queue) WHERE queue.lock_key IS NOT NULL;
+	PERFORM ruststream_internal.check_column(queue, r.name, r.types) FROM ruststream_internal.roles() AS r
+		WHERE ruststream_internal.role(queue, r.name) IS NOT NULL;
+	PERFORM ruststream_internal.lock_key(queue) WHERE queue.lock_key IS NOT NULL;
 END $$;
 
 /*
  * Return the expression that renders a queue's lock key for its row "q".  In a template, a column's name
  * stands in braces, and a doubled brace is a brace.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_lock_key(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_key(queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -383,7 +383,7 @@ BEGIN
 			CONTINUE;
 		END IF;
 		piece := substr(piece, 2, length(piece) - 2);
-		type := ruststream.internal_column_type(queue.relation, piece::name);
+		type := ruststream_internal.column_type(queue.relation, piece::name);
 		IF type IS NULL THEN
 			RAISE undefined_column USING
 				MESSAGE = format('column "%s" of table %s does not exist', piece, queue.relation),
@@ -403,7 +403,7 @@ BEGIN
 END $$;
 
 -- Implement create_queue.  This gets the caller's search path as an argument.
-CREATE OR REPLACE FUNCTION ruststream.internal_create_queue(
+CREATE OR REPLACE FUNCTION ruststream_internal.create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
 	keep_processed boolean, payload_type regtype, lock_key text, isolation text, colocate_with regclass)
 RETURNS regclass
@@ -411,9 +411,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream.internal_parse_name(name);
+	names name[] := ruststream_internal.parse_name(name);
 	label text;
-	queue ruststream.queue;
+	queue ruststream_internal.queue;
 BEGIN
 	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'only the arguments lock_key, isolation and colocate_with may be null';
@@ -452,7 +452,7 @@ BEGIN
 			|| ', published_at timestamptz DEFAULT clock_timestamp(), headers jsonb NOT NULL DEFAULT ''{}'''
 			|| format(', payload %s)', payload_type);
 	END IF;
-	PERFORM ruststream.internal_require_owner(label::regclass);
+	PERFORM ruststream_internal.require_owner(label::regclass);
 	IF EXISTS (
 		SELECT FROM (VALUES ('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
 			('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'), ('locked_until', form = 'lease', 'timestamptz'),
@@ -476,11 +476,11 @@ BEGIN
 	queue.fifo := fifo;
 	queue.lock_key := lock_key;
 	queue.isolation := nullif(translate(lower(isolation), '_', ' '), 'default');
-	RETURN ruststream.internal_attach_new(queue);
+	RETURN ruststream_internal.attach_new(queue);
 END $$;
 
 -- Attach a table that has the standard columns, and create its missing indexes.  A member gives its table to the owner.
-CREATE OR REPLACE FUNCTION ruststream.internal_attach_new(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.attach_new(queue ruststream_internal.queue)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -494,21 +494,21 @@ BEGIN
 	queue.published_at_column := 'published_at';
 	queue.headers_column := 'headers';
 	queue.fifo := coalesce(queue.fifo, false);
-	PERFORM ruststream.internal_check_queue(queue);
+	PERFORM ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND pg_get_userbyid(c.relowner) = current_user
-		AND current_user <> ruststream.internal_owner() AND NOT has_table_privilege(ruststream.internal_owner(), c.oid, 'DELETE'))
+		AND current_user <> ruststream_internal.owner() AND NOT has_table_privilege(ruststream_internal.owner(), c.oid, 'DELETE'))
 	THEN
-		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream.internal_owner());
+		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream_internal.owner());
 	END IF;
-	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
+	FOR missing IN SELECT ruststream_internal.missing_indexes(queue) LOOP
 		EXECUTE missing;
 	END LOOP;
-	PERFORM ruststream.internal_attach(queue);
+	PERFORM ruststream_internal.attach(queue);
 	RETURN queue.relation;
 END $$;
 
 -- Check a description and store it.  A subscription that does not fit the new description becomes broken.
-CREATE OR REPLACE FUNCTION ruststream.internal_attach(queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.attach(queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -516,21 +516,21 @@ AS $$
 DECLARE
 	missing text;
 BEGIN
-	PERFORM ruststream.internal_refuse_log(queue.relation), ruststream.internal_require_owner(queue.relation), ruststream.internal_check_queue(queue);
+	PERFORM ruststream_internal.refuse_log(queue.relation), ruststream_internal.require_owner(queue.relation), ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid WHERE c.oid = queue.relation AND c.relkind = 'r') THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s has inheritance children', queue.relation),
 			HINT = 'Use a partitioned table, or use each child table separately.';
 	END IF;
-	PERFORM ruststream.internal_sweep();
-	IF ruststream.internal_queue_of(queue.relation) IS DISTINCT FROM queue THEN
+	PERFORM ruststream_internal.sweep();
+	IF ruststream_internal.queue_of(queue.relation) IS DISTINCT FROM queue THEN
 		-- Sessions that attach the same table wait for each other.
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
-		PERFORM ruststream.internal_store_queue(queue);
+		PERFORM ruststream_internal.store_queue(queue);
 	END IF;
-	FOR missing IN SELECT ruststream.internal_missing_indexes(queue) LOOP
+	FOR missing IN SELECT ruststream_internal.missing_indexes(queue) LOOP
 		RAISE NOTICE USING
-			MESSAGE = format('queue %s has no index that serves its claims', ruststream.internal_label(queue.relation)),
+			MESSAGE = format('queue %s has no index that serves its claims', ruststream_internal.label(queue.relation)),
 			HINT = format('Before you subscribe, run %s.', missing);
 	END LOOP;
 END $$;
@@ -549,7 +549,7 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 RETURNS regclass
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_create_queue(pg_catalog.current_setting('search_path'),
+SELECT ruststream_internal.create_queue(pg_catalog.current_setting('search_path'),
 	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation, colocate_with);
 $$;
 
@@ -585,7 +585,7 @@ BEGIN
 			HINT = 'To keep finished rows, name a column of type timestamptz in processed_at_column. '
 				'To delete them, add delete_finished => true.';
 	END IF;
-	PERFORM ruststream.internal_attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
+	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'), published_at_column));
 END $$;
@@ -598,17 +598,17 @@ AS $$
 DECLARE
 	name text;
 BEGIN
-	PERFORM ruststream.internal_require('queue', queue), ruststream.internal_queue_found(queue);
+	PERFORM ruststream_internal.require('queue', queue), ruststream_internal.queue_found(queue);
 	-- In the extension, only a superuser owns this table.
 	IF queue = 'ruststream.schedule'::regclass AND NOT (SELECT r.rolsuper FROM pg_roles AS r WHERE r.rolname = current_user) THEN
 		RAISE insufficient_privilege USING MESSAGE = 'the queue of all schedules cannot be detached', HINT = 'Use ruststream.unschedule.';
 	END IF;
 	-- Wait for running deliveries, because the table could be attached again in another form.
-	EXECUTE coalesce('LOCK ' || ruststream.internal_only(queue) || ' IN SHARE MODE', 'SELECT');
-	FOREACH name IN ARRAY ruststream.internal_delete_queue(queue) LOOP
+	EXECUTE coalesce('LOCK ' || ruststream_internal.only(queue) || ' IN SHARE MODE', 'SELECT');
+	FOREACH name IN ARRAY ruststream_internal.delete_queue(queue) LOOP
 		RAISE NOTICE 'subscription "%" was deleted with its queue', name;
 	END LOOP;
-	PERFORM ruststream.internal_sweep();
+	PERFORM ruststream_internal.sweep();
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.wake()

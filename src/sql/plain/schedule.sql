@@ -4,7 +4,7 @@
  */
 
 -- Read a field of a cron expression: the values that it allows.  Day 0 is the last one of the month.
-CREATE OR REPLACE FUNCTION ruststream.internal_read_field(field text, first integer, last integer, names text[], problem text)
+CREATE OR REPLACE FUNCTION ruststream_internal.read_field(field text, first integer, last integer, names text[], problem text)
 RETURNS integer[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -55,7 +55,7 @@ BEGIN
 END $$;
 
 -- Read an interval in seconds.
-CREATE OR REPLACE FUNCTION ruststream.internal_read_interval(schedule text, general_problem text)
+CREATE OR REPLACE FUNCTION ruststream_internal.read_interval(schedule text, general_problem text)
 RETURNS bigint
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -92,23 +92,23 @@ BEGIN
 END $$;
 
 -- Return the next time of a schedule.  Skip the times within its earlier pauses.
-CREATE OR REPLACE FUNCTION ruststream.internal_next_run(row_of ruststream.schedule, after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.next_run(row_of ruststream.schedule, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	result timestamptz := ruststream.internal_next_time(row_of.schedule, row_of.time_zone, after);
+	result timestamptz := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, after);
 BEGIN
 	WHILE row_of.pauses @> result LOOP
-		result := ruststream.internal_next_time(row_of.schedule, row_of.time_zone, upper(p)) FROM unnest(row_of.pauses) AS p WHERE p @> result;
+		result := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, upper(p)) FROM unnest(row_of.pauses) AS p WHERE p @> result;
 	END LOOP;
 	RETURN result;
 END $$;
 
 -- Unless catch_up is set, advance run_at to the latest time that is due, and count the earlier times as
 -- missed.
-CREATE OR REPLACE FUNCTION ruststream.internal_newest_run(row_of ruststream.schedule, now timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.newest_run(row_of ruststream.schedule, now timestamptz)
 RETURNS ruststream.schedule
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -119,12 +119,12 @@ DECLARE
 	skipped bigint;
 BEGIN
 	WHILE NOT row_of.catch_up AND row_of.run_at <= now LOOP
-		following := ruststream.internal_next_run(row_of, row_of.run_at);
+		following := ruststream_internal.next_run(row_of, row_of.run_at);
 		EXIT WHEN following > now;
 		skipped := 0;
 		-- An interval can miss millions of times, so compute their number up to the next pause.
 		IF row_of.schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
-			length := ruststream.internal_read_interval(row_of.schedule, NULL);
+			length := ruststream_internal.read_interval(row_of.schedule, NULL);
 			skipped := div(extract(epoch FROM least(now, min(lower(p)))) - extract(epoch FROM following), length)
 				FROM unnest(row_of.pauses) AS p WHERE lower(p) >= following;
 			following := following + make_interval(secs => skipped * length);
@@ -136,15 +136,15 @@ BEGIN
 END $$;
 
 -- Raise an error unless the schedule exists.
-CREATE OR REPLACE FUNCTION ruststream.internal_schedule_found(name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.schedule_found(name text)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_of(name);
+	s ruststream_internal.subscription := ruststream_internal.subscription_of(name);
 BEGIN
-	PERFORM ruststream.internal_require('name', name);
+	PERFORM ruststream_internal.require('name', name);
 	IF s.queue IS DISTINCT FROM 'ruststream.schedule'::regclass THEN
 		RAISE undefined_object USING
 			MESSAGE = format('schedule "%s" does not exist', name),
@@ -152,7 +152,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_schedule(
+CREATE OR REPLACE FUNCTION ruststream_internal.schedule(
 	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
@@ -167,30 +167,30 @@ BEGIN
 			MESSAGE = format('time zone "%s" does not exist', time_zone),
 			HINT = 'Use a name from the view pg_timezone_names, such as "Europe/Berlin".';
 	END IF;
-	PERFORM ruststream.internal_next_time(schedule, time_zone, now());
-	INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
+	PERFORM ruststream_internal.next_time(schedule, time_zone, now());
+	INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
 		processed_at_column, payload_column, lock_key, isolation)
 	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed')
 	ON CONFLICT DO NOTHING;
-	PERFORM ruststream.internal_subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
+	PERFORM ruststream_internal.subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
 	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.
 	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
 		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
 		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
-		USING name, schedule, time_zone, catch_up, ruststream.internal_next_time(schedule, time_zone, clock_timestamp());
+		USING name, schedule, time_zone, catch_up, ruststream_internal.next_time(schedule, time_zone, clock_timestamp());
 END $$;
 
 -- If the subscription belongs to a schedule, record its pause or resumption.  Runs in between are skipped.
-CREATE OR REPLACE FUNCTION ruststream.internal_note_pause(s ruststream.subscription, pause boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.note_pause(s ruststream_internal.subscription, pause boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	is_copied boolean := NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
+	is_copied boolean := NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
 BEGIN
 	IF s.paused <> pause OR is_copied THEN
-		PERFORM ruststream.internal_pause_schedule(s.name, pause, is_copied);
+		PERFORM ruststream_internal.pause_schedule(s.name, pause, is_copied);
 	END IF;
 END $$;
 
@@ -202,14 +202,14 @@ AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
 BEGIN
-	PERFORM ruststream.internal_schedule_found(name);
+	PERFORM ruststream_internal.schedule_found(name);
 	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
 	INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due)
-		VALUES (ruststream.internal_single_run_id($1, now), $1, false, now, now);
+		VALUES (ruststream_internal.single_run_id($1, now), $1, false, now, now);
 END $$;
 
 -- Return the first time of a schedule that is later than the given one.
-CREATE OR REPLACE FUNCTION ruststream.internal_next_time(schedule text, time_zone text, after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.next_time(schedule text, time_zone text, after timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -235,7 +235,7 @@ BEGIN
 	PERFORM set_config('TimeZone', time_zone, true);
 	day := after::date - 1;
 	IF schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
-		length := ruststream.internal_read_interval(schedule, general_problem);
+		length := ruststream_internal.read_interval(schedule, general_problem);
 		RETURN to_timestamp((floor(extract(epoch FROM after) / length) + 1) * length);
 	END IF;
 	fields := regexp_split_to_array(btrim(CASE lower(btrim(schedule))
@@ -248,12 +248,12 @@ BEGIN
 	IF problem IS NOT NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = problem;
 	END IF;
-	minutes := ruststream.internal_read_field(fields[1], 0, 59, NULL, 'A minute is a number from 0 to 59.');
-	hours := ruststream.internal_read_field(fields[2], 0, 23, NULL, 'An hour is a number from 0 to 23.');
-	days := ruststream.internal_read_field(fields[3], 1, 31, NULL, 'A day of the month is a number from 1 to 31, or L for the last day.');
-	months := ruststream.internal_read_field(fields[4], 1, 12, '{jan,feb,mar,apr,may,jun,jul,aug,sep,oct,nov,dec}',
+	minutes := ruststream_internal.read_field(fields[1], 0, 59, NULL, 'A minute is a number from 0 to 59.');
+	hours := ruststream_internal.read_field(fields[2], 0, 23, NULL, 'An hour is a number from 0 to 23.');
+	days := ruststream_internal.read_field(fields[3], 1, 31, NULL, 'A day of the month is a number from 1 to 31, or L for the last day.');
+	months := ruststream_internal.read_field(fields[4], 1, 12, '{jan,feb,mar,apr,may,jun,jul,aug,sep,oct,nov,dec}',
 		'A month is a number from 1 to 12, or a name such as jan.');
-	weekdays := ruststream.internal_read_field(fields[5], 0, 7, '{sun,mon,tue,wed,thu,fri,sat}',
+	weekdays := ruststream_internal.read_field(fields[5], 0, 7, '{sun,mon,tue,wed,thu,fri,sat}',
 		'A weekday is a number from 0 to 7, where 0 and 7 are Sunday, or a name such as mon.');
 
 	either_day := fields[3] NOT LIKE '*%' AND fields[5] NOT LIKE '*%';
@@ -287,7 +287,7 @@ BEGIN
 	RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = 'No month has such a day.';
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_schedule()
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_schedule()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -302,8 +302,8 @@ BEGIN
 		new.ended_at := now;
 		new.processed_at := CASE WHEN is_single THEN now END;
 		IF NOT is_single THEN
-			new.run_at := ruststream.internal_next_run(new, new.run_at);
-			new := ruststream.internal_newest_run(new, least(now, new.paused_at));
+			new.run_at := ruststream_internal.next_run(new, new.run_at);
+			new := ruststream_internal.newest_run(new, least(now, new.paused_at));
 			new.due := new.run_at;
 			new.attempt := 1;
 		END IF;
@@ -311,7 +311,7 @@ BEGIN
 		-- A worker takes the run.
 		new.started_at := now;
 		IF NOT is_single THEN
-			new := ruststream.internal_newest_run(new, now);
+			new := ruststream_internal.newest_run(new, now);
 		END IF;
 	ELSIF is_single THEN
 		RETURN new;
@@ -320,12 +320,12 @@ BEGIN
 	THEN
 		-- The schedule was resumed or changed, so compute its next run.  The condition above keeps a run that
 		-- was already due before the pause or the change.
-		new.run_at := ruststream.internal_next_run(new, now);
+		new.run_at := ruststream_internal.next_run(new, now);
 		new.due := new.run_at;
 		new.attempt := 1;
 	ELSIF new.due <> old.due AND NOT new.catch_up THEN
 		-- Retry a failed run, but no later than the next scheduled time, which replaces it.
-		new.due := least(new.due, ruststream.internal_next_run(new, new.run_at));
+		new.due := least(new.due, ruststream_internal.next_run(new, new.run_at));
 	END IF;
 	RETURN new;
 END $$;
@@ -346,7 +346,7 @@ CREATE OR REPLACE FUNCTION ruststream.schedule(
 RETURNS void
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_schedule(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
+SELECT ruststream_internal.schedule(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
 	name, schedule, handler, time_zone, catch_up, pg_catalog.jsonb_build_object(
 		'transactional', transactional, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error, 'retry_delay', retry_delay,
 		'backoff', backoff, 'max_retry_delay', max_retry_delay, 'timeout', timeout, 'poll_interval', '1 min', 'coalescing', false));
@@ -356,6 +356,6 @@ CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)
 RETURNS void
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_schedule_found(name);
+SELECT ruststream_internal.schedule_found(name);
 SELECT ruststream.unsubscribe(name);
 $$;

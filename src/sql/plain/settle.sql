@@ -2,9 +2,9 @@
  * Decide how to settle a row, write the settlement, and record its failure.  src/core/settle.c has the same rules.
  */
 
--- Execute one statement of the subscription's function internal_operate_N, and return its number of rows.
-CREATE OR REPLACE FUNCTION ruststream.internal_operate(state ruststream.internal_state, s ruststream.subscription,
-	operation text, d ruststream.internal_delivery, until timestamptz DEFAULT NULL, origin jsonb DEFAULT NULL)
+-- Execute one statement of the subscription's function operate_N, and return its number of rows.
+CREATE OR REPLACE FUNCTION ruststream_internal.operate(state ruststream_internal.state, s ruststream_internal.subscription,
+	operation text, d ruststream_internal.delivery, until timestamptz DEFAULT NULL, origin jsonb DEFAULT NULL)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -12,7 +12,7 @@ AS $$
 DECLARE
 	row_count bigint;
 BEGIN
-	EXECUTE format('SELECT ruststream.internal_operate_%s($1, $2, $3, $4, $5, $6)', s.id)
+	EXECUTE format('SELECT ruststream_internal.operate_%s($1, $2, $3, $4, $5, $6)', s.id)
 		INTO row_count USING operation, d, until, origin, coalesce(s.set_aside, '{}'), state.path;
 	-- A trigger's SET would outlast the SET clauses of our functions.
 	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
@@ -20,7 +20,7 @@ BEGIN
 END $$;
 
 -- Return true for a serialization failure or a deadlock.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_transient(error ruststream.internal_error)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_transient(error ruststream_internal.error)
 RETURNS boolean
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -30,7 +30,7 @@ BEGIN
 END $$;
 
 -- Return true if the session was cancelled or has timed out.  Only the message shows that a handler has raised this code.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_cancel(error ruststream.internal_error)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_cancel(error ruststream_internal.error)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -41,7 +41,7 @@ BEGIN
 END $$;
 
 -- Return a handler's answer, unless it is invalid.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_answer(handler text, answer ruststream.outcome)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_answer(handler text, answer ruststream.outcome)
 RETURNS ruststream.outcome
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -53,21 +53,21 @@ BEGIN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('the handler %s returned an unknown outcome "%s"', handler, coalesce(answer.action, 'NULL')),
 			HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), discard() or dead_letter().';
-	ELSIF abs(ruststream.internal_seconds(answer.delay)) > 9223372036854 THEN
+	ELSIF abs(ruststream_internal.seconds(answer.delay)) > 9223372036854 THEN
 		RAISE datetime_field_overflow USING MESSAGE = 'the delay that the handler returned is out of range';
 	END IF;
 	RETURN answer;
 END $$;
 
 -- Return a batch handler's answers for the rows with these ids, numbered from 1, unless one is missing or invalid.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_answers(handler text, answers ruststream.outcome[], ids text[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_answers(handler text, answers ruststream.outcome[], ids text[])
 RETURNS ruststream.outcome[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF answers IS NULL THEN
-		PERFORM ruststream.internal_check_answer(handler, NULL);
+		PERFORM ruststream_internal.check_answer(handler, NULL);
 	ELSIF array_ndims(answers) > 1 THEN
 		RAISE array_subscript_error USING MESSAGE = format('the handler %s returned an array of %s dimensions', handler, array_ndims(answers)),
 			HINT = 'Return an array of one dimension, with one outcome for each row.';
@@ -80,7 +80,7 @@ BEGIN
 		RAISE null_value_not_allowed USING MESSAGE = format('the handler %s returned NULL for row %s', handler, ids[array_position(answers, NULL)]),
 			HINT = 'Return ruststream.ack(), or another outcome, for each row.';
 	END IF;
-	PERFORM ruststream.internal_check_answer(handler, answers[i]) FROM generate_subscripts(answers, 1) AS i;
+	PERFORM ruststream_internal.check_answer(handler, answers[i]) FROM generate_subscripts(answers, 1) AS i;
 	RETURN answers;
 END $$;
 
@@ -88,8 +88,8 @@ END $$;
  * Return a delivery with the outcome that follows from its cause.  After a failed settlement, the row is tried again
  * whatever on_error says, because the error was not the handler's.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_decide(s ruststream.subscription, queue ruststream.queue, d ruststream.internal_delivery)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.decide(s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -117,14 +117,14 @@ BEGIN
 END $$;
 
 -- Return the time at which a delayed row is due: after the handler's delay, or after the backoff.
-CREATE OR REPLACE FUNCTION ruststream.internal_due_again(s ruststream.subscription, d ruststream.internal_delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.due_again(s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	seconds numeric := coalesce(CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after' THEN ruststream.internal_seconds((d.answer).delay) END,
-		(1 - random() / 4)::numeric * least(ruststream.internal_seconds(s.max_retry_delay), ruststream.internal_seconds(s.retry_delay) * CASE s.backoff
+	seconds numeric := coalesce(CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after' THEN ruststream_internal.seconds((d.answer).delay) END,
+		(1 - random() / 4)::numeric * least(ruststream_internal.seconds(s.max_retry_delay), ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
 			WHEN 'linear' THEN d.attempt
 			WHEN 'exponential' THEN 2.0 ^ least(d.attempt - 1, 100)
 			ELSE 1 END));
@@ -135,14 +135,14 @@ EXCEPTION
 		RETURN '294276-12-31 23:59:59.999999+00';
 END $$;
 
--- Record a delivery's error, or the reason that its handler gave.  internal_count deletes old records.
-CREATE OR REPLACE FUNCTION ruststream.internal_record(s ruststream.subscription, d ruststream.internal_delivery)
+-- Record a delivery's error, or the reason that its handler gave.  count deletes old records.
+CREATE OR REPLACE FUNCTION ruststream_internal.record(s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	error ruststream.internal_error := d.error;
+	error ruststream_internal.error := d.error;
 BEGIN
 	IF error.code IS NULL THEN
 		IF (d.answer).reason IS NULL OR (d.answer).action = 'ack' THEN
@@ -150,8 +150,8 @@ BEGIN
 		END IF;
 		error := ROW('00000', (d.answer).reason, NULL, NULL, 'answered ' || (d.answer).action);
 	ELSE
-		error.context := concat_ws(E'\n', ruststream.internal_user_context(error.context),
-			CASE WHEN error.context ~ 'internal_handle_' THEN format('delivery of row %s (attempt %s) by subscription "%s"', d.id, d.attempt, s.name) END);
+		error.context := concat_ws(E'\n', ruststream_internal.user_context(error.context),
+			CASE WHEN error.context ~ 'ruststream_internal[.]handle_' THEN format('delivery of row %s (attempt %s) by subscription "%s"', d.id, d.attempt, s.name) END);
 	END IF;
 	IF error.code = '2D000' AND error.hint = '' THEN
 		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
@@ -159,29 +159,29 @@ BEGIN
 		-- If a column has got another type, the handler's plans would expect the old one until the session ends.
 		DISCARD PLANS;
 	END IF;
-	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
-	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code, ruststream.internal_clip(error.message, 8192),
-		ruststream.internal_clip(nullif(error.detail, ''), 8192), ruststream.internal_clip(nullif(error.hint, ''), 8192),
-		ruststream.internal_clip(nullif(error.context, ''), 8192));
+	INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
+	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code, ruststream_internal.clip(error.message, 8192),
+		ruststream_internal.clip(nullif(error.detail, ''), 8192), ruststream_internal.clip(nullif(error.hint, ''), 8192),
+		ruststream_internal.clip(nullif(error.context, ''), 8192));
 END $$;
 
 -- Return the context of an error without the calls that have led to a subscription's functions.
-CREATE OR REPLACE FUNCTION ruststream.internal_user_context(context text)
+CREATE OR REPLACE FUNCTION ruststream_internal.user_context(context text)
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT nullif(regexp_replace(context, E'(^|\n)PL/pgSQL function ruststream[.]internal_[a-z]+_[0-9]+[(].*', ''), '');
+SELECT nullif(regexp_replace(context, E'(^|\n)PL/pgSQL function ruststream_internal[.][a-z]+_[0-9]+[(].*', ''), '');
 $$;
 
 -- Return as many characters of a text as fit into this number of bytes.
-CREATE OR REPLACE FUNCTION ruststream.internal_clip(value text, bytes integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.clip(value text, bytes integer)
 RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	value := ruststream.internal_left(value, bytes);
+	value := ruststream_internal.left(value, bytes);
 	WHILE octet_length(value) > bytes LOOP
 		value := left(value, -greatest((octet_length(value) - bytes) / 4, 1));
 	END LOOP;
@@ -189,8 +189,8 @@ BEGIN
 END $$;
 
 -- Return a delivery whose settlement has failed with this error.
-CREATE OR REPLACE FUNCTION ruststream.internal_fail_settlement(d ruststream.internal_delivery, error ruststream.internal_error)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.fail_settlement(d ruststream_internal.delivery, error ruststream_internal.error)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -205,19 +205,19 @@ END $$;
  * Return true if a lease has expired, and another row of its series is being claimed or has a live lease.  Our claims
  * revoke the expired lease, but those of other programs do not.  Otherwise hold the guard until the transaction ends.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_series_is_lost(state ruststream.internal_state, s ruststream.subscription, d ruststream.internal_delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.series_is_lost(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN CASE WHEN d.series IS NOT NULL AND d.lease <= clock_timestamp()
-		THEN ruststream.internal_operate(state, s, 'contested', d) > 0 OR ruststream.internal_operate(state, s, 'overtaken', d) > 0 ELSE false END;
+		THEN ruststream_internal.operate(state, s, 'contested', d) > 0 OR ruststream_internal.operate(state, s, 'overtaken', d) > 0 ELSE false END;
 END $$;
 
 -- Move a row to the dead-letter destination, and return the number of moved rows.
-CREATE OR REPLACE FUNCTION ruststream.internal_move(
-	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, d ruststream.internal_delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.move(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -225,11 +225,11 @@ AS $$
 BEGIN
 	IF s.dead_letter_table IS NOT NULL THEN
 		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s', s.dead_letter_table, CASE WHEN state.is_work THEN ' NOWAIT' END);
-		PERFORM ruststream.internal_check_dead_letter_columns(s.dead_letter_table, queue);
+		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
 	END IF;
-	RETURN ruststream.internal_operate(state, s, 'move', d, origin => jsonb_strip_nulls(jsonb_build_object(
+	RETURN ruststream_internal.operate(state, s, 'move', d, origin => jsonb_strip_nulls(jsonb_build_object(
 		'ruststream-origin-queue', s.queue, 'ruststream-origin-subscription', s.name,
-		'ruststream-reason', ruststream.internal_clip(coalesce((d.error).message, (d.answer).reason), 1024), 'ruststream-sqlstate', (d.error).code,
+		'ruststream-reason', ruststream_internal.clip(coalesce((d.error).message, (d.answer).reason), 1024), 'ruststream-sqlstate', (d.error).code,
 		'ruststream-dead-lettered-at', to_jsonb(clock_timestamp() AT TIME ZONE 'UTC') #>> '{}' || '+00:00')));
 END $$;
 
@@ -238,9 +238,9 @@ END $$;
  * nothing, and return the outcome 'lost'.  Errors: those of the table's constraints and triggers, 55000 if a trigger, a
  * rule or a policy prevents or undoes the settlement.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_settle(
-	state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue, d ruststream.internal_delivery)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.settle(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -249,27 +249,27 @@ DECLARE
 	due timestamptz;
 	changed bigint;
 BEGIN
-	d := ruststream.internal_decide(s, queue, d);
-	PERFORM ruststream.internal_trace_step('SETTLE ' || d.outcome) WHERE state.traces;
-	IF ruststream.internal_series_is_lost(state, s, d) THEN
-		RETURN ruststream.internal_lose(s, d);
+	d := ruststream_internal.decide(s, queue, d);
+	PERFORM ruststream_internal.trace_step('SETTLE ' || d.outcome) WHERE state.traces;
+	IF ruststream_internal.series_is_lost(state, s, d) THEN
+		RETURN ruststream_internal.lose(s, d);
 	END IF;
 
-	due := CASE d.outcome WHEN 'retry' THEN now WHEN 'retry_after' THEN ruststream.internal_due_again(s, d) END;
+	due := CASE d.outcome WHEN 'retry' THEN now WHEN 'retry_after' THEN ruststream_internal.due_again(s, d) END;
 	changed := CASE
-		WHEN d.outcome = 'dead_letter' THEN ruststream.internal_move(state, s, queue, d)
-		WHEN due IS NULL THEN ruststream.internal_operate(state, s, 'end', d)
+		WHEN d.outcome = 'dead_letter' THEN ruststream_internal.move(state, s, queue, d)
+		WHEN due IS NULL THEN ruststream_internal.operate(state, s, 'end', d)
 		-- The newest row of a run may still have a delay.
-		WHEN d.outcome = 'retry' AND d.others IS NULL THEN ruststream.internal_operate(state, s, 'retry', d)
-		ELSE ruststream.internal_operate(state, s, 'delay', d, due) END;
+		WHEN d.outcome = 'retry' AND d.others IS NULL THEN ruststream_internal.operate(state, s, 'retry', d)
+		ELSE ruststream_internal.operate(state, s, 'delay', d, due) END;
 	IF changed = 0 THEN
 		-- A locked row can be gone only if the handler has ended it, and its writes are kept.
-		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional IS NOT false OR ruststream.internal_operate(state, s, 'unsettled', d) > 0 THEN
+		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional IS NOT false OR ruststream_internal.operate(state, s, 'unsettled', d) > 0 THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = format('the settlement of row %s changed nothing', d.id),
 				HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending or changing the row.';
 		ELSIF d.lease IS NOT NULL THEN
-			RETURN ruststream.internal_lose(s, d);
+			RETURN ruststream_internal.lose(s, d);
 		-- DETACH CONCURRENTLY hides a partition before it waits for our lock.  The task would run again after ATTACH PARTITION.
 		ELSIF EXISTS (SELECT FROM pg_inherits AS i WHERE i.inhdetachpending AND s.queue IN (SELECT pg_partition_ancestors(i.inhparent))
 			AND i.inhrelid IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid()))
@@ -278,13 +278,13 @@ BEGIN
 		END IF;
 	END IF;
 	IF d.others IS NOT NULL THEN
-		PERFORM ruststream.internal_operate(state, s, CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
+		PERFORM ruststream_internal.operate(state, s, CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
 	END IF;
 
-	IF ruststream.internal_may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
-		PERFORM ruststream.internal_operate(state, s, 'check', d);
+	IF ruststream_internal.may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
+		PERFORM ruststream_internal.operate(state, s, 'check', d);
 		IF coalesce(due > now + interval '1 ms', true)
-			AND ruststream.internal_operate(state, s, 'claimable', d, CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0
+			AND ruststream_internal.operate(state, s, 'claimable', d, CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0
 		THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = format('the settlement of row %s was undone', d.id),
@@ -293,14 +293,14 @@ BEGIN
 		END IF;
 	END IF;
 	IF d.outcome <> 'ack' THEN
-		PERFORM ruststream.internal_record(s, d);
+		PERFORM ruststream_internal.record(s, d);
 	END IF;
 	RETURN d;
 END $$;
 
 -- Return a delivery whose row belongs to another delivery now.
-CREATE OR REPLACE FUNCTION ruststream.internal_lose(s ruststream.subscription, d ruststream.internal_delivery)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.lose(s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -318,19 +318,19 @@ END $$;
  * ruststream.resume.  Return the delivery with the outcome 'set_aside', or unchanged if the error may be temporary or
  * too many rows are set aside.  src/backend/delivery/give_up.c has the same rules.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_set_aside(s ruststream.subscription, d ruststream.internal_delivery)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.set_aside(s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '1 s'
 AS $$
 DECLARE
-	error ruststream.internal_error := d.error;
+	error ruststream_internal.error := d.error;
 BEGIN
-	IF cardinality(s.set_aside) >= 1000 OR error.code ~ '^(53|57|58|55P03)' OR ruststream.internal_is_transient(error) THEN
+	IF cardinality(s.set_aside) >= 1000 OR error.code ~ '^(53|57|58|55P03)' OR ruststream_internal.is_transient(error) THEN
 		RETURN d;
 	END IF;
-	UPDATE ruststream.subscription AS o SET set_aside = ARRAY(SELECT DISTINCT unnest(o.set_aside || d.id || d.others)) WHERE o.id = s.id;
+	UPDATE ruststream_internal.subscription AS o SET set_aside = ARRAY(SELECT DISTINCT unnest(o.set_aside || d.id || d.others)) WHERE o.id = s.id;
 	error.detail := concat_ws(' ', 'The row is set aside: no worker claims it any more.', nullif(error.detail, ''));
 	error.hint := format('Fix the cause, then SELECT ruststream.resume(%L).', s.name);
 	d.error := error;
@@ -347,14 +347,14 @@ END $$;
  * If the settlement fails, apply the policy for that failure.  If that fails too, set the row aside, or retry it
  * whatever max_attempts says.  If even that fails, or another session has taken the row, the outcome is 'unsettled'.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_settle_apart(state ruststream.internal_state, s ruststream.subscription, queue ruststream.queue,
-	d ruststream.internal_delivery, may_set_aside boolean)
-RETURNS ruststream.internal_delivery
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_apart(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	d ruststream_internal.delivery, may_set_aside boolean)
+RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	error ruststream.internal_error;
+	error ruststream_internal.error;
 	transients integer := 0;
 	is_last_try boolean := d.cause = 'release';
 BEGIN
@@ -362,39 +362,39 @@ BEGIN
 		d.outcome := 'unsettled';
 		BEGIN
 			-- A rollback has unlocked the row.
-			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL) AND ruststream.internal_operate(state, s, 'reclaim', d) = 0;
-			d := ruststream.internal_settle(state, s, queue, d);
+			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL) AND ruststream_internal.operate(state, s, 'reclaim', d) = 0;
+			d := ruststream_internal.settle(state, s, queue, d);
 			IF d.outcome <> 'lost' THEN
 				RETURN d;
 			END IF;
-			PERFORM ruststream.internal_trace_step(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
+			PERFORM ruststream_internal.trace_step(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
 			EXIT;
 		EXCEPTION
 			WHEN OTHERS OR assert_failure THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		END;
-		PERFORM ruststream.internal_trace_step('ROLLBACK'), ruststream.internal_trace_step('BEGIN') WHERE state.traces;
+		PERFORM ruststream_internal.trace_step('ROLLBACK'), ruststream_internal.trace_step('BEGIN') WHERE state.traces;
 		transients := transients + 1;
-		CONTINUE WHEN ruststream.internal_is_transient(error) AND transients < 10;
+		CONTINUE WHEN ruststream_internal.is_transient(error) AND transients < 10;
 		EXIT WHEN is_last_try;
 		IF d.cause <> 'settle_error' THEN
-			d := ruststream.internal_fail_settlement(d, error);
+			d := ruststream_internal.fail_settlement(d, error);
 			CONTINUE;
 		ELSIF may_set_aside AND d.attempt >= s.max_attempts THEN
-			d := ruststream.internal_set_aside(s, d);
+			d := ruststream_internal.set_aside(s, d);
 		END IF;
 		EXIT WHEN d.outcome = 'set_aside';
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;
-	PERFORM ruststream.internal_record(s, d) WHERE d.cause <> 'release';
+	PERFORM ruststream_internal.record(s, d) WHERE d.cause <> 'release';
 	RETURN d;
 END $$;
 
 -- Count a delivery that has ended, and advance the cursor.
-CREATE OR REPLACE FUNCTION ruststream.internal_conclude(state ruststream.internal_state, s ruststream.subscription, d ruststream.internal_delivery)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.conclude(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -411,6 +411,6 @@ BEGIN
 	state.remaining := state.remaining - 1;
 	state.single_rows := nullif(state.single_rows - 1, 0);
 	state.transients := state.transients - d.id - '';
-	state.cursor := ruststream.internal_advance(state.cursor, s, d);
+	state.cursor := ruststream_internal.advance(state.cursor, s, d);
 	RETURN state;
 END $$;

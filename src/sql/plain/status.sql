@@ -7,9 +7,9 @@
  */
 
 -- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.
-CREATE OR REPLACE VIEW ruststream.internal_subscription WITH (security_barrier) AS
+CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
 SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused,
-	NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) AS copied,
+	NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS copied,
 	pg_get_userbyid(n.nspowner) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
 	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
@@ -18,25 +18,25 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	s.handler = '' AS is_claimed,
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
 	s.handler_oid
-FROM ruststream.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
--- Hide a subscription that internal_sweep will delete, because its queue, its target or its last source was dropped.
--- With Citus, it stays (internal_keeps_orphans).
-WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream.change'::regclass OR coalesce(
-	(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) FROM ruststream.derived AS d WHERE d.subscription_id = s.id),
-	(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation)) FROM ruststream.source AS o WHERE o.subscription_id = s.id), true))
+FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
+-- Hide a subscription that sweep will delete, because its queue, its target or its last source was dropped.
+-- With Citus, it stays (keeps_orphans).
+WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream_internal.change'::regclass OR coalesce(
+	(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id),
+	(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation)) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id), true))
 OFFSET 0;
 
 -- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
-CREATE OR REPLACE FUNCTION ruststream.internal_problem(s ruststream.subscription, queue ruststream.queue, OUT problem text, OUT hint text)
+CREATE OR REPLACE FUNCTION ruststream_internal.problem(s ruststream_internal.subscription, queue ruststream_internal.queue, OUT problem text, OUT hint text)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream.internal_check_superuser(ruststream.internal_owner(), ruststream.internal_tables_of(s), s.handler_oid);
-	IF ruststream.internal_recall(s.id, 'checked') IS DISTINCT FROM ruststream.internal_fingerprint(s, queue) THEN
-		s.handler_oid := ruststream.internal_handler_of(s);
-		PERFORM ruststream.internal_check_deliverable(s, queue);
+	PERFORM ruststream_internal.check_superuser(ruststream_internal.owner(), ruststream_internal.tables_of(s), s.handler_oid);
+	IF ruststream_internal.recall(s.id, 'checked') IS DISTINCT FROM ruststream_internal.fingerprint(s, queue) THEN
+		s.handler_oid := ruststream_internal.handler_of(s);
+		PERFORM ruststream_internal.check_deliverable(s, queue);
 	END IF;
 EXCEPTION
 	WHEN OTHERS THEN
@@ -47,7 +47,7 @@ END $$;
  * Return false if the session belongs to another role and has temporary objects.  A SECURITY DEFINER function must not
  * read a queue then, because a policy's function could find these objects by name, and run them as the owner.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_may_read()
+CREATE OR REPLACE FUNCTION ruststream_internal.may_read()
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -57,29 +57,29 @@ BEGIN
 END $$;
 
 -- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
-CREATE OR REPLACE FUNCTION ruststream.internal_counting(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.counting(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream.internal_only(s.queue);
+	label text := ruststream_internal.only(s.queue);
 	due text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
 			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
 		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
-		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM ' || coalesce(ruststream.internal_only(s.dead_letter_table),
+		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM ' || coalesce(ruststream_internal.only(s.dead_letter_table),
 			label || ' AS q WHERE q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
 				|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
 			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT') THEN ' LIMIT 10000) AS d)' END, 'NULL::bigint'),
 		due, CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
-		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream.internal_own_rows(s, queue),
-		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream.internal_claim_order(queue)));
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream_internal.own_rows(s, queue),
+		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)));
 END $$;
 
 -- Count the waiting rows of a subscription, up to 10,000, or return the problem that stops it.
-CREATE OR REPLACE FUNCTION ruststream.internal_depth(
+CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	subscription_id integer,
 	OUT ready bigint,
 	OUT waiting bigint,
@@ -102,34 +102,34 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
-	s ruststream.subscription := (SELECT o FROM ruststream.subscription AS o WHERE o.id = subscription_id);
-	queue ruststream.queue := ruststream.internal_queue_of(s.queue);
+	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
+	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	query text;
 	since timestamptz;
 	hint text;
 BEGIN
-	IF s.id IS NULL OR NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
 	END IF;
-	IF s.queue = 'ruststream.change'::regclass THEN
-		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation) FROM ruststream.source AS o JOIN pg_class AS c ON c.oid = o.relation
+	IF s.queue = 'ruststream_internal.change'::regclass THEN
+		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation) FROM ruststream_internal.source AS o JOIN pg_class AS c ON c.oid = o.relation
 			WHERE o.subscription_id = s.id AND has_table_privilege(c.oid, 'SELECT')
 		LOOP
 			EXECUTE query;
 		END LOOP;
-		PERFORM ruststream.internal_function_of(s.id);
-		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left FROM ruststream.internal_log_depth(s.id);
+		PERFORM ruststream_internal.function_of(s.id);
+		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left FROM ruststream_internal.log_depth(s.id);
 		RAISE SQLSTATE 'RS000'; -- release the locks
 	END IF;
-	problem := (ruststream.internal_problem(s, queue)).problem;
+	problem := (ruststream_internal.problem(s, queue)).problem;
 	IF problem IS NOT NULL THEN
 		RETURN;
 	END IF;
-	problem := ruststream.internal_recall(s.id, 'problem');
+	problem := ruststream_internal.recall(s.id, 'problem');
 	-- Take the lock that a delivery needs.  The error below releases it.
-	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream.internal_only(s.queue));
-	IF ruststream.internal_may_read() THEN
-		query := ruststream.internal_counting(s, queue);
+	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(s.queue));
+	IF ruststream_internal.may_read() THEN
+		query := ruststream_internal.counting(s, queue);
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, dead USING now;
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
@@ -141,15 +141,15 @@ EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		NULL;
 	WHEN lock_not_available THEN
-		blocker := 'another session holds a lock on ' || coalesce((ruststream.internal_table_holder(s.queue)).label, 'a table of the subscription');
+		blocker := 'another session holds a lock on ' || coalesce((ruststream_internal.table_holder(s.queue)).label, 'a table of the subscription');
 	WHEN OTHERS OR assert_failure THEN
 		-- For a queue, ruststream.why gives the remedy.
 		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
-		problem := concat_ws('. ', SQLERRM, CASE WHEN s.queue = 'ruststream.change'::regclass THEN nullif(hint, '') END);
+		problem := concat_ws('. ', SQLERRM, CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
 END $$;
 
 -- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.
-CREATE OR REPLACE FUNCTION ruststream.internal_count(subscription_id integer, events text[], acked bigint)
+CREATE OR REPLACE FUNCTION ruststream_internal.count(subscription_id integer, events text[], acked bigint)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -157,7 +157,7 @@ AS $$
 DECLARE
 	now timestamptz := clock_timestamp();
 BEGIN
-	INSERT INTO ruststream.internal_counter
+	INSERT INTO ruststream_internal.counter
 	SELECT $1, jsonb_object_agg(a.name, a.count), now
 	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
 	-- At higher levels, the reads would make the transactions of workers fail.  They leave the cleanup to the next one.
@@ -165,18 +165,18 @@ BEGIN
 		RETURN;
 	END IF;
 	BEGIN
-		DELETE FROM ruststream.failure_history AS f WHERE events IS NOT NULL AND f.id = ANY (ARRAY(
-			SELECT o.id FROM ruststream.failure_history AS o WHERE o.subscription_id = $1 AND o.id < (
-				SELECT h.id FROM ruststream.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
+		DELETE FROM ruststream_internal.failure_history AS f WHERE events IS NOT NULL AND f.id = ANY (ARRAY(
+			SELECT o.id FROM ruststream_internal.failure_history AS o WHERE o.subscription_id = $1 AND o.id < (
+				SELECT h.id FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
 			FOR UPDATE SKIP LOCKED));
 		-- Keep the new row apart, because its time shows that a worker exists.
 		IF random() < 0.02 THEN
 			WITH found AS (
-				DELETE FROM ruststream.internal_counter AS c WHERE c.ctid = ANY (ARRAY(
-					SELECT o.ctid FROM ruststream.internal_counter AS o WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
+				DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
+					SELECT o.ctid FROM ruststream_internal.counter AS o WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
 				RETURNING c.*)
-			INSERT INTO ruststream.internal_counter
-			SELECT $1, ruststream.internal_sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+			INSERT INTO ruststream_internal.counter
+			SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
 		END IF;
 	EXCEPTION
 		WHEN serialization_failure THEN
@@ -185,7 +185,7 @@ BEGIN
 END $$;
 
 -- Return the sums of an array of counts, by name.
-CREATE OR REPLACE FUNCTION ruststream.internal_sum(counts jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.sum(counts jsonb)
 RETURNS jsonb
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -195,7 +195,7 @@ FROM (SELECT e.key, sum(e.value::bigint) AS total
 	  FROM jsonb_array_elements(counts) AS c CROSS JOIN jsonb_each_text(c) AS e GROUP BY e.key) AS t;
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_counters(
+CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT subscription_id integer,
 	OUT workers integer,
 	OUT deliveries bigint,
@@ -223,12 +223,12 @@ AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
 	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision, p.problem, NULL::text, false,
 	greatest(c.latest, r.latest), c.since
-FROM (SELECT o.subscription_id, ruststream.internal_sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since, max(o.since) AS latest
-	  FROM ruststream.internal_counter AS o GROUP BY o.subscription_id) AS c
-	FULL JOIN (SELECT s.id, m FROM ruststream.subscription AS s, ruststream.internal_recall(s.id, 'problem') AS m WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
+FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since, max(o.since) AS latest
+	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c
+	FULL JOIN (SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
 	-- A run of on_change locks its slice.  No worker is needed before min_interval has passed.
 	FULL JOIN (SELECT s.id, max(CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k) THEN clock_timestamp() ELSE l.live_at + s.min_interval END)
-		FROM ruststream.subscription AS s JOIN ruststream.slice AS l ON l.subscription_id = s.id GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
+		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0, "dead_letter": 0,
 			"failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}' || coalesce(c.counts, '{}'))
 		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint, dead_letter bigint,
@@ -240,12 +240,12 @@ RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_subscription_found($1) WHERE $1 IS NOT NULL;
-DELETE FROM ruststream.internal_counter AS c USING ruststream.subscription AS s WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
-INSERT INTO ruststream.internal_counter SELECT s.id, '{}', clock_timestamp() FROM ruststream.subscription AS s WHERE s.name = coalesce($1, s.name);
+SELECT ruststream_internal.subscription_found($1) WHERE $1 IS NOT NULL;
+DELETE FROM ruststream_internal.counter AS c USING ruststream_internal.subscription AS s WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
+INSERT INTO ruststream_internal.counter SELECT s.id, '{}', clock_timestamp() FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_no_workers(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.no_workers(subscription_id integer)
 RETURNS text
 LANGUAGE sql STABLE
 AS $$
@@ -253,7 +253,7 @@ SELECT 'plain'::pg_catalog.text;
 $$;
 
 -- Return the rows that other sessions have locked or leased, among the first 1,000 of each subscription.
-CREATE OR REPLACE FUNCTION ruststream.internal_workers(
+CREATE OR REPLACE FUNCTION ruststream_internal.workers(
 	OUT pid integer,
 	OUT subscription_id integer,
 	OUT state text,
@@ -273,21 +273,21 @@ SET jit = off
 AS $$
 DECLARE
 	one record;
-	queue ruststream.queue;
+	queue ruststream_internal.queue;
 	first_rows jsonb;
 BEGIN
-	FOR one IN SELECT s, q FROM ruststream.subscription AS s JOIN ruststream.queue AS q ON q.relation = s.queue
-		WHERE ruststream.internal_may_read() AND s.queue <> 'ruststream.change'::regclass
+	FOR one IN SELECT s, q FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
+		WHERE ruststream_internal.may_read() AND s.queue <> 'ruststream_internal.change'::regclass
 			AND (q.locked_until_column IS NOT NULL OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
 	LOOP
 		queue := one.q;
 		BEGIN
-			CONTINUE WHEN (ruststream.internal_problem(one.s, queue)).problem IS NOT NULL;
+			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
 			EXECUTE format('SELECT jsonb_agg(r) FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key, q.xmax AS locker
 					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r WHERE r.locker <> 0 OR r.key IS NOT NULL OR r.lease > clock_timestamp()',
 				queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'), coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::timestamptz'),
-				CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END,
-				ruststream.internal_only(queue.relation), ruststream.internal_own_rows(one.s, queue), ruststream.internal_claim_order(queue)) INTO first_rows;
+				CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END,
+				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue), ruststream_internal.claim_order(queue)) INTO first_rows;
 		EXCEPTION
 			WHEN OTHERS THEN
 				CONTINUE; -- a locked or altered table must not hide the other subscriptions
@@ -302,7 +302,7 @@ BEGIN
 	END LOOP;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_percentiles(
+CREATE OR REPLACE FUNCTION ruststream_internal.percentiles(
 	OUT subscription_id integer,
 	OUT waiting_p50 interval,
 	OUT waiting_p95 interval,

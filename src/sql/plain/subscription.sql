@@ -5,7 +5,7 @@
  */
 
 -- Return the type of a column.  For a domain, return its base type.
-CREATE OR REPLACE FUNCTION ruststream.internal_column_type(relation regclass, name name)
+CREATE OR REPLACE FUNCTION ruststream_internal.column_type(relation regclass, name name)
 RETURNS regtype
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -24,7 +24,7 @@ BEGIN
 END $$;
 
 -- Return the reason why a function cannot take the keys of runs, or NULL.  source.sql compares its arguments with the keys.
-CREATE OR REPLACE FUNCTION ruststream.internal_key_problem(function oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.key_problem(function oid)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -36,7 +36,7 @@ SELECT CASE
 	WHEN p.pronargs = 0 THEN 'It takes 0 arguments.'
 	ELSE (SELECT format('Its argument %s is of type %s.', a.n, a.type::regtype)
 		FROM unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
-			JOIN pg_type AS b ON b.oid = ruststream.internal_base_type(a.type) JOIN pg_type AS f ON f.oid = p.proargtypes[0]
+			JOIN pg_type AS b ON b.oid = ruststream_internal.base_type(a.type) JOIN pg_type AS f ON f.oid = p.proargtypes[0]
 		WHERE b.typtype IN ('p', 'c') OR (t.typsubscript = 'array_subscript_handler'::regproc AND t.typtype = 'b')
 			<> (f.typsubscript = 'array_subscript_handler'::regproc AND f.typtype = 'b')
 		ORDER BY a.n LIMIT 1) END
@@ -44,8 +44,8 @@ FROM pg_proc AS p WHERE p.oid = function;
 $$;
 
 -- Return the reason why a function cannot be a subscription's handler, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_problem(
-	handler oid, s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_problem(
+	handler oid, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -54,17 +54,17 @@ DECLARE
 	batch boolean := s.batch_size IS NOT NULL;
 	row_type oid := (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation);
 	documents regtype[] := '{json,jsonb,text,varchar,bytea}';
-	payload regtype := ruststream.internal_column_type(queue.relation, queue.payload_column);
+	payload regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
 	answers regtype[] := '{void,ruststream.outcome}';
 	deliveries regtype[] := '{ruststream.delivery}';
 	p pg_proc;
 BEGIN
-	IF ruststream.internal_has_runs(s) THEN
-		RETURN ruststream.internal_key_problem(handler);
+	IF ruststream_internal.has_runs(s) THEN
+		RETURN ruststream_internal.key_problem(handler);
 	END IF;
 	SELECT f.* INTO p FROM pg_proc AS f WHERE f.oid = handler;
 	IF p.prokind = 'p' THEN
-		IF ruststream.internal_form(queue) = 'row_lock' THEN
+		IF ruststream_internal.form(queue) = 'row_lock' THEN
 			RETURN 'It is a procedure. A COMMIT inside it would release the lock on the row.';
 		END IF;
 		RETURN 'It is a procedure, which only the extension can call.';
@@ -91,7 +91,7 @@ BEGIN
 END $$;
 
 -- Return the schema, if it is given, and the name in a handler's text.
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_names(handler text)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_names(handler text)
 RETURNS name[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -101,10 +101,10 @@ BEGIN
 		RAISE undefined_function USING
 			MESSAGE = 'function "" does not exist', HINT = 'Pass NULL for a subscription without a handler. Its workers call ruststream.claim.';
 	END IF;
-	RETURN ruststream.internal_parse_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
+	RETURN ruststream_internal.parse_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_functions_named(schema name, name name)
+CREATE OR REPLACE FUNCTION ruststream_internal.functions_named(schema name, name name)
 RETURNS oid[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -113,14 +113,14 @@ SELECT ARRAY(SELECT p.oid FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.
 $$;
 
 -- Return the function that a handler's text names, with the search path of the subscriber.
-CREATE OR REPLACE FUNCTION ruststream.internal_find_handler(
-	path text, handler text, s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.find_handler(
+	path text, handler text, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS regprocedure
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream.internal_handler_names(handler);
+	names name[] := ruststream_internal.handler_names(handler);
 	candidates oid[];
 	fitting oid[];
 BEGIN
@@ -128,7 +128,7 @@ BEGIN
 		PERFORM set_config('search_path', path, true);
 		candidates := pg_catalog.array_remove(ARRAY[pg_catalog.to_regprocedure(handler)], NULL);
 	ELSIF cardinality(names) > 1 THEN
-		candidates := ruststream.internal_functions_named(names[1], names[2]);
+		candidates := ruststream_internal.functions_named(names[1], names[2]);
 	ELSE
 		-- A call finds no temporary function by its bare name, and pg_function_is_visible follows that rule.
 		candidates := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.proname = names[1]);
@@ -141,16 +141,16 @@ BEGIN
 			MESSAGE = format('function "%s" does not exist', handler),
 			HINT = 'Create the handler first, or name its schema.';
 	END IF;
-	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream.internal_handler_problem(c, s, queue) IS NULL);
-	IF fitting = '{}' AND ruststream.internal_has_runs(s) THEN
+	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
+	IF fitting = '{}' AND ruststream_internal.has_runs(s) THEN
 		RAISE invalid_function_definition USING
 			MESSAGE = format('function %s cannot be called after a change', handler),
-			DETAIL = ruststream.internal_key_problem(candidates[1]),
+			DETAIL = ruststream_internal.key_problem(candidates[1]),
 			HINT = 'Write a function that returns void, and takes one value or one array for each column of the key.';
 	ELSIF fitting = '{}' THEN
 		RAISE invalid_function_definition USING
-			MESSAGE = format('function %s cannot be a handler of queue %s', handler, ruststream.internal_label(queue.relation)),
-			DETAIL = ruststream.internal_handler_problem(candidates[1], s, queue),
+			MESSAGE = format('function %s cannot be a handler of queue %s', handler, ruststream_internal.label(queue.relation)),
+			DETAIL = ruststream_internal.handler_problem(candidates[1], s, queue),
 			HINT = format(CASE WHEN s.batch_size IS NOT NULL
 				THEN 'Write a function that takes an array of rows (%s[]), optionally a ruststream.delivery[], and returns ruststream.outcome[], ruststream.outcome or void.'
 				ELSE 'Write a function that takes the row (%s) or its payload, optionally a ruststream.delivery, and returns ruststream.outcome or void.'
@@ -164,14 +164,14 @@ BEGIN
 END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_subscription(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_subscription(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream.internal_label(queue.relation);
-	form ruststream.form := ruststream.internal_form(queue);
+	label text := ruststream_internal.label(queue.relation);
+	form ruststream.form := ruststream_internal.form(queue);
 	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
 	group_name text := coalesce(s.group_name, s.name);
 	problem text;
@@ -212,7 +212,7 @@ BEGIN
 			hint := 'Set dead_letter to a group or table for such rows.';
 		END IF;
 	END LOOP;
-	IF ruststream.internal_has_runs(s) THEN
+	IF ruststream_internal.has_runs(s) THEN
 		-- A key that is given up would be wrong data.
 		IF s.handler = '' OR s.backoff <> 'exponential' OR s.deliveries_per_commit <> 1 OR has_dead_letter
 			OR num_nonnulls(s.group_name, s.transactional, s.batch_size, s.max_attempts, s.on_error, s.on_decode_error) > 0
@@ -281,8 +281,8 @@ BEGIN
 END $$;
 
 -- Return the subscription with this function as its handler.  If the function does not exist, change nothing.
-CREATE OR REPLACE FUNCTION ruststream.internal_set_handler(s ruststream.subscription, function oid)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.set_handler(s ruststream_internal.subscription, function oid)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -302,13 +302,13 @@ END $$;
  * The types in the signature may have been renamed, especially that of the table.  So if only one function with the
  * name fits, and it takes no payload, use that function.  Otherwise, look for the exact signature.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_handler_of(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_of(s ruststream_internal.subscription)
 RETURNS oid
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue ruststream.queue;
+	queue ruststream_internal.queue;
 	names name[];
 	candidates oid[];
 	fitting oid[];
@@ -317,16 +317,16 @@ BEGIN
 	IF s.handler_oid = 0 OR EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
 		RETURN s.handler_oid;
 	END IF;
-	queue := ruststream.internal_queue_of(s.queue);
-	names := ruststream.internal_handler_names(s.handler);
-	candidates := ruststream.internal_functions_named(names[1], names[2]);
-	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream.internal_handler_problem(c, s, queue) IS NULL);
+	queue := ruststream_internal.queue_of(s.queue);
+	names := ruststream_internal.handler_names(s.handler);
+	candidates := ruststream_internal.functions_named(names[1], names[2]);
+	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
 	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
 		WHERE p.oid = ANY (candidates) AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler OR fitting = ARRAY[p.oid]
-			AND (ruststream.internal_has_runs(s) OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
+			AND (ruststream_internal.has_runs(s) OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
-	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream.internal_owner()
-		AND NOT ruststream.internal_may_be_superuser(successor.owner)
+	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream_internal.owner()
+		AND NOT ruststream_internal.may_be_superuser(successor.owner)
 	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, s.handler),
@@ -337,7 +337,7 @@ BEGIN
 END $$;
 
 -- Refuse a dead-letter table that could lose the rows of the queue.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_dead_letter_table(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_table(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -345,7 +345,7 @@ AS $$
 DECLARE
 	dead record;
 BEGIN
-	PERFORM ruststream.internal_refuse_log(s.dead_letter_table), ruststream.internal_refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
+	PERFORM ruststream_internal.refuse_log(s.dead_letter_table), ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING
@@ -376,24 +376,24 @@ END $$;
 
 /*
  * Raise an error if a subscription cannot deliver, whatever its rows are.  Its state is then "broken".  This reads only
- * the catalog, and internal_fingerprint must cover everything on which the result depends.
+ * the catalog, and fingerprint must cover everything on which the result depends.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_deliverable(s ruststream.subscription, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_deliverable(s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner name := ruststream.internal_owner();
-	rival regprocedure := ruststream.internal_rival(s.handler_oid);
+	owner name := ruststream_internal.owner();
+	rival regprocedure := ruststream_internal.rival(s.handler_oid);
 	missing record;
 BEGIN
-	PERFORM ruststream.internal_check_queue(queue) WHERE NOT ruststream.internal_has_runs(s);
-	PERFORM ruststream.internal_check_superuser(owner, ruststream.internal_tables_of(s), s.handler_oid);
-	PERFORM ruststream.internal_check_subscription(s, queue);
-	PERFORM ruststream.internal_check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
-	PERFORM ruststream.internal_check_target_queue(s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
-	FOR missing IN SELECT m AS index FROM ruststream.internal_missing_indexes(queue) AS m WHERE NOT ruststream.internal_has_runs(s) LOOP
+	PERFORM ruststream_internal.check_queue(queue) WHERE NOT ruststream_internal.has_runs(s);
+	PERFORM ruststream_internal.check_superuser(owner, ruststream_internal.tables_of(s), s.handler_oid);
+	PERFORM ruststream_internal.check_subscription(s, queue);
+	PERFORM ruststream_internal.check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
+	PERFORM ruststream_internal.check_target_queue(s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
+	FOR missing IN SELECT m AS index FROM ruststream_internal.missing_indexes(queue) AS m WHERE NOT ruststream_internal.has_runs(s) LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
 			DETAIL = 'Without it each claim would read the whole table.',
@@ -403,10 +403,10 @@ BEGIN
 		RAISE undefined_function USING
 			MESSAGE = format('function "%s" does not exist', s.handler),
 			HINT = 'Create it again, or name another with ruststream.alter_subscription(.., handler => ..).';
-	ELSIF s.handler_oid <> 0 AND ruststream.internal_handler_problem(s.handler_oid, s, queue) IS NOT NULL THEN
+	ELSIF s.handler_oid <> 0 AND ruststream_internal.handler_problem(s.handler_oid, s, queue) IS NOT NULL THEN
 		RAISE invalid_function_definition USING
 			MESSAGE = format('function %s cannot be a handler of queue %s', s.handler, s.queue),
-			DETAIL = ruststream.internal_handler_problem(s.handler_oid, s, queue),
+			DETAIL = ruststream_internal.handler_problem(s.handler_oid, s, queue),
 			HINT = 'Name another handler with ruststream.alter_subscription(.., handler => ..).';
 	ELSIF rival IS NOT NULL THEN
 		RAISE ambiguous_function USING
@@ -432,7 +432,7 @@ BEGIN
 END $$;
 
 -- Check that the dead-letter table can store a row of the queue.  A move copies the columns that are not generated, by name.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_dead_letter_columns(dead_letter_table regclass, queue ruststream.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_columns(dead_letter_table regclass, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -470,7 +470,7 @@ BEGIN
 END $$;
 
 -- Return the settings that subscribe and alter_subscription take, with their defaults.
-CREATE OR REPLACE FUNCTION ruststream.internal_defaults()
+CREATE OR REPLACE FUNCTION ruststream_internal.defaults()
 RETURNS jsonb
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -485,23 +485,23 @@ $$;
  * Apply settings to a subscription, check it, store it, and return it.  A session that has set its search
  * path itself expects its handler to run with it.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_apply(
-	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.apply(
+	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, settings jsonb)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue ruststream.queue := ruststream.internal_queue_for(s);
+	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
 	level text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 BEGIN
 	IF settings ? 'dead_letter' THEN
 		s.dead_letter_group := NULL;
 		s.dead_letter_table := NULL;
-		IF queue.group_column IS NOT NULL OR ruststream.internal_has_runs(s) THEN
+		IF queue.group_column IS NOT NULL OR ruststream_internal.has_runs(s) THEN
 			s.dead_letter_group := settings ->> 'dead_letter';
 		ELSIF settings ->> 'dead_letter' IS NOT NULL THEN
-			s.dead_letter_table := ruststream.internal_find_table(path, settings ->> 'dead_letter');
+			s.dead_letter_table := ruststream_internal.find_table(path, settings ->> 'dead_letter');
 			IF s.dead_letter_table IS NULL THEN
 				RAISE undefined_table USING
 					MESSAGE = format('dead_letter is not a table: "%s" does not exist', settings ->> 'dead_letter'),
@@ -514,48 +514,48 @@ BEGIN
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
-		PERFORM ruststream.internal_check_queue(queue) WHERE NOT ruststream.internal_has_runs(s);
-		PERFORM ruststream.internal_check_subscription(s, queue);
-		s := ruststream.internal_set_handler(s, ruststream.internal_find_handler(path, handler, s, queue));
+		PERFORM ruststream_internal.check_queue(queue) WHERE NOT ruststream_internal.has_runs(s);
+		PERFORM ruststream_internal.check_subscription(s, queue);
+		s := ruststream_internal.set_handler(s, ruststream_internal.find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
 	ELSE
-		s := ruststream.internal_set_handler(s, ruststream.internal_handler_of(s));
+		s := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
 	END IF;
-	PERFORM ruststream.internal_store_subscription(s);
-	s := ruststream.internal_generate(s.name);
+	PERFORM ruststream_internal.store_subscription(s);
+	s := ruststream_internal.generate(s.name);
 
 	-- The remaining checks do not make a subscription broken.
-	PERFORM ruststream.internal_check_dead_letter_columns(s.dead_letter_table, queue) WHERE s.dead_letter_table IS NOT NULL;
-	IF level NOT LIKE 'read %' AND ruststream.internal_form(queue) = 'lease' AND coalesce(s.transactional, true) THEN
+	PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue) WHERE s.dead_letter_table IS NOT NULL;
+	IF level NOT LIKE 'read %' AND ruststream_internal.form(queue) = 'lease' AND coalesce(s.transactional, true) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
-	ELSIF queue.isolation <> 'read committed' AND ruststream.internal_form(queue) <> 'lease' AND s.handler_oid <> 0 THEN
+	ELSIF queue.isolation <> 'read committed' AND ruststream_internal.form(queue) <> 'lease' AND s.handler_oid <> 0 THEN
 		RAISE WARNING 'deliveries of queue % at % can fail with serialization errors', s.queue, level
 			USING DETAIL = 'Such deliveries are rolled back and tried again. No row is lost.';
 	END IF;
 	RETURN s;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_subscribe(
+CREATE OR REPLACE FUNCTION ruststream_internal.subscribe(
 	path text, path_is_set boolean, name text, queue regclass, handler text, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription;
+	s ruststream_internal.subscription;
 BEGIN
 	IF name IS NULL OR queue IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'name and queue must not be null';
 	END IF;
-	PERFORM ruststream.internal_sweep();
-	s := ruststream.internal_subscription_of(name);
+	PERFORM ruststream_internal.sweep();
+	s := ruststream_internal.subscription_of(name);
 	IF s.queue <> queue THEN
 		RAISE duplicate_object USING
 			MESSAGE = format('subscription "%s" already exists for queue %s', name, s.queue),
 			HINT = 'Choose another name, or delete that subscription first with ruststream.unsubscribe.';
-	ELSIF ruststream.internal_has_runs(s) THEN
+	ELSIF ruststream_internal.has_runs(s) THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" was made by ruststream.on_change', name),
 			HINT = 'Change it with ruststream.on_change or ruststream.alter_subscription.';
@@ -564,55 +564,55 @@ BEGIN
 	s.name := name;
 	s.queue := queue;
 	-- on_change subscribes to the log.  A restore would collide with a row that was always there.
-	IF ruststream.internal_has_runs(s) THEN
-		INSERT INTO ruststream.queue (relation, id_column, fifo) VALUES (queue, 'vals', false) ON CONFLICT DO NOTHING;
+	IF ruststream_internal.has_runs(s) THEN
+		INSERT INTO ruststream_internal.queue (relation, id_column, fifo) VALUES (queue, 'vals', false) ON CONFLICT DO NOTHING;
 	END IF;
-	PERFORM ruststream.internal_begin_anew(s, path, path_is_set, handler, settings);
+	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, settings);
 END $$;
 
 -- Store a subscription, given its name and queue.  Replace an existing subscription with that name.
-CREATE OR REPLACE FUNCTION ruststream.internal_begin_anew(
-	s ruststream.subscription, path text, path_is_set boolean, handler text, settings jsonb)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.begin_anew(
+	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, settings jsonb)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing ruststream.subscription;
+	existing ruststream_internal.subscription;
 BEGIN
 	IF s.name = '' OR octet_length(s.name) > 63 THEN
 		RAISE USING ERRCODE = CASE s.name WHEN '' THEN 'invalid_name' ELSE 'name_too_long' END,
 			MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
-	ELSIF (ruststream.internal_subscription_of(s.name)).id IS NOT NULL THEN
-		existing := ruststream.internal_subscription_locked(s.name);
-		PERFORM ruststream.internal_note_pause(existing, false) WHERE NOT existing.paused;
+	ELSIF (ruststream_internal.subscription_of(s.name)).id IS NOT NULL THEN
+		existing := ruststream_internal.subscription_locked(s.name);
+		PERFORM ruststream_internal.note_pause(existing, false) WHERE NOT existing.paused;
 	END IF;
 	s.paused := coalesce(existing.paused, false);
 	s.set_aside := existing.set_aside;
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream.internal_apply(ruststream.internal_set_origin(s), path, path_is_set, handler,
-		ruststream.internal_defaults() || jsonb_strip_nulls(settings));
+	RETURN ruststream_internal.apply(ruststream_internal.set_origin(s), path, path_is_set, handler,
+		ruststream_internal.defaults() || jsonb_strip_nulls(settings));
 END $$;
 
 -- Mark a subscription as made in this database.  Only the extension reads the stored owner, after a move to it.
-CREATE OR REPLACE FUNCTION ruststream.internal_set_origin(s ruststream.subscription)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.set_origin(s ruststream_internal.subscription)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	s.owner_name := ruststream.internal_owner();
+	s.owner_name := ruststream_internal.owner();
 	s.owner := quote_ident(s.owner_name)::regrole;
 	s.database := (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database());
-	s.catalog := 'ruststream.subscription'::regclass;
-	s.system_identifier := ruststream.internal_system_identifier();
+	s.catalog := 'ruststream_internal.subscription'::regclass;
+	s.system_identifier := ruststream_internal.system_identifier();
 	RETURN s;
 END $$;
 
 -- Return true if the session itself has set its search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_path_is_set()
+CREATE OR REPLACE FUNCTION ruststream_internal.path_is_set()
 RETURNS boolean
 LANGUAGE sql STABLE
 AS $$
@@ -620,26 +620,26 @@ SELECT s.source OPERATOR(pg_catalog.=) ANY (ARRAY['session', 'client'])
 FROM pg_catalog.pg_settings AS s WHERE s.name OPERATOR(pg_catalog.=) 'search_path';
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_alter(
+CREATE OR REPLACE FUNCTION ruststream_internal.alter(
 	path text, path_is_set boolean, name text, handler text, settings jsonb, reset text[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_locked(name);
+	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
 	word text;
 BEGIN
-	PERFORM ruststream.internal_refuse_copied(s);
+	PERFORM ruststream_internal.refuse_copied(s);
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
-		IF word IS NULL OR NOT ruststream.internal_defaults() ? word THEN
+		IF word IS NULL OR NOT ruststream_internal.defaults() ? word THEN
 			RAISE invalid_parameter_value USING
 				MESSAGE = format('a subscription has no setting "%s"', word),
 				HINT = 'In "reset", list only optional arguments of ruststream.subscribe.';
 		END IF;
-		settings := jsonb_build_object(word, ruststream.internal_defaults() -> word) || settings;
+		settings := jsonb_build_object(word, ruststream_internal.defaults() -> word) || settings;
 	END LOOP;
-	PERFORM ruststream.internal_apply(s, path, path_is_set, handler, settings);
+	PERFORM ruststream_internal.apply(s, path, path_is_set, handler, settings);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.subscribe(
@@ -666,7 +666,7 @@ CREATE OR REPLACE FUNCTION ruststream.subscribe(
 RETURNS void
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_subscribe(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
+SELECT ruststream_internal.subscribe(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
 	name, queue, handler, pg_catalog.jsonb_build_object(
 		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
@@ -700,7 +700,7 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 RETURNS void
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), ruststream.internal_path_is_set(),
+SELECT ruststream_internal.alter(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
 	name, handler, pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object(
 		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
@@ -710,16 +710,16 @@ SELECT ruststream.internal_alter(pg_catalog.current_setting('search_path'), rust
 		'min_interval', min_interval)), reset);
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_unsubscribe(name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribe(name text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(name);
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(name);
 BEGIN
-	PERFORM ruststream.internal_delete_subscription(s);
-	PERFORM ruststream.internal_sweep();
+	PERFORM ruststream_internal.delete_subscription(s);
+	PERFORM ruststream_internal.sweep();
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.pause(name text)
@@ -728,8 +728,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream.internal_note_pause(ruststream.internal_subscription_locked(name), true);
-	UPDATE ruststream.subscription AS s SET paused = true WHERE s.name = $1;
+	PERFORM ruststream_internal.note_pause(ruststream_internal.subscription_locked(name), true);
+	UPDATE ruststream_internal.subscription AS s SET paused = true WHERE s.name = $1;
 END $$;
 
 -- In a copy of the database, resuming a subscription starts it there, whatever the owner is called.
@@ -739,18 +739,18 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_locked(name);
+	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
 BEGIN
-	PERFORM ruststream.internal_note_pause(s, false);
-	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+	PERFORM ruststream_internal.note_pause(s, false);
+	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No function has the OID 1.
 		IF s.handler <> '' THEN
 			SELECT coalesce(s.renamed_handler, s.handler), 1, NULL INTO s.handler, s.handler_oid, s.handler_owner;
-			s := ruststream.internal_set_handler(s, coalesce(nullif(ruststream.internal_handler_of(s), 1),
-				ruststream.internal_find_handler('', s.handler, s, ruststream.internal_queue_for(s))::oid));
+			s := ruststream_internal.set_handler(s, coalesce(nullif(ruststream_internal.handler_of(s), 1),
+				ruststream_internal.find_handler('', s.handler, s, ruststream_internal.queue_for(s))::oid));
 		END IF;
 	END IF;
 	s.paused := false;
 	s.set_aside := NULL;
-	PERFORM ruststream.internal_apply(ruststream.internal_set_origin(s), NULL, NULL, NULL, '{}');
+	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, '{}');
 END $$;

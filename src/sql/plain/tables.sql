@@ -2,7 +2,7 @@
  * The types and tables that only the plain SQL edition has.
  */
 
-CREATE TYPE ruststream.internal_error AS (
+CREATE TYPE ruststream_internal.error AS (
 	code text, -- the SQLSTATE
 	message text,
 	detail text,
@@ -11,7 +11,7 @@ CREATE TYPE ruststream.internal_error AS (
 );
 
 -- A claimed row, and the result of its handler.
-CREATE TYPE ruststream.internal_delivery AS (
+CREATE TYPE ruststream_internal.delivery AS (
 	id text,
 	attempt bigint, -- as it was before the claim
 	priority bigint,
@@ -23,13 +23,13 @@ CREATE TYPE ruststream.internal_delivery AS (
 	keys bigint[], -- advisory lock form: its key, and the guard of its partition key
 	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
 	answer ruststream.outcome,
-	error ruststream.internal_error,
+	error ruststream_internal.error,
 	is_out_of_turn boolean, -- its series was not the next one
 	outcome text -- how it was settled; 'lost', 'set_aside' or 'unsettled' if it was not
 );
 
 -- A position in claim order, and the time until which claims skip it.
-CREATE TYPE ruststream.internal_position AS (
+CREATE TYPE ruststream_internal.position AS (
 	id text,
 	priority bigint,
 	due timestamptz,
@@ -37,12 +37,12 @@ CREATE TYPE ruststream.internal_position AS (
 );
 
 -- Where a session's next claim begins, and which rows it skips.  cursor.sql explains the fields.
-CREATE TYPE ruststream.internal_cursor AS (
-	skipped ruststream.internal_position[],
-	floor ruststream.internal_position,
+CREATE TYPE ruststream_internal.cursor AS (
+	skipped ruststream_internal.position[],
+	floor ruststream_internal.position,
 	round bigint,
 	round_began timestamptz,
-	mark ruststream.internal_position,
+	mark ruststream_internal.position,
 	streak bigint,
 	claims bigint,
 	failed_retries bigint,
@@ -51,13 +51,13 @@ CREATE TYPE ruststream.internal_cursor AS (
 );
 
 -- What a CALL of drain or work remembers about a subscription between its transactions.
-CREATE TYPE ruststream.internal_state AS (
+CREATE TYPE ruststream_internal.state AS (
 	subscription_id integer,
 	is_work boolean,
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
-	watched text, -- the result of internal_watch_N, or the fingerprint for runs, when the subscription was last checked in this turn
+	watched text, -- the result of watch_N, or the fingerprint for runs, when the subscription was last checked in this turn
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
 	handler_level text,
@@ -68,22 +68,22 @@ CREATE TYPE ruststream.internal_state AS (
 	remaining bigint, -- the deliveries until drain ends
 	single_rows integer, -- claim this many rows one at a time, because a shared commit has failed
 	row_limit integer, -- claim no more rows, because recent claims could not deliver more
-	deliveries ruststream.internal_delivery[], -- the rows that wait for the next step
+	deliveries ruststream_internal.delivery[], -- the rows that wait for the next step
 	reserved_until timestamptz, -- see keys.sql
-	cursor ruststream.internal_cursor,
+	cursor ruststream_internal.cursor,
 	transients jsonb, -- the numbers of consecutive transient failures, by id
 	acked bigint, -- the counts that are not in the counters yet
 	events text[],
-	error ruststream.internal_error, -- the reason why the subscription cannot deliver, or a cancel
+	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	broken_at timestamptz,
-	plan ruststream.internal_plan, -- on_change
+	plan ruststream_internal.plan, -- on_change
 	planned text -- the fingerprint for which that plan was made
 );
 
 -- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
 -- group or key.  The last three fields are pids: "holder" has locked the task's row, series_holder has locked its group
 -- or partition key, and key_holder has locked its lock key.
-CREATE TYPE ruststream.internal_task AS (
+CREATE TYPE ruststream_internal.task AS (
 	id text,
 	is_found boolean,
 	group_name text,
@@ -108,7 +108,7 @@ CREATE TYPE ruststream.internal_task AS (
  *	key			a row whose lock is the key of a schedule
  *	deleted		the table of a deleted subscription whose functions still exist
  */
-CREATE TABLE ruststream.internal_memo (
+CREATE TABLE ruststream_internal.memo (
 	subscription_id integer,
 	kind text,
 	number bigint GENERATED ALWAYS AS IDENTITY,
@@ -117,7 +117,7 @@ CREATE TABLE ruststream.internal_memo (
 );
 
 -- The keys of the advisory lock form that a session carries from one transaction to the next.  See keys.sql.
-CREATE UNLOGGED TABLE ruststream.internal_reservation (
+CREATE UNLOGGED TABLE ruststream_internal.reservation (
 	pid integer NOT NULL,
 	keys bigint[] NOT NULL,
 	until timestamptz NOT NULL
@@ -127,13 +127,13 @@ CREATE UNLOGGED TABLE ruststream.internal_reservation (
  * Counters of outcomes and failures, by name.  Each session inserts its own rows, so counting never
  * waits for a lock.  Occasionally a session merges the rows that are not locked.
  */
-CREATE TABLE ruststream.internal_counter (
+CREATE TABLE ruststream_internal.counter (
 	subscription_id integer NOT NULL,
 	counts jsonb NOT NULL,
 	since timestamptz NOT NULL
 );
 -- A publication FOR ALL TABLES would otherwise refuse deletes.
-ALTER TABLE ruststream.internal_counter REPLICA IDENTITY FULL;
+ALTER TABLE ruststream_internal.counter REPLICA IDENTITY FULL;
 
 -- This edition logs each row as an entry, so a mapping must find the old rows of a source without reading the whole backlog.
-CREATE INDEX internal_old_rows ON ruststream.change (subscription_id, source_id) WHERE has_old AND source_id IS NOT NULL;
+CREATE INDEX old_rows ON ruststream_internal.change (subscription_id, source_id) WHERE has_old AND source_id IS NOT NULL;

@@ -1,16 +1,16 @@
 /*
  * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
  *
- *	internal_look_N		returns false if no row can be due; much cheaper than a claim
- *	internal_watch_N	locks the table, and returns a text that changes with the subscription, its tables or its handler
- *	internal_claim_N	returns the next rows, locked
- *	internal_scan_N		partition keys: returns the first due rows, whatever their keys are
- *	internal_head_N		locks the next row of one FIFO group or partition key
- *	internal_operate_N	executes one statement on a claimed row
- *	internal_find_N		returns the delivery of the row with an id, whether it is due or not
- *	internal_read_N		returns a claimed row
- *	internal_show_N		returns claimed rows as ruststream.claim does
- *	internal_handle_N	calls the handler
+ *	look_N		returns false if no row can be due; much cheaper than a claim
+ *	watch_N	locks the table, and returns a text that changes with the subscription, its tables or its handler
+ *	claim_N	returns the next rows, locked
+ *	scan_N		partition keys: returns the first due rows, whatever their keys are
+ *	head_N		locks the next row of one FIFO group or partition key
+ *	operate_N	executes one statement on a claimed row
+ *	find_N		returns the delivery of the row with an id, whether it is due or not
+ *	read_N		returns a claimed row
+ *	show_N		returns claimed rows as ruststream.claim does
+ *	handle_N	calls the handler
  *
  * They run with the search path that the table's policies and triggers expect, which they get in "path".
  */
@@ -21,7 +21,7 @@
  * This reads the index one range after another: for each priority the rows without a delay, then those whose delay is
  * over.  So it never reads rows that wait.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_scan_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.scan_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -81,7 +81,7 @@ $$;
  * Lock the guard first, so that the next statement sees the commits of the guard's previous holder.  Find the head
  * without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the guard.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_head_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.head_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 AS $$
@@ -95,7 +95,7 @@ DECLARE
 	is_due boolean;
 	level bigint;
 	run {id_type}[];
-	result ruststream.internal_delivery;
+	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
 	IF [[advisory_lock: hashtextextended(concat({guard}, series), 0) <> ALL (busy)]]
@@ -152,7 +152,7 @@ $$;
  *
  * With may_pause, stop after many series without a due row, and return the last of them in a row without an id.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_series_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.series_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 AS $$
@@ -163,7 +163,7 @@ DECLARE
 	first {series_type} := last_series;
 	series {series_type} := first;
 	tried text[] := running;
-	candidate ruststream.internal_delivery;
+	candidate ruststream_internal.delivery;
 	candidates integer := 0;
 	taken integer := 0;
 	misses integer := 0;
@@ -172,7 +172,7 @@ DECLARE
 BEGIN
 	{use_path}
 	[[!fifo:
-	FOR candidate IN SELECT * FROM ruststream.internal_scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path) LOOP
+	FOR candidate IN SELECT * FROM ruststream_internal.scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path) LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
 		IF candidate.series IS NULL THEN
@@ -181,7 +181,7 @@ BEGIN
 				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free} FOR UPDATE SKIP LOCKED;
 		ELSE
 			tried := array_append(tried, candidate.series);
-			candidate := ruststream.internal_head_{subscription}(candidate.series, skipped_ids, aside_ids, busy, path);
+			candidate := ruststream_internal.head_{subscription}(candidate.series, skipped_ids, aside_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
 		RETURN NEXT candidate;
@@ -210,7 +210,7 @@ BEGIN
 		END IF;
 		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
 		CONTINUE WHEN concat(series) = ANY (tried);
-		candidate := CASE WHEN is_due THEN ruststream.internal_head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
+		candidate := CASE WHEN is_due THEN ruststream_internal.head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
@@ -233,7 +233,7 @@ $$;
  * Execute the statement of an operation on the row of the delivery "d", and return the number of rows.  "until" is the
  * time at which a retried row is due, and "origin" has the headers that a dead letter gets.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_operate_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.operate_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -251,13 +251,13 @@ BEGIN
 	[[id_may_repeat: IF operation = ANY (ARRAY[ 'end_others', 'park_others' [[!attempt: , 'take']] ]) THEN
 		{use_path}
 		others := CASE WHEN operation = 'take' THEN ARRAY[ id ] ELSE others END;
-		PERFORM ruststream.internal_refuse_twins({queue}) FROM {table} AS q WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
+		PERFORM ruststream_internal.refuse_twins({queue}) FROM {table} AS q WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
 	END IF;]]
 	CASE operation $template$ || string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$
 	END CASE;
 	GET DIAGNOSTICS row_count=ROW_COUNT;
 	[[id_may_repeat: IF row_count > 1 AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ]) THEN
-		PERFORM ruststream.internal_refuse_twins({queue});
+		PERFORM ruststream_internal.refuse_twins({queue});
 	END IF;]]
 	RETURN row_count;
 END$template$
@@ -312,13 +312,13 @@ $$;
  * their causes, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  With
  * "ends", the function may also write that ack, and then sets the outcome.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_handle_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.handle_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 AS $$
 SELECT $template$
 DECLARE
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 	task {row_type};
 	tasks {row_type}[];
 	input record;
@@ -329,14 +329,14 @@ DECLARE
 	called integer[];
 	answers ruststream.outcome[];
 	acks ruststream.outcome[] := array_fill(ruststream.ack(), ARRAY[ cardinality(deliveries) ]);
-	error ruststream.internal_error;
+	error ruststream_internal.error;
 	is_undoing boolean := false;
 	settings text[] := {settings};
 BEGIN
 	{use_path}
 	FOR i IN 1 .. cardinality(deliveries) LOOP
 		d := deliveries[i];
-		task := ruststream.internal_read_{subscription}(task, d, path);
+		task := ruststream_internal.read_{subscription}(task, d, path);
 		d.cause := 'lost';
 		IF task.{id} IS NOT NULL THEN
 			BEGIN
@@ -372,7 +372,7 @@ BEGIN
 		context := set_config('ruststream_session.delivery', first_context, true);
 		context := set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
 		IF traces THEN
-			PERFORM ruststream.internal_trace_step('HANDLER');
+			PERFORM ruststream_internal.trace_step('HANDLER');
 		END IF;
 		-- No lock keeps the handler's name.  After a transient failure, the next step generates this function again.
 		IF ((pg_identify_object_as_address('pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE THEN
@@ -387,8 +387,8 @@ BEGIN
 			PERFORM set_config('session_authorization', settings[1], false), set_config('role', settings[2], false),
 				set_config('default_transaction_isolation', settings[3], false), set_config('default_transaction_read_only', settings[4], false);
 		END IF;
-		[[returns_one: answers := array_fill(ruststream.internal_check_answer({handler_name}, answers[1]), ARRAY[ cardinality(called) ]);]]
-		[[returns_each: answers := ruststream.internal_check_answers({handler_name}, answers, ARRAY(SELECT (deliveries[c]).id FROM unnest(called) AS c));]]
+		[[returns_one: answers := array_fill(ruststream_internal.check_answer({handler_name}, answers[1]), ARRAY[ cardinality(called) ]);]]
+		[[returns_each: answers := ruststream_internal.check_answers({handler_name}, answers, ARRAY(SELECT (deliveries[c]).id FROM unnest(called) AS c));]]
 		[[transactional: IF (answers[1]).action <> 'ack' THEN
 			is_undoing := true;
 			RAISE SQLSTATE 'RS000';
@@ -407,9 +407,9 @@ BEGIN
 		d.answer := answers[i];
 		d.error := error;
 		[[simple_ack:
-		-- The common ack needs none of the decisions of internal_settle, unless the handler has changed its row.
+		-- The common ack needs none of the decisions of settle, unless the handler has changed its row.
 		IF ends AND d.cause = 'answer' AND (d.answer).action = 'ack' THEN
-			d.outcome := CASE WHEN ruststream.internal_operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1 THEN 'ack' END;
+			d.outcome := CASE WHEN ruststream_internal.operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1 THEN 'ack' END;
 		END IF;]]
 		deliveries[ called[i] ] := d;
 	END LOOP;
@@ -418,7 +418,7 @@ END$template$::pg_catalog.text;
 $$;
 
 -- Return the functions of a subscription.  It has a function if it has the part that "needs" names.
-CREATE OR REPLACE FUNCTION ruststream.internal_templates()
+CREATE OR REPLACE FUNCTION ruststream_internal.templates()
 RETURNS TABLE (name text, needs text, signature text, body text)
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -428,8 +428,8 @@ DECLARE
 	-- needs a disabled node has a cost that would trigger it.
 	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
 		SET enable_indexscan = on SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
-	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream.internal_position, last_series text,
-		running text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream.internal_delivery' || planned;
+	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream_internal.position, last_series text,
+		running text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
@@ -442,9 +442,9 @@ DECLARE
 			NULL, [[row_lock: q.ctid]] [[!row_lock: NULL]], [[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
 				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]] ], NULL)]] [[!advisory_lock: NULL]],
-			NULL, NULL, NULL, NULL, NULL)::ruststream.internal_delivery'],
+			NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
 		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the twin.
-		['refuse_twin', $template$[[id_may_repeat: PERFORM ruststream.internal_operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
+		['refuse_twin', $template$[[id_may_repeat: PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
 		['head_is_due', '(true [[fifo: {due} OR q.{id} = ANY (skipped)]])'],
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
@@ -454,13 +454,13 @@ DECLARE
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id [[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
-			[[is_schedule: AND EXISTS (SELECT FROM ruststream.subscription AS o WHERE o.id = {subscription})]]'],
+			[[is_schedule: AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
 		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
 		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]] [[!processed_at: DELETE FROM {table} AS q]]'],
 		['count_attempt', '{attempt}=LEAST({counted}, {last_counted}) + 1'],
 		['next_attempt', '(LEAST(d.attempt, {last_counted}) + 1)'],
 		['counted', 'GREATEST(q.{attempt}, 1)'],
-		['dead_headers', $template$ruststream.internal_change_headers(q.{headers}::json, NULL,
+		['dead_headers', $template$ruststream_internal.change_headers(q.{headers}::json, NULL,
 			(origin [[group: || jsonb_build_object('ruststream-origin-group', q.{group})]])::json)::{headers_type}$template$]];
 	piece text[];
 BEGIN
@@ -480,49 +480,49 @@ BEGIN
 	ELSE
 		LOCK {table} IN ROW EXCLUSIVE MODE NOWAIT;
 	END IF;
-	RETURN (SELECT concat(ruststream.internal_planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
-		FROM ruststream.subscription AS s, ruststream.queue AS q
+	RETURN (SELECT concat(ruststream_internal.planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
+		FROM ruststream_internal.subscription AS s, ruststream_internal.queue AS q
 		WHERE s.id = {subscription} AND q.relation = s.queue
 			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]] OR {handler}({null_arguments}) IS NULL));
 END$template$),
-		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]', ruststream.internal_series_template(), ruststream.internal_scan_template())),
-		('scan', 'partition_key', claiming, ruststream.internal_scan_template()),
+		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]', ruststream_internal.series_template(), ruststream_internal.scan_template())),
+		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], aside_ids text[], busy bigint[], path text)
-			RETURNS ruststream.internal_delivery' || planned, ruststream.internal_head_template()),
-		('operate', 'id', '(operation text, d ruststream.internal_delivery, until timestamptz, origin jsonb, aside_ids text[], path text)
-			RETURNS bigint' || planned, ruststream.internal_operate_template()),
-		('read', 'id', '(INOUT task anyelement, d ruststream.internal_delivery, path text)' || planned, $template$
+			RETURNS ruststream_internal.delivery' || planned, ruststream_internal.head_template()),
+		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb, aside_ids text[], path text)
+			RETURNS bigint' || planned, ruststream_internal.operate_template()),
+		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$
 BEGIN
 	{use_path}
 	SELECT q.* INTO task FROM {table} AS q WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
 END$template$),
-		('find', 'id', '(row_id text, locks boolean, path text) RETURNS ruststream.internal_delivery' || planned, $template$
+		('find', 'id', '(row_id text, locks boolean, path text) RETURNS ruststream_internal.delivery' || planned, $template$
 DECLARE
 	now timestamptz := clock_timestamp();
-	result ruststream.internal_delivery;
+	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
 	PERFORM FROM {table} AS q WHERE locks AND q.{id} = row_id::{id_type} FOR UPDATE SKIP LOCKED;
 	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
 	RETURN result;
 END$template$),
-		('show', 'id', '(deliveries ruststream.internal_delivery[], path text)
+		('show', 'id', '(deliveries ruststream_internal.delivery[], path text)
 			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)' || planned, $template$
 DECLARE
-	d ruststream.internal_delivery;
+	d ruststream_internal.delivery;
 BEGIN
 	{use_path}
 	FOREACH d IN ARRAY deliveries LOOP
 		{refuse_twin}
 		RETURN QUERY SELECT d.id, LEAST(d.attempt, 2147483647)::integer,
-				[[payload: ruststream.internal_as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
-				[[headers: ruststream.internal_as_json(q.{headers})]] [[!headers: NULL::jsonb]],
-				ruststream.internal_as_json(q.*), ruststream.internal_lease_text(d.lease)
+				[[payload: ruststream_internal.as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
+				[[headers: ruststream_internal.as_json(q.{headers})]] [[!headers: NULL::jsonb]],
+				ruststream_internal.as_json(q.*), ruststream_internal.lease_text(d.lease)
 			FROM {table} AS q WHERE {is_named} AND q.{id} = d.id::{id_type};
 	END LOOP;
 END$template$),
-		('handle', 'handler', '(deliveries ruststream.internal_delivery[], ends boolean, traces boolean, path text)
-			RETURNS ruststream.internal_delivery[] SET search_path = pg_catalog, pg_temp', ruststream.internal_handle_template())
+		('handle', 'handler', '(deliveries ruststream_internal.delivery[], ends boolean, traces boolean, path text)
+			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp', ruststream_internal.handle_template())
 	LOOP
 		FOREACH piece SLICE 1 IN ARRAY pieces LOOP
 			body := replace(body, '{' || piece[1] || '}', piece[2]);

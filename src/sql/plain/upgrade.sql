@@ -10,7 +10,7 @@ ELSE
 			HINT = 'Use the file of the installed version, or of a later one.';
 	-- If pg_tle runs this file as an update, this function is a member of the extension.
 	ELSIF EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream') AND NOT EXISTS (
-		SELECT FROM pg_depend AS d WHERE d.classid = 'pg_proc'::regclass AND d.objid = 'ruststream.internal_install'::regproc AND d.deptype = 'e')
+		SELECT FROM pg_depend AS d WHERE d.classid = 'pg_proc'::regclass AND d.objid = 'ruststream_internal.install'::regproc AND d.deptype = 'e')
 	THEN
 		RAISE duplicate_object USING
 			MESSAGE = 'this database has the extension ruststream', HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
@@ -24,7 +24,7 @@ ELSE
 	LOOP
 		BEGIN
 			FOR locking IN SELECT c.oid::regclass AS name, c.relkind = 'v' AS is_view, c.oid = awaited OR c.relkind = 'v' AND views_first AS waits
-				FROM pg_class AS c WHERE c.relnamespace = namespace AND c.relkind IN ('r', 'v') ORDER BY waits DESC, is_view DESC, c.oid DESC
+				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v') ORDER BY waits DESC, is_view DESC, c.oid DESC
 			LOOP
 				PERFORM set_config('lock_timeout', CASE WHEN locking.waits THEN patience ELSE '50 ms' END, true);
 				-- LOCK on a view would also lock the catalogs that it reads.
@@ -45,24 +45,24 @@ ELSE
 	PERFORM set_config('lock_timeout', patience, true);
 
 	-- Each subscription is checked again before its next delivery, and its functions are generated again.
-	DELETE FROM ruststream.internal_memo WHERE kind = 'checked';
+	DELETE FROM ruststream_internal.memo WHERE kind = 'checked';
 	FOR command IN SELECT 'DROP FUNCTION ' || p.oid::regprocedure FROM pg_proc AS p
-		WHERE p.pronamespace = namespace AND p.proname ~ '^internal_[a-z]+_[0-9]+$' AND installed < installing
-			AND NOT starts_with(p.proname, 'internal_recorder_') -- writers need it, so end.sql replaces it
+		WHERE p.pronamespace = internal AND p.proname ~ '^[a-z]+_[0-9]+$' AND installed < installing
+			AND NOT starts_with(p.proname, 'recorder_') -- writers need it, so end.sql replaces it
 	LOOP
 		EXECUTE command;
 	END LOOP;
 
-	old_objects := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.pronamespace = namespace
-		UNION ALL SELECT c.oid FROM pg_class AS c WHERE c.relnamespace = namespace
-		UNION ALL SELECT t.oid FROM pg_type AS t WHERE t.typnamespace = namespace) || namespace;
+	old_objects := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.pronamespace = ANY (schemas)
+		UNION ALL SELECT c.oid FROM pg_class AS c WHERE c.relnamespace = ANY (schemas)
+		UNION ALL SELECT t.oid FROM pg_type AS t WHERE t.typnamespace = ANY (schemas)) || schemas;
 	old_routines := ARRAY(SELECT p.ctid FROM pg_proc AS p
-		WHERE p.pronamespace = namespace AND p.proname !~ '^internal_([a-z]+_[0-9]+|install)$');
+		WHERE p.pronamespace = ANY (schemas) AND p.proname !~ '^([a-z]+_[0-9]+|install)$');
 	executors := (SELECT string_agg(e.name, ', ') FROM (
 		SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') FROM pg_proc AS p CROSS JOIN aclexplode(p.proacl) AS g
-		WHERE p.ctid = ANY (old_routines) AND starts_with(p.proname, 'internal_')
+		WHERE p.ctid = ANY (old_routines) AND p.pronamespace = internal
 		GROUP BY g.grantee
-		HAVING count(DISTINCT p.oid) = (SELECT count(*) FROM pg_proc AS o WHERE o.ctid = ANY (old_routines) AND starts_with(o.proname, 'internal_'))
+		HAVING count(DISTINCT p.oid) = (SELECT count(*) FROM pg_proc AS o WHERE o.ctid = ANY (old_routines) AND o.pronamespace = internal)
 	) AS e (name));
 
 	/*

@@ -6,7 +6,7 @@
  */
 
 -- Return the pid of another session that runs the given transaction or holds the named advisory lock, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_holder(transaction_id xid, name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.holder(transaction_id xid, name text)
 RETURNS integer
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -18,13 +18,13 @@ WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction
 $$;
 
 -- Return another session that keeps claims from a queue, and the table or partition that it has locked.
-CREATE OR REPLACE FUNCTION ruststream.internal_table_holder(queue regclass, OUT pid integer, OUT label text)
+CREATE OR REPLACE FUNCTION ruststream_internal.table_holder(queue regclass, OUT pid integer, OUT label text)
 RETURNS record
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT l.pid, ruststream.internal_label(l.relation)
-FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database JOIN unnest(ruststream.internal_tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
+SELECT l.pid, ruststream_internal.label(l.relation)
+FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database JOIN unnest(ruststream_internal.tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
 WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.pid <> pg_backend_pid()
 	AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
 ORDER BY l.granted DESC, t.n LIMIT 1;
@@ -32,7 +32,7 @@ $$;
 
 -- Return the cause, explanation and remedy for a lock that process "holder" has on "what".  The explanation includes
 -- the details from pg_stat_activity that the caller may see.
-CREATE OR REPLACE FUNCTION ruststream.internal_locked(cause text, holder integer, what text)
+CREATE OR REPLACE FUNCTION ruststream_internal.locked(cause text, holder integer, what text)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -40,13 +40,13 @@ AS $$
 SELECT ARRAY[cause,
 	format('Process %s has locked %s (it is a session%s).', holder, what, (
 		SELECT concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', a.xact_start),
-			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || ruststream.internal_left(a.query, 200) END)
+			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || ruststream_internal.left(a.query, 200) END)
 		FROM pg_stat_activity AS a WHERE a.pid = holder)),
 	format('SELECT pg_terminate_backend(%s)', holder)];
 $$;
 
 -- Return true if a session is running handlers, or has claimed rows in its transaction.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_delivering(holder integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_delivering(holder integer)
 RETURNS boolean
 LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
@@ -60,7 +60,7 @@ $$;
  * Return true if row-level security hides all rows of a queue from the owner.  Return false if the
  * owner is not subject to row-level security.  Return NULL if a policy decides.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_is_hidden(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_hidden(s ruststream_internal.subscription)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -72,11 +72,11 @@ SELECT CASE
 		WHERE p.polrelid = c.oid AND p.polpermissive AND p.polcmd IN ('*', 'w')
 			AND CASE WHEN m.id = 0 THEN true ELSE pg_has_role(r.oid, m.id, 'USAGE') END) THEN true END
 FROM pg_class AS c, pg_roles AS r
-WHERE c.oid = s.queue AND r.rolname = ruststream.internal_owner();
+WHERE c.oid = s.queue AND r.rolname = ruststream_internal.owner();
 $$;
 
 -- Return an unused subscription name, because subscribe would replace an existing subscription of the same name.
-CREATE OR REPLACE FUNCTION ruststream.internal_unused_name(stem text)
+CREATE OR REPLACE FUNCTION ruststream_internal.unused_name(stem text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -88,18 +88,18 @@ ORDER BY n
 LIMIT 1;
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_read_task(queue ruststream.queue, id text)
-RETURNS ruststream.internal_task
+CREATE OR REPLACE FUNCTION ruststream_internal.read_task(queue ruststream_internal.queue, id text)
+RETURNS ruststream_internal.task
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	relation regclass := queue.relation;
-	own_rows text := format('%s AS q WHERE %s', ruststream.internal_only(relation), ruststream.internal_is_named(relation));
+	own_rows text := format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
 	series_column text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
 	due text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
-	task ruststream.internal_task;
+	task ruststream_internal.task;
 	locker xid;
 	lock_key text;
 	row_count bigint;
@@ -110,31 +110,31 @@ BEGIN
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'), coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
 		own_rows, id) INTO task;
 	GET DIAGNOSTICS row_count = ROW_COUNT;
-	PERFORM ruststream.internal_refuse_twins(queue.relation) WHERE row_count > 1;
+	PERFORM ruststream_internal.refuse_twins(queue.relation) WHERE row_count > 1;
 	IF task.is_found IS NULL THEN
 		task.id := id;
 		task.is_found := false;
 		RETURN task;
 	END IF;
 	EXECUTE format('SELECT q.xmax, %s FROM %s AND q.%I = %L',
-		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream.internal_lock_key(queue) END, own_rows, queue.id_column, id) INTO locker, lock_key;
-	task.holder := CASE WHEN locker <> '0' THEN ruststream.internal_holder(locker, NULL) END;
-	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream.internal_holder(NULL, lock_key) END;
+		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END, own_rows, queue.id_column, id) INTO locker, lock_key;
+	task.holder := CASE WHEN locker <> '0' THEN ruststream_internal.holder(locker, NULL) END;
+	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream_internal.holder(NULL, lock_key) END;
 	IF task.series IS NOT NULL THEN
-		task.series_holder := (SELECT min(ruststream.internal_holder(NULL, g.name || task.series)) FROM unnest(ruststream.internal_guards(queue)) AS g (name));
+		task.series_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.series)) FROM unnest(ruststream_internal.guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
 		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AND %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
 				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY ($1 IS NOT NULL AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
 			queue.id_column, own_rows, series_column, task.series, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
-			unprocessed, ruststream.internal_claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
-			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream.subscription AS s WHERE s.queue = relation);
+			unprocessed, ruststream_internal.claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
 	END IF;
 	RETURN task;
 END $$;
 
 -- Return a sentence about a task's latest failure, with a space before it, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_last_failure(queue regclass, id text)
+CREATE OR REPLACE FUNCTION ruststream_internal.last_failure(queue regclass, id text)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -143,28 +143,28 @@ SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)
 FROM ruststream.failure AS f WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
 $$;
 
--- Return the reason why a subscription does not claim a task, in the form of internal_cause, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_subscription_cause(s ruststream.subscription, id text)
+-- Return the reason why a subscription does not claim a task, in the form of cause, or NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.subscription_cause(s ruststream_internal.subscription, id text)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	resume text := format('SELECT ruststream.resume(%L)', s.name);
-	broken record := ruststream.internal_problem(s, ruststream.internal_queue_of(s.queue));
+	broken record := ruststream_internal.problem(s, ruststream_internal.queue_of(s.queue));
 BEGIN
-	broken.problem := coalesce(broken.problem, ruststream.internal_recall(s.id, 'problem'));
-	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+	broken.problem := coalesce(broken.problem, ruststream_internal.recall(s.id, 'problem'));
+	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
 	ELSIF s.paused THEN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
 	ELSIF broken.problem IS NOT NULL THEN
 		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), substring(broken.hint FROM '^Run (.*)[.]$')];
-	ELSIF ruststream.internal_is_hidden(s) THEN
+	ELSIF ruststream_internal.is_hidden(s) THEN
 		RETURN ARRAY['hidden',
 			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.',
-				ruststream.internal_label(s.queue), id, ruststream.internal_owner(), s.name),
-			ruststream.internal_policy_remedy(s.queue, ruststream.internal_owner())];
+				ruststream_internal.label(s.queue), id, ruststream_internal.owner(), s.name),
+			ruststream_internal.policy_remedy(s.queue, ruststream_internal.owner())];
 	ELSIF id = ANY (s.set_aside) THEN
 		RETURN ARRAY['set_aside',
 			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', id), resume];
@@ -177,14 +177,14 @@ END $$;
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
  * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier task.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_cause(
-	queue ruststream.queue, task ruststream.internal_task, s ruststream.subscription, is_first boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.cause(
+	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription, is_first boolean)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream.internal_label(queue.relation);
+	label text := ruststream_internal.label(queue.relation);
 	series_word text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
 	series_words text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change text := format('UPDATE %s SET ', label);
@@ -192,7 +192,7 @@ DECLARE
 	drain text := format('CALL ruststream.drain(%L)', s.name);
 	dead record;
 	failure text;
-	first ruststream.internal_task;
+	first ruststream_internal.task;
 	cause text[];
 BEGIN
 	IF task.processed_at IS NOT NULL THEN
@@ -200,12 +200,12 @@ BEGIN
 			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
 			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row];
 	ELSIF s.id IS NULL THEN
-		SELECT * INTO dead FROM ruststream.internal_find_dead_letter(queue, task);
+		SELECT * INTO dead FROM ruststream_internal.find_dead_letter(queue, task);
 		RETURN CASE
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
-				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || ruststream.internal_header(dead.headers, 'ruststream-dead-lettered-at')
-						|| concat(': ' || ruststream.internal_header(dead.headers, 'ruststream-reason'), '.'),
-					format('Task %s is a dead letter in %s.%s', task.id, dead.place, ruststream.internal_last_failure(queue.relation, task.id))),
+				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || ruststream_internal.header(dead.headers, 'ruststream-dead-lettered-at')
+						|| concat(': ' || ruststream_internal.header(dead.headers, 'ruststream-reason'), '.'),
+					format('Task %s is a dead letter in %s.%s', task.id, dead.place, ruststream_internal.last_failure(queue.relation, task.id))),
 				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)', dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
 				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without an index. Ask again after the remedy.', task.id, dead.unread),
@@ -216,27 +216,27 @@ BEGIN
 			WHEN task.group_name IS NULL AND queue.group_column IS NOT NULL THEN ARRAY['no_subscription',
 				format('Task %s has no group, so no subscription reads it.', task.id),
 				change || quote_ident(queue.group_column) || ' = '
-					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream.subscription AS o WHERE o.queue = ($1).relation) || this_row]
+					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation) || this_row]
 			ELSE ARRAY['no_subscription', format('No subscription reads %s. Write your function in place of "handler".', coalesce('group ' || task.group_name, label)),
 				format('SELECT ruststream.subscribe(%L, %L, ''handler''%s)',
-					ruststream.internal_unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
+					ruststream_internal.unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
 					', group_name => ' || quote_literal(task.group_name))] END;
 	END IF;
 
 	-- Use IF and not one CASE, because PL/pgSQL then plans only the expressions that it reaches.
-	IF ruststream.internal_is_delivering(task.holder) THEN
+	IF ruststream_internal.is_delivering(task.holder) THEN
 		RETURN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL];
-	ELSIF ruststream.internal_is_delivering(task.key_holder) THEN
+	ELSIF ruststream_internal.is_delivering(task.key_holder) THEN
 		-- An advisory lock does not show which task or queue its holder is processing.
 		RETURN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
 			format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL];
 	END IF;
 
-	cause := CASE WHEN NOT is_first THEN ruststream.internal_subscription_cause(s, task.id) END;
+	cause := CASE WHEN NOT is_first THEN ruststream_internal.subscription_cause(s, task.id) END;
 	IF cause IS NOT NULL THEN
 		RETURN cause;
 	ELSIF task.holder IS NOT NULL THEN
-		RETURN ruststream.internal_locked('locked', task.holder, 'task ' || task.id);
+		RETURN ruststream_internal.locked('locked', task.holder, 'task ' || task.id);
 	ELSIF task.locked_until > clock_timestamp() THEN
 		RETURN ARRAY['leased',
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
@@ -244,29 +244,29 @@ BEGIN
 	ELSIF task.first_id <> task.id AND NOT is_first AND s.coalescing IS NOT TRUE
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
-		first := ruststream.internal_read_task(queue, task.first_id);
-		cause := ruststream.internal_cause(queue, first, CASE WHEN first.is_found THEN s END, true);
+		first := ruststream_internal.read_task(queue, task.first_id);
+		cause := ruststream_internal.cause(queue, first, CASE WHEN first.is_found THEN s END, true);
 		RETURN ARRAY[series_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, series_words, cause[2]), cause[3]];
 	ELSIF task.retry_after > clock_timestamp() THEN
 		RETURN ARRAY['not_due',
-			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), ruststream.internal_last_failure(queue.relation, task.id)),
+			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), ruststream_internal.last_failure(queue.relation, task.id)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
-	ELSIF ruststream.internal_is_delivering(task.series_holder) THEN
+	ELSIF ruststream_internal.is_delivering(task.series_holder) THEN
 		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this task.
 		RETURN ARRAY[series_word, format('Process %s runs task %s, or another task with the same %s.', task.series_holder, task.id, series_words), NULL];
 	ELSIF task.series_holder IS NOT NULL THEN
-		RETURN ruststream.internal_locked(series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
+		RETURN ruststream_internal.locked(series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
 	ELSIF task.key_holder IS NOT NULL THEN
-		RETURN ruststream.internal_locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
+		RETURN ruststream_internal.locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;
 
-	failure := CASE WHEN queue.retry_after_column IS NULL THEN ruststream.internal_last_failure(queue.relation, task.id) END;
+	failure := CASE WHEN queue.retry_after_column IS NULL THEN ruststream_internal.last_failure(queue.relation, task.id) END;
 	IF failure IS NOT NULL THEN
 		RETURN ARRAY['failed',
 			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain];
-	ELSIF ruststream.internal_is_hidden(s) IS NULL THEN
-		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, ruststream.internal_owner()), NULL];
+	ELSIF ruststream_internal.is_hidden(s) IS NULL THEN
+		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, ruststream_internal.owner()), NULL];
 	END IF;
 	failure := (SELECT t.explanation FROM ruststream.status AS t WHERE t.subscription = s.name AND t.state = 'unserved');
 	IF failure IS NOT NULL THEN
@@ -279,27 +279,27 @@ END $$;
 
 -- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
 -- avoids a cast, which could run code that the owner of the column's type wrote.
-CREATE OR REPLACE FUNCTION ruststream.internal_as_text(relation regclass, name name)
+CREATE OR REPLACE FUNCTION ruststream_internal.as_text(relation regclass, name name)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE WHEN ruststream.internal_column_type($1, $2) IS NULL THEN 'NULL::text'
+SELECT CASE WHEN ruststream_internal.column_type($1, $2) IS NULL THEN 'NULL::text'
 	ELSE format('(CASE WHEN num_nulls(q.%I) = 0 THEN concat(q.%1$I) END)', $2) END;
 $$;
 
 -- Find the task among the dead letters that the caller may read.
-CREATE OR REPLACE FUNCTION ruststream.internal_find_dead_letter(
-	queue ruststream.queue, task ruststream.internal_task, OUT source text, OUT place text, OUT headers json, OUT unread text,
+CREATE OR REPLACE FUNCTION ruststream_internal.find_dead_letter(
+	queue ruststream_internal.queue, task ruststream_internal.task, OUT source text, OUT place text, OUT headers json, OUT unread text,
 	OUT subscription text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription;
+	s ruststream_internal.subscription;
 BEGIN
-	FOR s IN SELECT * FROM ruststream.subscription AS o WHERE o.queue = ($1).relation LOOP
+	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation LOOP
 		IF s.dead_letter_group = task.group_name THEN
 			source := task.group_name;
 			place := format('group "%s"', source);
@@ -307,28 +307,28 @@ BEGIN
 		ELSIF NOT task.is_found AND has_table_privilege(s.dead_letter_table, 'SELECT')
 			-- Require the same id type in both tables, because parsing the id as a user-defined type could run any
 			-- code.
-			AND ruststream.internal_column_type(s.dead_letter_table, queue.id_column) = ruststream.internal_column_type(queue.relation, queue.id_column)
+			AND ruststream_internal.column_type(s.dead_letter_table, queue.id_column) = ruststream_internal.column_type(queue.relation, queue.id_column)
 		THEN
 			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
 				SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
 				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL AND a.attname = queue.id_column)
 			THEN
-				unread := ruststream.internal_label(s.dead_letter_table);
+				unread := ruststream_internal.label(s.dead_letter_table);
 				CONTINUE;
 			END IF;
 			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
 			-- If the named table does not exist, accept the row, because this queue may have been renamed.
-			EXECUTE format($query$SELECT %L, %s FROM %5$s AS q, ruststream.internal_header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
+			EXECUTE format($query$SELECT %L, %s FROM %5$s AS q, ruststream_internal.header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
 				WHERE %6$s AND q.%3$I = %4$L AND (o.origin <> $1
 					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
-				ruststream.internal_label(s.dead_letter_table), ruststream.internal_as_text(s.dead_letter_table, queue.headers_column),
-				queue.id_column, task.id, ruststream.internal_only(s.dead_letter_table), ruststream.internal_is_named(s.dead_letter_table))
+				ruststream_internal.label(s.dead_letter_table), ruststream_internal.as_text(s.dead_letter_table, queue.headers_column),
+				queue.id_column, task.id, ruststream_internal.only(s.dead_letter_table), ruststream_internal.is_named(s.dead_letter_table))
 				INTO source, headers USING queue.relation::text;
 			place := 'table ' || source;
 		END IF;
 		CONTINUE WHEN source IS NULL;
-		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream.subscription AS o
-			WHERE o.queue = s.queue AND o.name = coalesce(ruststream.internal_header(headers, 'ruststream-origin-subscription'),
+		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream_internal.subscription AS o
+			WHERE o.queue = s.queue AND o.name = coalesce(ruststream_internal.header(headers, 'ruststream-origin-subscription'),
 				(SELECT f.subscription FROM ruststream.failure AS f
 				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
 		RETURN;
@@ -336,24 +336,24 @@ BEGIN
 END $$;
 
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
-CREATE OR REPLACE FUNCTION ruststream.internal_explain(queue ruststream.queue, id text)
+CREATE OR REPLACE FUNCTION ruststream_internal.explain(queue ruststream_internal.queue, id text)
 RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT c.cause
-FROM ruststream.internal_read_task($1, $2) AS task
-	LEFT JOIN ruststream.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (queue.group_column IS NULL
+FROM ruststream_internal.read_task($1, $2) AS task
+	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
-	CROSS JOIN LATERAL ruststream.internal_cause($1, task, s, false) AS c (cause)
+	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 
 -- Return how many rows this transaction has inserted, updated and deleted in each table.  Subtract the counts in
 -- "before", which is an earlier result of this function.
-CREATE OR REPLACE FUNCTION ruststream.internal_changed_rows(before jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.changed_rows(before jsonb)
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -380,20 +380,20 @@ SET lock_timeout = '1s'
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	found_queue ruststream.queue;
+	found_queue ruststream_internal.queue;
 	holder record;
 	answer text[];
 	hint text;
 BEGIN
 	IF num_nonnulls(subscription, key) > 0 THEN
-		SELECT * INTO explanation, cause, remedy FROM ruststream.internal_why_key(queue, id, subscription, key);
+		SELECT * INTO explanation, cause, remedy FROM ruststream_internal.why_key(queue, id, subscription, key);
 		RETURN;
 	ELSIF num_nulls(queue, id) > 0 THEN
 		RETURN;
 	END IF;
-	found_queue := ruststream.internal_queue_found(queue);
+	found_queue := ruststream_internal.queue_found(queue);
 	BEGIN
-		PERFORM ruststream.internal_check_queue(found_queue);
+		PERFORM ruststream_internal.check_queue(found_queue);
 	EXCEPTION
 		WHEN OTHERS THEN
 			GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
@@ -403,12 +403,12 @@ BEGIN
 			RETURN;
 	END;
 	PERFORM pg_stat_clear_snapshot();
-	SELECT * INTO holder FROM ruststream.internal_table_holder(queue);
+	SELECT * INTO holder FROM ruststream_internal.table_holder(queue);
 	IF holder.pid IS NOT NULL THEN
-		answer := ruststream.internal_locked('table_locked', holder.pid, holder.label);
+		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
-		PERFORM ruststream.internal_check_caller(queue || ARRAY(SELECT s.dead_letter_table FROM ruststream.subscription AS s WHERE s.queue = $1));
-		answer := ruststream.internal_explain(found_queue, id);
+		PERFORM ruststream_internal.check_caller(queue || ARRAY(SELECT s.dead_letter_table FROM ruststream_internal.subscription AS s WHERE s.queue = $1));
+		answer := ruststream_internal.explain(found_queue, id);
 	END IF;
 	cause := answer[1];
 	explanation := answer[2];
@@ -416,43 +416,43 @@ BEGIN
 END $$;
 
 -- Implement rehearse.
-CREATE OR REPLACE FUNCTION ruststream.internal_rehearse(path text, subscription text, id text,
+CREATE OR REPLACE FUNCTION ruststream_internal.rehearse(path text, subscription text, id text,
 	OUT outcome text, OUT error text, OUT context text, OUT duration interval, OUT notices text[], OUT changes jsonb)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	queue ruststream.queue := ruststream.internal_queue_found(s.queue);
-	state ruststream.internal_state := ruststream.internal_session_state(s, path);
-	d ruststream.internal_delivery;
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	d ruststream_internal.delivery;
 	began timestamptz;
 	rows_before jsonb;
 BEGIN
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.rehearse cannot be called by a handler';
 	END IF;
-	PERFORM ruststream.internal_require_handler(s);
-	s := ruststream.internal_prepare(s, queue);
-	EXECUTE format('SELECT * FROM ruststream.internal_find_%s($1, true, $2)', s.id) INTO d USING id, state.path;
+	PERFORM ruststream_internal.require_handler(s);
+	s := ruststream_internal.prepare(s, queue);
+	EXECUTE format('SELECT * FROM ruststream_internal.find_%s($1, true, $2)', s.id) INTO d USING id, state.path;
 	IF d.id IS NULL THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('task %s does not exist, or another session has locked it', id),
 			HINT = format('SELECT * FROM ruststream.why(%L, %L) says more.', s.queue, id);
 	END IF;
-	PERFORM ruststream.internal_operate(state, s, 'visible', d); -- refuse a twin
-	rows_before := ruststream.internal_changed_rows('{}');
+	PERFORM ruststream_internal.operate(state, s, 'visible', d); -- refuse a twin
+	rows_before := ruststream_internal.changed_rows('{}');
 	began := clock_timestamp();
-	d := (ruststream.internal_handle(state, s.id, ARRAY[d], ends => false))[1];
+	d := (ruststream_internal.handle(state, s.id, ARRAY[d], ends => false))[1];
 	duration := clock_timestamp() - began;
-	IF ruststream.internal_is_cancel(d.error) THEN
+	IF ruststream_internal.is_cancel(d.error) THEN
 		RAISE query_canceled USING MESSAGE = (d.error).message;
 	END IF;
-	changes := CASE WHEN d.cause = 'answer' THEN ruststream.internal_changed_rows(rows_before) END;
+	changes := CASE WHEN d.cause = 'answer' THEN ruststream_internal.changed_rows(rows_before) END;
 	error := (d.error).message;
-	context := ruststream.internal_user_context((d.error).context);
-	outcome := (ruststream.internal_decide(s, queue, d)).outcome;
+	context := ruststream_internal.user_context((d.error).context);
+	outcome := (ruststream_internal.decide(s, queue, d)).outcome;
 	RAISE SQLSTATE 'RS000';
 EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
@@ -471,5 +471,5 @@ CREATE OR REPLACE FUNCTION ruststream.rehearse(
 RETURNS record
 LANGUAGE sql STRICT
 AS $$
-SELECT * FROM ruststream.internal_rehearse(pg_catalog.current_setting('search_path'), subscription, id);
+SELECT * FROM ruststream_internal.rehearse(pg_catalog.current_setting('search_path'), subscription, id);
 $$;

@@ -3,7 +3,7 @@
  */
 
 -- End the transaction, and set the isolation level of the next one before any other statement runs.
-CREATE OR REPLACE PROCEDURE ruststream.internal_end_transaction(undo boolean, level text)
+CREATE OR REPLACE PROCEDURE ruststream_internal.end_transaction(undo boolean, level text)
 LANGUAGE plpgsql
 AS $$
 BEGIN
@@ -25,7 +25,7 @@ BEGIN
 END $$;
 
 -- Raise the extension's error if our procedure "name" cannot commit.  Otherwise this COMMIT fails with another message.
-CREATE OR REPLACE PROCEDURE ruststream.internal_refuse_block(name text)
+CREATE OR REPLACE PROCEDURE ruststream_internal.refuse_block(name text)
 LANGUAGE plpgsql
 AS $$
 BEGIN
@@ -39,13 +39,13 @@ EXCEPTION
 END $$;
 
 -- Return the state with which a CALL begins to deliver for a subscription.  work continues where its last CALL ended.
-CREATE OR REPLACE FUNCTION ruststream.internal_new_state(subscription_id integer, is_work boolean, path text)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.new_state(subscription_id integer, is_work boolean, path text)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	state ruststream.internal_state;
+	state ruststream_internal.state;
 BEGIN
 	state.subscription_id := subscription_id;
 	state.is_work := is_work;
@@ -55,45 +55,45 @@ BEGIN
 	state.level := 'read committed';
 	state.has_claimed := false;
 	IF is_work THEN
-		state.cursor := jsonb_populate_record(state.cursor, ruststream.internal_recall(subscription_id, 'cursor')::jsonb);
+		state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.recall(subscription_id, 'cursor')::jsonb);
 	END IF;
 	RETURN state;
 END $$;
 
 -- Store the counts of a turn.  For work, also store the cursor, and a problem that status should show.
-CREATE OR REPLACE FUNCTION ruststream.internal_end_turn(state ruststream.internal_state)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.end_turn(state ruststream_internal.state)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	id integer := state.subscription_id;
-	cursor ruststream.internal_cursor := state.cursor;
-	problem text := CASE WHEN NOT ruststream.internal_is_cancel(state.error) THEN (state.error).message END;
+	cursor ruststream_internal.cursor := state.cursor;
+	problem text := CASE WHEN NOT ruststream_internal.is_cancel(state.error) THEN (state.error).message END;
 BEGIN
 	IF state.is_work AND problem IS NOT NULL THEN
 		IF state.broken_at IS NULL THEN
-			RAISE WARNING 'subscription "%" cannot deliver: %', (SELECT s.name FROM ruststream.subscription AS s WHERE s.id = state.subscription_id), problem;
+			RAISE WARNING 'subscription "%" cannot deliver: %', (SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.id = state.subscription_id), problem;
 		END IF;
 		-- If this caller is refused, other roles can still deliver.
-		PERFORM ruststream.internal_remember(id, 'problem', problem)
-			WHERE problem IS DISTINCT FROM ruststream.internal_recall(id, 'problem') AND problem NOT LIKE '%must not run as a superuser';
+		PERFORM ruststream_internal.remember(id, 'problem', problem)
+			WHERE problem IS DISTINCT FROM ruststream_internal.recall(id, 'problem') AND problem NOT LIKE '%must not run as a superuser';
 		-- The cursor may be the cause, if its ids or keys do not fit the types of their columns any more.
-		PERFORM ruststream.internal_remember(id, 'cursor', NULL);
+		PERFORM ruststream_internal.remember(id, 'cursor', NULL);
 		cursor := NULL;
 		state.cursor := NULL;
 		state.broken_at := clock_timestamp();
 		state.error := NULL;
-	ELSIF problem IS NULL AND state.has_claimed AND ruststream.internal_recall(id, 'problem') IS NOT NULL THEN
-		PERFORM ruststream.internal_remember(id, 'problem', NULL);
+	ELSIF problem IS NULL AND state.has_claimed AND ruststream_internal.recall(id, 'problem') IS NOT NULL THEN
+		PERFORM ruststream_internal.remember(id, 'problem', NULL);
 	END IF;
 	-- Without failures, the next CALL only needs the turn of the series, and only if rows are left.
 	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR (state.error).code IS NOT NULL) THEN
-		PERFORM ruststream.internal_remember(id, 'cursor', CASE WHEN ruststream.internal_skipped_until(cursor) IS NOT NULL
+		PERFORM ruststream_internal.remember(id, 'cursor', CASE WHEN ruststream_internal.skipped_until(cursor) IS NOT NULL
 			OR cursor.failed_retries > 0 OR cursor.series IS NOT NULL AND NOT state.is_idle THEN to_jsonb(cursor)::text END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
-		PERFORM ruststream.internal_count(id, state.events, state.acked);
+		PERFORM ruststream_internal.count(id, state.events, state.acked);
 	END IF;
 	state.has_delivered := state.events IS NOT NULL OR state.acked IS NOT NULL;
 	state.events := NULL;
@@ -104,23 +104,23 @@ BEGIN
 END $$;
 
 -- Give a subscription a turn: deliver until nothing is due, or until the given time.  Raise the state's error, if any.
-CREATE OR REPLACE PROCEDURE ruststream.internal_run(INOUT state ruststream.internal_state, until pg_catalog.timestamptz)
+CREATE OR REPLACE PROCEDURE ruststream_internal.run(INOUT state ruststream_internal.state, until pg_catalog.timestamptz)
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	CALL ruststream.internal_end_transaction(false, state.level);
+	CALL ruststream_internal.end_transaction(false, state.level);
 	LOOP
-		state := ruststream.internal_step(state);
+		state := ruststream_internal.step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
 			AND ((state.error).code IS NOT NULL OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
 		IF state.is_undone OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation') THEN
-			CALL ruststream.internal_end_transaction(state.is_undone, state.level);
+			CALL ruststream_internal.end_transaction(state.is_undone, state.level);
 		ELSE
 			COMMIT;
 		END IF;
 	END LOOP;
-	CALL ruststream.internal_end_transaction(state.is_undone, 'read committed');
-	state := ruststream.internal_end_turn(state);
+	CALL ruststream_internal.end_transaction(state.is_undone, 'read committed');
+	state := ruststream_internal.end_turn(state);
 	COMMIT;
 	IF pg_catalog.current_setting('search_path') OPERATOR(pg_catalog.<>) state.session_path THEN
 		PERFORM pg_catalog.set_config('search_path', state.session_path, false);
@@ -135,13 +135,13 @@ BEGIN
 END $$;
 
 -- Refuse a subscription that was copied from another database.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_copied(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_copied(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier) THEN
+	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" waits for resume', s.name),
 			DETAIL = 'It was made in another database, of which this is a copy.',
@@ -150,13 +150,13 @@ BEGIN
 END $$;
 
 -- Refuse a subscription whose handler cannot be called.
-CREATE OR REPLACE FUNCTION ruststream.internal_require_handler(s ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.require_handler(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream.internal_refuse_copied(s);
+	PERFORM ruststream_internal.refuse_copied(s);
 	IF s.handler_oid = 0 THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" has no handler', s.name), HINT = 'Claim its rows with ruststream.claim.';
@@ -164,16 +164,16 @@ BEGIN
 END $$;
 
 -- Check the arguments of drain, and return its first state.
-CREATE OR REPLACE FUNCTION ruststream.internal_begin_drain(subscription text, max_deliveries bigint, path text)
-RETURNS ruststream.internal_state
+CREATE OR REPLACE FUNCTION ruststream_internal.begin_drain(subscription text, max_deliveries bigint, path text)
+RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription := ruststream.internal_subscription_found(subscription);
-	state ruststream.internal_state := ruststream.internal_new_state(s.id, false, path);
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	state ruststream_internal.state := ruststream_internal.new_state(s.id, false, path);
 BEGIN
-	PERFORM ruststream.internal_require('max_deliveries', coalesce(max_deliveries, 0), 0), ruststream.internal_require_handler(s);
+	PERFORM ruststream_internal.require('max_deliveries', coalesce(max_deliveries, 0), 0), ruststream_internal.require_handler(s);
 	IF s.paused THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" is paused', s.name), HINT = format('Run SELECT ruststream.resume(%L) first.', s.name);
@@ -186,16 +186,16 @@ CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries b
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	state ruststream.internal_state;
+	state ruststream_internal.state;
 BEGIN
-	CALL ruststream.internal_refuse_block('drain');
-	state := ruststream.internal_begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
+	CALL ruststream_internal.refuse_block('drain');
+	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	LOOP
-		CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
+		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		CONTINUE WHEN NOT state.is_idle;
-		EXIT WHEN ruststream.internal_skipped_until(state.cursor) IS NULL;
+		EXIT WHEN ruststream_internal.skipped_until(state.cursor) IS NULL;
 		-- pg_sleep holds a snapshot, so sleep only briefly.
-		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream.internal_skipped_until(state.cursor), pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
+		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream_internal.skipped_until(state.cursor), pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
 	END LOOP;
 END $$;
 
@@ -203,25 +203,25 @@ END $$;
  * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those whose
  * table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_look(path text, OUT due integer[], OUT poll_interval interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, OUT due integer[], OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '1 ms'
 AS $$
 DECLARE
-	is_superuser boolean := ruststream.internal_may_be_superuser(coalesce(ruststream.internal_login(), current_user));
+	is_superuser boolean := ruststream_internal.may_be_superuser(coalesce(ruststream_internal.login(), current_user));
 	s record;
 	is_due boolean;
 BEGIN
 	due := '{}';
 	FOR s IN
 		WITH origin AS MATERIALIZED (
-			SELECT o.* FROM (SELECT DISTINCT u.database, u.catalog, u.system_identifier FROM ruststream.subscription AS u OFFSET 0) AS o
-			WHERE ruststream.internal_is_here(o.database, o.catalog, o.system_identifier))
+			SELECT o.* FROM (SELECT DISTINCT u.database, u.catalog, u.system_identifier FROM ruststream_internal.subscription AS u OFFSET 0) AS o
+			WHERE ruststream_internal.is_here(o.database, o.catalog, o.system_identifier))
 		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path, m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
-		FROM ruststream.subscription AS u JOIN origin USING (database, catalog, system_identifier)
-			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream.internal_memo AS o
+		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
+			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
 				WHERE o.subscription_id = u.id AND o.kind <> 'key' ORDER BY o.kind) AS kinds OFFSET 0) AS m
 		WHERE u.workers > 0 AND u.handler_oid <> 0 AND NOT u.paused
 		ORDER BY 'cursor' = ANY (m.kinds), u.name
@@ -230,12 +230,12 @@ BEGIN
 		is_due := true;
 		BEGIN
 			IF is_superuser THEN
-				PERFORM ruststream.internal_check_caller(ARRAY[s.queue]);
+				PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
 			END IF;
-			IF s.is_current AND s.queue = 'ruststream.change'::regclass THEN
-				is_due := ruststream.internal_look_for_run(s.id);
+			IF s.is_current AND s.queue = 'ruststream_internal.change'::regclass THEN
+				is_due := ruststream_internal.look_for_run(s.id);
 			ELSIF s.is_current THEN
-				EXECUTE 'SELECT ruststream.internal_look_' || s.id || '($1)' INTO is_due USING s.path;
+				EXECUTE 'SELECT ruststream_internal.look_' || s.id || '($1)' INTO is_due USING s.path;
 			END IF;
 		EXCEPTION
 			WHEN lock_not_available THEN
@@ -254,7 +254,7 @@ END $$;
  * Return the time of the next look after an empty one that began at "began".  Looks take at most a fortieth of the time,
  * unless poll_interval demands more.  pg_sleep holds a snapshot, so it never lasts more than a second.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_next_look(began timestamptz, poll_interval interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.next_look(began timestamptz, poll_interval interval)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -271,41 +271,41 @@ DECLARE
 	path pg_catalog.text := pg_catalog.current_setting('search_path');
 	version pg_catalog.text := ruststream.version();
 	ids integer[] := '{}';
-	states ruststream.internal_state[];
-	state ruststream.internal_state;
+	states ruststream_internal.state[];
+	state ruststream_internal.state;
 	look pg_catalog.record;
 	began pg_catalog.timestamptz;
 	follow_at pg_catalog.timestamptz := '-infinity';
 	id integer;
 	is_idle boolean;
 BEGIN
-	CALL ruststream.internal_refuse_block('work');
-	PERFORM ruststream.internal_require('duration', duration, interval '0'), ruststream.internal_check_caller('{}');
+	CALL ruststream_internal.refuse_block('work');
+	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
 	LOOP
-		CALL ruststream.internal_end_transaction(false, 'read committed');
+		CALL ruststream_internal.end_transaction(false, 'read committed');
 		-- Wait for an upgrade here, because a look waits for no lock.  After an upgrade, the next CALL runs the new code.
-		LOCK ruststream.subscription, ruststream.internal_memo IN ACCESS SHARE MODE;
+		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) follow_at THEN
-			follow_at := ruststream.internal_follow_all();
+			follow_at := ruststream_internal.follow_all();
 		END IF;
 		began := pg_catalog.clock_timestamp();
-		look := ruststream.internal_look(path);
+		look := ruststream_internal.look(path);
 		is_idle := true;
 		FOREACH id IN ARRAY look.due LOOP
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
 				ids := pg_catalog.array_append(ids, id);
-				states := pg_catalog.array_append(states, ruststream.internal_new_state(id, true, path));
+				states := pg_catalog.array_append(states, ruststream_internal.new_state(id, true, path));
 			END IF;
 			state := states[pg_catalog.array_position(ids, id)];
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
-			CALL ruststream.internal_run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
+			CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 			states[pg_catalog.array_position(ids, id)] := state;
 			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered OR COALESCE(state.broken_at OPERATOR(pg_catalog.>) began, false));
 		END LOOP;
 		COMMIT;
 		IF is_idle THEN
-			PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream.internal_next_look(began, look.poll_interval)));
+			PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream_internal.next_look(began, look.poll_interval)));
 		END IF;
 		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 	END LOOP;

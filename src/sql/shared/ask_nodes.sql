@@ -9,14 +9,14 @@
  */
 
 -- Return true if this session must look only at this node, because it answers another node, or because rs_ask says so.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_asked()
+CREATE OR REPLACE FUNCTION ruststream_internal.is_asked()
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$ SELECT current_setting('ruststream_node.is_asked', true) IS NOT DISTINCT FROM 'on' $$;
 
 -- Run a query for another node, and return its rows or its error.  Citus passes on only one value, and no SQLSTATE.
-CREATE OR REPLACE FUNCTION ruststream.internal_answer(query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.answer(query text)
 RETURNS jsonb
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -37,14 +37,14 @@ EXCEPTION WHEN OTHERS THEN
 END $$;
 
 -- Return true for a distributed table.  This is STABLE, so that a query can test it before it asks the nodes.
-CREATE OR REPLACE FUNCTION ruststream.internal_has_shards(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.has_shards(queue regclass)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
-AS $$ SELECT ruststream.internal_citus_kind(queue) = 'distributed table' $$;
+AS $$ SELECT ruststream_internal.citus_kind(queue) = 'distributed table' $$;
 
 -- List the nodes that have shards of these queues, as "host:port".  This node is NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_nodes_of(queues regclass[], OUT queue regclass, OUT node text)
+CREATE OR REPLACE FUNCTION ruststream_internal.nodes_of(queues regclass[], OUT queue regclass, OUT node text)
 RETURNS SETOF record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -57,11 +57,11 @@ BEGIN
 		JOIN pg_dist_placement AS p USING (shardid)
 		LEFT JOIN pg_dist_node AS n ON n.groupid = p.groupid AND n.noderole = 'primary'
 		CROSS JOIN pg_dist_local_group AS l
-	WHERE t.logicalrelid = ANY (queues) AND ruststream.internal_has_shards(t.logicalrelid);
+	WHERE t.logicalrelid = ANY (queues) AND ruststream_internal.has_shards(t.logicalrelid);
 END $$;
 
 -- Run a query on these nodes in parallel.  Return an array of each node's rows, or else its error: 08006 if it cannot be reached.
-CREATE OR REPLACE FUNCTION ruststream.internal_ask(nodes text[], query text,
+CREATE OR REPLACE FUNCTION ruststream_internal.ask(nodes text[], query text,
 	OUT node text, OUT entries jsonb, OUT code text, OUT message text, OUT hint text)
 RETURNS SETOF record
 LANGUAGE plpgsql STRICT
@@ -76,7 +76,7 @@ BEGIN
 	SELECT r.node_name || ':' || r.node_port, a.answer -> 'rows', a.answer ->> 'sqlstate', a.answer ->> 'message', a.answer ->> 'hint'
 	FROM (
 		SELECT array_agg(substring(n FROM '^(.*):')), array_agg(substring(n FROM '[0-9]+$')::integer),
-			array_agg(format('SELECT ruststream.internal_answer(%L)', query))
+			array_agg(format('SELECT ruststream_internal.answer(%L)', query))
 		FROM unnest(nodes) AS n) AS c (hosts, ports, commands)
 		CROSS JOIN LATERAL master_run_on_worker(c.hosts, c.ports, c.commands, true) AS r
 		CROSS JOIN LATERAL (
@@ -90,7 +90,7 @@ BEGIN
 END $$;
 
 -- Return true if the views of this server include the other nodes.
-CREATE OR REPLACE FUNCTION ruststream.internal_adds_up_nodes()
+CREATE OR REPLACE FUNCTION ruststream_internal.adds_up_nodes()
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -99,12 +99,12 @@ BEGIN
 	IF to_regclass('pg_catalog.pg_dist_local_group') IS NULL THEN
 		RETURN false;
 	END IF;
-	RETURN l.groupid = 0 AND NOT ruststream.internal_is_asked() AND ruststream.internal_no_workers(0) IS DISTINCT FROM 'plain'
+	RETURN l.groupid = 0 AND NOT ruststream_internal.is_asked() AND ruststream_internal.no_workers(0) IS DISTINCT FROM 'plain'
 	FROM pg_dist_local_group AS l;
 END $$;
 
 -- Return the rows that a view has on the other nodes, for the distributed queues.  Warn if a node does not answer.
-CREATE OR REPLACE FUNCTION ruststream.internal_rows_of_nodes(view name, OUT queue regclass, OUT node text, OUT entry jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.rows_of_nodes(view name, OUT queue regclass, OUT node text, OUT entry jsonb)
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
@@ -114,14 +114,14 @@ DECLARE
 	queues regclass[];
 	answer record;
 BEGIN
-	IF NOT ruststream.internal_adds_up_nodes() THEN
+	IF NOT ruststream_internal.adds_up_nodes() THEN
 		RETURN;
 	END IF;
-	queues := ARRAY(SELECT s.queue FROM ruststream.internal_subscription AS s);
+	queues := ARRAY(SELECT s.queue FROM ruststream_internal.visible_subscription AS s);
 	FOR answer IN
-		SELECT * FROM ruststream.internal_ask(
-			(SELECT array_agg(DISTINCT n.node) FROM ruststream.internal_nodes_of(queues) AS n WHERE n.node IS NOT NULL),
-			format(CASE view WHEN 'stat_worker' THEN 'SELECT v.*, s.queue FROM ruststream.%I AS v JOIN ruststream.internal_subscription AS s ON s.name = v.subscription'
+		SELECT * FROM ruststream_internal.ask(
+			(SELECT array_agg(DISTINCT n.node) FROM ruststream_internal.nodes_of(queues) AS n WHERE n.node IS NOT NULL),
+			format(CASE view WHEN 'stat_worker' THEN 'SELECT v.*, s.queue FROM ruststream.%I AS v JOIN ruststream_internal.visible_subscription AS s ON s.name = v.subscription'
 				ELSE 'TABLE ruststream.%I' END, view))
 	LOOP
 		IF answer.entries IS NULL THEN
@@ -130,20 +130,20 @@ BEGIN
 		END IF;
 		RETURN QUERY
 		SELECT n.queue, n.node, e.value
-		FROM ruststream.internal_nodes_of(queues) AS n
+		FROM ruststream_internal.nodes_of(queues) AS n
 			JOIN jsonb_array_elements(answer.entries) AS e ON e.value ->> 'queue' = n.queue::text
 		WHERE n.node = answer.node;
 	END LOOP;
 END $$;
 
 -- Combine stat_subscription of the other nodes, as an object: the sum of each number, and the largest of each time.
-CREATE OR REPLACE FUNCTION ruststream.internal_counters_of_nodes(OUT subscription text, OUT total jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.counters_of_nodes(OUT subscription text, OUT total jsonb)
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF NOT ruststream.internal_adds_up_nodes() THEN
+	IF NOT ruststream_internal.adds_up_nodes() THEN
 		RETURN;
 	END IF;
 	RETURN QUERY
@@ -153,7 +153,7 @@ BEGIN
 			to_jsonb(sum(e.value::numeric) FILTER (WHERE jsonb_typeof(n.entry -> e.key) = 'number')),
 			to_jsonb(max(e.value::interval) FILTER (WHERE e.key ~ '_p[0-9]+$')),
 			to_jsonb(max(e.value::timestamptz) FILTER (WHERE e.key = 'stats_reset')))
-		FROM ruststream.internal_rows_of_nodes('stat_subscription') AS n, jsonb_each_text(n.entry) AS e
+		FROM ruststream_internal.rows_of_nodes('stat_subscription') AS n, jsonb_each_text(n.entry) AS e
 		GROUP BY 1, 2) AS c (name, key, value)
 	GROUP BY c.name;
 END $$;
@@ -167,7 +167,7 @@ END $$;
  * The handler's digest is NULL if it is not found.  A node knows only its name.  Citus keeps a new version from the nodes if it
  * depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_digests(OUT subscription text, OUT settings text, OUT handler text)
+CREATE OR REPLACE FUNCTION ruststream_internal.digests(OUT subscription text, OUT settings text, OUT handler text)
 RETURNS SETOF record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -175,9 +175,9 @@ SET intervalstyle = postgres
 AS $$
 BEGIN
 	RETURN QUERY
-	WITH u AS MATERIALIZED (TABLE ruststream.subscriptions), s AS MATERIALIZED (TABLE ruststream.internal_subscription)
+	WITH u AS MATERIALIZED (TABLE ruststream.subscriptions), s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription)
 	SELECT u.name, sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text,
-		CASE WHEN ruststream.internal_has_shards(s.queue) THEN (
+		CASE WHEN ruststream_internal.has_shards(s.queue) THEN (
 			SELECT sha256(convert_to(p.prosrc || ARRAY(
 				SELECT DISTINCT pg_describe_object(d.refclassid, d.refobjid, 0) COLLATE "C" FROM pg_depend AS d
 				WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.deptype = 'n' ORDER BY 1)::text, 'UTF8'))::text
@@ -187,7 +187,7 @@ BEGIN
 END $$;
 
 -- Return a larger number for a state that needs attention more urgently.
-CREATE OR REPLACE FUNCTION ruststream.internal_urgency(state text)
+CREATE OR REPLACE FUNCTION ruststream_internal.urgency(state text)
 RETURNS integer
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -199,7 +199,7 @@ $$;
  * Add up ruststream.status of the other nodes, for each subscription to a distributed queue.  The state is the most urgent one.
  * is_partial: some rows were not counted.  has_shards: this node has shards of the queue, too.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_status_of_nodes(
+CREATE OR REPLACE FUNCTION ruststream_internal.status_of_nodes(
 	OUT subscription_id integer, OUT state text, OUT explanation text, OUT workers integer,
 	OUT ready bigint, OUT waiting bigint, OUT running bigint, OUT dead bigint, OUT is_partial boolean, OUT oldest interval,
 	OUT rate double precision, OUT delivered bigint, OUT failed bigint, OUT last_error text, OUT last_error_at timestamptz, OUT has_shards boolean)
@@ -209,18 +209,18 @@ SET search_path = pg_catalog, pg_temp
 SET quote_all_identifiers = off
 AS $$
 BEGIN
-	IF NOT ruststream.internal_adds_up_nodes() THEN
+	IF NOT ruststream_internal.adds_up_nodes() THEN
 		RETURN;
 	END IF;
 	RETURN QUERY
-	WITH s AS MATERIALIZED (TABLE ruststream.internal_subscription),
-	placed AS MATERIALIZED (SELECT * FROM ruststream.internal_nodes_of(ARRAY(SELECT s.queue FROM s))),
+	WITH s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription),
+	placed AS MATERIALIZED (SELECT * FROM ruststream_internal.nodes_of(ARRAY(SELECT s.queue FROM s))),
 	answer AS MATERIALIZED (
-		SELECT * FROM ruststream.internal_ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
-			'SELECT * FROM ruststream.status LEFT JOIN ruststream.internal_digests() USING (subscription)'))
+		SELECT * FROM ruststream_internal.ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
+			'SELECT * FROM ruststream.status LEFT JOIN ruststream_internal.digests() USING (subscription)'))
 	SELECT s.id,
-		(array_agg(t.verdict[1] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC))[1],
-		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream.internal_urgency(t.verdict[1]) DESC, a.node))[1],
+		(array_agg(t.verdict[1] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC))[1],
+		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC, a.node))[1],
 		sum(r.workers)::integer, sum(r.ready)::bigint, sum(r.waiting)::bigint, sum(r.running)::bigint, sum(r.dead)::bigint,
 		bool_or(r.capped IS NOT FALSE), max(r.oldest), sum(r.rate), sum(r.delivered)::bigint, sum(r.failed)::bigint,
 		(array_agg(r.last_error ORDER BY r.last_error_at DESC NULLS LAST))[1], max(r.last_error_at),
@@ -228,7 +228,7 @@ BEGIN
 	FROM s
 		JOIN placed AS p ON p.queue = s.queue
 		JOIN answer AS a ON a.node = p.node
-		LEFT JOIN ruststream.internal_digests() AS own ON own.subscription = s.name
+		LEFT JOIN ruststream_internal.digests() AS own ON own.subscription = s.name
 		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
 		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (settings text, handler text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
 			dead bigint, capped boolean, oldest interval, rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)

@@ -14,26 +14,26 @@
  */
 
 -- Return a type without its domains, whose constraints must not fail an entry that was valid when it was recorded.
-CREATE OR REPLACE FUNCTION ruststream.internal_base_type(type oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.base_type(type oid)
 RETURNS oid
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN coalesce((SELECT ruststream.internal_base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
+	RETURN coalesce((SELECT ruststream_internal.base_type(t.typbasetype) FROM pg_type AS t WHERE t.oid = type AND t.typtype = 'd'), type);
 END $$;
 
 /*
  * Return true for a domain whose values can reach another function or operator than those of its base type.  A key query
  * needs such a domain.  Temporary objects, which any role can create, are found only by qualified names.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_is_overloaded(type oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_overloaded(type oid)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream.internal_base_type(type) = type THEN
+	IF ruststream_internal.base_type(type) = type THEN
 		RETURN false;
 	END IF;
 	RETURN EXISTS (SELECT FROM pg_depend AS d
@@ -45,7 +45,7 @@ BEGIN
 END $$;
 
 -- Return the names of types for casts.  These cut no value, unlike "character" or "bit" without a length.
-CREATE OR REPLACE FUNCTION ruststream.internal_type_names(types regtype[])
+CREATE OR REPLACE FUNCTION ruststream_internal.type_names(types regtype[])
 RETURNS text[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -54,7 +54,7 @@ SELECT ARRAY(SELECT format_type(t, -1) FROM unnest(types) AS t);
 $$;
 
 -- Return the text of a value, or NULL, in a format that any session reads in the same way.
-CREATE OR REPLACE FUNCTION ruststream.internal_portable_text(value anyelement)
+CREATE OR REPLACE FUNCTION ruststream_internal.portable_text(value anyelement)
 RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET DateStyle = ISO
@@ -66,7 +66,7 @@ BEGIN
 END $$;
 
 -- Read a text with the input function of the result's type.  PL/pgSQL uses that function, because no cast from cstring can exist.
-CREATE OR REPLACE FUNCTION ruststream.internal_parse(value text, INOUT result anyelement)
+CREATE OR REPLACE FUNCTION ruststream_internal.parse(value text, INOUT result anyelement)
 RETURNS anyelement
 LANGUAGE plpgsql STABLE COST 5
 AS $$
@@ -75,16 +75,16 @@ BEGIN
 END $$;
 
 -- Return an expression that reads a recorded text.  A type that is not built in has a schema, and can have a cast from text that returns another value.
-CREATE OR REPLACE FUNCTION ruststream.internal_typed(value text, type text)
+CREATE OR REPLACE FUNCTION ruststream_internal.typed(value text, type text)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 AS $$
 BEGIN
-	RETURN format(CASE WHEN type LIKE '%.%' THEN 'ruststream.internal_parse(%s, NULL::%s)' ELSE '%s::%s' END, value, type);
+	RETURN format(CASE WHEN type LIKE '%.%' THEN 'ruststream_internal.parse(%s, NULL::%s)' ELSE '%s::%s' END, value, type);
 END $$;
 
 -- Return a select list that reads the texts of a key as the columns c1, c2, and so on.  In "pattern", %s is the number of a column.
-CREATE OR REPLACE FUNCTION ruststream.internal_typed_key(types text[], pattern text DEFAULT 'v.c%s')
+CREATE OR REPLACE FUNCTION ruststream_internal.typed_key(types text[], pattern text DEFAULT 'v.c%s')
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 AS $$
@@ -92,13 +92,13 @@ DECLARE
 	list text;
 BEGIN
 	FOR i IN 1 .. coalesce(cardinality(types), 0) LOOP
-		list := concat_ws(', ', list, format('%s AS c%s', ruststream.internal_typed(format(pattern, i), types[i]), i));
+		list := concat_ws(', ', list, format('%s AS c%s', ruststream_internal.typed(format(pattern, i), types[i]), i));
 	END LOOP;
 	RETURN list;
 END $$;
 
 -- Return a list of "count" items.  In "pattern", %1$s is the number of the item, and %2$s is its element of "elements".
-CREATE OR REPLACE FUNCTION ruststream.internal_list(pattern text, count integer, elements text[] DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.list(pattern text, count integer, elements text[] DEFAULT NULL)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -114,18 +114,18 @@ BEGIN
 END $$;
 
 -- Return a FROM item that unpacks an array of rows by columns into the texts v.c1, v.c2, and so on.
-CREATE OR REPLACE FUNCTION ruststream.internal_unpack(vals text, columns integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.unpack(vals text, columns integer)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN format('ROWS FROM (%s) AS v (%s)',
-		ruststream.internal_list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream.internal_list('c%s', columns));
+		ruststream_internal.list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream_internal.list('c%s', columns));
 END $$;
 
 -- Refuse a role that can become a superuser if an ordinary role owns one of these schemas.  It could swap what a name in our statements means.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_schema_owners(role name, schemas oid[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_schema_owners(role name, schemas oid[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -144,7 +144,7 @@ BEGIN
 END $$;
 
 -- Do that for a function, for tables with their partitions, and for the types and index operators of both.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_schemas(role name, function oid, relations oid[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_schemas(role name, function oid, relations oid[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -155,16 +155,16 @@ BEGIN
 	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(role, r.oid, 'MEMBER')) THEN
 		RETURN;
 	END IF;
-	types := ruststream.internal_types_of(function, relations);
-	PERFORM ruststream.internal_check_schema_owners(role, ARRAY(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function
-		UNION SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream.internal_tree(r)) FROM unnest(relations) AS r))
+	types := ruststream_internal.types_of(function, relations);
+	PERFORM ruststream_internal.check_schema_owners(role, ARRAY(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function
+		UNION SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream_internal.tree(r)) FROM unnest(relations) AS r))
 		UNION SELECT t.typnamespace FROM pg_type AS t WHERE t.oid = ANY (types)
 		UNION SELECT o.oprnamespace FROM pg_amop AS m JOIN pg_operator AS o ON o.oid = m.amopopr WHERE m.amoplefttype = ANY (types)));
 END $$;
 
 -- Add the types of the key to a plan, and the statement that calls the function.
-CREATE OR REPLACE FUNCTION ruststream.internal_plan_call(plan ruststream.internal_plan, function oid)
-RETURNS ruststream.internal_plan
+CREATE OR REPLACE FUNCTION ruststream_internal.plan_call(plan ruststream_internal.plan, function oid)
+RETURNS ruststream_internal.plan
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
@@ -175,11 +175,11 @@ BEGIN
 	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
 		array_agg(format_type(a.key_type, -1) ORDER BY a.n)
 		INTO plan.takes_arrays, declared, plan.key_types
-		FROM unnest(f.proargtypes::oid[], ruststream.internal_key_types_of(function)::oid[]) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
+		FROM unnest(f.proargtypes::oid[], ruststream_internal.key_types_of(function)::oid[]) WITH ORDINALITY AS a (type, key_type, n) JOIN pg_type AS t ON t.oid = a.type;
 	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
 	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT %s FROM %s WHERE v IS NOT NULL ORDER BY %s) AS k', f.pronamespace::regnamespace, f.proname,
-		ruststream.internal_list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
-		ruststream.internal_typed_key(plan.key_types), ruststream.internal_unpack('$1', f.pronargs), ruststream.internal_list('%s', f.pronargs))
+		ruststream_internal.list(CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, f.pronargs, declared),
+		ruststream_internal.typed_key(plan.key_types), ruststream_internal.unpack('$1', f.pronargs), ruststream_internal.list('%s', f.pronargs))
 		|| CASE WHEN plan.takes_arrays THEN ' HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' ELSE '' END;
 	RETURN plan;
 END $$;
@@ -188,98 +188,98 @@ END $$;
  * Check a subscription, and return its plan.  Raise an error with a hint if it cannot run.  The plan is valid until the
  * subscription, its sources or its function change.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_make_plan(subscription_id integer)
-RETURNS ruststream.internal_plan
+CREATE OR REPLACE FUNCTION ruststream_internal.make_plan(subscription_id integer)
+RETURNS ruststream_internal.plan
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	function oid := ruststream.internal_function_of(subscription_id);
-	plan ruststream.internal_plan := ruststream.internal_log_settings(subscription_id);
-	sources ruststream.source[] := coalesce(ruststream.internal_log_sources(subscription_id), '{}');
+	function oid := ruststream_internal.function_of(subscription_id);
+	plan ruststream_internal.plan := ruststream_internal.log_settings(subscription_id);
+	sources ruststream_internal.source[] := coalesce(ruststream_internal.log_sources(subscription_id), '{}');
 	has_given_query boolean := EXISTS (SELECT FROM unnest(sources) AS o WHERE o.key_query <> '' AND o.is_traced IS NOT TRUE);
-	s ruststream.source;
+	s ruststream_internal.source;
 	columns record;
 	rows text;
 BEGIN
-	PERFORM ruststream.internal_log_check(subscription_id);
-	plan.derived := ruststream.internal_log_derived(subscription_id);
-	plan := CASE WHEN (plan.derived).target IS NULL THEN ruststream.internal_plan_call(plan, function) ELSE ruststream.internal_plan_recompute(plan) END;
+	PERFORM ruststream_internal.log_check(subscription_id);
+	plan.derived := ruststream_internal.log_derived(subscription_id);
+	plan := CASE WHEN (plan.derived).target IS NULL THEN ruststream_internal.plan_call(plan, function) ELSE ruststream_internal.plan_recompute(plan) END;
 	FOREACH s IN ARRAY sources LOOP
 		-- "changed" has all columns of a source with a key_query.  Those that the query does not read are not recorded.
 		-- A partition may order its columns differently, so name them all.
 		SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY CASE WHEN s.key_query IS NULL THEN r.n END, a.attnum) AS names,
-			string_agg(concat(CASE WHEN r.n IS NULL THEN 'NULL::' || t.base ELSE ruststream.internal_typed('v.c' || r.n, t.base) END,
-				CASE WHEN r.n IS NOT NULL AND has_given_query AND ruststream.internal_is_overloaded(a.atttypid) THEN '::' || format_type(a.atttypid, -1) END,
+			string_agg(concat(CASE WHEN r.n IS NULL THEN 'NULL::' || t.base ELSE ruststream_internal.typed('v.c' || r.n, t.base) END,
+				CASE WHEN r.n IS NOT NULL AND has_given_query AND ruststream_internal.is_overloaded(a.atttypid) THEN '::' || format_type(a.atttypid, -1) END,
 				' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ' AS ', quote_ident(a.attname)), ', ' ORDER BY a.attnum) AS typed
 			INTO columns
 			FROM pg_attribute AS a LEFT JOIN unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) ON r.number = a.attnum,
-				format_type(ruststream.internal_base_type(a.atttypid), -1) AS t (base)
+				format_type(ruststream_internal.base_type(a.atttypid), -1) AS t (base)
 			WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND (s.key_query IS NOT NULL OR r.n IS NOT NULL);
 		plan.source_ids := plan.source_ids || s.id;
 		plan.relations := plan.relations || s.relation::oid;
 		plan.key_queries := array_append(plan.key_queries, coalesce(s.key_query, 'TABLE changed'));
 		plan.columns := array_append(plan.columns, coalesce(columns.names, '*'));
-		rows := ruststream.internal_unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1));
+		rows := ruststream_internal.unpack('e.vals', greatest(cardinality(s.recorded_numbers), 1));
 		plan.logged := array_append(plan.logged,
 			format('SELECT %s FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id OPERATOR(pg_catalog.=) %s', columns.typed, rows, s.id));
 		IF s.is_traced IS NOT NULL THEN
-			plan := ruststream.internal_plan_old_rows(plan, sources, s, columns.typed, rows);
+			plan := ruststream_internal.plan_old_rows(plan, sources, s, columns.typed, rows);
 		END IF;
 	END LOOP;
 
-	PERFORM ruststream.internal_check_schemas(current_user, function, plan.relations);
-	PERFORM ruststream.internal_check_path(plan) WHERE EXISTS (SELECT FROM unnest(sources) AS o WHERE o.is_traced);
+	PERFORM ruststream_internal.check_schemas(current_user, function, plan.relations);
+	PERFORM ruststream_internal.check_path(plan) WHERE EXISTS (SELECT FROM unnest(sources) AS o WHERE o.is_traced);
 	RETURN plan;
 END $$;
 
 -- Raise a transient error if a plan is outdated.  The worker then makes a new one.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_plan(plan ruststream.internal_plan)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_plan(plan ruststream_internal.plan)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream.internal_make_plan(plan.subscription_id) IS DISTINCT FROM plan THEN
+	IF ruststream_internal.make_plan(plan.subscription_id) IS DISTINCT FROM plan THEN
 		RAISE serialization_failure USING MESSAGE = 'the subscription has changed during the run', HINT = 'Try again.';
 	END IF;
 END $$;
 
 -- Return a query for the keys of the entries in $1, with the columns c1, c2, .. and the cause.
-CREATE OR REPLACE FUNCTION ruststream.internal_logged_keys(plan ruststream.internal_plan)
+CREATE OR REPLACE FUNCTION ruststream_internal.logged_keys(plan ruststream_internal.plan)
 RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 AS $$
 BEGIN
 	RETURN format('SELECT %s, e.cause FROM pg_catalog.unnest($1) AS e, %s WHERE e.source_id IS NULL',
-		ruststream.internal_typed_key(plan.key_types), ruststream.internal_unpack('e.vals', cardinality(plan.key_types)));
+		ruststream_internal.typed_key(plan.key_types), ruststream_internal.unpack('e.vals', cardinality(plan.key_types)));
 END $$;
 
 -- Return such a query for the result of a query that a user has written.  The cause is an expression, so that runs can share the plan.
-CREATE OR REPLACE FUNCTION ruststream.internal_queried_keys(plan ruststream.internal_plan, changed text, query text, cause text)
+CREATE OR REPLACE FUNCTION ruststream_internal.queried_keys(plan ruststream_internal.plan, changed text, query text, cause text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
 	RETURN format('SELECT %s, %s FROM %s (%s)',
-		ruststream.internal_list('q.c%s::%s', cardinality(plan.key_types), plan.key_types), cause,
-		ruststream.internal_wrap_query(changed, query), ruststream.internal_list('c%s', cardinality(plan.key_types)));
+		ruststream_internal.list('q.c%s::%s', cardinality(plan.key_types), plan.key_types), cause,
+		ruststream_internal.wrap_query(changed, query), ruststream_internal.list('c%s', cardinality(plan.key_types)));
 END $$;
 
 -- Return such a query for all keys to which these entries lead.  Skip the entries of a source that was removed.
-CREATE OR REPLACE FUNCTION ruststream.internal_keys_of(plan ruststream.internal_plan, entries ruststream.change[])
+CREATE OR REPLACE FUNCTION ruststream_internal.keys_of(plan ruststream_internal.plan, entries ruststream_internal.change[])
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	keys text := ruststream.internal_logged_keys(plan);
+	keys text := ruststream_internal.logged_keys(plan);
 	e record;
 BEGIN
 	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part
 		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
 	LOOP
-		CONTINUE WHEN e.part IS NOT NULL AND e.part <> ALL (ruststream.internal_tree(plan.relations[e.i]));
-		keys := keys || ' UNION ALL ' || ruststream.internal_queried_keys(plan, CASE WHEN e.is_whole
+		CONTINUE WHEN e.part IS NOT NULL AND e.part <> ALL (ruststream_internal.tree(plan.relations[e.i]));
+		keys := keys || ' UNION ALL ' || ruststream_internal.queried_keys(plan, CASE WHEN e.is_whole
 			THEN format('SELECT %s FROM %s', plan.columns[e.i], coalesce(e.part, plan.relations[e.i]::regclass)) ELSE plan.logged[e.i] END,
 			plan.key_queries[e.i],
 			format('(SELECT pg_catalog.min(e.cause) FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s)', plan.source_ids[e.i]));
@@ -295,7 +295,7 @@ END $$;
  * row_security turns hidden rows into an error.  Without a hash, one sort both removes duplicates and numbers the keys,
  * which is three times as fast for a million.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_portions(plan ruststream.internal_plan, query text, entries ruststream.change[], own ruststream.slice)
+CREATE OR REPLACE FUNCTION ruststream_internal.portions(plan ruststream_internal.plan, query text, entries ruststream_internal.change[], own ruststream_internal.slice)
 RETURNS TABLE (slice integer, is_first boolean, cause xid8, rows integer, total bigint, is_local boolean, vals text[])
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -304,7 +304,7 @@ SET enable_hashagg = off
 SET jit = off
 AS $$
 DECLARE
-	key text := ruststream.internal_list('c%s', cardinality(plan.key_types));
+	key text := ruststream_internal.list('c%s', cardinality(plan.key_types));
 	statement text := format($statement$
 		SELECT slice, portion OPERATOR(pg_catalog.=) 0, pg_catalog.min(cause), pg_catalog.count(*)::integer, pg_catalog.sum(pg_catalog.count(*)) OVER ()::bigint,
 			pg_catalog.bool_and(slice OPERATOR(pg_catalog.=) $2) OVER (), pg_catalog.array_agg(ARRAY[%2$s])
@@ -313,8 +313,8 @@ DECLARE
 				pg_catalog.row_number() OVER (PARTITION BY slice ORDER BY %5$s %1$s ROWS UNBOUNDED PRECEDING) OPERATOR(pg_catalog.+) $3, 1000) AS portion
 			FROM (SELECT *, %3$s AS slice FROM (%4$s) AS k (%1$s, cause) WHERE ROW(%1$s) IS NOT NULL) AS k GROUP BY slice, %1$s) AS k
 		GROUP BY portion, slice $statement$,
-		key, ruststream.internal_list(CASE WHEN current_setting('DateStyle') NOT LIKE 'ISO%' OR current_setting('IntervalStyle') <> 'postgres'
-			OR current_setting('extra_float_digits')::integer <= 0 THEN 'ruststream.internal_portable_text(c%s)'
+		key, ruststream_internal.list(CASE WHEN current_setting('DateStyle') NOT LIKE 'ISO%' OR current_setting('IntervalStyle') <> 'postgres'
+			OR current_setting('extra_float_digits')::integer <= 0 THEN 'ruststream_internal.portable_text(c%s)'
 			-- A type that is not built in can have a cast to text that its input function cannot read.
 			WHEN plan.key_types::text LIKE '%.%' THEN 'pg_catalog.concat(c%s)' ELSE 'c%s::pg_catalog.text' END, cardinality(plan.key_types)),
 		CASE own.slices WHEN 1 THEN '0' ELSE format('pg_catalog.abs(pg_catalog.mod(pg_catalog.hash_record(ROW(%s)), %s))', key, own.slices) END, query,
@@ -324,7 +324,7 @@ DECLARE
 	mapping refcursor;
 BEGIN
 	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
-	mapping := ruststream.internal_open_mapping(statement, entries, own.number, skipped, is_small);
+	mapping := ruststream_internal.open_mapping(statement, entries, own.number, skipped, is_small);
 	LOOP
 		FETCH mapping INTO slice, is_first, cause, rows, total, is_local, vals;
 		EXIT WHEN NOT FOUND;
@@ -337,7 +337,7 @@ END $$;
  * Put a portion into the log, for a later run.  A large result waits in the bulk lane, and keeps its size
  * for ruststream.status.  Others get the lane, time and total of "model".
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_put_portion(subscription_id integer, portion record, model ruststream.change)
+CREATE OR REPLACE FUNCTION ruststream_internal.put_portion(subscription_id integer, portion record, model ruststream_internal.change)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
@@ -347,18 +347,18 @@ BEGIN
 		model.due := transaction_timestamp();
 		model.total := portion.total;
 	END IF;
-	PERFORM ruststream.internal_log_put(subscription_id, ARRAY[ROW(subscription_id, model.lane, portion.slice, model.due, NULL, portion.cause,
-		0, NULL, NULL, model.total, portion.rows, portion.vals, false)::ruststream.change]);
+	PERFORM ruststream_internal.log_put(subscription_id, ARRAY[ROW(subscription_id, model.lane, portion.slice, model.due, NULL, portion.cause,
+		0, NULL, NULL, model.total, portion.rows, portion.vals, false)::ruststream_internal.change]);
 END $$;
 
 -- Return the entries as one entry without values: where its keys belong if they have to wait.
-CREATE OR REPLACE FUNCTION ruststream.internal_merge(run ruststream.internal_run)
-RETURNS ruststream.change
+CREATE OR REPLACE FUNCTION ruststream_internal.merge(run ruststream_internal.run)
+RETURNS ruststream_internal.change
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	merged ruststream.change := run.entries[1];
-	entry ruststream.change;
+	merged ruststream_internal.change := run.entries[1];
+	entry ruststream_internal.change;
 BEGIN
 	FOREACH entry IN ARRAY run.entries[2:] LOOP
 		merged.due := least(merged.due, entry.due);
@@ -371,18 +371,18 @@ BEGIN
 	RETURN merged;
 END $$;
 
--- Map a run's entries, by default with internal_keys_of.  Return the keys that it handles now as an entry, or NULL.  Put the other keys back.
-CREATE OR REPLACE FUNCTION ruststream.internal_map(plan ruststream.internal_plan, run ruststream.internal_run, query text DEFAULT NULL)
-RETURNS ruststream.change
+-- Map a run's entries, by default with keys_of.  Return the keys that it handles now as an entry, or NULL.  Put the other keys back.
+CREATE OR REPLACE FUNCTION ruststream_internal.map(plan ruststream_internal.plan, run ruststream_internal.run, query text DEFAULT NULL)
+RETURNS ruststream_internal.change
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	size CONSTANT integer := (run.slice).size;
-	merged ruststream.change := ruststream.internal_merge(run);
-	later ruststream.change := merged;
+	merged ruststream_internal.change := ruststream_internal.merge(run);
+	later ruststream_internal.change := merged;
 	is_whole boolean;
-	now ruststream.change;
-	entry ruststream.change;
+	now ruststream_internal.change;
+	entry ruststream_internal.change;
 	portion record;
 BEGIN
 	later.lane := CASE merged.lane WHEN 'bulk' THEN 'bulk' ELSE 'rest' END;
@@ -395,7 +395,7 @@ BEGIN
 		later.rows := array_length(later.vals, 1);
 		later.attempt := 0;
 		IF later.rows > 0 THEN
-			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[later]);
+			PERFORM ruststream_internal.log_put(plan.subscription_id, ARRAY[later]);
 		END IF;
 		merged.vals := merged.vals[:size];
 		merged.rows := array_length(merged.vals, 1);
@@ -403,16 +403,16 @@ BEGIN
 	END IF;
 
 	is_whole := merged.lane <> 'live' AND EXISTS (SELECT FROM unnest(run.entries) AS e WHERE e.vals IS NULL);
-	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, coalesce(query, ruststream.internal_keys_of(plan, run.entries)), run.entries, run.slice) LOOP
+	FOR portion IN SELECT * FROM ruststream_internal.portions(plan, coalesce(query, ruststream_internal.keys_of(plan, run.entries)), run.entries, run.slice) LOOP
 		IF is_whole THEN
 			later.total := portion.total; -- a backfill or refresh of any size shows its progress
 		END IF;
 		IF portion.total > 10000 AND merged.lane = 'live' AND cardinality(run.entries) > 1 AND NOT run.is_inline THEN
 			-- The other changes must not wait among the keys of a large fan-out.
-			PERFORM ruststream.internal_put_apart(plan.subscription_id, run.entries, 'live');
+			PERFORM ruststream_internal.put_apart(plan.subscription_id, run.entries, 'live');
 			EXIT;
 		ELSIF portion.total > 10000 AND (plan.derived).reads_whole AND NOT is_whole THEN
-			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[ruststream.internal_all_keys(plan, merged.cause, 0)]);
+			PERFORM ruststream_internal.log_put(plan.subscription_id, ARRAY[ruststream_internal.all_keys(plan, merged.cause, 0)]);
 			EXIT;
 		ELSIF portion.is_first AND portion.is_local AND portion.total <= 10000 THEN
 			now := merged;
@@ -423,7 +423,7 @@ BEGIN
 			now.vals := portion.vals;
 		ELSE
 			-- If other slices have keys, commit without a call, so that their workers can begin.
-			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion,
+			PERFORM ruststream_internal.put_portion(plan.subscription_id, portion,
 				CASE WHEN portion.is_first AND merged.lane = 'live' THEN merged ELSE later END);
 		END IF;
 	END LOOP;
@@ -431,24 +431,24 @@ BEGIN
 END $$;
 
 -- Put entries back, so that each gets a run of its own.
-CREATE OR REPLACE FUNCTION ruststream.internal_put_apart(subscription_id integer, entries ruststream.change[], lane text)
+CREATE OR REPLACE FUNCTION ruststream_internal.put_apart(subscription_id integer, entries ruststream_internal.change[], lane text)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	PERFORM ruststream.internal_log_put(subscription_id, ARRAY(
-		SELECT ROW($1, $3, e.slice, clock_timestamp(), NULL, e.cause, greatest(e.attempt, 1), e.source_id, e.part, NULL, e.rows, e.vals, e.has_old)::ruststream.change
+	PERFORM ruststream_internal.log_put(subscription_id, ARRAY(
+		SELECT ROW($1, $3, e.slice, clock_timestamp(), NULL, e.cause, greatest(e.attempt, 1), e.source_id, e.part, NULL, e.rows, e.vals, e.has_old)::ruststream_internal.change
 		FROM unnest(entries) AS e));
 END $$;
 
 -- Return false if the texts of an entry are not valid for their types any more, as after the rename of an enum's label.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_readable(plan ruststream.internal_plan, entry ruststream.change)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_readable(plan ruststream_internal.plan, entry ruststream_internal.change)
 RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 BEGIN
 	EXECUTE format('SELECT count(c) FROM (%s) AS c',
-		coalesce(plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream.internal_logged_keys(plan))) USING ARRAY[entry];
+		coalesce(plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream_internal.logged_keys(plan))) USING ARRAY[entry];
 	RETURN true;
 EXCEPTION
 	WHEN data_exception OR integrity_constraint_violation THEN
@@ -461,14 +461,14 @@ END $$;
  * Put back the entries for which a mapping or a call has failed.  Halve them until the cause is alone, which then waits.
  * Return true if that is a failure to count.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_retry(plan ruststream.internal_plan, slice ruststream.slice, entries ruststream.change[],
-	error ruststream.failure_history)
+CREATE OR REPLACE FUNCTION ruststream_internal.retry(plan ruststream_internal.plan, slice ruststream_internal.slice, entries ruststream_internal.change[],
+	error ruststream_internal.failure_history)
 RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	entry ruststream.change := entries[1];
-	other ruststream.change := entries[1];
+	entry ruststream_internal.change := entries[1];
+	other ruststream_internal.change := entries[1];
 	rows integer := array_length(entry.vals, 1);
 BEGIN
 	-- If a column has got another type, the function's plans would expect the old one until the session ends.
@@ -476,46 +476,46 @@ BEGIN
 		DISCARD PLANS;
 	END IF;
 	IF cardinality(entries) > 1 THEN
-		PERFORM ruststream.internal_put_apart(plan.subscription_id, entries, 'rest');
+		PERFORM ruststream_internal.put_apart(plan.subscription_id, entries, 'rest');
 	ELSIF rows > 1 THEN
 		entry.rows := rows / 2;
 		other.rows := rows - entry.rows;
 		entry.vals := entry.vals[:entry.rows];
 		other.vals := other.vals[entry.rows + 1:];
-		PERFORM ruststream.internal_put_apart(plan.subscription_id, ARRAY[entry, other], 'rest');
+		PERFORM ruststream_internal.put_apart(plan.subscription_id, ARRAY[entry, other], 'rest');
 	ELSIF error.sqlstate IN ('40001', '40P01') AND entry.attempt < 3 THEN
 		entry.attempt := entry.attempt + 1;
-		PERFORM ruststream.internal_put_apart(plan.subscription_id, ARRAY[entry], 'rest');
-	ELSIF NOT ruststream.internal_is_readable(plan, entry) THEN
-		PERFORM ruststream.internal_log_refresh(plan.subscription_id, 'a recorded value is no longer valid for its type')
-			WHERE ruststream.internal_log_lost(plan.subscription_id) IS NULL;
+		PERFORM ruststream_internal.put_apart(plan.subscription_id, ARRAY[entry], 'rest');
+	ELSIF NOT ruststream_internal.is_readable(plan, entry) THEN
+		PERFORM ruststream_internal.log_refresh(plan.subscription_id, 'a recorded value is no longer valid for its type')
+			WHERE ruststream_internal.log_lost(plan.subscription_id) IS NULL;
 	ELSE
-		error.row_id := ruststream.internal_failure_id(plan.relations[array_position(plan.source_ids, entry.source_id)], entry.vals);
-		PERFORM ruststream.internal_log_fail(plan.subscription_id, slice, entry, error);
+		error.row_id := ruststream_internal.failure_id(plan.relations[array_position(plan.source_ids, entry.source_id)], entry.vals);
+		PERFORM ruststream_internal.log_fail(plan.subscription_id, slice, entry, error);
 		RETURN true;
 	END IF;
 	RETURN false;
 END $$;
 
 -- Remove the keys of a run from what its function has recorded for its own subscription since the given time.
-CREATE OR REPLACE FUNCTION ruststream.internal_drop_own_changes(plan ruststream.internal_plan, slice ruststream.slice, keys ruststream.change, since timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_own_changes(plan ruststream_internal.plan, slice ruststream_internal.slice, keys ruststream_internal.change, since timestamptz)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	entries ruststream.change[];
+	entries ruststream_internal.change[];
 	portion record;
 BEGIN
 	-- The run's keys are the first entry in $1, and so are on both sides of EXCEPT.  A value must never become part of a statement.
 	LOOP
-		entries := ruststream.internal_log_take_own(plan.subscription_id, since);
+		entries := ruststream_internal.log_take_own(plan.subscription_id, since);
 		EXIT WHEN entries IS NULL;
-		FOR portion IN SELECT * FROM ruststream.internal_portions(plan, format('SELECT *, ($1[1]).cause FROM (SELECT %s FROM (%s) AS k EXCEPT SELECT %s FROM %s) AS k',
-			ruststream.internal_list('c%s', cardinality(plan.key_types)), ruststream.internal_logged_keys(plan),
-			ruststream.internal_typed_key(plan.key_types),
-			ruststream.internal_unpack('($1[1]).vals', cardinality(plan.key_types))), keys || entries, slice)
+		FOR portion IN SELECT * FROM ruststream_internal.portions(plan, format('SELECT *, ($1[1]).cause FROM (SELECT %s FROM (%s) AS k EXCEPT SELECT %s FROM %s) AS k',
+			ruststream_internal.list('c%s', cardinality(plan.key_types)), ruststream_internal.logged_keys(plan),
+			ruststream_internal.typed_key(plan.key_types),
+			ruststream_internal.unpack('($1[1]).vals', cardinality(plan.key_types))), keys || entries, slice)
 		LOOP
-			PERFORM ruststream.internal_put_portion(plan.subscription_id, portion, entries[1]);
+			PERFORM ruststream_internal.put_portion(plan.subscription_id, portion, entries[1]);
 		END LOOP;
 	END LOOP;
 END $$;
@@ -525,8 +525,8 @@ END $$;
  * waits no longer, and rows stay locked no longer.  A function of arrays may take long even for one key, for example
  * without an index.  Its calls may then take three times as long, or they would shrink to single keys.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_resize(plan ruststream.internal_plan, slice ruststream.slice, keys integer, duration interval)
-RETURNS ruststream.slice
+CREATE OR REPLACE FUNCTION ruststream_internal.resize(plan ruststream_internal.plan, slice ruststream_internal.slice, keys integer, duration interval)
+RETURNS ruststream_internal.slice
 LANGUAGE plpgsql IMMUTABLE
 AS $$
 DECLARE
@@ -543,7 +543,7 @@ BEGIN
 END $$;
 
 -- Give the named settings these values until the transaction ends.  Return the former values of those that have changed.
-CREATE OR REPLACE FUNCTION ruststream.internal_apply_settings(names text[], settings jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.apply_settings(names text[], settings jsonb)
 RETURNS jsonb
 LANGUAGE plpgsql
 AS $$
@@ -564,20 +564,20 @@ END $$;
  * Do a run with the entries that it has taken.  Return the number of keys that are done, whether a failure was recorded, and
  * the error.  The error of a mapping or a call ends the run, but not its transaction.  A cancel of the session is raised.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_run_keys(plan ruststream.internal_plan, run ruststream.internal_run,
-	OUT done integer, OUT has_failed boolean, OUT error ruststream.failure_history)
+CREATE OR REPLACE FUNCTION ruststream_internal.run_keys(plan ruststream_internal.plan, run ruststream_internal.run,
+	OUT done integer, OUT has_failed boolean, OUT error ruststream_internal.failure_history)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	slice ruststream.slice := run.slice;
-	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
+	slice ruststream_internal.slice := run.slice;
+	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
 	is_derived CONSTANT boolean := (plan.derived).target IS NOT NULL;
 	cause text;
-	entries ruststream.change[] := run.entries;
-	entry ruststream.change;
-	keys ruststream.change;
+	entries ruststream_internal.change[] := run.entries;
+	entry ruststream_internal.change;
+	keys ruststream_internal.change;
 	began timestamptz;
 BEGIN
 	done := 0;
@@ -586,24 +586,24 @@ BEGIN
 	FOREACH entry IN ARRAY entries LOOP
 		CONTINUE WHEN (entry.source_id IS NULL OR entry.source_id = ANY (plan.source_ids) AND entry.vals IS NOT NULL)
 			AND run.version IS NOT DISTINCT FROM (plan.derived).version;
-		PERFORM ruststream.internal_check_plan(plan);
+		PERFORM ruststream_internal.check_plan(plan);
 		EXIT;
 	END LOOP;
 	FOR step IN 1 .. 2 LOOP
 		BEGIN
 			IF step = 1 THEN
-				keys := CASE WHEN is_derived THEN ruststream.internal_map_derived(plan, run) ELSE ruststream.internal_map(plan, run) END;
+				keys := CASE WHEN is_derived THEN ruststream_internal.map_derived(plan, run) ELSE ruststream_internal.map(plan, run) END;
 			ELSE
 				-- The statement for all keys replaces the waiting entries.  If it fails, they must stay, or new changes would starve them.
 				IF keys.vals = '{}' THEN
-					keys.cause := least(keys.cause, ruststream.internal_log_take_all(plan.subscription_id, 'all'));
+					keys.cause := least(keys.cause, ruststream_internal.log_take_all(plan.subscription_id, 'all'));
 				END IF;
 				-- The triggers copy this to the changes that the function causes, so that wait_for waits for them too.
 				cause := set_config('ruststream_session.cause', keys.cause::text, true);
 				entries := ARRAY[keys];
 				began := clock_timestamp();
 				-- Check deferred constraints here, so that a key is blamed for them.
-				PERFORM ruststream.internal_call_function(
+				PERFORM ruststream_internal.call_function(
 					CASE keys.vals WHEN '{}' THEN plan.whole_call ELSE plan.call END || CASE WHEN run.is_inline THEN '' ELSE '; SET CONSTRAINTS ALL IMMEDIATE' END,
 					keys.vals, coalesce(plan.settings ->> 'search_path', ''), plan.timeout);
 				done := keys.rows;
@@ -615,16 +615,16 @@ BEGIN
 				END IF;
 				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
 					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
-				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream\\.internal_|SQL statement "\n).*', ''), '');
+				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream_internal\\.|SQL statement "\n).*', ''), '');
 				-- A type or a collation in the statements may have been renamed since the plan was checked.
-				PERFORM ruststream.internal_check_plan(plan) WHERE error.sqlstate = '42704' AND NOT run.is_inline;
+				PERFORM ruststream_internal.check_plan(plan) WHERE error.sqlstate = '42704' AND NOT run.is_inline;
 				IF is_derived THEN
-					entries := ruststream.internal_widen(plan, entries, step = 1, error);
+					entries := ruststream_internal.widen(plan, entries, step = 1, error);
 				END IF;
 				IF run.is_inline AND entries IS NOT NULL THEN
 					RAISE;
 				END IF;
-				has_failed := entries IS NOT NULL AND ruststream.internal_retry(plan, slice, entries, error);
+				has_failed := entries IS NOT NULL AND ruststream_internal.retry(plan, slice, entries, error);
 				done := 0;
 				EXIT;
 		END;
@@ -632,17 +632,17 @@ BEGIN
 	END LOOP;
 
 	IF done > 0 AND keys.vals <> '{}' THEN
-		slice := ruststream.internal_resize(plan, slice, done, clock_timestamp() - began);
+		slice := ruststream_internal.resize(plan, slice, done, clock_timestamp() - began);
 	ELSIF error.sqlstate = '57014' THEN
 		slice.size := greatest(keys.rows / 4, 1);
 	END IF;
 	IF began IS NOT NULL AND keys.lane = 'live' THEN
 		slice.live_at := clock_timestamp();
 	END IF;
-	IF run.is_inline OR ruststream.internal_log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END, began) THEN
-		PERFORM ruststream.internal_drop_own_changes(plan, slice, keys, began) WHERE done > 0 AND NOT is_derived;
+	IF run.is_inline OR ruststream_internal.log_release(plan.subscription_id, slice, CASE WHEN done > 0 THEN keys.vals END, began) THEN
+		PERFORM ruststream_internal.drop_own_changes(plan, slice, keys, began) WHERE done > 0 AND NOT is_derived;
 	END IF;
 	IF run.is_inline THEN
-		PERFORM ruststream.internal_apply_settings(plan.setting_names, former), set_config('ruststream_session.cause', '', true);
+		PERFORM ruststream_internal.apply_settings(plan.setting_names, former), set_config('ruststream_session.cause', '', true);
 	END IF;
 END $$;

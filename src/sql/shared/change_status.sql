@@ -3,15 +3,15 @@
  */
 
 -- Return the reason why a subscription may miss changes, followed by the remedy, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_change_problem(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.change_problem(subscription_id integer)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
 	hint text;
 BEGIN
-	PERFORM ruststream.internal_log_check(subscription_id);
-	RETURN ruststream.internal_log_lost(subscription_id) || '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
+	PERFORM ruststream_internal.log_check(subscription_id);
+	RETURN ruststream_internal.log_lost(subscription_id) || '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
 EXCEPTION
 	WHEN lock_not_available THEN
 		RAISE;
@@ -21,12 +21,12 @@ EXCEPTION
 END $$;
 
 /*
- * Count the recorded rows and keys, for internal_depth.  A key may be counted twice, and running keys are included.  An entry
+ * Count the recorded rows and keys, for depth.  A key may be counted twice, and running keys are included.  An entry
  * for a whole source counts as one.  Read at most 10,000 entries per lane, but 100,000 of the bulk lane, whose entries are large.
  *
  * progress and time_left are about the entries that have a total.  Those of one result have the same time.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint, OUT capped boolean,
+CREATE OR REPLACE FUNCTION ruststream_internal.log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint, OUT capped boolean,
 	OUT oldest interval, OUT problem text, OUT progress double precision, OUT time_left interval)
 RETURNS record
 LANGUAGE plpgsql STABLE
@@ -41,12 +41,12 @@ DECLARE
 	since timestamptz;
 	spent interval;
 BEGIN
-	problem := ruststream.internal_change_problem($1);
+	problem := ruststream_internal.change_problem($1);
 	WITH entry AS (
 		SELECT l.lane, c.rows, c.due, c.total, c.is_whole, c.number = l.most AS is_last, l.lane <> 'failed' OR c.due <= now AS is_due
 		FROM (VALUES ('live', 10000), ('rest', 10000), ('failed', 10000), ('bulk', 100000)) AS l (lane, most),
 			LATERAL (SELECT greatest(o.rows, 1) AS rows, o.due, o.total, o.vals IS NULL AS is_whole, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS number
-				FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane LIMIT l.most) AS c),
+				FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane LIMIT l.most) AS c),
 	result AS (
 		SELECT e.due, greatest(max(e.total), sum(e.rows)) AS total, sum(e.rows) AS remaining FROM entry AS e WHERE e.total > 0 GROUP BY e.due)
 	SELECT coalesce(sum(e.rows) FILTER (WHERE e.is_due), 0), count(*) FILTER (WHERE NOT e.is_due), coalesce(bool_or(e.is_last OR e.is_whole), false),
@@ -68,7 +68,7 @@ END $$;
  * An entry that a run has taken gets the lane "running".  Entries behind a lane's first 100,000 rows, and the last
  * one, lose their values, so they stand for any key.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_peek(subscription_id integer, OUT entries ruststream.change[], OUT live_after timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_peek(subscription_id integer, OUT entries ruststream_internal.change[], OUT live_after timestamptz)
 RETURNS record
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -78,12 +78,12 @@ SET jit = off
 AS $$
 SELECT ARRAY(
 		SELECT ROW($1, CASE WHEN c.taker IN (SELECT k.transactionid FROM pg_locks AS k) THEN 'running' ELSE c.lane END, c.slice, c.due, NULL, c.cause,
-			c.attempt, c.source_id, NULL, NULL, c.rows, CASE WHEN c.rows_before < 100000 AND c.number < 10000 THEN c.vals END, false)::ruststream.change
+			c.attempt, c.source_id, NULL, NULL, c.rows, CASE WHEN c.rows_before < 100000 AND c.number < 10000 THEN c.vals END, false)::ruststream_internal.change
 		FROM unnest('{live, rest, bulk, failed}'::text[]) AS l (lane),
 			LATERAL (SELECT o.*, o.xmax AS taker, sum(o.rows) OVER w - o.rows AS rows_before, row_number() OVER w AS number
-				FROM ruststream.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane
+				FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane
 				WINDOW w AS (ORDER BY o.slice, o.due ROWS UNBOUNDED PRECEDING) LIMIT 10000) AS c),
-	(SELECT max(l.live_at + s.min_interval) FROM ruststream.subscription AS s JOIN ruststream.slice AS l ON l.subscription_id = s.id WHERE s.id = $1);
+	(SELECT max(l.live_at + s.min_interval) FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id WHERE s.id = $1);
 $$;
 
 /*
@@ -92,8 +92,8 @@ $$;
  *
  * Values of other types than the built-in ones are compared as texts, because their casts could run a user's code as the caller.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_find_key(types oid[], entries ruststream.change[], key text,
-	OUT entry ruststream.change, OUT ahead bigint, OUT key_query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.find_key(types oid[], entries ruststream_internal.change[], key text,
+	OUT entry ruststream_internal.change, OUT ahead bigint, OUT key_query text)
 RETURNS record
 LANGUAGE plpgsql
 AS $$
@@ -118,14 +118,14 @@ BEGIN
 		SELECT e.ordinality FROM unnest($1) WITH ORDINALITY AS e
 		WHERE CASE WHEN e.source_id IS NULL THEN EXISTS (SELECT FROM %s WHERE (%s) = (%s)) END
 		ORDER BY array_position('{running, live, rest, bulk, failed}', e.lane), e.due LIMIT 1 $find$,
-		ruststream.internal_unpack('e.vals', cardinality(types)), ruststream.internal_list('v.c%s::%s', cardinality(types), compared), literals)
+		ruststream_internal.unpack('e.vals', cardinality(types)), ruststream_internal.list('v.c%s::%s', cardinality(types), compared), literals)
 		INTO place USING entries;
 	entry := entries[place];
 	SELECT coalesce(sum(e.rows), 0) INTO ahead FROM unnest(entries) WITH ORDINALITY AS e WHERE e.lane = entry.lane AND e.ordinality < place;
 END $$;
 
 -- Implement ruststream.why for a key of a subscription of on_change.
-CREATE OR REPLACE FUNCTION ruststream.internal_why_key(queue regclass, task text, subscription text, key text,
+CREATE OR REPLACE FUNCTION ruststream_internal.why_key(queue regclass, task text, subscription text, key text,
 	OUT explanation text, OUT cause text, OUT remedy text)
 RETURNS record
 LANGUAGE plpgsql
@@ -142,8 +142,8 @@ BEGIN
 		RAISE invalid_parameter_value USING MESSAGE = 'ruststream.why needs either a queue and an id, or a subscription and a key',
 			HINT = 'For a key, write ruststream.why(subscription => ''name'', key => ''1'').';
 	END IF;
-	id := ruststream.internal_follower(subscription);
-	SELECT * INTO log FROM ruststream.internal_log_peek(id);
+	id := ruststream_internal.follower(subscription);
+	SELECT * INTO log FROM ruststream_internal.log_peek(id);
 	SELECT t.state, t.explanation INTO status FROM ruststream.status AS t WHERE t.subscription = $3;
 	IF status.state IN ('copied', 'paused', 'locked', 'broken') THEN
 		cause := CASE status.state WHEN 'locked' THEN 'table_locked' ELSE status.state END;
@@ -151,8 +151,8 @@ BEGIN
 		remedy := CASE WHEN cause IN ('copied', 'paused') THEN format('SELECT ruststream.resume(%L)', subscription) END;
 		RETURN;
 	END IF;
-	SELECT * INTO hit FROM ruststream.internal_find_key(
-		coalesce((ruststream.internal_log_derived(id)).run_types, ruststream.internal_key_types_of(ruststream.internal_function_of(id)), '{}')::oid[], log.entries, key);
+	SELECT * INTO hit FROM ruststream_internal.find_key(
+		coalesce((ruststream_internal.log_derived(id)).run_types, ruststream_internal.key_types_of(ruststream_internal.function_of(id)), '{}')::oid[], log.entries, key);
 	answer := CASE
 		WHEN (hit.entry).lane = 'running' THEN ARRAY['running', format('A run has taken key %s.', key)]
 		WHEN (hit.entry).lane = 'failed' AND (hit.entry).due > clock_timestamp() THEN ARRAY['failed',

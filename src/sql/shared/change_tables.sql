@@ -3,9 +3,9 @@
  */
 
 -- A table that a subscription follows.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
-CREATE TABLE ruststream.source (
-	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream.subscription_id'), -- a new definition gets a new id
-	subscription_id integer NOT NULL REFERENCES ruststream.subscription ON DELETE CASCADE,
+CREATE TABLE ruststream_internal.source (
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'), -- a new definition gets a new id
+	subscription_id integer NOT NULL REFERENCES ruststream_internal.subscription ON DELETE CASCADE,
 	relation regclass NOT NULL,
 	key_query text, -- NULL: the recorded columns are the key; empty, for a derived table: all keys
 	recorded name[] NOT NULL, -- the columns of the key, or those that key_query reads
@@ -24,8 +24,8 @@ CREATE TABLE ruststream.source (
 );
 
 -- A table that a subscription keeps equal to a view.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
-CREATE TABLE ruststream.derived (
-	subscription_id integer PRIMARY KEY REFERENCES ruststream.subscription ON DELETE CASCADE,
+CREATE TABLE ruststream_internal.derived (
+	subscription_id integer PRIMARY KEY REFERENCES ruststream_internal.subscription ON DELETE CASCADE,
 	target regclass NOT NULL UNIQUE,
 	view regclass, -- NULL: it was dropped
 	key name[] NOT NULL,
@@ -51,7 +51,7 @@ CREATE TABLE ruststream.derived (
  *
  * src/backend/change/buffer.c numbers the columns, so keep their order.
  */
-CREATE TABLE ruststream.change (
+CREATE TABLE ruststream_internal.change (
 	subscription_id integer NOT NULL,
 	lane text COLLATE "C" NOT NULL,
 	slice integer NOT NULL DEFAULT -1, -- the slice that should take it; -1: any
@@ -67,14 +67,14 @@ CREATE TABLE ruststream.change (
 	has_old boolean DEFAULT false -- some of the rows may have been deleted or changed, so that their table no longer has them
 );
 -- Compression would cost writers too much.  A publication FOR ALL TABLES needs the replica identity.
-ALTER TABLE ruststream.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
-CREATE INDEX change_order ON ruststream.change (subscription_id, lane, slice, due);
+ALTER TABLE ruststream_internal.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
+CREATE INDEX change_order ON ruststream_internal.change (subscription_id, lane, slice, due);
 
 /*
  * The hash of a key assigns it to one of a subscription's slices.  A run locks the row of a slice, and handles only keys
  * of that slice.  These are row locks, because any role could take an advisory lock.
  */
-CREATE TABLE ruststream.slice (
+CREATE TABLE ruststream_internal.slice (
 	subscription_id integer,
 	number integer,
 	slices integer NOT NULL,
@@ -87,7 +87,7 @@ CREATE TABLE ruststream.slice (
 );
 
 -- The parts of the statements that map and run the keys of a subscription.  The arrays have one element per source.
-CREATE TYPE ruststream.internal_plan AS (
+CREATE TYPE ruststream_internal.plan AS (
 	subscription_id integer,
 	settings jsonb,
 	setting_names text[], -- all but search_path
@@ -100,7 +100,7 @@ CREATE TYPE ruststream.internal_plan AS (
 	key_queries text[],
 	columns text[], -- the select list that makes "changed" from the table
 	logged text[], -- the query that makes "changed" from the entries in $1
-	derived ruststream.derived, -- this and the rest are NULL for on_change
+	derived ruststream_internal.derived, -- this and the rest are NULL for on_change
 	whole_call text, -- like call, for all keys
 	all_keys text, -- the query for all keys of view and target
 	old_rows text[], -- the common table expressions for a source's old rows
@@ -110,8 +110,8 @@ CREATE TYPE ruststream.internal_plan AS (
 	partial_ids integer[] -- the sources whose key queries read the target
 );
 
--- A result of internal_trace: how one use of a table in a view leads to keys.
-CREATE TYPE ruststream.internal_mapping AS (
+-- A result of trace: how one use of a table in a view leads to keys.
+CREATE TYPE ruststream_internal.mapping AS (
 	source regclass,
 	key_columns name[],
 	query text,
@@ -121,17 +121,17 @@ CREATE TYPE ruststream.internal_mapping AS (
 );
 
 -- What a run has taken from the log.
-CREATE TYPE ruststream.internal_run AS (
-	entries ruststream.change[], -- NULL: nothing, for one of the next three reasons or because nothing waits
+CREATE TYPE ruststream_internal.run AS (
+	entries ruststream_internal.change[], -- NULL: nothing, for one of the next three reasons or because nothing waits
 	next_due timestamptz,
 	is_blocked boolean, -- other runs have locked what waits
 	is_resliced boolean, -- commit, and try again
-	slice ruststream.slice,
+	slice ruststream_internal.slice,
 	is_inline boolean, -- for run_pending: the caller holds all slices, and gets the errors
 	version integer -- of the derived table, read after the entries were taken
 );
 
-COMMENT ON TABLE ruststream.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
-COMMENT ON TABLE ruststream.derived IS 'the tables that are kept equal to views';
-COMMENT ON TABLE ruststream.change IS 'recorded changes that wait for a run';
-COMMENT ON TABLE ruststream.slice IS 'the locks that keep two runs from having a key in common';
+COMMENT ON TABLE ruststream_internal.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
+COMMENT ON TABLE ruststream_internal.derived IS 'the tables that are kept equal to views';
+COMMENT ON TABLE ruststream_internal.change IS 'recorded changes that wait for a run';
+COMMENT ON TABLE ruststream_internal.slice IS 'the locks that keep two runs from having a key in common';

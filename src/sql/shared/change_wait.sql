@@ -3,7 +3,7 @@
  */
 
 -- Return the id of a subscription of on_change, which any role may ask for.  Errors: 42704, 42809.
-CREATE OR REPLACE FUNCTION ruststream.internal_follower(subscription text, OUT id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.follower(subscription text, OUT id integer)
 RETURNS integer
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -11,45 +11,45 @@ AS $$
 DECLARE
 	queue regclass;
 BEGIN
-	SELECT s.id, s.queue INTO id, queue FROM ruststream.subscription AS s WHERE s.name = subscription;
+	SELECT s.id, s.queue INTO id, queue FROM ruststream_internal.subscription AS s WHERE s.name = subscription;
 	IF id IS NULL THEN
 		RAISE undefined_object USING
 			MESSAGE = format('subscription "%s" does not exist', subscription), HINT = 'Look up the name in the view ruststream.status.';
-	ELSIF queue <> 'ruststream.change'::regclass THEN
+	ELSIF queue <> 'ruststream_internal.change'::regclass THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('subscription "%s" does not follow the changes of a table', subscription),
 			HINT = 'Name a subscription that ruststream.on_change has created.';
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_refresh(id integer, key_query text, path text)
+CREATE OR REPLACE FUNCTION ruststream_internal.refresh(id integer, key_query text, path text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	plan ruststream.internal_plan;
-	slice ruststream.slice;
-	model ruststream.change;
+	plan ruststream_internal.plan;
+	slice ruststream_internal.slice;
+	model ruststream_internal.change;
 	portion record;
 BEGIN
-	PERFORM ruststream.internal_flush_changes(), ruststream.internal_log_follow(id);
+	PERFORM ruststream_internal.flush_changes(), ruststream_internal.log_follow(id);
 	IF key_query IS NULL THEN
-		PERFORM ruststream.internal_function_of(id), ruststream.internal_log_check(id);
-		PERFORM ruststream.internal_log_refresh(id, NULL), ruststream.internal_log_forgive(id);
+		PERFORM ruststream_internal.function_of(id), ruststream_internal.log_check(id);
+		PERFORM ruststream_internal.log_refresh(id, NULL), ruststream_internal.log_forgive(id);
 		RETURN;
 	END IF;
-	plan := ruststream.internal_make_plan(id);
+	plan := ruststream_internal.make_plan(id);
 	-- Only the name of a built-in type has no schema here.
-	PERFORM ruststream.internal_refuse_superuser(id) WHERE plan.key_types::text LIKE '%.%';
+	PERFORM ruststream_internal.refuse_superuser(id) WHERE plan.key_types::text LIKE '%.%';
 	key_query := rtrim(key_query, E'; \t\r\n');
 	plan.settings := jsonb_build_object('search_path', path);
-	PERFORM ruststream.internal_check_key_query(plan, NULL, key_query);
+	PERFORM ruststream_internal.check_key_query(plan, NULL, key_query);
 	SELECT 0, 1, 1000, 'bulk', clock_timestamp() INTO slice.number, slice.slices, slice.size, model.lane, model.due;
-	FOR portion IN SELECT * FROM ruststream.internal_portions(plan, ruststream.internal_queried_keys(plan, NULL, key_query, 'pg_catalog.pg_current_xact_id()'), '{}', slice) LOOP
+	FOR portion IN SELECT * FROM ruststream_internal.portions(plan, ruststream_internal.queried_keys(plan, NULL, key_query, 'pg_catalog.pg_current_xact_id()'), '{}', slice) LOOP
 		portion.slice := -1;
 		model.total := portion.total;
-		PERFORM ruststream.internal_put_portion(id, portion, model);
+		PERFORM ruststream_internal.put_portion(id, portion, model);
 	END LOOP;
 END $$;
 
@@ -67,7 +67,7 @@ CREATE OR REPLACE FUNCTION ruststream.refresh(subscription text, key_query text 
 RETURNS void
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_refresh(ruststream.internal_follower(subscription), key_query, pg_catalog.current_setting('search_path'));
+SELECT ruststream_internal.refresh(ruststream_internal.follower(subscription), key_query, pg_catalog.current_setting('search_path'));
 $$;
 
 /*
@@ -87,11 +87,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream.internal_follower(subscription) END;
-	chain integer[] := named || ruststream.internal_upstream(named);
-	plans ruststream.internal_plan[] := '{}';
-	plan ruststream.internal_plan;
-	run ruststream.internal_run;
+	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream_internal.follower(subscription) END;
+	chain integer[] := named || ruststream_internal.upstream(named);
+	plans ruststream_internal.plan[] := '{}';
+	plan ruststream_internal.plan;
+	run ruststream_internal.run;
 	id integer;
 	keys bigint := 0;
 	has_run boolean := true;
@@ -106,15 +106,15 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = 'ruststream.run_pending cannot be called after a change of role',
 			DETAIL = 'The function could switch back to the role that has logged in.', HINT = 'Connect as the owner of the subscription, without SET ROLE.';
 	END IF;
-	PERFORM ruststream.internal_flush_changes();
+	PERFORM ruststream_internal.flush_changes();
 	-- In the plain edition, is_own includes the owner's members.  A superuser must not run the owner's code.
-	FOR id IN SELECT s.id FROM ruststream.internal_subscription AS s
-		WHERE s.queue = 'ruststream.change'::regclass AND s.is_own AND (named IS NULL OR s.id = ANY (chain))
+	FOR id IN SELECT s.id FROM ruststream_internal.visible_subscription AS s
+		WHERE s.queue = 'ruststream_internal.change'::regclass AND s.is_own AND (named IS NULL OR s.id = ANY (chain))
 			AND (s.owner = current_user OR NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(r.oid, 'MEMBER')))
 		ORDER BY s.id
 	LOOP
-		PERFORM ruststream.internal_follow(id);
-		plans := plans || ruststream.internal_make_plan(id);
+		PERFORM ruststream_internal.follow(id);
+		plans := plans || ruststream_internal.make_plan(id);
 	END LOOP;
 	IF named <> ALL (ARRAY(SELECT p.subscription_id FROM unnest(plans) AS p)) AND named IS NOT NULL THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be the owner of subscription "%s"', subscription),
@@ -123,9 +123,9 @@ BEGIN
 	WHILE has_run LOOP
 		has_run := false;
 		FOREACH plan IN ARRAY plans LOOP
-			run := ruststream.internal_log_take_inline(plan.subscription_id);
+			run := ruststream_internal.log_take_inline(plan.subscription_id);
 			CONTINUE WHEN run.entries IS NULL;
-			keys := keys + (SELECT r.done FROM ruststream.internal_run_keys(plan, run) AS r);
+			keys := keys + (SELECT r.done FROM ruststream_internal.run_keys(plan, run) AS r);
 			has_run := true;
 		END LOOP;
 	END LOOP;
@@ -133,31 +133,31 @@ BEGIN
 END $$;
 
 -- Return the subscriptions for which wait_for waits.  Check the functions of those that the caller may look into.
-CREATE OR REPLACE FUNCTION ruststream.internal_awaited(subscription text)
+CREATE OR REPLACE FUNCTION ruststream_internal.awaited(subscription text)
 RETURNS integer[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream.internal_follower(subscription) END;
-	ids integer[] := array_remove(named || ruststream.internal_upstream(named), NULL);
+	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream_internal.follower(subscription) END;
+	ids integer[] := array_remove(named || ruststream_internal.upstream(named), NULL);
 	s record;
 BEGIN
-	FOR s IN SELECT v.id, v.name, v.paused, v.copied FROM ruststream.internal_subscription AS v
-		WHERE v.queue = 'ruststream.change'::regclass AND v.is_member AND (named IS NULL OR v.id = ANY (ids))
+	FOR s IN SELECT v.id, v.name, v.paused, v.copied FROM ruststream_internal.visible_subscription AS v
+		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_member AND (named IS NULL OR v.id = ANY (ids))
 	LOOP
 		ids := array_remove(ids, s.id) || s.id;
 		BEGIN
-			PERFORM ruststream.internal_function_of(s.id) WHERE NOT s.copied;
+			PERFORM ruststream_internal.function_of(s.id) WHERE NOT s.copied;
 		EXCEPTION
 			WHEN OTHERS THEN
-				PERFORM ruststream.internal_refuse_wait(s.name, 'broken', SQLERRM);
+				PERFORM ruststream_internal.refuse_wait(s.name, 'broken', SQLERRM);
 		END;
 	END LOOP;
 	RETURN ids;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_wait(subscription text, state text, reason text)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_wait(subscription text, state text, reason text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -169,23 +169,23 @@ BEGIN
 END $$;
 
 -- Raise an error if a subscription is paused, or may lack changes.  This must run as the owner of our tables.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_awaited(ids integer[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_awaited(ids integer[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream.subscription;
+	s ruststream_internal.subscription;
 	problem text;
 BEGIN
-	FOR s IN SELECT * FROM ruststream.subscription AS o WHERE o.id = ANY (ids) ORDER BY o.id LOOP
-		PERFORM ruststream.internal_refuse_wait(s.name, 'copied', NULL) WHERE NOT ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
-		PERFORM ruststream.internal_refuse_wait(s.name, 'paused', NULL) WHERE s.paused;
+	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.id = ANY (ids) ORDER BY o.id LOOP
+		PERFORM ruststream_internal.refuse_wait(s.name, 'copied', NULL) WHERE NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
+		PERFORM ruststream_internal.refuse_wait(s.name, 'paused', NULL) WHERE s.paused;
 		LOOP
 			BEGIN
-				PERFORM ruststream.internal_log_follow(s.id) WHERE NOT current_setting('transaction_read_only')::boolean;
-				PERFORM ruststream.internal_log_check(s.id);
-				problem := ruststream.internal_log_lost(s.id) || '; delete what is stale, then call ruststream.refresh';
+				PERFORM ruststream_internal.log_follow(s.id) WHERE NOT current_setting('transaction_read_only')::boolean;
+				PERFORM ruststream_internal.log_check(s.id);
+				problem := ruststream_internal.log_lost(s.id) || '; delete what is stale, then call ruststream.refresh';
 			EXCEPTION
 				WHEN deadlock_detected THEN
 					CONTINUE; -- with DDL, or with another session's look
@@ -194,7 +194,7 @@ BEGIN
 			END;
 			EXIT;
 		END LOOP;
-		PERFORM ruststream.internal_refuse_wait(s.name, 'broken', problem) WHERE problem IS NOT NULL;
+		PERFORM ruststream_internal.refuse_wait(s.name, 'broken', problem) WHERE problem IS NOT NULL;
 	END LOOP;
 END $$;
 
@@ -209,7 +209,7 @@ END $$;
  *
  * This must run as the owner of our tables.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_first_awaited(ids integer[], horizon xid8)
+CREATE OR REPLACE FUNCTION ruststream_internal.first_awaited(ids integer[], horizon xid8)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -218,13 +218,13 @@ SET enable_bitmapscan = off
 SET jit = off
 AS $$
 BEGIN
-	RETURN (SELECT s.name FROM ruststream.subscription AS s,
-			LATERAL (SELECT FROM ruststream.change AS c WHERE c.subscription_id = s.id AND c.cause < horizon LIMIT 1) AS e
+	RETURN (SELECT s.name FROM ruststream_internal.subscription AS s,
+			LATERAL (SELECT FROM ruststream_internal.change AS c WHERE c.subscription_id = s.id AND c.cause < horizon LIMIT 1) AS e
 		WHERE s.id = ANY (ids) LIMIT 1);
 END $$;
 
 -- Raise an error if the subscription cannot run, or if "timeout" is not NULL, which means that it has passed.
-CREATE OR REPLACE FUNCTION ruststream.internal_explain_wait(subscription text, timeout interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.explain_wait(subscription text, timeout interval)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -235,11 +235,11 @@ DECLARE
 BEGIN
 	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
 	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.
-	PERFORM ruststream.internal_refuse_wait(subscription, s.state, s.explanation) WHERE s.state = 'paused'
-		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream.internal_depth(ruststream.internal_follower(subscription))).problem IS NOT NULL);
+	PERFORM ruststream_internal.refuse_wait(subscription, s.state, s.explanation) WHERE s.state = 'paused'
+		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream_internal.depth(ruststream_internal.follower(subscription))).problem IS NOT NULL);
 	IF timeout IS NOT NULL THEN
-		SELECT ' ' || CASE WHEN v.is_member THEN ruststream.internal_log_failure(v.id) END INTO failure
-			FROM ruststream.internal_subscription AS v WHERE v.name = $1;
+		SELECT ' ' || CASE WHEN v.is_member THEN ruststream_internal.log_failure(v.id) END INTO failure
+			FROM ruststream_internal.visible_subscription AS v WHERE v.name = $1;
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('subscription "%s" has not handled all changes within %s', subscription, timeout),
 			DETAIL = concat('Its state is ', coalesce('"' || s.state || '"', 'not shown to this role'), ': ' || s.explanation, '.', failure),

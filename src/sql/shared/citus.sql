@@ -6,7 +6,7 @@
  * Return what Citus has made of a table, or NULL if it is an ordinary one.  Only the kind "distributed table", which has one
  * copy of each of its hash shards, can be a queue.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_citus_kind(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.citus_kind(relation regclass)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -36,13 +36,13 @@ BEGIN
 END $$;
 
 -- Raise 0A000 for a table of Citus.  "role" says what the table was meant to be.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_citus(relation regclass, role text)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_citus(relation regclass, role text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	kind text := ruststream.internal_citus_kind(relation);
+	kind text := ruststream_internal.citus_kind(relation);
 BEGIN
 	IF kind IS NOT NULL THEN
 		RAISE feature_not_supported USING MESSAGE = format('%s is a %s of Citus, which cannot be %s', relation, kind, role),
@@ -54,7 +54,7 @@ END $$;
  * Return true if subscriptions outlive their tables, as broken ones.  The plain edition has no event triggers, so it cannot
  * tell a dropped table from one that Citus has replaced.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_keeps_orphans()
+CREATE OR REPLACE FUNCTION ruststream_internal.keeps_orphans()
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -71,7 +71,7 @@ END $$;
  * a table that this transaction has written, because planning it may run code of the table's owner.  A function with
  * force_delegation writes without a lock here, so the role's own tables beside such a function count as written.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_citus_fence()
+CREATE OR REPLACE FUNCTION ruststream_internal.citus_fence()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

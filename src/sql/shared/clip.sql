@@ -3,7 +3,7 @@
  */
 
 -- Return the start of a text, like left.  With SQL_ASCII, left counts bytes, and clients would refuse a part of a UTF-8 character.
-CREATE OR REPLACE FUNCTION ruststream.internal_left(value text, count integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.left(value text, count integer)
 RETURNS text
 LANGUAGE sql STABLE STRICT
 SET search_path = pg_catalog, pg_temp

@@ -16,12 +16,12 @@ COMMENT ON FUNCTION ruststream.create_queue IS 'create a table unless it exists,
 COMMENT ON FUNCTION ruststream.attach_queue IS 'attach a table that you own as a queue';
 COMMENT ON FUNCTION ruststream.detach_queue IS 'delete the description of a queue and its subscriptions; the table remains';
 COMMENT ON FUNCTION ruststream.wake IS 'trigger function: wakes idle workers of the queue when an INSERT commits';
-COMMENT ON FUNCTION ruststream.record_change IS 'trigger function: records a changed row for a subscription of on_change';
+COMMENT ON FUNCTION ruststream_internal.record_change IS 'trigger function: records a changed row for a subscription of on_change';
 COMMENT ON FUNCTION ruststream.subscribe IS 'register a function as the handler of a queue';
 COMMENT ON FUNCTION ruststream.alter_subscription IS 'change settings of a subscription; NULL keeps a setting, and reset lists the settings that return to their defaults';
 COMMENT ON FUNCTION ruststream.on_change IS 'after each change of a table, call a function with the keys that the change affects';
 COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
-COMMENT ON FUNCTION ruststream.derived_table IS 'marks the subscription of a derived table, as its handler';
+COMMENT ON FUNCTION ruststream_internal.derived_table IS 'marks the subscription of a derived table, as its handler';
 COMMENT ON FUNCTION ruststream.verify IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
@@ -32,7 +32,7 @@ COMMENT ON FUNCTION ruststream.schedule IS 'run a function at the times of a cro
 COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
 COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
-COMMENT ON FUNCTION ruststream.publish(ruststream.internal_queue, json, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
+COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name, json, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON PROCEDURE ruststream.drain IS 'deliver in this session until no row is due';
 COMMENT ON PROCEDURE ruststream.work IS 'deliver for all subscriptions of this role until the duration has passed';

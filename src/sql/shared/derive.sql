@@ -1,7 +1,7 @@
 /*
  * derive: define a derived table, and define it again when its view has changed.
  *
- * A derived table is a subscription of on_change with a row in ruststream.derived.  Its sources, their key queries and
+ * A derived table is a subscription of on_change with a row in ruststream_internal.derived.  Its sources, their key queries and
  * its statements follow from the view.  Each worker finds them again when it loads the subscription, so they follow
  * renames, new indexes and a replaced view.
  *
@@ -15,61 +15,61 @@
  */
 
 -- The handler of each derived table's subscription.  Runs execute a generated statement in its place.
-CREATE OR REPLACE FUNCTION ruststream.derived_table(keys text[])
+CREATE OR REPLACE FUNCTION ruststream_internal.derived_table(keys text[])
 RETURNS void
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RAISE wrong_object_type USING MESSAGE = 'ruststream.derived_table only marks a subscription', HINT = 'Call ruststream.derive.';
+	RAISE wrong_object_type USING MESSAGE = 'ruststream_internal.derived_table only marks a subscription', HINT = 'Call ruststream.derive.';
 END $$;
 
 -- Return a subscription of whose owner the caller is a member, with only its id, name and owner.
-CREATE OR REPLACE FUNCTION ruststream.internal_identify(subscription_id integer, OUT u ruststream.subscription)
-RETURNS ruststream.subscription
+CREATE OR REPLACE FUNCTION ruststream_internal.identify(subscription_id integer, OUT u ruststream_internal.subscription)
+RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	SELECT v.id, v.name, r.oid INTO u.id, u.name, u.owner FROM ruststream.internal_subscription AS v JOIN pg_roles AS r ON r.rolname = v.owner WHERE v.id = $1;
+	SELECT v.id, v.name, r.oid INTO u.id, u.name, u.owner FROM ruststream_internal.visible_subscription AS v JOIN pg_roles AS r ON r.rolname = v.owner WHERE v.id = $1;
 END $$;
 
 -- Wait for other sessions that define this derived table, and return its definition.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_lock_derived(subscription_id integer)
-RETURNS ruststream.derived
+CREATE OR REPLACE FUNCTION ruststream_internal.log_lock_derived(subscription_id integer)
+RETURNS ruststream_internal.derived
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT d.* FROM ruststream.derived AS d WHERE d.subscription_id = $1 FOR UPDATE;
+SELECT d.* FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1 FOR UPDATE;
 $$;
 
 -- Store a definition whose sources have been stored.  If "is_stale", the target may be wrong.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_derive(subscription_id integer, d ruststream.derived, is_stale boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_derive(subscription_id integer, d ruststream_internal.derived, is_stale boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	old ruststream.derived := (SELECT o FROM ruststream.derived AS o WHERE o.subscription_id = $1);
+	old ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = $1);
 	cause xid8;
 BEGIN
-	PERFORM ruststream.internal_check_table(ruststream.internal_owner_of(u), d.target) FROM ruststream.subscription AS u WHERE u.id = $1;
+	PERFORM ruststream_internal.check_table(ruststream_internal.owner_of(u), d.target) FROM ruststream_internal.subscription AS u WHERE u.id = $1;
 	d.subscription_id := $1;
 	d.version := coalesce(old.version, 0) + 1;
-	d.shape := ruststream.internal_view_shape(d);
+	d.shape := ruststream_internal.view_shape(d);
 	IF (old.run_key, old.run_types) <> (d.run_key, d.run_types) THEN
 		-- The waiting keys have other columns.
-		cause := ruststream.internal_log_take_all($1, 'all');
-		INSERT INTO ruststream.change (subscription_id, lane, cause, source_id) SELECT $1, 'bulk', cause, 0 WHERE cause IS NOT NULL;
+		cause := ruststream_internal.log_take_all($1, 'all');
+		INSERT INTO ruststream_internal.change (subscription_id, lane, cause, source_id) SELECT $1, 'bulk', cause, 0 WHERE cause IS NOT NULL;
 	END IF;
-	INSERT INTO ruststream.derived SELECT (d).* ON CONFLICT ON CONSTRAINT derived_pkey DO UPDATE
+	INSERT INTO ruststream_internal.derived SELECT (d).* ON CONFLICT ON CONSTRAINT derived_pkey DO UPDATE
 		SET (view, key, reset, columns, run_key, run_types, reads_whole, shape, version) = (d.view, d.key, d.reset, d.columns, d.run_key, d.run_types, d.reads_whole, d.shape, d.version);
-	PERFORM ruststream.internal_check_target_queue(u.queue, u.transactional, u.dead_letter_table, u.dead_letter_group IS NOT NULL) FROM ruststream.subscription AS u
+	PERFORM ruststream_internal.check_target_queue(u.queue, u.transactional, u.dead_letter_table, u.dead_letter_group IS NOT NULL) FROM ruststream_internal.subscription AS u
 		WHERE (old.columns, old.reset) IS DISTINCT FROM (d.columns, d.reset)
-			AND d.target IN (SELECT o.target FROM unnest(ARRAY[u.queue, u.dead_letter_table]) AS t, ruststream.internal_derived_with(t) AS o);
-	PERFORM ruststream.internal_log_refresh($1, NULL) WHERE is_stale OR (old.shape, old.key, old.run_key) IS DISTINCT FROM (d.shape, d.key, d.run_key);
+			AND d.target IN (SELECT o.target FROM unnest(ARRAY[u.queue, u.dead_letter_table]) AS t, ruststream_internal.derived_with(t) AS o);
+	PERFORM ruststream_internal.log_refresh($1, NULL) WHERE is_stale OR (old.shape, old.key, old.run_key) IS DISTINCT FROM (d.shape, d.key, d.run_key);
 END $$;
 
 -- Return the fields of a source that follow from the view.
-CREATE OR REPLACE FUNCTION ruststream.internal_derived_fields(sources ruststream.source[])
+CREATE OR REPLACE FUNCTION ruststream_internal.derived_fields(sources ruststream_internal.source[])
 RETURNS jsonb
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -79,33 +79,33 @@ FROM unnest(sources) AS s;
 $$;
 
 -- Replace the sources of a derived table.  Return true if the old ones may have missed changes.  Only a call of derive repairs triggers.
-CREATE OR REPLACE FUNCTION ruststream.internal_replace_sources(u ruststream.subscription, sources ruststream.source[], is_call boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.replace_sources(u ruststream_internal.subscription, sources ruststream_internal.source[], is_call boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	olds ruststream.source[] := ruststream.internal_log_sources(u.id);
+	olds ruststream_internal.source[] := ruststream_internal.log_sources(u.id);
 	is_stale boolean := false;
 	is_new boolean;
-	old ruststream.source;
-	s ruststream.source;
+	old ruststream_internal.source;
+	s ruststream_internal.source;
 BEGIN
 	FOR old IN SELECT * FROM unnest(olds) AS o WHERE o.relation <> ALL (ARRAY(SELECT n.relation FROM unnest(sources) AS n)) LOOP
-		PERFORM ruststream.internal_drop_triggers(u.name, old.relation), ruststream.internal_log_remove(u.id, old.relation);
+		PERFORM ruststream_internal.drop_triggers(u.name, old.relation), ruststream_internal.log_remove(u.id, old.relation);
 		is_stale := true;
 	END LOOP;
 	FOREACH s IN ARRAY sources LOOP
 		SELECT o.* INTO old FROM unnest(olds) AS o WHERE o.relation = s.relation;
 		is_new := (s.recorded_numbers, s.watched_numbers) IS DISTINCT FROM (old.recorded_numbers, old.watched_numbers)
-			OR is_call AND EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, s.relation) AS l WHERE l.is_needed
-				UNION ALL SELECT FROM ruststream.internal_moved_names(old));
+			OR is_call AND EXISTS (SELECT FROM ruststream_internal.lacking_triggers(u.name, s.relation) AS l WHERE l.is_needed
+				UNION ALL SELECT FROM ruststream_internal.moved_names(old));
 		IF is_new THEN
 			-- All earlier changes are then committed, and all later ones are recorded in the new way.
 			EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', s.relation);
-			PERFORM ruststream.internal_repair_triggers(u.name, u.owner, s.relation) WHERE is_call OR old.id IS NULL;
+			PERFORM ruststream_internal.repair_triggers(u.name, u.owner, s.relation) WHERE is_call OR old.id IS NULL;
 		END IF;
-		PERFORM ruststream.internal_log_define(u.id, s, false) WHERE is_new OR ruststream.internal_derived_fields(ARRAY[s]) <> ruststream.internal_derived_fields(ARRAY[old]);
+		PERFORM ruststream_internal.log_define(u.id, s, false) WHERE is_new OR ruststream_internal.derived_fields(ARRAY[s]) <> ruststream_internal.derived_fields(ARRAY[old]);
 		is_stale := is_stale OR is_new OR (s.is_traced AND old.is_traced) IS NOT TRUE AND s.key_query <> old.key_query;
 	END LOOP;
 	RETURN is_stale;
@@ -117,7 +117,7 @@ END $$;
  *
  *	wanted, given	the target, view, key and reset, and the key queries, of a call of derive; NULL: keep them
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_define_derived(subscription_id integer, wanted ruststream.derived DEFAULT NULL, given jsonb DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.define_derived(subscription_id integer, wanted ruststream_internal.derived DEFAULT NULL, given jsonb DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -125,10 +125,10 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	is_call CONSTANT boolean := wanted.target IS NOT NULL;
-	old ruststream.derived := ruststream.internal_log_derived(subscription_id);
-	olds ruststream.source[];
-	u ruststream.subscription;
-	d ruststream.derived;
+	old ruststream_internal.derived := ruststream_internal.log_derived(subscription_id);
+	olds ruststream_internal.source[];
+	u ruststream_internal.subscription;
+	d ruststream_internal.derived;
 	is_locked boolean := is_call;
 	is_stale boolean;
 	new record;
@@ -136,41 +136,41 @@ BEGIN
 	IF old.target IS NULL AND NOT is_call THEN
 		RETURN;
 	END IF;
-	u := ruststream.internal_identify($1);
+	u := ruststream_internal.identify($1);
 	LOOP
 		IF is_locked THEN
-			old := ruststream.internal_log_lock_derived($1);
+			old := ruststream_internal.log_lock_derived($1);
 		END IF;
-		olds := ruststream.internal_log_sources($1);
+		olds := ruststream_internal.log_sources($1);
 		d := CASE WHEN is_call THEN wanted ELSE old END;
-		PERFORM ruststream.internal_check_view(d.view, d.target, u.owner);
-		PERFORM ruststream.internal_check_names(o, olds) FROM unnest(olds) AS o WHERE NOT is_call;
-		d := ruststream.internal_fit_target(old, d, is_call);
-		PERFORM ruststream.internal_check_target(d);
-		new := ruststream.internal_view_sources(d, coalesce(given,
+		PERFORM ruststream_internal.check_view(d.view, d.target, u.owner);
+		PERFORM ruststream_internal.check_names(o, olds) FROM unnest(olds) AS o WHERE NOT is_call;
+		d := ruststream_internal.fit_target(old, d, is_call);
+		PERFORM ruststream_internal.check_target(d);
+		new := ruststream_internal.view_sources(d, coalesce(given,
 			(SELECT jsonb_object_agg(s.relation::oid, s.key_query) FROM unnest(olds) AS s WHERE NOT s.is_traced), '{}'));
-		new := ruststream.internal_check_plans(new.d, new.sources);
+		new := ruststream_internal.check_plans(new.d, new.sources);
 		d := new.d;
-		PERFORM ruststream.internal_check_writable(d) WHERE is_call;
+		PERFORM ruststream_internal.check_writable(d) WHERE is_call;
 		d.shape := old.shape;
 		d.version := old.version;
 		EXIT WHEN is_locked;
-		IF d = old AND ruststream.internal_derived_fields(new.sources) = ruststream.internal_derived_fields(olds) THEN
+		IF d = old AND ruststream_internal.derived_fields(new.sources) = ruststream_internal.derived_fields(olds) THEN
 			RETURN;
 		END IF;
 		is_locked := true;
 	END LOOP;
 
-	is_stale := ruststream.internal_replace_sources(u, new.sources, is_call);
-	IF is_stale OR d IS DISTINCT FROM old OR ruststream.internal_derived_fields(new.sources) <> ruststream.internal_derived_fields(olds) THEN
-		PERFORM ruststream.internal_log_derive($1, d, is_stale);
-		PERFORM ruststream.internal_log_check($1);
-		PERFORM ruststream.internal_advise_derived(d, new.sources) WHERE is_stale OR d.view IS DISTINCT FROM old.view;
+	is_stale := ruststream_internal.replace_sources(u, new.sources, is_call);
+	IF is_stale OR d IS DISTINCT FROM old OR ruststream_internal.derived_fields(new.sources) <> ruststream_internal.derived_fields(olds) THEN
+		PERFORM ruststream_internal.log_derive($1, d, is_stale);
+		PERFORM ruststream_internal.log_check($1);
+		PERFORM ruststream_internal.advise_derived(d, new.sources) WHERE is_stale OR d.view IS DISTINCT FROM old.view;
 	END IF;
 END $$;
 
 -- Do the same, and first compare the sources with the catalog.  A worker calls this, so it must not keep writers waiting behind its lock requests.
-CREATE OR REPLACE FUNCTION ruststream.internal_follow(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.follow(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -178,23 +178,23 @@ AS $$
 DECLARE
 	patience text := current_setting('lock_timeout');
 BEGIN
-	PERFORM ruststream.internal_log_follow($1);
-	PERFORM set_config('lock_timeout', '100 ms', true), ruststream.internal_define_derived($1), set_config('lock_timeout', patience, true);
+	PERFORM ruststream_internal.log_follow($1);
+	PERFORM set_config('lock_timeout', '100 ms', true), ruststream_internal.define_derived($1), set_config('lock_timeout', patience, true);
 END $$;
 
 /*
  * Return the name of a derived table's subscription.  A new one gets the table's name, with its schema if another
  * subscription has that name.  This must run as the owner of our tables.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_name_for(target regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.name_for(target regclass)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name text := coalesce((SELECT s.name FROM ruststream.derived AS d JOIN ruststream.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
+	name text := coalesce((SELECT s.name FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
 		(SELECT n.name FROM pg_class AS c, unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) WITH ORDINALITY AS n (name, preference)
-			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream.subscription AS s WHERE s.name = n.name) ORDER BY n.preference LIMIT 1));
+			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = n.name) ORDER BY n.preference LIMIT 1));
 BEGIN
 	IF name IS NULL THEN
 		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already exists', target), HINT = 'Choose another name for the table, or unsubscribe.';
@@ -202,60 +202,60 @@ BEGIN
 	RETURN name;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_derive(path text, target text, view regclass, key name[], reset name[], key_queries jsonb,
+CREATE OR REPLACE FUNCTION ruststream_internal.derive(path text, target text, view regclass, key name[], reset name[], key_queries jsonb,
 	workers integer, min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings jsonb := ruststream.internal_session_settings(path);
-	u ruststream.subscription;
-	old ruststream.derived;
-	d ruststream.derived;
+	settings jsonb := ruststream_internal.session_settings(path);
+	u ruststream_internal.subscription;
+	old ruststream_internal.derived;
+	d ruststream_internal.derived;
 	is_created boolean;
 BEGIN
 	IF target IS NULL OR view IS NULL OR coalesce(cardinality(key), 0) = 0 THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'derive needs a target, a view and a key',
 			HINT = 'Write ruststream.derive(''table'', ''view'', key => ''{column}'').';
-	ELSIF ruststream.internal_query_tree(view) IS NULL THEN
+	ELSIF ruststream_internal.query_tree(view) IS NULL THEN
 		RAISE wrong_object_type USING MESSAGE = format('%s is not a view', view), HINT = 'Create an ordinary view with the query, and pass its name as the second argument.';
 	END IF;
-	PERFORM ruststream.internal_flush_changes();
+	PERFORM ruststream_internal.flush_changes();
 	d.view := view;
 	d.key := ARRAY(SELECT unnest(key));
 	d.reset := ARRAY(SELECT DISTINCT unnest(reset) ORDER BY 1);
-	PERFORM ruststream.internal_view_key_types(view, d.key);
-	d.target := ruststream.internal_find_table(path, target);
+	PERFORM ruststream_internal.view_key_types(view, d.key);
+	d.target := ruststream_internal.find_table(path, target);
 	-- Report these mistakes first, because the hints of later checks would ask for changes to the wrong relation.
 	IF (SELECT c.relkind NOT IN ('r', 'p') FROM pg_class AS c WHERE c.oid = d.target) THEN
 		RAISE wrong_object_type USING MESSAGE = format('target %s is not a table', d.target), HINT = 'Pass a new name as the first argument, so that derive creates the table.';
-	ELSIF d.target IN (SELECT r.relation FROM ruststream.internal_view_reads(view) AS r) THEN
+	ELSIF d.target IN (SELECT r.relation FROM ruststream_internal.view_reads(view) AS r) THEN
 		RAISE invalid_recursion USING MESSAGE = format('table %s would be derived from itself', d.target), DETAIL = format('View %s reads that table.', view),
 			HINT = 'Pass a new name as the first argument, or use ruststream.on_change to fill a column of a source.';
 	END IF;
-	is_created := d.target IS NULL AND ruststream.internal_create_target(path, target, view, d.key);
-	d.target := ruststream.internal_find_table(path, target);
-	SELECT ruststream.internal_name_for(d.target), 'ruststream.derived_table(text[])', workers, min_interval, timeout, retry_delay, max_retry_delay
+	is_created := d.target IS NULL AND ruststream_internal.create_target(path, target, view, d.key);
+	d.target := ruststream_internal.find_table(path, target);
+	SELECT ruststream_internal.name_for(d.target), 'ruststream_internal.derived_table(text[])', workers, min_interval, timeout, retry_delay, max_retry_delay
 		INTO u.name, u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
-	d.subscription_id := ruststream.internal_subscribe_to_log(path, u);
-	u := ruststream.internal_identify(d.subscription_id);
+	d.subscription_id := ruststream_internal.subscribe_to_log(path, u);
+	u := ruststream_internal.identify(d.subscription_id);
 	-- In the plain edition, the caller may be only a member of the owner.
 	IF is_created AND pg_get_userbyid(u.owner) <> current_user THEN
 		EXECUTE format('ALTER TABLE %s OWNER TO %s', d.target, u.owner::regrole);
 	END IF;
-	PERFORM ruststream.internal_refuse_superuser(u.id), ruststream.internal_check_view(view, d.target, u.owner), ruststream.internal_log_follow(u.id);
-	old := ruststream.internal_log_derived(u.id);
+	PERFORM ruststream_internal.refuse_superuser(u.id), ruststream_internal.check_view(view, d.target, u.owner), ruststream_internal.log_follow(u.id);
+	old := ruststream_internal.log_derived(u.id);
 
 	-- Runs find each duplicate.  Look at some rows now, before any source is locked, because a wrong key is a common mistake.
-	PERFORM ruststream.internal_probe(path, format('SELECT ruststream.internal_refuse_duplicate(%s, %L, ROW(%s)::pg_catalog.text)
+	PERFORM ruststream_internal.probe(path, format('SELECT ruststream_internal.refuse_duplicate(%s, %L, ROW(%s)::pg_catalog.text)
 			FROM (SELECT %3$s FROM %4$s AS v WHERE ROW(%3$s) IS NOT NULL LIMIT 10000) AS v GROUP BY %3$s HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 1',
-			view::oid, d.key, ruststream.internal_fields('v', d.key), view))
+			view::oid, d.key, ruststream_internal.fields('v', d.key), view))
 		WHERE (old.view, old.key) IS DISTINCT FROM (d.view, d.key);
-	IF (ruststream.internal_log_settings(u.id)).settings IS DISTINCT FROM settings THEN
-		PERFORM ruststream.internal_log_configure(u.id, settings), ruststream.internal_log_refresh(u.id, NULL);
+	IF (ruststream_internal.log_settings(u.id)).settings IS DISTINCT FROM settings THEN
+		PERFORM ruststream_internal.log_configure(u.id, settings), ruststream_internal.log_refresh(u.id, NULL);
 	END IF;
-	PERFORM ruststream.internal_define_derived(u.id, d, ruststream.internal_given_queries(path, view, key_queries));
+	PERFORM ruststream_internal.define_derived(u.id, d, ruststream_internal.given_queries(path, view, key_queries));
 	RETURN d.target;
 END $$;
 
@@ -291,6 +291,6 @@ CREATE OR REPLACE FUNCTION ruststream.derive(
 RETURNS regclass
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_derive(pg_catalog.current_setting('search_path'), target, view, key, reset, key_queries,
+SELECT ruststream_internal.derive(pg_catalog.current_setting('search_path'), target, view, key, reset, key_queries,
 	workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;

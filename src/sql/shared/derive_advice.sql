@@ -6,17 +6,17 @@
  */
 
 -- Return the plan of a query in the given search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_query_plan(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.query_plan(path text, query text)
 RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 SET max_parallel_workers_per_gather = 0
 AS $$
-SELECT ruststream.internal_probe(path, 'EXPLAIN (VERBOSE, FORMAT JSON) ' || query)::jsonb -> 0 -> 'Plan';
+SELECT ruststream_internal.probe(path, 'EXPLAIN (VERBOSE, FORMAT JSON) ' || query)::jsonb -> 0 -> 'Plan';
 $$;
 
 -- Return a plan that has each condition in a scan or a nested loop, and uses any index that fits.
-CREATE OR REPLACE FUNCTION ruststream.internal_lookup_plan(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.lookup_plan(path text, query text)
 RETURNS jsonb
 LANGUAGE sql
 SET enable_seqscan = off
@@ -26,11 +26,11 @@ SET enable_mergejoin = off
 SET enable_hashagg = off
 SET enable_sort = off
 AS $$
-SELECT ruststream.internal_query_plan(path, query);
+SELECT ruststream_internal.query_plan(path, query);
 $$;
 
 -- Return the comparisons that a condition of a plan combines with AND, each in both directions.
-CREATE OR REPLACE FUNCTION ruststream.internal_comparisons(condition text)
+CREATE OR REPLACE FUNCTION ruststream_internal.comparisons(condition text)
 RETURNS TABLE (term text, is_equality boolean, other text)
 LANGUAGE plpgsql IMMUTABLE ROWS 2
 SET search_path = pg_catalog, pg_temp
@@ -49,7 +49,7 @@ BEGIN
 		END IF;
 	END LOOP;
 	IF 'AND' = ANY (words) THEN
-		RETURN QUERY SELECT c.* FROM unnest(words) AS w, ruststream.internal_comparisons(w) AS c;
+		RETURN QUERY SELECT c.* FROM unnest(words) AS w, ruststream_internal.comparisons(w) AS c;
 	ELSE
 		RETURN QUERY SELECT array_to_string(s.one, ' '), w.word ~ '^(=|OPERATOR.*[.]=[)])$', array_to_string(s.two, ' ')
 			FROM unnest(words) WITH ORDINALITY AS w (word, n), LATERAL (VALUES (words[:n - 1], words[n + 1:]), (words[n + 1:], words[:n - 1])) AS s (one, two)
@@ -58,7 +58,7 @@ BEGIN
 END $$;
 
 -- Return the aliases whose columns an expression of a plan reads.
-CREATE OR REPLACE FUNCTION ruststream.internal_aliases(term text)
+CREATE OR REPLACE FUNCTION ruststream_internal.aliases(term text)
 RETURNS text[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -72,7 +72,7 @@ END $$;
  * Return a term of a table as a column of CREATE INDEX, and whether each partition has an index that begins with it.
  * If "is_used", the plan has shown that an index fits, so it may be partial or of any kind.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_index_column(path text, relation regclass, alias text, INOUT term text, is_used boolean, OUT is_indexed boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.index_column(path text, relation regclass, alias text, INOUT term text, is_used boolean, OUT is_indexed boolean)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -83,13 +83,13 @@ BEGIN
 	-- An index on a column also serves a cast that changes no bytes, as from varchar to text.
 	term := coalesce((SELECT quote_ident(a.attname) FROM pg_attribute AS a WHERE a.attrelid = relation AND (term = quote_ident(a.attname)
 		OR starts_with(term, format('(%I)::', a.attname)) AND regexp_replace(term, '.*(::|[.])', '') IN (SELECT regexp_replace(format_type(t, -1), '.*[.]', '')
-			FROM ruststream.internal_base_type(a.atttypid) AS b, unnest(b || ARRAY(SELECT c.casttarget FROM pg_cast AS c WHERE c.castsource = b AND c.castmethod = 'b')) AS t))),
+			FROM ruststream_internal.base_type(a.atttypid) AS b, unnest(b || ARRAY(SELECT c.casttarget FROM pg_cast AS c WHERE c.castsource = b AND c.castmethod = 'b')) AS t))),
 		format('(%s)', term));
 	is_indexed := (SELECT bool_and(EXISTS (SELECT FROM pg_index AS i JOIN pg_class AS x ON x.oid = i.indexrelid JOIN pg_am AS m ON m.oid = x.relam
 			WHERE i.indrelid = c.oid AND i.indisvalid AND (is_used OR i.indpred IS NULL AND m.amname IN ('btree', 'hash'))
 				AND translate(term, '()', '') = translate(CASE WHEN i.indkey[0] > 0 THEN pg_get_indexdef(i.indexrelid, 1, false)
-					ELSE ruststream.internal_probe(path, format('SELECT pg_catalog.pg_get_indexdef(%s, 1, false)', i.indexrelid)) END, '()', '')))
-		FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(relation)) AND c.relkind = 'r');
+					ELSE ruststream_internal.probe(path, format('SELECT pg_catalog.pg_get_indexdef(%s, 1, false)', i.indexrelid)) END, '()', '')))
+		FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r');
 END $$;
 
 /*
@@ -101,7 +101,7 @@ END $$;
  *	term	the table's side of a condition, as an index column; NULL in one further row per scan
  *	needs	the aliases that the other side reads
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_lookups(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.lookups(path text, query text)
 RETURNS TABLE (alias text, relation oid, names text[], advice text, term text, is_indexed boolean, needs text[])
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -109,7 +109,7 @@ SET jit = off
 AS $$
 #variable_conflict use_column
 DECLARE
-	plan jsonb := ruststream.internal_lookup_plan(path, query);
+	plan jsonb := ruststream_internal.lookup_plan(path, query);
 BEGIN
 	RETURN QUERY WITH RECURSIVE node (id, level, n, subqueries, is_joined, advice) AS (
 		SELECT '{}'::bigint[], '{}'::bigint[], plan, '{}'::text[], false, NULL
@@ -132,20 +132,20 @@ BEGIN
 			coalesce(pg_partition_root(c.oid)::oid, c.oid) AS r (root)
 		ORDER BY CASE WHEN c.relispartition THEN s.id[:cardinality(s.id) - 1] ELSE s.id END, r.root, s.id
 	), comparison AS MATERIALIZED (
-		SELECT s.id, s.level, f.field, c.*, ruststream.internal_aliases(c.term) AS own, ruststream.internal_aliases(c.other) AS needs
-		FROM node AS s, unnest('{Index Cond, Recheck Cond, Filter, Join Filter}'::text[]) AS f (field), ruststream.internal_comparisons(s.n ->> f.field) AS c
+		SELECT s.id, s.level, f.field, c.*, ruststream_internal.aliases(c.term) AS own, ruststream_internal.aliases(c.other) AS needs
+		FROM node AS s, unnest('{Index Cond, Recheck Cond, Filter, Join Filter}'::text[]) AS f (field), ruststream_internal.comparisons(s.n ->> f.field) AS c
 		WHERE s.n ? f.field AND (f.field = 'Join Filter' OR s.id IN (SELECT o.id FROM scan AS o))
 	)
 	SELECT s.alias, s.root, s.names || s.subqueries, s.advice, NULL, NULL, NULL FROM scan AS s
 	UNION ALL
 	SELECT s.alias, s.root, NULL, s.advice, i.term, i.is_indexed, c.needs
 	FROM scan AS s JOIN comparison AS c ON c.level = s.level AND cardinality(c.own) = 1 AND c.own <@ s.names AND NOT c.needs && s.names,
-		ruststream.internal_index_column(path, s.root, c.own[1], c.term, c.id = s.id AND c.field LIKE '%Cond') AS i
+		ruststream_internal.index_column(path, s.root, c.own[1], c.term, c.id = s.id AND c.field LIKE '%Cond') AS i
 	WHERE (c.needs <> '{}' OR c.other ~ E'[$]\\d|InitPlan') AND c.term !~ E'[$]\\d|InitPlan|SubPlan|[.][*]' AND (c.is_equality OR i.is_indexed AND c.field LIKE '%Cond');
 END $$;
 
 -- Return true if the planner can prove that no row of a relation meets a condition.  It reasons only about immutable expressions.
-CREATE OR REPLACE FUNCTION ruststream.internal_is_refuted(path text, relation regclass, condition text)
+CREATE OR REPLACE FUNCTION ruststream_internal.is_refuted(path text, relation regclass, condition text)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -153,7 +153,7 @@ SET constraint_exclusion = on
 AS $$
 BEGIN
 	RETURN (SELECT NOT p @? '$.**."Relation Name"' OR p @? '$.** ? (@."One-Time Filter" == "false")' AND p::text !~ ' IS NULL'
-		FROM ruststream.internal_query_plan(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p);
+		FROM ruststream_internal.query_plan(path, format('SELECT FROM %s WHERE %s', relation, condition)) AS p);
 EXCEPTION
 	-- The text of a plan is not always valid SQL, and advice must not stop a definition.
 	WHEN syntax_error_or_access_rule_violation OR data_exception OR feature_not_supported THEN
@@ -161,14 +161,14 @@ EXCEPTION
 END $$;
 
 -- Return the tables that a query must read completely, each with the index or the advice that would prevent it.
-CREATE OR REPLACE FUNCTION ruststream.internal_whole_reads(path text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.whole_reads(path text, query text)
 RETURNS TABLE (relation oid, index text, advice text)
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	lookups jsonb := (SELECT jsonb_agg(l) FROM ruststream.internal_lookups(path, query) AS l);
+	lookups jsonb := (SELECT jsonb_agg(l) FROM ruststream_internal.lookups(path, query) AS l);
 	reached text[] := '{}';
 	next record;
 BEGIN
@@ -185,7 +185,7 @@ BEGIN
 		relation := next.relation;
 		-- Columns come first, because an expression is often a period, which many keys share.
 		index := (SELECT format('CREATE INDEX ON %s (', relation::regclass) || string_agg(t, ', ' ORDER BY t LIKE '(%', t) || ')' FROM unnest(next.terms) AS t
-			WHERE CASE WHEN t LIKE '(%' THEN ruststream.internal_is_refuted(path, relation, format('%s IS NULL AND %1$s IS NOT NULL', t)) ELSE true END);
+			WHERE CASE WHEN t LIKE '(%' THEN ruststream_internal.is_refuted(path, relation, format('%s IS NULL AND %1$s IS NOT NULL', t)) ELSE true END);
 		advice := CASE WHEN next.terms IS NULL THEN coalesce(next.advice, 'Join this table to the key by an equality.')
 			WHEN index IS NULL THEN format('Make %s immutable in the view, for example with AT TIME ZONE, so that it can have an index.', next.terms[1]) END;
 		RETURN NEXT;
@@ -196,26 +196,26 @@ END $$;
  * Return true if runs are much cheaper with = ANY than with LATERAL.  The planner assumes 10 elements for that array, so
  * compare 10 keys.  Also compare 1,000 keys with the whole view, which is the most that = ANY can cost.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_prefers_any(path text, d ruststream.derived)
+CREATE OR REPLACE FUNCTION ruststream_internal.prefers_any(path text, d ruststream_internal.derived)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	keys text := format('WITH k AS MATERIALIZED (SELECT %s FROM pg_catalog.generate_series(1, 10)) ',
-		ruststream.internal_list('NULL::%2$s AS c%1$s', cardinality(d.run_key), ruststream.internal_type_names(d.run_types)));
+		ruststream_internal.list('NULL::%2$s AS c%1$s', cardinality(d.run_key), ruststream_internal.type_names(d.run_types)));
 	costs float8[];
 BEGIN
 	FOREACH d.reads_whole IN ARRAY ARRAY[false, true] LOOP
-		costs := costs || (ruststream.internal_query_plan(path, keys || ruststream.internal_rows_of_keys(d)) ->> 'Total Cost')::float8;
+		costs := costs || (ruststream_internal.query_plan(path, keys || ruststream_internal.rows_of_keys(d)) ->> 'Total Cost')::float8;
 	END LOOP;
-	costs[3] := ruststream.internal_query_plan(path, 'TABLE ' || d.view) ->> 'Total Cost';
+	costs[3] := ruststream_internal.query_plan(path, 'TABLE ' || d.view) ->> 'Total Cost';
 	-- With two limits, the noise of ANALYZE does not switch back and forth.
-	RETURN costs[1] > least(costs[2], costs[3] / 100) * CASE WHEN (ruststream.internal_log_derived(d.subscription_id)).reads_whole THEN 2 ELSE 3 END;
+	RETURN costs[1] > least(costs[2], costs[3] / 100) * CASE WHEN (ruststream_internal.log_derived(d.subscription_id)).reads_whole THEN 2 ELSE 3 END;
 END $$;
 
 -- Raise an error unless the statement of the runs can write the target.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_writable(d ruststream.derived)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_writable(d ruststream_internal.derived)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -223,7 +223,7 @@ AS $$
 DECLARE
 	detail text;
 BEGIN
-	PERFORM ruststream.internal_query_plan((ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path', ruststream.internal_recompute(d, true));
+	PERFORM ruststream_internal.query_plan((ruststream_internal.log_settings(d.subscription_id)).settings ->> 'search_path', ruststream_internal.recompute(d, true));
 EXCEPTION
 	WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
 		GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
@@ -235,60 +235,60 @@ END $$;
  * Return the definition with its choice of statements, and the sources with their missing_index and advice.  A source
  * gets the indexes that its changes need to find their keys, and what a run needs to find the source's rows of a key.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_plans(INOUT d ruststream.derived, INOUT sources ruststream.source[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_plans(INOUT d ruststream_internal.derived, INOUT sources ruststream_internal.source[])
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	plan ruststream.internal_plan := ruststream.internal_log_settings(d.subscription_id);
-	former jsonb := ruststream.internal_apply_settings(plan.setting_names, plan.settings);
+	plan ruststream_internal.plan := ruststream_internal.log_settings(d.subscription_id);
+	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
 	path text := plan.settings ->> 'search_path';
-	of_key text := ' AS v WHERE ' || ruststream.internal_key_matches(d, d.run_key, 'v', '(SELECT NULL::%2$s)');
-	reads jsonb := (SELECT jsonb_agg(r) FROM ruststream.internal_whole_reads(path, 'SELECT * FROM ' || d.view || of_key) AS r);
-	target_index text := (SELECT r.index FROM ruststream.internal_whole_reads(path, 'SELECT * FROM ' || d.target || of_key) AS r WHERE d.run_key <> d.key);
+	of_key text := ' AS v WHERE ' || ruststream_internal.key_matches(d, d.run_key, 'v', '(SELECT NULL::%2$s)');
+	reads jsonb := (SELECT jsonb_agg(r) FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.view || of_key) AS r);
+	target_index text := (SELECT r.index FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.target || of_key) AS r WHERE d.run_key <> d.key);
 	has_large boolean := false;
 	is_large boolean;
 	indexes text[];
-	s ruststream.source;
+	s ruststream_internal.source;
 BEGIN
 	FOR i IN 1 .. cardinality(sources) LOOP
 		s := sources[i];
 		-- A smaller table takes well under a millisecond per key.
-		SELECT array_agg(r.index), min(r.advice), count(*) > 0 AND (SELECT sum(pg_relation_size(t)) FROM unnest(ruststream.internal_tree(s.relation)) AS t) >= 256 * 1024
+		SELECT array_agg(r.index), min(r.advice), count(*) > 0 AND (SELECT sum(pg_relation_size(t)) FROM unnest(ruststream_internal.tree(s.relation)) AS t) >= 256 * 1024
 			INTO indexes, s.advice, is_large
 			FROM jsonb_to_recordset(reads) AS r (relation oid, index text, advice text) WHERE r.relation = coalesce(pg_partition_root(s.relation), s.relation);
 		has_large := has_large OR is_large;
 		-- A source that cannot be traced is often a few rows that every key needs.
 		s.advice := CASE WHEN s.key_query <> '' OR is_large THEN 'Each run reads the whole table. ' || s.advice END;
 		IF s.key_query <> '' THEN
-			indexes := indexes || target_index || ARRAY(SELECT r.index FROM ruststream.internal_whole_reads(path,
-				format('WITH changed AS MATERIALIZED (%s)%s SELECT * FROM %s', ruststream.internal_marked_rows(s.relation, NULL),
-					(SELECT string_agg(format(', old_%s AS MATERIALIZED (%s)', o.relation::oid, ruststream.internal_marked_rows(o.relation, NULL)), '')
-						FROM unnest(sources) AS o WHERE s.is_traced AND ruststream.internal_joins(s, o.relation)),
-					ruststream.internal_wrap_query(NULL, s.key_query))) AS r);
+			indexes := indexes || target_index || ARRAY(SELECT r.index FROM ruststream_internal.whole_reads(path,
+				format('WITH changed AS MATERIALIZED (%s)%s SELECT * FROM %s', ruststream_internal.marked_rows(s.relation, NULL),
+					(SELECT string_agg(format(', old_%s AS MATERIALIZED (%s)', o.relation::oid, ruststream_internal.marked_rows(o.relation, NULL)), '')
+						FROM unnest(sources) AS o WHERE s.is_traced AND ruststream_internal.joins(s, o.relation)),
+					ruststream_internal.wrap_query(NULL, s.key_query))) AS r);
 		END IF;
 		s.missing_index := (SELECT string_agg(DISTINCT x COLLATE "C", '; ') FROM unnest(indexes) AS x);
 		sources[i] := s;
 	END LOOP;
-	d.reads_whole := CASE WHEN has_large THEN ruststream.internal_prefers_any(path, d) ELSE false END;
-	PERFORM ruststream.internal_apply_settings(plan.setting_names, former);
+	d.reads_whole := CASE WHEN has_large THEN ruststream_internal.prefers_any(path, d) ELSE false END;
+	PERFORM ruststream_internal.apply_settings(plan.setting_names, former);
 END $$;
 
 -- Report what may surprise the user of a new definition.
-CREATE OR REPLACE FUNCTION ruststream.internal_advise_derived(d ruststream.derived, sources ruststream.source[])
+CREATE OR REPLACE FUNCTION ruststream_internal.advise_derived(d ruststream_internal.derived, sources ruststream_internal.source[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	path text := (ruststream.internal_log_settings(d.subscription_id)).settings ->> 'search_path';
+	path text := (ruststream_internal.log_settings(d.subscription_id)).settings ->> 'search_path';
 	function regprocedure;
-	s ruststream.source;
+	s ruststream_internal.source;
 	finding text;
 BEGIN
-	FOR function IN SELECT f.oid FROM ruststream.internal_view_parts(d.view) AS p JOIN pg_proc AS f ON f.oid = p.id
+	FOR function IN SELECT f.oid FROM ruststream_internal.view_parts(d.view) AS p JOIN pg_proc AS f ON f.oid = p.id
 		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.oid >= 16384 AND f.prokind <> 'a'
 			AND NOT EXISTS (SELECT FROM pg_depend AS e WHERE e.classid = p.catalog AND e.objid = f.oid AND e.deptype = 'e')
 	LOOP
@@ -296,7 +296,7 @@ BEGIN
 			DETAIL = 'Changes of the tables that a function reads are not followed.', HINT = 'If it reads a table, move that query into the view.';
 	END LOOP;
 	-- Skip a view that sorts anywhere, because a sorted subquery can feed the aggregate.
-	FOR finding IN SELECT DISTINCT f.proname FROM ruststream.internal_view_parts(d.view) AS p, ruststream.internal_query_tree(p.id) AS tree,
+	FOR finding IN SELECT DISTINCT f.proname FROM ruststream_internal.view_parts(d.view) AS p, ruststream_internal.query_tree(p.id) AS tree,
 			string_to_table(tree, '{AGGREF :aggfnoid ') AS call JOIN pg_proc AS f ON f.oid = substring(call FROM '^[0-9]+')::oid
 		WHERE p.catalog = 'pg_class'::regclass AND strpos(tree, ' :sortClause (') = 0 AND strpos(call, ' :aggorder <> :aggdistinct <> ') = strpos(call, ' :aggorder ')
 			AND strpos(call, ' :aggorder ') > 0 AND f.proname IN ('array_agg', 'json_agg', 'json_object_agg', 'jsonb_agg', 'string_agg', 'xmlagg') ORDER BY 1
@@ -318,7 +318,7 @@ BEGIN
 		RAISE NOTICE 'table % needs an index on %', d.target, substr(finding, length('CREATE INDEX ON ') + 1) USING
 			DETAIL = 'Without it, a small change can read that whole table.', HINT = format('Run %s.', finding);
 	END LOOP;
-	FOR finding IN SELECT k FROM unnest(d.key) AS k WHERE NOT ruststream.internal_is_refuted(path, d.view, format('%I IS NULL', k)) LOOP
+	FOR finding IN SELECT k FROM unnest(d.key) AS k WHERE NOT ruststream_internal.is_refuted(path, d.view, format('%I IS NULL', k)) LOOP
 		RAISE NOTICE 'column "%" of the key may be NULL', finding USING
 			DETAIL = format('The planner cannot rule that out, as for most expressions. Such rows are left out of table %s.', d.target),
 			HINT = 'If the view has such rows, and you need them, replace NULL by a value.';

@@ -9,21 +9,21 @@
  */
 
 -- Return the derived tables that share rows with a table: the table itself, its partitions and its ancestors.  This must run as the owner of our tables.
-CREATE OR REPLACE FUNCTION ruststream.internal_derived_with(relation regclass)
-RETURNS SETOF ruststream.derived
+CREATE OR REPLACE FUNCTION ruststream_internal.derived_with(relation regclass)
+RETURNS SETOF ruststream_internal.derived
 LANGUAGE plpgsql STABLE STRICT ROWS 1
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT d.* FROM ruststream.derived AS d
-		WHERE d.target = ANY ((SELECT ruststream.internal_tree(relation) || ARRAY(SELECT pg_partition_ancestors(relation)::oid))::oid[]) ORDER BY d.subscription_id;
+	RETURN QUERY SELECT d.* FROM ruststream_internal.derived AS d
+		WHERE d.target = ANY ((SELECT ruststream_internal.tree(relation) || ARRAY(SELECT pg_partition_ancestors(relation)::oid))::oid[]) ORDER BY d.subscription_id;
 END $$;
 
 /*
  * Raise an error if a subscription with these settings could make a derived table differ from its view, or leave a
  * result for a row's former values.  This must run as the owner of our tables.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_target_queue(queue regclass, transactional boolean, dead_letter_table regclass, moves_group boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_target_queue(queue regclass, transactional boolean, dead_letter_table regclass, moves_group boolean)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -32,7 +32,7 @@ DECLARE
 	bad record;
 BEGIN
 	FOR bad IN SELECT d.target, k.reason, k.hint
-		FROM unnest(ARRAY[queue, dead_letter_table]) AS t, ruststream.internal_derived_with(t) AS d, ruststream.queue AS q,
+		FROM unnest(ARRAY[queue, dead_letter_table]) AS t, ruststream_internal.derived_with(t) AS d, ruststream_internal.queue AS q,
 			LATERAL (SELECT min(c::text) FROM unnest(ARRAY[q.processed_at_column, q.locked_until_column, q.attempt_column, q.retry_after_column,
 				CASE WHEN moves_group THEN q.group_column END]) AS c WHERE c = ANY (d.columns)) AS w (written),
 			LATERAL (SELECT q.processed_at_column = ANY (d.reset)) AS r (repeats),

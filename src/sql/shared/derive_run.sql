@@ -30,13 +30,13 @@
  */
 
 -- Return the definition of a derived table, or NULL for another subscription.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_derived(subscription_id integer)
-RETURNS ruststream.derived
+CREATE OR REPLACE FUNCTION ruststream_internal.log_derived(subscription_id integer)
+RETURNS ruststream_internal.derived
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT d FROM ruststream.derived AS d WHERE d.subscription_id = $1);
+	RETURN (SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1);
 END $$;
 
 /*
@@ -45,7 +45,7 @@ END $$;
  * One plan must suit any number of old rows.  With ROWS 20, the planner expects 200.  That is enough for a hash join, and
  * too few to raise its estimates, so it still probes the next table by index.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_old_rows(subscription_id integer, source_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_old_rows(subscription_id integer, source_id integer)
 RETURNS SETOF text[]
 LANGUAGE plpgsql STABLE ROWS 20
 SET search_path = pg_catalog, pg_temp
@@ -55,11 +55,11 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 BEGIN
-	RETURN QUERY SELECT c.vals FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = $2 AND c.has_old;
+	RETURN QUERY SELECT c.vals FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.source_id = $2 AND c.has_old;
 END $$;
 
 -- Return the number of waiting rows of these sources, or only of those in entries with old rows.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_count_rows(subscription_id integer, source_ids integer[], only_old boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_count_rows(subscription_id integer, source_ids integer[], only_old boolean)
 RETURNS numeric
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -71,9 +71,9 @@ AS $$
 BEGIN
 	IF only_old THEN
 		RETURN (SELECT coalesce(sum(o.rows), 0) FROM unnest(source_ids) AS s,
-			LATERAL (SELECT sum(c.rows) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = s AND c.has_old) AS o (rows));
+			LATERAL (SELECT sum(c.rows) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.source_id = s AND c.has_old) AS o (rows));
 	END IF;
-	RETURN (SELECT coalesce(sum(c.rows), 0) FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = ANY (source_ids));
+	RETURN (SELECT coalesce(sum(c.rows), 0) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.source_id = ANY (source_ids));
 END $$;
 
 /*
@@ -81,9 +81,9 @@ END $$;
  *
  *	covered	'none'; 'sources' for the rows of sources, except live changes; 'all'
  *
- * What this transaction has recorded stays, as in internal_log_take_inline.
+ * What this transaction has recorded stays, as in log_take_inline.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_take_all(subscription_id integer, covered text)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_take_all(subscription_id integer, covered text)
 RETURNS xid8
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -92,9 +92,9 @@ AS $$
 DECLARE
 	cause xid8;
 BEGIN
-	PERFORM FROM ruststream.slice AS s WHERE s.subscription_id = $1 ORDER BY s.number FOR UPDATE;
+	PERFORM FROM ruststream_internal.slice AS s WHERE s.subscription_id = $1 ORDER BY s.number FOR UPDATE;
 	WITH taken AS (
-		DELETE FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.writer IS DISTINCT FROM pg_current_xact_id()
+		DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.writer IS DISTINCT FROM pg_current_xact_id()
 			AND (covered = 'all' OR covered = 'sources' AND c.source_id IS NOT NULL AND c.lane <> 'live')
 		RETURNING c.cause)
 	SELECT min(t.cause) INTO cause FROM taken AS t;
@@ -102,7 +102,7 @@ BEGIN
 END $$;
 
 -- Return true if a key query may join the old rows of a table.  A traced query names them, and a given one gets them under the table's name.
-CREATE OR REPLACE FUNCTION ruststream.internal_joins(s ruststream.source, relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.joins(s ruststream_internal.source, relation oid)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -113,20 +113,20 @@ FROM pg_class AS c WHERE c.oid = relation;
 $$;
 
 -- Add the types of the key to the plan of a derived table, and its statements.
-CREATE OR REPLACE FUNCTION ruststream.internal_plan_recompute(plan ruststream.internal_plan)
-RETURNS ruststream.internal_plan
+CREATE OR REPLACE FUNCTION ruststream_internal.plan_recompute(plan ruststream_internal.plan)
+RETURNS ruststream_internal.plan
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	plan.key_types := ruststream.internal_type_names((plan.derived).run_types);
+	plan.key_types := ruststream_internal.type_names((plan.derived).run_types);
 	plan.takes_arrays := true;
 	-- Each run would compile its statement again, which can take a second even for one key.
 	-- row_security turns rows that a policy has hidden since the last check into an error.
 	plan.settings := plan.settings || '{"jit": "off", "row_security": "off"}';
 	plan.setting_names := plan.setting_names || '{jit, row_security}'::text[];
-	plan.call := ruststream.internal_recompute(plan.derived, false);
-	plan.whole_call := ruststream.internal_recompute(plan.derived, true);
-	plan.all_keys := ruststream.internal_present_keys(plan.derived, NULL, NULL);
+	plan.call := ruststream_internal.recompute(plan.derived, false);
+	plan.whole_call := ruststream_internal.recompute(plan.derived, true);
+	plan.all_keys := ruststream_internal.present_keys(plan.derived, NULL, NULL);
 	RETURN plan;
 END $$;
 
@@ -135,15 +135,15 @@ END $$;
  * FROM item "rows", which unpacks e.vals.  The entries in $1 are no longer in the log, but their rows count too.
  * Without OFFSET 0, the planner may repeat a join for each entry.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_plan_old_rows(plan ruststream.internal_plan, sources ruststream.source[], s ruststream.source, columns text, rows text)
-RETURNS ruststream.internal_plan
+CREATE OR REPLACE FUNCTION ruststream_internal.plan_old_rows(plan ruststream_internal.plan, sources ruststream_internal.source[], s ruststream_internal.source, columns text, rows text)
+RETURNS ruststream_internal.plan
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
 	old_rows text := format('old_%s AS NOT MATERIALIZED (SELECT %s FROM (
 		SELECT e.vals FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s AND e.has_old
-		UNION ALL SELECT * FROM ruststream.internal_log_old_rows(%s, %3$s)) AS e, %5$s OFFSET 0)', s.relation::oid, columns, s.id, s.subscription_id, rows);
-	joiners ruststream.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream.internal_joins(o, s.relation));
+		UNION ALL SELECT * FROM ruststream_internal.log_old_rows(%s, %3$s)) AS e, %5$s OFFSET 0)', s.relation::oid, columns, s.id, s.subscription_id, rows);
+	joiners ruststream_internal.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream_internal.joins(o, s.relation));
 BEGIN
 	IF EXISTS (SELECT FROM unnest(joiners) AS o WHERE NOT o.is_traced) THEN
 		old_rows := format('%s, %I AS NOT MATERIALIZED (TABLE %s UNION ALL TABLE old_%s)', old_rows,
@@ -162,7 +162,7 @@ BEGIN
 END $$;
 
 -- Return the common table expressions for the old rows that the key queries of these sources join, as a WITH clause.
-CREATE OR REPLACE FUNCTION ruststream.internal_with_old_rows(plan ruststream.internal_plan, source_ids integer[])
+CREATE OR REPLACE FUNCTION ruststream_internal.with_old_rows(plan ruststream_internal.plan, source_ids integer[])
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
@@ -172,21 +172,21 @@ BEGIN
 END $$;
 
 -- Return an entry that asks for all keys.  With an attempt above 0, they are not handled in a single statement.
-CREATE OR REPLACE FUNCTION ruststream.internal_all_keys(plan ruststream.internal_plan, cause xid8, attempt integer)
-RETURNS ruststream.change
+CREATE OR REPLACE FUNCTION ruststream_internal.all_keys(plan ruststream_internal.plan, cause xid8, attempt integer)
+RETURNS ruststream_internal.change
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RETURN ROW(plan.subscription_id, 'bulk', 0, clock_timestamp(), NULL, cause, attempt, plan.source_ids[1], NULL, NULL, 0, NULL, false)::ruststream.change;
+	RETURN ROW(plan.subscription_id, 'bulk', 0, clock_timestamp(), NULL, cause, attempt, plan.source_ids[1], NULL, NULL, 0, NULL, false)::ruststream_internal.change;
 END $$;
 
 -- Return true if one of these entries asks for all keys, or is a change of a source that cannot be traced.
-CREATE OR REPLACE FUNCTION ruststream.internal_wants_all(plan ruststream.internal_plan, entries ruststream.change[])
+CREATE OR REPLACE FUNCTION ruststream_internal.wants_all(plan ruststream_internal.plan, entries ruststream_internal.change[])
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	e ruststream.change;
+	e ruststream_internal.change;
 BEGIN
 	FOREACH e IN ARRAY entries LOOP
 		IF e.source_id IS NOT NULL AND (e.vals IS NULL AND e.part IS NULL OR plan.key_queries[array_position(plan.source_ids, e.source_id)] = '') THEN
@@ -197,44 +197,44 @@ BEGIN
 END $$;
 
 -- Return the number of rows that these tables have according to their statistics, but at least "fewest".
-CREATE OR REPLACE FUNCTION ruststream.internal_estimate_rows(tables oid[], fewest integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.estimate_rows(tables oid[], fewest integer)
 RETURNS float8
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
 	RETURN (SELECT greatest(sum(c.reltuples), fewest) FROM pg_class AS c
-		WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream.internal_tree(t)) FROM unnest(tables) AS t)) AND c.relkind = 'r');
+		WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream_internal.tree(t)) FROM unnest(tables) AS t)) AND c.relkind = 'r');
 END $$;
 
 /*
- * Do what internal_map does, but read the joined tables whole.  A given key query joins a table and its old rows as one
+ * Do what map does, but read the joined tables whole.  A given key query joins a table and its old rows as one
  * relation.  So if it probes the table by index, it reads all old rows for each probe.  The comment in the statement gives it a separate kept plan.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_map_by_hash(plan ruststream.internal_plan, run ruststream.internal_run, query text)
-RETURNS ruststream.change
+CREATE OR REPLACE FUNCTION ruststream_internal.map_by_hash(plan ruststream_internal.plan, run ruststream_internal.run, query text)
+RETURNS ruststream_internal.change
 LANGUAGE plpgsql
 SET enable_nestloop = off
 AS $$
 BEGIN
-	RETURN ruststream.internal_map(plan, run, '/* by hash */ ' || query);
+	RETURN ruststream_internal.map(plan, run, '/* by hash */ ' || query);
 END $$;
 
 /*
- * Do what internal_map does, for a derived table.  If the result has an empty array of values, the run handles all keys
+ * Do what map does, for a derived table.  If the result has an empty array of values, the run handles all keys
  * in one statement.  That is cheapest, but live changes wait for it.  So we do it only if they gain little from portions:
  * if each run reads a whole table anyway, or if changes of some source affect all keys.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_map_derived(plan ruststream.internal_plan, run ruststream.internal_run)
-RETURNS ruststream.change
+CREATE OR REPLACE FUNCTION ruststream_internal.map_derived(plan ruststream_internal.plan, run ruststream_internal.run)
+RETURNS ruststream_internal.change
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	merged ruststream.change := ruststream.internal_merge(run);
-	wants_all boolean := ruststream.internal_wants_all(plan, run.entries);
+	merged ruststream_internal.change := ruststream_internal.merge(run);
+	wants_all boolean := ruststream_internal.wants_all(plan, run.entries);
 	source_ids integer[];
 	joined integer[];
 	old_rows numeric := 0;
-	entry ruststream.change;
+	entry ruststream_internal.change;
 	key_position integer;
 	query text;
 BEGIN
@@ -253,18 +253,18 @@ BEGIN
 	-- Small changes of traced sources are the common case, and need no count.
 	IF NOT wants_all AND source_ids IS NOT NULL AND (merged.lane = 'bulk' OR (source_ids <@ plan.traced_ids) IS NOT TRUE) THEN
 		joined := ARRAY(SELECT plan.source_ids[i] FROM generate_subscripts(plan.source_ids, 1) AS i WHERE plan.joined_by[i]::integer[] && source_ids);
-		old_rows := ruststream.internal_log_count_rows(plan.subscription_id, joined, true)
+		old_rows := ruststream_internal.log_count_rows(plan.subscription_id, joined, true)
 			+ (SELECT coalesce(sum(e.rows), 0) FROM unnest(run.entries) AS e WHERE e.has_old AND e.source_id = ANY (joined));
 		-- Each of many runs of 1,000 rows would read a whole table, or very many old rows.
 		wants_all := merged.lane = 'bulk' AND ((plan.derived).reads_whole OR old_rows >= 1000
-			AND old_rows * ruststream.internal_log_count_rows(plan.subscription_id, plan.source_ids, false) / 1000
-				> 20 * ruststream.internal_estimate_rows(ARRAY[(plan.derived).target::oid], 50000));
+			AND old_rows * ruststream_internal.log_count_rows(plan.subscription_id, plan.source_ids, false) / 1000
+				> 20 * ruststream_internal.estimate_rows(ARRAY[(plan.derived).target::oid], 50000));
 	END IF;
 
 	IF (wants_all OR source_ids && plan.partial_ids) AND (run.slice).number > 0 THEN
 		FOREACH entry IN ARRAY run.entries LOOP
 			entry.slice := 0;
-			PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[entry]);
+			PERFORM ruststream_internal.log_put(plan.subscription_id, ARRAY[entry]);
 		END LOOP;
 		RETURN NULL;
 	ELSIF wants_all AND merged.attempt = 0 AND ((plan.derived).reads_whole OR '' = ANY (plan.key_queries)) THEN
@@ -273,22 +273,22 @@ BEGIN
 		merged.vals := '{}';
 		RETURN merged;
 	ELSIF wants_all THEN
-		entry := ruststream.internal_all_keys(plan, least(merged.cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources')), 0);
+		entry := ruststream_internal.all_keys(plan, least(merged.cause, ruststream_internal.log_take_all(plan.subscription_id, 'sources')), 0);
 		run.entries := ARRAY[entry];
-		RETURN ruststream.internal_map(plan, run, ruststream.internal_queried_keys(plan, NULL, plan.all_keys, '($1[1]).cause'));
+		RETURN ruststream_internal.map(plan, run, ruststream_internal.queried_keys(plan, NULL, plan.all_keys, '($1[1]).cause'));
 	ELSIF source_ids && plan.partial_ids THEN
-		PERFORM ruststream.internal_log_take_all(plan.subscription_id, 'none');
+		PERFORM ruststream_internal.log_take_all(plan.subscription_id, 'none');
 	END IF;
-	query := CASE WHEN source_ids IS NOT NULL THEN ruststream.internal_with_old_rows(plan, source_ids) || ruststream.internal_keys_of(plan, run.entries) END;
+	query := CASE WHEN source_ids IS NOT NULL THEN ruststream_internal.with_old_rows(plan, source_ids) || ruststream_internal.keys_of(plan, run.entries) END;
 	IF source_ids <@ plan.traced_ids THEN
 		-- Traced queries rely on the search path with which they were written.
 		plan.settings := '{"search_path": "pg_catalog, pg_temp"}';
 	ELSIF old_rows > 0 THEN
-		IF merged.rows * old_rows > ruststream.internal_estimate_rows(ARRAY(SELECT plan.relations[array_position(plan.source_ids, j)] FROM unnest(joined) AS j), 10000) THEN
-			RETURN ruststream.internal_map_by_hash(plan, run, query);
+		IF merged.rows * old_rows > ruststream_internal.estimate_rows(ARRAY(SELECT plan.relations[array_position(plan.source_ids, j)] FROM unnest(joined) AS j), 10000) THEN
+			RETURN ruststream_internal.map_by_hash(plan, run, query);
 		END IF;
 	END IF;
-	RETURN ruststream.internal_map(plan, run, query);
+	RETURN ruststream_internal.map(plan, run, query);
 END $$;
 
 /*
@@ -297,9 +297,9 @@ END $$;
  * A key query lacks the view's filters, so it can fail for rows that the view never sees.  If the statement for all keys has
  * failed, handle them in portions, so that one key does not keep the others back.  If even their list fails, keep one entry for it.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_widen(plan ruststream.internal_plan, entries ruststream.change[], in_mapping boolean,
-	error ruststream.failure_history)
-RETURNS ruststream.change[]
+CREATE OR REPLACE FUNCTION ruststream_internal.widen(plan ruststream_internal.plan, entries ruststream_internal.change[], in_mapping boolean,
+	error ruststream_internal.failure_history)
+RETURNS ruststream_internal.change[]
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -307,14 +307,14 @@ DECLARE
 BEGIN
 	IF error.sqlstate LIKE '40%' AND in_mapping OR NOT in_mapping AND (entries[1]).vals <> '{}' THEN
 		RETURN entries;
-	ELSIF in_mapping AND ruststream.internal_wants_all(plan, entries) THEN
-		RETURN ARRAY[ruststream.internal_all_keys(plan, least(cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources')), (entries[1]).attempt)];
+	ELSIF in_mapping AND ruststream_internal.wants_all(plan, entries) THEN
+		RETURN ARRAY[ruststream_internal.all_keys(plan, least(cause, ruststream_internal.log_take_all(plan.subscription_id, 'sources')), (entries[1]).attempt)];
 	ELSIF in_mapping THEN
 		RAISE WARNING 'a key query of derived table % has failed: %', (plan.derived).target, error.message
 			USING DETAIL = 'All keys are refreshed instead.', HINT = 'If this happens often, give a query that skips such rows in key_queries.';
 	ELSE
-		cause := least(cause, ruststream.internal_log_take_all(plan.subscription_id, 'sources'));
+		cause := least(cause, ruststream_internal.log_take_all(plan.subscription_id, 'sources'));
 	END IF;
-	PERFORM ruststream.internal_log_put(plan.subscription_id, ARRAY[ruststream.internal_all_keys(plan, cause, (NOT in_mapping)::integer)]);
+	PERFORM ruststream_internal.log_put(plan.subscription_id, ARRAY[ruststream_internal.all_keys(plan, cause, (NOT in_mapping)::integer)]);
 	RETURN NULL;
 END $$;

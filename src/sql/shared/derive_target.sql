@@ -4,7 +4,7 @@
  */
 
 -- Return the table that a user's text names in the user's search path, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_find_table(path text, name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.find_table(path text, name text)
 RETURNS regclass
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -15,14 +15,14 @@ BEGIN
 END $$;
 
 -- Create a target in the given search path.  Return false if a concurrent call has done so.
-CREATE OR REPLACE FUNCTION ruststream.internal_create_target(path text, name text, view regclass, key name[])
+CREATE OR REPLACE FUNCTION ruststream_internal.create_target(path text, name text, view regclass, key name[])
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	command text := format('CREATE TABLE %s (LIKE %s, PRIMARY KEY (%s))', (SELECT string_agg(quote_ident(n), '.') FROM unnest(parse_ident(name)) AS n),
-		view, ruststream.internal_list('%2$I', cardinality(key), key::text[]));
+		view, ruststream_internal.list('%2$I', cardinality(key), key::text[]));
 BEGIN
 	PERFORM set_config('search_path', path, true);
 	EXECUTE command;
@@ -36,16 +36,16 @@ END $$;
  * Give a target the columns of its view, and return its definition with their current names.  "old" is the stored
  * definition, if there is one.  Only a call of derive changes the type of a column.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_fit_target(old ruststream.derived, d ruststream.derived, is_call boolean)
-RETURNS ruststream.derived
+CREATE OR REPLACE FUNCTION ruststream_internal.fit_target(old ruststream_internal.derived, d ruststream_internal.derived, is_call boolean)
+RETURNS ruststream_internal.derived
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	present name[] := ruststream.internal_columns_of(d.target);
+	present name[] := ruststream_internal.columns_of(d.target);
 	c record;
 BEGIN
-	d.columns := ruststream.internal_columns_of(d.view);
+	d.columns := ruststream_internal.columns_of(d.view);
 	-- The columns of a view keep their positions, so another name in one position is a rename.
 	FOR c IN SELECT * FROM unnest(old.columns, d.columns) AS n (was, now) WHERE old.view = d.view AND n.was = ANY (present) AND n.now <> ALL (present) LOOP
 		EXECUTE format('ALTER TABLE %s RENAME %I TO %I', d.target, c.was, c.now);
@@ -74,7 +74,7 @@ BEGIN
 				HINT = format('Run ALTER TABLE %s ALTER %I TYPE %s%s, or cast the column in the view.', d.target, c.attname, c.type, c.collation);
 		END IF;
 	END LOOP;
-	FOR c IN SELECT n FROM unnest(old.columns) AS n WHERE n <> ALL (d.columns) AND n = ANY (ruststream.internal_columns_of(d.target)) LOOP
+	FOR c IN SELECT n FROM unnest(old.columns) AS n WHERE n <> ALL (d.columns) AND n = ANY (ruststream_internal.columns_of(d.target)) LOOP
 		RAISE NOTICE 'column "%" of table % is no longer derived', c.n, d.target USING DETAIL = 'It keeps its values.', HINT = 'Drop it if you do not need it.';
 	END LOOP;
 	RETURN d;
@@ -85,7 +85,7 @@ END $$;
  * "right_value" is a pattern for format, which gets a column's position among "columns", its type, and its name.  The
  * operators are those of the target's unique index on the key.  Return NULL if there is no such index.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_key_matches(d ruststream.derived, columns name[], left_row text, right_value text)
+CREATE OR REPLACE FUNCTION ruststream_internal.key_matches(d ruststream_internal.derived, columns name[], left_row text, right_value text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -97,13 +97,13 @@ BEGIN
 			JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = k.number AND a.attnotnull AND a.attname = ANY (d.key)
 			JOIN pg_opclass AS c ON c.oid = k.class AND c.opcdefault
 			JOIN pg_amop AS m ON m.amopfamily = c.opcfamily AND m.amoplefttype = c.opcintype AND m.amoprighttype = c.opcintype AND m.amopstrategy = 3
-			JOIN pg_operator AS o ON o.oid = m.amopopr, format_type(ruststream.internal_base_type(a.atttypid), -1) AS t (type)
+			JOIN pg_operator AS o ON o.oid = m.amopopr, format_type(ruststream_internal.base_type(a.atttypid), -1) AS t (type)
 		WHERE i.indrelid = d.target AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indnkeyatts = cardinality(d.key)
 		GROUP BY i.indexrelid HAVING count(DISTINCT a.attname) = cardinality(d.key) ORDER BY i.indexrelid LIMIT 1);
 END $$;
 
 -- Raise an error unless runs can write a target that has the columns of its view.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_target(d ruststream.derived)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_target(d ruststream_internal.derived)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -111,11 +111,11 @@ AS $$
 DECLARE
 	bad name;
 BEGIN
-	IF ruststream.internal_key_matches(d, d.key, '', '') IS NULL THEN
-		RAISE invalid_table_definition USING MESSAGE = format('table %s has no primary key on (%s)', d.target, ruststream.internal_list('%2$I', cardinality(d.key), d.key::text[])),
+	IF ruststream_internal.key_matches(d, d.key, '', '') IS NULL THEN
+		RAISE invalid_table_definition USING MESSAGE = format('table %s has no primary key on (%s)', d.target, ruststream_internal.list('%2$I', cardinality(d.key), d.key::text[])),
 			HINT = 'Add that primary key, or a unique index on these columns and NOT NULL.';
 	END IF;
-	FOR bad IN SELECT r FROM unnest(d.reset) AS r WHERE r = ANY (d.columns) OR (r = ANY (ruststream.internal_columns_of(d.target))) IS NOT TRUE LOOP
+	FOR bad IN SELECT r FROM unnest(d.reset) AS r WHERE r = ANY (d.columns) OR (r = ANY (ruststream_internal.columns_of(d.target))) IS NOT TRUE LOOP
 		RAISE undefined_column USING MESSAGE = format('"%s" in reset is not a further column of table %s', bad, d.target),
 			HINT = 'Name columns that the table has, and the view has not. Create the table first, or add the column and repeat the call.';
 	END LOOP;
@@ -129,7 +129,7 @@ BEGIN
 END $$;
 
 -- Raise the error for a key that occurs more than once in a view.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_duplicate(view regclass, key name[], value text)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_duplicate(view regclass, key name[], value text)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -140,12 +140,12 @@ BEGIN
 END $$;
 
 -- Return a list of these columns of the row with this name.
-CREATE OR REPLACE FUNCTION ruststream.internal_fields(of_row text, columns name[])
+CREATE OR REPLACE FUNCTION ruststream_internal.fields(of_row text, columns name[])
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_list(of_row || '.%2$I', cardinality(columns), columns::text[]);
+SELECT ruststream_internal.list(of_row || '.%2$I', cardinality(columns), columns::text[]);
 $$;
 
 /*
@@ -154,17 +154,17 @@ $$;
  * The planner copies an equality across joins and into grouped subqueries, so LATERAL normally reads only the rows of each
  * key.  If it cannot, it would read a whole table per key.  = ANY then reads that table only once.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_rows_of_keys(d ruststream.derived)
+CREATE OR REPLACE FUNCTION ruststream_internal.rows_of_keys(d ruststream_internal.derived)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	matches text := ruststream.internal_key_matches(d, d.run_key, 'v', 'k.c%s');
+	matches text := ruststream_internal.key_matches(d, d.run_key, 'v', 'k.c%s');
 BEGIN
 	IF d.reads_whole THEN
 		RETURN format('SELECT * FROM %s AS v WHERE %s AND EXISTS (SELECT FROM k WHERE %s)', d.view,
-			ruststream.internal_key_matches(d, d.run_key, 'v', 'ANY (ARRAY(SELECT c%s FROM k))'), matches);
+			ruststream_internal.key_matches(d, d.run_key, 'v', 'ANY (ARRAY(SELECT c%s FROM k))'), matches);
 	END IF;
 	RETURN format('SELECT v.* FROM k, LATERAL (SELECT * FROM %s AS v WHERE %s OFFSET 0) AS v', d.view, matches);
 END $$;
@@ -179,13 +179,13 @@ END $$;
  *
  * Values are compared by their bytes, because json has no equality, and because 1.0 is equal to 1.00.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_differences(d ruststream.derived, is_whole boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.differences(d ruststream_internal.derived, is_whole boolean)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	key text := ruststream.internal_fields('v', d.key);
+	key text := ruststream_internal.fields('v', d.key);
 	copies name := 'copies';
 BEGIN
 	WHILE copies = ANY (d.columns) LOOP
@@ -196,47 +196,47 @@ BEGIN
 		FROM (SELECT *, pg_catalog.count(*) OVER (PARTITION BY %4$s) AS %1$I FROM (%5$s) AS v WHERE ROW(%4$s) IS NOT NULL) AS v
 			FULL JOIN (SELECT t.* FROM %6$s AS t %7$s) AS t ON %8$s
 		WHERE (v.%1$I OPERATOR(pg_catalog.=) 1) IS NOT TRUE OR pg_catalog.record_image_ne(ROW(%9$s), ROW(%10$s)) $query$,
-		copies, ruststream.internal_list('v.%2$I AS v%1$s', cardinality(d.columns), d.columns::text[]),
-		ruststream.internal_list('t.%2$I AS t%1$s', cardinality(d.key), d.key::text[]), key,
-		CASE WHEN is_whole THEN 'TABLE ' || d.view ELSE ruststream.internal_rows_of_keys(d) END, d.target,
-		CASE WHEN NOT is_whole THEN 'JOIN k ON ' || ruststream.internal_key_matches(d, d.run_key, 't', 'k.c%s') END,
-		ruststream.internal_key_matches(d, d.key, 'v', 't.%3$I::%2$s'), ruststream.internal_fields('v', d.columns), ruststream.internal_fields('t', d.columns));
+		copies, ruststream_internal.list('v.%2$I AS v%1$s', cardinality(d.columns), d.columns::text[]),
+		ruststream_internal.list('t.%2$I AS t%1$s', cardinality(d.key), d.key::text[]), key,
+		CASE WHEN is_whole THEN 'TABLE ' || d.view ELSE ruststream_internal.rows_of_keys(d) END, d.target,
+		CASE WHEN NOT is_whole THEN 'JOIN k ON ' || ruststream_internal.key_matches(d, d.run_key, 't', 'k.c%s') END,
+		ruststream_internal.key_matches(d, d.key, 'v', 't.%3$I::%2$s'), ruststream_internal.fields('v', d.columns), ruststream_internal.fields('t', d.columns));
 END $$;
 
 -- Return the statement that makes the target equal to the view, for the run keys in $1 or for all keys.
-CREATE OR REPLACE FUNCTION ruststream.internal_recompute(d ruststream.derived, is_whole boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.recompute(d ruststream_internal.derived, is_whole boolean)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	width CONSTANT integer := cardinality(d.run_key);
-	columns text := ruststream.internal_list('%2$I', cardinality(d.columns), d.columns::text[]);
-	vals text := ruststream.internal_list('s.v%s', cardinality(d.columns));
+	columns text := ruststream_internal.list('%2$I', cardinality(d.columns), d.columns::text[]);
+	vals text := ruststream_internal.list('s.v%s', cardinality(d.columns));
 BEGIN
 	RETURN format($statement$
 		MERGE INTO %1$s AS t USING (%2$s SELECT * FROM (%3$s OFFSET 0) AS s
-			WHERE CASE WHEN s.copies OPERATOR(pg_catalog.>) 1 THEN ruststream.internal_refuse_duplicate(%4$s, %5$L, ROW(%6$s)::pg_catalog.text) ELSE true END) AS s ON %7$s
+			WHERE CASE WHEN s.copies OPERATOR(pg_catalog.>) 1 THEN ruststream_internal.refuse_duplicate(%4$s, %5$L, ROW(%6$s)::pg_catalog.text) ELSE true END) AS s ON %7$s
 		WHEN MATCHED AND s.copies IS NULL THEN DELETE
 		WHEN MATCHED THEN UPDATE SET (%8$s) = ROW(%9$s)%10$s
 		WHEN NOT MATCHED AND s.copies IS NOT NULL THEN INSERT (%8$s) VALUES (%9$s) $statement$,
 		d.target,
 		CASE WHEN NOT is_whole THEN format('WITH k AS MATERIALIZED (SELECT DISTINCT %s FROM %s)',
-			ruststream.internal_typed_key(ruststream.internal_type_names(d.run_types)), ruststream.internal_unpack('$1', width)) END,
-		ruststream.internal_differences(d, is_whole), d.view::oid, d.key,
+			ruststream_internal.typed_key(ruststream_internal.type_names(d.run_types)), ruststream_internal.unpack('$1', width)) END,
+		ruststream_internal.differences(d, is_whole), d.view::oid, d.key,
 		(SELECT string_agg('s.v' || array_position(d.columns, k), ', ') FROM unnest(d.key) AS k),
-		ruststream.internal_key_matches(d, d.key, 't', 's.t%s::%s'), columns, vals,
-		', ' || ruststream.internal_list('%2$I = DEFAULT', cardinality(d.reset), d.reset::text[]));
+		ruststream_internal.key_matches(d, d.key, 't', 's.t%s::%s'), columns, vals,
+		', ' || ruststream_internal.list('%2$I = DEFAULT', cardinality(d.reset), d.reset::text[]));
 END $$;
 
 -- Return a query for the run keys that view or target have.  If "part" is not NULL, only for the values of these columns that the query "parts" returns.
-CREATE OR REPLACE FUNCTION ruststream.internal_present_keys(d ruststream.derived, part name[], parts text)
+CREATE OR REPLACE FUNCTION ruststream_internal.present_keys(d ruststream_internal.derived, part name[], parts text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN format('%s SELECT %s FROM %s AS v%s UNION ALL SELECT %2$s FROM %5$s AS v%4$s',
-		'WITH part (' || ruststream.internal_list('c%s', cardinality(part)) || ') AS (' || parts || ')', ruststream.internal_fields('v', d.run_key), d.view,
-		' WHERE ' || ruststream.internal_key_matches(d, part, 'v', 'ANY (ARRAY(SELECT DISTINCT c%s FROM part))'), d.target);
+		'WITH part (' || ruststream_internal.list('c%s', cardinality(part)) || ') AS (' || parts || ')', ruststream_internal.fields('v', d.run_key), d.view,
+		' WHERE ' || ruststream_internal.key_matches(d, part, 'v', 'ANY (ARRAY(SELECT DISTINCT c%s FROM part))'), d.target);
 END $$;

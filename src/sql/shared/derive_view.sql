@@ -7,7 +7,7 @@
  */
 
 -- Return the stored query tree of a view, or NULL for another relation.
-CREATE OR REPLACE FUNCTION ruststream.internal_query_tree(view oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.query_tree(view oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -18,17 +18,17 @@ BEGIN
 END $$;
 
 -- Return the stored expressions that run for a view or a function without being a function's body: the query, or the default arguments.
-CREATE OR REPLACE FUNCTION ruststream.internal_tree_of_part(catalog regclass, id oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.tree_of_part(catalog regclass, id oid)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN CASE catalog WHEN 'pg_class'::regclass THEN ruststream.internal_query_tree(id)
+	RETURN CASE catalog WHEN 'pg_class'::regclass THEN ruststream_internal.query_tree(id)
 		WHEN 'pg_proc'::regclass THEN (SELECT f.proargdefaults::text FROM pg_proc AS f WHERE f.oid = id) END;
 END $$;
 
 -- Return a view, and the relations, functions and operators below it.  is_direct is false for those that only a function calls.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_parts(view oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_parts(view oid)
 RETURNS TABLE (catalog regclass, id oid, is_direct boolean)
 LANGUAGE plpgsql STABLE ROWS 10
 SET search_path = pg_catalog, pg_temp
@@ -40,7 +40,7 @@ BEGIN
 		UNION
 		SELECT n.catalog, n.id, p.is_direct AND n.is_direct FROM part AS p, LATERAL (
 			SELECT CASE m[1] WHEN 'relid' THEN 'pg_class'::regclass ELSE 'pg_proc'::regclass END, m[2]::oid, true
-			FROM regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :(relid|funcid|opfuncid|aggfnoid|winfnoid) ([1-9][0-9]*)', 'g') AS m
+			FROM regexp_matches(ruststream_internal.tree_of_part(p.catalog, p.id), ' :(relid|funcid|opfuncid|aggfnoid|winfnoid) ([1-9][0-9]*)', 'g') AS m
 			UNION ALL
 			SELECT d.refclassid::regclass, d.refobjid, true FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = 'pg_rewrite'::regclass AND d.objid = r.oid
 			WHERE p.catalog = 'pg_class'::regclass AND r.ev_class = p.id AND r.rulename = '_RETURN' AND d.refclassid = 'pg_operator'::regclass
@@ -54,7 +54,7 @@ BEGIN
 END $$;
 
 -- Return the relations that a view reads through all nested views, the view that names each, and the numbers of the columns; 0 is the whole row.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_reads(view oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_reads(view oid)
 RETURNS TABLE (relation regclass, reader oid, numbers smallint[])
 LANGUAGE plpgsql STABLE ROWS 10
 SET search_path = pg_catalog, pg_temp
@@ -62,14 +62,14 @@ AS $$
 BEGIN
 	-- selectedCols adds 7 to each number, to make room for the system columns.
 	RETURN QUERY SELECT c.oid::regclass, p.id, ARRAY(SELECT (n::integer - 7)::smallint FROM string_to_table(trim(m[2]), ' ') AS n)
-		FROM ruststream.internal_view_parts(view) AS p
-			CROSS JOIN regexp_matches(ruststream.internal_query_tree(p.id), ' :relid ([0-9]+) [^{}]*:selectedCols [(]b([ 0-9]*)', 'g') AS m
+		FROM ruststream_internal.view_parts(view) AS p
+			CROSS JOIN regexp_matches(ruststream_internal.query_tree(p.id), ' :relid ([0-9]+) [^{}]*:selectedCols [(]b([ 0-9]*)', 'g') AS m
 			JOIN pg_class AS c ON c.oid = m[1]::oid
 		WHERE p.catalog = 'pg_class'::regclass AND c.relkind <> 'v';
 END $$;
 
 -- Return the tables of a view, and the columns to watch; NULL: all.  A trigger sees only the inputs of a virtual generated column.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_tables(view oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_tables(view oid)
 RETURNS TABLE (relation regclass, watched name[])
 LANGUAGE plpgsql STABLE ROWS 10
 SET search_path = pg_catalog, pg_temp
@@ -81,39 +81,39 @@ BEGIN
 					JOIN pg_depend AS d ON d.classid = 'pg_attrdef'::regclass AND d.objid = e.oid AND d.refobjid = g.attrelid
 				WHERE g.attrelid = t.relation AND g.attnum = ANY (t.numbers) AND g.attgenerated = 'v'))
 			ORDER BY a.attnum) END
-		FROM (SELECT r.relation, array_agg(n) AS numbers FROM ruststream.internal_view_reads(view) AS r LEFT JOIN unnest(r.numbers) AS n ON true GROUP BY 1) AS t
+		FROM (SELECT r.relation, array_agg(n) AS numbers FROM ruststream_internal.view_reads(view) AS r LEFT JOIN unnest(r.numbers) AS n ON true GROUP BY 1) AS t
 		ORDER BY t.relation::oid;
 END $$;
 
 -- Return the types of a view's values that are not built in, with their elements, base types and fields.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_types(view oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_types(view oid)
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN ruststream.internal_with_inner_types(ARRAY(SELECT m[1]::oid FROM ruststream.internal_view_parts(view) AS p,
-		regexp_matches(ruststream.internal_tree_of_part(p.catalog, p.id), ' :[a-z_]*type(?:id)? ([0-9]{5,})', 'g') AS m));
+	RETURN ruststream_internal.with_inner_types(ARRAY(SELECT m[1]::oid FROM ruststream_internal.view_parts(view) AS p,
+		regexp_matches(ruststream_internal.tree_of_part(p.catalog, p.id), ' :[a-z_]*type(?:id)? ([0-9]{5,})', 'g') AS m));
 END $$;
 
 -- Return the relations whose DDL can change the view of a subscription: its tables, its nested views, and those that define its row types.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_relations(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_relations(subscription_id integer)
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	view oid := (ruststream.internal_log_derived(subscription_id)).view;
+	view oid := (ruststream_internal.log_derived(subscription_id)).view;
 BEGIN
 	IF view IS NULL THEN
 		RETURN '{}';
 	END IF;
-	RETURN ARRAY(SELECT p.id FROM ruststream.internal_view_parts(view) AS p WHERE p.catalog = 'pg_class'::regclass
-		UNION SELECT t.typrelid FROM pg_type AS t WHERE t.oid = ANY ((SELECT ruststream.internal_view_types(view))::oid[]) AND t.typrelid <> 0);
+	RETURN ARRAY(SELECT p.id FROM ruststream_internal.view_parts(view) AS p WHERE p.catalog = 'pg_class'::regclass
+		UNION SELECT t.typrelid FROM pg_type AS t WHERE t.oid = ANY ((SELECT ruststream_internal.view_types(view))::oid[]) AND t.typrelid <> 0);
 END $$;
 
 -- Return the names of a relation's columns, in their order.
-CREATE OR REPLACE FUNCTION ruststream.internal_columns_of(relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.columns_of(relation oid)
 RETURNS name[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -122,38 +122,38 @@ SELECT ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation
 $$;
 
 -- Return a number that changes if DDL may have made a target differ from its view.  The names of a whole row's columns can be a part of a value.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_shape(d ruststream.derived)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_shape(d ruststream_internal.derived)
 RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	columns name[] := ruststream.internal_columns_of(d.view);
-	types oid[] := ruststream.internal_view_types(d.view);
+	columns name[] := ruststream_internal.columns_of(d.view);
+	types oid[] := ruststream_internal.view_types(d.view);
 BEGIN
 	RETURN hashtextextended(concat(columns,
 		ARRAY(SELECT CASE p.catalog WHEN 'pg_class'::regclass
-				THEN regexp_replace(ruststream.internal_query_tree(p.id), ' :[a-z_]*(location|_len|_start|_end) -?[0-9]+', '', 'g')
+				THEN regexp_replace(ruststream_internal.query_tree(p.id), ' :[a-z_]*(location|_len|_start|_end) -?[0-9]+', '', 'g')
 				ELSE (SELECT concat(f.prosrc, f.probin, f.prosqlbody, f.proconfig, f.proisstrict, f.proargdefaults, (SELECT a FROM pg_aggregate AS a WHERE a.aggfnoid = f.oid))
 					FROM pg_proc AS f WHERE f.oid = p.id AND f.oid >= 16384) END
-			FROM ruststream.internal_view_parts(d.view) AS p),
-		ARRAY(SELECT ruststream.internal_columns_of(r.relation)::text FROM ruststream.internal_view_reads(d.view) AS r WHERE 0 = ANY (r.numbers)),
+			FROM ruststream_internal.view_parts(d.view) AS p),
+		ARRAY(SELECT ruststream_internal.columns_of(r.relation)::text FROM ruststream_internal.view_reads(d.view) AS r WHERE 0 = ANY (r.numbers)),
 		ARRAY(SELECT (a.attname, a.atttypid) FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid WHERE t.oid = ANY (types) ORDER BY t.oid, a.attnum),
 		-- The shape of a source has the labels of its columns, and can tell that a new label changes nothing.
 		ARRAY(SELECT e.enumlabel FROM pg_enum AS e WHERE e.enumtypid = ANY (types) AND e.enumtypid NOT IN (
-			SELECT a.atttypid FROM ruststream.internal_view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)) ORDER BY e.oid),
+			SELECT a.atttypid FROM ruststream_internal.view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)) ORDER BY e.oid),
 		-- The key query for an IN may rely on NOT NULL, but an old row that waits may be from before that constraint.
-		ARRAY(SELECT (a.attrelid, a.attnum) FROM ruststream.internal_view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)
+		ARRAY(SELECT (a.attrelid, a.attnum) FROM ruststream_internal.view_reads(d.view) AS r JOIN pg_attribute AS a ON a.attrelid = r.relation AND a.attnum = ANY (r.numbers)
 			WHERE a.attnotnull AND NOT EXISTS (SELECT FROM pg_constraint AS k WHERE k.conrelid = a.attrelid AND k.contype = 'n' AND k.conkey[1] = a.attnum AND NOT k.convalidated)
-				AND (SELECT bool_or(ruststream.internal_query_tree(p.id) LIKE '% :subLinkType 2 %') FROM ruststream.internal_view_parts(d.view) AS p)
+				AND (SELECT bool_or(ruststream_internal.query_tree(p.id) LIKE '% :subLinkType 2 %') FROM ruststream_internal.view_parts(d.view) AS p)
 			ORDER BY a.attrelid, a.attnum),
 		ARRAY(SELECT (a.attname, a.attnum, a.atttypid) FROM pg_attribute AS a WHERE a.attrelid = d.target AND a.attname = ANY (columns) ORDER BY a.attnum),
 		-- A partition has another root as soon as DETACH CONCURRENTLY hides its rows.
-		ARRAY(SELECT (c.relfilenode, pg_partition_root(c.oid)::oid) FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
+		ARRAY(SELECT (c.relfilenode, pg_partition_root(c.oid)::oid) FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tree(d.target)) ORDER BY c.oid)) COLLATE "C", 0);
 END $$;
 
 -- Return why the result of a view can change without a change of its tables' rows, and the way out.  Return no row if it cannot.
-CREATE OR REPLACE FUNCTION ruststream.internal_view_problems(view oid, owner oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.view_problems(view oid, owner oid)
 RETURNS TABLE (reason text, hint text)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -172,14 +172,14 @@ BEGIN
 			ELSE format('It calls function %s, which is not immutable, so it may read tables.', f.oid::regprocedure) END,
 		CASE WHEN f.oid < 16384 THEN store
 			ELSE 'Move the function''s query into the view. If its result depends only on its arguments, declare it IMMUTABLE, or call it through such a function.' END
-		FROM ruststream.internal_view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id
+		FROM ruststream_internal.view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id
 		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.provolatile <> 'i'
 			AND (f.provolatile = 'v' OR f.oid >= 16384 OR f.proname ~ outside OR f.proname = 'age' AND f.pronargs = 1
 				-- A time without a date gets today's offset.
 				OR f.oid IN ('timetz(time)'::regprocedure, 'timezone(text, timetz)'::regprocedure));
 	RETURN QUERY SELECT format('It calls function %s, which reads a table.', f.oid::regprocedure), 'Move the function''s query into the view.'
-		FROM ruststream.internal_view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id WHERE p.catalog = 'pg_proc'::regclass AND f.prosqlbody::text ~ ' :relid [1-9]';
-	RETURN QUERY SELECT k.reason, k.hint FROM ruststream.internal_view_parts(view) AS p, ruststream.internal_tree_of_part(p.catalog, p.id) AS t (tree), (VALUES
+		FROM ruststream_internal.view_parts(view) AS p JOIN pg_proc AS f ON f.oid = p.id WHERE p.catalog = 'pg_proc'::regclass AND f.prosqlbody::text ~ ' :relid [1-9]';
+	RETURN QUERY SELECT k.reason, k.hint FROM ruststream_internal.view_parts(view) AS p, ruststream_internal.tree_of_part(p.catalog, p.id) AS t (tree), (VALUES
 			('[{]SQLVALUEFUNCTION :op ', 'It uses a value like CURRENT_DATE or CURRENT_USER.', store),
 			('[{]COERCEVIAIO :arg [{]CONST [^{}]*[}] :resulttype (1082|1083|1114|1184|1266) ', 'It converts a text like ''now'' to a date or a time.',
 				'Write a fixed date without a cast to text. For the clock, use a second view on top of the derived table.'),
@@ -189,7 +189,7 @@ BEGIN
 			(' :hasForUpdate true', 'It locks rows.', 'Remove FOR UPDATE or FOR SHARE.')) AS k (mark, reason, hint)
 		WHERE p.is_direct AND t.tree ~ k.mark;
 	RETURN QUERY SELECT format(k.reason, r.relation), k.hint
-		FROM ruststream.internal_view_reads(view) AS r JOIN pg_class AS c ON c.oid = r.relation JOIN pg_class AS v ON v.oid = r.reader
+		FROM ruststream_internal.view_reads(view) AS r JOIN pg_class AS c ON c.oid = r.relation JOIN pg_class AS v ON v.oid = r.reader
 			JOIN pg_roles AS u ON u.oid = CASE WHEN EXISTS (SELECT FROM pg_options_to_table(v.reloptions) AS o
 				WHERE CASE o.option_name WHEN 'security_invoker' THEN o.option_value::boolean END) THEN owner ELSE v.relowner END,
 			LATERAL (VALUES
@@ -204,21 +204,21 @@ BEGIN
 END $$;
 
 -- Raise an error unless a subscription of this owner can keep the target equal to the view.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_view(view regclass, target regclass, owner oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_view(view regclass, target regclass, owner oid)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	role name := pg_get_userbyid(owner);
-	tables oid[] := ARRAY(SELECT DISTINCT r.relation FROM ruststream.internal_view_reads(view) AS r);
+	tables oid[] := ARRAY(SELECT DISTINCT r.relation FROM ruststream_internal.view_reads(view) AS r);
 	bad record;
 BEGIN
-	IF ruststream.internal_query_tree(view) IS NULL THEN
+	IF ruststream_internal.query_tree(view) IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('the view of derived table %s was dropped', target),
 			HINT = 'Create the view again, and repeat the call of ruststream.derive.';
 	END IF;
-	FOR bad IN SELECT * FROM ruststream.internal_view_problems(view, owner) LOOP
+	FOR bad IN SELECT * FROM ruststream_internal.view_problems(view, owner) LOOP
 		RAISE feature_not_supported USING MESSAGE = format('view %s can change without a write to its tables: %s', view, lower(left(bad.reason, 1)) || rtrim(substr(bad.reason, 2), '.')),
 			HINT = bad.hint;
 	END LOOP;
@@ -229,16 +229,16 @@ BEGIN
 	ELSIF NOT has_table_privilege(owner, view, 'SELECT') THEN
 		RAISE insufficient_privilege USING MESSAGE = format('role "%s" may not read view %s', role, view), HINT = format('Run GRANT SELECT ON %s TO %I.', view, role);
 	END IF;
-	PERFORM ruststream.internal_check_table(owner, t) FROM unnest(tables || target::oid) AS t WHERE t IS NOT NULL;
-	PERFORM ruststream.internal_check_type_owners(owner, NULL, tables || target::oid), ruststream.internal_check_schemas(role, NULL, tables || target::oid);
-	FOR bad IN SELECT t::regclass AS whole, p::regclass AS part FROM unnest(tables) AS t, unnest((ruststream.internal_tree(t))[2:]) AS p WHERE p = ANY (tables) LOOP
+	PERFORM ruststream_internal.check_table(owner, t) FROM unnest(tables || target::oid) AS t WHERE t IS NOT NULL;
+	PERFORM ruststream_internal.check_type_owners(owner, NULL, tables || target::oid), ruststream_internal.check_schemas(role, NULL, tables || target::oid);
+	FOR bad IN SELECT t::regclass AS whole, p::regclass AS part FROM unnest(tables) AS t, unnest((ruststream_internal.tree(t))[2:]) AS p WHERE p = ANY (tables) LOOP
 		RAISE feature_not_supported USING MESSAGE = format('view %s reads both table %s and its partition %s', view, bad.whole, bad.part),
 			HINT = 'Read only the partitioned table, with a condition for the partition.';
 	END LOOP;
 
 	-- The owner of a view or function below can replace it.  The owner of a type can add a constraint or a cast.
 	FOR bad IN SELECT p.catalog, p.id, coalesce(c.relowner, f.proowner, t.typowner, o.oprowner) AS owner, coalesce(c.relnamespace, f.pronamespace, t.typnamespace, o.oprnamespace) AS schema
-		FROM (SELECT o.catalog, o.id FROM ruststream.internal_view_parts(view) AS o UNION ALL SELECT 'pg_type', unnest(ruststream.internal_view_types(view))) AS p
+		FROM (SELECT o.catalog, o.id FROM ruststream_internal.view_parts(view) AS o UNION ALL SELECT 'pg_type', unnest(ruststream_internal.view_types(view))) AS p
 			LEFT JOIN pg_class AS c ON p.catalog = 'pg_class'::regclass AND c.oid = p.id LEFT JOIN pg_proc AS f ON p.catalog = 'pg_proc'::regclass AND f.oid = p.id
 			LEFT JOIN pg_type AS t ON p.catalog = 'pg_type'::regclass AND t.oid = p.id LEFT JOIN pg_operator AS o ON p.catalog = 'pg_operator'::regclass AND o.oid = p.id
 		WHERE p.id >= 16384 AND EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role($3, r.oid, 'MEMBER'))
@@ -248,7 +248,7 @@ BEGIN
 				DETAIL = format('Role %I is or can become a superuser, but %s belongs to %s.', role, pg_describe_object(bad.catalog, bad.id, 0), bad.owner::regrole),
 				HINT = 'Let an ordinary role own the tables, and call ruststream.derive as that role.';
 		END IF;
-		PERFORM ruststream.internal_check_schema_owners(role, ARRAY[bad.schema]);
+		PERFORM ruststream_internal.check_schema_owners(role, ARRAY[bad.schema]);
 	END LOOP;
 END $$;
 
@@ -256,7 +256,7 @@ END $$;
  * Return the subscriptions of the derived tables from which a subscription gets its changes, directly or indirectly.
  * This must run as the owner of our tables.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_upstream(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.upstream(subscription_id integer)
 RETURNS integer[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -266,48 +266,48 @@ BEGIN
 	RETURN ARRAY(WITH RECURSIVE chain (id, is_start) AS (
 			SELECT $1, true
 			UNION
-			SELECT d.subscription_id, false FROM chain AS c JOIN ruststream.source AS s ON s.subscription_id = c.id, ruststream.internal_tree(s.relation) AS t (tables),
-				ruststream.derived AS d
+			SELECT d.subscription_id, false FROM chain AS c JOIN ruststream_internal.source AS s ON s.subscription_id = c.id, ruststream_internal.tree(s.relation) AS t (tables),
+				ruststream_internal.derived AS d
 			WHERE d.target = ANY (t.tables) OR d.target IN (SELECT pg_partition_ancestors(s.relation)))
 		SELECT c.id FROM chain AS c WHERE NOT c.is_start ORDER BY c.id);
 END $$;
 
--- Raise an error with a hint if a subscription is that of a derived table, and cannot keep it equal.  This is a part of internal_log_check.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_derived(u ruststream.subscription)
+-- Raise an error with a hint if a subscription is that of a derived table, and cannot keep it equal.  This is a part of log_check.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_derived(u ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	d ruststream.derived := (SELECT o FROM ruststream.derived AS o WHERE o.subscription_id = u.id);
+	d ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = u.id);
 	other regclass;
 BEGIN
 	IF d.target IS NULL THEN
 		RETURN;
 	END IF;
-	PERFORM ruststream.internal_check_view(d.view, d.target, ruststream.internal_owner_of(u));
-	IF u.id = ANY (ruststream.internal_upstream(u.id)) THEN
+	PERFORM ruststream_internal.check_view(d.view, d.target, ruststream_internal.owner_of(u));
+	IF u.id = ANY (ruststream_internal.upstream(u.id)) THEN
 		RAISE invalid_recursion USING MESSAGE = format('table %s would be derived from itself', d.target),
 			HINT = format('Change view %s, so that it reads neither that table nor one that is derived from it.', d.view);
-	ELSIF u.handler_oid <> 'ruststream.derived_table(text[])'::regprocedure THEN
+	ELSIF u.handler_oid <> 'ruststream_internal.derived_table(text[])'::regprocedure THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('subscription "%s" cannot have a handler', u.name), HINT = 'Repeat the call of ruststream.derive.';
 	END IF;
-	FOR other IN SELECT o.target FROM ruststream.internal_derived_with(d.target) AS o WHERE o.target <> d.target LOOP
+	FOR other IN SELECT o.target FROM ruststream_internal.derived_with(d.target) AS o WHERE o.target <> d.target LOOP
 		RAISE duplicate_object USING MESSAGE = format('table %s shares rows with derived table %s', d.target, other),
 			HINT = 'Derive either a partitioned table or its partitions.';
 	END LOOP;
 END $$;
 
--- If DDL may have made a target differ from its view, ask for all keys.  This is a part of internal_log_follow.
-CREATE OR REPLACE FUNCTION ruststream.internal_follow_shape(subscription_id integer)
+-- If DDL may have made a target differ from its view, ask for all keys.  This is a part of log_follow.
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_shape(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	now bigint := (SELECT ruststream.internal_view_shape(d) FROM ruststream.derived AS d WHERE d.subscription_id = $1);
+	now bigint := (SELECT ruststream_internal.view_shape(d) FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1);
 BEGIN
 	-- Even an UPDATE of no rows would make the workers load their subscriptions again.
-	IF EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now) THEN
-		UPDATE ruststream.derived AS d SET shape = now, version = d.version + 1 WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now;
-		PERFORM ruststream.internal_log_refresh($1, NULL) WHERE FOUND;
+	IF EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now) THEN
+		UPDATE ruststream_internal.derived AS d SET shape = now, version = d.version + 1 WHERE d.subscription_id = $1 AND d.shape IS DISTINCT FROM now;
+		PERFORM ruststream_internal.log_refresh($1, NULL) WHERE FOUND;
 	END IF;
 END $$;

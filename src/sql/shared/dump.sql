@@ -12,20 +12,20 @@
  */
 DO $$
 BEGIN
-	PERFORM pg_extension_config_dump('ruststream.queue', '');
-	PERFORM pg_extension_config_dump('ruststream.subscription', '');
-	PERFORM pg_extension_config_dump('ruststream.subscription_id', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.queue', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.subscription', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.subscription_id', '');
 	PERFORM pg_extension_config_dump('ruststream.schedule', '');
-	PERFORM pg_extension_config_dump('ruststream.source', '');
-	PERFORM pg_extension_config_dump('ruststream.derived', '');
-	PERFORM pg_extension_config_dump('ruststream.change', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.source', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.derived', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.change', '');
 EXCEPTION
 	WHEN feature_not_supported THEN
 		NULL;
 END $$;
 
 -- Return a call of one of our functions.  arguments is an object.  Its null values are left out, except for a handler.
-CREATE OR REPLACE FUNCTION ruststream.internal_call(function text, arguments json)
+CREATE OR REPLACE FUNCTION ruststream_internal.call(function text, arguments json)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -42,8 +42,8 @@ $$;
  * A subscription belongs to the role that runs its statement.  So a role does not get the subscriptions of the roles
  * of which it is a member.  Each subscription has a single SELECT, so that no worker delivers before its pause.
  */
-CREATE OR REPLACE VIEW ruststream.internal_definition WITH (security_barrier) AS
-SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue', json_build_object(
+CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
+SELECT 0 AS subscription_id, 'SELECT ' || ruststream_internal.call('attach_queue', json_build_object(
 	'queue', q.relation, 'id_column', q.id_column, 'group_column', q.group_column, 'fifo', q.fifo,
 	'priority_column', q.priority_column, 'partition_key_column', q.partition_key_column,
 	'retry_after_column', q.retry_after_column, 'attempt_column', q.attempt_column,
@@ -51,36 +51,36 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream.internal_call('attach_queue
 	'headers_column', q.headers_column, 'payload_column', q.payload_column, 'lock_key', q.lock_key,
 	'isolation', q.isolation, 'published_at_column', q.published_at_column,
 	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS missing
-FROM ruststream.queue AS q JOIN pg_class AS c ON c.oid = q.relation
-WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace <> to_regnamespace('ruststream')
+FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
+WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
 UNION ALL
 SELECT s.id, concat(
 	coalesce('SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text(' || quote_literal(s.settings) || E');\n',
 		'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n'),
 	'SELECT ', CASE
-		WHEN s.queue = 'ruststream.change'::regclass THEN coalesce((
-			SELECT ruststream.internal_call('derive', json_build_object(
+		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
+			SELECT ruststream_internal.call('derive', json_build_object(
 				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text, 'key_queries',
-				(SELECT jsonb_object_agg(o.relation, nullif(o.key_query, '')) FROM ruststream.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
+				(SELECT jsonb_object_agg(o.relation, nullif(o.key_query, '')) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
 				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
-			FROM ruststream.derived AS d WHERE d.subscription_id = s.id), (
-			SELECT string_agg(ruststream.internal_call('on_change', json_build_object(
+			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (
+			SELECT string_agg(ruststream_internal.call('on_change', json_build_object(
 				'source', o.relation, 'handler', h.handler, 'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
-				'columns', ruststream.internal_watched(o)::text, 'key_query', o.key_query, 'name', s.name, 'backfill', o.backfill, 'workers', s.workers,
+				'columns', ruststream_internal.watched(o)::text, 'key_query', o.key_query, 'name', s.name, 'backfill', o.backfill, 'workers', s.workers,
 				'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
-			FROM ruststream.source AS o WHERE o.subscription_id = s.id))
-			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN '' ELSE ', ' || ruststream.internal_call('alter_subscription',
+			FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id))
+			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN '' ELSE ', ' || ruststream_internal.call('alter_subscription',
 				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
-			ruststream.internal_call('schedule', json_build_object(
+			ruststream_internal.call('schedule', json_build_object(
 				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone, 'catch_up', r.catch_up,
 				'transactional', s.transactional, 'max_attempts', s.max_attempts, 'on_error', s.on_error, 'retry_delay', s.retry_delay,
 				'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay, 'timeout', s.timeout)),
 			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') OR s.on_decode_error IS NOT NULL THEN
-				ruststream.internal_call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
+				ruststream_internal.call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
 					'on_decode_error', s.on_decode_error))
 			END)
-		ELSE ruststream.internal_call('subscribe', json_build_object(
+		ELSE ruststream_internal.call('subscribe', json_build_object(
 			'name', s.name, 'queue', s.queue, 'handler', h.handler,
 			'group_name', s.group_name, 'transactional', coalesce(s.transactional, true), 'workers', s.workers,
 			'batch_size', s.batch_size, 'max_attempts', s.max_attempts, 'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
@@ -90,13 +90,13 @@ SELECT s.id, concat(
 			'coalescing', coalesce(s.coalescing, false)))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
-	CASE WHEN s.settings IS NOT NULL THEN E'\nSELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.unnest(ruststream.internal_setting_names()) AS name;'
+	CASE WHEN s.settings IS NOT NULL THEN E'\nSELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;'
 		WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
 	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN format('the handler of subscription "%s"', s.name) ELSE (
-		SELECT format('the view of subscription "%s"', s.name) FROM ruststream.derived AS d
+		SELECT format('the view of subscription "%s"', s.name) FROM ruststream_internal.derived AS d
 		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)) END
-FROM ruststream.subscription AS s
-	JOIN ruststream.internal_subscription AS v ON v.id = s.id
+FROM ruststream_internal.subscription AS s
+	JOIN ruststream_internal.visible_subscription AS v ON v.id = s.id
 	JOIN pg_class AS c ON c.oid = s.queue
 	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
 	-- The handler may have been renamed.  If it was dropped, its successor has the same signature, or takes the row.
@@ -127,7 +127,7 @@ AS $$
 DECLARE
 	d record;
 BEGIN
-	FOR d IN SELECT * FROM ruststream.internal_definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
+	FOR d IN SELECT * FROM ruststream_internal.definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
 		IF d.missing IS NOT NULL THEN
 			RAISE WARNING '% does not exist', d.missing USING ERRCODE = 'undefined_function',
 				DETAIL = 'Its statement is returned as a comment.', HINT = 'Create it again, or unsubscribe.';
@@ -149,7 +149,7 @@ AS $$
 DECLARE
 	s record;
 BEGIN
-	FOR s IN SELECT v.name, v.paused FROM ruststream.internal_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
+	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
 		BEGIN
 			PERFORM ruststream.resume(s.name);
 			PERFORM ruststream.pause(s.name) WHERE s.paused;

@@ -7,7 +7,7 @@
  */
 
 -- Return a header as text, or NULL if it is missing or has no text.
-CREATE OR REPLACE FUNCTION ruststream.internal_header(headers json, name text)
+CREATE OR REPLACE FUNCTION ruststream_internal.header(headers json, name text)
 RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
@@ -23,7 +23,7 @@ END $$;
  * Return the headers without those that "removed" names, and with the members of the object "added".
  * Either argument may be NULL.  Headers that are not an object remain unchanged.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_change_headers(headers json, removed text[], added json)
+CREATE OR REPLACE FUNCTION ruststream_internal.change_headers(headers json, removed text[], added json)
 RETURNS json
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp

@@ -8,7 +8,7 @@
  */
 
 CREATE OR REPLACE FUNCTION ruststream.publish(
-	queue ruststream.internal_queue,
+	queue ruststream_internal.queue_name,
 	payload json,
 	group_name text DEFAULT NULL,
 	priority integer DEFAULT NULL,

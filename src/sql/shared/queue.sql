@@ -7,7 +7,7 @@
  * description could take a row that a delivery with the old description is handling.  A column that the table no longer
  * has may be replaced, because it was renamed or dropped, and so the old description cannot deliver.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_check_protection(relation regclass,
+CREATE OR REPLACE FUNCTION ruststream_internal.check_protection(relation regclass,
 	old_id name, new_id name, old_lease name, new_lease name, old_key text, new_key text)
 RETURNS void
 LANGUAGE plpgsql

@@ -6,7 +6,7 @@
  * Return the statements that open all rows of a queue to one role.  They test current_user, because
  * a policy for a role also applies to its members.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_policy_remedy(queue regclass, owner name)
+CREATE OR REPLACE FUNCTION ruststream_internal.policy_remedy(queue regclass, owner name)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp

@@ -3,7 +3,7 @@
  */
 
 -- Return the id of a run that run_now adds.  It has more than 63 bytes, so it cannot be the name of a schedule.
-CREATE OR REPLACE FUNCTION ruststream.internal_single_run_id(name text, at timestamptz)
+CREATE OR REPLACE FUNCTION ruststream_internal.single_run_id(name text, at timestamptz)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -13,7 +13,7 @@ $$;
 
 -- Begin or end the pause of a schedule.  In a copy of the database, the pause covers all earlier times.  A schedule that is
 -- behind has to remember several pauses, so keep each until run_at has passed it.  The caller must own the table.
-CREATE OR REPLACE FUNCTION ruststream.internal_pause_schedule(name text, pause boolean, is_copied boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.pause_schedule(name text, pause boolean, is_copied boolean)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
@@ -29,5 +29,5 @@ $$;
 
 -- Set the next time when a run ends.
 CREATE OR REPLACE TRIGGER settle BEFORE UPDATE ON ruststream.schedule
-	FOR EACH ROW WHEN (old.run_at = new.run_at) EXECUTE FUNCTION ruststream.internal_settle_schedule();
+	FOR EACH ROW WHEN (old.run_at = new.run_at) EXECUTE FUNCTION ruststream_internal.settle_schedule();
 ALTER TABLE ruststream.schedule ENABLE ALWAYS TRIGGER settle;

@@ -4,16 +4,16 @@
  */
 
 -- Return the sources of a subscription, in the order in which they were added.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_sources(subscription_id integer)
-RETURNS ruststream.source[]
+CREATE OR REPLACE FUNCTION ruststream_internal.log_sources(subscription_id integer)
+RETURNS ruststream_internal.source[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT array_agg(s ORDER BY s.id) FROM ruststream.source AS s WHERE s.subscription_id = $1;
+SELECT array_agg(s ORDER BY s.id) FROM ruststream_internal.source AS s WHERE s.subscription_id = $1;
 $$;
 
 -- Return the names of the settings that affect values, and with which runs therefore work as the user's session did.
-CREATE OR REPLACE FUNCTION ruststream.internal_setting_names()
+CREATE OR REPLACE FUNCTION ruststream_internal.setting_names()
 RETURNS text[]
 LANGUAGE sql IMMUTABLE
 AS $$
@@ -22,99 +22,99 @@ SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, by
 $$;
 
 -- Return these settings of this session, with the caller's search path.
-CREATE OR REPLACE FUNCTION ruststream.internal_session_settings(path text)
+CREATE OR REPLACE FUNCTION ruststream_internal.session_settings(path text)
 RETURNS jsonb
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT jsonb_object_agg(n, current_setting(n)) || jsonb_build_object('search_path', path) FROM unnest(ruststream.internal_setting_names()) AS n;
+SELECT jsonb_object_agg(n, current_setting(n)) || jsonb_build_object('search_path', path) FROM unnest(ruststream_internal.setting_names()) AS n;
 $$;
 
 -- Store the settings with which a subscription's runs work.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_configure(subscription_id integer, settings jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_configure(subscription_id integer, settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	settings := (SELECT jsonb_object_agg(n, settings ->> n) FROM unnest(ruststream.internal_setting_names()) AS n WHERE settings ->> n IS NOT NULL);
-	UPDATE ruststream.subscription AS s SET settings = $2 WHERE s.id = $1;
+	settings := (SELECT jsonb_object_agg(n, settings ->> n) FROM unnest(ruststream_internal.setting_names()) AS n WHERE settings ->> n IS NOT NULL);
+	UPDATE ruststream_internal.subscription AS s SET settings = $2 WHERE s.id = $1;
 END $$;
 
 /*
  * Add or replace a source.  The caller has locked the table and created the triggers.  If "is_stale", results from the
  * former definition may be wrong.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_define(subscription_id integer, s ruststream.source, is_stale boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_define(subscription_id integer, s ruststream_internal.source, is_stale boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	u ruststream.subscription;
-	old ruststream.source;
+	u ruststream_internal.subscription;
+	old ruststream_internal.source;
 	difference record;
 	lost text;
 BEGIN
-	SELECT o.* INTO STRICT u FROM ruststream.subscription AS o WHERE o.id = $1 AND ruststream.internal_is_here(o.database, o.catalog, o.system_identifier);
-	SELECT o.* INTO old FROM ruststream.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
-	s := ruststream.internal_rebind(ROW(coalesce(old.id, nextval('ruststream.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
+	SELECT o.* INTO STRICT u FROM ruststream_internal.subscription AS o WHERE o.id = $1 AND ruststream_internal.is_here(o.database, o.catalog, o.system_identifier);
+	SELECT o.* INTO old FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
+	s := ruststream_internal.rebind(ROW(coalesce(old.id, nextval('ruststream_internal.subscription_id')), $1, s.relation, s.key_query, s.recorded, NULL,
 		CASE WHEN s.watched IS NOT NULL THEN ARRAY(SELECT unnest(s.watched)) END, NULL, '{}', NULL, s.backfill, s.key_types,
-		s.is_traced, s.reason, s.missing_index, s.advice)::ruststream.source);
-	u.owner := ruststream.internal_owner_of(u);
-	PERFORM ruststream.internal_check_bound(u.name, u.owner, s);
-	s := ruststream.internal_reshape(u.name, u.owner, s);
+		s.is_traced, s.reason, s.missing_index, s.advice)::ruststream_internal.source);
+	u.owner := ruststream_internal.owner_of(u);
+	PERFORM ruststream_internal.check_bound(u.name, u.owner, s);
+	s := ruststream_internal.reshape(u.name, u.owner, s);
 
 	IF old.id IS NOT NULL THEN
-		difference := ruststream.internal_compare(old, ruststream.internal_reshape(u.name, u.owner, ruststream.internal_rebind(old)));
+		difference := ruststream_internal.compare(old, ruststream_internal.reshape(u.name, u.owner, ruststream_internal.rebind(old)));
 		lost := difference.lost;
 		is_stale := is_stale OR difference.is_stale OR NOT old.partitions @> s.partitions;
 		IF (s.key_query IS NULL, s.recorded_numbers) <> (old.key_query IS NULL, old.recorded_numbers) THEN
 			-- The new definition cannot map the rows that the old one has recorded.
-			s.id := nextval('ruststream.subscription_id');
+			s.id := nextval('ruststream_internal.subscription_id');
 			is_stale := true;
 			IF EXISTS (SELECT FROM unnest(old.recorded_numbers) AS r (number)
 				WHERE NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum = r.number AND NOT a.attisdropped))
 			THEN
 				lost := coalesce(lost, format('a column of the key of table %s was dropped', s.relation));
 			ELSIF old.key_query IS NOT NULL AND (current_setting('transaction_isolation') NOT LIKE 'read %' -- an old snapshot may hide entries
-				OR EXISTS (SELECT FROM ruststream.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL))
+				OR EXISTS (SELECT FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.source_id = old.id AND c.vals IS NOT NULL))
 			THEN
 				lost := coalesce(lost, format('table %s got another key while its changes were waiting', s.relation));
 			END IF;
 		END IF;
 	END IF;
-	PERFORM ruststream.internal_store_source(s);
+	PERFORM ruststream_internal.store_source(s);
 	IF old.id IS NOT NULL AND is_stale THEN
-		PERFORM ruststream.internal_log_refresh($1, lost);
+		PERFORM ruststream_internal.log_refresh($1, lost);
 	ELSIF old.id IS NULL AND s.backfill THEN
-		INSERT INTO ruststream.change (subscription_id, lane, source_id) VALUES ($1, 'bulk', s.id);
-		PERFORM ruststream.internal_wake_runs($1);
+		INSERT INTO ruststream_internal.change (subscription_id, lane, source_id) VALUES ($1, 'bulk', s.id);
+		PERFORM ruststream_internal.wake_runs($1);
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_log_remove(subscription_id integer, source regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_remove(subscription_id integer, source regclass)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DELETE FROM ruststream.source AS s WHERE s.subscription_id = $1 AND s.relation = $2;
+DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = $1 AND s.relation = $2;
 $$;
 
 -- Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
-CREATE OR REPLACE FUNCTION ruststream.internal_missing_index(relation regclass, key name[])
+CREATE OR REPLACE FUNCTION ruststream_internal.missing_index(relation regclass, key name[])
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT format('CREATE INDEX ON %s (%s)', relation, (SELECT string_agg(quote_ident(k), ', ') FROM unnest(key) AS k))
-WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = ANY (ruststream.internal_tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
+WHERE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
 	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
 	WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY (key)));
 $$;
 
 -- Return the current names of the columns that a source watches, or NULL for all.
-CREATE OR REPLACE FUNCTION ruststream.internal_watched(s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.watched(s ruststream_internal.source)
 RETURNS name[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -123,8 +123,8 @@ SELECT ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relati
 $$;
 
 -- Check the columns that a call of on_change names, and return its source with their numbers.
-CREATE OR REPLACE FUNCTION ruststream.internal_find_source_columns(s ruststream.source, plan ruststream.internal_plan)
-RETURNS ruststream.source
+CREATE OR REPLACE FUNCTION ruststream_internal.find_source_columns(s ruststream_internal.source, plan ruststream_internal.plan)
+RETURNS ruststream_internal.source
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -132,9 +132,9 @@ DECLARE
 	bad record;
 BEGIN
 	IF s.key_query IS NOT NULL THEN
-		PERFORM ruststream.internal_refuse_superuser(plan.subscription_id);
-		s.key_types := ruststream.internal_check_key_query(plan, ruststream.internal_marked_rows(s.relation, NULL), s.key_query);
-		s.recorded := ruststream.internal_read_columns(plan.settings ->> 'search_path', s.relation, s.key_query);
+		PERFORM ruststream_internal.refuse_superuser(plan.subscription_id);
+		s.key_types := ruststream_internal.check_key_query(plan, ruststream_internal.marked_rows(s.relation, NULL), s.key_query);
+		s.recorded := ruststream_internal.read_columns(plan.settings ->> 'search_path', s.relation, s.key_query);
 	ELSIF s.recorded IS NULL THEN
 		SELECT array_agg(a.attname ORDER BY k.n) INTO s.recorded
 			FROM pg_index AS i CROSS JOIN unnest(i.indkey) WITH ORDINALITY AS k (number, n) JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = k.number
@@ -155,18 +155,18 @@ BEGIN
 		RAISE feature_not_supported USING MESSAGE = format('column "%s" is a virtual generated column', bad.name),
 			DETAIL = 'Triggers do not see its values.', HINT = 'Name the columns that it is computed from.';
 	END LOOP;
-	RETURN ruststream.internal_rebind(s);
+	RETURN ruststream_internal.rebind(s);
 END $$;
 
 -- Report what may surprise the user of a new definition.
-CREATE OR REPLACE FUNCTION ruststream.internal_advise(s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.advise(s ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	nullable name := (SELECT min(a.attname::text) FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attname = ANY (s.recorded) AND NOT a.attnotnull);
-	index text := ruststream.internal_missing_index(s.relation, s.recorded);
+	index text := ruststream_internal.missing_index(s.relation, s.recorded);
 BEGIN
 	IF s.key_query IS NULL AND nullable IS NOT NULL THEN
 		RAISE NOTICE 'column "%" of the key can be NULL', nullable USING
@@ -189,13 +189,13 @@ BEGIN
 END $$;
 
 -- Raise an error if a subscription is that of a derived table, whose sources follow from its view.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_derived(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_derived(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	target regclass := (ruststream.internal_log_derived(subscription_id)).target;
+	target regclass := (ruststream_internal.log_derived(subscription_id)).target;
 BEGIN
 	IF target IS NOT NULL THEN
 		RAISE wrong_object_type USING MESSAGE = format('that subscription belongs to derived table %s', target),
@@ -204,7 +204,7 @@ BEGIN
 END $$;
 
 -- Create or alter the subscription for a call of on_change or derive, and return its id.  The caller's path finds the handler.
-CREATE OR REPLACE FUNCTION ruststream.internal_subscribe_to_log(path text, u ruststream.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.subscribe_to_log(path text, u ruststream_internal.subscription)
 RETURNS integer
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -212,35 +212,35 @@ AS $$
 DECLARE
 	existing record;
 BEGIN
-	SELECT v.id, v.copied, v.paused INTO existing FROM ruststream.internal_subscription AS v WHERE v.name = u.name AND v.queue = 'ruststream.change'::regclass;
+	SELECT v.id, v.copied, v.paused INTO existing FROM ruststream_internal.visible_subscription AS v WHERE v.name = u.name AND v.queue = 'ruststream_internal.change'::regclass;
 	IF existing.copied THEN
 		PERFORM ruststream.resume(u.name);
 		PERFORM ruststream.pause(u.name) WHERE existing.paused;
 	END IF;
 	PERFORM set_config('search_path', path, true);
 	IF existing.id IS NULL THEN
-		PERFORM ruststream.subscribe(u.name, 'ruststream.change', u.handler, workers => 0);
+		PERFORM ruststream.subscribe(u.name, 'ruststream_internal.change', u.handler, workers => 0);
 		u.workers := coalesce(u.workers, 1);
 	END IF;
 	PERFORM ruststream.alter_subscription(u.name, u.handler, workers => u.workers, min_interval => u.min_interval, timeout => u.timeout,
 		retry_delay => u.retry_delay, max_retry_delay => u.max_retry_delay);
-	RETURN ruststream.internal_follower(u.name);
+	RETURN ruststream_internal.follower(u.name);
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_on_change(path text, source regclass, handler text, key name[], columns name[], key_query text, name text,
+CREATE OR REPLACE FUNCTION ruststream_internal.on_change(path text, source regclass, handler text, key name[], columns name[], key_query text, name text,
 	backfill boolean, workers integer, min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings jsonb := ruststream.internal_session_settings(path);
-	u ruststream.subscription;
-	plan ruststream.internal_plan;
+	settings jsonb := ruststream_internal.session_settings(path);
+	u ruststream_internal.subscription;
+	plan ruststream_internal.plan;
 	function oid;
-	others ruststream.source[];
-	old ruststream.source;
-	s ruststream.source;
+	others ruststream_internal.source[];
+	old ruststream_internal.source;
+	s ruststream_internal.source;
 	is_new boolean;
 	has_new_settings boolean := false;
 BEGIN
@@ -252,23 +252,23 @@ BEGIN
 	ELSIF key = '{}' THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'key cannot have 0 columns', HINT = 'Name at least one column, or leave out the argument.';
 	END IF;
-	PERFORM ruststream.internal_flush_changes();
+	PERFORM ruststream_internal.flush_changes();
 	u.name := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
-	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.name = u.name), current_user));
-	PERFORM ruststream.internal_check_table(u.owner, source);
+	u.owner := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce((SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = u.name), current_user));
+	PERFORM ruststream_internal.check_table(u.owner, source);
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
 	SELECT handler, workers, min_interval, timeout, retry_delay, max_retry_delay INTO u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
-	u.id := ruststream.internal_subscribe_to_log(path, u);
-	PERFORM ruststream.internal_refuse_derived(u.id), ruststream.internal_log_follow(u.id);
-	SELECT o.* INTO old FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation = source;
-	others := ARRAY(SELECT o FROM unnest(ruststream.internal_log_sources(u.id)) AS o WHERE o.relation <> source);
-	FOR s IN SELECT * FROM unnest(others) AS o WHERE source = ANY (ruststream.internal_tree(o.relation)) OR o.relation = ANY (ruststream.internal_tree(source)) LOOP
+	u.id := ruststream_internal.subscribe_to_log(path, u);
+	PERFORM ruststream_internal.refuse_derived(u.id), ruststream_internal.log_follow(u.id);
+	SELECT o.* INTO old FROM unnest(ruststream_internal.log_sources(u.id)) AS o WHERE o.relation = source;
+	others := ARRAY(SELECT o FROM unnest(ruststream_internal.log_sources(u.id)) AS o WHERE o.relation <> source);
+	FOR s IN SELECT * FROM unnest(others) AS o WHERE source = ANY (ruststream_internal.tree(o.relation)) OR o.relation = ANY (ruststream_internal.tree(source)) LOOP
 		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already follows rows of table %s through table %s', u.name, source, s.relation),
 			HINT = 'Follow either a partitioned table or its partitions.';
 	END LOOP;
 
 	-- Other settings could change what the queries of the other sources mean.
-	plan := ruststream.internal_log_settings(u.id);
+	plan := ruststream_internal.log_settings(u.id);
 	IF others = '{}' OR plan.settings IS NULL THEN
 		has_new_settings := plan.settings IS DISTINCT FROM settings;
 		plan.settings := settings;
@@ -277,33 +277,33 @@ BEGIN
 			DETAIL = (SELECT format('Its runs use %s.', string_agg(format('%s = %L', e.key, e.value), ', ')) FROM jsonb_each_text(plan.settings) AS e WHERE e.value <> settings ->> e.key),
 			HINT = 'Unsubscribe first to change them.';
 	END IF;
-	PERFORM ruststream.internal_log_configure(u.id, plan.settings) WHERE has_new_settings;
+	PERFORM ruststream_internal.log_configure(u.id, plan.settings) WHERE has_new_settings;
 
-	function := ruststream.internal_function_of(u.id);
-	PERFORM ruststream.internal_check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]), ruststream.internal_check_type_owners(u.owner, function, ARRAY[source::oid]);
-	plan.key_types := ruststream.internal_key_types_of(function);
-	PERFORM ruststream.internal_check_comparable(plan.key_types::regtype[]);
+	function := ruststream_internal.function_of(u.id);
+	PERFORM ruststream_internal.check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]), ruststream_internal.check_type_owners(u.owner, function, ARRAY[source::oid]);
+	plan.key_types := ruststream_internal.key_types_of(function);
+	PERFORM ruststream_internal.check_comparable(plan.key_types::regtype[]);
 	s := NULL;
 	SELECT source, key, columns, rtrim(key_query, E'; \t\r\n'), coalesce(backfill, true) INTO s.relation, s.recorded, s.watched, s.key_query, s.backfill;
-	s := ruststream.internal_find_source_columns(s, plan);
-	PERFORM ruststream.internal_check_fit(o, function) FROM unnest(others || s) AS o;
+	s := ruststream_internal.find_source_columns(s, plan);
+	PERFORM ruststream_internal.check_fit(o, function) FROM unnest(others || s) AS o;
 
 	is_new := (s.key_query, s.recorded_numbers, s.watched_numbers, s.key_types) IS DISTINCT FROM (old.key_query, old.recorded_numbers, old.watched_numbers, old.key_types);
-	IF is_new OR EXISTS (SELECT FROM ruststream.internal_lacking_triggers(u.name, source) AS l WHERE l.is_needed) THEN
+	IF is_new OR EXISTS (SELECT FROM ruststream_internal.lacking_triggers(u.name, source) AS l WHERE l.is_needed) THEN
 		-- All earlier changes are then committed, and all later ones are recorded in the new way.
 		EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source);
-		IF old.id IS NULL AND NOT s.backfill AND EXISTS (SELECT FROM ruststream.internal_trigger(u.name, source, true)) THEN
+		IF old.id IS NULL AND NOT s.backfill AND EXISTS (SELECT FROM ruststream_internal.trigger(u.name, source, true)) THEN
 			RAISE NOTICE 'table % had a trigger for subscription "%", but was not its source', source, u.name USING
 				DETAIL = 'This happens after a restore without the subscriptions. Earlier changes may not have been handled.',
 				HINT = format('Run SELECT ruststream.refresh(%L) to handle all keys.', u.name);
 		END IF;
-		PERFORM ruststream.internal_repair_triggers(u.name, u.owner, source);
-	ELSIF NOT has_new_settings AND s.backfill = old.backfill AND ruststream.internal_rival_of_key(old) IS NULL THEN
+		PERFORM ruststream_internal.repair_triggers(u.name, u.owner, source);
+	ELSIF NOT has_new_settings AND s.backfill = old.backfill AND ruststream_internal.rival_of_key(old) IS NULL THEN
 		RETURN u.name;
 	END IF;
-	PERFORM ruststream.internal_log_define(u.id, s, s.backfill AND (has_new_settings OR s.key_query IS DISTINCT FROM old.key_query
+	PERFORM ruststream_internal.log_define(u.id, s, s.backfill AND (has_new_settings OR s.key_query IS DISTINCT FROM old.key_query
 		OR old.watched IS NOT NULL AND (s.watched_numbers <@ old.watched_numbers) IS NOT TRUE));
-	PERFORM ruststream.internal_advise(s) WHERE is_new;
+	PERFORM ruststream_internal.advise(s) WHERE is_new;
 	RETURN u.name;
 END $$;
 
@@ -346,12 +346,12 @@ CREATE OR REPLACE FUNCTION ruststream.on_change(
 RETURNS text
 LANGUAGE sql
 AS $$
-SELECT ruststream.internal_on_change(pg_catalog.current_setting('search_path'), source, handler, key, columns, key_query, name, backfill,
+SELECT ruststream_internal.on_change(pg_catalog.current_setting('search_path'), source, handler, key, columns, key_query, name, backfill,
 	workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;
 
 -- Drop a subscription's triggers on a source, or on all tables.  That waits for the writers, so none of them adds an entry later.
-CREATE OR REPLACE FUNCTION ruststream.internal_drop_triggers(name text, source regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_triggers(name text, source regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -361,12 +361,12 @@ DECLARE
 BEGIN
 	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, pg_has_role(c.relowner, 'USAGE') AS is_allowed
 		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
-		WHERE g.tgfoid = 'ruststream.record_change'::regproc AND g.tgparentid = 0
-			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex') AND (source IS NULL OR g.tgrelid = ANY (ruststream.internal_tree(source)))
+		WHERE g.tgfoid = 'ruststream_internal.record_change'::regproc AND g.tgparentid = 0
+			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex') AND (source IS NULL OR g.tgrelid = ANY (ruststream_internal.tree(source)))
 		ORDER BY c.relispartition, g.tgrelid, g.tgname
 	LOOP
 		IF t.is_allowed THEN
-			PERFORM ruststream.internal_set_trigger(name, t.relation, t.for_rows, false);
+			PERFORM ruststream_internal.set_trigger(name, t.relation, t.for_rows, false);
 		ELSE
 			RAISE WARNING 'trigger "%" remains on table %, which belongs to another role', t.tgname, t.relation
 				USING HINT = format('Run DROP TRIGGER %I ON %s as that role.', t.tgname, t.relation);
@@ -388,35 +388,35 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	id integer := CASE WHEN source IS NOT NULL THEN ruststream.internal_follower(name)
-		ELSE (SELECT v.id FROM ruststream.internal_subscription AS v WHERE v.name = $1 AND v.queue = 'ruststream.change'::regclass AND v.is_member) END;
-	relations regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream.internal_log_sources(id)) AS s);
+	id integer := CASE WHEN source IS NOT NULL THEN ruststream_internal.follower(name)
+		ELSE (SELECT v.id FROM ruststream_internal.visible_subscription AS v WHERE v.name = $1 AND v.queue = 'ruststream_internal.change'::regclass AND v.is_member) END;
+	relations regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream_internal.log_sources(id)) AS s);
 BEGIN
 	IF source <> ALL (relations) AND source IS NOT NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not follow table %s', name, source),
 			HINT = 'Look up its tables in the view ruststream.sources.';
 	END IF;
 	IF id IS NOT NULL THEN
-		PERFORM ruststream.internal_refuse_derived(id) WHERE source IS NOT NULL;
-		PERFORM ruststream.internal_flush_changes(), ruststream.internal_drop_triggers(name, source);
+		PERFORM ruststream_internal.refuse_derived(id) WHERE source IS NOT NULL;
+		PERFORM ruststream_internal.flush_changes(), ruststream_internal.drop_triggers(name, source);
 	END IF;
 	IF source IS NOT NULL AND cardinality(relations) > 1 THEN
-		PERFORM ruststream.internal_log_remove(id, source);
+		PERFORM ruststream_internal.log_remove(id, source);
 	ELSE
-		PERFORM ruststream.internal_unsubscribe(name);
+		PERFORM ruststream_internal.unsubscribe(name);
 	END IF;
 END $$;
 
 -- One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
-SELECT v.name AS subscription, s.relation AS source, ruststream.internal_watched(s) AS columns,
+SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
 	CASE WHEN s.key_query IS NULL THEN s.recorded END AS key,
 	CASE WHEN v.is_member THEN nullif(s.key_query, '') END AS key_query,
-	CASE WHEN s.key_query IS NULL THEN ruststream.internal_missing_index(s.relation, s.recorded) WHEN v.is_member THEN s.missing_index END AS missing_index,
+	CASE WHEN s.key_query IS NULL THEN ruststream_internal.missing_index(s.relation, s.recorded) WHEN v.is_member THEN s.missing_index END AS missing_index,
 	nullif(concat_ws(' ', CASE s.key_query WHEN '' THEN 'Each change refreshes all keys' ELSE 'A change leads to a part of the key' END || ', because ' || s.reason || '.',
 		s.advice), '') AS note,
-	(SELECT d.target FROM ruststream.derived AS d WHERE d.subscription_id = v.id) AS target
-FROM ruststream.internal_subscription AS v JOIN ruststream.source AS s ON s.subscription_id = v.id
+	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target
+FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
 OFFSET 0;
 
 COMMENT ON VIEW ruststream.sources IS 'one row per table that a subscription follows: its watched columns, and how its keys are found';

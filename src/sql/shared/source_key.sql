@@ -3,20 +3,20 @@
  */
 
 -- Return the types of the key that a function takes, or NULL if it does not exist.
-CREATE OR REPLACE FUNCTION ruststream.internal_key_types_of(function oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.key_types_of(function oid)
 RETURNS regtype[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT array_agg(ruststream.internal_base_type(CASE t.typcategory WHEN 'A' THEN t.typelem ELSE t.oid END) ORDER BY a.n)
+	RETURN (SELECT array_agg(ruststream_internal.base_type(CASE t.typcategory WHEN 'A' THEN t.typelem ELSE t.oid END) ORDER BY a.n)
 		FROM pg_proc AS p, unnest(p.proargtypes) WITH ORDINALITY AS a (type, n),
-			LATERAL (SELECT * FROM pg_type AS o WHERE o.oid = (SELECT ruststream.internal_base_type(a.type))) AS t
+			LATERAL (SELECT * FROM pg_type AS o WHERE o.oid = (SELECT ruststream_internal.base_type(a.type))) AS t
 		WHERE p.oid = function);
 END $$;
 
 -- Raise an error unless values of the given types and collations can be passed, as texts, for a key of the wanted types.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_types(subject text, given regtype[], collations oid[], wanted regtype[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_types(subject text, given regtype[], collations oid[], wanted regtype[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -30,7 +30,7 @@ BEGIN
 			HINT = 'Give one column for each argument of the function, or for each column in the key of the derived table.';
 	END IF;
 	FOR i IN 1 .. coalesce(cardinality(wanted), 0) LOOP
-		type := ruststream.internal_base_type(given[i]);
+		type := ruststream_internal.base_type(given[i]);
 		reason := CASE
 			WHEN EXISTS (SELECT FROM pg_type AS t WHERE t.oid = type AND t.typcategory = 'A') THEN 'An array cannot be a key, because it stands for a set of keys.'
 			WHEN EXISTS (SELECT FROM pg_type AS t WHERE t.oid IN (type, wanted[i]) AND t.typnamespace = 'pg_catalog'::regnamespace AND t.typname ~ '^(money$|reg)') THEN
@@ -48,7 +48,7 @@ BEGIN
 END $$;
 
 -- Raise an error unless the key of a source fits a function.  This reads only the catalog, so it runs no code of the source's owner.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_fit(s ruststream.source, function oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_fit(s ruststream_internal.source, function oid)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -60,11 +60,11 @@ BEGIN
 		SELECT array_agg(a.atttypid ORDER BY r.n), array_agg(a.attcollation ORDER BY r.n) INTO s.key_types, collations
 			FROM unnest(s.recorded_numbers) WITH ORDINALITY AS r (number, n) JOIN pg_attribute AS a ON a.attrelid = s.relation AND a.attnum = r.number;
 	END IF;
-	PERFORM ruststream.internal_check_types(format('the key of table %s', s.relation), s.key_types, collations, ruststream.internal_key_types_of(function));
+	PERFORM ruststream_internal.check_types(format('the key of table %s', s.relation), s.key_types, collations, ruststream_internal.key_types_of(function));
 END $$;
 
 -- Raise an error unless runs can sort and hash keys of these types.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_comparable(types regtype[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_comparable(types regtype[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -82,13 +82,13 @@ EXCEPTION
 END $$;
 
 -- Refuse a superuser for a query about an ordinary role's subscription, because casts of that role's types can run its code.
-CREATE OR REPLACE FUNCTION ruststream.internal_refuse_superuser(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_superuser(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner name := (SELECT v.owner FROM ruststream.internal_subscription AS v WHERE v.id = subscription_id);
+	owner name := (SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.id = subscription_id);
 BEGIN
 	IF (SELECT bool_or(pg_has_role(r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper) THEN
 		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
@@ -97,7 +97,7 @@ BEGIN
 END $$;
 
 -- Return those of these types that are not built in, with their elements, base types and fields.
-CREATE OR REPLACE FUNCTION ruststream.internal_with_inner_types(types oid[])
+CREATE OR REPLACE FUNCTION ruststream_internal.with_inner_types(types oid[])
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -114,17 +114,17 @@ BEGIN
 END $$;
 
 -- Return those types for the arguments of a function and the columns of relations.
-CREATE OR REPLACE FUNCTION ruststream.internal_types_of(function oid, relations oid[])
+CREATE OR REPLACE FUNCTION ruststream_internal.types_of(function oid, relations oid[])
 RETURNS oid[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream.internal_with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
+SELECT ruststream_internal.with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
 	UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = ANY (relations)));
 $$;
 
 -- Refuse a superuser as the owner if an ordinary role owns the type of an argument or a column.  That role can add a cast or a constraint, which runs would execute.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_type_owners(owner oid, function oid, relations oid[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_type_owners(owner oid, function oid, relations oid[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -136,7 +136,7 @@ BEGIN
 	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER')) THEN
 		RETURN;
 	END IF;
-	types := ruststream.internal_types_of(function, relations);
+	types := ruststream_internal.types_of(function, relations);
 	FOR bad IN SELECT t.oid, t.typowner FROM pg_type AS t
 		WHERE t.oid = ANY (types) AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(t.typowner, r.oid, 'MEMBER')) ORDER BY t.oid
 	LOOP
@@ -147,7 +147,7 @@ BEGIN
 END $$;
 
 -- Execute a statement that contains a user's query, with the given search path.  Return its only value.  A cursor refuses several statements.
-CREATE OR REPLACE FUNCTION ruststream.internal_probe(path text, statement text)
+CREATE OR REPLACE FUNCTION ruststream_internal.probe(path text, statement text)
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -164,7 +164,7 @@ BEGIN
 END $$;
 
 -- Return a FROM item q for a user's query.  "changed" is the query of that name, or NULL.
-CREATE OR REPLACE FUNCTION ruststream.internal_wrap_query(changed text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.wrap_query(changed text, query text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -174,14 +174,14 @@ BEGIN
 END $$;
 
 -- Raise an error unless a user's query returns the columns of the key.  Return their types.  The query is planned, but not run.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_key_query(plan ruststream.internal_plan, changed text, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_key_query(plan ruststream_internal.plan, changed text, query text)
 RETURNS regtype[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	path text := plan.settings ->> 'search_path';
-	nulls text := format('(SELECT) AS one LEFT JOIN %s', ruststream.internal_wrap_query(changed, query));
+	nulls text := format('(SELECT) AS one LEFT JOIN %s', ruststream_internal.wrap_query(changed, query));
 	columns integer;
 	types oid[] := '{}';
 	collations oid[];
@@ -190,7 +190,7 @@ DECLARE
 BEGIN
 	BEGIN
 		columns := (SELECT count(*) FROM json_object_keys(
-			ruststream.internal_probe(path, format('SELECT pg_catalog.row_to_json(r.*) FROM (SELECT q.* FROM %s ON false) AS r', nulls))::json));
+			ruststream_internal.probe(path, format('SELECT pg_catalog.row_to_json(r.*) FROM (SELECT q.* FROM %s ON false) AS r', nulls))::json));
 	EXCEPTION
 		WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
 			GET STACKED DIAGNOSTICS message = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
@@ -198,24 +198,24 @@ BEGIN
 				HINT = coalesce(nullif(hint, ''), 'Write one SELECT that returns the columns of the key, and changes nothing.');
 	END;
 	IF columns > 0 THEN
-		nulls := format('%s (%s) ON false', nulls, ruststream.internal_list('c%s', columns));
-		types := ruststream.internal_probe(path, format('SELECT ARRAY[%s] FROM %s', ruststream.internal_list('pg_catalog.pg_typeof(q.c%s)::pg_catalog.oid', columns), nulls));
-		collations := ruststream.internal_probe(path, format('SELECT ARRAY[%s] FROM %s',
-			ruststream.internal_list('pg_catalog.to_regcollation(pg_catalog.pg_collation_for(q.c%s::pg_catalog.text))::pg_catalog.oid', columns), nulls));
+		nulls := format('%s (%s) ON false', nulls, ruststream_internal.list('c%s', columns));
+		types := ruststream_internal.probe(path, format('SELECT ARRAY[%s] FROM %s', ruststream_internal.list('pg_catalog.pg_typeof(q.c%s)::pg_catalog.oid', columns), nulls));
+		collations := ruststream_internal.probe(path, format('SELECT ARRAY[%s] FROM %s',
+			ruststream_internal.list('pg_catalog.to_regcollation(pg_catalog.pg_collation_for(q.c%s::pg_catalog.text))::pg_catalog.oid', columns), nulls));
 	END IF;
-	PERFORM ruststream.internal_check_types('key_query', types::regtype[], collations, plan.key_types::regtype[]);
+	PERFORM ruststream_internal.check_types('key_query', types::regtype[], collations, plan.key_types::regtype[]);
 	RETURN types;
 END $$;
 
 -- Return a query like "changed" for a table, without one column.  Each value is an expression that shows its column's number in a plan.
-CREATE OR REPLACE FUNCTION ruststream.internal_marked_rows(relation regclass, omitted name)
+CREATE OR REPLACE FUNCTION ruststream_internal.marked_rows(relation regclass, omitted name)
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT format('SELECT %s FROM pg_catalog.generate_series(1, 2)', string_agg(format('pg_catalog.current_setting(%L, true)::%s AS %I',
 		format('ruststream_session.column_%s_', a.attnum),
-		format_type(ruststream.internal_base_type(a.atttypid), -1) || coalesce(' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ''), a.attname),
+		format_type(ruststream_internal.base_type(a.atttypid), -1) || coalesce(' COLLATE ' || nullif(a.attcollation, 0)::regcollation, ''), a.attname),
 	', ' ORDER BY a.attnum))
 FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attname IS DISTINCT FROM omitted;
 $$;
@@ -225,14 +225,14 @@ $$;
  * planner removes parts that are empty today, such as a join to a table without partitions.  So a column also counts if
  * the query is not valid without it.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_read_columns(path text, relation regclass, query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.read_columns(path text, relation regclass, query text)
 RETURNS name[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	plan text := ruststream.internal_probe(path,
-		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM ' || ruststream.internal_wrap_query(ruststream.internal_marked_rows(relation, NULL), query));
+	plan text := ruststream_internal.probe(path,
+		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM ' || ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, NULL), query));
 	columns name[] := '{}';
 	c record;
 BEGIN
@@ -241,8 +241,8 @@ BEGIN
 			columns := columns || c.attname;
 		ELSIF strpos(lower(query), lower(c.attname::text COLLATE "default")) > 0 THEN
 			BEGIN
-				PERFORM ruststream.internal_probe(path,
-					format('SELECT 1 FROM %s LIMIT 0', ruststream.internal_wrap_query(ruststream.internal_marked_rows(relation, c.attname), query)));
+				PERFORM ruststream_internal.probe(path,
+					format('SELECT 1 FROM %s LIMIT 0', ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, c.attname), query)));
 			EXCEPTION
 				WHEN syntax_error_or_access_rule_violation THEN
 					columns := columns || c.attname;

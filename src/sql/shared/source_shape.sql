@@ -18,7 +18,7 @@
  */
 
 -- Return a table and its partitions or inheritance children.  Unlike pg_partition_tree, this takes no locks.
-CREATE OR REPLACE FUNCTION ruststream.internal_tree(relation oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.tree(relation oid)
 RETURNS oid[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -35,12 +35,12 @@ BEGIN
 END $$;
 
 -- Return a subscription's trigger for rows or for TRUNCATE on a table, if it exists.  This has no SET clause, so that the planner inlines it.
-CREATE OR REPLACE FUNCTION ruststream.internal_trigger(subscription text, relation oid, for_rows boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.trigger(subscription text, relation oid, for_rows boolean)
 RETURNS TABLE (name name, is_on boolean, version text)
 LANGUAGE sql STABLE
 AS $$
 SELECT t.tgname, t.tgenabled = 'A' AND t.tgqual IS NULL AND t.tgattr = '', t.xmin::text FROM pg_trigger AS t
-WHERE t.tgrelid = relation AND t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()'))
+WHERE t.tgrelid = relation AND t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()'))
 	AND t.tgargs = (SELECT convert_to(subscription, getdatabaseencoding()) || decode('00', 'hex'))
 	AND t.tgtype = CASE WHEN for_rows THEN 29 ELSE 34 END -- AFTER INSERT OR UPDATE OR DELETE, or BEFORE TRUNCATE
 LIMIT 1;
@@ -50,30 +50,30 @@ $$;
  * Create or repair such a trigger, or drop it if "is_wanted" is false.  The event triggers skip these statements, because
  * they would take the state between them for a gap.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_set_trigger(subscription text, relation regclass, for_rows boolean, is_wanted boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.set_trigger(subscription text, relation regclass, for_rows boolean, is_wanted boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing name := (SELECT t.name FROM ruststream.internal_trigger(subscription, relation, for_rows) AS t);
+	existing name := (SELECT t.name FROM ruststream_internal.trigger(subscription, relation, for_rows) AS t);
 	name name := coalesce(existing, format('ruststream_%s_%s', CASE WHEN octet_length(subscription) > 43 THEN left(encode(sha256(convert_to(subscription, 'UTF8')), 'hex'), 32)
 		ELSE subscription END, CASE WHEN for_rows THEN 'changes' ELSE 'truncate' END));
 BEGIN
 	PERFORM set_config('ruststream_session.sets_trigger', 'on', true);
 	IF is_wanted THEN
-		PERFORM ruststream.internal_alter_table(relation, format('CREATE %s TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream.record_change(%L)',
+		PERFORM ruststream_internal.alter_table(relation, format('CREATE %s TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream_internal.record_change(%L)',
 			CASE WHEN existing IS NOT NULL THEN 'OR REPLACE' END, name, CASE WHEN for_rows THEN 'AFTER INSERT OR UPDATE OR DELETE' ELSE 'BEFORE TRUNCATE' END,
 			relation, CASE WHEN for_rows THEN 'ROW' ELSE 'STATEMENT' END, subscription));
-		PERFORM ruststream.internal_alter_table(relation, format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', relation, name));
+		PERFORM ruststream_internal.alter_table(relation, format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', relation, name));
 	ELSIF existing IS NOT NULL THEN
-		PERFORM ruststream.internal_alter_table(relation, format('DROP TRIGGER %I ON %s', name, relation));
+		PERFORM ruststream_internal.alter_table(relation, format('DROP TRIGGER %I ON %s', name, relation));
 	END IF;
 	PERFORM set_config('ruststream_session.sets_trigger', '', true);
 END $$;
 
 -- Return the triggers that a source lacks.  We can do without a TRUNCATE trigger on a partition, because its file tells.
-CREATE OR REPLACE FUNCTION ruststream.internal_lacking_triggers(subscription text, source oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.lacking_triggers(subscription text, source oid)
 RETURNS TABLE (relation regclass, for_rows boolean, is_needed boolean)
 LANGUAGE plpgsql STABLE ROWS 1
 SET search_path = pg_catalog, pg_temp
@@ -81,12 +81,12 @@ AS $$
 BEGIN
 	RETURN QUERY SELECT c.oid::regclass, k.for_rows, k.for_rows OR c.oid = source
 		FROM pg_class AS c, unnest('{t, f}'::boolean[]) AS k (for_rows)
-		WHERE c.oid = ANY ((SELECT ruststream.internal_tree(source))::oid[]) AND (k.for_rows OR c.oid = source OR c.relkind = 'r')
-			AND (SELECT t.is_on FROM ruststream.internal_trigger(subscription, c.oid, k.for_rows) AS t) IS NOT TRUE;
+		WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[]) AND (k.for_rows OR c.oid = source OR c.relkind = 'r')
+			AND (SELECT t.is_on FROM ruststream_internal.trigger(subscription, c.oid, k.for_rows) AS t) IS NOT TRUE;
 END $$;
 
 -- Give a source the triggers that it lacks, as far as "owner" may.  Return true if changes may have been missed without them.
-CREATE OR REPLACE FUNCTION ruststream.internal_repair_triggers(subscription text, owner oid, source oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.repair_triggers(subscription text, owner oid, source oid)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -97,9 +97,9 @@ DECLARE
 BEGIN
 	-- Partitions inherit the row trigger.
 	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows, l.is_needed
-		FROM ruststream.internal_lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
+		FROM ruststream_internal.lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
 	LOOP
-		PERFORM ruststream.internal_set_trigger(subscription, c.oid, t.for_rows, true)
+		PERFORM ruststream_internal.set_trigger(subscription, c.oid, t.for_rows, true)
 			FROM pg_class AS c WHERE c.oid = t.relation AND pg_has_role(owner, c.relowner, 'USAGE');
 		was_needed := was_needed OR t.is_needed;
 	END LOOP;
@@ -107,7 +107,7 @@ BEGIN
 END $$;
 
 -- Raise an error unless a subscription of this owner can follow a table.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_table(owner oid, source regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_table(owner oid, source regclass)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -117,11 +117,11 @@ DECLARE
 	is_super boolean := EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER'));
 	t record;
 BEGIN
-	PERFORM ruststream.internal_refuse_citus(source, 'a source or a derived table');
+	PERFORM ruststream_internal.refuse_citus(source, 'a source or a derived table');
 	-- Check the source, and one partition of each sort.
 	FOR t IN SELECT min(c.oid)::regclass AS label, c.oid = source AS is_source, c.relkind, c.relispartition, c.relpersistence, c.relowner,
 			c.relrowsecurity AND c.relforcerowsecurity AS hides_rows
-		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream.internal_tree(source))::oid[]) GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
+		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[]) GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
 	LOOP
 		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING MESSAGE = format('role "%s" must be owner of table %s', role, source),
@@ -149,7 +149,7 @@ BEGIN
 	END LOOP;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', source::oid),
-			HINT = CASE WHEN ruststream.internal_keeps_orphans() THEN 'Unsubscribe, because the table was dropped, or Citus has replaced it.' ELSE 'Follow another table.' END;
+			HINT = CASE WHEN ruststream_internal.keeps_orphans() THEN 'Unsubscribe, because the table was dropped, or Citus has replaced it.' ELSE 'Follow another table.' END;
 	END IF;
 END $$;
 
@@ -160,8 +160,8 @@ END $$;
  * place.  A user's key_query names its columns.  A column is watched if it was before, or if it has a name that a watched
  * column has had.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_rebind(s ruststream.source)
-RETURNS ruststream.source
+CREATE OR REPLACE FUNCTION ruststream_internal.rebind(s ruststream_internal.source)
+RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -183,7 +183,7 @@ BEGIN
 END $$;
 
 -- Return a former name of a column of the key that another column has now, or NULL.  We cannot tell which of them is meant.
-CREATE OR REPLACE FUNCTION ruststream.internal_rival_of_key(s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.rival_of_key(s ruststream_internal.source)
 RETURNS name
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -194,7 +194,7 @@ BEGIN
 END $$;
 
 -- Return the former name of a source, and the names that have passed from one of its columns to another.
-CREATE OR REPLACE FUNCTION ruststream.internal_moved_names(s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.moved_names(s ruststream_internal.source)
 RETURNS SETOF name
 LANGUAGE plpgsql STABLE ROWS 1
 SET search_path = pg_catalog, pg_temp
@@ -205,7 +205,7 @@ BEGIN
 END $$;
 
 -- Raise an error if a given key query of a derived table uses such a name.  The view keeps its tables and columns, but the query would read others.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_names(s ruststream.source, sources ruststream.source[])
+CREATE OR REPLACE FUNCTION ruststream_internal.check_names(s ruststream_internal.source, sources ruststream_internal.source[])
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -213,7 +213,7 @@ AS $$
 DECLARE
 	bad name;
 BEGIN
-	FOR bad IN SELECT n FROM ruststream.internal_moved_names(s) AS n, unnest(sources) AS o
+	FOR bad IN SELECT n FROM ruststream_internal.moved_names(s) AS n, unnest(sources) AS o
 		WHERE NOT o.is_traced AND o.key_query ~* format('(?<![[:word:]])%s(?![[:word:]])', regexp_replace(n::text COLLATE "default", '[^[:word:]]+', '[^[:word:]]+', 'g'))
 	LOOP
 		RAISE ambiguous_column USING MESSAGE = format('a key query uses the name "%s", whose meaning has changed in table %s', bad, s.relation),
@@ -221,8 +221,8 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Raise an error unless a subscription can follow a source, whose columns internal_rebind has found.
-CREATE OR REPLACE FUNCTION ruststream.internal_check_bound(subscription text, owner oid, s ruststream.source)
+-- Raise an error unless a subscription can follow a source, whose columns rebind has found.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_bound(subscription text, owner oid, s ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -230,8 +230,8 @@ AS $$
 DECLARE
 	bad record;
 BEGIN
-	PERFORM ruststream.internal_check_table(owner, s.relation);
-	FOR bad IN SELECT l.relation FROM ruststream.internal_lacking_triggers(subscription, s.relation) AS l WHERE l.is_needed ORDER BY l.relation <> s.relation LOOP
+	PERFORM ruststream_internal.check_table(owner, s.relation);
+	FOR bad IN SELECT l.relation FROM ruststream_internal.lacking_triggers(subscription, s.relation) AS l WHERE l.is_needed ORDER BY l.relation <> s.relation LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('a trigger of subscription "%s" on table %s is missing or not always enabled', subscription, bad.relation),
 			HINT = format('Repeat the call of ruststream.%s. ruststream.definitions() returns it.', CASE WHEN s.is_traced IS NULL THEN 'on_change for that source' ELSE 'derive' END);
@@ -242,17 +242,17 @@ BEGIN
 			MESSAGE = format('column "%s" of table %s does not exist', s.recorded[array_position(s.recorded_numbers, 0::smallint)], s.relation),
 			HINT = CASE WHEN s.is_traced IS NULL THEN 'Call ruststream.on_change for that table with another key or key_query.'
 				ELSE 'Call ruststream.derive with other key_queries.' END;
-	ELSIF ruststream.internal_rival_of_key(s) IS NOT NULL THEN
+	ELSIF ruststream_internal.rival_of_key(s) IS NOT NULL THEN
 		RAISE ambiguous_column USING
-			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream.internal_rival_of_key(s)),
+			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream_internal.rival_of_key(s)),
 			HINT = 'Call ruststream.on_change for that table, and name the key.';
 	END IF;
-	PERFORM ruststream.internal_check_names(s, ARRAY(SELECT o FROM ruststream.source AS o WHERE o.subscription_id = s.subscription_id)) WHERE s.is_traced IS NOT NULL;
+	PERFORM ruststream_internal.check_names(s, ARRAY(SELECT o FROM ruststream_internal.source AS o WHERE o.subscription_id = s.subscription_id)) WHERE s.is_traced IS NOT NULL;
 END $$;
 
 -- Return a source with its current partitions and shape.
-CREATE OR REPLACE FUNCTION ruststream.internal_reshape(subscription text, owner oid, s ruststream.source)
-RETURNS ruststream.source
+CREATE OR REPLACE FUNCTION ruststream_internal.reshape(subscription text, owner oid, s ruststream_internal.source)
+RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -264,10 +264,10 @@ BEGIN
 			'is_hidden', c.oid <> s.relation AND s.relation NOT IN (SELECT pg_partition_ancestors(c.oid)),
 			'expressions', CASE WHEN c.oid <> s.relation THEN (SELECT jsonb_object_agg(a.attname, d.oid) FROM pg_attrdef AS d
 				JOIN pg_attribute AS a ON a.attrelid = d.adrelid AND a.attnum = d.adnum WHERE d.adrelid = c.oid AND a.attgenerated = 's') END,
-			'rows', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, true) AS t),
-			'truncate', (SELECT t.version FROM ruststream.internal_trigger(subscription, c.oid, false) AS t WHERE t.is_on))), '{}')
+			'rows', (SELECT t.version FROM ruststream_internal.trigger(subscription, c.oid, true) AS t),
+			'truncate', (SELECT t.version FROM ruststream_internal.trigger(subscription, c.oid, false) AS t WHERE t.is_on))), '{}')
 		INTO s.partitions, tables
-		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream.internal_tree(s.relation))::oid[]) AND c.relkind = 'r';
+		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(s.relation))::oid[]) AND c.relkind = 'r';
 	SELECT jsonb_build_object('role', c.relowner, 'versions', ARRAY(
 			SELECT d.xmin::text FROM pg_shdepend AS d WHERE d.dbid = (SELECT b.oid FROM pg_database AS b WHERE b.datname = current_database())
 				AND d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'o'
@@ -281,7 +281,7 @@ BEGIN
 			'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 				'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 				'expression', (SELECT d.oid FROM pg_attrdef AS d WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
-			'labels', (SELECT coalesce(jsonb_object_agg(l.id, l.name), '{}') FROM ruststream.internal_with_inner_types(ARRAY(SELECT o.atttypid FROM followed AS o)) AS u (types),
+			'labels', (SELECT coalesce(jsonb_object_agg(l.id, l.name), '{}') FROM ruststream_internal.with_inner_types(ARRAY(SELECT o.atttypid FROM followed AS o)) AS u (types),
 				LATERAL (SELECT e.oid::text, e.enumlabel FROM pg_enum AS e WHERE e.enumtypid = ANY (u.types)
 					UNION ALL SELECT concat(t.oid, '.', a.attnum), a.attname FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid
 					WHERE t.oid = ANY (u.types) AND a.attnum > 0) AS l (id, name)))
@@ -290,16 +290,16 @@ BEGIN
 END $$;
 
 -- Return what a source's row should be now.  While we cannot follow it, keep the old shape for a later comparison.
-CREATE OR REPLACE FUNCTION ruststream.internal_look_at(subscription text, owner oid, s ruststream.source)
-RETURNS ruststream.source
+CREATE OR REPLACE FUNCTION ruststream_internal.look_at(subscription text, owner oid, s ruststream_internal.source)
+RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bound ruststream.source := ruststream.internal_rebind(s);
+	bound ruststream_internal.source := ruststream_internal.rebind(s);
 BEGIN
-	PERFORM ruststream.internal_check_bound(subscription, owner, bound);
-	RETURN ruststream.internal_reshape(subscription, owner, bound);
+	PERFORM ruststream_internal.check_bound(subscription, owner, bound);
+	RETURN ruststream_internal.reshape(subscription, owner, bound);
 EXCEPTION
 	WHEN undefined_column OR ambiguous_column OR feature_not_supported OR undefined_table THEN
 		RETURN s;
@@ -312,7 +312,7 @@ END $$;
  * Compare two looks at a source.  is_stale is true if rows may have changed unrecorded.  "lost" says why keys may also have
  * vanished.  ALTER TYPE .. USING gives the column a new version and the table a new file, but VACUUM FULL only the latter.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_compare(old ruststream.source, new ruststream.source, OUT is_stale boolean, OUT lost text)
+CREATE OR REPLACE FUNCTION ruststream_internal.compare(old ruststream_internal.source, new ruststream_internal.source, OUT is_stale boolean, OUT lost text)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -356,20 +356,20 @@ BEGIN
 	is_stale := is_stale OR lost IS NOT NULL;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.internal_store_source(s ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.store_source(s ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	INSERT INTO ruststream.source SELECT (s).* ON CONFLICT (subscription_id, relation) DO UPDATE
+	INSERT INTO ruststream_internal.source SELECT (s).* ON CONFLICT (subscription_id, relation) DO UPDATE
 		SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partitions, shape, backfill, key_types, is_traced, reason, missing_index, advice)
 			= (s.id, s.key_query, s.recorded, s.recorded_numbers, s.watched, s.watched_numbers, s.partitions, s.shape, s.backfill, s.key_types,
 				s.is_traced, s.reason, s.missing_index, s.advice);
 END $$;
 
 -- Give new partitions their TRUNCATE trigger, and take it from detached ones.  Skip a table that is in use.
-CREATE OR REPLACE FUNCTION ruststream.internal_follow_partitions(subscription text, owner oid, old ruststream.source, new ruststream.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_partitions(subscription text, owner oid, old ruststream_internal.source, new ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -381,10 +381,10 @@ BEGIN
 	FOR p IN SELECT c.oid, c.oid = ANY (new.partitions) AS is_wanted
 		FROM jsonb_each((old.shape -> 'tables') || (new.shape -> 'tables')) AS t JOIN pg_class AS c ON c.oid = t.key::oid
 		WHERE pg_has_role(owner, c.relowner, 'USAGE') AND CASE WHEN c.oid = ANY (new.partitions) THEN t.value ->> 'truncate' IS NULL
-			ELSE NOT EXISTS (SELECT FROM ruststream.internal_trigger(subscription, c.oid, true)) END
+			ELSE NOT EXISTS (SELECT FROM ruststream_internal.trigger(subscription, c.oid, true)) END
 	LOOP
 		BEGIN
-			PERFORM ruststream.internal_set_trigger(subscription, p.oid, false, p.is_wanted);
+			PERFORM ruststream_internal.set_trigger(subscription, p.oid, false, p.is_wanted);
 		EXCEPTION
 			WHEN lock_not_available OR object_in_use OR insufficient_privilege OR undefined_table THEN
 				NULL;
@@ -396,7 +396,7 @@ END $$;
  * Compare the sources with the catalog.  If they have changed in a way that fires no trigger, ask for their keys again.
  * If nothing has changed, write nothing and wait for nothing.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_log_follow(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_follow(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -409,46 +409,46 @@ DECLARE
 	name text;
 	owner oid;
 	look record;
-	old ruststream.source;
-	new ruststream.source;
+	old ruststream_internal.source;
+	new ruststream_internal.source;
 	difference record;
 	hidden oid[];
 BEGIN
-	SELECT s.name, ruststream.internal_owner_of(s) INTO name, owner FROM ruststream.subscription AS s
-		WHERE s.id = $1 AND ruststream.internal_is_here(s.database, s.catalog, s.system_identifier);
-	PERFORM ruststream.internal_follow_shape($1) WHERE name IS NOT NULL;
-	FOR look IN SELECT s AS old, ruststream.internal_look_at(name, owner, s) AS new FROM ruststream.source AS s
+	SELECT s.name, ruststream_internal.owner_of(s) INTO name, owner FROM ruststream_internal.subscription AS s
+		WHERE s.id = $1 AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
+	PERFORM ruststream_internal.follow_shape($1) WHERE name IS NOT NULL;
+	FOR look IN SELECT s AS old, ruststream_internal.look_at(name, owner, s) AS new FROM ruststream_internal.source AS s
 		WHERE s.subscription_id = $1 AND name IS NOT NULL ORDER BY s.id
 	LOOP
 		old := look.old;
 		new := look.new;
 		CONTINUE WHEN old IS NOT DISTINCT FROM new AND NOT (new.shape -> 'tables') @? '$.*.truncate ? (@ == null)';
-		PERFORM ruststream.internal_follow_partitions(name, owner, old, new) WHERE NOT new.shape ? 'gap';
-		CONTINUE WHEN old IS NOT DISTINCT FROM new AND old IS NOT DISTINCT FROM ruststream.internal_look_at(name, owner, old);
+		PERFORM ruststream_internal.follow_partitions(name, owner, old, new) WHERE NOT new.shape ? 'gap';
+		CONTINUE WHEN old IS NOT DISTINCT FROM new AND old IS NOT DISTINCT FROM ruststream_internal.look_at(name, owner, old);
 		BEGIN
-			SELECT s.* INTO old FROM ruststream.source AS s WHERE s.id = old.id FOR NO KEY UPDATE;
+			SELECT s.* INTO old FROM ruststream_internal.source AS s WHERE s.id = old.id FOR NO KEY UPDATE;
 		EXCEPTION
 			WHEN serialization_failure THEN
 				CONTINUE; -- a session with a newer snapshot has looked
 		END;
 		CONTINUE WHEN old.id IS NULL;
-		new := ruststream.internal_look_at(name, owner, old);
+		new := ruststream_internal.look_at(name, owner, old);
 		CONTINUE WHEN old IS NOT DISTINCT FROM new;
-		PERFORM ruststream.internal_store_source(new);
+		PERFORM ruststream_internal.store_source(new);
 		CONTINUE WHEN new.shape ? 'gap';
-		difference := ruststream.internal_compare(old, new);
+		difference := ruststream_internal.compare(old, new);
 		hidden := ARRAY(SELECT p FROM unnest(new.partitions) AS p
 			WHERE new.shape #> ARRAY['tables', p::text, 'is_hidden'] > old.shape #> ARRAY['tables', p::text, 'is_hidden']);
-		INSERT INTO ruststream.change (subscription_id, lane, source_id, part)
+		INSERT INTO ruststream_internal.change (subscription_id, lane, source_id, part)
 			SELECT $1, 'bulk', new.id, p FROM unnest(new.partitions) AS p WHERE p <> ALL (old.partitions) AND NOT difference.is_stale OR p = ANY (hidden);
-		PERFORM ruststream.internal_wake_runs($1) WHERE FOUND;
+		PERFORM ruststream_internal.wake_runs($1) WHERE FOUND;
 		-- The key queries of a derived table cannot join hidden rows, which are neither in their table nor in the log.
-		PERFORM ruststream.internal_log_refresh($1, difference.lost) WHERE difference.is_stale OR hidden <> '{}' AND new.is_traced IS NOT NULL;
+		PERFORM ruststream_internal.log_refresh($1, difference.lost) WHERE difference.is_stale OR hidden <> '{}' AND new.is_traced IS NOT NULL;
 	END LOOP;
 END $$;
 
 -- Raise an error with a hint if a subscription cannot follow its sources.  Write nothing.
-CREATE OR REPLACE FUNCTION ruststream.internal_log_check(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_check(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -458,36 +458,36 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
-	u ruststream.subscription;
-	s ruststream.source;
+	u ruststream_internal.subscription;
+	s ruststream_internal.source;
 BEGIN
-	SELECT o.* INTO u FROM ruststream.subscription AS o WHERE o.id = $1 AND ruststream.internal_is_here(o.database, o.catalog, o.system_identifier);
+	SELECT o.* INTO u FROM ruststream_internal.subscription AS o WHERE o.id = $1 AND ruststream_internal.is_here(o.database, o.catalog, o.system_identifier);
 	IF NOT FOUND THEN
 		RETURN;
 	END IF;
-	PERFORM ruststream.internal_check_derived(u);
-	FOR s IN SELECT * FROM ruststream.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
-		s := ruststream.internal_rebind(s);
-		PERFORM ruststream.internal_check_bound(u.name, ruststream.internal_owner_of(u), s);
-		PERFORM ruststream.internal_check_fit(s, u.handler_oid), ruststream.internal_check_type_owners(ruststream.internal_owner_of(u), u.handler_oid, ARRAY[s.relation::oid])
+	PERFORM ruststream_internal.check_derived(u);
+	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
+		s := ruststream_internal.rebind(s);
+		PERFORM ruststream_internal.check_bound(u.name, ruststream_internal.owner_of(u), s);
+		PERFORM ruststream_internal.check_fit(s, u.handler_oid), ruststream_internal.check_type_owners(ruststream_internal.owner_of(u), u.handler_oid, ARRAY[s.relation::oid])
 			WHERE s.is_traced IS NULL;
 	END LOOP;
-	IF NOT FOUND AND NOT EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = $1) THEN
+	IF NOT FOUND AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1) THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = format('subscription "%s" follows no table', u.name),
 			HINT = 'Add one with ruststream.on_change, or unsubscribe.';
 	END IF;
 END $$;
 
 -- Delete a subscription, because the object with this description was dropped.
-CREATE OR REPLACE FUNCTION ruststream.internal_forget_subscription(id integer, object text)
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_subscription(id integer, object text)
 RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	name text;
 BEGIN
-	DELETE FROM ruststream.failure_history AS f WHERE f.subscription_id = $1;
-	DELETE FROM ruststream.subscription AS u WHERE u.id = $1 RETURNING u.name INTO name;
+	DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = $1;
+	DELETE FROM ruststream_internal.subscription AS u WHERE u.id = $1 RETURNING u.name INTO name;
 	IF FOUND THEN
 		RAISE NOTICE 'subscription "%" was deleted with %', name, object;
 	END IF;
@@ -497,7 +497,7 @@ END $$;
  * Delete the sources whose tables were dropped, and the subscriptions of on_change that have no other.  Also forget the dropped
  * view of a derived table, and the subscription of a dropped one.  This must run as the owner of our tables.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_forget_sources()
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_sources()
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -506,29 +506,29 @@ DECLARE
 	gone record;
 BEGIN
 	FOR gone IN SELECT u.id, u.name, d.view, NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) AS is_target
-		FROM ruststream.derived AS d JOIN ruststream.subscription AS u ON u.id = d.subscription_id
+		FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
 		WHERE EXISTS (SELECT FROM unnest(ARRAY[d.target, d.view]) AS r WHERE r IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = r)) ORDER BY u.id
 	LOOP
 		IF gone.is_target THEN
-			CONTINUE WHEN ruststream.internal_keeps_orphans();
-			PERFORM ruststream.internal_drop_triggers(gone.name, NULL), ruststream.internal_forget_subscription(gone.id, 'its derived table');
+			CONTINUE WHEN ruststream_internal.keeps_orphans();
+			PERFORM ruststream_internal.drop_triggers(gone.name, NULL), ruststream_internal.forget_subscription(gone.id, 'its derived table');
 		ELSE
 			-- A concurrent call of derive may have stored a new view.
-			UPDATE ruststream.derived AS d SET view = NULL, version = d.version + 1 WHERE d.subscription_id = gone.id AND d.view = gone.view;
+			UPDATE ruststream_internal.derived AS d SET view = NULL, version = d.version + 1 WHERE d.subscription_id = gone.id AND d.view = gone.view;
 		END IF;
 	END LOOP;
-	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources FROM ruststream.source AS s JOIN ruststream.subscription AS u ON u.id = s.subscription_id
+	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources FROM ruststream_internal.source AS s JOIN ruststream_internal.subscription AS u ON u.id = s.subscription_id
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id ORDER BY u.id
 	LOOP
-		EXIT WHEN ruststream.internal_keeps_orphans();
-		DELETE FROM ruststream.source AS s WHERE s.id = ANY (gone.sources);
+		EXIT WHEN ruststream_internal.keeps_orphans();
+		DELETE FROM ruststream_internal.source AS s WHERE s.id = ANY (gone.sources);
 		CONTINUE WHEN NOT FOUND;
-		IF EXISTS (SELECT FROM ruststream.source AS s WHERE s.subscription_id = gone.id)
-			OR EXISTS (SELECT FROM ruststream.derived AS d WHERE d.subscription_id = gone.id)
+		IF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id)
+			OR EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = gone.id)
 		THEN
-			PERFORM ruststream.internal_log_refresh(gone.id, 'a table that it followed was dropped');
+			PERFORM ruststream_internal.log_refresh(gone.id, 'a table that it followed was dropped');
 		ELSE
-			PERFORM ruststream.internal_forget_subscription(gone.id, 'its last source');
+			PERFORM ruststream_internal.forget_subscription(gone.id, 'its last source');
 		END IF;
 	END LOOP;
 END $$;
@@ -537,35 +537,35 @@ END $$;
  * When a copied subscription is resumed, find its columns by name and take a new look, because the stored OIDs, column
  * numbers and transaction ids mean nothing here.  If triggers had to be repaired, ask for all keys.
  */
-CREATE OR REPLACE FUNCTION ruststream.internal_resume_sources()
+CREATE OR REPLACE FUNCTION ruststream_internal.resume_sources()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner oid := ruststream.internal_owner_of(new);
-	s ruststream.source;
+	owner oid := ruststream_internal.owner_of(new);
+	s ruststream_internal.source;
 	gap text;
 	is_stale boolean;
 BEGIN
-	IF ruststream.internal_is_here(old.database, old.catalog, old.system_identifier) THEN
+	IF ruststream_internal.is_here(old.database, old.catalog, old.system_identifier) THEN
 		RETURN NULL;
 	END IF;
-	UPDATE ruststream.change AS c SET writer = NULL, cause = pg_current_xact_id() WHERE c.subscription_id = new.id;
-	FOR s IN SELECT * FROM ruststream.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
+	UPDATE ruststream_internal.change AS c SET writer = NULL, cause = pg_current_xact_id() WHERE c.subscription_id = new.id;
+	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
 		gap := 'changes were not recorded after this error: ' || (s.shape ->> 'gap');
-		is_stale := ruststream.internal_repair_triggers(new.name, owner, s.relation) OR gap IS NOT NULL;
+		is_stale := ruststream_internal.repair_triggers(new.name, owner, s.relation) OR gap IS NOT NULL;
 		s.recorded_numbers := NULL;
 		s.watched_numbers := NULL;
 		s.shape := NULL;
-		s := ruststream.internal_reshape(new.name, owner, ruststream.internal_rebind(s));
-		PERFORM ruststream.internal_store_source(ruststream.internal_look_at(new.name, owner, s));
-		PERFORM ruststream.internal_log_refresh(new.id, gap) WHERE is_stale;
+		s := ruststream_internal.reshape(new.name, owner, ruststream_internal.rebind(s));
+		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(new.name, owner, s));
+		PERFORM ruststream_internal.log_refresh(new.id, gap) WHERE is_stale;
 	END LOOP;
 	RETURN NULL;
 END $$;
 
-CREATE OR REPLACE TRIGGER resume_sources AFTER UPDATE ON ruststream.subscription FOR EACH ROW
-	WHEN (new.queue = 'ruststream.change'::regclass AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
-	EXECUTE FUNCTION ruststream.internal_resume_sources();
-ALTER TABLE ruststream.subscription ENABLE ALWAYS TRIGGER resume_sources;
+CREATE OR REPLACE TRIGGER resume_sources AFTER UPDATE ON ruststream_internal.subscription FOR EACH ROW
+	WHEN (new.queue = 'ruststream_internal.change'::regclass AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
+	EXECUTE FUNCTION ruststream_internal.resume_sources();
+ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER resume_sources;

@@ -10,7 +10,7 @@
  * keep their order.
  */
 
-CREATE TABLE ruststream.queue (
+CREATE TABLE ruststream_internal.queue (
 	relation regclass PRIMARY KEY,
 	id_column name NOT NULL,
 	group_column name,
@@ -28,13 +28,13 @@ CREATE TABLE ruststream.queue (
 	published_at_column name
 );
 
-CREATE SEQUENCE ruststream.subscription_id AS integer;
+CREATE SEQUENCE ruststream_internal.subscription_id AS integer;
 
 -- If the default of a setting depends on the queue, NULL stands for that default.
-CREATE TABLE ruststream.subscription (
-	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream.subscription_id'),
+CREATE TABLE ruststream_internal.subscription (
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
 	name text NOT NULL UNIQUE,
-	queue regclass NOT NULL REFERENCES ruststream.queue ON DELETE CASCADE,
+	queue regclass NOT NULL REFERENCES ruststream_internal.queue ON DELETE CASCADE,
 	handler text NOT NULL,
 	handler_oid oid NOT NULL,
 	owner oid NOT NULL,
@@ -68,7 +68,7 @@ CREATE TABLE ruststream.subscription (
 	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
 	renamed_handler text -- the handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name
 );
-CREATE INDEX subscription_queue ON ruststream.subscription (queue);
+CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
 
 /*
  * The schedules.  This table is itself a queue.  When a run ends, a trigger sets the schedule's next
@@ -78,7 +78,7 @@ CREATE INDEX subscription_queue ON ruststream.subscription (queue);
  */
 CREATE TABLE ruststream.schedule (
 	id text PRIMARY KEY, -- the name; for a run that run_now has added, the name and the time
-	name text NOT NULL REFERENCES ruststream.subscription (name) ON DELETE CASCADE,
+	name text NOT NULL REFERENCES ruststream_internal.subscription (name) ON DELETE CASCADE,
 	schedule text, -- NULL: a single run
 	time_zone text,
 	catch_up boolean NOT NULL,
@@ -95,7 +95,7 @@ CREATE TABLE ruststream.schedule (
 CREATE INDEX schedule_due ON ruststream.schedule (name, due NULLS FIRST, id) WHERE processed_at IS NULL;
 
 -- The newest failures of each subscription.  pg_dump does not include them.
-CREATE TABLE ruststream.failure_history (
+CREATE TABLE ruststream_internal.failure_history (
 	id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
 	at timestamptz NOT NULL,
 	subscription_id integer NOT NULL,
@@ -109,9 +109,9 @@ CREATE TABLE ruststream.failure_history (
 	hint text,
 	context text
 );
-CREATE INDEX failure_history_subscription ON ruststream.failure_history (subscription_id, id);
+CREATE INDEX failure_history_subscription ON ruststream_internal.failure_history (subscription_id, id);
 
-COMMENT ON TABLE ruststream.queue IS 'the attached queues and the roles of their columns';
-COMMENT ON TABLE ruststream.subscription IS 'the subscriptions and their settings';
+COMMENT ON TABLE ruststream_internal.queue IS 'the attached queues and the roles of their columns';
+COMMENT ON TABLE ruststream_internal.subscription IS 'the subscriptions and their settings';
 COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
-COMMENT ON TABLE ruststream.failure_history IS 'recent failures of each subscription; read them in ruststream.failure';
+COMMENT ON TABLE ruststream_internal.failure_history IS 'recent failures of each subscription; read them in ruststream.failure';

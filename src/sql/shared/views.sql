@@ -1,5 +1,5 @@
 /*
- * The views.  Each edition defines the view internal_subscription, and the functions that they call, in its status.sql.
+ * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN ANALYZE
  * counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
@@ -27,13 +27,13 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	greatest(f.at, x.last_error_at) AS last_error_at,
 	d.progress,
 	CASE WHEN NOT s.paused THEN d.time_left END AS time_left
-FROM ruststream.internal_subscription AS s
-	CROSS JOIN LATERAL ruststream.internal_no_workers(s.id) AS n (no_workers)
-	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
-	CROSS JOIN LATERAL ruststream.internal_depth(s.id) AS d
+FROM ruststream_internal.visible_subscription AS s
+	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
+	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
+	CROSS JOIN LATERAL ruststream_internal.depth(s.id) AS d
 	CROSS JOIN LATERAL (
 		SELECT coalesce(sum(i.rows), 0)::bigint AS running
-		FROM ruststream.internal_workers() AS i
+		FROM ruststream_internal.workers() AS i
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	CROSS JOIN LATERAL (
 		SELECT CASE
@@ -64,36 +64,36 @@ FROM ruststream.internal_subscription AS s
 		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses
 	-- The server calls this function at most once per query, and only if the query selects a distributed queue.
 	LEFT JOIN LATERAL (
-		SELECT * FROM ruststream.internal_status_of_nodes() AS o
-		WHERE o.subscription_id = s.id AND to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND ruststream.internal_has_shards(s.queue)
+		SELECT * FROM ruststream_internal.status_of_nodes() AS o
+		WHERE o.subscription_id = s.id AND to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND ruststream_internal.has_shards(s.queue)
 		OFFSET 0) AS x ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN x.state IS NULL THEN t.answer
 			-- A coordinator without shards needs no workers.
-			WHEN ruststream.internal_urgency(x.state) > ruststream.internal_urgency(t.answer[1]) OR NOT x.has_shards AND t.answer[1] IN ('workers_off', 'no_slot')
+			WHEN ruststream_internal.urgency(x.state) > ruststream_internal.urgency(t.answer[1]) OR NOT x.has_shards AND t.answer[1] IN ('workers_off', 'no_slot')
 				THEN ARRAY[x.state, x.explanation]
 			ELSE t.answer
 		END AS answer) AS u
 	LEFT JOIN LATERAL (
 		SELECT h.message, h.at
-		FROM ruststream.failure_history AS h
+		FROM ruststream_internal.failure_history AS h
 		WHERE h.subscription_id = s.id AND s.is_member
 		ORDER BY h.id DESC
 		LIMIT 1) AS f ON true
 UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it unique.
-SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END, 'ruststream.change', min(pg_get_userbyid(c.relowner))::name,
+SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END, 'ruststream_internal.change', min(pg_get_userbyid(c.relowner))::name,
 	'broken', format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.on_change again, or drop the trigger.',
 		string_agg(DISTINCT t.tgrelid::regclass::text, ', ')),
 	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
 FROM pg_trigger AS t
 	JOIN pg_class AS c ON c.oid = t.tgrelid
 	CROSS JOIN LATERAL (SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)), getdatabaseencoding()) COLLATE "default") AS a (name)
-	LEFT JOIN ruststream.subscription AS s ON s.name = a.name
-WHERE t.tgfoid = (SELECT to_regprocedure('ruststream.record_change()')) AND t.tgparentid = 0 AND t.tgtype & 1 = 1 -- FOR EACH ROW
+	LEFT JOIN ruststream_internal.subscription AS s ON s.name = a.name
+WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0 AND t.tgtype & 1 = 1 -- FOR EACH ROW
 	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
-	AND NOT EXISTS (SELECT FROM ruststream.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
+	AND NOT EXISTS (SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
 GROUP BY 1;
 
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.
@@ -120,10 +120,10 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	greatest(p.running_p50, (x.total ->> 'running_p50')::interval) AS running_p50,
 	greatest(p.running_p95, (x.total ->> 'running_p95')::interval) AS running_p95,
 	greatest(p.running_p99, (x.total ->> 'running_p99')::interval) AS running_p99
-FROM ruststream.internal_subscription AS s
-	LEFT JOIN ruststream.internal_counters() AS c ON c.subscription_id = s.id
-	LEFT JOIN ruststream.internal_percentiles() AS p ON p.subscription_id = s.id
-	LEFT JOIN ruststream.internal_counters_of_nodes() AS x ON x.subscription = s.name;
+FROM ruststream_internal.visible_subscription AS s
+	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
+	LEFT JOIN ruststream_internal.percentiles() AS p ON p.subscription_id = s.id
+	LEFT JOIN ruststream_internal.counters_of_nodes() AS x ON x.subscription = s.name;
 
 /*
  * One row per queue, for members of the table's owner, and for roles that see one
@@ -140,12 +140,12 @@ SELECT q.relation AS queue,
 	(sum(s.dead) FILTER (WHERE s.nth_of_dead_letter = 1) + coalesce(max(x.dead), 0))::bigint AS dead,
 	bool_or(s.capped OR x.capped IS TRUE) AS capped,
 	max(greatest(s.oldest, x.oldest)) AS oldest
-FROM ruststream.queue AS q
+FROM ruststream_internal.queue AS q
 	JOIN pg_catalog.pg_class AS r ON r.oid = q.relation
 	LEFT JOIN (
 		SELECT n.queue, sum(e.ready) AS ready, sum(e.waiting) AS waiting, sum(e.running) AS running, sum(e.dead) AS dead,
 			bool_or(e.capped IS NOT FALSE) AS capped, max(e.oldest) AS oldest
-		FROM ruststream.internal_rows_of_nodes('stat_queue') AS n,
+		FROM ruststream_internal.rows_of_nodes('stat_queue') AS n,
 			jsonb_to_record(n.entry) AS e (ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval)
 		GROUP BY n.queue) AS x ON x.queue = q.relation
 	LEFT JOIN LATERAL (
@@ -155,19 +155,19 @@ FROM ruststream.queue AS q
 							   ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
 			row_number() OVER (PARTITION BY v.dead_letter
 							   ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
-		FROM ruststream.internal_subscription AS v
-			CROSS JOIN LATERAL ruststream.internal_depth(v.id) AS d
+		FROM ruststream_internal.visible_subscription AS v
+			CROSS JOIN LATERAL ruststream_internal.depth(v.id) AS d
 			CROSS JOIN LATERAL (
 				SELECT CASE WHEN q.group_column IS NOT NULL AND NOT (q.fifo AND EXISTS (
-							SELECT 1 FROM ruststream.internal_subscription AS o
+							SELECT 1 FROM ruststream_internal.visible_subscription AS o
 							WHERE o.queue = q.relation AND o.group_name = '*'))
 					THEN v.group_name END AS group_name) AS g
 			CROSS JOIN LATERAL (
 				SELECT coalesce(sum(i.rows), 0)::bigint AS running
-				FROM ruststream.internal_workers() AS i
+				FROM ruststream_internal.workers() AS i
 				WHERE i.subscription_id = v.id AND i.delivery_since IS NOT NULL) AS w
 		WHERE v.queue = q.relation) AS s ON true
-WHERE q.relation <> 'ruststream.change'::regclass
+WHERE q.relation <> 'ruststream_internal.change'::regclass
 GROUP BY q.relation, r.relowner
 HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
@@ -178,35 +178,35 @@ CREATE OR REPLACE VIEW ruststream.stat_worker WITH (security_barrier) AS
 SELECT w.pid, s.name AS subscription, w.state,
 	CASE WHEN s.is_member THEN w.row_id END AS delivery,
 	w.since, NULL::text AS node
-FROM ruststream.internal_workers() AS w
-	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
+FROM ruststream_internal.workers() AS w
+	JOIN ruststream_internal.visible_subscription AS s ON s.id = w.subscription_id
 UNION ALL
 SELECT e.*, x.node
-FROM ruststream.internal_rows_of_nodes('stat_worker') AS x,
+FROM ruststream_internal.rows_of_nodes('stat_worker') AS x,
 	jsonb_to_record(x.entry) AS e (pid integer, subscription text, state text, delivery text, since timestamptz);
 
 -- The rows whose handlers are running.  A batch shows only its first row.
 CREATE OR REPLACE VIEW ruststream.running_delivery WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, w.row_id AS id, w.attempt, w.pid,
 	w.delivery_since AS since, w.lease_until, NULL::text AS node
-FROM ruststream.internal_workers() AS w
-	JOIN ruststream.internal_subscription AS s ON s.id = w.subscription_id
+FROM ruststream_internal.workers() AS w
+	JOIN ruststream_internal.visible_subscription AS s ON s.id = w.subscription_id
 WHERE s.is_member AND w.delivery_since IS NOT NULL
 UNION ALL
 SELECT e.subscription, x.queue, e.id, e.attempt, e.pid, e.since, NULL, x.node
-FROM ruststream.internal_rows_of_nodes('running_delivery') AS x,
+FROM ruststream_internal.rows_of_nodes('running_delivery') AS x,
 	jsonb_to_record(x.entry) AS e (subscription text, id text, attempt bigint, pid integer, since timestamptz);
 
 -- The newest failures of each subscription.
 CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
 (SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
 	f.sqlstate, f.message, f.detail, f.hint, f.context, NULL::text AS node
-FROM ruststream.internal_subscription AS s
-	CROSS JOIN LATERAL (SELECT * FROM ruststream.failure_history AS h WHERE h.subscription_id = s.id AND s.is_member OFFSET 0) AS f
+FROM ruststream_internal.visible_subscription AS s
+	CROSS JOIN LATERAL (SELECT * FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = s.id AND s.is_member OFFSET 0) AS f
 ORDER BY f.id)
 UNION ALL
 (SELECT e.at, e.subscription, x.queue, e.id, e.attempt, e.sqlstate, e.message, e.detail, e.hint, e.context, x.node
-FROM ruststream.internal_rows_of_nodes('failure') AS x,
+FROM ruststream_internal.rows_of_nodes('failure') AS x,
 	jsonb_to_record(x.entry) AS e (at timestamptz, subscription text, id text, attempt bigint, sqlstate text, message text, detail text, hint text, context text)
 ORDER BY e.at);
 
@@ -217,10 +217,10 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter, u.on_error, u.on_decode_error,
 	u.retry_delay, u.backoff, u.max_retry_delay, u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
 	coalesce(u.coalescing, false) AS coalescing, u.min_interval,
-	(SELECT q.retry_after_column FROM ruststream.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
-	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation') FROM ruststream.queue AS q WHERE q.relation = s.queue) AS queue_settings
-FROM ruststream.internal_subscription AS s
-	JOIN ruststream.subscription AS u ON u.id = s.id
+	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
+	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation') FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
+FROM ruststream_internal.visible_subscription AS s
+	JOIN ruststream_internal.subscription AS u ON u.id = s.id
 OFFSET 0;
 
 -- One row per schedule.  The last run may be one that run_now has added.
@@ -236,8 +236,8 @@ SELECT s.name, r.schedule, r.time_zone, u.handler, s.owner,
 	END AS result,
 	CASE WHEN s.is_member THEN f.message END AS error,
 	r.missed
-FROM ruststream.internal_subscription AS s
-	JOIN ruststream.subscription AS u ON u.id = s.id
+FROM ruststream_internal.visible_subscription AS s
+	JOIN ruststream_internal.subscription AS u ON u.id = s.id
 	JOIN ruststream.schedule AS r ON r.id = s.name
 	LEFT JOIN LATERAL (
 		SELECT x.started_at, CASE WHEN x.ended_at >= x.started_at THEN x.ended_at END AS ended_at
@@ -247,7 +247,7 @@ FROM ruststream.internal_subscription AS s
 		LIMIT 1) AS l ON true
 	LEFT JOIN LATERAL (
 		SELECT h.at, h.message
-		FROM ruststream.failure_history AS h
+		FROM ruststream_internal.failure_history AS h
 		WHERE h.subscription_id = s.id
 		ORDER BY h.id DESC
 		LIMIT 1) AS f ON f.at >= l.started_at

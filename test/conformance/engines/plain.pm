@@ -53,7 +53,7 @@ sub start
 	$steps = 'CLAIM 1,COMMIT,BEGIN,HANDLER$' if $steps eq $STEPS{after_claim_commit} && $scenario->{name} =~ /another has claimed since/;
 
 	$self->sql(<<"SQL");
-CREATE OR REPLACE FUNCTION ruststream.internal_trace_step(step text) RETURNS void LANGUAGE plpgsql AS \$\$
+CREATE OR REPLACE FUNCTION ruststream_internal.trace_step(step text) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
 	PERFORM set_config('test.steps', concat(current_setting('test.steps', true), ',', step), false);
 	IF current_setting('test.steps') ~ '$steps' AND current_setting('test.stopped', true) IS DISTINCT FROM 'yes' THEN

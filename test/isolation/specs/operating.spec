@@ -80,8 +80,8 @@ step show
 }
 step fill
 {
-	INSERT INTO ruststream.failure_history (at, subscription_id, subscription, queue, row_id, sqlstate)
-	SELECT now(), s.id, s.name, s.queue, i::text, 'RS001' FROM ruststream.subscription AS s, generate_series(1, 1010) AS i
+	INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, row_id, sqlstate)
+	SELECT now(), s.id, s.name, s.queue, i::text, 'RS001' FROM ruststream_internal.subscription AS s, generate_series(1, 1010) AS i
 	WHERE s.name = 'dead';
 }
 step failures	{ SELECT subscription, id FROM ruststream.failure; }

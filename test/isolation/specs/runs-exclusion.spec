@@ -19,8 +19,8 @@ setup
 		INSERT INTO document VALUES (key, fresh) ON CONFLICT (id) DO UPDATE SET words = excluded.words;
 	END $$;
 
-	CREATE TABLE original AS SELECT pg_get_functiondef(coalesce(to_regproc('ruststream.internal_log_take_unchecked'),
-		'ruststream.internal_log_take'::regproc)) AS definition;
+	CREATE TABLE original AS SELECT pg_get_functiondef(coalesce(to_regproc('ruststream_internal.log_take_unchecked'),
+		'ruststream_internal.log_take'::regproc)) AS definition;
 	DO $$ BEGIN
 		PERFORM ruststream.on_change('film', 'index_film', workers => 0, backfill => false);
 		PERFORM ruststream.on_change('review', 'index_film', backfill => false);

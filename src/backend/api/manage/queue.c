@@ -3,7 +3,7 @@
  * queue.c
  *	  create_queue, attach_queue, detach_queue.
  *
- * They change tables with the caller's privileges.  Only the row in ruststream.queue
+ * They change tables with the caller's privileges.  Only the row in ruststream_internal.queue
  * is written as the owner of the extension.
  *
  *-------------------------------------------------------------------------
@@ -185,7 +185,7 @@ check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 		arguments[1 + i] =
 			(NullableDatum){rs_row_get(row, columns[i / 2]), rs_row_isnull(row, columns[i / 2])};
 	}
-	(void) rs_call_own("internal_check_protection", lengthof(arguments), arguments);
+	(void) rs_call_own("check_protection", lengthof(arguments), arguments);
 }
 
 /* Give the isolation level the spelling of the core.  rs_queue_bind refuses an invalid level. */
@@ -416,7 +416,7 @@ colocate(Oid relid, bool is_new, const NewQueue *new_queue)
 		return relid;
 	arguments[2].value =
 		DirectFunctionCall1(namein, CStringGetDatum(distribution_column(new_queue)));
-	(void) rs_call_own("internal_colocate", lengthof(arguments), arguments);
+	(void) rs_call_own("colocate", lengthof(arguments), arguments);
 	return relid;
 }
 
@@ -589,10 +589,10 @@ static void
 delete_queue(Oid relid)
 {
 	static const char *const statements[] = {
-		("DELETE FROM ruststream.failure_history WHERE subscription_id IN "
-		 "(SELECT id FROM ruststream.subscription WHERE queue = $1)"),
-		"DELETE FROM ruststream.subscription WHERE queue = $1",
-		"DELETE FROM ruststream.queue WHERE relation = $1",
+		("DELETE FROM ruststream_internal.failure_history WHERE subscription_id IN "
+		 "(SELECT id FROM ruststream_internal.subscription WHERE queue = $1)"),
+		"DELETE FROM ruststream_internal.subscription WHERE queue = $1",
+		"DELETE FROM ruststream_internal.queue WHERE relation = $1",
 	};
 	Oid type = REGCLASSOID;
 	Datum value = ObjectIdGetDatum(relid);

@@ -196,7 +196,7 @@ newest_time(const Timetable *timetable, TimestampTz first, TimestampTz now, int6
 	}
 }
 
-/* internal_next_time: return the first time of a schedule that is later than the given one. */
+/* next_time: return the first time of a schedule that is later than the given one. */
 Datum
 rs_sql_next_time(PG_FUNCTION_ARGS)
 {
@@ -375,9 +375,8 @@ rs_sql_settle_schedule(PG_FUNCTION_ARGS)
 
 	if (!CALLED_AS_TRIGGER(fcinfo) || !TRIGGER_FIRED_BEFORE(trigger->tg_event) ||
 		!TRIGGER_FIRED_FOR_ROW(trigger->tg_event) || !TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
-		ereport(
-			ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-			errmsg("function \"%s\" was not called by its trigger", "internal_settle_schedule"));
+		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
+				errmsg("function \"%s\" was not called by its trigger", "settle_schedule"));
 	descriptor = RelationGetDescr(trigger->tg_relation);
 	Assert(descriptor->natts == COLUMNS);
 	heap_deform_tuple(trigger->tg_trigtuple, descriptor, old.values, old.nulls);
@@ -428,7 +427,7 @@ attach_table(void)
 	if (rs_queue_row(rs_objects(false)->schedule) != NULL)
 		return;
 	(void) rs_catalog_execute(
-		"INSERT INTO ruststream.queue (relation, id_column, group_column, fifo, "
+		"INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, "
 		"retry_after_column, attempt_column, processed_at_column, payload_column, lock_key, "
 		"isolation) "
 		"VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', "
@@ -531,7 +530,7 @@ rs_sql_run_now(PG_FUNCTION_ARGS)
 		values, NULL);
 	(void) rs_catalog_execute(
 		"INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due) "
-		"VALUES (ruststream.internal_single_run_id($1, $2), $1, false, $2, $2)",
+		"VALUES (ruststream_internal.single_run_id($1, $2), $1, false, $2, $2)",
 		lengthof(types), types, values, NULL);
 	wake_schedule(PG_GETARG_DATUM(0));
 	PG_RETURN_VOID();

@@ -251,8 +251,9 @@ own_subscription(const char *name)
 	Datum value = CStringGetTextDatum(name);
 	RsRow *row;
 
-	(void) rs_catalog_execute("SELECT FROM ruststream.subscription WHERE name = $1 FOR UPDATE", 1,
-							  &type, &value, NULL);
+	(void) rs_catalog_execute(
+		"SELECT FROM ruststream_internal.subscription WHERE name = $1 FOR UPDATE", 1, &type, &value,
+		NULL);
 	row = rs_subscription_row(name);
 	if (row != NULL && !may_change(row))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
@@ -365,7 +366,7 @@ check(RsRow *row)
 		return;
 	/*
 	 * Lock the function until the commit.  If its owner changed before our commit,
-	 * ruststream.internal_follow_handlers would not see this row, and could not update it.
+	 * ruststream_internal.follow_handlers would not see this row, and could not update it.
 	 */
 	LockDatabaseObject(ProcedureRelationId, subscription->handler.function, 0, AccessShareLock);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OWNER,
@@ -430,7 +431,7 @@ note_pause(const RsRow *row, bool pauses)
 
 	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) == pauses && !is_copied)
 		return;
-	(void) rs_catalog_execute("SELECT ruststream.internal_pause_schedule($1, $2, $3)",
+	(void) rs_catalog_execute("SELECT ruststream_internal.pause_schedule($1, $2, $3)",
 							  lengthof(types), types, values, NULL);
 }
 
@@ -519,10 +520,11 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	/* on_change subscribes to the log.  A restore would collide with a row that was always there.
 	 */
 	if (PG_GETARG_OID(1) == rs_objects(false)->change && rs_queue_row(PG_GETARG_OID(1)) == NULL)
-		(void) rs_catalog_execute("INSERT INTO ruststream.queue (relation, id_column, fifo) "
-								  "VALUES ('ruststream.change', 'vals', false) "
-								  "ON CONFLICT DO NOTHING",
-								  0, NULL, NULL, NULL);
+		(void) rs_catalog_execute(
+			"INSERT INTO ruststream_internal.queue (relation, id_column, fifo) "
+			"VALUES ('ruststream_internal.change', 'vals', false) "
+			"ON CONFLICT DO NOTHING",
+			0, NULL, NULL, NULL);
 	subscribe(fcinfo, first_setting, existing, &row);
 	PG_RETURN_VOID();
 }
@@ -585,10 +587,11 @@ rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 	Oid type = INT4OID;
 	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
 
-	(void) rs_catalog_execute("DELETE FROM ruststream.failure_history WHERE subscription_id = $1",
-							  1, &type, &id, NULL);
-	(void) rs_catalog_execute("DELETE FROM ruststream.subscription WHERE id = $1", 1, &type, &id,
-							  NULL);
+	(void) rs_catalog_execute(
+		"DELETE FROM ruststream_internal.failure_history WHERE subscription_id = $1", 1, &type, &id,
+		NULL);
+	(void) rs_catalog_execute("DELETE FROM ruststream_internal.subscription WHERE id = $1", 1,
+							  &type, &id, NULL);
 	PG_RETURN_VOID();
 }
 

@@ -23,9 +23,9 @@ PG_FUNCTION_INFO_V1(rs_sql_wake_trigger);
 PG_FUNCTION_INFO_V1(rs_sql_announce);
 
 /*
- * Statement trigger on ruststream.queue and ruststream.subscription: tell other sessions that the
- * table has changed.  The server does not do that automatically, because only our own code caches
- * these rows.
+ * Statement trigger on ruststream_internal.queue and ruststream_internal.subscription: tell other
+ * sessions that the table has changed.  The server does not do that automatically, because only our
+ * own code caches these rows.
  *
  * Only the owner may write the tables.  Refuse other roles that have the privilege, such as members
  * of pg_write_all_data.  ruststream.schedule has the trigger only for this check.
@@ -37,7 +37,7 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 
 	if (!CALLED_AS_TRIGGER(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-				errmsg("function \"%s\" was not called by trigger manager", "internal_changed"));
+				errmsg("function \"%s\" was not called by trigger manager", "changed"));
 	relation = ((TriggerData *) fcinfo->context)->tg_relation;
 	if (!rs_class_ownercheck(RelationGetRelid(relation), GetUserId()))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),

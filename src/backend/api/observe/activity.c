@@ -98,7 +98,7 @@ read_slot(RsSlot *slot, RsSlot *copy)
 	return present;
 }
 
-/* What hinders a subscription, in the terms of internal_counters. */
+/* What hinders a subscription, in the terms of counters. */
 typedef struct Health
 {
 	char reason[RS_REASON_BYTES];
@@ -212,7 +212,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 }
 
-/* ruststream.internal_counters(): the subscriptions of this database */
+/* ruststream_internal.counters(): the subscriptions of this database */
 Datum
 rs_sql_counters(PG_FUNCTION_ARGS)
 {
@@ -223,7 +223,7 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 	if (rs_shared == NULL)
 		PG_RETURN_NULL();
 	if (result->setDesc->natts != COUNTERS_COLUMNS)
-		elog(ERROR, "internal_counters does not fit this library");
+		elog(ERROR, "counters does not fit this library");
 
 	/* Search without the lock, because most entries are free or belong to other databases. */
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
@@ -262,7 +262,7 @@ put_percentiles(RsHistogram *histogram, Datum *values, bool *nulls)
 	}
 }
 
-/* ruststream.internal_percentiles(): waiting and running times of this database's subscriptions */
+/* ruststream_internal.percentiles(): waiting and running times of this database's subscriptions */
 Datum
 rs_sql_percentiles(PG_FUNCTION_ARGS)
 {
@@ -270,7 +270,7 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 
 	InitMaterializedSRF(fcinfo, 0);
 	if (result->setDesc->natts != PERCENTILES_COLUMNS)
-		elog(ERROR, "internal_percentiles does not fit this library");
+		elog(ERROR, "percentiles does not fit this library");
 
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS && rs_shared != NULL; i++)
 	{
@@ -293,7 +293,7 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 	PG_RETURN_NULL();
 }
 
-/* Add the rows that workers outside the server have claimed to the result of internal_workers. */
+/* Add the rows that workers outside the server have claimed to the result of workers. */
 static void
 put_claimants(ReturnSetInfo *result)
 {
@@ -321,7 +321,7 @@ put_claimants(ReturnSetInfo *result)
 	}
 }
 
-/* ruststream.internal_workers(): the sessions of this database that deliver or have claimed rows */
+/* ruststream_internal.workers(): the sessions of this database that deliver or have claimed rows */
 Datum
 rs_sql_workers(PG_FUNCTION_ARGS)
 {
@@ -331,7 +331,7 @@ rs_sql_workers(PG_FUNCTION_ARGS)
 	if (rs_shared == NULL)
 		PG_RETURN_NULL();
 	if (result->setDesc->natts != WORKERS_COLUMNS)
-		elog(ERROR, "internal_workers does not fit this library");
+		elog(ERROR, "workers does not fit this library");
 	put_claimants(result);
 
 	for (int i = 0; i < rs_shared->slots; i++)
@@ -421,6 +421,6 @@ rs_sql_reset_stats(PG_FUNCTION_ARGS)
 			rs_stats_reset(lfirst_int(cell));
 	}
 	if (rs_has_citus())
-		(void) rs_call_own("internal_reset_on_nodes", 1, fcinfo->args);
+		(void) rs_call_own("reset_on_nodes", 1, fcinfo->args);
 	PG_RETURN_VOID();
 }

@@ -18,7 +18,7 @@
 bool
 rs_is_asked(void)
 {
-	return rs_has_citus() && DatumGetBool(rs_call_own("internal_is_asked", 0, NULL).value);
+	return rs_has_citus() && DatumGetBool(rs_call_own("is_asked", 0, NULL).value);
 }
 
 int64
@@ -34,6 +34,5 @@ rs_call_on_nodes(List *queues, const char *expression, bool needs_one)
 	foreach (cell, queues)
 		relids[foreach_current_index(cell)] = ObjectIdGetDatum(lfirst_oid(cell));
 	arguments[0].value = rs_array(REGCLASSOID, relids, list_length(queues));
-	return DatumGetInt64(
-		rs_call_own("internal_call_on_nodes", lengthof(arguments), arguments).value);
+	return DatumGetInt64(rs_call_own("call_on_nodes", lengthof(arguments), arguments).value);
 }

@@ -74,7 +74,7 @@ typedef struct Depth
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
 	List *locks;        /* advisory locks that may keep rows from being claimed */
 	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
-	Datum log;          /* the result of internal_log_depth, for a subscription of on_change */
+	Datum log;          /* the result of log_depth, for a subscription of on_change */
 } Depth;
 
 /*
@@ -356,7 +356,7 @@ count_log(RsSubscription *subscription, void *arg)
 			if (!OidIsValid(depth->locked))
 				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
 	if (!OidIsValid(depth->locked))
-		depth->log = datumCopy(rs_call_own("internal_log_depth", 1, &id).value, false, -1);
+		depth->log = datumCopy(rs_call_own("log_depth", 1, &id).value, false, -1);
 }
 
 /* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */
@@ -389,7 +389,7 @@ time_left(FmgrInfo *function)
 }
 
 /*
- * internal_depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
+ * depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
  * problem, blocker, progress, time_left).  An unknown number is NULL.  capped is true if there may
  * be more rows.
  */

@@ -179,13 +179,13 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	" concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', "       \
 	"a.xact_start),"                                                                               \
 	" CASE WHEN a.state IS NOT NULL THEN ', last query: '"                                         \
-	" || ruststream.internal_left(a.query, 200) END),"                                             \
+	" || ruststream_internal.left(a.query, 200) END),"                                             \
 	" CASE WHEN l.pid = pg_backend_pid() THEN true END,"                                           \
 	" w.row_id,"                                                                                   \
 	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
 	" WHERE d.pid = l.pid AND d.id = w.row_id)"                                                    \
 	" FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid"                         \
-	" LEFT JOIN ruststream.internal_workers() AS w ON w.pid = l.pid AND w.state <> 'claimed'"      \
+	" LEFT JOIN ruststream_internal.workers() AS w ON w.pid = l.pid AND w.state <> 'claimed'"      \
 	" WHERE (l.granted OR l.locktype = 'relation') AND " condition " ORDER BY l.granted DESC"
 
 static const char *const holders[] = {

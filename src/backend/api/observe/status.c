@@ -23,7 +23,7 @@ PG_FUNCTION_INFO_V1(rs_sql_no_workers);
 
 /* ------------------------------------------------------------------ this server */
 
-/* internal_is_here(database oid, catalog oid, system_identifier bigint) returns boolean */
+/* is_here(database oid, catalog oid, system_identifier bigint) returns boolean */
 Datum
 rs_sql_is_here(PG_FUNCTION_ARGS)
 {
@@ -32,7 +32,7 @@ rs_sql_is_here(PG_FUNCTION_ARGS)
 				   (uint64) PG_GETARG_INT64(2) == GetSystemIdentifier());
 }
 
-/* internal_no_workers(subscription_id integer) returns text: a keyword for status, or NULL */
+/* no_workers(subscription_id integer) returns text: a keyword for status, or NULL */
 Datum
 rs_sql_no_workers(PG_FUNCTION_ARGS)
 {

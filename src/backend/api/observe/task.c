@@ -303,7 +303,7 @@ read_headers(Search *search, TupleTableSlot *slot)
 	 * Accept an origin that names no existing table, because it may be this queue's old name.
 	 */
 	static const char is_foreign[] =
-		"SELECT FROM ruststream.internal_header($2::json, 'ruststream-origin-queue') AS origin"
+		"SELECT FROM ruststream_internal.header($2::json, 'ruststream-origin-queue') AS origin"
 		" WHERE origin <> $1::regclass::text AND origin IN"
 		" (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))";
 	char *headers = read_text(search, slot, RS_ROLE_HEADERS);

@@ -191,7 +191,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	bool nulls[3] = {false};
 
 	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
-		return rs_call_own("internal_why_key", 4, fcinfo->args).value;
+		return rs_call_own("why_key", 4, fcinfo->args).value;
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
 		PG_RETURN_NULL();
 	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
@@ -227,7 +227,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 
 	if (why.queue != NULL && why.queue->is_distributed && strcmp(why.word, "gone") == 0)
 	{
-		Datum answer = rs_call_own("internal_why_on_nodes", 2, fcinfo->args).value;
+		Datum answer = rs_call_own("why_on_nodes", 2, fcinfo->args).value;
 		bool is_unknown;
 
 		(void) GetAttributeByNum(DatumGetHeapTupleHeader(answer), 1, &is_unknown);

@@ -132,10 +132,10 @@ answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *
 				  why->relid, id, &name);
 	if (why->task.headers != NULL)
 		(void) rs_ask(
-			"SELECT ruststream.internal_header(h, 'ruststream-dead-lettered-at')"
-			" || concat(': ' || ruststream.internal_header(h, 'ruststream-reason')),"
+			"SELECT ruststream_internal.header(h, 'ruststream-dead-lettered-at')"
+			" || concat(': ' || ruststream_internal.header(h, 'ruststream-reason')),"
 			" (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
-			" AND s.name = ruststream.internal_header(h, 'ruststream-origin-subscription'))"
+			" AND s.name = ruststream_internal.header(h, 'ruststream-origin-subscription'))"
 			" FROM CAST($2 AS json) AS h",
 			why->relid, why->task.headers, answers);
 	/*

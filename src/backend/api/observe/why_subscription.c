@@ -93,7 +93,7 @@ rs_why_is_broken(RsWhy *why)
 	char *answers[RS_MAX_ANSWERS];
 
 	if (problem == NULL &&
-		!rs_ask("SELECT c.broken, c.needed_setting FROM ruststream.internal_counters() AS c"
+		!rs_ask("SELECT c.broken, c.needed_setting FROM ruststream_internal.counters() AS c"
 				" WHERE c.subscription_id = $1 AND c.broken IS NOT NULL",
 				DatumGetInt32(rs_row_get(why->row, RS_SUBSCRIPTION_ID)), NULL, answers))
 		return false;
@@ -197,7 +197,7 @@ rs_why_is_hidden(RsWhy *why)
 	if (why->is_visible)
 		return false;
 	owner = GetUserNameFromId(why->subscription->owner, false);
-	(void) rs_ask("SELECT ruststream.internal_policy_remedy($1::oid, $2::name)", why->relid, owner,
+	(void) rs_ask("SELECT ruststream_internal.policy_remedy($1::oid, $2::name)", why->relid, owner,
 				  &remedy);
 	return answer(why,
 				  psprintf("A row-level security policy of %s hides task %s from %s, the owner "
@@ -311,7 +311,7 @@ rs_why_waits_for_slot(RsWhy *why)
 					 "subscriptions. Delete some, or run its tasks in a session.",
 					 why->name),
 			rs_why_drain_remedy(why));
-	return (obstacle != NULL || rs_ask("SELECT FROM ruststream.internal_counters() AS c"
+	return (obstacle != NULL || rs_ask("SELECT FROM ruststream_internal.counters() AS c"
 									   " WHERE c.subscription_id = $1 AND c.lacks_slot",
 									   why->subscription->id, NULL, NULL)) &&
 		   answer(why,
@@ -331,7 +331,7 @@ rs_why_has_busy_workers(RsWhy *why)
 
 	if (is_claimed(why) ||
 		!rs_ask("SELECT count(*), min(date_trunc('second', w.delivery_since))"
-				" FROM ruststream.internal_workers() AS w"
+				" FROM ruststream_internal.workers() AS w"
 				" WHERE w.subscription_id = $1 AND w.delivery_since IS NOT NULL",
 				why->subscription->id, NULL, answers) ||
 		atoi(answers[0]) < workers)
