@@ -86,11 +86,7 @@ plain: $(PLAIN_SCRIPT)
 $(PLAIN_SCRIPT) print-plain: src/sql/plain/begin.sql $(SQL_TABLES) $(call sql_files,plain,tables upgrade) $(SQL_PLAIN)
 $(EXTENSION_SCRIPT): src/sql/extension/begin.sql $(SQL_TABLES) $(SQL_EXTENSION)
 $(FROM_PLAIN_SCRIPT): src/sql/extension/from_plain_begin.sql $(SQL_EXTENSION) src/sql/extension/from_plain_end.sql
-# Qualify the types of PL/pgSQL variables.  A session resolves them once, and any role can make it do so with
-# plpgsql_validator, which ignores a SET clause.  The check of that role's domain "text" would then run as our owner.
-declared_types = date|float8|jsonb|name|oid|pg_[a-z_]+|record|refcursor|reg[a-z]+|text|tid|timestamptz|xid8?
-concatenate = sed -E -e 's/@VERSION@/$(EXTVERSION)/' -e '/^[[:blank:]]*DECLARE$$/,/^[[:blank:]]*BEGIN$$/ \
-	s/^([[:blank:]]+[a-z0-9_]+ (CONSTANT )?)($(declared_types))(\[|;| :=)/\1pg_catalog.\3\4/' $^
+concatenate = sed 's/@VERSION@/$(EXTVERSION)/' $^
 $(PLAIN_SCRIPT) $(DATA_built):
 	$(concatenate) >$@.new
 	mv $@.new $@

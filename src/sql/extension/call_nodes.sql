@@ -12,9 +12,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	other text;
-	answer record;
-	failure record;
+	other pg_catalog.text;
+	answer pg_catalog.record;
+	failure pg_catalog.record;
 	has_failed boolean := false;
 	done bigint := 0;
 BEGIN
@@ -55,7 +55,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	answer record;
+	answer pg_catalog.record;
 BEGIN
 	SELECT a.*, w.* INTO answer
 	FROM ruststream_internal.ask(

@@ -43,7 +43,7 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	dropped oid[] := ARRAY(SELECT o.objid
+	dropped pg_catalog.oid[] := ARRAY(SELECT o.objid
 						   FROM pg_event_trigger_dropped_objects() AS o
 						   WHERE o.object_type IN ('table', 'view')
 							 AND o.classid = 'pg_class'::regclass
@@ -84,7 +84,7 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	changed record;
+	changed pg_catalog.record;
 BEGIN
 	IF to_regclass('ruststream_internal.subscription') IS NULL THEN
 		RETURN;
@@ -130,7 +130,7 @@ SET jit = off
 AS $$
 DECLARE
 	is_doubtful boolean := current_setting('transaction_isolation') NOT LIKE 'read %';
-	tables oid[];
+	tables pg_catalog.oid[];
 	id integer;
 BEGIN
 	IF to_regclass('ruststream_internal.source') IS NULL OR current_setting('ruststream_session.sets_trigger', true) = 'on' THEN
@@ -200,9 +200,9 @@ SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	views oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
-	hint text;
-	s record;
+	views pg_catalog.oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
+	hint pg_catalog.text;
+	s pg_catalog.record;
 BEGIN
 	IF views = '{}' OR current_setting('transaction_isolation') NOT LIKE 'read %' THEN
 		RETURN;

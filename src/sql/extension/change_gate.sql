@@ -6,7 +6,7 @@
  */
 DO $$
 DECLARE
-	f record;
+	f pg_catalog.record;
 BEGIN
 	FOR f IN SELECT p.oid, p.proname, p.provolatile, p.prorows FROM pg_proc AS p
 		WHERE p.pronamespace = 'ruststream_internal'::regnamespace AND p.proname ~ '^log_' AND p.proname !~ '_unchecked$'

@@ -8,7 +8,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	divided_by text := column_to_column_name(queue, partkey) FROM pg_dist_partition WHERE logicalrelid = queue;
+	divided_by pg_catalog.text := column_to_column_name(queue, partkey) FROM pg_dist_partition WHERE logicalrelid = queue;
 BEGIN
 	PERFORM FROM pg_dist_partition AS q JOIN pg_dist_partition AS d USING (colocationid)
 	WHERE q.logicalrelid = queue AND d.logicalrelid = dead_letter AND column_to_column_name(dead_letter, d.partkey) = divided_by;

@@ -11,8 +11,8 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	replaced oid[];
-	used record;
+	replaced pg_catalog.oid[];
+	used pg_catalog.record;
 BEGIN
 	IF to_regclass('pg_catalog.pg_dist_shardid_seq') IS NULL OR to_regclass('ruststream_internal.derived') IS NULL THEN
 		RETURN;

@@ -11,7 +11,7 @@
 DO $$
 DECLARE
 	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;
-	command text;
+	command pg_catalog.text;
 BEGIN
 	IF ruststream.version() <> '@VERSION@' THEN
 		RAISE object_not_in_prerequisite_state USING

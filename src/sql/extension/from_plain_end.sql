@@ -10,7 +10,7 @@ FROM pg_control_system() AS c WHERE subscription.system_identifier = 0;
 
 DO $$
 DECLARE
-	queue regclass;
+	queue pg_catalog.regclass;
 BEGIN
 	FOR queue IN SELECT relation FROM ruststream_internal.queue JOIN pg_class ON oid = relation WHERE relnamespace NOT IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace) LOOP
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);

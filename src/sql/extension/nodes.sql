@@ -79,8 +79,8 @@ SET search_path = pg_catalog, pg_temp
 SET citus.enable_unsafe_triggers = on
 AS $$
 DECLARE
-	wanted jsonb := (SELECT w.definition FROM ruststream_internal.definitions_for_nodes(shell) AS w WHERE w.name = subscription);
-	key oid := shell;
+	wanted pg_catalog.jsonb := (SELECT w.definition FROM ruststream_internal.definitions_for_nodes(shell) AS w WHERE w.name = subscription);
+	key pg_catalog.oid := shell;
 BEGIN
 	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted) THEN
 		RETURN;
@@ -107,9 +107,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	changed jsonb := to_jsonb(coalesce(NEW, OLD));
-	subscription text := coalesce(changed ->> 'name', '');
-	shell oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue'))); -- a cast fails for a dropped table
+	changed pg_catalog.jsonb := to_jsonb(coalesce(NEW, OLD));
+	subscription pg_catalog.text := coalesce(changed ->> 'name', '');
+	shell pg_catalog.oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue'))); -- a cast fails for a dropped table
 BEGIN
 	-- A worker that sets a row aside must not need other nodes.
 	IF ruststream_internal.is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
@@ -151,7 +151,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	sent record;
+	sent pg_catalog.record;
 BEGIN
 	FOR sent IN SELECT * FROM ruststream_internal.sent_definition ORDER BY queue, name LOOP
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
@@ -248,13 +248,13 @@ SET session_replication_role = replica
 AS $$
 DECLARE
 	-- No function or table has this OID.  So workers find the handler by its name, and check its owner (check_successor).
-	missing CONSTANT oid := 1;
+	missing CONSTANT pg_catalog.oid := 1;
 	is_complete boolean := true;
-	queues regclass[] := '{}';
-	names text[] := '{}';
-	dead_letter regclass;
-	wanted jsonb;
-	d record;
+	queues pg_catalog.regclass[] := '{}';
+	names pg_catalog.text[] := '{}';
+	dead_letter pg_catalog.regclass;
+	wanted pg_catalog.jsonb;
+	d pg_catalog.record;
 BEGIN
 	IF shard IS NOT NULL THEN
 		FOR d IN EXECUTE format('SELECT d.name, d.definition, ruststream_internal.table_on_node(q.definition -> ''relation'') AS shell '
@@ -347,8 +347,8 @@ SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '100 ms'
 AS $$
 DECLARE
-	definitions CONSTANT regclass := 'ruststream_internal.node_definition';
-	shard regclass;
+	definitions CONSTANT pg_catalog.regclass := 'ruststream_internal.node_definition';
+	shard pg_catalog.regclass;
 BEGIN
 	IF NOT ruststream_internal.is_node() THEN
 		RETURN CASE WHEN NOT EXISTS (SELECT FROM pg_dist_node) THEN 10000 END;
@@ -392,8 +392,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	changed jsonb := to_jsonb(coalesce(NEW, OLD));
-	shell regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
+	changed pg_catalog.jsonb := to_jsonb(coalesce(NEW, OLD));
+	shell pg_catalog.regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
 	-- Workers may set rows aside.
 	IF NOT ruststream_internal.is_from_coordinator(shell)

@@ -5,7 +5,7 @@
 DO $$
 DECLARE
 	schemas pg_catalog.oid[] := ARRAY['ruststream', 'ruststream_internal']::regnamespace[];
-	command text;
+	command pg_catalog.text;
 BEGIN
 	FOR command IN
 		SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object,

@@ -11,7 +11,7 @@
 DO $$
 DECLARE
 	schemas pg_catalog.oid[] := ARRAY[to_regnamespace('ruststream'), to_regnamespace('ruststream_internal')];
-	object text;
+	object pg_catalog.text;
 	follows boolean;
 BEGIN
 	IF to_regclass('ruststream_internal.memo') IS NULL THEN

@@ -56,15 +56,15 @@ AS $install$
 DECLARE
 	installed integer[]; -- the numbers of the version
 	installing integer[] := string_to_array(substring('@VERSION@' FROM E'\\d+(?:\\.\\d+)*'), '.');
-	internal oid := 'ruststream_internal'::regnamespace;
-	schemas oid[] := ARRAY['ruststream'::regnamespace, internal];
-	old_objects oid[] := '{}';
-	old_routines tid[]; -- a routine gets a new place in pg_proc when it is replaced
-	executors text; -- the roles that may execute all routines
-	patience text := current_setting('lock_timeout');
-	awaited regclass := to_regclass('ruststream_internal.subscription');
+	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;
+	schemas pg_catalog.oid[] := ARRAY['ruststream'::regnamespace, internal];
+	old_objects pg_catalog.oid[] := '{}';
+	old_routines pg_catalog.tid[]; -- a routine gets a new place in pg_proc when it is replaced
+	executors pg_catalog.text; -- the roles that may execute all routines
+	patience pg_catalog.text := current_setting('lock_timeout');
+	awaited pg_catalog.regclass := to_regclass('ruststream_internal.subscription');
 	views_first boolean := false;
-	locking record;
-	command text;
+	locking pg_catalog.record;
+	command pg_catalog.text;
 BEGIN
 IF is_new THEN

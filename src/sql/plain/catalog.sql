@@ -270,7 +270,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names text[] := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
+	names pg_catalog.text[] := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
 BEGIN
 	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s WHERE s.queue = relation;
 	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
@@ -288,9 +288,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	dropped regclass;
+	dropped pg_catalog.regclass;
 	deleted integer;
-	generated regprocedure;
+	generated pg_catalog.regprocedure;
 BEGIN
 	FOR dropped IN SELECT q.relation FROM ruststream_internal.queue AS q
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)

@@ -60,7 +60,7 @@ RETURNS refcursor
 LANGUAGE plpgsql STRICT
 AS $$
 DECLARE
-	mapping refcursor;
+	mapping pg_catalog.refcursor;
 BEGIN
 	OPEN mapping NO SCROLL FOR EXECUTE statement USING entries, slice, skipped;
 	RETURN mapping;
@@ -76,8 +76,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names CONSTANT text[] := '{session_authorization, role, default_transaction_isolation, default_transaction_read_only}';
-	settings text[] := ARRAY(SELECT current_setting(n) FROM unnest(names) AS n);
+	names CONSTANT pg_catalog.text[] := '{session_authorization, role, default_transaction_isolation, default_transaction_read_only}';
+	settings pg_catalog.text[] := ARRAY(SELECT current_setting(n) FROM unnest(names) AS n);
 BEGIN
 	PERFORM set_config('search_path', path, true);
 	EXECUTE statement USING keys;
@@ -101,7 +101,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tables text := (SELECT string_agg(t.relation::text, ', ' ORDER BY t.n)
+	tables pg_catalog.text := (SELECT string_agg(t.relation::text, ', ' ORDER BY t.n)
 		FROM ruststream_internal.subscription AS s, unnest(ruststream_internal.tables_of(s)) WITH ORDINALITY AS t (relation, n) JOIN pg_class AS c ON c.oid = t.relation
 		WHERE s.id = $1);
 BEGIN
@@ -125,7 +125,7 @@ SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '1 ms'
 AS $$
 DECLARE
-	began timestamptz := clock_timestamp();
+	began pg_catalog.timestamptz := clock_timestamp();
 	id integer;
 BEGIN
 	FOR id IN SELECT s.id FROM ruststream_internal.subscription AS s WHERE s.queue = 'ruststream_internal.change'::regclass ORDER BY s.id LOOP
@@ -161,9 +161,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	checked text := ruststream_internal.recall(state.subscription_id, 'checked');
+	checked pg_catalog.text := ruststream_internal.recall(state.subscription_id, 'checked');
 	run ruststream_internal.run;
-	outcome record;
+	outcome pg_catalog.record;
 	cancel ruststream_internal.error;
 BEGIN
 	IF checked IS DISTINCT FROM state.watched THEN

@@ -65,7 +65,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	form ruststream.form := ruststream_internal.form(queue);
-	levels text[] := '{read committed,repeatable read,serializable}';
+	levels pg_catalog.text[] := '{read committed,repeatable read,serializable}';
 BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
@@ -140,7 +140,7 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	claimed jsonb := ruststream_internal.session_value('claimed', s.id);
+	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 BEGIN
 	PERFORM ruststream_internal.require('max_rows', max_rows, 0), ruststream_internal.check_claim(s, queue, only_looks), ruststream_internal.refuse_copied(s);
@@ -198,7 +198,7 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	claimed jsonb := ruststream_internal.session_value('claimed', s.id);
+	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 	d ruststream_internal.delivery;
 BEGIN
@@ -260,7 +260,7 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 	d ruststream_internal.delivery;
-	extended timestamptz;
+	extended pg_catalog.timestamptz;
 BEGIN
 	IF queue.locked_until_column IS NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';

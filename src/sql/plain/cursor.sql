@@ -96,12 +96,12 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	cursor ruststream_internal.cursor := state.cursor;
 	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.busy_keys(s) END;
-	held_ids text[] := '{}';
-	running text[] := '{}';
-	skipped text[];
+	held_ids pg_catalog.text[] := '{}';
+	running pg_catalog.text[] := '{}';
+	skipped pg_catalog.text[];
 	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY coalesce(held, '{}') LOOP

@@ -48,7 +48,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	cursor text;
+	cursor pg_catalog.text;
 BEGIN
 	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id) INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.
@@ -167,9 +167,9 @@ AS $$
 DECLARE
 	locks_rows boolean := state.step = 'claim';
 	is_transactional boolean := s.transactional IS NOT false;
-	began timestamptz := clock_timestamp();
-	version tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
-	stage text := 'claim';
+	began pg_catalog.timestamptz := clock_timestamp();
+	version pg_catalog.tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
+	stage pg_catalog.text := 'claim';
 	call ruststream_internal.delivery[];
 	d ruststream_internal.delivery;
 	done ruststream_internal.delivery[] := '{}';
@@ -389,7 +389,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
-	level text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END, current_setting('default_transaction_isolation'));
+	level pg_catalog.text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END, current_setting('default_transaction_isolation'));
 BEGIN
 	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level NOT LIKE 'read %' THEN
 		RAISE feature_not_supported USING
@@ -406,7 +406,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	watched text;
+	watched pg_catalog.text;
 BEGIN
 	EXECUTE format('SELECT ruststream_internal.watch_%s($1)', subscription_id) INTO watched USING waits;
 	RETURN watched;
@@ -428,8 +428,8 @@ DECLARE
 	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
-	watched text;
-	level text;
+	watched pg_catalog.text;
+	level pg_catalog.text;
 	is_open boolean := false;
 	result ruststream_internal.state;
 	error ruststream_internal.error;

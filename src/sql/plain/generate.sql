@@ -24,10 +24,10 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	kept text := '';
+	kept pg_catalog.text := '';
 	hidden integer := 0; -- the number of open sections since the first one that is left out
-	piece text;
-	name text;
+	piece pg_catalog.text;
+	name pg_catalog.text;
 BEGIN
 	FOREACH piece IN ARRAY string_to_array(replace(replace(template, '[[', E'\1[['), ']]', E'\1]]'), E'\1') LOOP
 		IF starts_with(piece, '[[') THEN
@@ -87,7 +87,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	nulls text := CASE WHEN ruststream_internal.nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
+	nulls pg_catalog.text := CASE WHEN ruststream_internal.nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
 BEGIN
 	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls, 'q.' || quote_ident(queue.retry_after_column) || nulls,
 		'q.' || quote_ident(queue.id_column));
@@ -171,8 +171,8 @@ SET search_path = pg_catalog, pg_temp
 SET quote_all_identifiers = on
 AS $$
 DECLARE
-	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	guards text[] := ruststream_internal.guards(queue);
+	series pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	guards pg_catalog.text[] := ruststream_internal.guards(queue);
 BEGIN
 	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name))) FROM ruststream_internal.roles() AS r)
 	|| jsonb_build_object(
@@ -220,11 +220,11 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	handler pg_proc := (SELECT p FROM pg_proc AS p WHERE p.oid = s.handler_oid);
-	wanted regtype := handler.proargtypes[0];
-	stored regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
-	payload text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
-	input text := CASE
+	handler pg_catalog.pg_proc := (SELECT p FROM pg_proc AS p WHERE p.oid = s.handler_oid);
+	wanted pg_catalog.regtype := handler.proargtypes[0];
+	stored pg_catalog.regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
+	payload pg_catalog.text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
+	input pg_catalog.text := CASE
 		WHEN wanted IS NULL OR s.batch_size IS NOT NULL OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
 		WHEN stored = 'bytea'::regtype AND wanted <> stored
 			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream_internal.type_text(wanted))
@@ -265,8 +265,8 @@ SET search_path = pg_catalog, pg_temp
 SET check_function_bodies = off
 AS $$
 DECLARE
-	label text := format('ruststream_internal.%I', name);
-	old_body text := (SELECT p.prosrc FROM pg_proc AS p WHERE p.oid = to_regproc(label));
+	label pg_catalog.text := format('ruststream_internal.%I', name);
+	old_body pg_catalog.text := (SELECT p.prosrc FROM pg_proc AS p WHERE p.oid = to_regproc(label));
 BEGIN
 	IF old_body IS DISTINCT FROM body THEN
 		EXECUTE format('CREATE OR REPLACE FUNCTION %s%s LANGUAGE plpgsql AS %L', label, signature, body);
@@ -297,8 +297,8 @@ SET IntervalStyle = postgres
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
-	owner name := ruststream_internal.owner();
-	settings text;
+	owner pg_catalog.name := ruststream_internal.owner();
+	settings pg_catalog.text;
 BEGIN
 	s.paused := NULL;
 	s.set_aside := NULL;
@@ -345,10 +345,10 @@ DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
 	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
 	followed ruststream_internal.subscription := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
-	parts jsonb;
+	parts pg_catalog.jsonb;
 	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types change.
-	types oid[] := ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
-	function record;
+	types pg_catalog.oid[] := ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
+	function pg_catalog.record;
 BEGIN
 	-- Keep the stored name, because a migration may rename the handler, create its successor, and then drop it.
 	followed.renamed_handler := nullif(followed.handler, s.handler);
@@ -385,7 +385,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream_internal.only(s.queue);
+	label pg_catalog.text := ruststream_internal.only(s.queue);
 BEGIN
 	IF label IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('the table of subscription "%s" does not exist any more', s.name),

@@ -32,9 +32,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	places tid[];
-	tables oid[];
-	destinations text[];
+	places pg_catalog.tid[];
+	tables pg_catalog.oid[];
+	destinations pg_catalog.text[];
 	changed bigint;
 BEGIN
 	parts := parts || jsonb_build_object('table', ruststream_internal.only(relation), 'is_named', ruststream_internal.is_named(relation));
@@ -66,7 +66,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	until timestamptz := clock_timestamp() - ruststream_internal.duration('older_than', older_than);
+	until pg_catalog.timestamptz := clock_timestamp() - ruststream_internal.duration('older_than', older_than);
 	q ruststream_internal.queue := ruststream_internal.queue_found(queue);
 BEGIN
 	PERFORM ruststream_internal.check_queue(q), ruststream_internal.require_owner(queue), ruststream_internal.check_caller(ARRAY[queue]);

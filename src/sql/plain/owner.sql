@@ -45,7 +45,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	foreign_object record;
+	foreign_object pg_catalog.record;
 BEGIN
 	IF NOT ruststream_internal.may_be_superuser(role) THEN
 		RETURN;
@@ -94,7 +94,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	login name := ruststream_internal.login();
+	login pg_catalog.name := ruststream_internal.login();
 BEGIN
 	PERFORM ruststream_internal.check_superuser(current_user, tables, handler);
 	IF login <> current_user THEN
@@ -109,7 +109,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	grantee text;
+	grantee pg_catalog.text;
 BEGIN
 	EXECUTE format('ALTER FUNCTION %s OWNER TO %I', function, ruststream_internal.owner());
 	FOR grantee IN SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC')

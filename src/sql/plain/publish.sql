@@ -11,8 +11,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	q ruststream_internal.queue;
-	payload_type regtype;
-	missing text;
+	payload_type pg_catalog.regtype;
+	missing pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.require('queue', queue);
 	-- Wait for a migration, which may rename the table.  LOCK would need the name, and more privileges.

@@ -85,8 +85,8 @@ SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
-	order_columns name[] := ARRAY[queue.priority_column, queue.retry_after_column, queue.id_column];
-	series name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	order_columns pg_catalog.name[] := ARRAY[queue.priority_column, queue.retry_after_column, queue.id_column];
+	series pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 BEGIN
 	RETURN QUERY
 	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
@@ -138,7 +138,7 @@ LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream_internal.split_name(name);
+	names pg_catalog.name[] := ruststream_internal.split_name(name);
 BEGIN
 	IF names IS NULL OR cardinality(names) > 3 THEN
 		RAISE USING ERRCODE = CASE WHEN names IS NULL THEN 'invalid_name' ELSE 'syntax_error' END,
@@ -202,9 +202,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	twice name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream_internal.roles() AS r, ruststream_internal.role(queue, r.name) AS c (name)
+	twice pg_catalog.name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream_internal.roles() AS r, ruststream_internal.role(queue, r.name) AS c (name)
 		GROUP BY c.name HAVING count(*) > 1) AS c);
-	problem text[] := CASE
+	problem pg_catalog.text[] := CASE
 		WHEN queue.id_column IS NULL THEN ARRAY['a queue needs an id column', 'Name it in id_column.']
 		WHEN twice IS NOT NULL THEN ARRAY[format('column "%s" cannot have two roles', twice), 'Name another column for one of them.']
 		WHEN queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL
@@ -234,8 +234,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	indexes record := ruststream_internal.id_indexes(queue);
-	subject text := format('id column %I of table %s', queue.id_column, queue.relation);
+	indexes pg_catalog.record := ruststream_internal.id_indexes(queue);
+	subject pg_catalog.text := format('id column %I of table %s', queue.id_column, queue.relation);
 BEGIN
 	IF indexes.is_unique THEN
 		RETURN;
@@ -276,10 +276,10 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name name := ruststream_internal.role(queue, role);
-	refusal text := format('column "%s" of table %s cannot be the %s column: ', name, queue.relation, role);
-	a record;
-	base oid;
+	name pg_catalog.name := ruststream_internal.role(queue, role);
+	refusal pg_catalog.text := format('column "%s" of table %s cannot be the %s column: ', name, queue.relation, role);
+	a pg_catalog.record;
+	base pg_catalog.oid;
 	typmod integer;
 BEGIN
 	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.atthasdef, c.attnotnull, c.attcollation INTO a
@@ -364,9 +364,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	piece text;
-	pieces text[] := '{}';
-	type regtype;
+	piece pg_catalog.text;
+	pieces pg_catalog.text[] := '{}';
+	type pg_catalog.regtype;
 BEGIN
 	FOR piece IN SELECT m[1] FROM regexp_matches(queue.lock_key, E'\\{\\{|\\}\\}|\\{[^{}]*\\}|[^{}]+|[{}]', 'g')
 		WITH ORDINALITY AS r (m, n) ORDER BY r.n
@@ -411,8 +411,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream_internal.parse_name(name);
-	label text;
+	names pg_catalog.name[] := ruststream_internal.parse_name(name);
+	label pg_catalog.text;
 	queue ruststream_internal.queue;
 BEGIN
 	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
@@ -486,7 +486,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	missing text;
+	missing pg_catalog.text;
 BEGIN
 	queue.id_column := 'id';
 	queue.retry_after_column := 'retry_after';
@@ -514,7 +514,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	missing text;
+	missing pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.refuse_log(queue.relation), ruststream_internal.require_owner(queue.relation), ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid WHERE c.oid = queue.relation AND c.relkind = 'r') THEN
@@ -596,7 +596,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name text;
+	name pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.require('queue', queue), ruststream_internal.queue_found(queue);
 	-- In the extension, only a superuser owns this table.

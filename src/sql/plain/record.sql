@@ -87,7 +87,7 @@ LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
 	-- The name of the table makes PostgreSQL plan the call again if the type of a column changes.
-	call text := format('ruststream_internal.record_row(%L::regclass, %s, %s, CASE WHEN $1 <> ''INSERT'' THEN %s END, CASE WHEN $1 <> ''DELETE'' THEN %s END)',
+	call pg_catalog.text := format('ruststream_internal.record_row(%L::regclass, %s, %s, CASE WHEN $1 <> ''INSERT'' THEN %s END, CASE WHEN $1 <> ''DELETE'' THEN %s END)',
 		s.relation::oid, s.subscription_id, CASE WHEN s.key_query IS NULL THEN 'NULL' ELSE s.id::text END,
 		ruststream_internal.recorded_texts(s, '($2)'), ruststream_internal.recorded_texts(s, '($3)'));
 BEGIN
@@ -140,9 +140,9 @@ RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	counter text := concat('ruststream_session.rows_', subscription_id, '_', relation::oid);
+	counter pg_catalog.text := concat('ruststream_session.rows_', subscription_id, '_', relation::oid);
 	is_live boolean := octet_length(current_setting(counter, true)) < 1000 IS NOT FALSE;
-	vals text[] := CASE WHEN before IS NOT NULL AND (source_id IS NOT NULL OR array_position(before, NULL) IS NULL) THEN ARRAY[before] END
+	vals pg_catalog.text[] := CASE WHEN before IS NOT NULL AND (source_id IS NOT NULL OR array_position(before, NULL) IS NULL) THEN ARRAY[before] END
 		|| CASE WHEN after IS NOT NULL AND (source_id IS NOT NULL OR array_position(after, NULL) IS NULL) AND (after = before) IS NOT TRUE THEN ARRAY[after] END;
 BEGIN
 	IF vals IS NOT NULL THEN
@@ -167,7 +167,7 @@ LANGUAGE plpgsql
 SET row_security = off
 AS $$
 DECLARE
-	leaf regclass;
+	leaf pg_catalog.regclass;
 BEGIN
 	IF current_setting('transaction_isolation') NOT LIKE 'read %' THEN
 		RAISE 'its snapshot may not have shown all rows';
@@ -208,7 +208,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription;
-	sources record;
+	sources pg_catalog.record;
 BEGIN
 	-- The lock keeps two sessions from replacing one function.
 	SELECT o.* INTO s FROM ruststream_internal.subscription AS o WHERE o.id = $1 FOR NO KEY UPDATE;
@@ -229,7 +229,7 @@ BEGIN
 	PERFORM ruststream_internal.define(ruststream_internal.recorder(s.name),
 		'(operation text, old anyelement, new anyelement, relation oid) RETURNS jsonb', format($body$
 DECLARE
-	definitions CONSTANT jsonb := %L;
+	definitions CONSTANT pg_catalog.jsonb := %L;
 	is_done boolean;
 BEGIN
 	IF NOT ruststream_internal.planned_here(%L, %L, %L) THEN
@@ -276,7 +276,7 @@ RETURNS SETOF ruststream_internal.source
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	tables regclass[] := relation || ARRAY(SELECT pg_partition_ancestors(relation));
+	tables pg_catalog.regclass[] := relation || ARRAY(SELECT pg_partition_ancestors(relation));
 	followed ruststream_internal.subscription;
 	s ruststream_internal.source;
 BEGIN
@@ -303,9 +303,9 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	recorder text := 'ruststream_internal.' || ruststream_internal.recorder(TG_ARGV[0]);
-	definitions jsonb;
-	warned text;
+	recorder pg_catalog.text := 'ruststream_internal.' || ruststream_internal.recorder(TG_ARGV[0]);
+	definitions pg_catalog.jsonb;
+	warned pg_catalog.text;
 	s ruststream_internal.source;
 BEGIN
 	IF TG_NARGS <> 1 OR (TG_WHEN <> 'AFTER' OR TG_LEVEL <> 'ROW') AND (TG_WHEN <> 'BEFORE' OR TG_OP <> 'TRUNCATE') THEN

@@ -12,11 +12,11 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	-- A dead-letter table can be a queue too.  Its running and processed rows must stay.
 	dead_queue ruststream_internal.queue := ruststream_internal.queue_of(dead);
-	headers_type regtype := ruststream_internal.column_type(dead, queue.headers_column);
-	headers text := 'q.' || quote_ident(queue.headers_column);
-	origin_headers text := $list$'{ruststream-origin-queue,ruststream-origin-group,ruststream-origin-subscription,$list$
+	headers_type pg_catalog.regtype := ruststream_internal.column_type(dead, queue.headers_column);
+	headers pg_catalog.text := 'q.' || quote_ident(queue.headers_column);
+	origin_headers pg_catalog.text := $list$'{ruststream-origin-queue,ruststream-origin-group,ruststream-origin-subscription,$list$
 		|| $list$ruststream-reason,ruststream-sqlstate,ruststream-dead-lettered-at}'::pg_catalog.text[]$list$;
-	origin_header text := CASE dead WHEN s.queue THEN 'ruststream-origin-group' ELSE 'ruststream-origin-queue' END;
+	origin_header pg_catalog.text := CASE dead WHEN s.queue THEN 'ruststream-origin-group' ELSE 'ruststream-origin-queue' END;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue), ruststream_internal.check_caller(ARRAY[s.queue, dead]);
 	IF ruststream_internal.column_type(dead, queue.id_column) IS NULL THEN
@@ -94,11 +94,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	dead regclass := CASE WHEN cardinality(ruststream_internal.split_name(source)) <= 2 THEN ruststream_internal.find_table(path, source) END;
+	dead pg_catalog.regclass := CASE WHEN cardinality(ruststream_internal.split_name(source)) <= 2 THEN ruststream_internal.find_table(path, source) END;
 	is_group boolean := EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.dead_letter_group = $2);
 	is_table boolean := EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.dead_letter_table = dead);
 	named ruststream_internal.subscription;
-	target record;
+	target pg_catalog.record;
 	moved bigint := 0;
 BEGIN
 	PERFORM ruststream_internal.require('source', source);
@@ -160,7 +160,7 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
-	source regclass := coalesce(s.dead_letter_table, CASE WHEN s.dead_letter_group IS NOT NULL THEN s.queue END);
+	source pg_catalog.regclass := coalesce(s.dead_letter_table, CASE WHEN s.dead_letter_group IS NOT NULL THEN s.queue END);
 BEGIN
 	IF source IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;

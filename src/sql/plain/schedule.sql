@@ -11,11 +11,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	result integer[] := '{}';
-	item text;
-	part text[];
-	step text;
+	item pg_catalog.text;
+	part pg_catalog.text[];
+	step pg_catalog.text;
 	bounds integer[];
-	wrong text;
+	wrong pg_catalog.text;
 BEGIN
 	FOREACH item IN ARRAY string_to_array(lower(field), ',') LOOP
 		IF item IN ('l', '$') AND last = 31 THEN
@@ -61,10 +61,10 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	part text[] := ARRAY['', '', schedule];
+	part pg_catalog.text[] := ARRAY['', '', schedule];
 	unit bigint;
 	result bigint := 0;
-	problem text;
+	problem pg_catalog.text;
 BEGIN
 	WHILE part[3] ~ E'\\S' AND problem IS NULL LOOP
 		part := regexp_match(part[3], E'^\\s*([0-9]*)\\s*([^\\s0-9]*)(.*)$');
@@ -98,7 +98,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	result timestamptz := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, after);
+	result pg_catalog.timestamptz := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, after);
 BEGIN
 	WHILE row_of.pauses @> result LOOP
 		result := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, upper(p)) FROM unnest(row_of.pauses) AS p WHERE p @> result;
@@ -114,7 +114,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	following timestamptz;
+	following pg_catalog.timestamptz;
 	length bigint;
 	skipped bigint;
 BEGIN
@@ -200,7 +200,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 BEGIN
 	PERFORM ruststream_internal.schedule_found(name);
 	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
@@ -216,19 +216,19 @@ SET search_path = pg_catalog, pg_temp
 SET TimeZone = 'UTC'
 AS $$
 DECLARE
-	general_problem text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), such as "30 3 * * *", or is an interval such as "30 s".';
-	fields text[];
+	general_problem pg_catalog.text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), such as "30 3 * * *", or is an interval such as "30 s".';
+	fields pg_catalog.text[];
 	minutes integer[];
 	hours integer[];
 	days integer[];
 	months integer[];
 	weekdays integer[];
-	problem text;
-	day date;
+	problem pg_catalog.text;
+	day pg_catalog.date;
 	either_day boolean;
 	fits_month boolean;
 	fits_week boolean;
-	result timestamptz;
+	result pg_catalog.timestamptz;
 	length bigint;
 BEGIN
 	-- AT TIME ZONE would take a name such as CET for an abbreviation, which has no summer time.
@@ -293,7 +293,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	is_single boolean := old.schedule IS NULL;
 BEGIN
 	IF new.processed_at IS NOT NULL OR new.name <> old.name THEN

@@ -245,8 +245,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
-	due timestamptz;
+	now pg_catalog.timestamptz := clock_timestamp();
+	due pg_catalog.timestamptz;
 	changed bigint;
 BEGIN
 	d := ruststream_internal.decide(s, queue, d);

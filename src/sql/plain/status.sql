@@ -63,8 +63,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream_internal.only(s.queue);
-	due text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
+	label pg_catalog.text := ruststream_internal.only(s.queue);
+	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
 			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
@@ -101,12 +101,12 @@ SET jit = off
 SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
-	query text;
-	since timestamptz;
-	hint text;
+	query pg_catalog.text;
+	since pg_catalog.timestamptz;
+	hint pg_catalog.text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
@@ -155,7 +155,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 BEGIN
 	INSERT INTO ruststream_internal.counter
 	SELECT $1, jsonb_object_agg(a.name, a.count), now
@@ -272,9 +272,9 @@ SET enable_indexscan = on
 SET jit = off
 AS $$
 DECLARE
-	one record;
+	one pg_catalog.record;
 	queue ruststream_internal.queue;
-	first_rows jsonb;
+	first_rows pg_catalog.jsonb;
 BEGIN
 	FOR one IN SELECT s, q FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
 		WHERE ruststream_internal.may_read() AND s.queue <> 'ruststream_internal.change'::regclass

@@ -11,8 +11,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	type regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
-	base regtype;
+	type pg_catalog.regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
+	base pg_catalog.regtype;
 BEGIN
 	-- The base type of a domain can be another domain.
 	LOOP
@@ -52,12 +52,12 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	batch boolean := s.batch_size IS NOT NULL;
-	row_type oid := (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation);
-	documents regtype[] := '{json,jsonb,text,varchar,bytea}';
-	payload regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
-	answers regtype[] := '{void,ruststream.outcome}';
-	deliveries regtype[] := '{ruststream.delivery}';
-	p pg_proc;
+	row_type pg_catalog.oid := (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation);
+	documents pg_catalog.regtype[] := '{json,jsonb,text,varchar,bytea}';
+	payload pg_catalog.regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
+	answers pg_catalog.regtype[] := '{void,ruststream.outcome}';
+	deliveries pg_catalog.regtype[] := '{ruststream.delivery}';
+	p pg_catalog.pg_proc;
 BEGIN
 	IF ruststream_internal.has_runs(s) THEN
 		RETURN ruststream_internal.key_problem(handler);
@@ -120,9 +120,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names name[] := ruststream_internal.handler_names(handler);
-	candidates oid[];
-	fitting oid[];
+	names pg_catalog.name[] := ruststream_internal.handler_names(handler);
+	candidates pg_catalog.oid[];
+	fitting pg_catalog.oid[];
 BEGIN
 	IF handler ~ '^([^"]|"[^"]*")*[(]' THEN
 		PERFORM set_config('search_path', path, true);
@@ -170,13 +170,13 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream_internal.label(queue.relation);
+	label pg_catalog.text := ruststream_internal.label(queue.relation);
 	form ruststream.form := ruststream_internal.form(queue);
 	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
-	group_name text := coalesce(s.group_name, s.name);
-	problem text;
-	hint text;
-	setting record;
+	group_name pg_catalog.text := coalesce(s.group_name, s.name);
+	problem pg_catalog.text;
+	hint pg_catalog.text;
+	setting pg_catalog.record;
 BEGIN
 	FOR setting IN SELECT * FROM (VALUES
 			('workers', s.workers, 0, 1000),
@@ -309,10 +309,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue;
-	names name[];
-	candidates oid[];
-	fitting oid[];
-	successor record;
+	names pg_catalog.name[];
+	candidates pg_catalog.oid[];
+	fitting pg_catalog.oid[];
+	successor pg_catalog.record;
 BEGIN
 	IF s.handler_oid = 0 OR EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
 		RETURN s.handler_oid;
@@ -343,7 +343,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	dead record;
+	dead pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.refuse_log(s.dead_letter_table), ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
@@ -384,9 +384,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner name := ruststream_internal.owner();
-	rival regprocedure := ruststream_internal.rival(s.handler_oid);
-	missing record;
+	owner pg_catalog.name := ruststream_internal.owner();
+	rival pg_catalog.regprocedure := ruststream_internal.rival(s.handler_oid);
+	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue) WHERE NOT ruststream_internal.has_runs(s);
 	PERFORM ruststream_internal.check_superuser(owner, ruststream_internal.tables_of(s), s.handler_oid);
@@ -438,8 +438,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	c record;
-	change text := format('Run ALTER TABLE %s', dead_letter_table);
+	c pg_catalog.record;
+	change pg_catalog.text := format('Run ALTER TABLE %s', dead_letter_table);
 BEGIN
 	FOR c IN SELECT coalesce(a.attname, b.attname) AS name, a.attnum IS NOT NULL AS is_moved, b.attnum IS NULL AS is_missing, b.attgenerated,
 			a.atttypid, format_type(a.atttypid, a.atttypmod) AS type, format_type(b.atttypid, b.atttypmod) AS dead_type,
@@ -493,7 +493,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
-	level text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
+	level pg_catalog.text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 BEGIN
 	IF settings ? 'dead_letter' THEN
 		s.dead_letter_group := NULL;
@@ -628,7 +628,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
-	word text;
+	word pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.refuse_copied(s);
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP

@@ -41,10 +41,10 @@ level (template) AS (SELECT $template$
 	FROM range AS r)
 SELECT $template$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || aside_ids;
 	level bigint := start.priority;
-	after_due timestamptz := start.due;
+	after_due pg_catalog.timestamptz := start.due;
 	after_id {id_type} := start.id;
 	taken integer := 0;
 	found_now integer;
@@ -87,7 +87,7 @@ LANGUAGE sql IMMUTABLE
 AS $$
 SELECT $template$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	series {series_type} := series_text;
 	skipped {id_type}[] := skipped_ids;
 	aside {id_type}[] := aside_ids;
@@ -158,11 +158,11 @@ LANGUAGE sql IMMUTABLE
 AS $$
 SELECT $template$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || aside_ids;
 	first {series_type} := last_series;
 	series {series_type} := first;
-	tried text[] := running;
+	tried pg_catalog.text[] := running;
 	candidate ruststream_internal.delivery;
 	candidates integer := 0;
 	taken integer := 0;
@@ -240,7 +240,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT $template$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	id {id_type} := d.id;
 	others {id_type}[] := d.others;
 	aside {id_type}[] := aside_ids;
@@ -321,17 +321,17 @@ DECLARE
 	d ruststream_internal.delivery;
 	task {row_type};
 	tasks {row_type}[];
-	input record;
-	headers text;
-	context text;
-	first_context text;
+	input pg_catalog.record;
+	headers pg_catalog.text;
+	context pg_catalog.text;
+	first_context pg_catalog.text;
 	contexts ruststream.delivery[];
 	called integer[];
 	answers ruststream.outcome[];
 	acks ruststream.outcome[] := array_fill(ruststream.ack(), ARRAY[ cardinality(deliveries) ]);
 	error ruststream_internal.error;
 	is_undoing boolean := false;
-	settings text[] := {settings};
+	settings pg_catalog.text[] := {settings};
 BEGIN
 	{use_path}
 	FOR i IN 1 .. cardinality(deliveries) LOOP
@@ -426,12 +426,12 @@ AS $$
 DECLARE
 	-- No statement may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
 	-- needs a disabled node has a cost that would trigger it.
-	planned text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
+	planned pg_catalog.text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
 		SET enable_indexscan = on SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
-	claiming text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream_internal.position, last_series text,
-		running text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
+	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream_internal.position, last_series text,
+		running pg_catalog.text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
-	pieces text[] := ARRAY[
+	pieces pg_catalog.text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
 		['settings', $template$ARRAY[ current_setting('session_authorization'), current_setting('role'),
 			current_setting('default_transaction_isolation'), current_setting('default_transaction_read_only') ]$template$],
@@ -462,7 +462,7 @@ DECLARE
 		['counted', 'GREATEST(q.{attempt}, 1)'],
 		['dead_headers', $template$ruststream_internal.change_headers(q.{headers}::json, NULL,
 			(origin [[group: || jsonb_build_object('ruststream-origin-group', q.{group})]])::json)::{headers_type}$template$]];
-	piece text[];
+	piece pg_catalog.text[];
 BEGIN
 	FOR name, needs, signature, body IN VALUES
 		('look', 'id', '(path text) RETURNS boolean' || planned, $template$
@@ -498,7 +498,7 @@ BEGIN
 END$template$),
 		('find', 'id', '(row_id text, locks boolean, path text) RETURNS ruststream_internal.delivery' || planned, $template$
 DECLARE
-	now timestamptz := clock_timestamp();
+	now pg_catalog.timestamptz := clock_timestamp();
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}

@@ -94,14 +94,14 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	relation regclass := queue.relation;
-	own_rows text := format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
-	series_column text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
-	unprocessed text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
-	due text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
+	relation pg_catalog.regclass := queue.relation;
+	own_rows pg_catalog.text := format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
+	series_column pg_catalog.text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
+	unprocessed pg_catalog.text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
+	due pg_catalog.text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
 	task ruststream_internal.task;
-	locker xid;
-	lock_key text;
+	locker pg_catalog.xid;
+	lock_key pg_catalog.text;
 	row_count bigint;
 BEGIN
 	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L', queue.id_column,
@@ -150,8 +150,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	resume text := format('SELECT ruststream.resume(%L)', s.name);
-	broken record := ruststream_internal.problem(s, ruststream_internal.queue_of(s.queue));
+	resume pg_catalog.text := format('SELECT ruststream.resume(%L)', s.name);
+	broken pg_catalog.record := ruststream_internal.problem(s, ruststream_internal.queue_of(s.queue));
 BEGIN
 	broken.problem := coalesce(broken.problem, ruststream_internal.recall(s.id, 'problem'));
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
@@ -184,16 +184,16 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	label text := ruststream_internal.label(queue.relation);
-	series_word text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
-	series_words text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
-	change text := format('UPDATE %s SET ', label);
-	this_row text := format(' WHERE %I = %L', queue.id_column, task.id);
-	drain text := format('CALL ruststream.drain(%L)', s.name);
-	dead record;
-	failure text;
+	label pg_catalog.text := ruststream_internal.label(queue.relation);
+	series_word pg_catalog.text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
+	series_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
+	change pg_catalog.text := format('UPDATE %s SET ', label);
+	this_row pg_catalog.text := format(' WHERE %I = %L', queue.id_column, task.id);
+	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
+	dead pg_catalog.record;
+	failure pg_catalog.text;
 	first ruststream_internal.task;
-	cause text[];
+	cause pg_catalog.text[];
 BEGIN
 	IF task.processed_at IS NOT NULL THEN
 		RETURN ARRAY['finished',
@@ -381,9 +381,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	found_queue ruststream_internal.queue;
-	holder record;
-	answer text[];
-	hint text;
+	holder pg_catalog.record;
+	answer pg_catalog.text[];
+	hint pg_catalog.text;
 BEGIN
 	IF num_nonnulls(subscription, key) > 0 THEN
 		SELECT * INTO explanation, cause, remedy FROM ruststream_internal.why_key(queue, id, subscription, key);
@@ -427,8 +427,8 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 	d ruststream_internal.delivery;
-	began timestamptz;
-	rows_before jsonb;
+	began pg_catalog.timestamptz;
+	rows_before pg_catalog.jsonb;
 BEGIN
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.rehearse cannot be called by a handler';

@@ -69,7 +69,7 @@ AS $$
 DECLARE
 	id integer := state.subscription_id;
 	cursor ruststream_internal.cursor := state.cursor;
-	problem text := CASE WHEN NOT ruststream_internal.is_cancel(state.error) THEN (state.error).message END;
+	problem pg_catalog.text := CASE WHEN NOT ruststream_internal.is_cancel(state.error) THEN (state.error).message END;
 BEGIN
 	IF state.is_work AND problem IS NOT NULL THEN
 		IF state.broken_at IS NULL THEN
@@ -211,7 +211,7 @@ SET lock_timeout = '1 ms'
 AS $$
 DECLARE
 	is_superuser boolean := ruststream_internal.may_be_superuser(coalesce(ruststream_internal.login(), current_user));
-	s record;
+	s pg_catalog.record;
 	is_due boolean;
 BEGIN
 	due := '{}';

@@ -25,8 +25,8 @@ SET quote_all_identifiers = off
 SET lock_timeout = '2s'
 AS $$
 DECLARE
-	answer jsonb;
-	hint text;
+	answer pg_catalog.jsonb;
+	hint pg_catalog.text;
 BEGIN
 	PERFORM set_config('ruststream_node.is_asked', 'on', true);
 	EXECUTE format('SELECT coalesce(jsonb_agg(r.*), ''[]'') FROM (%s) AS r', query) INTO answer;
@@ -68,7 +68,7 @@ LANGUAGE plpgsql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	patience CONSTANT text := current_setting('citus.node_connection_timeout');
+	patience CONSTANT pg_catalog.text := current_setting('citus.node_connection_timeout');
 BEGIN
 	-- Only a superuser could put this into a SET clause, if Citus is not loaded.
 	PERFORM set_config('citus.node_connection_timeout', '2s', true);
@@ -111,8 +111,8 @@ SET search_path = pg_catalog, pg_temp
 SET quote_all_identifiers = off
 AS $$
 DECLARE
-	queues regclass[];
-	answer record;
+	queues pg_catalog.regclass[];
+	answer pg_catalog.record;
 BEGIN
 	IF NOT ruststream_internal.adds_up_nodes() THEN
 		RETURN;

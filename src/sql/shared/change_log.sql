@@ -110,7 +110,7 @@ DECLARE
 		WHERE c.subscription_id = ($1).subscription_id AND c.lane = $2 AND c.slice = number
 			AND c.due <= (SELECT CASE $2 WHEN 'failed' THEN clock_timestamp() ELSE 'infinity' END)
 		ORDER BY c.due FOR UPDATE SKIP LOCKED;
-	places tid[];
+	places pg_catalog.tid[];
 	rows bigint := 0;
 	number integer;
 	entries ruststream_internal.change[];
@@ -148,7 +148,7 @@ AS $$
 DECLARE
 	wanted integer;
 	slices integer;
-	candidate record;
+	candidate pg_catalog.record;
 	slice ruststream_internal.slice;
 	run ruststream_internal.run;
 BEGIN
@@ -332,7 +332,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription;
-	earlier record;
+	earlier pg_catalog.record;
 BEGIN
 	SELECT o.* INTO s FROM ruststream_internal.subscription AS o WHERE o.id = $1;
 	slice.subscription_id := $1;

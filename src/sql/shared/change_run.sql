@@ -89,7 +89,7 @@ RETURNS text
 LANGUAGE plpgsql IMMUTABLE
 AS $$
 DECLARE
-	list text;
+	list pg_catalog.text;
 BEGIN
 	FOR i IN 1 .. coalesce(cardinality(types), 0) LOOP
 		list := concat_ws(', ', list, format('%s AS c%s', ruststream_internal.typed(format(pattern, i), types[i]), i));
@@ -104,7 +104,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	list text;
+	list pg_catalog.text;
 BEGIN
 	-- Each run makes several lists, and a query would take much longer than this loop.
 	FOR i IN 1 .. coalesce(count, 0) LOOP
@@ -131,7 +131,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad record;
+	bad pg_catalog.record;
 BEGIN
 	FOR bad IN SELECT n.nspname, o.owner::regrole FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database(),
 			LATERAL (SELECT CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END) AS o (owner)
@@ -150,7 +150,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	types oid[];
+	types pg_catalog.oid[];
 BEGIN
 	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(role, r.oid, 'MEMBER')) THEN
 		RETURN;
@@ -168,8 +168,8 @@ RETURNS ruststream_internal.plan
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	f pg_proc;
-	declared text[];
+	f pg_catalog.pg_proc;
+	declared pg_catalog.text[];
 BEGIN
 	SELECT p.* INTO f FROM pg_proc AS p WHERE p.oid = function;
 	SELECT bool_and(t.typcategory = 'A'), array_agg(format_type(t.oid, -1) ORDER BY a.n),
@@ -194,13 +194,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	function oid := ruststream_internal.function_of(subscription_id);
+	function pg_catalog.oid := ruststream_internal.function_of(subscription_id);
 	plan ruststream_internal.plan := ruststream_internal.log_settings(subscription_id);
 	sources ruststream_internal.source[] := coalesce(ruststream_internal.log_sources(subscription_id), '{}');
 	has_given_query boolean := EXISTS (SELECT FROM unnest(sources) AS o WHERE o.key_query <> '' AND o.is_traced IS NOT TRUE);
 	s ruststream_internal.source;
-	columns record;
-	rows text;
+	columns pg_catalog.record;
+	rows pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.log_check(subscription_id);
 	plan.derived := ruststream_internal.log_derived(subscription_id);
@@ -272,8 +272,8 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	keys text := ruststream_internal.logged_keys(plan);
-	e record;
+	keys pg_catalog.text := ruststream_internal.logged_keys(plan);
+	e pg_catalog.record;
 BEGIN
 	FOR e IN SELECT array_position(plan.source_ids, o.source_id) AS i, o.vals IS NULL AS is_whole, o.part
 		FROM unnest(entries) AS o WHERE o.source_id = ANY (plan.source_ids) GROUP BY 1, 2, 3 ORDER BY 1, 2, 3
@@ -304,8 +304,8 @@ SET enable_hashagg = off
 SET jit = off
 AS $$
 DECLARE
-	key text := ruststream_internal.list('c%s', cardinality(plan.key_types));
-	statement text := format($statement$
+	key pg_catalog.text := ruststream_internal.list('c%s', cardinality(plan.key_types));
+	statement pg_catalog.text := format($statement$
 		SELECT slice, portion OPERATOR(pg_catalog.=) 0, pg_catalog.min(cause), pg_catalog.count(*)::integer, pg_catalog.sum(pg_catalog.count(*)) OVER ()::bigint,
 			pg_catalog.bool_and(slice OPERATOR(pg_catalog.=) $2) OVER (), pg_catalog.array_agg(ARRAY[%2$s])
 		FROM (
@@ -321,7 +321,7 @@ DECLARE
 		(SELECT 'pg_catalog.min(cause),' FROM unnest(entries) AS e WHERE e.source_id IS NULL AND e.lane <> 'live' LIMIT 1));
 	skipped integer := 999 - own.size;
 	is_small boolean := coalesce((entries[1]).lane <> 'bulk', false);
-	mapping refcursor;
+	mapping pg_catalog.refcursor;
 BEGIN
 	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
 	mapping := ruststream_internal.open_mapping(statement, entries, own.number, skipped, is_small);
@@ -383,7 +383,7 @@ DECLARE
 	is_whole boolean;
 	now ruststream_internal.change;
 	entry ruststream_internal.change;
-	portion record;
+	portion pg_catalog.record;
 BEGIN
 	later.lane := CASE merged.lane WHEN 'bulk' THEN 'bulk' ELSE 'rest' END;
 	-- Keys of the only slice need no statement, unless many entries may repeat them, or run_pending counts them.
@@ -504,7 +504,7 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	entries ruststream_internal.change[];
-	portion record;
+	portion pg_catalog.record;
 BEGIN
 	-- The run's keys are the first entry in $1, and so are on both sides of EXCEPT.  A value must never become part of a statement.
 	LOOP
@@ -530,7 +530,7 @@ RETURNS ruststream_internal.slice
 LANGUAGE plpgsql IMMUTABLE
 AS $$
 DECLARE
-	fitting float8;
+	fitting pg_catalog.float8;
 BEGIN
 	IF plan.takes_arrays AND (keys = 1 OR duration < slice.shortest) THEN
 		slice.shortest := duration;
@@ -548,8 +548,8 @@ RETURNS jsonb
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	former jsonb := '{}';
-	name text;
+	former pg_catalog.jsonb := '{}';
+	name pg_catalog.text;
 BEGIN
 	FOREACH name IN ARRAY names LOOP
 		IF settings ->> name <> current_setting(name) THEN
@@ -572,13 +572,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	slice ruststream_internal.slice := run.slice;
-	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
+	former pg_catalog.jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
 	is_derived CONSTANT boolean := (plan.derived).target IS NOT NULL;
-	cause text;
+	cause pg_catalog.text;
 	entries ruststream_internal.change[] := run.entries;
 	entry ruststream_internal.change;
 	keys ruststream_internal.change;
-	began timestamptz;
+	began pg_catalog.timestamptz;
 BEGIN
 	done := 0;
 	has_failed := false;

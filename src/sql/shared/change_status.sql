@@ -8,7 +8,7 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	hint text;
+	hint pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.log_check(subscription_id);
 	RETURN ruststream_internal.log_lost(subscription_id) || '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
@@ -37,8 +37,8 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
-	now CONSTANT timestamptz := clock_timestamp();
-	since timestamptz;
+	now CONSTANT pg_catalog.timestamptz := clock_timestamp();
+	since pg_catalog.timestamptz;
 	spent interval;
 BEGIN
 	problem := ruststream_internal.change_problem($1);
@@ -98,9 +98,9 @@ RETURNS record
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	vals text[] := ARRAY[key];
-	compared text[];
-	literals text;
+	vals pg_catalog.text[] := ARRAY[key];
+	compared pg_catalog.text[];
+	literals pg_catalog.text;
 	place integer;
 BEGIN
 	IF cardinality(types) > 1 THEN
@@ -133,10 +133,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	id integer;
-	log record;
-	status record;
-	hit record;
-	answer text[];
+	log pg_catalog.record;
+	status pg_catalog.record;
+	hit pg_catalog.record;
+	answer pg_catalog.text[];
 BEGIN
 	IF num_nonnulls(queue, task) > 0 OR num_nulls(subscription, key) > 0 THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'ruststream.why needs either a queue and an id, or a subscription and a key',

@@ -9,7 +9,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue regclass;
+	queue pg_catalog.regclass;
 BEGIN
 	SELECT s.id, s.queue INTO id, queue FROM ruststream_internal.subscription AS s WHERE s.name = subscription;
 	IF id IS NULL THEN
@@ -31,7 +31,7 @@ DECLARE
 	plan ruststream_internal.plan;
 	slice ruststream_internal.slice;
 	model ruststream_internal.change;
-	portion record;
+	portion pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.flush_changes(), ruststream_internal.log_follow(id);
 	IF key_query IS NULL THEN
@@ -141,7 +141,7 @@ AS $$
 DECLARE
 	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream_internal.follower(subscription) END;
 	ids integer[] := array_remove(named || ruststream_internal.upstream(named), NULL);
-	s record;
+	s pg_catalog.record;
 BEGIN
 	FOR s IN SELECT v.id, v.name, v.paused, v.copied FROM ruststream_internal.visible_subscription AS v
 		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_member AND (named IS NULL OR v.id = ANY (ids))
@@ -176,7 +176,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription;
-	problem text;
+	problem pg_catalog.text;
 BEGIN
 	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.id = ANY (ids) ORDER BY o.id LOOP
 		PERFORM ruststream_internal.refuse_wait(s.name, 'copied', NULL) WHERE NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
@@ -230,8 +230,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s record;
-	failure text;
+	s pg_catalog.record;
+	failure pg_catalog.text;
 BEGIN
 	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
 	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.

@@ -42,7 +42,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	kind text := ruststream_internal.citus_kind(relation);
+	kind pg_catalog.text := ruststream_internal.citus_kind(relation);
 BEGIN
 	IF kind IS NOT NULL THEN
 		RAISE feature_not_supported USING MESSAGE = format('%s is a %s of Citus, which cannot be %s', relation, kind, role),
@@ -77,7 +77,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	written record;
+	written pg_catalog.record;
 BEGIN
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
 		RETURN;

@@ -49,7 +49,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	old ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = $1);
-	cause xid8;
+	cause pg_catalog.xid8;
 BEGIN
 	PERFORM ruststream_internal.check_table(ruststream_internal.owner_of(u), d.target) FROM ruststream_internal.subscription AS u WHERE u.id = $1;
 	d.subscription_id := $1;
@@ -131,7 +131,7 @@ DECLARE
 	d ruststream_internal.derived;
 	is_locked boolean := is_call;
 	is_stale boolean;
-	new record;
+	new pg_catalog.record;
 BEGIN
 	IF old.target IS NULL AND NOT is_call THEN
 		RETURN;
@@ -176,7 +176,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	patience text := current_setting('lock_timeout');
+	patience pg_catalog.text := current_setting('lock_timeout');
 BEGIN
 	PERFORM ruststream_internal.log_follow($1);
 	PERFORM set_config('lock_timeout', '100 ms', true), ruststream_internal.define_derived($1), set_config('lock_timeout', patience, true);
@@ -192,7 +192,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name text := coalesce((SELECT s.name FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
+	name pg_catalog.text := coalesce((SELECT s.name FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS s ON s.id = d.subscription_id WHERE d.target = $1),
 		(SELECT n.name FROM pg_class AS c, unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) WITH ORDINALITY AS n (name, preference)
 			WHERE c.oid = $1 AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = n.name) ORDER BY n.preference LIMIT 1));
 BEGIN
@@ -209,7 +209,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings jsonb := ruststream_internal.session_settings(path);
+	settings pg_catalog.jsonb := ruststream_internal.session_settings(path);
 	u ruststream_internal.subscription;
 	old ruststream_internal.derived;
 	d ruststream_internal.derived;

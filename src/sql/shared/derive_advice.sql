@@ -36,9 +36,9 @@ LANGUAGE plpgsql IMMUTABLE ROWS 2
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	words text[] := '{""}';
+	words pg_catalog.text[] := '{""}';
 	depth integer := 0;
-	token text;
+	token pg_catalog.text;
 BEGIN
 	FOR token IN SELECT m[1] FROM regexp_matches(substring(condition FROM '^[(](.*)[)]$'), '''[^'']*''|"[^"]*"|[() ]|[^''"() ]+', 'g') AS m LOOP
 		depth := depth + (token = '(')::integer - (token = ')')::integer;
@@ -109,7 +109,7 @@ SET jit = off
 AS $$
 #variable_conflict use_column
 DECLARE
-	plan jsonb := ruststream_internal.lookup_plan(path, query);
+	plan pg_catalog.jsonb := ruststream_internal.lookup_plan(path, query);
 BEGIN
 	RETURN QUERY WITH RECURSIVE node (id, level, n, subqueries, is_joined, advice) AS (
 		SELECT '{}'::bigint[], '{}'::bigint[], plan, '{}'::text[], false, NULL
@@ -168,9 +168,9 @@ SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	lookups jsonb := (SELECT jsonb_agg(l) FROM ruststream_internal.lookups(path, query) AS l);
-	reached text[] := '{}';
-	next record;
+	lookups pg_catalog.jsonb := (SELECT jsonb_agg(l) FROM ruststream_internal.lookups(path, query) AS l);
+	reached pg_catalog.text[] := '{}';
+	next pg_catalog.record;
 BEGIN
 	LOOP
 		-- Go on with a table that an index serves, or else with one that an index could serve.
@@ -202,9 +202,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	keys text := format('WITH k AS MATERIALIZED (SELECT %s FROM pg_catalog.generate_series(1, 10)) ',
+	keys pg_catalog.text := format('WITH k AS MATERIALIZED (SELECT %s FROM pg_catalog.generate_series(1, 10)) ',
 		ruststream_internal.list('NULL::%2$s AS c%1$s', cardinality(d.run_key), ruststream_internal.type_names(d.run_types)));
-	costs float8[];
+	costs pg_catalog.float8[];
 BEGIN
 	FOREACH d.reads_whole IN ARRAY ARRAY[false, true] LOOP
 		costs := costs || (ruststream_internal.query_plan(path, keys || ruststream_internal.rows_of_keys(d)) ->> 'Total Cost')::float8;
@@ -221,7 +221,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	detail text;
+	detail pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.query_plan((ruststream_internal.log_settings(d.subscription_id)).settings ->> 'search_path', ruststream_internal.recompute(d, true));
 EXCEPTION
@@ -243,14 +243,14 @@ SET jit = off
 AS $$
 DECLARE
 	plan ruststream_internal.plan := ruststream_internal.log_settings(d.subscription_id);
-	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
-	path text := plan.settings ->> 'search_path';
-	of_key text := ' AS v WHERE ' || ruststream_internal.key_matches(d, d.run_key, 'v', '(SELECT NULL::%2$s)');
-	reads jsonb := (SELECT jsonb_agg(r) FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.view || of_key) AS r);
-	target_index text := (SELECT r.index FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.target || of_key) AS r WHERE d.run_key <> d.key);
+	former pg_catalog.jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
+	path pg_catalog.text := plan.settings ->> 'search_path';
+	of_key pg_catalog.text := ' AS v WHERE ' || ruststream_internal.key_matches(d, d.run_key, 'v', '(SELECT NULL::%2$s)');
+	reads pg_catalog.jsonb := (SELECT jsonb_agg(r) FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.view || of_key) AS r);
+	target_index pg_catalog.text := (SELECT r.index FROM ruststream_internal.whole_reads(path, 'SELECT * FROM ' || d.target || of_key) AS r WHERE d.run_key <> d.key);
 	has_large boolean := false;
 	is_large boolean;
-	indexes text[];
+	indexes pg_catalog.text[];
 	s ruststream_internal.source;
 BEGIN
 	FOR i IN 1 .. cardinality(sources) LOOP
@@ -283,10 +283,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	path text := (ruststream_internal.log_settings(d.subscription_id)).settings ->> 'search_path';
-	function regprocedure;
+	path pg_catalog.text := (ruststream_internal.log_settings(d.subscription_id)).settings ->> 'search_path';
+	function pg_catalog.regprocedure;
 	s ruststream_internal.source;
-	finding text;
+	finding pg_catalog.text;
 BEGIN
 	FOR function IN SELECT f.oid FROM ruststream_internal.view_parts(d.view) AS p JOIN pg_proc AS f ON f.oid = p.id
 		WHERE p.catalog = 'pg_proc'::regclass AND p.is_direct AND f.oid >= 16384 AND f.prokind <> 'a'

@@ -29,7 +29,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad record;
+	bad pg_catalog.record;
 BEGIN
 	FOR bad IN SELECT d.target, k.reason, k.hint
 		FROM unnest(ARRAY[queue, dead_letter_table]) AS t, ruststream_internal.derived_with(t) AS d, ruststream_internal.queue AS q,

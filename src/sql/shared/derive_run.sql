@@ -90,7 +90,7 @@ SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	cause xid8;
+	cause pg_catalog.xid8;
 BEGIN
 	PERFORM FROM ruststream_internal.slice AS s WHERE s.subscription_id = $1 ORDER BY s.number FOR UPDATE;
 	WITH taken AS (
@@ -140,7 +140,7 @@ RETURNS ruststream_internal.plan
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	old_rows text := format('old_%s AS NOT MATERIALIZED (SELECT %s FROM (
+	old_rows pg_catalog.text := format('old_%s AS NOT MATERIALIZED (SELECT %s FROM (
 		SELECT e.vals FROM pg_catalog.unnest($1) AS e WHERE e.source_id OPERATOR(pg_catalog.=) %s AND e.has_old
 		UNION ALL SELECT * FROM ruststream_internal.log_old_rows(%s, %3$s)) AS e, %5$s OFFSET 0)', s.relation::oid, columns, s.id, s.subscription_id, rows);
 	joiners ruststream_internal.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream_internal.joins(o, s.relation));
@@ -236,7 +236,7 @@ DECLARE
 	old_rows numeric := 0;
 	entry ruststream_internal.change;
 	key_position integer;
-	query text;
+	query pg_catalog.text;
 BEGIN
 	FOR i IN 1 .. cardinality(run.entries) LOOP
 		entry := run.entries[i];
@@ -303,7 +303,7 @@ RETURNS ruststream_internal.change[]
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	cause xid8 := (SELECT min(e.cause) FROM unnest(entries) AS e);
+	cause pg_catalog.xid8 := (SELECT min(e.cause) FROM unnest(entries) AS e);
 BEGIN
 	IF error.sqlstate LIKE '40%' AND in_mapping OR NOT in_mapping AND (entries[1]).vals <> '{}' THEN
 		RETURN entries;

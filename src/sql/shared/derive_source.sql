@@ -9,10 +9,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tables oid[] := ARRAY(SELECT t.relation FROM ruststream_internal.view_tables(view) AS t);
-	given jsonb := '{}';
-	relation oid;
-	e record;
+	tables pg_catalog.oid[] := ARRAY(SELECT t.relation FROM ruststream_internal.view_tables(view) AS t);
+	given pg_catalog.jsonb := '{}';
+	relation pg_catalog.oid;
+	e pg_catalog.record;
 BEGIN
 	IF jsonb_typeof(key_queries) <> 'object' OR key_queries @? 'strict $.* ? (@.type() != "string" && @.type() != "null" || @ like_regex "^[;[:space:]]*$")' THEN
 		RAISE invalid_parameter_value USING MESSAGE = 'key_queries must be an object whose values are queries or null',
@@ -39,9 +39,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
-	path text := plan.settings ->> 'search_path';
-	t record;
+	former pg_catalog.jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
+	path pg_catalog.text := plan.settings ->> 'search_path';
+	t pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_key_query(plan, ruststream_internal.marked_rows(s.relation, NULL), s.key_query);
 	RETURN QUERY SELECT s.relation::oid, unnest(ruststream_internal.read_columns(path, s.relation, s.key_query));
@@ -66,8 +66,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	types regtype[];
-	c record;
+	types pg_catalog.regtype[];
+	c pg_catalog.record;
 BEGIN
 	FOR c IN SELECT k.name, k.n, a.attnum, a.attcollation, t.oid::regtype AS type, t.typcategory, t.typname, t.typnamespace
 		FROM unnest(key) WITH ORDINALITY AS k (name, n) LEFT JOIN pg_attribute AS a ON a.attrelid = view AND a.attname = k.name
@@ -99,11 +99,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	superusers oid[] := ARRAY(SELECT r.oid FROM pg_roles AS r WHERE r.rolsuper);
-	path text := plan.settings ->> 'search_path';
-	schemas name[];
+	superusers pg_catalog.oid[] := ARRAY(SELECT r.oid FROM pg_roles AS r WHERE r.rolsuper);
+	path pg_catalog.text := plan.settings ->> 'search_path';
+	schemas pg_catalog.name[];
 	lacks_schema boolean;
-	bad name;
+	bad pg_catalog.name;
 BEGIN
 	IF NOT EXISTS (SELECT FROM unnest(superusers) AS s WHERE pg_has_role(s, 'MEMBER')) THEN
 		RETURN;
@@ -140,15 +140,15 @@ SET extra_float_digits = 1
 SET jit = off
 AS $$
 DECLARE
-	run_settings CONSTANT text[] := '{lc_monetary, standard_conforming_strings}';
+	run_settings CONSTANT pg_catalog.text[] := '{lc_monetary, standard_conforming_strings}';
 	plan ruststream_internal.plan := ruststream_internal.log_settings(d.subscription_id);
-	tables oid[] := ARRAY(SELECT t.relation FROM ruststream_internal.view_tables(d.view) AS t);
-	traced oid[] := ARRAY(SELECT t FROM unnest(tables) AS t WHERE NOT given ? t::text);
-	former jsonb := ruststream_internal.apply_settings(run_settings, plan.settings);
+	tables pg_catalog.oid[] := ARRAY(SELECT t.relation FROM ruststream_internal.view_tables(d.view) AS t);
+	traced pg_catalog.oid[] := ARRAY(SELECT t FROM unnest(tables) AS t WHERE NOT given ? t::text);
+	former pg_catalog.jsonb := ruststream_internal.apply_settings(run_settings, plan.settings);
 	mappings ruststream_internal.mapping[] := ARRAY(SELECT m FROM ruststream_internal.trace(d.view, d.key) AS m WHERE m.source = ANY (traced));
-	coarse oid[] := ARRAY(SELECT m.source FROM unnest(mappings) AS m WHERE m.query IS NULL);
-	read_tables oid[];
-	read_columns name[];
+	coarse pg_catalog.oid[] := ARRAY(SELECT m.source FROM unnest(mappings) AS m WHERE m.query IS NULL);
+	read_tables pg_catalog.oid[];
+	read_columns pg_catalog.name[];
 	s ruststream_internal.source;
 BEGIN
 	IF traced <> '{}' AND mappings = '{}' THEN

@@ -21,7 +21,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	command text := format('CREATE TABLE %s (LIKE %s, PRIMARY KEY (%s))', (SELECT string_agg(quote_ident(n), '.') FROM unnest(parse_ident(name)) AS n),
+	command pg_catalog.text := format('CREATE TABLE %s (LIKE %s, PRIMARY KEY (%s))', (SELECT string_agg(quote_ident(n), '.') FROM unnest(parse_ident(name)) AS n),
 		view, ruststream_internal.list('%2$I', cardinality(key), key::text[]));
 BEGIN
 	PERFORM set_config('search_path', path, true);
@@ -42,8 +42,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	present name[] := ruststream_internal.columns_of(d.target);
-	c record;
+	present pg_catalog.name[] := ruststream_internal.columns_of(d.target);
+	c pg_catalog.record;
 BEGIN
 	d.columns := ruststream_internal.columns_of(d.view);
 	-- The columns of a view keep their positions, so another name in one position is a rename.
@@ -109,7 +109,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad name;
+	bad pg_catalog.name;
 BEGIN
 	IF ruststream_internal.key_matches(d, d.key, '', '') IS NULL THEN
 		RAISE invalid_table_definition USING MESSAGE = format('table %s has no primary key on (%s)', d.target, ruststream_internal.list('%2$I', cardinality(d.key), d.key::text[])),
@@ -160,7 +160,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	matches text := ruststream_internal.key_matches(d, d.run_key, 'v', 'k.c%s');
+	matches pg_catalog.text := ruststream_internal.key_matches(d, d.run_key, 'v', 'k.c%s');
 BEGIN
 	IF d.reads_whole THEN
 		RETURN format('SELECT * FROM %s AS v WHERE %s AND EXISTS (SELECT FROM k WHERE %s)', d.view,
@@ -185,8 +185,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	key text := ruststream_internal.fields('v', d.key);
-	copies name := 'copies';
+	key pg_catalog.text := ruststream_internal.fields('v', d.key);
+	copies pg_catalog.name := 'copies';
 BEGIN
 	WHILE copies = ANY (d.columns) LOOP
 		copies := copies || '_';
@@ -211,8 +211,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	width CONSTANT integer := cardinality(d.run_key);
-	columns text := ruststream_internal.list('%2$I', cardinality(d.columns), d.columns::text[]);
-	vals text := ruststream_internal.list('s.v%s', cardinality(d.columns));
+	columns pg_catalog.text := ruststream_internal.list('%2$I', cardinality(d.columns), d.columns::text[]);
+	vals pg_catalog.text := ruststream_internal.list('s.v%s', cardinality(d.columns));
 BEGIN
 	RETURN format($statement$
 		MERGE INTO %1$s AS t USING (%2$s SELECT * FROM (%3$s OFFSET 0) AS s

@@ -41,8 +41,8 @@ DECLARE
 	most CONSTANT integer := 100000;
 	entries ruststream_internal.change[] := ruststream_internal.log_entries(plan.subscription_id, most);
 	source_ids integer[] := ARRAY(SELECT DISTINCT e.source_id FROM unnest(entries) AS e WHERE e.source_id IS NOT NULL);
-	key text := ruststream_internal.list('c%s', cardinality(plan.key_types));
-	query text := format('SELECT ARRAY[%s] FROM (SELECT DISTINCT %s FROM (%s) AS k (%2$s, cause) LIMIT %4$s) AS k',
+	key pg_catalog.text := ruststream_internal.list('c%s', cardinality(plan.key_types));
+	query pg_catalog.text := format('SELECT ARRAY[%s] FROM (SELECT DISTINCT %s FROM (%s) AS k (%2$s, cause) LIMIT %4$s) AS k',
 		ruststream_internal.list('ruststream_internal.portable_text(c%s)', cardinality(plan.key_types)), key,
 		ruststream_internal.with_old_rows(plan, source_ids) || ruststream_internal.keys_of(plan, entries), most + 1);
 	keys bigint;
@@ -71,7 +71,7 @@ AS $$
 DECLARE
 	d CONSTANT ruststream_internal.derived := plan.derived;
 	width CONSTANT integer := cardinality(d.run_key);
-	key text[] := ARRAY(SELECT format('coalesce(s.v%s, s.t%s)', array_position(d.columns, k.name), k.n) FROM unnest(d.key) WITH ORDINALITY AS k (name, n));
+	key pg_catalog.text[] := ARRAY(SELECT format('coalesce(s.v%s, s.t%s)', array_position(d.columns, k.name), k.n) FROM unnest(d.key) WITH ORDINALITY AS k (name, n));
 BEGIN
 	RETURN format($statement$
 		WITH k AS MATERIALIZED (SELECT %1$s FROM %2$s),
@@ -109,11 +109,11 @@ AS $$
 DECLARE
 	is_whole boolean := (plan.derived).reads_whole
 		OR EXISTS (SELECT FROM unnest(ruststream_internal.log_sources(plan.subscription_id)) AS s WHERE num_nonnulls(s.missing_index, s.advice) > 0);
-	statement text := ruststream_internal.comparison(plan, is_whole);
-	all_keys text := ruststream_internal.queried_keys(plan, NULL, plan.all_keys, 'NULL::pg_catalog.xid8');
+	statement pg_catalog.text := ruststream_internal.comparison(plan, is_whole);
+	all_keys pg_catalog.text := ruststream_internal.queried_keys(plan, NULL, plan.all_keys, 'NULL::pg_catalog.xid8');
 	slice ruststream_internal.slice;
-	portion record;
-	keys text[];
+	portion pg_catalog.record;
+	keys pg_catalog.text[];
 BEGIN
 	SELECT 0, 1, 1000 INTO slice.number, slice.slices, slice.size;
 	PERFORM set_config('search_path', plan.settings ->> 'search_path', true);
@@ -175,12 +175,12 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	plan ruststream_internal.plan := ruststream_internal.plan_verify(target);
-	former jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
+	former pg_catalog.jsonb := ruststream_internal.apply_settings(plan.setting_names, plan.settings);
 	keyless bigint := ruststream_internal.probe(plan.settings ->> 'search_path', format('SELECT pg_catalog.count(*) FROM %s AS v WHERE %s', (plan.derived).view,
 		(SELECT string_agg(format('v.%I IS NULL', k), ' OR ') FROM unnest((plan.derived).key) AS k)));
 	skipped bigint := 0;
 	entry ruststream_internal.change := ROW(plan.subscription_id, 'bulk', -1, clock_timestamp(), NULL, NULL, 0, NULL, NULL, NULL, 0, NULL, false);
-	r record;
+	r pg_catalog.record;
 BEGIN
 	FOR r IN SELECT * FROM ruststream_internal.differing_rows(plan) LOOP
 		-- No run can fix a duplicate.

@@ -103,7 +103,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	view oid := (ruststream_internal.log_derived(subscription_id)).view;
+	view pg_catalog.oid := (ruststream_internal.log_derived(subscription_id)).view;
 BEGIN
 	IF view IS NULL THEN
 		RETURN '{}';
@@ -128,8 +128,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	columns name[] := ruststream_internal.columns_of(d.view);
-	types oid[] := ruststream_internal.view_types(d.view);
+	columns pg_catalog.name[] := ruststream_internal.columns_of(d.view);
+	types pg_catalog.oid[] := ruststream_internal.view_types(d.view);
 BEGIN
 	RETURN hashtextextended(concat(columns,
 		ARRAY(SELECT CASE p.catalog WHEN 'pg_class'::regclass
@@ -160,9 +160,9 @@ SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	store CONSTANT text := 'Store that value in a table and join it, or use it in a second view on top of the derived table.';
+	store CONSTANT pg_catalog.text := 'Store that value in a table and join it, or use it in a second view on top of the derived table.';
 	-- The built-in stable functions that read the clock, the session or the catalog.  The others read only settings, which runs fix.
-	outside CONSTANT text := '^(now|(transaction|statement)_timestamp|current_.*|(session|system)_user|getpgusername|version|inet_(client|server)_.*'
+	outside CONSTANT pg_catalog.text := '^(now|(transaction|statement)_timestamp|current_.*|(session|system)_user|getpgusername|version|inet_(client|server)_.*'
 		'|pg_(?!input_|collation_for|column_size).*|has_.*|txid_.*|mxid_age|row_security_active|.*_description|format_type|oidvectortypes|(to_)?reg(class|type|proc|role|namespace|oper|collation).*'
 		'|.*_to_xml.*|enum_(range|first|last))$';
 BEGIN
@@ -210,9 +210,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	role name := pg_get_userbyid(owner);
-	tables oid[] := ARRAY(SELECT DISTINCT r.relation FROM ruststream_internal.view_reads(view) AS r);
-	bad record;
+	role pg_catalog.name := pg_get_userbyid(owner);
+	tables pg_catalog.oid[] := ARRAY(SELECT DISTINCT r.relation FROM ruststream_internal.view_reads(view) AS r);
+	bad pg_catalog.record;
 BEGIN
 	IF ruststream_internal.query_tree(view) IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('the view of derived table %s was dropped', target),
@@ -279,7 +279,7 @@ LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
 	d ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = u.id);
-	other regclass;
+	other pg_catalog.regclass;
 BEGIN
 	IF d.target IS NULL THEN
 		RETURN;

@@ -125,7 +125,7 @@ SET search_path = pg_catalog, pg_temp
 SET IntervalStyle = postgres
 AS $$
 DECLARE
-	d record;
+	d pg_catalog.record;
 BEGIN
 	FOR d IN SELECT * FROM ruststream_internal.definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
 		IF d.missing IS NOT NULL THEN
@@ -147,7 +147,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s record;
+	s pg_catalog.record;
 BEGIN
 	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
 		BEGIN

@@ -14,7 +14,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	piece text := '[{][{]|[}][}]|[{]([^{}]*)[}]'; -- a literal brace, or a column
+	piece pg_catalog.text := '[{][{]|[}][}]|[{]([^{}]*)[}]'; -- a literal brace, or a column
 BEGIN
 	IF regexp_split_to_array(old_key, piece) IS DISTINCT FROM regexp_split_to_array(new_key, piece) OR EXISTS (
 		SELECT FROM unnest(

@@ -53,8 +53,8 @@ AS $$
 DECLARE
 	u ruststream_internal.subscription;
 	old ruststream_internal.source;
-	difference record;
-	lost text;
+	difference pg_catalog.record;
+	lost pg_catalog.text;
 BEGIN
 	SELECT o.* INTO STRICT u FROM ruststream_internal.subscription AS o WHERE o.id = $1 AND ruststream_internal.is_here(o.database, o.catalog, o.system_identifier);
 	SELECT o.* INTO old FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation = s.relation FOR UPDATE;
@@ -129,7 +129,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad record;
+	bad pg_catalog.record;
 BEGIN
 	IF s.key_query IS NOT NULL THEN
 		PERFORM ruststream_internal.refuse_superuser(plan.subscription_id);
@@ -165,8 +165,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	nullable name := (SELECT min(a.attname::text) FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attname = ANY (s.recorded) AND NOT a.attnotnull);
-	index text := ruststream_internal.missing_index(s.relation, s.recorded);
+	nullable pg_catalog.name := (SELECT min(a.attname::text) FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attname = ANY (s.recorded) AND NOT a.attnotnull);
+	index pg_catalog.text := ruststream_internal.missing_index(s.relation, s.recorded);
 BEGIN
 	IF s.key_query IS NULL AND nullable IS NOT NULL THEN
 		RAISE NOTICE 'column "%" of the key can be NULL', nullable USING
@@ -195,7 +195,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	target regclass := (ruststream_internal.log_derived(subscription_id)).target;
+	target pg_catalog.regclass := (ruststream_internal.log_derived(subscription_id)).target;
 BEGIN
 	IF target IS NOT NULL THEN
 		RAISE wrong_object_type USING MESSAGE = format('that subscription belongs to derived table %s', target),
@@ -210,7 +210,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing record;
+	existing pg_catalog.record;
 BEGIN
 	SELECT v.id, v.copied, v.paused INTO existing FROM ruststream_internal.visible_subscription AS v WHERE v.name = u.name AND v.queue = 'ruststream_internal.change'::regclass;
 	IF existing.copied THEN
@@ -234,10 +234,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings jsonb := ruststream_internal.session_settings(path);
+	settings pg_catalog.jsonb := ruststream_internal.session_settings(path);
 	u ruststream_internal.subscription;
 	plan ruststream_internal.plan;
-	function oid;
+	function pg_catalog.oid;
 	others ruststream_internal.source[];
 	old ruststream_internal.source;
 	s ruststream_internal.source;
@@ -357,7 +357,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	t record;
+	t pg_catalog.record;
 BEGIN
 	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, pg_has_role(c.relowner, 'USAGE') AS is_allowed
 		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
@@ -390,7 +390,7 @@ AS $$
 DECLARE
 	id integer := CASE WHEN source IS NOT NULL THEN ruststream_internal.follower(name)
 		ELSE (SELECT v.id FROM ruststream_internal.visible_subscription AS v WHERE v.name = $1 AND v.queue = 'ruststream_internal.change'::regclass AND v.is_member) END;
-	relations regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream_internal.log_sources(id)) AS s);
+	relations pg_catalog.regclass[] := ARRAY(SELECT s.relation FROM unnest(ruststream_internal.log_sources(id)) AS s);
 BEGIN
 	IF source <> ALL (relations) AND source IS NOT NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not follow table %s', name, source),

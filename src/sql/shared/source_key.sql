@@ -22,8 +22,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	type regtype;
-	reason text;
+	type pg_catalog.regtype;
+	reason pg_catalog.text;
 BEGIN
 	IF cardinality(given) <> cardinality(wanted) THEN
 		RAISE datatype_mismatch USING MESSAGE = format('%s has %s column(s), but needs %s', subject, cardinality(given), cardinality(wanted)),
@@ -54,7 +54,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	collations oid[];
+	collations pg_catalog.oid[];
 BEGIN
 	IF s.key_query IS NULL THEN
 		SELECT array_agg(a.atttypid ORDER BY r.n), array_agg(a.attcollation ORDER BY r.n) INTO s.key_types, collations
@@ -70,7 +70,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	type regtype;
+	type pg_catalog.regtype;
 BEGIN
 	FOREACH type IN ARRAY types LOOP
 		EXECUTE format('SELECT hash_record(ROW(NULL::%1$s)), NULL::%1$s ORDER BY 2', type);
@@ -88,7 +88,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner name := (SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.id = subscription_id);
+	owner pg_catalog.name := (SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.id = subscription_id);
 BEGIN
 	IF (SELECT bool_or(pg_has_role(r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper) THEN
 		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
@@ -130,8 +130,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	types oid[];
-	bad record;
+	types pg_catalog.oid[];
+	bad pg_catalog.record;
 BEGIN
 	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER')) THEN
 		RETURN;
@@ -180,13 +180,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	path text := plan.settings ->> 'search_path';
-	nulls text := format('(SELECT) AS one LEFT JOIN %s', ruststream_internal.wrap_query(changed, query));
+	path pg_catalog.text := plan.settings ->> 'search_path';
+	nulls pg_catalog.text := format('(SELECT) AS one LEFT JOIN %s', ruststream_internal.wrap_query(changed, query));
 	columns integer;
-	types oid[] := '{}';
-	collations oid[];
-	message text;
-	hint text;
+	types pg_catalog.oid[] := '{}';
+	collations pg_catalog.oid[];
+	message pg_catalog.text;
+	hint pg_catalog.text;
 BEGIN
 	BEGIN
 		columns := (SELECT count(*) FROM json_object_keys(
@@ -231,10 +231,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	plan text := ruststream_internal.probe(path,
+	plan pg_catalog.text := ruststream_internal.probe(path,
 		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM ' || ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, NULL), query));
-	columns name[] := '{}';
-	c record;
+	columns pg_catalog.name[] := '{}';
+	c pg_catalog.record;
 BEGIN
 	FOR c IN SELECT a.attname, a.attnum FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum LOOP
 		IF strpos(plan, format('ruststream_session.column_%s_', c.attnum)) > 0 THEN

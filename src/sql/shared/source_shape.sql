@@ -24,8 +24,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tree oid[] := '{}';
-	level oid[] := ARRAY[relation];
+	tree pg_catalog.oid[] := '{}';
+	level pg_catalog.oid[] := ARRAY[relation];
 BEGIN
 	WHILE level <> '{}' LOOP
 		tree := tree || level;
@@ -56,8 +56,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing name := (SELECT t.name FROM ruststream_internal.trigger(subscription, relation, for_rows) AS t);
-	name name := coalesce(existing, format('ruststream_%s_%s', CASE WHEN octet_length(subscription) > 43 THEN left(encode(sha256(convert_to(subscription, 'UTF8')), 'hex'), 32)
+	existing pg_catalog.name := (SELECT t.name FROM ruststream_internal.trigger(subscription, relation, for_rows) AS t);
+	name pg_catalog.name := coalesce(existing, format('ruststream_%s_%s', CASE WHEN octet_length(subscription) > 43 THEN left(encode(sha256(convert_to(subscription, 'UTF8')), 'hex'), 32)
 		ELSE subscription END, CASE WHEN for_rows THEN 'changes' ELSE 'truncate' END));
 BEGIN
 	PERFORM set_config('ruststream_session.sets_trigger', 'on', true);
@@ -93,7 +93,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	was_needed boolean := false;
-	t record;
+	t pg_catalog.record;
 BEGIN
 	-- Partitions inherit the row trigger.
 	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows, l.is_needed
@@ -113,9 +113,9 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	role name := pg_get_userbyid(owner);
+	role pg_catalog.name := pg_get_userbyid(owner);
 	is_super boolean := EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER'));
-	t record;
+	t pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.refuse_citus(source, 'a source or a derived table');
 	-- Check the source, and one partition of each sort.
@@ -211,7 +211,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad name;
+	bad pg_catalog.name;
 BEGIN
 	FOR bad IN SELECT n FROM ruststream_internal.moved_names(s) AS n, unnest(sources) AS o
 		WHERE NOT o.is_traced AND o.key_query ~* format('(?<![[:word:]])%s(?![[:word:]])', regexp_replace(n::text COLLATE "default", '[^[:word:]]+', '[^[:word:]]+', 'g'))
@@ -228,7 +228,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	bad record;
+	bad pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_table(owner, s.relation);
 	FOR bad IN SELECT l.relation FROM ruststream_internal.lacking_triggers(subscription, s.relation) AS l WHERE l.is_needed ORDER BY l.relation <> s.relation LOOP
@@ -257,8 +257,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tables jsonb;
-	ownership jsonb;
+	tables pg_catalog.jsonb;
+	ownership pg_catalog.jsonb;
 BEGIN
 	SELECT coalesce(array_agg(c.oid ORDER BY c.oid), '{}'), coalesce(jsonb_object_agg(c.oid, jsonb_build_object('file', c.relfilenode,
 			'is_hidden', c.oid <> s.relation AND s.relation NOT IN (SELECT pg_partition_ancestors(c.oid)),
@@ -319,7 +319,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	is_rewritten boolean;
-	c record;
+	c pg_catalog.record;
 BEGIN
 	SELECT coalesce(bool_or(t.was -> 'file' <> t.now -> 'file'), false), min(CASE
 			WHEN t.now IS NULL THEN format('a partition of table %s was removed', old.relation)
@@ -376,7 +376,7 @@ SET search_path = pg_catalog, pg_temp
 SET lock_timeout = 1
 AS $$
 DECLARE
-	p record;
+	p pg_catalog.record;
 BEGIN
 	FOR p IN SELECT c.oid, c.oid = ANY (new.partitions) AS is_wanted
 		FROM jsonb_each((old.shape -> 'tables') || (new.shape -> 'tables')) AS t JOIN pg_class AS c ON c.oid = t.key::oid
@@ -406,13 +406,13 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 DECLARE
-	name text;
-	owner oid;
-	look record;
+	name pg_catalog.text;
+	owner pg_catalog.oid;
+	look pg_catalog.record;
 	old ruststream_internal.source;
 	new ruststream_internal.source;
-	difference record;
-	hidden oid[];
+	difference pg_catalog.record;
+	hidden pg_catalog.oid[];
 BEGIN
 	SELECT s.name, ruststream_internal.owner_of(s) INTO name, owner FROM ruststream_internal.subscription AS s
 		WHERE s.id = $1 AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
@@ -484,7 +484,7 @@ RETURNS void
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	name text;
+	name pg_catalog.text;
 BEGIN
 	DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = $1;
 	DELETE FROM ruststream_internal.subscription AS u WHERE u.id = $1 RETURNING u.name INTO name;
@@ -503,7 +503,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	gone record;
+	gone pg_catalog.record;
 BEGIN
 	FOR gone IN SELECT u.id, u.name, d.view, NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) AS is_target
 		FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
@@ -543,9 +543,9 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner oid := ruststream_internal.owner_of(new);
+	owner pg_catalog.oid := ruststream_internal.owner_of(new);
 	s ruststream_internal.source;
-	gap text;
+	gap pg_catalog.text;
 	is_stale boolean;
 BEGIN
 	IF ruststream_internal.is_here(old.database, old.catalog, old.system_identifier) THEN
