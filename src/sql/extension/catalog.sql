@@ -52,7 +52,9 @@ BEGIN
 	IF dropped = '{}' OR to_regclass('ruststream_internal.queue') IS NULL THEN
 		RETURN;
 	END IF;
-	IF EXISTS (SELECT FROM ruststream_internal.queue AS q WHERE q.relation = ANY (dropped) AND NOT ruststream_internal.is_from_coordinator(q.relation)) THEN
+	IF EXISTS (SELECT FROM ruststream_internal.queue AS q
+		WHERE q.relation = ANY (dropped) AND NOT ruststream_internal.is_from_coordinator(q.relation))
+	THEN
 		DELETE FROM ruststream_internal.failure_history AS f
 			USING ruststream_internal.subscription AS s
 			WHERE f.subscription_id = s.id AND s.queue = ANY (dropped);
@@ -60,8 +62,12 @@ BEGIN
 		DELETE FROM ruststream_internal.queue AS q WHERE q.relation = ANY (dropped);
 	END IF;
 	IF to_regclass('ruststream_internal.derived') IS NOT NULL THEN
-		PERFORM ruststream_internal.forget_sources() WHERE EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.relation = ANY (dropped))
-			OR EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.target = ANY (dropped) OR d.view = ANY (dropped));
+		IF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.relation = ANY (dropped))
+			OR EXISTS (SELECT FROM ruststream_internal.derived AS d
+				WHERE d.target = ANY (dropped) OR d.view = ANY (dropped))
+		THEN
+			PERFORM ruststream_internal.forget_sources();
+		END IF;
 	END IF;
 END $$;
 
@@ -96,25 +102,30 @@ BEGIN
 	-- Even an UPDATE of no rows would make the workers load their subscriptions again.
 	FOR changed IN SELECT s.id, s.handler_oid, n.name
 		FROM ruststream_internal.subscription AS s LEFT JOIN pg_proc AS p ON p.oid = s.handler_oid,
-			LATERAL (SELECT nullif((pg_identify_object(p.tableoid, p.oid, 0)).identity, s.handler)) AS n (name), pg_database AS d
+			LATERAL (SELECT nullif((pg_identify_object(p.tableoid, p.oid, 0)).identity, s.handler)) AS n (name),
+			pg_database AS d
 		WHERE s.renamed_handler IS DISTINCT FROM n.name AND d.datname = current_database()
-			AND (s.database, s.catalog) = (d.oid, s.tableoid) AND s.system_identifier = (SELECT c.system_identifier FROM pg_control_system() AS c)
-			AND (p.oid IS NULL OR EXISTS (SELECT FROM pg_event_trigger_ddl_commands() AS c WHERE c.objid IN (p.oid, p.pronamespace)))
+			AND (s.database, s.catalog) = (d.oid, s.tableoid)
+			AND s.system_identifier = (SELECT c.system_identifier FROM pg_control_system() AS c)
+			AND (p.oid IS NULL
+				OR EXISTS (SELECT FROM pg_event_trigger_ddl_commands() AS c WHERE c.objid IN (p.oid, p.pronamespace)))
 		ORDER BY s.id
 	LOOP
 		UPDATE ruststream_internal.subscription AS s SET renamed_handler = changed.name
-			WHERE s.id = changed.id AND s.handler_oid = changed.handler_oid AND NOT ruststream_internal.is_from_coordinator(s.queue);
+			WHERE s.id = changed.id AND s.handler_oid = changed.handler_oid
+				AND NOT ruststream_internal.is_from_coordinator(s.queue);
 	END LOOP;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_handlers ON ddl_command_end
-	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE', 'ALTER SCHEMA', 'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA')
+	WHEN TAG IN ('ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE', 'ALTER SCHEMA',
+		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA')
 	EXECUTE FUNCTION ruststream_internal.follow_handlers();
 ALTER EVENT TRIGGER ruststream_follow_handlers ENABLE ALWAYS;
 
 /*
- * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note new
- * files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
+ * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note
+ * new files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
  *
  * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, or if its
  * snapshot may be too old, an empty UPDATE makes the workers look after the commit.  So does a command that may rename
@@ -133,32 +144,42 @@ DECLARE
 	tables pg_catalog.oid[];
 	id integer;
 BEGIN
-	IF to_regclass('ruststream_internal.source') IS NULL OR current_setting('ruststream_session.sets_trigger', true) = 'on' THEN
+	IF to_regclass('ruststream_internal.source') IS NULL
+		OR current_setting('ruststream_session.sets_trigger', true) = 'on'
+	THEN
 		RETURN;
 	ELSIF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source) THEN
 		RETURN;
 	ELSIF TG_TAG IN ('CREATE VIEW', 'CREATE RULE') THEN
 		-- A view below that of a derived table may have been replaced.
 		is_doubtful := is_doubtful OR EXISTS (SELECT FROM ruststream_internal.derived);
-		tables := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name IS DISTINCT FROM 'pg_temp');
+		tables := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c
+			WHERE c.schema_name IS DISTINCT FROM 'pg_temp');
 	ELSIF TG_EVENT = 'ddl_command_start' THEN
 		tables := ARRAY(SELECT s.relation FROM ruststream_internal.source AS s, jsonb_each(s.shape -> 'tables') AS t
 			WHERE t.value ->> 'file' <> (SELECT c.relfilenode::text FROM pg_class AS c WHERE c.oid = t.key::oid));
 	ELSIF TG_EVENT = 'sql_drop' THEN
-		tables := ARRAY(SELECT CASE o.object_type WHEN 'trigger' THEN to_regclass(format('%I.%I', VARIADIC o.address_names))::oid ELSE o.objid END
-			FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type IN ('table', 'foreign table', 'table column', 'trigger') AND NOT o.is_temporary
+		tables := ARRAY(
+			SELECT CASE o.object_type
+				WHEN 'trigger' THEN to_regclass(format('%I.%I', VARIADIC o.address_names))::oid
+				ELSE o.objid END
+			FROM pg_event_trigger_dropped_objects() AS o
+			WHERE o.object_type IN ('table', 'foreign table', 'table column', 'trigger') AND NOT o.is_temporary
 				AND TG_TAG <> 'ALTER TABLE');
 	ELSE
 		-- A command can concern the parents and the children of the table that it names, and the columns of a type.
 		WITH RECURSIVE named (id) AS (
 			SELECT unnest(ruststream_internal.tree(coalesce(t.tgrelid, c.objid)))
-			FROM pg_event_trigger_ddl_commands() AS c LEFT JOIN pg_trigger AS t ON c.classid = 'pg_trigger'::regclass AND t.oid = c.objid
+			FROM pg_event_trigger_ddl_commands() AS c
+				LEFT JOIN pg_trigger AS t ON c.classid = 'pg_trigger'::regclass AND t.oid = c.objid
 			WHERE c.schema_name IS DISTINCT FROM 'pg_temp'
 			UNION SELECT i.inhparent FROM named AS n JOIN pg_inherits AS i ON i.inhrelid = n.id)
 		SELECT array_agg(n.id) INTO tables FROM named AS n;
 	END IF;
 	FOR id IN SELECT DISTINCT s.subscription_id FROM ruststream_internal.source AS s
-		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[] OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start' ORDER BY 1
+		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[]
+			OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start'
+		ORDER BY 1
 	LOOP
 		BEGIN
 			PERFORM ruststream_internal.log_follow(id);
@@ -169,7 +190,9 @@ BEGIN
 	END LOOP;
 	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
 		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
-			JOIN pg_depend AS d ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n' WHERE c.oid = ANY (tables))
+			JOIN pg_depend AS d
+				ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n'
+			WHERE c.oid = ANY (tables))
 	THEN
 		UPDATE ruststream_internal.source SET shape = shape WHERE false;
 	END IF;
@@ -181,8 +204,10 @@ END $$;
 CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
 	EXECUTE FUNCTION ruststream_internal.follow_sources();
 CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION', 'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION',
-		'ALTER TEXT SEARCH DICTIONARY', 'ALTER VIEW', 'ALTER MATERIALIZED VIEW', 'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
+	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION',
+		'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION', 'ALTER TEXT SEARCH DICTIONARY',
+		'ALTER VIEW', 'ALTER MATERIALIZED VIEW',
+		'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
 	EXECUTE FUNCTION ruststream_internal.follow_sources();
 CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream_internal.follow_sources();
 ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;
@@ -200,7 +225,8 @@ SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
 DECLARE
-	views pg_catalog.oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
+	views pg_catalog.oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c
+		WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
 	hint pg_catalog.text;
 	s pg_catalog.record;
 BEGIN
@@ -211,13 +237,16 @@ BEGIN
 		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_own AND NOT v.copied ORDER BY v.id
 	LOOP
 		BEGIN
-			CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.view_parts((ruststream_internal.log_derived(s.id)).view) AS p WHERE p.id = ANY (views));
+			CONTINUE WHEN NOT EXISTS (
+				SELECT FROM ruststream_internal.view_parts((ruststream_internal.log_derived(s.id)).view) AS p
+				WHERE p.id = ANY (views));
 			PERFORM ruststream_internal.log_follow(s.id), ruststream_internal.define_derived(s.id);
 		EXCEPTION
 			WHEN OTHERS THEN
 				GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
 				RAISE WARNING 'subscription "%" cannot follow its view: %', s.name, SQLERRM
-					USING ERRCODE = SQLSTATE, HINT = coalesce(nullif(hint, ''), 'Look at its state in ruststream.status.');
+					USING ERRCODE = SQLSTATE,
+						HINT = coalesce(nullif(hint, ''), 'Look at its state in ruststream.status.');
 		END;
 	END LOOP;
 EXCEPTION

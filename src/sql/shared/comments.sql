@@ -5,25 +5,36 @@
 COMMENT ON FUNCTION ruststream.version IS 'the version of the installed schema';
 COMMENT ON FUNCTION ruststream.ack IS 'outcome: commit the handler''s writes together with the end of the task';
 COMMENT ON FUNCTION ruststream.retry IS 'outcome: undo the handler''s writes and deliver again immediately';
-COMMENT ON FUNCTION ruststream.retry_after IS 'outcome: undo the handler''s writes and deliver again after the delay (NULL: the subscription''s backoff)';
+COMMENT ON FUNCTION ruststream.retry_after
+	IS 'outcome: undo the handler''s writes and deliver again after the delay (NULL: the subscription''s backoff)';
 COMMENT ON FUNCTION ruststream.discard IS 'outcome: undo the handler''s writes and end the task';
-COMMENT ON FUNCTION ruststream.dead_letter IS 'outcome: undo the handler''s writes and move the task to the dead-letter destination';
+COMMENT ON FUNCTION ruststream.dead_letter
+	IS 'outcome: undo the handler''s writes and move the task to the dead-letter destination';
 COMMENT ON FUNCTION ruststream.failed IS 'outcome: the handler raised an error; on_error decides';
-COMMENT ON FUNCTION ruststream.autonomous(text) IS 'execute SQL in a separate session and commit it, even if this transaction rolls back; returns the number of rows';
+COMMENT ON FUNCTION ruststream.autonomous(text)
+	IS 'execute SQL in a separate session and commit it, even if this transaction rolls back; '
+		'returns the number of rows';
 COMMENT ON FUNCTION ruststream.attempt IS 'the number of the current attempt, starting with 1; NULL outside a handler';
 COMMENT ON FUNCTION ruststream.delivery IS 'the current delivery; NULL outside a handler';
 COMMENT ON FUNCTION ruststream.create_queue IS 'create a table unless it exists, and attach it as a queue';
 COMMENT ON FUNCTION ruststream.attach_queue IS 'attach a table that you own as a queue';
-COMMENT ON FUNCTION ruststream.detach_queue IS 'delete the description of a queue and its subscriptions; the table remains';
+COMMENT ON FUNCTION ruststream.detach_queue
+	IS 'delete the description of a queue and its subscriptions; the table remains';
 COMMENT ON FUNCTION ruststream.wake IS 'trigger function: wakes idle workers of the queue when an INSERT commits';
-COMMENT ON FUNCTION ruststream_internal.record_change IS 'trigger function: records a changed row for a subscription of on_change';
+COMMENT ON FUNCTION ruststream_internal.record_change
+	IS 'trigger function: records a changed row for a subscription of on_change';
 COMMENT ON FUNCTION ruststream.subscribe IS 'register a function as the handler of a queue';
-COMMENT ON FUNCTION ruststream.alter_subscription IS 'change settings of a subscription; NULL keeps a setting, and reset lists the settings that return to their defaults';
-COMMENT ON FUNCTION ruststream.on_change IS 'after each change of a table, call a function with the keys that the change affects';
+COMMENT ON FUNCTION ruststream.alter_subscription
+	IS 'change settings of a subscription; NULL keeps a setting, '
+		'and reset lists the settings that return to their defaults';
+COMMENT ON FUNCTION ruststream.on_change
+	IS 'after each change of a table, call a function with the keys that the change affects';
 COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
 COMMENT ON FUNCTION ruststream_internal.derived_table IS 'marks the subscription of a derived table, as its handler';
-COMMENT ON FUNCTION ruststream.verify IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
-COMMENT ON FUNCTION ruststream.unsubscribe IS 'delete a subscription and its failure history, or stop following one of its sources';
+COMMENT ON FUNCTION ruststream.verify
+	IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
+COMMENT ON FUNCTION ruststream.unsubscribe
+	IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
 COMMENT ON FUNCTION ruststream.resume(text) IS 'continue the deliveries of a paused or copied subscription';
 COMMENT ON FUNCTION ruststream.resume() IS 'start all your copied subscriptions in this database';
@@ -31,14 +42,20 @@ COMMENT ON FUNCTION ruststream.definitions IS 'the statements that define your q
 COMMENT ON FUNCTION ruststream.schedule IS 'run a function at the times of a cron expression, or at an interval';
 COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
-COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
-COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name, json, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
-COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible) IS 'add a task to a queue, in the caller''s transaction; returns its id';
+COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible)
+	IS 'add a task to a queue, in the caller''s transaction; returns its id';
+COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name,
+		json, text, integer, interval, jsonb, anycompatible)
+	IS 'add a task to a queue, in the caller''s transaction; returns its id';
+COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible)
+	IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON PROCEDURE ruststream.drain IS 'deliver in this session until no row is due';
 COMMENT ON PROCEDURE ruststream.work IS 'deliver for all subscriptions of this role until the duration has passed';
 COMMENT ON FUNCTION ruststream.refresh IS 'have a subscription of on_change handle all keys again, or those of a query';
-COMMENT ON FUNCTION ruststream.run_pending IS 'handle the waiting changes in the caller''s transaction, for tests; returns the number of keys';
-COMMENT ON PROCEDURE ruststream.wait_for IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
+COMMENT ON FUNCTION ruststream.run_pending
+	IS 'handle the waiting changes in the caller''s transaction, for tests; returns the number of keys';
+COMMENT ON PROCEDURE ruststream.wait_for
+	IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
 COMMENT ON FUNCTION ruststream.claim IS 'claim rows for a worker in any language';
 COMMENT ON FUNCTION ruststream.settle IS 'end the delivery of a claimed row, in this transaction';
 COMMENT ON FUNCTION ruststream.extend IS 'extend the lease of a claimed row; returns the new lease';
@@ -49,4 +66,5 @@ COMMENT ON FUNCTION ruststream.rehearse IS 'run a handler on a task, and roll ba
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
 COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscription, or of all that you own';
 COMMENT ON FUNCTION ruststream.redrive IS 'move dead letters back to their queues; returns their number';
-COMMENT ON FUNCTION ruststream.purge IS 'delete rows that were processed longer ago than the given interval; returns their number';
+COMMENT ON FUNCTION ruststream.purge
+	IS 'delete rows that were processed longer ago than the given interval; returns their number';

@@ -31,7 +31,9 @@ LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT format('ruststream.%s(%s)', function, string_agg(a.key || ' => '
-	|| CASE WHEN json_typeof(a.value) IN ('boolean', 'number') THEN a.value::text ELSE quote_nullable(a.value #>> '{}') END, ', ' ORDER BY a.n))
+	|| CASE WHEN json_typeof(a.value) IN ('boolean', 'number') THEN a.value::text
+		ELSE quote_nullable(a.value #>> '{}') END,
+	', ' ORDER BY a.n))
 FROM json_each(arguments) WITH ORDINALITY AS a (key, value, n)
 WHERE json_typeof(a.value) <> 'null' OR a.key = 'handler';
 $$;
@@ -52,45 +54,59 @@ SELECT 0 AS subscription_id, 'SELECT ' || ruststream_internal.call('attach_queue
 	'isolation', q.isolation, 'published_at_column', q.published_at_column,
 	'delete_finished', q.processed_at_column IS NULL)) || ';' AS statement, NULL AS missing
 FROM ruststream_internal.queue AS q JOIN pg_class AS c ON c.oid = q.relation
-WHERE pg_has_role(c.relowner, 'USAGE') AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
+WHERE pg_has_role(c.relowner, 'USAGE')
+	AND c.relnamespace NOT IN (to_regnamespace('ruststream'), to_regnamespace('ruststream_internal'))
 UNION ALL
 SELECT s.id, concat(
-	coalesce('SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text(' || quote_literal(s.settings) || E');\n',
+	coalesce(
+		'SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text('
+			|| quote_literal(s.settings) || E');\n',
 		'SELECT pg_catalog.set_config(''search_path'', ' || quote_literal(s.search_path) || E', false);\n'),
 	'SELECT ', CASE
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
-				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text, 'key_queries',
-				(SELECT jsonb_object_agg(o.relation, nullif(o.key_query, '')) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
-				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
+				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
+				'key_queries', (SELECT jsonb_object_agg(o.relation, nullif(o.key_query, ''))
+					FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
+				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
+				'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (
 			SELECT string_agg(ruststream_internal.call('on_change', json_build_object(
-				'source', o.relation, 'handler', h.handler, 'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
-				'columns', ruststream_internal.watched(o)::text, 'key_query', o.key_query, 'name', s.name, 'backfill', o.backfill, 'workers', s.workers,
-				'min_interval', s.min_interval, 'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
+				'source', o.relation, 'handler', h.handler,
+				'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
+				'columns', ruststream_internal.watched(o)::text, 'key_query', o.key_query, 'name', s.name,
+				'backfill', o.backfill, 'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
+				'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
 			FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id))
-			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN '' ELSE ', ' || ruststream_internal.call('alter_subscription',
-				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
+			|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN ''
+				ELSE ', ' || ruststream_internal.call('alter_subscription',
+					json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
 			ruststream_internal.call('schedule', json_build_object(
-				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone, 'catch_up', r.catch_up,
-				'transactional', s.transactional, 'max_attempts', s.max_attempts, 'on_error', s.on_error, 'retry_delay', s.retry_delay,
+				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone,
+				'catch_up', r.catch_up, 'transactional', s.transactional, 'max_attempts', s.max_attempts,
+				'on_error', s.on_error, 'retry_delay', s.retry_delay,
 				'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay, 'timeout', s.timeout)),
 			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') OR s.on_decode_error IS NOT NULL THEN
-				ruststream_internal.call('alter_subscription', json_build_object('name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
+				ruststream_internal.call('alter_subscription', json_build_object(
+					'name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
 					'on_decode_error', s.on_decode_error))
 			END)
 		ELSE ruststream_internal.call('subscribe', json_build_object(
 			'name', s.name, 'queue', s.queue, 'handler', h.handler,
 			'group_name', s.group_name, 'transactional', coalesce(s.transactional, true), 'workers', s.workers,
-			'batch_size', s.batch_size, 'max_attempts', s.max_attempts, 'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
-			'on_error', s.on_error, 'on_decode_error', s.on_decode_error, 'retry_delay', s.retry_delay, 'backoff', s.backoff,
-			'max_retry_delay', s.max_retry_delay, 'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
+			'batch_size', s.batch_size, 'max_attempts', s.max_attempts,
+			'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
+			'on_error', s.on_error, 'on_decode_error', s.on_decode_error,
+			'retry_delay', s.retry_delay, 'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay,
+			'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
 			'deliveries_per_commit', s.deliveries_per_commit, 'max_commit_wait', s.max_commit_wait,
 			'coalescing', coalesce(s.coalescing, false)))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
-	CASE WHEN s.settings IS NOT NULL THEN E'\nSELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;'
+	CASE WHEN s.settings IS NOT NULL THEN
+			E'\nSELECT pg_catalog.set_config(name, NULL, false) '
+			'FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;'
 		WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
 	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN format('the handler of subscription "%s"', s.name) ELSE (
 		SELECT format('the view of subscription "%s"', s.name) FROM ruststream_internal.derived AS d
@@ -106,8 +122,10 @@ FROM ruststream_internal.subscription AS s
 		(SELECT f.oid FROM pg_proc AS f WHERE f.oid = s.handler_oid AND NOT v.copied),
 		(SELECT f.oid
 		 FROM pg_proc AS f JOIN pg_namespace AS o ON o.oid = f.pronamespace,
-			LATERAL (SELECT k.signature IN (f.oid::regprocedure::text, (pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
-		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name AND (e.is_same OR f.proargtypes[0] = c.reltype)
+			LATERAL (SELECT k.signature IN (f.oid::regprocedure::text,
+				(pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
+		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name
+			AND (e.is_same OR f.proargtypes[0] = c.reltype)
 		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
 	CROSS JOIN coalesce(p.oid::regprocedure::text, k.signature) AS h (handler)
 WHERE v.is_own
@@ -149,10 +167,14 @@ AS $$
 DECLARE
 	s pg_catalog.record;
 BEGIN
-	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v WHERE v.copied AND v.is_member ORDER BY v.id LOOP
+	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v
+		WHERE v.copied AND v.is_member ORDER BY v.id
+	LOOP
 		BEGIN
 			PERFORM ruststream.resume(s.name);
-			PERFORM ruststream.pause(s.name) WHERE s.paused;
+			IF s.paused THEN
+				PERFORM ruststream.pause(s.name);
+			END IF;
 		EXCEPTION
 			WHEN OTHERS THEN
 				RAISE WARNING 'subscription "%" was not resumed: %', s.name, SQLERRM

@@ -66,7 +66,8 @@ CREATE TABLE ruststream_internal.subscription (
 	min_interval interval, -- on_change: the shortest time between two runs for live changes
 	settings jsonb, -- on_change: the settings with which its runs work, by name
 	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
-	renamed_handler text -- the handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name
+	-- The handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name.
+	renamed_handler text
 );
 CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
 
@@ -114,4 +115,5 @@ CREATE INDEX failure_history_subscription ON ruststream_internal.failure_history
 COMMENT ON TABLE ruststream_internal.queue IS 'the attached queues and the roles of their columns';
 COMMENT ON TABLE ruststream_internal.subscription IS 'the subscriptions and their settings';
 COMMENT ON TABLE ruststream.schedule IS 'the schedules; read them in ruststream.schedules';
-COMMENT ON TABLE ruststream_internal.failure_history IS 'recent failures of each subscription; read them in ruststream.failure';
+COMMENT ON TABLE ruststream_internal.failure_history
+	IS 'recent failures of each subscription; read them in ruststream.failure';

@@ -1,13 +1,13 @@
 /*
  * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
  *
- * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN ANALYZE
- * counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
+ * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
+ * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
  *
  * On the coordinator of Citus, "x" has the figures or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
  */
 
--- One row per subscription: its state, and numbers of rows.  The CASE below is the list of all states, except "unreachable".
+-- One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
@@ -41,38 +41,48 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN s.paused THEN ARRAY['paused']
 			WHEN d.blocker IS NOT NULL THEN ARRAY['locked', d.blocker]
 			WHEN d.problem IS NOT NULL OR c.broken IS NOT NULL THEN
-				ARRAY['broken', CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
+				ARRAY['broken',
+					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
-				ARRAY['no_slot', 'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
+				ARRAY['no_slot',
+					'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
 			WHEN s.set_aside > 0 THEN
-				ARRAY['set_aside', 'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
+				ARRAY['set_aside',
+					'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
 			-- A standby, and a server that has not preloaded the library, cannot see the workers.
-			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0) AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
-				AND d.oldest > '1 min' AND w.running = 0 AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
+			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0)
+				AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
+				AND d.oldest > '1 min' AND w.running = 0
+				AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
-				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim' ELSE 'a session that calls ruststream.work' END]
+				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
+					ELSE 'a session that calls ruststream.work' END]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
 			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
 			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
-			WHEN n.no_workers = 'no_supervisor' THEN ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
-			WHEN n.no_workers = 'too_many' THEN ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
+			WHEN n.no_workers = 'no_supervisor' THEN
+				ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
+			WHEN n.no_workers = 'too_many' THEN
+				ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			ELSE ARRAY['running']
 		END AS answer
 		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses
 	-- The server calls this function at most once per query, and only if the query selects a distributed queue.
 	LEFT JOIN LATERAL (
 		SELECT * FROM ruststream_internal.status_of_nodes() AS o
-		WHERE o.subscription_id = s.id AND to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND ruststream_internal.has_shards(s.queue)
+		WHERE o.subscription_id = s.id
+			AND to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND ruststream_internal.has_shards(s.queue)
 		OFFSET 0) AS x ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN x.state IS NULL THEN t.answer
 			-- A coordinator without shards needs no workers.
-			WHEN ruststream_internal.urgency(x.state) > ruststream_internal.urgency(t.answer[1]) OR NOT x.has_shards AND t.answer[1] IN ('workers_off', 'no_slot')
-				THEN ARRAY[x.state, x.explanation]
+			WHEN ruststream_internal.urgency(x.state) > ruststream_internal.urgency(t.answer[1])
+				OR NOT x.has_shards AND t.answer[1] IN ('workers_off', 'no_slot')
+			THEN ARRAY[x.state, x.explanation]
 			ELSE t.answer
 		END AS answer) AS u
 	LEFT JOIN LATERAL (
@@ -82,18 +92,25 @@ FROM ruststream_internal.visible_subscription AS s
 		ORDER BY h.id DESC
 		LIMIT 1) AS f ON true
 UNION ALL
--- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it unique.
-SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END, 'ruststream_internal.change', min(pg_get_userbyid(c.relowner))::name,
-	'broken', format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.on_change again, or drop the trigger.',
+-- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
+-- unique.
+SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END,
+	'ruststream_internal.change', min(pg_get_userbyid(c.relowner))::name, 'broken',
+	format('the changes of %s are not recorded, because only the trigger exists. '
+		'Call ruststream.on_change again, or drop the trigger.',
 		string_agg(DISTINCT t.tgrelid::regclass::text, ', ')),
 	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
 FROM pg_trigger AS t
 	JOIN pg_class AS c ON c.oid = t.tgrelid
-	CROSS JOIN LATERAL (SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)), getdatabaseencoding()) COLLATE "default") AS a (name)
+	CROSS JOIN LATERAL (
+		SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)),
+			getdatabaseencoding()) COLLATE "default") AS a (name)
 	LEFT JOIN ruststream_internal.subscription AS s ON s.name = a.name
-WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0 AND t.tgtype & 1 = 1 -- FOR EACH ROW
+WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0
+	AND t.tgtype & 1 = 1 -- FOR EACH ROW
 	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
-	AND NOT EXISTS (SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
+	AND NOT EXISTS (
+		SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
 GROUP BY 1;
 
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.
@@ -111,7 +128,8 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	coalesce(c.settle_failed, 0) + coalesce((x.total ->> 'settle_failed')::bigint, 0) AS settle_failed,
 	coalesce(c.transient, 0) + coalesce((x.total ->> 'transient')::bigint, 0) AS transient,
 	coalesce(c.lease_lost, 0) + coalesce((x.total ->> 'lease_lost')::bigint, 0) AS lease_lost,
-	coalesce(c.two_phase + (x.total ->> 'two_phase')::bigint, c.two_phase, (x.total ->> 'two_phase')::bigint) AS two_phase,
+	coalesce(c.two_phase + (x.total ->> 'two_phase')::bigint,
+		c.two_phase, (x.total ->> 'two_phase')::bigint) AS two_phase,
 	coalesce(c.rate + (x.total ->> 'rate')::float8, c.rate, (x.total ->> 'rate')::float8) AS rate,
 	greatest(c.stats_reset, (x.total ->> 'stats_reset')::timestamptz) AS stats_reset,
 	greatest(p.waiting_p50, (x.total ->> 'waiting_p50')::interval) AS waiting_p50,
@@ -143,18 +161,18 @@ SELECT q.relation AS queue,
 FROM ruststream_internal.queue AS q
 	JOIN pg_catalog.pg_class AS r ON r.oid = q.relation
 	LEFT JOIN (
-		SELECT n.queue, sum(e.ready) AS ready, sum(e.waiting) AS waiting, sum(e.running) AS running, sum(e.dead) AS dead,
-			bool_or(e.capped IS NOT FALSE) AS capped, max(e.oldest) AS oldest
+		SELECT n.queue, sum(e.ready) AS ready, sum(e.waiting) AS waiting, sum(e.running) AS running,
+			sum(e.dead) AS dead, bool_or(e.capped IS NOT FALSE) AS capped, max(e.oldest) AS oldest
 		FROM ruststream_internal.rows_of_nodes('stat_queue') AS n,
-			jsonb_to_record(n.entry) AS e (ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval)
+			jsonb_to_record(n.entry)
+				AS e (ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval)
 		GROUP BY n.queue) AS x ON x.queue = q.relation
 	LEFT JOIN LATERAL (
 		SELECT v.id, d.ready, d.waiting, d.dead, d.capped, d.oldest, w.running,
 			sum(w.running) OVER (PARTITION BY g.group_name)::bigint AS group_running,
 			row_number() OVER (PARTITION BY g.group_name
-							   ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
-			row_number() OVER (PARTITION BY v.dead_letter
-							   ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
+				ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
+			row_number() OVER (PARTITION BY v.dead_letter ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
 		FROM ruststream_internal.visible_subscription AS v
 			CROSS JOIN LATERAL ruststream_internal.depth(v.id) AS d
 			CROSS JOIN LATERAL (
@@ -202,23 +220,29 @@ CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
 (SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
 	f.sqlstate, f.message, f.detail, f.hint, f.context, NULL::text AS node
 FROM ruststream_internal.visible_subscription AS s
-	CROSS JOIN LATERAL (SELECT * FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = s.id AND s.is_member OFFSET 0) AS f
+	CROSS JOIN LATERAL (
+		SELECT * FROM ruststream_internal.failure_history AS h
+		WHERE h.subscription_id = s.id AND s.is_member
+		OFFSET 0) AS f
 ORDER BY f.id)
 UNION ALL
 (SELECT e.at, e.subscription, x.queue, e.id, e.attempt, e.sqlstate, e.message, e.detail, e.hint, e.context, x.node
 FROM ruststream_internal.rows_of_nodes('failure') AS x,
-	jsonb_to_record(x.entry) AS e (at timestamptz, subscription text, id text, attempt bigint, sqlstate text, message text, detail text, hint text, context text)
+	jsonb_to_record(x.entry) AS e (at timestamptz, subscription text, id text, attempt bigint,
+		sqlstate text, message text, detail text, hint text, context text)
 ORDER BY e.at);
 
 -- One row per subscription: its settings.
 CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS
 SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	coalesce(u.transactional, true) AS transactional, u.workers, u.batch_size,
-	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter, u.on_error, u.on_decode_error,
-	u.retry_delay, u.backoff, u.max_retry_delay, u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
+	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter,
+	u.on_error, u.on_decode_error, u.retry_delay, u.backoff, u.max_retry_delay,
+	u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
 	coalesce(u.coalescing, false) AS coalescing, u.min_interval,
 	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
-	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation') FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
+	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation')
+		FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
 FROM ruststream_internal.visible_subscription AS s
 	JOIN ruststream_internal.subscription AS u ON u.id = s.id
 OFFSET 0;
