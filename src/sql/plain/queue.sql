@@ -34,25 +34,31 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
 	RETURN EXISTS (SELECT FROM pg_attribute AS a
-		WHERE a.attrelid = i.indrelid AND a.attname = column_name AND a.attnum = i.indkey[place] AND a.attcollation = i.indcollation[place]
+		WHERE a.attrelid = i.indrelid AND a.attname = column_name AND a.attnum = i.indkey[place]
+			AND a.attcollation = i.indcollation[place]
 			AND (SELECT o.opcfamily FROM pg_opclass AS o WHERE o.oid = i.indclass[place]) = (
 				SELECT o.opcfamily FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
 				WHERE m.amname = 'btree' AND o.opcdefault
-					AND o.opcintype = (SELECT coalesce(nullif(ruststream_internal.column_type(a.attrelid, a.attname), 'varchar'::regtype), 'text'::regtype))));
+					AND o.opcintype = (SELECT coalesce(
+						nullif(ruststream_internal.column_type(a.attrelid, a.attname), 'varchar'::regtype),
+						'text'::regtype))));
 END $$;
 
 -- Return true if a valid index of all rows has the id as its only column, in a unique key, or as its first column.
-CREATE OR REPLACE FUNCTION ruststream_internal.id_indexes(queue ruststream_internal.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.id_indexes(
+	queue ruststream_internal.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
-	SELECT bool_or(i.indisunique AND i.indimmediate AND i.indnkeyatts = 1) IS TRUE, bool_or(i.indisunique AND i.indimmediate) IS TRUE, bool_or(n = 0) IS TRUE
+	SELECT bool_or(i.indisunique AND i.indimmediate AND i.indnkeyatts = 1) IS TRUE,
+			bool_or(i.indisunique AND i.indimmediate) IS TRUE, bool_or(n = 0) IS TRUE
 		INTO is_unique, is_in_key, is_first
 		FROM pg_index AS i, generate_series(0, i.indnkeyatts - 1) AS n
-		WHERE i.indrelid = queue.relation AND i.indisvalid AND i.indpred IS NULL AND ruststream_internal.index_compares(i, n, queue.id_column);
+		WHERE i.indrelid = queue.relation AND i.indisvalid AND i.indpred IS NULL
+			AND ruststream_internal.index_compares(i, n, queue.id_column);
 END $$;
 
 /*
@@ -60,7 +66,8 @@ END $$;
  * "options" are the values of pg_index.indoption, and NULL allows any order.  If "tested" names a column, the index's
  * predicate is that this column is null, or is not null.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.has_index(relation regclass, columns name[], options integer[], tested name, is_null boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.has_index(
+	relation regclass, columns name[], options integer[], tested name, is_null boolean)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -71,10 +78,12 @@ BEGIN
 		WHERE i.indrelid = relation AND i.indisvalid AND i.indnkeyatts = cardinality(columns)
 			-- pg_get_expr would wait for a lock on the table.
 			AND CASE WHEN tested IS NULL THEN i.indpred IS NULL ELSE i.indpred::text ~ (
-				SELECT format('^[{]NULLTEST :arg [{]VAR :varno 1 :varattno %s [^{}]*[}] :nulltesttype %s ', a.attnum, (NOT is_null)::integer)
+				SELECT format('^[{]NULLTEST :arg [{]VAR :varno 1 :varattno %s [^{}]*[}] :nulltesttype %s ',
+					a.attnum, (NOT is_null)::integer)
 				FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = tested) END
 			AND i.indnkeyatts = (SELECT count(*) FROM generate_subscripts(columns, 1) AS n
-				WHERE (options[n] = i.indoption[n - 1]) IS NOT FALSE AND ruststream_internal.index_compares(i, n - 1, columns[n])));
+				WHERE (options[n] = i.indoption[n - 1]) IS NOT FALSE
+					AND ruststream_internal.index_compares(i, n - 1, columns[n])));
 END $$;
 
 -- Return the indexes that claims need, so that they never sort and never read finished rows.  Number 1 is the main one.
@@ -94,14 +103,18 @@ BEGIN
 		ruststream_internal.has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
 	FROM (VALUES
 			(1, true, queue.group_column || order_columns, queue.processed_at_column, true),
-			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns, queue.processed_at_column, true),
-			(3, num_nulls(series, queue.locked_until_column) = 0, ARRAY[series, queue.locked_until_column], queue.locked_until_column, false))
+			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns,
+				queue.processed_at_column, true),
+			(3, num_nulls(series, queue.locked_until_column) = 0, ARRAY[series, queue.locked_until_column],
+				queue.locked_until_column, false))
 		AS v (number, is_needed, columns, tested, is_null),
 		LATERAL (SELECT array_agg(c.name ORDER BY c.n) AS columns, array_agg(o.option ORDER BY c.n) AS options,
-				string_agg(quote_ident(c.name) || CASE o.option WHEN 2 THEN ' NULLS FIRST' ELSE '' END, ', ' ORDER BY c.n) AS list
+				string_agg(quote_ident(c.name) || CASE o.option WHEN 2 THEN ' NULLS FIRST' ELSE '' END,
+					', ' ORDER BY c.n) AS list
 			FROM unnest(array_remove(v.columns, NULL)) WITH ORDINALITY AS c (name, n), LATERAL (SELECT CASE
 				WHEN c.name = queue.group_column AND NOT queue.fifo THEN NULL -- a claim reads only one group
-				WHEN c.name IN (queue.priority_column, queue.retry_after_column) AND nulls_first THEN 2 ELSE 0 END) AS o (option)) AS k
+				WHEN c.name IN (queue.priority_column, queue.retry_after_column) AND nulls_first THEN 2
+				ELSE 0 END) AS o (option)) AS k
 	WHERE v.is_needed
 	ORDER BY v.number;
 END $$;
@@ -113,10 +126,13 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT i.statement FROM ruststream_internal.indexes(queue, ruststream_internal.nulls_first(queue)) AS i WHERE NOT i.is_present;
+	RETURN QUERY SELECT i.statement FROM ruststream_internal.indexes(queue, ruststream_internal.nulls_first(queue)) AS i
+		WHERE NOT i.is_present;
 	-- Settlements find a row by its id.  The claim index does that if it has no other role.
-	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column) FROM ruststream_internal.id_indexes(queue) AS i
-		WHERE NOT i.is_first AND num_nonnulls(queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
+	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column)
+		FROM ruststream_internal.id_indexes(queue) AS i
+		WHERE NOT i.is_first AND num_nonnulls(
+			queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
 END $$;
 
 -- Return the parts of a name that is written as in SQL, or NULL if it is invalid.  Unlike parse_ident, accept my-queue.
@@ -142,9 +158,12 @@ DECLARE
 BEGIN
 	IF names IS NULL OR cardinality(names) > 3 THEN
 		RAISE USING ERRCODE = CASE WHEN names IS NULL THEN 'invalid_name' ELSE 'syntax_error' END,
-			MESSAGE = format('"%s" is not the name of a table or function', name), HINT = 'Write only name or schema.name.';
+			MESSAGE = format('"%s" is not the name of a table or function', name),
+			HINT = 'Write only name or schema.name.';
 	ELSIF cardinality(names) = 3 AND names[1] <> current_database() THEN
-		RAISE feature_not_supported USING MESSAGE = format('"%s" is in another database', name), HINT = 'Write only name or schema.name.';
+		RAISE feature_not_supported USING
+			MESSAGE = format('"%s" is in another database', name),
+			HINT = 'Write only name or schema.name.';
 	END IF;
 	RETURN names[cardinality(names) - 1:];
 END $$;
@@ -202,22 +221,31 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	twice pg_catalog.name := (SELECT min(c.name) FROM (SELECT c.name FROM ruststream_internal.roles() AS r, ruststream_internal.role(queue, r.name) AS c (name)
+	twice pg_catalog.name := (SELECT min(c.name) FROM (
+		SELECT c.name FROM ruststream_internal.roles() AS r, ruststream_internal.role(queue, r.name) AS c (name)
 		GROUP BY c.name HAVING count(*) > 1) AS c);
 	problem pg_catalog.text[] := CASE
 		WHEN queue.id_column IS NULL THEN ARRAY['a queue needs an id column', 'Name it in id_column.']
-		WHEN twice IS NOT NULL THEN ARRAY[format('column "%s" cannot have two roles', twice), 'Name another column for one of them.']
+		WHEN twice IS NOT NULL
+			THEN ARRAY[format('column "%s" cannot have two roles', twice), 'Name another column for one of them.']
 		WHEN queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL
-			THEN ARRAY['a queue cannot have both a lease column and a lock key', 'Leave out locked_until_column or lock_key.']
-		WHEN queue.fifo AND queue.group_column IS NULL THEN ARRAY['fifo needs a group column', 'Name it in group_column.']
+			THEN ARRAY['a queue cannot have both a lease column and a lock key',
+				'Leave out locked_until_column or lock_key.']
+		WHEN queue.fifo AND queue.group_column IS NULL
+			THEN ARRAY['fifo needs a group column', 'Name it in group_column.']
 		WHEN queue.fifo AND queue.lock_key IS NOT NULL
-			THEN ARRAY['fifo cannot be combined with the advisory lock form', 'Leave out fifo, and put the group''s column into the lock key.']
-		WHEN queue.fifo AND queue.partition_key_column IS NOT NULL THEN ARRAY['fifo cannot be combined with partition keys', 'Leave out one of them.'] END;
+			THEN ARRAY['fifo cannot be combined with the advisory lock form',
+				'Leave out fifo, and put the group''s column into the lock key.']
+		WHEN queue.fifo AND queue.partition_key_column IS NOT NULL
+			THEN ARRAY['fifo cannot be combined with partition keys', 'Leave out one of them.']
+		END;
 BEGIN
 	IF problem IS NOT NULL THEN
 		RAISE invalid_parameter_value USING MESSAGE = problem[1], HINT = problem[2];
 	ELSIF queue.isolation NOT IN ('read committed', 'repeatable read', 'serializable') THEN
-		RAISE USING ERRCODE = CASE queue.isolation WHEN 'read uncommitted' THEN 'feature_not_supported' ELSE 'invalid_parameter_value' END,
+		RAISE USING
+			ERRCODE = CASE queue.isolation WHEN 'read uncommitted' THEN 'feature_not_supported'
+				ELSE 'invalid_parameter_value' END,
 			MESSAGE = format('a queue cannot be served at "%s"', queue.isolation),
 			DETAIL = 'PostgreSQL has no such level, or treats it as read committed.',
 			HINT = 'Use ''read committed'', ''repeatable read'' or ''serializable''.';
@@ -242,7 +270,8 @@ BEGIN
 	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind = 'p') THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = subject || ' is not unique on its own',
-			DETAIL = 'It must be the only column of a valid unique index. The index must use the column''s collation, and be neither partial nor deferrable.',
+			DETAIL = 'It must be the only column of a valid unique index. '
+				'The index must use the column''s collation, and be neither partial nor deferrable.',
 			HINT = format('Run CREATE UNIQUE INDEX ON %s (%I).', queue.relation, queue.id_column);
 	ELSIF NOT indexes.is_in_key THEN
 		RAISE object_not_in_prerequisite_state USING
@@ -265,11 +294,12 @@ BEGIN
 	RAISE unique_violation USING
 		MESSAGE = format('two rows of table %s have the same id', queue),
 		DETAIL = 'A settlement could end the wrong one.',
-		HINT = format('Find the id with SELECT %I FROM %s GROUP BY 1 HAVING count(*) > 1, and give one of the rows another id.',
+		HINT = format('Find the id with SELECT %I FROM %s GROUP BY 1 HAVING count(*) > 1, '
+			'and give one of the rows another id.',
 			(ruststream_internal.queue_of(queue)).id_column, queue);
 END $$;
 
--- Refuse a column that cannot have its role.  "types" are those of roles.
+-- Refuse a column that cannot have its role.  "types" are those of roles().
 CREATE OR REPLACE FUNCTION ruststream_internal.check_column(queue ruststream_internal.queue, role text, types regtype[])
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -283,7 +313,8 @@ DECLARE
 	typmod integer;
 BEGIN
 	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.atthasdef, c.attnotnull, c.attcollation INTO a
-		FROM pg_attribute AS c WHERE c.attrelid = queue.relation AND c.attname = name AND c.attnum > 0 AND NOT c.attisdropped;
+		FROM pg_attribute AS c
+		WHERE c.attrelid = queue.relation AND c.attname = name AND c.attnum > 0 AND NOT c.attisdropped;
 	IF NOT FOUND THEN
 		RAISE undefined_column USING
 			MESSAGE = format('column "%s" of table %s does not exist', name, queue.relation),
@@ -298,17 +329,23 @@ BEGIN
 
 	IF base <> ALL (types) THEN
 		RAISE datatype_mismatch USING
-			MESSAGE = refusal || 'it is of type ' || a.atttypid::regtype, HINT = format('Use a column of type %s.', array_to_string(types, ', '));
+			MESSAGE = refusal || 'it is of type ' || a.atttypid::regtype,
+			HINT = format('Use a column of type %s.', array_to_string(types, ', '));
 	ELSIF role = 'locked_until' AND typmod BETWEEN 0 AND 5 THEN
 		RAISE datatype_mismatch USING
 			MESSAGE = refusal || 'it is of type ' || format_type(a.atttypid, a.atttypmod),
 			DETAIL = 'It rounds stored times, and a lease is recognized by its exact time.',
 			HINT = 'Use a column of type timestamp with time zone, without a precision.';
-	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until') AND (a.attgenerated <> '' OR a.attidentity = 'a') THEN
-		RAISE generated_always USING MESSAGE = refusal || 'it is a generated column', HINT = 'Use a column that can be written.';
+	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until')
+		AND (a.attgenerated <> '' OR a.attidentity = 'a')
+	THEN
+		RAISE generated_always USING
+			MESSAGE = refusal || 'it is a generated column',
+			HINT = 'Use a column that can be written.';
 	ELSIF role IN ('processed_at', 'locked_until') AND a.attnotnull THEN
 		RAISE not_null_violation USING
-			MESSAGE = refusal || 'it is NOT NULL', HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
+			MESSAGE = refusal || 'it is NOT NULL',
+			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
 	ELSIF role = 'id' AND NOT a.attnotnull THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
@@ -333,25 +370,30 @@ SET search_path = pg_catalog, pg_temp
 SET plan_cache_mode = force_generic_plan
 AS $$
 BEGIN
-	PERFORM ruststream_internal.check_description(queue), ruststream_internal.refuse_citus(queue.relation, 'a queue of the plain SQL edition');
+	PERFORM ruststream_internal.check_description(queue);
+	PERFORM ruststream_internal.refuse_citus(queue.relation, 'a queue of the plain SQL edition');
 	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
 		RAISE undefined_table USING
 			MESSAGE = format('the table of the queue with OID %s does not exist', queue.relation::oid),
 			HINT = format('Run SELECT ruststream.detach_queue(%s).', queue.relation::oid);
 	-- System tables have OIDs below 16384.
-	ELSIF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
-		AND c.oid >= 16384 AND c.relnamespace <> 'ruststream_internal'::regnamespace)
+	ELSIF NOT EXISTS (SELECT FROM pg_class AS c
+		WHERE c.oid = queue.relation AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+			AND c.oid >= 16384 AND c.relnamespace <> 'ruststream_internal'::regnamespace)
 	THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('%s cannot be a queue', queue.relation),
 			HINT = 'Use an ordinary or partitioned table of your own that is not temporary.';
 	ELSIF ruststream_internal.column_type(queue.relation, 'ruststream_row') IS NOT NULL THEN
 		RAISE reserved_name USING
-			MESSAGE = format('table %s has a column "ruststream_row"', queue.relation), HINT = 'Rename the column, because ruststream uses this name.';
+			MESSAGE = format('table %s has a column "ruststream_row"', queue.relation),
+			HINT = 'Rename the column, because ruststream uses this name.';
 	END IF;
 	PERFORM ruststream_internal.check_column(queue, r.name, r.types) FROM ruststream_internal.roles() AS r
 		WHERE ruststream_internal.role(queue, r.name) IS NOT NULL;
-	PERFORM ruststream_internal.lock_key(queue) WHERE queue.lock_key IS NOT NULL;
+	IF queue.lock_key IS NOT NULL THEN
+		PERFORM ruststream_internal.lock_key(queue);
+	END IF;
 END $$;
 
 /*
@@ -416,13 +458,17 @@ DECLARE
 	queue ruststream_internal.queue;
 BEGIN
 	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
-		RAISE null_value_not_allowed USING MESSAGE = 'only the arguments lock_key, isolation and colocate_with may be null';
+		RAISE null_value_not_allowed USING
+			MESSAGE = 'only the arguments lock_key, isolation and colocate_with may be null';
 	ELSIF colocate_with IS NOT NULL THEN
-		RAISE feature_not_supported USING MESSAGE = 'colocate_with needs the extension',
-			DETAIL = 'This is the plain SQL edition of ruststream.', HINT = 'Install the extension on all nodes of Citus.';
+		RAISE feature_not_supported USING
+			MESSAGE = 'colocate_with needs the extension',
+			DETAIL = 'This is the plain SQL edition of ruststream.',
+			HINT = 'Install the extension on all nodes of Citus.';
 	ELSIF NOT EXISTS (SELECT FROM pg_type AS t WHERE t.oid = payload_type) THEN
 		RAISE undefined_object USING
-			MESSAGE = format('type with OID %s does not exist', payload_type), HINT = 'Name the type of the payload, for example ''jsonb''.';
+			MESSAGE = format('type with OID %s does not exist', payload_type),
+			HINT = 'Name the type of the payload, for example ''jsonb''.';
 	ELSIF fifo AND NOT groups THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'fifo needs groups',
@@ -437,7 +483,9 @@ BEGIN
 		names := ARRAY[pg_catalog.current_schema(), names[1]];
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 		IF names[1] IS NULL THEN
-			RAISE invalid_schema_name USING MESSAGE = 'no schema has been selected to create in', HINT = 'Write schema.table.';
+			RAISE invalid_schema_name USING
+				MESSAGE = 'no schema has been selected to create in',
+				HINT = 'Write schema.table.';
 		END IF;
 	END IF;
 	label := format('%I.%I', names[1], names[2]);
@@ -454,10 +502,12 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.require_owner(label::regclass);
 	IF EXISTS (
-		SELECT FROM (VALUES ('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
-			('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'), ('locked_until', form = 'lease', 'timestamptz'),
-			('processed_at', keep_processed, 'timestamptz'), ('published_at', true, 'timestamptz'), ('headers', true, 'jsonb'),
-			('payload', true, payload_type)) AS c (name, is_wanted, type)
+		SELECT FROM (VALUES
+				('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
+				('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'),
+				('locked_until', form = 'lease', 'timestamptz'), ('processed_at', keep_processed, 'timestamptz'),
+				('published_at', true, 'timestamptz'), ('headers', true, 'jsonb'), ('payload', true, payload_type))
+				AS c (name, is_wanted, type)
 			LEFT JOIN pg_attribute AS a ON a.attrelid = to_regclass(label) AND a.attname = c.name
 		WHERE a.atttypid IS DISTINCT FROM CASE WHEN c.is_wanted THEN c.type::oid END)
 	THEN
@@ -496,7 +546,8 @@ BEGIN
 	queue.fifo := coalesce(queue.fifo, false);
 	PERFORM ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation AND pg_get_userbyid(c.relowner) = current_user
-		AND current_user <> ruststream_internal.owner() AND NOT has_table_privilege(ruststream_internal.owner(), c.oid, 'DELETE'))
+		AND current_user <> ruststream_internal.owner()
+		AND NOT has_table_privilege(ruststream_internal.owner(), c.oid, 'DELETE'))
 	THEN
 		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream_internal.owner());
 	END IF;
@@ -516,8 +567,12 @@ AS $$
 DECLARE
 	missing pg_catalog.text;
 BEGIN
-	PERFORM ruststream_internal.refuse_log(queue.relation), ruststream_internal.require_owner(queue.relation), ruststream_internal.check_queue(queue);
-	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid WHERE c.oid = queue.relation AND c.relkind = 'r') THEN
+	PERFORM ruststream_internal.refuse_log(queue.relation);
+	PERFORM ruststream_internal.require_owner(queue.relation);
+	PERFORM ruststream_internal.check_queue(queue);
+	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid
+		WHERE c.oid = queue.relation AND c.relkind = 'r')
+	THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('table %s has inheritance children', queue.relation),
 			HINT = 'Use a partitioned table, or use each child table separately.';
@@ -587,7 +642,8 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'), published_at_column));
+		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
+		published_at_column));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.detach_queue(queue regclass)
@@ -598,10 +654,15 @@ AS $$
 DECLARE
 	name pg_catalog.text;
 BEGIN
-	PERFORM ruststream_internal.require('queue', queue), ruststream_internal.queue_found(queue);
+	PERFORM ruststream_internal.require('queue', queue);
+	PERFORM ruststream_internal.queue_found(queue);
 	-- In the extension, only a superuser owns this table.
-	IF queue = 'ruststream.schedule'::regclass AND NOT (SELECT r.rolsuper FROM pg_roles AS r WHERE r.rolname = current_user) THEN
-		RAISE insufficient_privilege USING MESSAGE = 'the queue of all schedules cannot be detached', HINT = 'Use ruststream.unschedule.';
+	IF queue = 'ruststream.schedule'::regclass
+		AND NOT (SELECT r.rolsuper FROM pg_roles AS r WHERE r.rolname = current_user)
+	THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = 'the queue of all schedules cannot be detached',
+			HINT = 'Use ruststream.unschedule.';
 	END IF;
 	-- Wait for running deliveries, because the table could be attached again in another form.
 	EXECUTE coalesce('LOCK ' || ruststream_internal.only(queue) || ' IN SHARE MODE', 'SELECT');

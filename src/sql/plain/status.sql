@@ -1,9 +1,9 @@
 /*
  * The functions that the views call.
  *
- * Three of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs its
- * policies, and even planning evaluates calls in its indexes and constraints.  That code must not run with the reader's
- * privileges, and a role that monitors the queues should not need to read their rows.
+ * Three of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs
+ * its policies, and even planning evaluates calls in its indexes and constraints.  That code must not run with the
+ * reader's privileges, and a role that monitors the queues should not need to read their rows.
  */
 
 -- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.
@@ -19,21 +19,28 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
 	s.handler_oid
 FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
--- Hide a subscription that sweep will delete, because its queue, its target or its last source was dropped.
--- With Citus, it stays (keeps_orphans).
-WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue) AND (s.queue <> 'ruststream_internal.change'::regclass OR coalesce(
-	(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target) FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id),
-	(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation)) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id), true))
+-- Hide a subscription that sweep() will delete, because its queue, its target or its last source was dropped.
+-- With Citus, it stays: see keeps_orphans().
+WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+	OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
+		AND (s.queue <> 'ruststream_internal.change'::regclass OR coalesce(
+			(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target)
+				FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id),
+			(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation))
+				FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id),
+			true))
 OFFSET 0;
 
 -- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
-CREATE OR REPLACE FUNCTION ruststream_internal.problem(s ruststream_internal.subscription, queue ruststream_internal.queue, OUT problem text, OUT hint text)
+CREATE OR REPLACE FUNCTION ruststream_internal.problem(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, OUT problem text, OUT hint text)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM ruststream_internal.check_superuser(ruststream_internal.owner(), ruststream_internal.tables_of(s), s.handler_oid);
+	PERFORM ruststream_internal.check_superuser(
+		ruststream_internal.owner(), ruststream_internal.tables_of(s), s.handler_oid);
 	IF ruststream_internal.recall(s.id, 'checked') IS DISTINCT FROM ruststream_internal.fingerprint(s, queue) THEN
 		s.handler_oid := ruststream_internal.handler_of(s);
 		PERFORM ruststream_internal.check_deliverable(s, queue);
@@ -53,11 +60,13 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN pg_my_temp_schema() = 0 OR pg_has_role(coalesce(nullif(current_setting('role'), 'none'), session_user), current_user, 'USAGE');
+	RETURN pg_my_temp_schema() = 0
+		OR pg_has_role(coalesce(nullif(current_setting('role'), 'none'), session_user), current_user, 'USAGE');
 END $$;
 
 -- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
-CREATE OR REPLACE FUNCTION ruststream_internal.counting(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.counting(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -68,12 +77,19 @@ DECLARE
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
 			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
-		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
-		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM ' || coalesce(ruststream_internal.only(s.dead_letter_table),
-			label || ' AS q WHERE q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
-				|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
-			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT') THEN ' LIMIT 10000) AS d)' END, 'NULL::bigint'),
-		due, CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
+		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since
+			FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
+		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM '
+			|| coalesce(ruststream_internal.only(s.dead_letter_table),
+				label || ' AS q WHERE q.' || quote_ident(queue.group_column)
+					|| ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
+					|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
+			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT')
+				THEN ' LIMIT 10000) AS d)' END,
+			'NULL::bigint'),
+		due,
+		CASE WHEN s.queue = 'ruststream.schedule'::regclass
+			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
 		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream_internal.own_rows(s, queue),
 		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)));
 END $$;
@@ -102,7 +118,8 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
+	s ruststream_internal.subscription :=
+		(SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	query pg_catalog.text;
 	since pg_catalog.timestamptz;
@@ -112,13 +129,16 @@ BEGIN
 		RETURN;
 	END IF;
 	IF s.queue = 'ruststream_internal.change'::regclass THEN
-		FOR query IN SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation) FROM ruststream_internal.source AS o JOIN pg_class AS c ON c.oid = o.relation
+		FOR query IN
+			SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation)
+			FROM ruststream_internal.source AS o JOIN pg_class AS c ON c.oid = o.relation
 			WHERE o.subscription_id = s.id AND has_table_privilege(c.oid, 'SELECT')
 		LOOP
 			EXECUTE query;
 		END LOOP;
 		PERFORM ruststream_internal.function_of(s.id);
-		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left FROM ruststream_internal.log_depth(s.id);
+		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left
+			FROM ruststream_internal.log_depth(s.id);
 		RAISE SQLSTATE 'RS000'; -- release the locks
 	END IF;
 	problem := (ruststream_internal.problem(s, queue)).problem;
@@ -141,11 +161,13 @@ EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		NULL;
 	WHEN lock_not_available THEN
-		blocker := 'another session holds a lock on ' || coalesce((ruststream_internal.table_holder(s.queue)).label, 'a table of the subscription');
+		blocker := 'another session holds a lock on '
+			|| coalesce((ruststream_internal.table_holder(s.queue)).label, 'a table of the subscription');
 	WHEN OTHERS OR assert_failure THEN
 		-- For a queue, ruststream.why gives the remedy.
 		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
-		problem := concat_ws('. ', SQLERRM, CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
+		problem := concat_ws('. ', SQLERRM,
+			CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
 END $$;
 
 -- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.
@@ -157,9 +179,10 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 BEGIN
-	INSERT INTO ruststream_internal.counter
+	INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
 	SELECT $1, jsonb_object_agg(a.name, a.count), now
-	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
+	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name
+		UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
 	-- At higher levels, the reads would make the transactions of workers fail.  They leave the cleanup to the next one.
 	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
 		RETURN;
@@ -167,15 +190,17 @@ BEGIN
 	BEGIN
 		DELETE FROM ruststream_internal.failure_history AS f WHERE events IS NOT NULL AND f.id = ANY (ARRAY(
 			SELECT o.id FROM ruststream_internal.failure_history AS o WHERE o.subscription_id = $1 AND o.id < (
-				SELECT h.id FROM ruststream_internal.failure_history AS h WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
+				SELECT h.id FROM ruststream_internal.failure_history AS h
+				WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
 			FOR UPDATE SKIP LOCKED));
 		-- Keep the new row apart, because its time shows that a worker exists.
 		IF random() < 0.02 THEN
 			WITH found AS (
 				DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
-					SELECT o.ctid FROM ruststream_internal.counter AS o WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
+					SELECT o.ctid FROM ruststream_internal.counter AS o
+					WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
 				RETURNING c.*)
-			INSERT INTO ruststream_internal.counter
+			INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
 			SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
 		END IF;
 	EXCEPTION
@@ -221,18 +246,25 @@ LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
-	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision, p.problem, NULL::text, false,
-	greatest(c.latest, r.latest), c.since
-FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts, min(o.since) AS since, max(o.since) AS latest
+	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
+	p.problem, NULL::text, false, greatest(c.latest, r.latest), c.since
+FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
+		min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c
-	FULL JOIN (SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
+	FULL JOIN (
+		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
+		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
 	-- A run of on_change locks its slice.  No worker is needed before min_interval has passed.
-	FULL JOIN (SELECT s.id, max(CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k) THEN clock_timestamp() ELSE l.live_at + s.min_interval END)
-		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
-	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0, "dead_letter": 0,
-			"failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}' || coalesce(c.counts, '{}'))
-		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint, dead_letter bigint,
-			failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
+	FULL JOIN (
+		SELECT s.id, max(CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k)
+			THEN clock_timestamp() ELSE l.live_at + s.min_interval END)
+		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id
+		GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
+	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0,
+			"dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}'
+			|| coalesce(c.counts, '{}'))
+		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint,
+			dead_letter bigint, failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.reset_stats(subscription text DEFAULT NULL)
@@ -241,8 +273,10 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ruststream_internal.subscription_found($1) WHERE $1 IS NOT NULL;
-DELETE FROM ruststream_internal.counter AS c USING ruststream_internal.subscription AS s WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
-INSERT INTO ruststream_internal.counter SELECT s.id, '{}', clock_timestamp() FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
+DELETE FROM ruststream_internal.counter AS c USING ruststream_internal.subscription AS s
+	WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
+INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
+	SELECT s.id, '{}', clock_timestamp() FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.no_workers(subscription_id integer)
@@ -276,27 +310,40 @@ DECLARE
 	queue ruststream_internal.queue;
 	first_rows pg_catalog.jsonb;
 BEGIN
-	FOR one IN SELECT s, q FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
+	FOR one IN
+		SELECT s, q
+		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
 		WHERE ruststream_internal.may_read() AND s.queue <> 'ruststream_internal.change'::regclass
-			AND (q.locked_until_column IS NOT NULL OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
+			AND (q.locked_until_column IS NOT NULL
+				OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
 	LOOP
 		queue := one.q;
 		BEGIN
 			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
-			EXECUTE format('SELECT jsonb_agg(r) FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key, q.xmax AS locker
-					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r WHERE r.locker <> 0 OR r.key IS NOT NULL OR r.lease > clock_timestamp()',
-				queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'), coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::timestamptz'),
+			EXECUTE format('SELECT jsonb_agg(r)
+				FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key,
+						q.xmax AS locker
+					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r
+				WHERE r.locker <> 0 OR r.key IS NOT NULL OR r.lease > clock_timestamp()',
+				queue.id_column, coalesce('q.' || quote_ident(queue.attempt_column), '1'),
+				coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL::timestamptz'),
 				CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END,
-				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue), ruststream_internal.claim_order(queue)) INTO first_rows;
+				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue),
+				ruststream_internal.claim_order(queue))
+			INTO first_rows;
 		EXCEPTION
 			WHEN OTHERS THEN
 				CONTINUE; -- a locked or altered table must not hide the other subscriptions
 		END;
 		CONTINUE WHEN first_rows IS NULL;
-		RETURN QUERY SELECT l.pid, (one.s).id, 'delivering', a.xact_start, r.id, r.attempt, coalesce(a.xact_start, clock_timestamp()), r.lease, 1
-			FROM jsonb_to_recordset(first_rows) AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
+		RETURN QUERY
+			SELECT l.pid, (one.s).id, 'delivering', a.xact_start, r.id, r.attempt,
+				coalesce(a.xact_start, clock_timestamp()), r.lease, 1
+			FROM jsonb_to_recordset(first_rows)
+					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
 				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = r.locker
-					OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = r.key)
+					OR l.locktype = 'advisory' AND l.objsubid = 1
+						AND (l.classid::bigint << 32) | l.objid::bigint = r.key)
 				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
 			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp();
 	END LOOP;

@@ -11,7 +11,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	type pg_catalog.regtype := (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
+	type pg_catalog.regtype := (SELECT a.atttypid FROM pg_attribute AS a
+		WHERE a.attrelid = relation AND a.attname = name AND a.attnum > 0 AND NOT a.attisdropped);
 	base pg_catalog.regtype;
 BEGIN
 	-- The base type of a domain can be another domain.
@@ -23,7 +24,8 @@ BEGIN
 	RETURN type;
 END $$;
 
--- Return the reason why a function cannot take the keys of runs, or NULL.  source.sql compares its arguments with the keys.
+-- Return the reason why a function cannot take the keys of runs, or NULL.  source.sql compares its arguments with the
+-- keys.
 CREATE OR REPLACE FUNCTION ruststream_internal.key_problem(function oid)
 RETURNS text
 LANGUAGE sql STABLE
@@ -36,7 +38,8 @@ SELECT CASE
 	WHEN p.pronargs = 0 THEN 'It takes 0 arguments.'
 	ELSE (SELECT format('Its argument %s is of type %s.', a.n, a.type::regtype)
 		FROM unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
-			JOIN pg_type AS b ON b.oid = ruststream_internal.base_type(a.type) JOIN pg_type AS f ON f.oid = p.proargtypes[0]
+			JOIN pg_type AS b ON b.oid = ruststream_internal.base_type(a.type)
+			JOIN pg_type AS f ON f.oid = p.proargtypes[0]
 		WHERE b.typtype IN ('p', 'c') OR (t.typsubscript = 'array_subscript_handler'::regproc AND t.typtype = 'b')
 			<> (f.typsubscript = 'array_subscript_handler'::regproc AND f.typtype = 'b')
 		ORDER BY a.n LIMIT 1) END
@@ -81,10 +84,12 @@ BEGIN
 		WHEN p.prorettype <> ALL (answers::oid[]) THEN format('It returns %s.', p.prorettype::regtype)
 		WHEN p.pronargs = 0 AND queue.relation = 'ruststream.schedule'::regclass THEN NULL
 		WHEN p.pronargs NOT BETWEEN 1 AND 2 THEN format('It takes %s arguments.', p.pronargs)
-		WHEN p.pronargs = 2 AND p.proargtypes[1] <> ALL (deliveries::oid[]) THEN format('Its argument 2 is of type %s.', p.proargtypes[1]::regtype)
+		WHEN p.pronargs = 2 AND p.proargtypes[1] <> ALL (deliveries::oid[])
+			THEN format('Its argument 2 is of type %s.', p.proargtypes[1]::regtype)
 		WHEN p.proargtypes[0] = row_type THEN NULL
 		WHEN NOT batch AND (p.proargtypes[0] = payload
-				OR p.proargtypes[0] = (SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = queue.relation AND a.attname = queue.payload_column)
+				OR p.proargtypes[0] = (SELECT a.atttypid FROM pg_attribute AS a
+					WHERE a.attrelid = queue.relation AND a.attname = queue.payload_column)
 				OR p.proargtypes[0] = ANY (documents::oid[]) AND payload = ANY (documents)) THEN NULL
 		ELSE format('Its first argument is of type %s.', p.proargtypes[0]::regtype)
 	END;
@@ -99,7 +104,8 @@ AS $$
 BEGIN
 	IF handler = '' THEN
 		RAISE undefined_function USING
-			MESSAGE = 'function "" does not exist', HINT = 'Pass NULL for a subscription without a handler. Its workers call ruststream.claim.';
+			MESSAGE = 'function "" does not exist',
+			HINT = 'Pass NULL for a subscription without a handler. Its workers call ruststream.claim.';
 	END IF;
 	RETURN ruststream_internal.parse_name(substring(handler FROM '^(?:[^"(]|"[^"]*"?)*'));
 END $$;
@@ -109,7 +115,8 @@ RETURNS oid[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ARRAY(SELECT p.oid FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace WHERE n.nspname = schema AND p.proname = name);
+SELECT ARRAY(SELECT p.oid FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace
+	WHERE n.nspname = schema AND p.proname = name);
 $$;
 
 -- Return the function that a handler's text names, with the search path of the subscriber.
@@ -133,7 +140,8 @@ BEGIN
 		-- A call finds no temporary function by its bare name, and pg_function_is_visible follows that rule.
 		candidates := ARRAY(SELECT p.oid FROM pg_proc AS p WHERE p.proname = names[1]);
 		PERFORM set_config('search_path', path, true);
-		candidates := ARRAY(SELECT c FROM pg_catalog.unnest(candidates) AS c WHERE pg_catalog.pg_function_is_visible(c));
+		candidates := ARRAY(
+			SELECT c FROM pg_catalog.unnest(candidates) AS c WHERE pg_catalog.pg_function_is_visible(c));
 	END IF;
 	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	IF candidates = '{}' THEN
@@ -141,7 +149,8 @@ BEGIN
 			MESSAGE = format('function "%s" does not exist', handler),
 			HINT = 'Create the handler first, or name its schema.';
 	END IF;
-	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
+	fitting := ARRAY(
+		SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
 	IF fitting = '{}' AND ruststream_internal.has_runs(s) THEN
 		RAISE invalid_function_definition USING
 			MESSAGE = format('function %s cannot be called after a change', handler),
@@ -149,22 +158,27 @@ BEGIN
 			HINT = 'Write a function that returns void, and takes one value or one array for each column of the key.';
 	ELSIF fitting = '{}' THEN
 		RAISE invalid_function_definition USING
-			MESSAGE = format('function %s cannot be a handler of queue %s', handler, ruststream_internal.label(queue.relation)),
+			MESSAGE = format('function %s cannot be a handler of queue %s',
+				handler, ruststream_internal.label(queue.relation)),
 			DETAIL = ruststream_internal.handler_problem(candidates[1], s, queue),
 			HINT = format(CASE WHEN s.batch_size IS NOT NULL
-				THEN 'Write a function that takes an array of rows (%s[]), optionally a ruststream.delivery[], and returns ruststream.outcome[], ruststream.outcome or void.'
-				ELSE 'Write a function that takes the row (%s) or its payload, optionally a ruststream.delivery, and returns ruststream.outcome or void.'
+				THEN 'Write a function that takes an array of rows (%s[]), optionally a ruststream.delivery[], '
+					'and returns ruststream.outcome[], ruststream.outcome or void.'
+				ELSE 'Write a function that takes the row (%s) or its payload, optionally a ruststream.delivery, '
+					'and returns ruststream.outcome or void.'
 				END, queue.relation);
 	ELSIF cardinality(fitting) > 1 THEN
 		RAISE ambiguous_function USING
 			MESSAGE = format('function name "%s" is not unique', handler),
-			HINT = format('Write its argument types too, for example "%s(%s)".', handler, coalesce(queue.relation::text, 'integer[]'));
+			HINT = format('Write its argument types too, for example "%s(%s)".',
+				handler, coalesce(queue.relation::text, 'integer[]'));
 	END IF;
 	RETURN fitting[1]::regprocedure;
 END $$;
 
 -- Refuse settings that are invalid or conflict with each other.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_subscription(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_subscription(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -201,7 +215,8 @@ BEGIN
 		problem := format('%s cannot be %s', setting.name, setting.value);
 		hint := format('Use an interval from %s to %s.', setting.min, setting.max);
 	END LOOP;
-	FOR setting IN SELECT * FROM (VALUES ('on_error', s.on_error), ('on_decode_error', s.on_decode_error)) AS v (name, value)
+	FOR setting IN
+		SELECT * FROM (VALUES ('on_error', s.on_error), ('on_decode_error', s.on_decode_error)) AS v (name, value)
 		WHERE v.value IS NOT NULL
 	LOOP
 		IF setting.value NOT IN ('retry', 'retry_after', 'discard', 'dead_letter') THEN
@@ -215,7 +230,8 @@ BEGIN
 	IF ruststream_internal.has_runs(s) THEN
 		-- A key that is given up would be wrong data.
 		IF s.handler = '' OR s.backoff <> 'exponential' OR s.deliveries_per_commit <> 1 OR has_dead_letter
-			OR num_nonnulls(s.group_name, s.transactional, s.batch_size, s.max_attempts, s.on_error, s.on_decode_error) > 0
+			OR num_nonnulls(
+				s.group_name, s.transactional, s.batch_size, s.max_attempts, s.on_error, s.on_decode_error) > 0
 		THEN
 			problem := 'a subscription of ruststream.on_change does not have this setting';
 			hint := 'Set only handler, workers, min_interval, timeout, retry_delay, max_retry_delay and poll_interval.';
@@ -232,7 +248,9 @@ BEGIN
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';
 		hint := 'Attach the queue with attempt_column.';
-	ELSIF s.queue = 'ruststream.schedule'::regclass AND (s.group_name IS NOT NULL OR s.dead_letter_group IS DISTINCT FROM '' OR s.handler = '') THEN
+	ELSIF s.queue = 'ruststream.schedule'::regclass
+		AND (s.group_name IS NOT NULL OR s.dead_letter_group IS DISTINCT FROM '' OR s.handler = '')
+	THEN
 		problem := 'a schedule needs a handler, and has no group_name or dead_letter';
 		hint := 'Create the schedule with ruststream.schedule, and do not change these settings.';
 	ELSIF s.dead_letter_group IS NOT NULL AND queue.group_column IS NULL THEN
@@ -249,7 +267,8 @@ BEGIN
 		hint := 'Name a group that the subscription does not read.';
 	ELSIF s.deliveries_per_commit > 1 AND s.batch_size IS NOT NULL THEN
 		problem := 'batch_size and deliveries_per_commit cannot be combined';
-		hint := 'Leave out deliveries_per_commit. If the handler takes one row at a time, leave out batch_size instead.';
+		hint := 'Leave out deliveries_per_commit. '
+			'If the handler takes one row at a time, leave out batch_size instead.';
 	ELSIF s.deliveries_per_commit > 1 AND form <> 'row_lock' THEN
 		problem := 'deliveries_per_commit needs a queue of the row lock form';
 		hint := 'Leave out deliveries_per_commit.';
@@ -259,7 +278,9 @@ BEGIN
 	ELSIF s.coalescing AND form = 'advisory_lock' THEN
 		problem := 'queues of the advisory lock form cannot coalesce';
 		hint := 'Use a queue of the row lock or lease form.';
-	ELSIF s.coalescing AND num_nulls(queue.partition_key_column, queue.retry_after_column, queue.attempt_column) > 0 THEN
+	ELSIF s.coalescing
+		AND num_nulls(queue.partition_key_column, queue.retry_after_column, queue.attempt_column) > 0
+	THEN
 		problem := format('queue %s cannot coalesce', label);
 		hint := 'Attach the queue with partition_key_column, retry_after_column and attempt_column.';
 	END IF;
@@ -288,7 +309,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = function) THEN
-		SELECT p.oid, (pg_identify_object(p.tableoid, p.oid, 0)).identity, p.proowner INTO s.handler_oid, s.handler, s.handler_owner
+		SELECT p.oid, (pg_identify_object(p.tableoid, p.oid, 0)).identity, p.proowner
+			INTO s.handler_oid, s.handler, s.handler_owner
 			FROM pg_proc AS p WHERE p.oid = function;
 		s.renamed_handler := NULL;
 	END IF;
@@ -320,10 +342,13 @@ BEGIN
 	queue := ruststream_internal.queue_of(s.queue);
 	names := ruststream_internal.handler_names(s.handler);
 	candidates := ruststream_internal.functions_named(names[1], names[2]);
-	fitting := ARRAY(SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
+	fitting := ARRAY(
+		SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
 	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
-		WHERE p.oid = ANY (candidates) AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler OR fitting = ARRAY[p.oid]
-			AND (ruststream_internal.has_runs(s) OR s.batch_size IS NOT NULL OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
+		WHERE p.oid = ANY (candidates)
+			AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler
+				OR fitting = ARRAY[p.oid] AND (ruststream_internal.has_runs(s) OR s.batch_size IS NOT NULL
+					OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
 	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream_internal.owner()
 		AND NOT ruststream_internal.may_be_superuser(successor.owner)
@@ -331,13 +356,15 @@ BEGIN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, s.handler),
 			DETAIL = 'The new function would run with the privileges of the role that delivers.',
-			HINT = format('To accept it, call ruststream.alter_subscription(.., handler => %L).', successor.oid::regprocedure);
+			HINT = format('To accept it, call ruststream.alter_subscription(.., handler => %L).',
+				successor.oid::regprocedure);
 	END IF;
 	RETURN coalesce(successor.oid, s.handler_oid);
 END $$;
 
 -- Refuse a dead-letter table that could lose the rows of the queue.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_table(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_table(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -345,16 +372,22 @@ AS $$
 DECLARE
 	dead pg_catalog.record;
 BEGIN
-	PERFORM ruststream_internal.refuse_log(s.dead_letter_table), ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
+	PERFORM ruststream_internal.refuse_log(s.dead_letter_table);
+	PERFORM ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING
 			MESSAGE = format('the dead-letter table of subscription "%s" does not exist any more', s.name),
-			HINT = (SELECT format('Run CREATE TABLE %s (LIKE %s); SELECT ruststream.alter_subscription(%L, dead_letter => %1$L).',
-					format('%s.%I', c.relnamespace::regnamespace, left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, '')), s.queue, s.name)
+			HINT = (
+				SELECT format(
+					'Run CREATE TABLE %s (LIKE %s); SELECT ruststream.alter_subscription(%L, dead_letter => %1$L).',
+					format('%s.%I', c.relnamespace::regnamespace,
+						left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, '')),
+					s.queue, s.name)
 				FROM pg_class AS c, generate_series(0, 99) AS n
 				WHERE c.oid = s.queue AND NOT EXISTS (SELECT FROM pg_class AS o
-					WHERE o.relnamespace = c.relnamespace AND o.relname = left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, ''))
+					WHERE o.relnamespace = c.relnamespace
+						AND o.relname = left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, ''))
 				ORDER BY n LIMIT 1);
 	ELSIF s.dead_letter_table = s.queue THEN
 		RAISE invalid_parameter_value USING
@@ -367,18 +400,22 @@ BEGIN
 			MESSAGE = format('dead-letter table %s is not permanent', s.dead_letter_table),
 			HINT = CASE dead.relpersistence WHEN 'u' THEN format('Run ALTER TABLE %s SET LOGGED.', s.dead_letter_table)
 				ELSE 'Use a permanent table, so that no dead letter is lost.' END;
-	ELSIF EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attname = queue.id_column AND a.attgenerated <> '') THEN
+	ELSIF EXISTS (SELECT FROM pg_attribute AS a
+		WHERE a.attrelid = s.queue AND a.attname = queue.id_column AND a.attgenerated <> '')
+	THEN
 		RAISE generated_always USING
 			MESSAGE = format('id column "%s" is a generated column', queue.id_column),
-			DETAIL = 'A dead-letter table cannot store the value of a generated column.', HINT = 'Subscribe without dead_letter.';
+			DETAIL = 'A dead-letter table cannot store the value of a generated column.',
+			HINT = 'Subscribe without dead_letter.';
 	END IF;
 END $$;
 
 /*
  * Raise an error if a subscription cannot deliver, whatever its rows are.  Its state is then "broken".  This reads only
- * the catalog, and fingerprint must cover everything on which the result depends.
+ * the catalog, and fingerprint() must cover everything on which the result depends.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.check_deliverable(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_deliverable(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -388,12 +425,19 @@ DECLARE
 	rival pg_catalog.regprocedure := ruststream_internal.rival(s.handler_oid);
 	missing pg_catalog.record;
 BEGIN
-	PERFORM ruststream_internal.check_queue(queue) WHERE NOT ruststream_internal.has_runs(s);
+	IF NOT ruststream_internal.has_runs(s) THEN
+		PERFORM ruststream_internal.check_queue(queue);
+	END IF;
 	PERFORM ruststream_internal.check_superuser(owner, ruststream_internal.tables_of(s), s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
-	PERFORM ruststream_internal.check_dead_letter_table(s, queue) WHERE s.dead_letter_table IS NOT NULL;
-	PERFORM ruststream_internal.check_target_queue(s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
-	FOR missing IN SELECT m AS index FROM ruststream_internal.missing_indexes(queue) AS m WHERE NOT ruststream_internal.has_runs(s) LOOP
+	IF s.dead_letter_table IS NOT NULL THEN
+		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
+	END IF;
+	PERFORM ruststream_internal.check_target_queue(
+		s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
+	FOR missing IN
+		SELECT m AS index FROM ruststream_internal.missing_indexes(queue) AS m WHERE NOT ruststream_internal.has_runs(s)
+	LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
 			DETAIL = 'Without it each claim would read the whole table.',
@@ -416,7 +460,8 @@ BEGIN
 	FOR missing IN
 		SELECT format('role "%s" lacks the privilege to %s on table %s', owner, v.privilege, v.relation) AS problem,
 			format('%s ON %s', v.privilege, v.relation) AS privilege
-		FROM (VALUES (s.queue, 'SELECT'), (s.queue, 'UPDATE'), (s.queue, 'DELETE'), (s.dead_letter_table, 'INSERT')) AS v (relation, privilege)
+		FROM (VALUES (s.queue, 'SELECT'), (s.queue, 'UPDATE'), (s.queue, 'DELETE'), (s.dead_letter_table, 'INSERT'))
+			AS v (relation, privilege)
 		WHERE NOT has_table_privilege(owner, v.relation, v.privilege)
 		UNION ALL
 		SELECT format('role "%s" may not use schema "%s"', owner, n.nspname), format('USAGE ON SCHEMA %I', n.nspname)
@@ -424,15 +469,20 @@ BEGIN
 			SELECT c.relnamespace FROM pg_class AS c WHERE c.oid IN (s.queue, s.dead_letter_table)
 			UNION ALL SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid)
 		UNION ALL
-		SELECT format('role "%s" may not execute function %s', owner, s.handler), format('EXECUTE ON FUNCTION %s', s.handler_oid::regprocedure)
+		SELECT format('role "%s" may not execute function %s', owner, s.handler),
+			format('EXECUTE ON FUNCTION %s', s.handler_oid::regprocedure)
 		WHERE NOT has_function_privilege(owner, s.handler_oid, 'EXECUTE')
 	LOOP
-		RAISE insufficient_privilege USING MESSAGE = missing.problem, HINT = format('Run GRANT %s TO %I.', missing.privilege, owner);
+		RAISE insufficient_privilege USING
+			MESSAGE = missing.problem,
+			HINT = format('Run GRANT %s TO %I.', missing.privilege, owner);
 	END LOOP;
 END $$;
 
--- Check that the dead-letter table can store a row of the queue.  A move copies the columns that are not generated, by name.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_columns(dead_letter_table regclass, queue ruststream_internal.queue)
+-- Check that the dead-letter table can store a row of the queue.  A move copies the columns that are not generated, by
+-- name.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_columns(
+	dead_letter_table regclass, queue ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -441,12 +491,17 @@ DECLARE
 	c pg_catalog.record;
 	change pg_catalog.text := format('Run ALTER TABLE %s', dead_letter_table);
 BEGIN
-	FOR c IN SELECT coalesce(a.attname, b.attname) AS name, a.attnum IS NOT NULL AS is_moved, b.attnum IS NULL AS is_missing, b.attgenerated,
+	FOR c IN
+		SELECT coalesce(a.attname, b.attname) AS name,
+			a.attnum IS NOT NULL AS is_moved, b.attnum IS NULL AS is_missing, b.attgenerated,
 			a.atttypid, format_type(a.atttypid, a.atttypmod) AS type, format_type(b.atttypid, b.atttypmod) AS dead_type,
 			b.atttypid = a.atttypid AND b.atttypmod IN (-1, a.atttypmod) AS fits,
-			b.attnotnull AND NOT b.atthasdef AND b.attidentity = '' AND (SELECT t.typdefault IS NULL FROM pg_type AS t WHERE t.oid = b.atttypid) AS needs_value
-		FROM (SELECT * FROM pg_attribute WHERE attrelid = queue.relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS a
-			FULL JOIN (SELECT * FROM pg_attribute WHERE attrelid = dead_letter_table AND attnum > 0 AND NOT attisdropped) AS b ON b.attname = a.attname
+			b.attnotnull AND NOT b.atthasdef AND b.attidentity = ''
+				AND (SELECT t.typdefault IS NULL FROM pg_type AS t WHERE t.oid = b.atttypid) AS needs_value
+		FROM (SELECT * FROM pg_attribute
+				WHERE attrelid = queue.relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS a
+			FULL JOIN (SELECT * FROM pg_attribute
+				WHERE attrelid = dead_letter_table AND attnum > 0 AND NOT attisdropped) AS b ON b.attname = a.attname
 		ORDER BY a.attnum, b.attnum
 	LOOP
 		IF c.is_missing THEN
@@ -455,15 +510,19 @@ BEGIN
 				HINT = format('%s ADD COLUMN %I %s.', change, c.name, c.type);
 		ELSIF c.is_moved AND c.attgenerated <> '' THEN
 			RAISE generated_always USING
-				MESSAGE = format('column "%s" of dead-letter table %s is a generated column', c.name, dead_letter_table),
+				MESSAGE = format('column "%s" of dead-letter table %s is a generated column',
+					c.name, dead_letter_table),
 				HINT = format('%s ALTER COLUMN %I DROP EXPRESSION.', change, c.name);
 		ELSIF c.is_moved AND NOT c.fits THEN
 			RAISE datatype_mismatch USING
-				MESSAGE = format('column "%s" of dead-letter table %s is of type %s, but the queue''s is of type %s', c.name, dead_letter_table, c.dead_type, c.type),
-				HINT = format('%s ALTER COLUMN %I TYPE %s USING %2$I::%4$s.', change, c.name, c.type, format_type(c.atttypid, -1));
+				MESSAGE = format('column "%s" of dead-letter table %s is of type %s, but the queue''s is of type %s',
+					c.name, dead_letter_table, c.dead_type, c.type),
+				HINT = format('%s ALTER COLUMN %I TYPE %s USING %2$I::%4$s.',
+					change, c.name, c.type, format_type(c.atttypid, -1));
 		ELSIF NOT c.is_moved AND c.needs_value THEN
 			RAISE not_null_violation USING
-				MESSAGE = format('column "%s" of dead-letter table %s is NOT NULL and has no default', c.name, dead_letter_table),
+				MESSAGE = format('column "%s" of dead-letter table %s is NOT NULL and has no default',
+					c.name, dead_letter_table),
 				HINT = format('%s ALTER COLUMN %I DROP NOT NULL.', change, c.name);
 		END IF;
 	END LOOP;
@@ -478,7 +537,8 @@ AS $$
 SELECT '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
 	"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
 	"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
-	"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms", "coalescing": null}'::jsonb;
+	"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms",
+	"coalescing": null}'::jsonb;
 $$;
 
 /*
@@ -505,8 +565,8 @@ BEGIN
 			IF s.dead_letter_table IS NULL THEN
 				RAISE undefined_table USING
 					MESSAGE = format('dead_letter is not a table: "%s" does not exist', settings ->> 'dead_letter'),
-					HINT = format('Create it with CREATE TABLE .. (LIKE %s). The queue has no groups, so dead_letter must be a table.',
-						queue.relation);
+					HINT = format('Create it with CREATE TABLE .. (LIKE %s). '
+						'The queue has no groups, so dead_letter must be a table.', queue.relation);
 			END IF;
 		END IF;
 	END IF;
@@ -514,7 +574,9 @@ BEGIN
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
-		PERFORM ruststream_internal.check_queue(queue) WHERE NOT ruststream_internal.has_runs(s);
+		IF NOT ruststream_internal.has_runs(s) THEN
+			PERFORM ruststream_internal.check_queue(queue);
+		END IF;
 		PERFORM ruststream_internal.check_subscription(s, queue);
 		s := ruststream_internal.set_handler(s, ruststream_internal.find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
@@ -525,7 +587,9 @@ BEGIN
 	s := ruststream_internal.generate(s.name);
 
 	-- The remaining checks do not make a subscription broken.
-	PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue) WHERE s.dead_letter_table IS NOT NULL;
+	IF s.dead_letter_table IS NOT NULL THEN
+		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
+	END IF;
 	IF level NOT LIKE 'read %' AND ruststream_internal.form(queue) = 'lease' AND coalesce(s.transactional, true) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
@@ -565,7 +629,8 @@ BEGIN
 	s.queue := queue;
 	-- on_change subscribes to the log.  A restore would collide with a row that was always there.
 	IF ruststream_internal.has_runs(s) THEN
-		INSERT INTO ruststream_internal.queue (relation, id_column, fifo) VALUES (queue, 'vals', false) ON CONFLICT DO NOTHING;
+		INSERT INTO ruststream_internal.queue (relation, id_column, fifo) VALUES (queue, 'vals', false)
+			ON CONFLICT DO NOTHING;
 	END IF;
 	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, settings);
 END $$;
@@ -585,7 +650,9 @@ BEGIN
 			MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
 	ELSIF (ruststream_internal.subscription_of(s.name)).id IS NOT NULL THEN
 		existing := ruststream_internal.subscription_locked(s.name);
-		PERFORM ruststream_internal.note_pause(existing, false) WHERE NOT existing.paused;
+		IF NOT existing.paused THEN
+			PERFORM ruststream_internal.note_pause(existing, false);
+		END IF;
 	END IF;
 	s.paused := coalesce(existing.paused, false);
 	s.set_aside := existing.set_aside;
@@ -743,7 +810,8 @@ DECLARE
 BEGIN
 	PERFORM ruststream_internal.note_pause(s, false);
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
-		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No function has the OID 1.
+		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No
+		-- function has the OID 1.
 		IF s.handler <> '' THEN
 			SELECT coalesce(s.renamed_handler, s.handler), 1, NULL INTO s.handler, s.handler_oid, s.handler_owner;
 			s := ruststream_internal.set_handler(s, coalesce(nullif(ruststream_internal.handler_of(s), 1),
