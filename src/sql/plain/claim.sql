@@ -19,7 +19,8 @@ LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000 + extract(microseconds FROM lease)::bigint % 1000000)::text;
+	RETURN (extract(epoch FROM date_trunc('second', lease))::bigint * 1000000
+		+ extract(microseconds FROM lease)::bigint % 1000000)::text;
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.lease_of(lease text)
@@ -31,7 +32,7 @@ BEGIN
 	RETURN to_timestamp(0) + make_interval(secs => lease::bigint / 1000000) + lease::bigint % 1000000 * interval '1 us';
 END $$;
 
--- Convert a value to jsonb.  If that is impossible, return its text as a string, because an error would stop all claims.
+-- Convert a value to jsonb.  If that fails, return its text as a string, because an error would stop all claims.
 CREATE OR REPLACE FUNCTION ruststream_internal.as_json(value anyelement)
 RETURNS jsonb
 LANGUAGE plpgsql
@@ -54,11 +55,14 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	PERFORM set_config('synchronous_commit', 'local', true) WHERE current_setting('synchronous_commit') = 'off';
+	IF current_setting('synchronous_commit') = 'off' THEN
+		PERFORM set_config('synchronous_commit', 'local', true);
+	END IF;
 END $$;
 
 -- Refuse queues and isolation levels with which a claim would not be safe.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -70,27 +74,36 @@ BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream_internal.label(queue.relation)),
-			DETAIL = 'The queue uses advisory locks, which belong to a session. A connection pooler can change the session between two transactions.',
+			DETAIL = 'The queue uses advisory locks, which belong to a session. '
+				'A connection pooler can change the session between two transactions.',
 			HINT = 'Use the row lock or the lease form.';
 	ELSIF form = 'lease' AND s.coalescing THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of subscription "%s" cannot be claimed', s.name),
 			DETAIL = 'With coalescing, one handler call covers several rows, and a lease does not show which ones.',
 			HINT = 'Use the row lock form, or subscribe without coalescing.';
-	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL) AND queue.isolation <> 'read committed' THEN
+	ELSIF form = 'row_lock' AND (queue.fifo OR queue.partition_key_column IS NOT NULL)
+		AND queue.isolation <> 'read committed'
+	THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('rows of queue %s cannot be claimed', ruststream_internal.label(queue.relation)),
-			DETAIL = 'Claims in FIFO groups and partition keys need read committed, but the queue demands a higher isolation level.',
+			DETAIL = 'Claims in FIFO groups and partition keys need read committed, '
+				'but the queue demands a higher isolation level.',
 			HINT = 'Attach the queue again without isolation.';
 	ELSIF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
 		AND current_setting('transaction_isolation') NOT IN ('read committed', 'read uncommitted')
 	THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('rows of queue %s can only be claimed at read committed', ruststream_internal.label(queue.relation)),
+			MESSAGE = format('rows of queue %s can only be claimed at read committed',
+				ruststream_internal.label(queue.relation)),
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
-	ELSIF form = 'row_lock' AND NOT only_looks AND array_position(levels, queue.isolation) > coalesce(array_position(levels, current_setting('transaction_isolation')), 1) THEN
+	ELSIF form = 'row_lock' AND NOT only_looks
+		AND array_position(levels, queue.isolation)
+			> coalesce(array_position(levels, current_setting('transaction_isolation')), 1)
+	THEN
 		RAISE invalid_transaction_state USING
-			MESSAGE = format('rows of queue %s must be claimed at %s', ruststream_internal.label(queue.relation), queue.isolation),
+			MESSAGE = format('rows of queue %s must be claimed at %s',
+				ruststream_internal.label(queue.relation), queue.isolation),
 			DETAIL = 'The queue was attached with this isolation level.',
 			HINT = 'Use BEGIN ISOLATION LEVEL, or set default_transaction_isolation for the worker''s connections.';
 	END IF;
@@ -121,7 +134,8 @@ BEGIN
 END $$;
 
 -- Store the cursor for the session, and the claimed rows for the transaction.
-CREATE OR REPLACE FUNCTION ruststream_internal.store_session(s ruststream_internal.subscription, state ruststream_internal.state, claimed jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.store_session(
+	s ruststream_internal.subscription, state ruststream_internal.state, claimed jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -132,7 +146,8 @@ BEGIN
 END $$;
 
 -- Implement claim.  With only_looks, the caller only checks for due rows, and commits immediately afterwards.
-CREATE OR REPLACE FUNCTION ruststream_internal.claim_for_caller(path text, subscription text, max_rows integer, only_looks boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_for_caller(
+	path text, subscription text, max_rows integer, only_looks boolean)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -143,7 +158,8 @@ DECLARE
 	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 BEGIN
-	PERFORM ruststream_internal.require('max_rows', max_rows, 0), ruststream_internal.check_claim(s, queue, only_looks), ruststream_internal.refuse_copied(s);
+	PERFORM ruststream_internal.require('max_rows', max_rows, 0),
+		ruststream_internal.check_claim(s, queue, only_looks), ruststream_internal.refuse_copied(s);
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.claim cannot be called by a handler',
 			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
@@ -154,27 +170,34 @@ BEGIN
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
-		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery, jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
+		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery,
+			jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
 		RETURN;
 	END IF;
-	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id) USING state.deliveries, state.path;
+	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id)
+		USING state.deliveries, state.path;
 	IF only_looks THEN
 		PERFORM ruststream_internal.note_worker(s);
 		RETURN;
 	ELSIF queue.locked_until_column IS NOT NULL THEN
-		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.note_worker(s), ruststream_internal.flush_commit();
+		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.note_worker(s),
+			ruststream_internal.flush_commit();
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
-		state.cursor := jsonb_populate_record(state.cursor, jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
+		state.cursor := jsonb_populate_record(state.cursor,
+			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
 	END IF;
 	-- This lock shows ruststream.why that the session is a worker.
-	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)), ruststream_internal.store_session(s, state,
-		claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(to_jsonb(d))) FROM unnest(state.deliveries) AS d));
+	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)),
+		ruststream_internal.store_session(s, state,
+			claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(to_jsonb(d)))
+				FROM unnest(state.deliveries) AS d));
 END $$;
 
 -- Return the delivery of a leased row.  Its attempt is the one before the claim, which has counted it.
-CREATE OR REPLACE FUNCTION ruststream_internal.leased(state ruststream_internal.state, s ruststream_internal.subscription, id text, lease text)
+CREATE OR REPLACE FUNCTION ruststream_internal.leased(
+	state ruststream_internal.state, s ruststream_internal.subscription, id text, lease text)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -190,7 +213,8 @@ BEGIN
 END $$;
 
 -- Implement settle.
-CREATE OR REPLACE FUNCTION ruststream_internal.settle_for_caller(path text, subscription text, id text, outcome ruststream.outcome, lease text)
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_for_caller(
+	path text, subscription text, id text, outcome ruststream.outcome, lease text)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -206,11 +230,13 @@ BEGIN
 		PERFORM ruststream_internal.require('id', id), ruststream_internal.require('outcome', outcome.action);
 	ELSIF (queue.locked_until_column IS NOT NULL) <> (lease IS NOT NULL) THEN
 		RAISE invalid_parameter_value USING
-			MESSAGE = CASE WHEN lease IS NULL THEN 'the row''s lease is missing' ELSE 'the rows of this queue have no lease' END,
+			MESSAGE = CASE WHEN lease IS NULL THEN 'the row''s lease is missing'
+				ELSE 'the rows of this queue have no lease' END,
 			HINT = 'Pass the lease that ruststream.claim returned.';
 	ELSIF lease IS NULL AND claimed ->> id IS NULL THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format(CASE WHEN claimed ? id THEN 'row %s is settled already' ELSE 'row %s is not claimed by this transaction' END, id),
+			MESSAGE = format(CASE WHEN claimed ? id THEN 'row %s is settled already'
+				ELSE 'row %s is not claimed by this transaction' END, id),
 			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
 	IF lease IS NULL THEN
@@ -223,8 +249,8 @@ BEGIN
 	END IF;
 	IF outcome.action LIKE 'failed%' THEN
 		d.cause := 'error';
-		d.error := ROW(coalesce(substring(split_part(outcome.action, E'\n', 1), '^failed (.{5})$'), 'P0001'), outcome.reason,
-			substring(outcome.action, E'\n(.*)'), NULL, NULL);
+		d.error := ROW(coalesce(substring(split_part(outcome.action, E'\n', 1), '^failed (.{5})$'), 'P0001'),
+			outcome.reason, substring(outcome.action, E'\n(.*)'), NULL, NULL);
 	ELSE
 		d.cause := 'answer';
 		d.answer := ruststream_internal.check_answer('outside the server', outcome);
@@ -242,8 +268,10 @@ BEGIN
 	END IF;
 	state := ruststream_internal.conclude(state, s, d);
 	-- Check deferred constraints now, while the worker can still undo the handler's writes and report the error.
-	PERFORM ruststream_internal.operate(state, s, 'check', d), ruststream_internal.count(s.id, state.events, state.acked),
-		ruststream_internal.store_session(s, state, claimed || jsonb_build_object(id, NULL)), ruststream_internal.citus_fence();
+	PERFORM ruststream_internal.operate(state, s, 'check', d),
+		ruststream_internal.count(s.id, state.events, state.acked),
+		ruststream_internal.store_session(s, state, claimed || jsonb_build_object(id, NULL)),
+		ruststream_internal.citus_fence();
 	-- The next handler may need its constraints to be deferred.  Only a rollback could restore their earlier modes.
 	SET CONSTRAINTS ALL DEFERRED;
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');
@@ -263,14 +291,21 @@ DECLARE
 	extended pg_catalog.timestamptz;
 BEGIN
 	IF queue.locked_until_column IS NULL THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'the rows of this queue have no lease', HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'the rows of this queue have no lease',
+			HINT = 'Leave out the lease. The rows are locked until the transaction ends.';
 	END IF;
 	PERFORM ruststream_internal.require('id', id), ruststream_internal.require('lease', lease);
 	s := ruststream_internal.prepare(s, queue);
 	d := ruststream_internal.leased(state, s, id, lease);
-	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream_internal.seconds(s.lease))), d.lease + interval '1 us');
-	IF ruststream_internal.operate(state, s, 'extend', d, extended) = 0 OR d.series IS NOT NULL AND ruststream_internal.operate(state, s, 'overtaken', d) > 0 THEN
-		RAISE SQLSTATE '55R01' USING MESSAGE = format('the lease of row %s is lost', id), HINT = 'Stop handling this row.';
+	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream_internal.seconds(s.lease))),
+		d.lease + interval '1 us');
+	IF ruststream_internal.operate(state, s, 'extend', d, extended) = 0
+		OR d.series IS NOT NULL AND ruststream_internal.operate(state, s, 'overtaken', d) > 0
+	THEN
+		RAISE SQLSTATE '55R01' USING
+			MESSAGE = format('the lease of row %s is lost', id),
+			HINT = 'Stop handling this row.';
 	END IF;
 	PERFORM ruststream_internal.flush_commit();
 	RETURN ruststream_internal.lease_text(extended);
@@ -281,7 +316,9 @@ RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jso
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RETURN QUERY SELECT * FROM ruststream_internal.claim_for_caller(pg_catalog.current_setting('search_path'), subscription, max_rows, false);
+	RETURN QUERY SELECT *
+		FROM ruststream_internal.claim_for_caller(
+			pg_catalog.current_setting('search_path'), subscription, max_rows, false);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.settle(
@@ -293,7 +330,8 @@ RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	RETURN ruststream_internal.settle_for_caller(pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
+	RETURN ruststream_internal.settle_for_caller(
+		pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)
@@ -314,7 +352,8 @@ BEGIN
 	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
 	LOOP
 		CALL ruststream_internal.end_transaction(false, 'read committed');
-		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(pg_catalog.current_setting('search_path'), subscription, 1, true));
+		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
+			pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		PERFORM pg_catalog.pg_sleep(0.1);

@@ -28,7 +28,8 @@ BEGIN
 	cursor.round := cursor.round - 1;
 	IF d.series IS NOT NULL THEN
 		cursor.series := CASE WHEN d.is_out_of_turn THEN cursor.series ELSE d.series END;
-		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
+		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
+			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
 	END IF;
 	cursor.streak := CASE WHEN d.outcome = 'ack' AND d.series IS NULL THEN coalesce(cursor.streak, 0) + 1 END;
 	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
@@ -71,16 +72,23 @@ BEGIN
 	RETURN cursor;
 END $$;
 
--- Let status know that a worker exists, although it has not settled the due rows.  At serializable, this would make transactions fail.
+/*
+ * Let status know that a worker exists, although it has not settled the due rows.  At serializable, this would make
+ * transactions fail.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.note_worker(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF current_setting('transaction_isolation') <> 'serializable' THEN
-		PERFORM ruststream_internal.count(s.id, NULL, 0)
-			WHERE NOT EXISTS (SELECT FROM ruststream_internal.counter AS c WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s');
+	IF current_setting('transaction_isolation') = 'serializable' THEN
+		RETURN;
+	END IF;
+	IF NOT EXISTS (SELECT FROM ruststream_internal.counter AS c
+		WHERE c.subscription_id = s.id AND c.since > clock_timestamp() - interval '20 s')
+	THEN
+		PERFORM ruststream_internal.count(s.id, NULL, 0);
 	END IF;
 END $$;
 
@@ -89,7 +97,8 @@ END $$;
  * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
  * candidates whose keys are free.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.claim(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+CREATE OR REPLACE FUNCTION ruststream_internal.claim(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
 	max_rows integer, held ruststream_internal.delivery[] DEFAULT NULL)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
@@ -131,14 +140,18 @@ BEGIN
 			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
 		END IF;
 		-- Visiting all series again would reach the rows that the floor hides.
-		EXECUTE format('SELECT array_agg(d) FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
-			INTO state.deliveries USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
+		EXECUTE format('SELECT array_agg(d)
+				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
+			INTO state.deliveries
+			USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
 				running, (cursor.floor).id IS NULL, cursor.recent IS NOT NULL, busy, state.path;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
-			EXECUTE format('SELECT array_agg(d) FROM (SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5) AS d
+			EXECUTE format('SELECT array_agg(d) FROM (
+					SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5) AS d
 					WHERE d.id IS NOT NULL LIMIT $6) AS c', s.id)
-				INTO state.deliveries USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), skipped,
+				INTO state.deliveries
+				USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), skipped,
 					coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
 			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
 				state.deliveries[i].is_out_of_turn := true;
@@ -167,7 +180,8 @@ END $$;
 
 -- Write the leases of the claimed rows, and count their attempts.
 CREATE OR REPLACE FUNCTION ruststream_internal.stamp(
-	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, deliveries ruststream_internal.delivery[])
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	deliveries ruststream_internal.delivery[])
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -177,7 +191,9 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY deliveries LOOP
 		EXIT WHEN queue.locked_until_column IS NULL AND queue.attempt_column IS NULL;
-		PERFORM ruststream_internal.operate(state, s, 'revoke', d) WHERE d.lease IS NOT NULL AND d.series IS NOT NULL;
+		IF d.lease IS NOT NULL AND d.series IS NOT NULL THEN
+			PERFORM ruststream_internal.operate(state, s, 'revoke', d);
+		END IF;
 		IF ruststream_internal.operate(state, s, 'stamp', d) = 0 THEN
 			RAISE object_not_in_prerequisite_state USING MESSAGE = 'the claim of a row changed nothing',
 				HINT = 'Check whether a trigger keeps the owner from changing the row.';

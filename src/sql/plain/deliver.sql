@@ -26,7 +26,8 @@ END $$;
  * Return the number of rows for the next claim.  Each delivery of a shared commit uses a subtransaction, and more than
  * 64 of these would slow down all sessions.  With one snapshot, the guard of a second series would come too late.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.claim_limit(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_limit(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS integer
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -50,11 +51,14 @@ AS $$
 DECLARE
 	cursor pg_catalog.text;
 BEGIN
-	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id) INTO deliveries USING deliveries, ends, state.traces, state.path;
+	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id)
+		INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.
 	cursor := pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	-- The COMMIT would run the query of a cursor WITH HOLD, and nothing could catch its error.
-	FOR cursor IN SELECT c.name FROM pg_cursors AS c WHERE c.is_holdable AND c.creation_time >= statement_timestamp() LOOP
+	FOR cursor IN
+		SELECT c.name FROM pg_cursors AS c WHERE c.is_holdable AND c.creation_time >= statement_timestamp()
+	LOOP
 		EXECUTE format('CLOSE %I', cursor);
 	END LOOP;
 	RETURN deliveries;
@@ -74,15 +78,16 @@ BEGIN
 END $$;
 
 -- Count a delivery that has ended, and warn of its failure.
-CREATE OR REPLACE FUNCTION ruststream_internal.report(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.report(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF (d.error).code IS NOT NULL THEN
-		RAISE WARNING 'subscription "%": delivery of row % failed (attempt %): %', s.name, d.id, d.attempt, (d.error).message
-			USING ERRCODE = (d.error).code;
+		RAISE WARNING 'subscription "%": delivery of row % failed (attempt %): %',
+			s.name, d.id, d.attempt, (d.error).message USING ERRCODE = (d.error).code;
 	END IF;
 	RETURN ruststream_internal.conclude(state, s, d);
 END $$;
@@ -112,8 +117,9 @@ END $$;
  * After a transient failure, the rows are claimed again.  After any other failure, the responsible rows are settled in
  * a new transaction.  If several deliveries shared the transaction, claims take one row at a time to find that row.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.recover(state ruststream_internal.state, s ruststream_internal.subscription,
-	failed ruststream_internal.delivery[], error ruststream_internal.error, is_in_handler boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.recover(
+	state ruststream_internal.state, s ruststream_internal.subscription, failed ruststream_internal.delivery[],
+	error ruststream_internal.error, is_in_handler boolean)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -159,7 +165,8 @@ END $$;
  * The claim and the acks must share one subtransaction.  Otherwise each row would get a multixact, and later claims
  * could not mark its index entry as dead.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.deliver(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.deliver(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -194,7 +201,8 @@ BEGIN
 			error := d.error;
 			-- In a batch, the first rows may not have reached the handler.
 			IF s.batch_size IS NOT NULL THEN
-				error := (SELECT c.error FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL ORDER BY c.cause = 'error' DESC LIMIT 1);
+				error := (SELECT c.error FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL
+					ORDER BY c.cause = 'error' DESC LIMIT 1);
 			END IF;
 			-- An earlier handler has changed this row, so the next claim must read it again.
 			EXIT WHEN locks_rows AND d.cause = 'lost' AND s.batch_size IS NULL;
@@ -228,8 +236,10 @@ BEGIN
 				done := done || d;
 			END LOOP;
 			-- A row that is retried immediately is next in claim order.
-			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer' OR clock_timestamp() - began >= s.max_commit_wait;
-			EXIT WHEN NOT EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
+			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer'
+				OR clock_timestamp() - began >= s.max_commit_wait;
+			EXIT WHEN NOT EXISTS (
+				SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
 		END LOOP;
 	EXCEPTION
 		WHEN OTHERS OR assert_failure OR query_canceled THEN
@@ -237,7 +247,8 @@ BEGIN
 				RAISE;
 			ELSIF SQLSTATE <> 'RS000' OR stage = 'settlement' THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
-					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT,
+					error.context = PG_EXCEPTION_CONTEXT;
 			END IF;
 			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
 				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
@@ -253,12 +264,15 @@ BEGIN
 			-- After a serialization failure, the COMMIT of a serializable transaction would fail.
 			state.is_undone := state.level = 'serializable';
 			IF d.outcome = 'lost' THEN
-				PERFORM ruststream_internal.trace_step('LEASE LOST') WHERE state.traces;
+				IF state.traces THEN
+					PERFORM ruststream_internal.trace_step('LEASE LOST');
+				END IF;
 				state.deliveries := ARRAY[d];
 				state.step := 'settle';
 				RETURN state;
 			END IF;
-			RETURN ruststream_internal.recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END, error, stage = 'handler');
+			RETURN ruststream_internal.recover(state, s, CASE stage WHEN 'handler' THEN call ELSE ARRAY[d] END,
+				error, stage = 'handler');
 	END;
 	IF state.traces THEN
 		PERFORM ruststream_internal.trace_step('COMMIT');
@@ -267,21 +281,25 @@ BEGIN
 		state := ruststream_internal.report(state, s, d);
 	END LOOP;
 	IF locks_rows AND NOT state.is_idle THEN
-		state.row_limit := CASE WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
-			THEN greatest(cardinality(done), 1) WHEN state.row_limit < 5000 THEN state.row_limit * 2 END;
+		state.row_limit := CASE
+			WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
+				THEN greatest(cardinality(done), 1)
+			WHEN state.row_limit < 5000 THEN state.row_limit * 2 END;
 	END IF;
 	state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 	RETURN state;
 END $$;
 
 -- The step "claim" of the lease and advisory lock forms.
-CREATE OR REPLACE FUNCTION ruststream_internal.claim_ahead(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_ahead(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	wanted integer := least(ruststream_internal.claim_limit(state, s, queue), CASE WHEN queue.lock_key IS NOT NULL THEN 100 END);
+	wanted integer := least(ruststream_internal.claim_limit(state, s, queue),
+		CASE WHEN queue.lock_key IS NOT NULL THEN 100 END);
 	d ruststream_internal.delivery;
 	chosen ruststream_internal.delivery[] := '{}';
 	keys bigint[] := '{}';
@@ -310,7 +328,8 @@ BEGIN
 		PERFORM set_config('synchronous_commit', 'off', true);
 		state.step := 'take';
 	ELSE
-		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.operate(state, s, 'check', NULL);
+		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries),
+			ruststream_internal.operate(state, s, 'check', NULL);
 		state.step := 'handle';
 	END IF;
 	IF state.traces THEN
@@ -320,7 +339,8 @@ BEGIN
 END $$;
 
 -- The step "take".
-CREATE OR REPLACE FUNCTION ruststream_internal.take_candidates(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.take_candidates(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -342,14 +362,21 @@ BEGIN
 		RETURN state;
 	END IF;
 	PERFORM ruststream_internal.operate(state, s, 'check', NULL);
-	PERFORM ruststream_internal.trace_step(t.step) FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
-		|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step) WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream_internal.trace_step(t.step)
+		FROM unnest(array_fill('LOCK'::text, ARRAY[cardinality(taken)]) || 'BEGIN'::text
+			|| array_fill('TAKE'::text, ARRAY[cardinality(taken)]) || 'COMMIT'::text) AS t (step);
+	END IF;
 	state.step := 'handle';
 	RETURN state;
 END $$;
 
--- The step "settle", for the first row.  A very large batch settles several rows per step, because each step copies the rest.
-CREATE OR REPLACE FUNCTION ruststream_internal.settle_next(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
+/*
+ * The step "settle", for the first row.  A very large batch settles several rows per step, because each step copies
+ * the rest.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_next(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -369,27 +396,34 @@ BEGIN
 			state := ruststream_internal.report(state, s, d);
 		END IF;
 	END LOOP;
-	PERFORM ruststream_internal.trace_step('COMMIT') WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream_internal.trace_step('COMMIT');
+	END IF;
 	IF count = cardinality(state.deliveries) THEN
 		state.step := CASE WHEN queue.lock_key IS NULL THEN 'claim' ELSE 'unlock' END;
 		RETURN state;
 	END IF;
 	state.deliveries := state.deliveries[count + 1:];
 	IF queue.lock_key IS NOT NULL THEN
-		PERFORM ruststream_internal.unreserve(), CASE WHEN state.traces THEN ruststream_internal.trace_step('UNLOCK') END;
+		PERFORM ruststream_internal.unreserve();
+		IF state.traces THEN
+			PERFORM ruststream_internal.trace_step('UNLOCK');
+		END IF;
 	END IF;
 	RETURN state;
 END $$;
 
 -- Return the isolation level of the handler's transaction.  Errors: 0A000 if it does not fit a lease.
-CREATE OR REPLACE FUNCTION ruststream_internal.handler_level(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_level(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
-	level pg_catalog.text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END, current_setting('default_transaction_isolation'));
+	level pg_catalog.text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END,
+		current_setting('default_transaction_isolation'));
 BEGIN
 	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level NOT LIKE 'read %' THEN
 		RAISE feature_not_supported USING
@@ -425,7 +459,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
+	s ruststream_internal.subscription := (
+		SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
 	watched pg_catalog.text;
@@ -438,7 +473,9 @@ BEGIN
 	state.is_idle := false;
 	IF state.step = 'unlock' THEN
 		PERFORM ruststream_internal.unreserve();
-		PERFORM ruststream_internal.trace_step('UNLOCK') FROM unnest(state.deliveries) WHERE state.traces;
+		IF state.traces THEN
+			PERFORM ruststream_internal.trace_step('UNLOCK') FROM unnest(state.deliveries);
+		END IF;
 		state.step := 'claim';
 		state.reserved_until := NULL;
 		RETURN state;
@@ -466,7 +503,9 @@ BEGIN
 			RETURN state;
 		ELSIF NOT ruststream_internal.open(s, queue, waits => NOT state.is_work) THEN
 			-- Generate the functions in a short transaction of their own, which sees all earlier commits.
-			PERFORM ruststream_internal.generate(s.name) WHERE state.level = 'read committed';
+			IF state.level = 'read committed' THEN
+				PERFORM ruststream_internal.generate(s.name);
+			END IF;
 			state.level := 'read committed';
 			RETURN state;
 		END IF;
@@ -477,7 +516,8 @@ BEGIN
 		state.path := coalesce(s.search_path, state.session_path);
 		state.handler_level := ruststream_internal.handler_level(s, queue);
 	END IF;
-	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
+	level := CASE WHEN state.step = 'handle' OR state.step = 'claim' AND locks_rows
+		THEN state.handler_level ELSE 'read committed' END;
 	IF state.level <> level THEN
 		state.level := level;
 		RETURN state;
@@ -502,7 +542,8 @@ BEGIN
 	IF queue.lock_key IS NOT NULL AND result.step IN ('handle', 'settle') THEN
 		result := ruststream_internal.reserve(result);
 	END IF;
-	result.level := CASE WHEN result.step = 'handle' OR result.step = 'claim' AND locks_rows THEN state.handler_level ELSE 'read committed' END;
+	result.level := CASE WHEN result.step = 'handle' OR result.step = 'claim' AND locks_rows
+		THEN state.handler_level ELSE 'read committed' END;
 	result.has_claimed := true;
 	RETURN result;
 EXCEPTION
@@ -518,7 +559,8 @@ EXCEPTION
 			state.has_claimed := true;
 			state.planned := NULL;
 			state.events := state.events || 'transient'::text;
-			state.transients := coalesce(state.transients, '{}') || jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
+			state.transients := coalesce(state.transients, '{}')
+				|| jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
 			IF state.transients ->> '' = '0' THEN
 				PERFORM pg_sleep(0.1);
 			END IF;

@@ -19,7 +19,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN ARRAY(SELECT unnest(r.keys) FROM ruststream_internal.reservation AS r
-		WHERE r.until > clock_timestamp() AND r.pid <> pg_backend_pid() AND EXISTS (SELECT FROM pg_stat_get_activity(r.pid)));
+		WHERE r.until > clock_timestamp() AND r.pid <> pg_backend_pid()
+			AND EXISTS (SELECT FROM pg_stat_get_activity(r.pid)));
 END $$;
 
 -- Return the keys that other sessions or prepared transactions have locked or reserved.
@@ -31,12 +32,16 @@ AS $$
 BEGIN
 	RETURN ruststream_internal.reserved_keys() || ARRAY(
 		SELECT (l.classid::bigint << 32) | l.objid::bigint FROM pg_locks AS l
-		WHERE s.queue <> 'ruststream.schedule'::regclass AND l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.pid IS DISTINCT FROM pg_backend_pid()
-			AND l.database = s.database);
+		WHERE s.queue <> 'ruststream.schedule'::regclass AND l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
+			AND l.pid IS DISTINCT FROM pg_backend_pid() AND l.database = s.database);
 END $$;
 
--- Lock a delivery's keys for this transaction.  Return false if another session holds one, after up to a second if "waits".
-CREATE OR REPLACE FUNCTION ruststream_internal.lock_keys(s ruststream_internal.subscription, d ruststream_internal.delivery, waits boolean)
+/*
+ * Lock a delivery's keys for this transaction.  Return false if another session holds one, after up to a second if
+ * "waits".
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_keys(
+	s ruststream_internal.subscription, d ruststream_internal.delivery, waits boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -46,7 +51,8 @@ BEGIN
 	IF s.queue = 'ruststream.schedule'::regclass AND waits THEN
 		PERFORM FROM ruststream_internal.memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE;
 	ELSIF s.queue = 'ruststream.schedule'::regclass THEN
-		PERFORM FROM ruststream_internal.memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key' FOR UPDATE SKIP LOCKED;
+		PERFORM FROM ruststream_internal.memo AS m WHERE m.subscription_id = s.id AND m.kind = 'key'
+			FOR UPDATE SKIP LOCKED;
 	ELSIF waits THEN
 		PERFORM pg_advisory_xact_lock(k) FROM unnest(d.keys) AS k;
 	ELSE
@@ -59,7 +65,8 @@ EXCEPTION
 END $$;
 
 -- Lock a candidate's keys and its row, and return true.  If that is impossible, lock nothing.
-CREATE OR REPLACE FUNCTION ruststream_internal.take(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.take(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -67,7 +74,9 @@ AS $$
 BEGIN
 	IF ruststream_internal.lock_keys(s, d, false) THEN
 		-- This statement has a new snapshot, so it sees the reservation of the key's last holder.
-		IF NOT d.keys && ruststream_internal.reserved_keys() AND ruststream_internal.operate(state, s, 'take', d) = 1 THEN
+		IF NOT d.keys && ruststream_internal.reserved_keys()
+			AND ruststream_internal.operate(state, s, 'take', d) = 1
+		THEN
 			RETURN true;
 		END IF;
 	END IF;
@@ -85,13 +94,14 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	state.reserved_until := clock_timestamp() + interval '1 s';
-	INSERT INTO ruststream_internal.reservation
-		VALUES (pg_backend_pid(), ARRAY(SELECT unnest(d.keys) FROM unnest(state.deliveries) AS d), state.reserved_until);
+	INSERT INTO ruststream_internal.reservation (pid, keys, until)
+	VALUES (pg_backend_pid(), ARRAY(SELECT unnest(d.keys) FROM unnest(state.deliveries) AS d), state.reserved_until);
 	RETURN state;
 END $$;
 
 -- Lock the keys of the state's deliveries again.  Remove the deliveries whose rows another session may have taken.
-CREATE OR REPLACE FUNCTION ruststream_internal.regain_keys(state ruststream_internal.state, s ruststream_internal.subscription)
+CREATE OR REPLACE FUNCTION ruststream_internal.regain_keys(
+	state ruststream_internal.state, s ruststream_internal.subscription)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -103,7 +113,8 @@ BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
 		CONTINUE WHEN NOT ruststream_internal.lock_keys(s, d, true);
 		IF state.reserved_until <= clock_timestamp() THEN
-			CONTINUE WHEN d.keys && ruststream_internal.reserved_keys() OR ruststream_internal.operate(state, s, 'unchanged', d) = 0;
+			CONTINUE WHEN d.keys && ruststream_internal.reserved_keys()
+				OR ruststream_internal.operate(state, s, 'unchanged', d) = 0;
 		END IF;
 		kept := kept || d;
 	END LOOP;
@@ -119,5 +130,6 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	DELETE FROM ruststream_internal.reservation AS r WHERE r.ctid = ANY (ARRAY(
-		SELECT o.ctid FROM ruststream_internal.reservation AS o WHERE o.pid = pg_backend_pid() OR o.until < now() FOR UPDATE SKIP LOCKED));
+		SELECT o.ctid FROM ruststream_internal.reservation AS o WHERE o.pid = pg_backend_pid() OR o.until < now()
+		FOR UPDATE SKIP LOCKED));
 END $$;

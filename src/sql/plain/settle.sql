@@ -3,8 +3,9 @@
  */
 
 -- Execute one statement of the subscription's function operate_N, and return its number of rows.
-CREATE OR REPLACE FUNCTION ruststream_internal.operate(state ruststream_internal.state, s ruststream_internal.subscription,
-	operation text, d ruststream_internal.delivery, until timestamptz DEFAULT NULL, origin jsonb DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.operate(
+	state ruststream_internal.state, s ruststream_internal.subscription, operation text, d ruststream_internal.delivery,
+	until timestamptz DEFAULT NULL, origin jsonb DEFAULT NULL)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -29,7 +30,10 @@ BEGIN
 	RETURN coalesce(error.code IN ('40001', '40P01'), false);
 END $$;
 
--- Return true if the session was cancelled or has timed out.  Only the message shows that a handler has raised this code.
+/*
+ * Return true if the session was cancelled or has timed out.  Only the message shows that a handler has raised this
+ * code.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.is_cancel(error ruststream_internal.error)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
@@ -48,10 +52,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF num_nulls(answer) = 1 THEN
-		RAISE null_value_not_allowed USING MESSAGE = format('the handler %s returned NULL', handler), HINT = 'Return ruststream.ack(), or another outcome.';
+		RAISE null_value_not_allowed USING
+			MESSAGE = format('the handler %s returned NULL', handler),
+			HINT = 'Return ruststream.ack(), or another outcome.';
 	ELSIF answer.action IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') IS NOT TRUE THEN
 		RAISE invalid_parameter_value USING
-			MESSAGE = format('the handler %s returned an unknown outcome "%s"', handler, coalesce(answer.action, 'NULL')),
+			MESSAGE = format('the handler %s returned an unknown outcome "%s"',
+				handler, coalesce(answer.action, 'NULL')),
 			HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), discard() or dead_letter().';
 	ELSIF abs(ruststream_internal.seconds(answer.delay)) > 9223372036854 THEN
 		RAISE datetime_field_overflow USING MESSAGE = 'the delay that the handler returned is out of range';
@@ -69,15 +76,20 @@ BEGIN
 	IF answers IS NULL THEN
 		PERFORM ruststream_internal.check_answer(handler, NULL);
 	ELSIF array_ndims(answers) > 1 THEN
-		RAISE array_subscript_error USING MESSAGE = format('the handler %s returned an array of %s dimensions', handler, array_ndims(answers)),
+		RAISE array_subscript_error USING
+			MESSAGE = format('the handler %s returned an array of %s dimensions', handler, array_ndims(answers)),
 			HINT = 'Return an array of one dimension, with one outcome for each row.';
 	ELSIF cardinality(answers) <> cardinality(ids) THEN
-		RAISE array_subscript_error USING MESSAGE = format('the handler %s returned %s outcomes for %s rows', handler, cardinality(answers), cardinality(ids)),
-			HINT = 'Return one outcome for each row, in the order of the rows, or declare it to return one ruststream.outcome for all.';
+		RAISE array_subscript_error USING
+			MESSAGE = format('the handler %s returned %s outcomes for %s rows',
+				handler, cardinality(answers), cardinality(ids)),
+			HINT = 'Return one outcome for each row, in the order of the rows, '
+				'or declare it to return one ruststream.outcome for all.';
 	END IF;
 	answers := answers[:];
 	IF array_position(answers, NULL) IS NOT NULL THEN
-		RAISE null_value_not_allowed USING MESSAGE = format('the handler %s returned NULL for row %s', handler, ids[array_position(answers, NULL)]),
+		RAISE null_value_not_allowed USING
+			MESSAGE = format('the handler %s returned NULL for row %s', handler, ids[array_position(answers, NULL)]),
 			HINT = 'Return ruststream.ack(), or another outcome, for each row.';
 	END IF;
 	PERFORM ruststream_internal.check_answer(handler, answers[i]) FROM generate_subscripts(answers, 1) AS i;
@@ -88,7 +100,8 @@ END $$;
  * Return a delivery with the outcome that follows from its cause.  After a failed settlement, the row is tried again
  * whatever on_error says, because the error was not the handler's.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.decide(s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.decide(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -105,7 +118,8 @@ BEGIN
 		WHEN 'settle_error' THEN CASE s.on_error WHEN 'retry' THEN 'retry' END END, 'retry_after');
 	IF d.outcome = 'dead_letter' AND NOT has_dead_letter THEN
 		d.outcome := coalesce(s.on_error, 'retry_after');
-		d.error := ROW('55000', format('subscription "%s" has no dead-letter destination', s.name), 'The handler''s reason: ' || (d.answer).reason,
+		d.error := ROW('55000', format('subscription "%s" has no dead-letter destination', s.name),
+			'The handler''s reason: ' || (d.answer).reason,
 			format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name), NULL);
 	END IF;
 	IF d.outcome IN ('retry', 'retry_after') AND d.attempt >= s.max_attempts AND d.cause <> 'release' THEN
@@ -117,17 +131,21 @@ BEGIN
 END $$;
 
 -- Return the time at which a delayed row is due: after the handler's delay, or after the backoff.
-CREATE OR REPLACE FUNCTION ruststream_internal.due_again(s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.due_again(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	seconds numeric := coalesce(CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after' THEN ruststream_internal.seconds((d.answer).delay) END,
-		(1 - random() / 4)::numeric * least(ruststream_internal.seconds(s.max_retry_delay), ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
-			WHEN 'linear' THEN d.attempt
-			WHEN 'exponential' THEN 2.0 ^ least(d.attempt - 1, 100)
-			ELSE 1 END));
+	seconds numeric := coalesce(
+		CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after'
+			THEN ruststream_internal.seconds((d.answer).delay) END,
+		(1 - random() / 4)::numeric * least(ruststream_internal.seconds(s.max_retry_delay),
+			ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
+				WHEN 'linear' THEN d.attempt
+				WHEN 'exponential' THEN 2.0 ^ least(d.attempt - 1, 100)
+				ELSE 1 END));
 BEGIN
 	RETURN clock_timestamp() + make_interval(secs => greatest(seconds, 0));
 EXCEPTION
@@ -136,7 +154,8 @@ EXCEPTION
 END $$;
 
 -- Record a delivery's error, or the reason that its handler gave.  count deletes old records.
-CREATE OR REPLACE FUNCTION ruststream_internal.record(s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.record(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -151,7 +170,8 @@ BEGIN
 		error := ROW('00000', (d.answer).reason, NULL, NULL, 'answered ' || (d.answer).action);
 	ELSE
 		error.context := concat_ws(E'\n', ruststream_internal.user_context(error.context),
-			CASE WHEN error.context ~ 'ruststream_internal[.]handle_' THEN format('delivery of row %s (attempt %s) by subscription "%s"', d.id, d.attempt, s.name) END);
+			CASE WHEN error.context ~ 'ruststream_internal[.]handle_'
+				THEN format('delivery of row %s (attempt %s) by subscription "%s"', d.id, d.attempt, s.name) END);
 	END IF;
 	IF error.code = '2D000' AND error.hint = '' THEN
 		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
@@ -159,9 +179,12 @@ BEGIN
 		-- If a column has got another type, the handler's plans would expect the old one until the session ends.
 		DISCARD PLANS;
 	END IF;
-	INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
-	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code, ruststream_internal.clip(error.message, 8192),
-		ruststream_internal.clip(nullif(error.detail, ''), 8192), ruststream_internal.clip(nullif(error.hint, ''), 8192),
+	INSERT INTO ruststream_internal.failure_history (
+		at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
+	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code,
+		ruststream_internal.clip(error.message, 8192),
+		ruststream_internal.clip(nullif(error.detail, ''), 8192),
+		ruststream_internal.clip(nullif(error.hint, ''), 8192),
 		ruststream_internal.clip(nullif(error.context, ''), 8192));
 END $$;
 
@@ -189,7 +212,8 @@ BEGIN
 END $$;
 
 -- Return a delivery whose settlement has failed with this error.
-CREATE OR REPLACE FUNCTION ruststream_internal.fail_settlement(d ruststream_internal.delivery, error ruststream_internal.error)
+CREATE OR REPLACE FUNCTION ruststream_internal.fail_settlement(
+	d ruststream_internal.delivery, error ruststream_internal.error)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -205,31 +229,37 @@ END $$;
  * Return true if a lease has expired, and another row of its series is being claimed or has a live lease.  Our claims
  * revoke the expired lease, but those of other programs do not.  Otherwise hold the guard until the transaction ends.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.series_is_lost(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.series_is_lost(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN CASE WHEN d.series IS NOT NULL AND d.lease <= clock_timestamp()
-		THEN ruststream_internal.operate(state, s, 'contested', d) > 0 OR ruststream_internal.operate(state, s, 'overtaken', d) > 0 ELSE false END;
+		THEN ruststream_internal.operate(state, s, 'contested', d) > 0
+			OR ruststream_internal.operate(state, s, 'overtaken', d) > 0
+		ELSE false END;
 END $$;
 
 -- Move a row to the dead-letter destination, and return the number of moved rows.
 CREATE OR REPLACE FUNCTION ruststream_internal.move(
-	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	d ruststream_internal.delivery)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF s.dead_letter_table IS NOT NULL THEN
-		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s', s.dead_letter_table, CASE WHEN state.is_work THEN ' NOWAIT' END);
+		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s',
+			s.dead_letter_table, CASE WHEN state.is_work THEN ' NOWAIT' END);
 		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
 	END IF;
 	RETURN ruststream_internal.operate(state, s, 'move', d, origin => jsonb_strip_nulls(jsonb_build_object(
 		'ruststream-origin-queue', s.queue, 'ruststream-origin-subscription', s.name,
-		'ruststream-reason', ruststream_internal.clip(coalesce((d.error).message, (d.answer).reason), 1024), 'ruststream-sqlstate', (d.error).code,
+		'ruststream-reason', ruststream_internal.clip(coalesce((d.error).message, (d.answer).reason), 1024),
+		'ruststream-sqlstate', (d.error).code,
 		'ruststream-dead-lettered-at', to_jsonb(clock_timestamp() AT TIME ZONE 'UTC') #>> '{}' || '+00:00')));
 END $$;
 
@@ -239,7 +269,8 @@ END $$;
  * rule or a policy prevents or undoes the settlement.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.settle(
-	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue, d ruststream_internal.delivery)
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	d ruststream_internal.delivery)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -250,7 +281,9 @@ DECLARE
 	changed bigint;
 BEGIN
 	d := ruststream_internal.decide(s, queue, d);
-	PERFORM ruststream_internal.trace_step('SETTLE ' || d.outcome) WHERE state.traces;
+	IF state.traces THEN
+		PERFORM ruststream_internal.trace_step('SETTLE ' || d.outcome);
+	END IF;
 	IF ruststream_internal.series_is_lost(state, s, d) THEN
 		RETURN ruststream_internal.lose(s, d);
 	END IF;
@@ -264,27 +297,34 @@ BEGIN
 		ELSE ruststream_internal.operate(state, s, 'delay', d, due) END;
 	IF changed = 0 THEN
 		-- A locked row can be gone only if the handler has ended it, and its writes are kept.
-		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional IS NOT false OR ruststream_internal.operate(state, s, 'unsettled', d) > 0 THEN
+		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional IS NOT false
+			OR ruststream_internal.operate(state, s, 'unsettled', d) > 0
+		THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = format('the settlement of row %s changed nothing', d.id),
-				HINT = 'Check whether a trigger or a row-level security policy keeps the owner from ending or changing the row.';
+				HINT = 'Check whether a trigger or a row-level security policy '
+					'keeps the owner from ending or changing the row.';
 		ELSIF d.lease IS NOT NULL THEN
 			RETURN ruststream_internal.lose(s, d);
-		-- DETACH CONCURRENTLY hides a partition before it waits for our lock.  The task would run again after ATTACH PARTITION.
-		ELSIF EXISTS (SELECT FROM pg_inherits AS i WHERE i.inhdetachpending AND s.queue IN (SELECT pg_partition_ancestors(i.inhparent))
-			AND i.inhrelid IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid()))
+		-- DETACH CONCURRENTLY hides a partition before it waits for our lock.  The task would run again after ATTACH.
+		ELSIF EXISTS (SELECT FROM pg_inherits AS i
+			WHERE i.inhdetachpending AND s.queue IN (SELECT pg_partition_ancestors(i.inhparent))
+				AND i.inhrelid IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid()))
 		THEN
-			RAISE serialization_failure USING MESSAGE = format('the partitions of the queue changed during the delivery of row %s', d.id);
+			RAISE serialization_failure USING
+				MESSAGE = format('the partitions of the queue changed during the delivery of row %s', d.id);
 		END IF;
 	END IF;
 	IF d.others IS NOT NULL THEN
-		PERFORM ruststream_internal.operate(state, s, CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
+		PERFORM ruststream_internal.operate(state, s,
+			CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
 	END IF;
 
 	IF ruststream_internal.may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream_internal.operate(state, s, 'check', d);
 		IF coalesce(due > now + interval '1 ms', true)
-			AND ruststream_internal.operate(state, s, 'claimable', d, CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0
+			AND ruststream_internal.operate(state, s, 'claimable', d,
+				CASE WHEN due IS NULL THEN clock_timestamp() ELSE now END) > 0
 		THEN
 			RAISE object_not_in_prerequisite_state USING
 				MESSAGE = format('the settlement of row %s was undone', d.id),
@@ -307,8 +347,11 @@ AS $$
 BEGIN
 	d.outcome := 'lost';
 	d.error := ROW('55R01', 'the lease was lost before the delivery was settled',
-		concat(CASE WHEN s.transactional IS NOT false THEN 'Everything the handler wrote in its delivery''s transaction is undone.'
-			ELSE 'The handler''s writes are kept.' END, ' It had failed before: ' || (d.error).message),
+		concat(
+			CASE WHEN s.transactional IS NOT false
+				THEN 'Everything the handler wrote in its delivery''s transaction is undone.'
+				ELSE 'The handler''s writes are kept.' END,
+			' It had failed before: ' || (d.error).message),
 		'Give the subscription a longer lease, because this edition does not extend it while a handler runs.', NULL);
 	RETURN d;
 END $$;
@@ -318,7 +361,8 @@ END $$;
  * ruststream.resume.  Return the delivery with the outcome 'set_aside', or unchanged if the error may be temporary or
  * too many rows are set aside.  src/backend/delivery/give_up.c has the same rules.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.set_aside(s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.set_aside(
+	s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -327,10 +371,14 @@ AS $$
 DECLARE
 	error ruststream_internal.error := d.error;
 BEGIN
-	IF cardinality(s.set_aside) >= 1000 OR error.code ~ '^(53|57|58|55P03)' OR ruststream_internal.is_transient(error) THEN
+	IF cardinality(s.set_aside) >= 1000 OR error.code ~ '^(53|57|58|55P03)'
+		OR ruststream_internal.is_transient(error)
+	THEN
 		RETURN d;
 	END IF;
-	UPDATE ruststream_internal.subscription AS o SET set_aside = ARRAY(SELECT DISTINCT unnest(o.set_aside || d.id || d.others)) WHERE o.id = s.id;
+	UPDATE ruststream_internal.subscription AS o
+		SET set_aside = ARRAY(SELECT DISTINCT unnest(o.set_aside || d.id || d.others))
+		WHERE o.id = s.id;
 	error.detail := concat_ws(' ', 'The row is set aside: no worker claims it any more.', nullif(error.detail, ''));
 	error.hint := format('Fix the cause, then SELECT ruststream.resume(%L).', s.name);
 	d.error := error;
@@ -347,7 +395,8 @@ END $$;
  * If the settlement fails, apply the policy for that failure.  If that fails too, set the row aside, or retry it
  * whatever max_attempts says.  If even that fails, or another session has taken the row, the outcome is 'unsettled'.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.settle_apart(state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
+CREATE OR REPLACE FUNCTION ruststream_internal.settle_apart(
+	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
 	d ruststream_internal.delivery, may_set_aside boolean)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
@@ -362,19 +411,26 @@ BEGIN
 		d.outcome := 'unsettled';
 		BEGIN
 			-- A rollback has unlocked the row.
-			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL) AND ruststream_internal.operate(state, s, 'reclaim', d) = 0;
+			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL)
+				AND ruststream_internal.operate(state, s, 'reclaim', d) = 0;
 			d := ruststream_internal.settle(state, s, queue, d);
 			IF d.outcome <> 'lost' THEN
 				RETURN d;
 			END IF;
-			PERFORM ruststream_internal.trace_step(t.step) FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step) WHERE state.traces;
+			IF state.traces THEN
+				PERFORM ruststream_internal.trace_step(t.step)
+				FROM unnest('{ROLLBACK,LEASE LOST,BEGIN}'::text[]) AS t (step);
+			END IF;
 			EXIT;
 		EXCEPTION
 			WHEN OTHERS OR assert_failure THEN
 				GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
-					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
+					error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT,
+					error.context = PG_EXCEPTION_CONTEXT;
 		END;
-		PERFORM ruststream_internal.trace_step('ROLLBACK'), ruststream_internal.trace_step('BEGIN') WHERE state.traces;
+		IF state.traces THEN
+			PERFORM ruststream_internal.trace_step('ROLLBACK'), ruststream_internal.trace_step('BEGIN');
+		END IF;
 		transients := transients + 1;
 		CONTINUE WHEN ruststream_internal.is_transient(error) AND transients < 10;
 		EXIT WHEN is_last_try;
@@ -388,12 +444,15 @@ BEGIN
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;
-	PERFORM ruststream_internal.record(s, d) WHERE d.cause <> 'release';
+	IF d.cause <> 'release' THEN
+		PERFORM ruststream_internal.record(s, d);
+	END IF;
 	RETURN d;
 END $$;
 
 -- Count a delivery that has ended, and advance the cursor.
-CREATE OR REPLACE FUNCTION ruststream_internal.conclude(state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+CREATE OR REPLACE FUNCTION ruststream_internal.conclude(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -402,7 +461,8 @@ BEGIN
 	IF d.outcome = 'ack' THEN
 		state.acked := coalesce(state.acked, 0) + 1;
 	ELSE
-		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.cause, 'lost'), CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
+		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.cause, 'lost'),
+			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
 	END IF;
 	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.cause = 'answer' THEN
 		RAISE WARNING 'row % is retried immediately: queue % has no retry_after column', d.id, s.queue

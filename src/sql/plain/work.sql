@@ -33,7 +33,8 @@ BEGIN
 EXCEPTION
 	WHEN invalid_transaction_termination THEN
 		IF SQLERRM OPERATOR(pg_catalog.=) 'invalid transaction termination' THEN
-			RAISE active_sql_transaction USING MESSAGE = pg_catalog.format('ruststream.%s cannot be called inside a transaction block', name),
+			RAISE active_sql_transaction USING
+				MESSAGE = pg_catalog.format('ruststream.%s cannot be called inside a transaction block', name),
 				HINT = 'CALL it outside of BEGIN .. COMMIT and functions.';
 		END IF;
 END $$;
@@ -55,7 +56,8 @@ BEGIN
 	state.level := 'read committed';
 	state.has_claimed := false;
 	IF is_work THEN
-		state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.recall(subscription_id, 'cursor')::jsonb);
+		state.cursor := jsonb_populate_record(state.cursor,
+			ruststream_internal.recall(subscription_id, 'cursor')::jsonb);
 	END IF;
 	RETURN state;
 END $$;
@@ -73,11 +75,15 @@ DECLARE
 BEGIN
 	IF state.is_work AND problem IS NOT NULL THEN
 		IF state.broken_at IS NULL THEN
-			RAISE WARNING 'subscription "%" cannot deliver: %', (SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.id = state.subscription_id), problem;
+			RAISE WARNING 'subscription "%" cannot deliver: %',
+				(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.id = state.subscription_id), problem;
 		END IF;
 		-- If this caller is refused, other roles can still deliver.
-		PERFORM ruststream_internal.remember(id, 'problem', problem)
-			WHERE problem IS DISTINCT FROM ruststream_internal.recall(id, 'problem') AND problem NOT LIKE '%must not run as a superuser';
+		IF problem IS DISTINCT FROM ruststream_internal.recall(id, 'problem')
+			AND problem NOT LIKE '%must not run as a superuser'
+		THEN
+			PERFORM ruststream_internal.remember(id, 'problem', problem);
+		END IF;
 		-- The cursor may be the cause, if its ids or keys do not fit the types of their columns any more.
 		PERFORM ruststream_internal.remember(id, 'cursor', NULL);
 		cursor := NULL;
@@ -89,8 +95,10 @@ BEGIN
 	END IF;
 	-- Without failures, the next CALL only needs the turn of the series, and only if rows are left.
 	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR (state.error).code IS NOT NULL) THEN
-		PERFORM ruststream_internal.remember(id, 'cursor', CASE WHEN ruststream_internal.skipped_until(cursor) IS NOT NULL
-			OR cursor.failed_retries > 0 OR cursor.series IS NOT NULL AND NOT state.is_idle THEN to_jsonb(cursor)::text END);
+		PERFORM ruststream_internal.remember(id, 'cursor', CASE
+			WHEN ruststream_internal.skipped_until(cursor) IS NOT NULL OR cursor.failed_retries > 0
+				OR cursor.series IS NOT NULL AND NOT state.is_idle
+			THEN to_jsonb(cursor)::text END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
 		PERFORM ruststream_internal.count(id, state.events, state.acked);
@@ -112,8 +120,11 @@ BEGIN
 	LOOP
 		state := ruststream_internal.step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
-			AND ((state.error).code IS NOT NULL OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
-		IF state.is_undone OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation') THEN
+			AND ((state.error).code IS NOT NULL
+				OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
+		IF state.is_undone
+			OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation')
+		THEN
 			CALL ruststream_internal.end_transaction(state.is_undone, state.level);
 		ELSE
 			COMMIT;
@@ -159,7 +170,8 @@ BEGIN
 	PERFORM ruststream_internal.refuse_copied(s);
 	IF s.handler_oid = 0 THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" has no handler', s.name), HINT = 'Claim its rows with ruststream.claim.';
+			MESSAGE = format('subscription "%s" has no handler', s.name),
+			HINT = 'Claim its rows with ruststream.claim.';
 	END IF;
 END $$;
 
@@ -173,10 +185,12 @@ DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	state ruststream_internal.state := ruststream_internal.new_state(s.id, false, path);
 BEGIN
-	PERFORM ruststream_internal.require('max_deliveries', coalesce(max_deliveries, 0), 0), ruststream_internal.require_handler(s);
+	PERFORM ruststream_internal.require('max_deliveries', coalesce(max_deliveries, 0), 0),
+		ruststream_internal.require_handler(s);
 	IF s.paused THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" is paused', s.name), HINT = format('Run SELECT ruststream.resume(%L) first.', s.name);
+			MESSAGE = format('subscription "%s" is paused', s.name),
+			HINT = format('Run SELECT ruststream.resume(%L) first.', s.name);
 	END IF;
 	state.remaining := max_deliveries;
 	RETURN state;
@@ -195,13 +209,14 @@ BEGIN
 		CONTINUE WHEN NOT state.is_idle;
 		EXIT WHEN ruststream_internal.skipped_until(state.cursor) IS NULL;
 		-- pg_sleep holds a snapshot, so sleep only briefly.
-		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream_internal.skipped_until(state.cursor), pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
+		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream_internal.skipped_until(state.cursor),
+			pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
 	END LOOP;
 END $$;
 
 /*
- * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those whose
- * table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
+ * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those
+ * whose table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, OUT due integer[], OUT poll_interval interval)
 RETURNS record
@@ -217,9 +232,12 @@ BEGIN
 	due := '{}';
 	FOR s IN
 		WITH origin AS MATERIALIZED (
-			SELECT o.* FROM (SELECT DISTINCT u.database, u.catalog, u.system_identifier FROM ruststream_internal.subscription AS u OFFSET 0) AS o
+			SELECT o.*
+			FROM (SELECT DISTINCT u.database, u.catalog, u.system_identifier
+				  FROM ruststream_internal.subscription AS u OFFSET 0) AS o
 			WHERE ruststream_internal.is_here(o.database, o.catalog, o.system_identifier))
-		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path, m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
+		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path,
+			m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
 			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
 				WHERE o.subscription_id = u.id AND o.kind <> 'key' ORDER BY o.kind) AS kinds OFFSET 0) AS m
@@ -251,8 +269,8 @@ BEGIN
 END $$;
 
 /*
- * Return the time of the next look after an empty one that began at "began".  Looks take at most a fortieth of the time,
- * unless poll_interval demands more.  pg_sleep holds a snapshot, so it never lasts more than a second.
+ * Return the time of the next look after an empty one that began at "began".  Looks take at most a fortieth of the
+ * time, unless poll_interval demands more.  pg_sleep holds a snapshot, so it never lasts more than a second.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.next_look(began timestamptz, poll_interval interval)
 RETURNS timestamptz
@@ -283,7 +301,7 @@ BEGIN
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
 	LOOP
 		CALL ruststream_internal.end_transaction(false, 'read committed');
-		-- Wait for an upgrade here, because a look waits for no lock.  After an upgrade, the next CALL runs the new code.
+		-- Wait for an upgrade here, because a look waits for no lock.  The next CALL then runs the new code.
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) follow_at THEN
@@ -301,7 +319,8 @@ BEGIN
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
 			CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 			states[pg_catalog.array_position(ids, id)] := state;
-			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered OR COALESCE(state.broken_at OPERATOR(pg_catalog.>) began, false));
+			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered
+				OR COALESCE(state.broken_at OPERATOR(pg_catalog.>) began, false));
 		END LOOP;
 		COMMIT;
 		IF is_idle THEN
