@@ -12,14 +12,17 @@ SELECT jsonb_build_object(
 		-- Remove the settings that have no effect on this subscription.
 		- '{retry_after_column, queue_settings}'::text[]
 		- CASE s.queue
-			WHEN 'ruststream_internal.change'::regclass THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
+			WHEN 'ruststream_internal.change'::regclass
+				THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
 			WHEN 'ruststream.schedule'::regclass THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
-		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL) THEN '{handler}' ELSE '{}' END::text[]
+		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL)
+			THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
 		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[]
-		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream_internal.change'::regclass THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
+		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream_internal.change'::regclass
+			THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r
@@ -27,13 +30,16 @@ SELECT jsonb_build_object(
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
 			-- The plain SQL edition cannot cancel, and no edition can cancel a worker outside the server.
-			'can_cancel', s.handler IS NOT NULL AND EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
+			'can_cancel', s.handler IS NOT NULL
+				AND EXISTS (SELECT FROM pg_proc AS p
+					WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')
 		FROM ruststream.running_delivery AS d
 		WHERE d.subscription = s.name),
 	-- Messages that differ in numbers only are the same error.
 	'failures', (
-		SELECT coalesce(jsonb_agg(to_jsonb(g.newest) || jsonb_build_object('count', g.count) ORDER BY (g.newest).at DESC), '[]')
+		SELECT coalesce(
+			jsonb_agg(to_jsonb(g.newest) || jsonb_build_object('count', g.count) ORDER BY (g.newest).at DESC), '[]')
 		FROM (
 			SELECT count(*), (array_agg(f ORDER BY f.at DESC))[1] AS newest
 			FROM ruststream.failure AS f

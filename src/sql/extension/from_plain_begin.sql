@@ -15,12 +15,14 @@ DECLARE
 BEGIN
 	IF ruststream.version() <> '@VERSION@' THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('the plain SQL edition has version %s, but the extension has version @VERSION@', ruststream.version()),
+			MESSAGE = format('the plain SQL edition has version %s, but the extension has version @VERSION@',
+				ruststream.version()),
 			HINT = 'Upgrade the older one first.';
 	END IF;
 
 	-- The shared files create their triggers on our tables again.  Those of the sources stay, with record_change.
-	FOR command IN SELECT format('DROP TRIGGER %I ON %s', t.tgname, t.tgrelid::regclass) FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
+	FOR command IN SELECT format('DROP TRIGGER %I ON %s', t.tgname, t.tgrelid::regclass)
+		FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
 		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
 	LOOP
 		EXECUTE command;
@@ -32,7 +34,9 @@ BEGIN
 		FROM pg_proc AS p
 		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
 			AND NOT EXISTS (
-				SELECT FROM pg_depend AS d JOIN pg_rewrite AS r ON r.oid = d.objid JOIN pg_class AS v ON v.oid = r.ev_class
+				SELECT FROM pg_depend AS d
+					JOIN pg_rewrite AS r ON r.oid = d.objid
+					JOIN pg_class AS v ON v.oid = r.ev_class
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
 					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 

@@ -12,14 +12,19 @@ DO $$
 DECLARE
 	queue pg_catalog.regclass;
 BEGIN
-	FOR queue IN SELECT relation FROM ruststream_internal.queue JOIN pg_class ON oid = relation WHERE relnamespace NOT IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace) LOOP
-		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
+	FOR queue IN SELECT relation FROM ruststream_internal.queue JOIN pg_class ON oid = relation
+		WHERE relnamespace NOT IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace)
+	LOOP
+		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s '
+			'FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
 
 	-- No event trigger has reported the sources that were dropped.
 	PERFORM ruststream_internal.forget_sources();
 
 	-- Every role may use the row types of the extension's tables and views.
-	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', ')) FROM pg_class AS c
-		WHERE c.relnamespace IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace) AND c.relkind IN ('r', 'v', 'c'));
+	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', '))
+		FROM pg_class AS c
+		WHERE c.relnamespace IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace)
+			AND c.relkind IN ('r', 'v', 'c'));
 END $$;

@@ -42,4 +42,6 @@ CREATE OR REPLACE FUNCTION ruststream.autonomous(sql text, VARIADIC args "any")
 RETURNS bigint
 LANGUAGE c VOLATILE PARALLEL UNSAFE
 AS 'MODULE_PATHNAME', 'rs_sql_autonomous';
-COMMENT ON FUNCTION ruststream.autonomous(text, "any") IS 'execute SQL with parameters in a separate session and commit it, even if this transaction rolls back; returns the number of rows';
+COMMENT ON FUNCTION ruststream.autonomous(text, "any")
+	IS 'execute SQL with parameters in a separate session and commit it, even if this transaction rolls back; '
+		'returns the number of rows';

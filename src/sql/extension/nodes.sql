@@ -3,11 +3,12 @@
  *
  * Our tables contain OIDs, so Citus cannot share them.  A trigger on the coordinator translates their rows into
  * node_definition, which is a reference table.  So a change reaches all nodes or none, and Citus copies the table to a
- * new node.  On each node, follow_coordinator translates the rows back.
+ * new node.  On each node, follow_coordinator() translates the rows back.
  *
- * A trigger on the node calls that function, so a pause takes effect with its commit.  But that trigger runs in a connection of
- * the extension's owner, which does not see objects that the same transaction has created in the user's connection.  So the
- * node's supervisor calls the function again.  That also serves a new node, because copying a shard fires no trigger.
+ * A trigger on the node calls that function, so a pause takes effect with its commit.  But that trigger runs in a
+ * connection of the extension's owner, which does not see objects that the same transaction has created in the user's
+ * connection.  So the node's supervisor calls the function again.  That also serves a new node, because copying a shard
+ * fires no trigger.
  */
 
 CREATE TABLE ruststream_internal.node_definition (
@@ -18,8 +19,14 @@ CREATE TABLE ruststream_internal.node_definition (
 	PRIMARY KEY (queue, name)
 );
 
--- The coordinator reads this local copy, because a read through Citus restricts what the user's transaction can do afterwards.
-CREATE TABLE ruststream_internal.sent_definition (queue oid, name text, definition jsonb NOT NULL, PRIMARY KEY (queue, name));
+-- The coordinator reads this local copy, because a read through Citus restricts what the user's transaction can do
+-- afterwards.
+CREATE TABLE ruststream_internal.sent_definition (
+	queue oid,
+	name text,
+	definition jsonb NOT NULL,
+	PRIMARY KEY (queue, name)
+);
 CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.sent_definition
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
 
@@ -58,19 +65,21 @@ AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream_internal.table_for_nodes(shell))
 FROM ruststream_internal.queue AS q WHERE q.relation = shell
 UNION ALL
-SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, set_aside}'::text[] || jsonb_build_object(
-	'handler', coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
-	'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
-	'owner_name', pg_get_userbyid(s.owner),
-	'dead_letter_table', ruststream_internal.table_for_nodes(s.dead_letter_table))
+SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, set_aside}'::text[]
+	|| jsonb_build_object(
+		'handler',
+			coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
+		'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
+		'owner_name', pg_get_userbyid(s.owner),
+		'dead_letter_table', ruststream_internal.table_for_nodes(s.dead_letter_table))
 FROM ruststream_internal.subscription AS s, pg_database AS d, pg_control_system() AS c
 WHERE s.queue = shell AND d.datname = current_database()
 	AND (s.database, s.catalog, s.system_identifier) = (d.oid, s.tableoid, c.system_identifier);
 $$;
 
 /*
- * Store the definition of a subscription, or of the queue if the name is empty.  The caller has locked its row.  If nothing has
- * changed, write nothing, because a write needs all nodes.
+ * Store the definition of a subscription, or of the queue if the name is empty.  The caller has locked its row.  If
+ * nothing has changed, write nothing, because a write needs all nodes.
  */
 CREATE FUNCTION ruststream_internal.send_definition(shell regclass, subscription text)
 RETURNS void
@@ -79,19 +88,25 @@ SET search_path = pg_catalog, pg_temp
 SET citus.enable_unsafe_triggers = on
 AS $$
 DECLARE
-	wanted pg_catalog.jsonb := (SELECT w.definition FROM ruststream_internal.definitions_for_nodes(shell) AS w WHERE w.name = subscription);
+	wanted pg_catalog.jsonb := (
+		SELECT w.definition FROM ruststream_internal.definitions_for_nodes(shell) AS w WHERE w.name = subscription);
 	key pg_catalog.oid := shell;
 BEGIN
-	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted) THEN
+	IF wanted IS NULL OR EXISTS (SELECT FROM ruststream_internal.sent_definition AS d
+		WHERE d.queue = shell AND d.name = subscription AND d.definition = wanted)
+	THEN
 		RETURN;
 	ELSIF ruststream_internal.citus_kind('ruststream_internal.node_definition') IS NULL THEN
 		PERFORM create_reference_table('ruststream_internal.node_definition');
 	END IF;
-	INSERT INTO ruststream_internal.sent_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
-	INSERT INTO ruststream_internal.node_definition VALUES (key, subscription, wanted) ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+	INSERT INTO ruststream_internal.sent_definition (queue, name, definition) VALUES (key, subscription, wanted)
+		ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
+	INSERT INTO ruststream_internal.node_definition (queue, name, definition) VALUES (key, subscription, wanted)
+		ON CONFLICT (queue, name) DO UPDATE SET definition = excluded.definition;
 END $$;
 
--- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was attached.
+-- Return true if the nodes know a queue or a subscription.  They do not if the table was distributed after it was
+-- attached.
 CREATE FUNCTION ruststream_internal.is_on_nodes(shell oid, subscription text)
 RETURNS boolean
 LANGUAGE sql SECURITY DEFINER
@@ -109,10 +124,13 @@ AS $$
 DECLARE
 	changed pg_catalog.jsonb := to_jsonb(coalesce(NEW, OLD));
 	subscription pg_catalog.text := coalesce(changed ->> 'name', '');
-	shell pg_catalog.oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue'))); -- a cast fails for a dropped table
+	-- A cast would fail for a dropped table.
+	shell pg_catalog.oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
 	-- A worker that sets a row aside must not need other nodes.
-	IF ruststream_internal.is_node() OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW) THEN
+	IF ruststream_internal.is_node()
+		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW)
+	THEN
 		NULL;
 	ELSIF TG_OP = 'DELETE' THEN
 		DELETE FROM ruststream_internal.sent_definition AS d WHERE d.queue = shell AND d.name = subscription;
@@ -123,24 +141,31 @@ BEGIN
 		PERFORM ruststream_internal.send_definition(shell, subscription);
 		-- The table may have had subscriptions before it was distributed.
 		PERFORM ruststream_internal.send_definition(shell, s.name)
-		FROM (SELECT o.name FROM ruststream_internal.subscription AS o WHERE o.queue = shell AND subscription = '' ORDER BY o.id FOR UPDATE) AS s;
+		FROM (SELECT o.name FROM ruststream_internal.subscription AS o
+			WHERE o.queue = shell AND subscription = '' ORDER BY o.id FOR UPDATE) AS s;
 	END IF;
 	RETURN NULL;
 EXCEPTION
 	WHEN active_sql_transaction THEN
-		RAISE active_sql_transaction USING MESSAGE = format('the definitions of distributed queue %s cannot change in this transaction', shell::regclass),
+		RAISE active_sql_transaction USING
+			MESSAGE = format('the definitions of distributed queue %s cannot change in this transaction',
+				shell::regclass),
 			DETAIL = format('They are in a reference table of the extension''s owner. Citus reports: %s.', SQLERRM),
 			HINT = 'Use a separate transaction, in which you change no reference table.';
 	WHEN connection_failure THEN
-		RAISE connection_failure USING MESSAGE = format('the definitions of distributed queue %s cannot change while a node is unreachable', shell::regclass),
+		RAISE connection_failure USING
+			MESSAGE = format('the definitions of distributed queue %s cannot change while a node is unreachable',
+				shell::regclass),
 			DETAIL = format('A change must reach all nodes. Citus reports: %s', SQLERRM),
 			HINT = 'Start the node. To stop all deliveries meanwhile, set ruststream.workers = off on the other nodes.';
 END $$;
 
 CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.tell_nodes();
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+	EXECUTE FUNCTION ruststream_internal.tell_nodes();
 CREATE TRIGGER tell_nodes AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.tell_nodes();
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+	EXECUTE FUNCTION ruststream_internal.tell_nodes();
 ALTER TABLE ruststream_internal.queue ENABLE ALWAYS TRIGGER tell_nodes;
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER tell_nodes;
 
@@ -155,16 +180,19 @@ DECLARE
 BEGIN
 	FOR sent IN SELECT * FROM ruststream_internal.sent_definition ORDER BY queue, name LOOP
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
-		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.definitions_for_nodes(sent.queue) AS w WHERE w.name = sent.name
-			AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}' <> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
+		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.definitions_for_nodes(sent.queue) AS w
+			WHERE w.name = sent.name
+				AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}'
+					<> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
 		UPDATE ruststream_internal.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
 		UPDATE ruststream_internal.subscription SET paused = paused WHERE name = sent.name;
 	END LOOP;
 END $$;
 
 /*
- * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see process/database.c.
- * A DROP can change the name too, because the successor of a renamed handler has the name from subscribe.
+ * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see
+ * process/database.c.  A DROP can change the name too, because the successor of a renamed handler has the name from
+ * subscribe.
  */
 CREATE FUNCTION ruststream_internal.follow_names()
 RETURNS event_trigger
@@ -172,13 +200,16 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND to_regclass('ruststream_internal.sent_definition') IS NOT NULL THEN
+	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+		AND to_regclass('ruststream_internal.sent_definition') IS NOT NULL
+	THEN
 		PERFORM ruststream_internal.send_names();
 	END IF;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_names ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
+	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN',
+		'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
 		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA', 'DROP OWNED')
 	EXECUTE FUNCTION ruststream_internal.follow_names();
 ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
@@ -187,7 +218,8 @@ ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
 
 /*
  * Return the table that table_for_nodes has identified, or NULL if it is not visible yet.  Shard ids increase, so an
- * older table that still has the name is not taken for it.  After a split, any role can give the free id to a table of its own.
+ * older table that still has the name is not taken for it.  After a split, any role can give the free id to a table of
+ * its own.
  */
 CREATE FUNCTION ruststream_internal.table_on_node(identity jsonb)
 RETURNS regclass
@@ -198,7 +230,8 @@ DECLARE
 	shard bigint := identity #>> '{shard, id}';
 BEGIN
 	RETURN s.logicalrelid FROM pg_dist_shard AS s JOIN pg_class AS c ON c.oid = s.logicalrelid
-	WHERE s.shardid = shard AND pg_get_userbyid(c.relowner) = identity #>> '{shard, owner}' OR s.shardid >= shard AND s.logicalrelid = to_regclass(identity ->> 'name')
+	WHERE s.shardid = shard AND pg_get_userbyid(c.relowner) = identity #>> '{shard, owner}'
+		OR s.shardid >= shard AND s.logicalrelid = to_regclass(identity ->> 'name')
 	ORDER BY s.shardid LIMIT 1;
 END $$;
 
@@ -208,7 +241,8 @@ RETURNS boolean
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_class WHERE oid = relation) AND ruststream_internal.citus_kind(relation) IS DISTINCT FROM 'distributed table';
+SELECT EXISTS (SELECT FROM pg_class WHERE oid = relation)
+	AND ruststream_internal.citus_kind(relation) IS DISTINCT FROM 'distributed table';
 $$;
 
 -- Make a row of one of our tables contain the wanted values.  A new row also gets the initial values.
@@ -218,8 +252,12 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	EXECUTE format('INSERT INTO %1$s SELECT * FROM jsonb_populate_record(NULL::%1$s, $1) ON CONFLICT (%2$I) DO UPDATE SET %3$s', catalog, key,
-		(SELECT string_agg(format('%1$I = excluded.%1$I', k), ', ') FROM jsonb_object_keys(wanted) AS k))
+	EXECUTE format('INSERT INTO %1$s (%4$s) SELECT %4$s FROM jsonb_populate_record(NULL::%1$s, $1) '
+			'ON CONFLICT (%2$I) DO UPDATE SET %3$s',
+		catalog, key,
+		(SELECT string_agg(format('%1$I = excluded.%1$I', k), ', ') FROM jsonb_object_keys(wanted) AS k),
+		(SELECT string_agg(quote_ident(a.attname), ', ') FROM pg_attribute AS a
+			WHERE a.attrelid = catalog AND a.attnum > 0 AND NOT a.attisdropped))
 	USING initial || wanted;
 END $$;
 
@@ -229,7 +267,8 @@ RETURNS jsonb
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT jsonb_build_object('database', d.oid, 'catalog', 'ruststream_internal.subscription'::regclass::oid, 'system_identifier', c.system_identifier)
+SELECT jsonb_build_object('database', d.oid, 'catalog', 'ruststream_internal.subscription'::regclass::oid,
+	'system_identifier', c.system_identifier)
 FROM pg_database AS d, pg_control_system() AS c WHERE d.datname = current_database();
 $$;
 
@@ -237,7 +276,8 @@ $$;
  * Make this node's rows for distributed queues equal to the definitions in its shard of node_definition.  Without a
  * shard, delete these rows.  Return false if a table or a role is not visible yet.  The caller has locked the shard.
  *
- * No statement runs needlessly, because each one wakes the supervisor.  The replication role turns off the trigger keep_to_coordinator.
+ * No statement runs needlessly, because each one wakes the supervisor.  The replication role turns off the trigger
+ * keep_to_coordinator.
  */
 CREATE FUNCTION ruststream_internal.follow_coordinator(shard regclass)
 RETURNS boolean
@@ -247,7 +287,7 @@ SET IntervalStyle = iso_8601
 SET session_replication_role = replica
 AS $$
 DECLARE
-	-- No function or table has this OID.  So workers find the handler by its name, and check its owner (check_successor).
+	-- No function or table has this OID.  So workers find the handler by name, and check its owner (check_successor).
 	missing CONSTANT pg_catalog.oid := 1;
 	is_complete boolean := true;
 	queues pg_catalog.regclass[] := '{}';
@@ -257,7 +297,8 @@ DECLARE
 	d pg_catalog.record;
 BEGIN
 	IF shard IS NOT NULL THEN
-		FOR d IN EXECUTE format('SELECT d.name, d.definition, ruststream_internal.table_on_node(q.definition -> ''relation'') AS shell '
+		FOR d IN EXECUTE format(
+			'SELECT d.name, d.definition, ruststream_internal.table_on_node(q.definition -> ''relation'') AS shell '
 			'FROM %1$s AS d JOIN %1$s AS q ON q.queue = d.queue AND q.name = '''' ORDER BY d.name', shard)
 		LOOP
 			IF d.shell IS NULL THEN
@@ -265,11 +306,17 @@ BEGIN
 			ELSIF d.name = '' THEN
 				queues := queues || d.shell;
 				wanted := d.definition || jsonb_build_object('relation', d.shell);
-				PERFORM ruststream_internal.store_on_node('ruststream_internal.queue', 'relation', wanted, '{}')
-				WHERE NOT EXISTS (SELECT FROM ruststream_internal.queue AS q WHERE q.relation = d.shell AND to_jsonb(q) = wanted);
-			ELSIF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = d.name AND ruststream_internal.is_local_queue(s.queue)) THEN
+				IF NOT EXISTS (SELECT FROM ruststream_internal.queue AS q
+					WHERE q.relation = d.shell AND to_jsonb(q) = wanted)
+				THEN
+					PERFORM ruststream_internal.store_on_node('ruststream_internal.queue', 'relation', wanted, '{}');
+				END IF;
+			ELSIF EXISTS (SELECT FROM ruststream_internal.subscription AS s
+				WHERE s.name = d.name AND ruststream_internal.is_local_queue(s.queue))
+			THEN
 				RAISE WARNING 'subscription "%" of the coordinator cannot work on this node', d.name
-					USING DETAIL = 'This node has its own subscription with that name.', HINT = 'Unsubscribe one of them.';
+					USING DETAIL = 'This node has its own subscription with that name.',
+						HINT = 'Unsubscribe one of them.';
 			ELSE
 				names := names || d.name;
 				dead_letter := CASE WHEN d.definition -> 'dead_letter_table' <> 'null' THEN
@@ -278,19 +325,28 @@ BEGIN
 					'queue', d.shell, 'dead_letter_table', dead_letter, 'handler_oid', missing,
 					'owner', coalesce(to_regrole(quote_ident(d.definition ->> 'owner_name'))::oid, missing),
 					'handler_owner', coalesce(to_regrole(quote_ident(d.definition ->> 'handler_owner'))::oid, missing));
-				is_complete := is_complete AND dead_letter IS DISTINCT FROM missing AND missing::text NOT IN (wanted ->> 'owner', wanted ->> 'handler_owner');
-				PERFORM ruststream_internal.store_on_node('ruststream_internal.subscription', 'name', wanted,
-					ruststream_internal.made_here() || jsonb_build_object('id', nextval('ruststream_internal.subscription_id')))
-				WHERE NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = d.name AND to_jsonb(s) @> wanted);
+				is_complete := is_complete AND dead_letter IS DISTINCT FROM missing
+					AND missing::text NOT IN (wanted ->> 'owner', wanted ->> 'handler_owner');
+				IF NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s
+					WHERE s.name = d.name AND to_jsonb(s) @> wanted)
+				THEN
+					PERFORM ruststream_internal.store_on_node('ruststream_internal.subscription', 'name', wanted,
+						ruststream_internal.made_here()
+							|| jsonb_build_object('id', nextval('ruststream_internal.subscription_id')));
+				END IF;
 			END IF;
 		END LOOP;
 	END IF;
 
-	FOR d IN SELECT s.id FROM ruststream_internal.subscription AS s WHERE s.name <> ALL (names) AND NOT ruststream_internal.is_local_queue(s.queue) LOOP
+	FOR d IN SELECT s.id FROM ruststream_internal.subscription AS s
+		WHERE s.name <> ALL (names) AND NOT ruststream_internal.is_local_queue(s.queue)
+	LOOP
 		DELETE FROM ruststream_internal.failure_history WHERE subscription_id = d.id;
 		DELETE FROM ruststream_internal.subscription WHERE id = d.id;
 	END LOOP;
-	FOR d IN SELECT q.relation FROM ruststream_internal.queue AS q WHERE q.relation <> ALL (queues) AND NOT ruststream_internal.is_local_queue(q.relation) LOOP
+	FOR d IN SELECT q.relation FROM ruststream_internal.queue AS q
+		WHERE q.relation <> ALL (queues) AND NOT ruststream_internal.is_local_queue(q.relation)
+	LOOP
 		DELETE FROM ruststream_internal.queue WHERE relation = d.relation;
 	END LOOP;
 	RETURN is_complete;
@@ -312,19 +368,25 @@ AS $$
 BEGIN
 	IF NOT ruststream_internal.is_node() THEN
 		RETURN NULL;
-	ELSIF TG_OP = 'INSERT' AND EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name AND ruststream_internal.is_local_queue(s.queue)) THEN
-		RAISE duplicate_object USING MESSAGE = format('subscription "%s" already exists on a node, for a queue of that node', NEW.name),
+	ELSIF TG_OP = 'INSERT' AND EXISTS (SELECT FROM ruststream_internal.subscription AS s
+		WHERE s.name = NEW.name AND ruststream_internal.is_local_queue(s.queue))
+	THEN
+		RAISE duplicate_object USING
+			MESSAGE = format('subscription "%s" already exists on a node, for a queue of that node', NEW.name),
 			HINT = 'Choose another name, or unsubscribe on that node first.';
 	END IF;
 	PERFORM ruststream_internal.follow_coordinator(TG_RELID);
 	IF NEW.resumes > OLD.resumes THEN
-		UPDATE ruststream_internal.subscription AS s SET set_aside = NULL WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
-		PERFORM ruststream_internal.forget_deaths(s.id) FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
+		UPDATE ruststream_internal.subscription AS s SET set_aside = NULL
+		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
+		PERFORM ruststream_internal.forget_deaths(s.id)
+		FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
 	END IF;
 	-- If the whole cluster is a copy, the command that starts a subscription on the coordinator starts it here too.
 	IF NEW.resumes > OLD.resumes OR NEW.definition -> 'system_identifier' <> OLD.definition -> 'system_identifier' THEN
 		UPDATE ruststream_internal.subscription AS s SET (database, catalog, system_identifier) =
-			(SELECT h.database, h.catalog, h.system_identifier FROM jsonb_populate_record(s, ruststream_internal.made_here()) AS h)
+			(SELECT h.database, h.catalog, h.system_identifier
+				FROM jsonb_populate_record(s, ruststream_internal.made_here()) AS h)
 		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
 	END IF;
 	RETURN NULL;
@@ -337,8 +399,9 @@ CREATE TRIGGER apply AFTER INSERT OR UPDATE OR DELETE ON ruststream_internal.nod
 ALTER TABLE ruststream_internal.node_definition ENABLE ALWAYS TRIGGER changed;
 
 /*
- * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call, or NULL on the coordinator.
- * It must call regularly, because nothing tells it that Citus has made this server a node, or has copied the definitions to it.
+ * The supervisor's call of follow_coordinator.  Return the milliseconds until its next call, or NULL on the
+ * coordinator.  It must call regularly, because nothing tells it that Citus has made this server a node, or has copied
+ * the definitions to it.
  */
 CREATE FUNCTION ruststream_internal.supervise_node()
 RETURNS integer
@@ -354,12 +417,14 @@ BEGIN
 		RETURN CASE WHEN NOT EXISTS (SELECT FROM pg_dist_node) THEN 10000 END;
 	END IF;
 	shard := to_regclass(shard_name(definitions, s.shardid))
-	FROM pg_dist_shard AS s JOIN pg_dist_placement USING (shardid) JOIN pg_dist_local_group USING (groupid) WHERE s.logicalrelid = definitions;
+	FROM pg_dist_shard AS s JOIN pg_dist_placement USING (shardid) JOIN pg_dist_local_group USING (groupid)
+	WHERE s.logicalrelid = definitions;
 	IF shard IS NOT NULL THEN
 		SET LOCAL citus.enable_manual_changes_to_shards = on;
 		EXECUTE format('LOCK TABLE %s IN SHARE MODE', shard);
 	END IF;
-	RETURN CASE WHEN ruststream_internal.follow_coordinator(shard) AND (shard IS NOT NULL OR ruststream_internal.citus_kind(definitions) IS NULL)
+	RETURN CASE WHEN ruststream_internal.follow_coordinator(shard)
+			AND (shard IS NOT NULL OR ruststream_internal.citus_kind(definitions) IS NULL)
 		THEN 10000 ELSE 500 END;
 EXCEPTION
 	WHEN lock_not_available THEN
@@ -367,10 +432,11 @@ EXCEPTION
 END $$;
 
 /*
- * Return true if this server is a node, and has a queue from the coordinator.  Of a dropped table, assume so if Citus dropped it.
+ * Return true if this server is a node, and has a queue from the coordinator.  Of a dropped table, assume so if Citus
+ * dropped it.
  *
- * Citus repeats DROP TABLE and REASSIGN OWNED on the nodes, where they must not lock the rows of such a queue.  The coordinator's
- * change arrives in another connection of the same transaction, which would wait for these rows forever.
+ * Citus repeats DROP TABLE and REASSIGN OWNED on the nodes, where they must not lock the rows of such a queue.  The
+ * coordinator's change arrives in another connection of the same transaction, which would wait for these rows forever.
  */
 CREATE FUNCTION ruststream_internal.is_from_coordinator(queue regclass)
 RETURNS boolean
@@ -382,10 +448,12 @@ BEGIN
 		RETURN false;
 	END IF;
 	RETURN ruststream_internal.is_node() AND NOT ruststream_internal.is_local_queue(queue)
-		AND (EXISTS (SELECT FROM pg_class WHERE oid = queue) OR starts_with(current_setting('application_name'), 'citus_internal'));
+		AND (EXISTS (SELECT FROM pg_class WHERE oid = queue)
+			OR starts_with(current_setting('application_name'), 'citus_internal'));
 END $$;
 
--- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: on a node, refuse to change what the coordinator has defined.
+-- Row trigger on ruststream_internal.queue and ruststream_internal.subscription: on a node, refuse to change what the
+-- coordinator has defined.
 CREATE FUNCTION ruststream_internal.keep_to_coordinator()
 RETURNS trigger
 LANGUAGE plpgsql
@@ -401,14 +469,17 @@ BEGIN
 	THEN
 		RETURN coalesce(NEW, OLD);
 	END IF;
-	RAISE feature_not_supported USING MESSAGE = format('distributed queue %s and its subscriptions cannot be changed on a node', shell),
+	RAISE feature_not_supported USING
+		MESSAGE = format('distributed queue %s and its subscriptions cannot be changed on a node', shell),
 		HINT = 'Connect to the coordinator. To stop the workers of one node, set ruststream.workers = off there.';
 END $$;
 
 CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.queue FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+	EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
 CREATE TRIGGER keep_to_coordinator BEFORE INSERT OR UPDATE OR DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL) EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
+	WHEN (pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL)
+	EXECUTE FUNCTION ruststream_internal.keep_to_coordinator();
 
 /* ------------------------------------------------------------- create_queue */
 
@@ -434,13 +505,17 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF is_new THEN
-		-- If the shards have long names, their array types compete for one truncated name, and parallel connections deadlock.
-		PERFORM set_config('citus.multi_shard_modify_mode', 'sequential', true) FROM pg_class AS c WHERE c.oid = queue AND octet_length(c.relname) > 50;
+		-- If the shards have long names, their array types compete for one truncated name, and parallel connections
+		-- deadlock.
+		PERFORM set_config('citus.multi_shard_modify_mode', 'sequential', true)
+		FROM pg_class AS c WHERE c.oid = queue AND octet_length(c.relname) > 50;
 		PERFORM create_distributed_table(queue, by_column, colocate_with => other::text);
 	ELSIF NOT EXISTS (SELECT FROM pg_dist_partition AS q JOIN pg_dist_partition AS o USING (colocationid)
 		WHERE q.logicalrelid = queue AND o.logicalrelid = other AND column_to_column_name(queue, q.partkey) = by_column)
 	THEN
-		RAISE duplicate_table USING MESSAGE = format('table %s already exists, but is not distributed by "%s" beside %s', queue, by_column, other),
+		RAISE duplicate_table USING
+			MESSAGE = format('table %s already exists, but is not distributed by "%s" beside %s',
+				queue, by_column, other),
 			HINT = 'Pass the arguments that created the table, or use ruststream.attach_queue.';
 	END IF;
 END $$;

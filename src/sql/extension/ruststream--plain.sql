@@ -34,7 +34,8 @@ BEGIN
 
 	-- The sequence of an identity column has the owner of its table.
 	FOR object, follows IN
-		SELECT o.object, EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = o.class AND d.objid = o.id AND d.deptype = 'i')
+		SELECT o.object,
+			EXISTS (SELECT FROM pg_depend AS d WHERE d.classid = o.class AND d.objid = o.id AND d.deptype = 'i')
 		FROM (
 			SELECT 'SCHEMA ' || nspname, 'pg_namespace'::regclass, oid FROM pg_namespace WHERE oid = ANY (schemas)
 			UNION ALL

@@ -79,7 +79,8 @@ RETURNS boolean
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_is_here';
 
--- Return why no workers can run for a subscription, or NULL if they can: not_preloaded, standby, off, no_supervisor, too_many or plain.
+-- Return why no workers can run for a subscription, or NULL if they can: not_preloaded, standby, off, no_supervisor,
+-- too_many or plain.
 CREATE OR REPLACE FUNCTION ruststream_internal.no_workers(subscription_id integer)
 RETURNS text
 LANGUAGE c STABLE STRICT
@@ -90,7 +91,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
  * members of its owner see the texts of errors and the ids of rows.
  */
 CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
-SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused, NOT h.is_here AS copied,
+SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers,
+	s.paused, NOT h.is_here AS copied,
 	coalesce(r.rolname, s.owner_name) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
 	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,

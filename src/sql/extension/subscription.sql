@@ -111,7 +111,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
  * resume: deliver again, including the rows that were set aside.  After a database
  * was copied, resume also starts the subscription in the copy.  It then looks up
  * the owner by name.
- * unsubscribe: delete the subscription and its failure history, for unsubscribe.
+ * Delete the subscription and its failure history, for ruststream.unsubscribe.
  * Only members of the owner may call them.  Errors: 42704 no such subscription,
  * 42501.
  */

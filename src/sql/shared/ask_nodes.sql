@@ -1,11 +1,11 @@
 /*
  * Ask the other nodes of Citus about their shards of a distributed queue.
  *
- * Each node has its own counters, failures and workers.  The coordinator reads a view on the nodes, and adds their rows to
- * its own.  A function that needs the shards calls itself on the other nodes.
+ * Each node has its own counters, failures and workers.  The coordinator reads a view on the nodes, and adds their rows
+ * to its own.  A function that needs the shards calls itself on the other nodes.
  *
- * Citus opens a new connection as the current user for each question.  So the nodes check the privileges themselves, and
- * their work is not part of the caller's transaction.
+ * Citus opens a new connection as the current user for each question.  So the nodes check the privileges themselves,
+ * and their work is not part of the caller's transaction.
  */
 
 -- Return true if this session must look only at this node, because it answers another node, or because rs_ask says so.
@@ -60,7 +60,8 @@ BEGIN
 	WHERE t.logicalrelid = ANY (queues) AND ruststream_internal.has_shards(t.logicalrelid);
 END $$;
 
--- Run a query on these nodes in parallel.  Return an array of each node's rows, or else its error: 08006 if it cannot be reached.
+-- Run a query on these nodes in parallel.  Return an array of each node's rows, or else its error: 08006 if it cannot
+-- be reached.
 CREATE OR REPLACE FUNCTION ruststream_internal.ask(nodes text[], query text,
 	OUT node text, OUT entries jsonb, OUT code text, OUT message text, OUT hint text)
 RETURNS SETOF record
@@ -73,7 +74,8 @@ BEGIN
 	-- Only a superuser could put this into a SET clause, if Citus is not loaded.
 	PERFORM set_config('citus.node_connection_timeout', '2s', true);
 	RETURN QUERY
-	SELECT r.node_name || ':' || r.node_port, a.answer -> 'rows', a.answer ->> 'sqlstate', a.answer ->> 'message', a.answer ->> 'hint'
+	SELECT r.node_name || ':' || r.node_port,
+		a.answer -> 'rows', a.answer ->> 'sqlstate', a.answer ->> 'message', a.answer ->> 'hint'
 	FROM (
 		SELECT array_agg(substring(n FROM '^(.*):')), array_agg(substring(n FROM '[0-9]+$')::integer),
 			array_agg(format('SELECT ruststream_internal.answer(%L)', query))
@@ -83,8 +85,11 @@ BEGIN
 			SELECT CASE
 				WHEN r.success THEN r.result::jsonb
 				WHEN starts_with(r.result, 'failed to connect') THEN jsonb_build_object('sqlstate', '08006',
-					'message', format('it is down, or role %I cannot connect to it', current_user), 'hint', 'Start the node, or check its log.')
-				ELSE jsonb_build_object('sqlstate', '55000', 'message', r.result, 'hint', 'Check that ruststream is installed on the node.')
+					'message', format('it is down, or role %I cannot connect to it', current_user),
+					'hint', 'Start the node, or check its log.')
+				ELSE jsonb_build_object('sqlstate', '55000',
+					'message', r.result,
+					'hint', 'Check that ruststream is installed on the node.')
 			END) AS a (answer);
 	PERFORM set_config('citus.node_connection_timeout', patience, true);
 END $$;
@@ -99,12 +104,14 @@ BEGIN
 	IF to_regclass('pg_catalog.pg_dist_local_group') IS NULL THEN
 		RETURN false;
 	END IF;
-	RETURN l.groupid = 0 AND NOT ruststream_internal.is_asked() AND ruststream_internal.no_workers(0) IS DISTINCT FROM 'plain'
+	RETURN l.groupid = 0 AND NOT ruststream_internal.is_asked()
+		AND ruststream_internal.no_workers(0) IS DISTINCT FROM 'plain'
 	FROM pg_dist_local_group AS l;
 END $$;
 
 -- Return the rows that a view has on the other nodes, for the distributed queues.  Warn if a node does not answer.
-CREATE OR REPLACE FUNCTION ruststream_internal.rows_of_nodes(view name, OUT queue regclass, OUT node text, OUT entry jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.rows_of_nodes(view name,
+	OUT queue regclass, OUT node text, OUT entry jsonb)
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
@@ -121,11 +128,14 @@ BEGIN
 	FOR answer IN
 		SELECT * FROM ruststream_internal.ask(
 			(SELECT array_agg(DISTINCT n.node) FROM ruststream_internal.nodes_of(queues) AS n WHERE n.node IS NOT NULL),
-			format(CASE view WHEN 'stat_worker' THEN 'SELECT v.*, s.queue FROM ruststream.%I AS v JOIN ruststream_internal.visible_subscription AS s ON s.name = v.subscription'
+			format(CASE view
+				WHEN 'stat_worker' THEN 'SELECT v.*, s.queue FROM ruststream.%I AS v '
+					'JOIN ruststream_internal.visible_subscription AS s ON s.name = v.subscription'
 				ELSE 'TABLE ruststream.%I' END, view))
 	LOOP
 		IF answer.entries IS NULL THEN
-			RAISE WARNING USING ERRCODE = answer.code, MESSAGE = format('ruststream.%s lacks node %s: %s', view, answer.node, answer.message),
+			RAISE WARNING USING ERRCODE = answer.code,
+				MESSAGE = format('ruststream.%s lacks node %s: %s', view, answer.node, answer.message),
 				HINT = 'Look up the affected subscriptions in ruststream.status.';
 		END IF;
 		RETURN QUERY
@@ -161,11 +171,11 @@ END $$;
 /*
  * Return two digests for each subscription, which must be the same on all nodes.
  *
- * The settings lack the handler's name: the coordinator keeps the one from subscribe, and the nodes get the current one, with
- * shorter names of types.
+ * The settings lack the handler's name: the coordinator keeps the one from subscribe, and the nodes get the current
+ * one, with shorter names of types.
  *
- * The handler's digest is NULL if it is not found.  A node knows only its name.  Citus keeps a new version from the nodes if it
- * depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
+ * The handler's digest is NULL if it is not found.  A node knows only its name.  Citus keeps a new version from the
+ * nodes if it depends on a local object.  Printing a BEGIN ATOMIC body would wait for locks, so use its dependencies.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.digests(OUT subscription text, OUT settings text, OUT handler text)
 RETURNS SETOF record
@@ -175,13 +185,16 @@ SET intervalstyle = postgres
 AS $$
 BEGIN
 	RETURN QUERY
-	WITH u AS MATERIALIZED (TABLE ruststream.subscriptions), s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription)
+	WITH u AS MATERIALIZED (TABLE ruststream.subscriptions),
+		s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription)
 	SELECT u.name, sha256(convert_to((to_jsonb(u.*) - 'handler')::text || s.paused, 'UTF8'))::text,
 		CASE WHEN ruststream_internal.has_shards(s.queue) THEN (
 			SELECT sha256(convert_to(p.prosrc || ARRAY(
 				SELECT DISTINCT pg_describe_object(d.refclassid, d.refobjid, 0) COLLATE "C" FROM pg_depend AS d
 				WHERE d.classid = p.tableoid AND d.objid = p.oid AND d.deptype = 'n' ORDER BY 1)::text, 'UTF8'))::text
-			FROM pg_proc AS p WHERE p.oid = s.handler_oid OR p.proname = ANY (parse_ident(u.handler, false)::name[]) AND p.oid::regprocedure::text = u.handler
+			FROM pg_proc AS p
+			WHERE p.oid = s.handler_oid
+				OR p.proname = ANY (parse_ident(u.handler, false)::name[]) AND p.oid::regprocedure::text = u.handler
 			ORDER BY p.oid = s.handler_oid DESC LIMIT 1) END
 	FROM u JOIN s USING (name);
 END $$;
@@ -192,17 +205,19 @@ RETURNS integer
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-	SELECT array_position('{running, external, no_workers, standby, paused, unserved, locked, set_aside, no_slot, workers_off, copied, broken, unreachable}'::text[], state)
+	SELECT array_position('{running, external, no_workers, standby, paused, unserved, locked, set_aside, '
+		'no_slot, workers_off, copied, broken, unreachable}'::text[], state)
 $$;
 
 /*
- * Add up ruststream.status of the other nodes, for each subscription to a distributed queue.  The state is the most urgent one.
- * is_partial: some rows were not counted.  has_shards: this node has shards of the queue, too.
+ * Add up ruststream.status of the other nodes, for each subscription to a distributed queue.  The state is the most
+ * urgent one.  is_partial: some rows were not counted.  has_shards: this node has shards of the queue, too.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.status_of_nodes(
 	OUT subscription_id integer, OUT state text, OUT explanation text, OUT workers integer,
-	OUT ready bigint, OUT waiting bigint, OUT running bigint, OUT dead bigint, OUT is_partial boolean, OUT oldest interval,
-	OUT rate double precision, OUT delivered bigint, OUT failed bigint, OUT last_error text, OUT last_error_at timestamptz, OUT has_shards boolean)
+	OUT ready bigint, OUT waiting bigint, OUT running bigint, OUT dead bigint, OUT is_partial boolean,
+	OUT oldest interval, OUT rate double precision, OUT delivered bigint, OUT failed bigint,
+	OUT last_error text, OUT last_error_at timestamptz, OUT has_shards boolean)
 RETURNS SETOF record
 LANGUAGE plpgsql ROWS 1
 SET search_path = pg_catalog, pg_temp
@@ -216,12 +231,15 @@ BEGIN
 	WITH s AS MATERIALIZED (TABLE ruststream_internal.visible_subscription),
 	placed AS MATERIALIZED (SELECT * FROM ruststream_internal.nodes_of(ARRAY(SELECT s.queue FROM s))),
 	answer AS MATERIALIZED (
-		SELECT * FROM ruststream_internal.ask((SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
+		SELECT * FROM ruststream_internal.ask(
+			(SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
 			'SELECT * FROM ruststream.status LEFT JOIN ruststream_internal.digests() USING (subscription)'))
 	SELECT s.id,
 		(array_agg(t.verdict[1] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC))[1],
-		(array_agg('node ' || a.node || ': ' || t.verdict[2] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC, a.node))[1],
-		sum(r.workers)::integer, sum(r.ready)::bigint, sum(r.waiting)::bigint, sum(r.running)::bigint, sum(r.dead)::bigint,
+		(array_agg('node ' || a.node || ': ' || t.verdict[2]
+			ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC, a.node))[1],
+		sum(r.workers)::integer,
+		sum(r.ready)::bigint, sum(r.waiting)::bigint, sum(r.running)::bigint, sum(r.dead)::bigint,
 		bool_or(r.capped IS NOT FALSE), max(r.oldest), sum(r.rate), sum(r.delivered)::bigint, sum(r.failed)::bigint,
 		(array_agg(r.last_error ORDER BY r.last_error_at DESC NULLS LAST))[1], max(r.last_error_at),
 		EXISTS (SELECT FROM placed AS h WHERE h.queue = s.queue AND h.node IS NULL)
@@ -230,19 +248,23 @@ BEGIN
 		JOIN answer AS a ON a.node = p.node
 		LEFT JOIN ruststream_internal.digests() AS own ON own.subscription = s.name
 		LEFT JOIN LATERAL jsonb_array_elements(a.entries) AS e ON e.value ->> 'subscription' = s.name
-		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (settings text, handler text, state text, explanation text, workers integer, ready bigint, waiting bigint, running bigint,
-			dead bigint, capped boolean, oldest interval, rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
+		CROSS JOIN LATERAL jsonb_to_record(e.value) AS r (settings text, handler text, state text, explanation text,
+			workers integer, ready bigint, waiting bigint, running bigint, dead bigint, capped boolean, oldest interval,
+			rate double precision, delivered bigint, failed bigint, last_error text, last_error_at timestamptz)
 		CROSS JOIN LATERAL (
 			SELECT CASE
 				WHEN a.code = '08006' THEN ARRAY['unreachable', a.message]
 				-- Such a node would not notice a move, and would deliver the tasks of the old copy, too.
 				WHEN a.node IN (SELECT n.nodename || ':' || n.nodeport FROM pg_dist_node AS n WHERE NOT n.hasmetadata)
-					THEN ARRAY['broken', 'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
+					THEN ARRAY['broken',
+						'it gets no metadata from Citus: run start_metadata_sync_to_node before you move a shard']
 				WHEN a.entries IS NULL THEN ARRAY['broken', a.message]
 				WHEN e.value IS NULL THEN ARRAY['broken', 'it lacks the subscription: subscribe again']
-				WHEN r.settings <> own.settings THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
+				WHEN r.settings <> own.settings
+					THEN ARRAY['broken', 'its subscription has other settings: subscribe again']
 				WHEN r.handler <> own.handler
-					THEN ARRAY['broken', 'it runs another version of the handler: replace the handler with one that depends on no local object']
+					THEN ARRAY['broken', 'it runs another version of the handler: '
+						'replace the handler with one that depends on no local object']
 				ELSE ARRAY[r.state, r.explanation]
 			END) AS t (verdict)
 	GROUP BY s.id, s.queue;

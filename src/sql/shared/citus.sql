@@ -3,8 +3,8 @@
  */
 
 /*
- * Return what Citus has made of a table, or NULL if it is an ordinary one.  Only the kind "distributed table", which has one
- * copy of each of its hash shards, can be a queue.
+ * Return what Citus has made of a table, or NULL if it is an ordinary one.  Only the kind "distributed table", which
+ * has one copy of each of its hash shards, can be a queue.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.citus_kind(relation regclass)
 RETURNS text
@@ -19,7 +19,9 @@ BEGIN
 		RETURN 'shard';
 	ELSIF to_regclass('pg_catalog.pg_dist_schema') IS NOT NULL THEN
 		-- Citus leaves a table local if a function creates it in such a schema.
-		IF EXISTS (SELECT FROM pg_class AS c JOIN pg_dist_schema AS s ON s.schemaid = c.relnamespace WHERE c.oid = relation) THEN
+		IF EXISTS (SELECT FROM pg_class AS c JOIN pg_dist_schema AS s ON s.schemaid = c.relnamespace
+			WHERE c.oid = relation)
+		THEN
 			RETURN 'table in a distributed schema';
 		END IF;
 	END IF;
@@ -45,14 +47,16 @@ DECLARE
 	kind pg_catalog.text := ruststream_internal.citus_kind(relation);
 BEGIN
 	IF kind IS NOT NULL THEN
-		RAISE feature_not_supported USING MESSAGE = format('%s is a %s of Citus, which cannot be %s', relation, kind, role),
-			HINT = 'Use an ordinary table that is not in a distributed schema, and has no foreign key to a reference table.';
+		RAISE feature_not_supported USING
+			MESSAGE = format('%s is a %s of Citus, which cannot be %s', relation, kind, role),
+			HINT = 'Use an ordinary table that is not in a distributed schema, '
+				'and has no foreign key to a reference table.';
 	END IF;
 END $$;
 
 /*
- * Return true if subscriptions outlive their tables, as broken ones.  The plain edition has no event triggers, so it cannot
- * tell a dropped table from one that Citus has replaced.
+ * Return true if subscriptions outlive their tables, as broken ones.  The plain edition has no event triggers, so it
+ * cannot tell a dropped table from one that Citus has replaced.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.keeps_orphans()
 RETURNS boolean
@@ -60,16 +64,17 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND NOT EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream');
+	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+		AND NOT EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream');
 END $$;
 
 /*
  * Make Citus commit in two phases, if this transaction has written both here and on another node.  Citus does not count
  * writes to ordinary tables, so it would commit a single remote writer first, in one phase.
  *
- * An INSERT .. SELECT that Citus evaluates here switches to two phases, even without rows, and connects to no node.  It names
- * a table that this transaction has written, because planning it may run code of the table's owner.  A function with
- * force_delegation writes without a lock here, so the role's own tables beside such a function count as written.
+ * An INSERT .. SELECT that Citus evaluates here switches to two phases, even without rows, and connects to no node.  It
+ * names a table that this transaction has written, because planning it may run code of the table's owner.  A function
+ * with force_delegation writes without a lock here, so the role's own tables beside such a function count as written.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.citus_fence()
 RETURNS void
@@ -84,21 +89,29 @@ BEGIN
 	ELSIF pg_current_xact_id_if_assigned() IS NULL OR (get_current_transaction_id()).transaction_number = 0 THEN
 		RETURN;
 	END IF;
-	SELECT p.logicalrelid AS relation, a.attname, has_column_privilege(a.attrelid, a.attnum, 'INSERT') AND has_schema_privilege(c.relnamespace, 'USAGE') AS is_allowed
+	SELECT p.logicalrelid AS relation, a.attname,
+			has_column_privilege(a.attrelid, a.attnum, 'INSERT')
+				AND has_schema_privilege(c.relnamespace, 'USAGE') AS is_allowed
 		INTO written
 		FROM (SELECT l.relation FROM pg_locks AS l WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock'
 				UNION ALL
-				SELECT c.oid FROM pg_dist_object AS f JOIN pg_dist_partition AS p USING (colocationid) JOIN pg_class AS c ON c.oid = p.logicalrelid
+				SELECT c.oid FROM pg_dist_object AS f
+					JOIN pg_dist_partition AS p USING (colocationid)
+					JOIN pg_class AS c ON c.oid = p.logicalrelid
 				WHERE f.force_delegation AND pg_get_userbyid(c.relowner) = current_user) AS l
 			JOIN pg_dist_partition AS p ON p.logicalrelid = l.relation JOIN pg_class AS c ON c.oid = l.relation
-			JOIN pg_attribute AS a ON a.attrelid = l.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+			JOIN pg_attribute AS a
+				ON a.attrelid = l.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
 		WHERE p.partkey IS NULL OR a.attname = column_to_column_name(p.logicalrelid, p.partkey)
 		ORDER BY is_allowed DESC, p.partmethod, p.logicalrelid, a.attnum LIMIT 1;
 	IF written.is_allowed THEN
-		EXECUTE format('INSERT INTO %s (%I) OVERRIDING SYSTEM VALUE SELECT NULL WHERE false', written.relation, written.attname);
+		EXECUTE format('INSERT INTO %s (%I) OVERRIDING SYSTEM VALUE SELECT NULL WHERE false',
+			written.relation, written.attname);
 	ELSIF FOUND THEN
-		RAISE insufficient_privilege USING MESSAGE = format('the write to table %s cannot be committed atomically', written.relation),
+		RAISE insufficient_privilege USING
+			MESSAGE = format('the write to table %s cannot be committed atomically', written.relation),
 			DETAIL = 'To make Citus use two phases, ruststream runs an INSERT without rows on that table.',
-			HINT = format('Run GRANT INSERT (%I) ON %s TO %I, and grant USAGE on its schema.', written.attname, written.relation, current_user);
+			HINT = format('Run GRANT INSERT (%I) ON %s TO %I, and grant USAGE on its schema.',
+				written.attname, written.relation, current_user);
 	END IF;
 END $$;

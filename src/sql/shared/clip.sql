@@ -2,7 +2,8 @@
  * Shorten a text that clients will read.
  */
 
--- Return the start of a text, like left.  With SQL_ASCII, left counts bytes, and clients would refuse a part of a UTF-8 character.
+-- Return the start of a text, like left.  With SQL_ASCII, left counts bytes, and clients would refuse a part of a UTF-8
+-- character.
 CREATE OR REPLACE FUNCTION ruststream_internal.left(value text, count integer)
 RETURNS text
 LANGUAGE sql STABLE STRICT

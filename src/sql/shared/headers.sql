@@ -13,7 +13,8 @@ LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN replace((replace(headers::text, E'\\u', E'\\bruststream')::json -> name)::text, E'\\bruststream', E'\\u')::json #>> '{}';
+	RETURN replace((replace(headers::text, E'\\u', E'\\bruststream')::json -> name)::text,
+		E'\\bruststream', E'\\u')::json #>> '{}';
 EXCEPTION
 	WHEN data_exception THEN
 		RETURN NULL;
@@ -33,6 +34,7 @@ BEGIN
 		RETURN headers;
 	END IF;
 	RETURN (SELECT replace(coalesce(json_object_agg(h.key, h.value)::text, '{}'), E'\\bruststream', E'\\u')
-		FROM (SELECT * FROM json_each(replace(headers::text, E'\\u', E'\\bruststream')::json) AS o WHERE o.key <> ALL (coalesce(removed, '{}'))
+		FROM (SELECT * FROM json_each(replace(headers::text, E'\\u', E'\\bruststream')::json) AS o
+			  WHERE o.key <> ALL (coalesce(removed, '{}'))
 			  UNION ALL SELECT * FROM json_each(added)) AS h);
 END $$;

@@ -35,8 +35,8 @@ LANGUAGE sql IMMUTABLE PARALLEL SAFE
 AS $$ SELECT ROW('dead_letter', NULL, reason)::ruststream.outcome $$;
 
 /*
- * For workers outside the server: the handler raised an error.  The field "action" also carries the SQLSTATE, and the detail
- * after a line break.  A long detail keeps its end, because a traceback names the error there.
+ * For workers outside the server: the handler raised an error.  The field "action" also carries the SQLSTATE, and the
+ * detail after a line break.  A long detail keeps its end, because a traceback names the error there.
  */
 CREATE OR REPLACE FUNCTION ruststream.failed(message text, sqlstate text DEFAULT NULL, detail text DEFAULT NULL)
 RETURNS ruststream.outcome
@@ -44,6 +44,8 @@ LANGUAGE sql IMMUTABLE PARALLEL SAFE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ROW(concat_ws(E'\n', concat_ws(' ', 'failed', sqlstate), (
-	SELECT right(detail, n) FROM generate_series(8000, 2000, -100) AS n WHERE detail <> '' AND octet_length(right(detail, n)) <= 8000 ORDER BY n DESC LIMIT 1
+	SELECT right(detail, n) FROM generate_series(8000, 2000, -100) AS n
+	WHERE detail <> '' AND octet_length(right(detail, n)) <= 8000
+	ORDER BY n DESC LIMIT 1
 )), NULL, coalesce(message, ''))::ruststream.outcome
 $$;

@@ -19,13 +19,15 @@ BEGIN
 	IF regexp_split_to_array(old_key, piece) IS DISTINCT FROM regexp_split_to_array(new_key, piece) OR EXISTS (
 		SELECT FROM unnest(
 			ARRAY[old_id, old_lease] || ARRAY(SELECT m[1]::name FROM regexp_matches(old_key, piece, 'g') AS m),
-			ARRAY[new_id, new_lease] || ARRAY(SELECT m[1]::name FROM regexp_matches(new_key, piece, 'g') AS m)) AS c (old_name, new_name)
+			ARRAY[new_id, new_lease] || ARRAY(SELECT m[1]::name FROM regexp_matches(new_key, piece, 'g') AS m)
+		) AS c (old_name, new_name)
 		WHERE c.old_name IS DISTINCT FROM c.new_name AND (num_nulls(c.old_name, c.new_name) > 0
 			OR EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name)))
 	THEN
 		RAISE object_in_use USING
 			MESSAGE = format('queue %s has subscriptions', relation),
-			DETAIL = 'Its id_column, locked_until_column and lock_key cannot change, because a row that is being handled could be handled twice.',
+			DETAIL = 'Its id_column, locked_until_column and lock_key cannot change, '
+				'because a row that is being handled could be handled twice.',
 			HINT = 'Detach the queue first.  That deletes its subscriptions.';
 	END IF;
 END $$;

@@ -21,5 +21,6 @@ FROM format('current_user = %L', owner) AS is_owner, CAST('ruststream_' || owner
 		' WITH CHECK (' || is_owner || ' OR ' || pg_get_expr(p.polwithcheck, queue) || ')')
 	FROM pg_policy AS p
 	WHERE p.polrelid = queue AND NOT p.polpermissive AND p.polcmd <> 'a'
-		AND EXISTS (SELECT FROM unnest(p.polroles) AS r WHERE r = 0 OR pg_has_role(owner, r, 'USAGE'))) AS s (statement);
+		AND EXISTS (SELECT FROM unnest(p.polroles) AS r WHERE r = 0 OR pg_has_role(owner, r, 'USAGE'))
+) AS s (statement);
 $$;

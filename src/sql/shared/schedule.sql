@@ -8,11 +8,13 @@ RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('%s (extra run added by run_now at %s UTC)', name, to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US'));
+SELECT format('%s (extra run added by run_now at %s UTC)',
+	name, to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US'));
 $$;
 
--- Begin or end the pause of a schedule.  In a copy of the database, the pause covers all earlier times.  A schedule that is
--- behind has to remember several pauses, so keep each until run_at has passed it.  The caller must own the table.
+-- Begin or end the pause of a schedule.  In a copy of the database, the pause covers all earlier times.  A schedule
+-- that is behind has to remember several pauses, so keep each until run_at has passed it.  The caller must own the
+-- table.
 CREATE OR REPLACE FUNCTION ruststream_internal.pause_schedule(name text, pause boolean, is_copied boolean)
 RETURNS void
 LANGUAGE sql
@@ -22,7 +24,8 @@ UPDATE ruststream.schedule SET paused_at = CASE WHEN is_copied THEN '-infinity' 
 WHERE id = $1 AND (pause OR is_copied);
 -- The clock may have been set back during the pause.
 UPDATE ruststream.schedule SET paused_at = NULL,
-	pauses = (pauses + multirange(tstzrange(least(paused_at, now), now, '(]'))) * multirange(tstzrange(run_at, NULL, '()'))
+	pauses = (pauses + multirange(tstzrange(least(paused_at, now), now, '(]')))
+		* multirange(tstzrange(run_at, NULL, '()'))
 FROM clock_timestamp() AS now
 WHERE id = $1 AND NOT pause AND paused_at IS NOT NULL;
 $$;

@@ -4,9 +4,10 @@
  * Only a new installation runs this file and tables.sql.  The later files also run in an upgrade of the plain edition,
  * and in the move from it, so they use CREATE OR REPLACE.  The search path is pg_catalog while the scripts run.
  *
- * The schema ruststream has the interface, which docs/sql-reference.md describes.  Everything else belongs in the schema
- * ruststream_internal.  Other roles can execute the internal functions that the views call, because a function in a view
- * runs with the privileges of the role that reads the view.  These functions return only what their caller may see.
+ * The schema ruststream has the interface, which docs/sql-reference.md describes.  Everything else belongs in the
+ * schema ruststream_internal.  Other roles can execute the internal functions that the views call, because a function
+ * in a view runs with the privileges of the role that reads the view.  These functions return only what their caller
+ * may see.
  */
 
 COMMENT ON SCHEMA ruststream IS 'keeps derived data fresh, and makes any table a transactional task queue';
@@ -34,8 +35,10 @@ CREATE TYPE ruststream.delivery AS (
 );
 
 COMMENT ON TYPE ruststream.form IS 'the way in which workers claim the rows of a queue';
-COMMENT ON TYPE ruststream.outcome IS 'the result of a handler; created by ruststream.ack(), retry(), retry_after(), discard() and dead_letter()';
-COMMENT ON TYPE ruststream.delivery IS 'a delivery: the second argument of a handler, and the result of ruststream.delivery()';
+COMMENT ON TYPE ruststream.outcome
+	IS 'the result of a handler; created by ruststream.ack(), retry(), retry_after(), discard() and dead_letter()';
+COMMENT ON TYPE ruststream.delivery
+	IS 'a delivery: the second argument of a handler, and the result of ruststream.delivery()';
 
 -- Keeps the calls of publish unambiguous: see publish.sql.
 CREATE DOMAIN ruststream_internal.queue_name AS regclass;

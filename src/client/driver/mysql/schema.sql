@@ -23,7 +23,8 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 	payload_column VARCHAR(64),
 	fifo TINYINT NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
 	lock_key VARCHAR(700) COMMENT 'if set, the queue uses advisory locks with this key',
-	isolation VARCHAR(20) CHECK (isolation IN ('read uncommitted', 'read committed', 'repeatable read', 'serializable')),
+	isolation VARCHAR(20)
+		CHECK (isolation IN ('read uncommitted', 'read committed', 'repeatable read', 'serializable')),
 	mode VARCHAR(20),
 	CONSTRAINT `only SQLite has transaction modes` CHECK (mode IS NULL),
 	CONSTRAINT `a queue cannot have both a lease column and a lock key`
@@ -144,4 +145,4 @@ FROM ruststream_subscription AS s
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;
 
-INSERT IGNORE INTO ruststream_version VALUES (1);
+INSERT IGNORE INTO ruststream_version (version) VALUES (1);

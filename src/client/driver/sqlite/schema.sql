@@ -8,7 +8,7 @@ CREATE TABLE ruststream_version (
 	version INTEGER NOT NULL
 );
 
-INSERT INTO ruststream_version VALUES (1);
+INSERT INTO ruststream_version (version) VALUES (1);
 
 -- One row per queue: the roles of its table's columns.
 CREATE TABLE ruststream_queue (
