@@ -6,7 +6,7 @@
  *
  * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
  * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
- * do it once per turn, and again whenever watch_N shows a change.
+ * do it once per turn, and again whenever watch_N() shows a change.
  */
 
 /*
@@ -33,7 +33,9 @@ BEGIN
 		IF starts_with(piece, '[[') THEN
 			name := split_part(substr(piece, 3), ':', 1);
 			piece := substr(piece, length(name) + 4);
-			IF hidden > 0 OR starts_with(name, '!') <> (coalesce(parts -> ltrim(name, '!'), 'null') IN ('null', 'false')) THEN
+			IF hidden > 0
+				OR starts_with(name, '!') <> (coalesce(parts -> ltrim(name, '!'), 'null') IN ('null', 'false'))
+			THEN
 				hidden := hidden + 1;
 			END IF;
 		ELSIF starts_with(piece, ']]') THEN
@@ -58,7 +60,8 @@ LANGUAGE plpgsql STABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass FROM pg_class AS c WHERE c.oid = relation);
+	RETURN (SELECT CASE c.relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || c.oid::regclass
+		FROM pg_class AS c WHERE c.oid = relation);
 END $$;
 
 /*
@@ -72,7 +75,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF EXISTS (SELECT FROM pg_attribute AS a
-		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column) AND NOT a.attnotnull)
+		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column)
+			AND NOT a.attnotnull)
 	THEN
 		RETURN true;
 	END IF;
@@ -89,12 +93,13 @@ AS $$
 DECLARE
 	nulls pg_catalog.text := CASE WHEN ruststream_internal.nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
 BEGIN
-	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls, 'q.' || quote_ident(queue.retry_after_column) || nulls,
-		'q.' || quote_ident(queue.id_column));
+	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls,
+		'q.' || quote_ident(queue.retry_after_column) || nulls, 'q.' || quote_ident(queue.id_column));
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
-CREATE OR REPLACE FUNCTION ruststream_internal.own_rows(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.own_rows(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -147,7 +152,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT format('%I.%I', n.nspname, t.typname) FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type);
+	RETURN (SELECT format('%I.%I', n.nspname, t.typname)
+		FROM pg_type AS t JOIN pg_namespace AS n ON n.oid = t.typnamespace WHERE t.oid = type);
 END $$;
 
 -- Return true if a trigger or a rule may undo a settlement.  The ack of a schedule leaves its row in the table anyway.
@@ -157,14 +163,16 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhastriggers OR c.relhasrules OR c.relkind = 'p') FROM pg_class AS c WHERE c.oid = queue);
+	RETURN (SELECT c.oid <> 'ruststream.schedule'::regclass AND (c.relhastriggers OR c.relhasrules OR c.relkind = 'p')
+		FROM pg_class AS c WHERE c.oid = queue);
 END $$;
 
 /*
- * Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.  All names
- * are quoted, because PL/pgSQL reserves more words than SQL.
+ * Return the parts of the templates that describe the queue.  Each role is a part, with the name of its column.  All
+ * names are quoted, because PL/pgSQL reserves more words than SQL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.queue_parts(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.queue_parts(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -174,7 +182,8 @@ DECLARE
 	series pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 	guards pg_catalog.text[] := ruststream_internal.guards(queue);
 BEGIN
-	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name))) FROM ruststream_internal.roles() AS r)
+	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name)))
+		FROM ruststream_internal.roles() AS r)
 	|| jsonb_build_object(
 		ruststream_internal.form(queue), true,
 		'subscription', s.id,
@@ -208,13 +217,18 @@ BEGIN
 		'dead_letter_is_named', ruststream_internal.is_named(s.dead_letter_table))
 	|| (SELECT jsonb_build_object(
 			'moved_columns', string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum),
-			'moved_values', string_agg(CASE a.attname WHEN queue.headers_column THEN 'h.value' WHEN queue.locked_until_column THEN 'NULL'
+			'moved_values', string_agg(CASE a.attname
+				WHEN queue.headers_column THEN 'h.value'
+				WHEN queue.locked_until_column THEN 'NULL'
 				ELSE 'q.' || quote_ident(a.attname) END, ', ' ORDER BY a.attnum))
-		FROM pg_attribute AS a WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '');
+		FROM pg_attribute AS a
+		WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '');
 END $$;
 
--- Return the parts of the templates that describe the handler.  "input" is its first argument, made from the row "task".
-CREATE OR REPLACE FUNCTION ruststream_internal.handler_parts(s ruststream_internal.subscription, queue ruststream_internal.queue)
+-- Return the parts of the templates that describe the handler.  "input" is its first argument, made from the row
+-- "task".
+CREATE OR REPLACE FUNCTION ruststream_internal.handler_parts(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -225,16 +239,20 @@ DECLARE
 	stored pg_catalog.regtype := ruststream_internal.column_type(queue.relation, queue.payload_column);
 	payload pg_catalog.text := 'task."' || replace(queue.payload_column, '"', '""') || '"';
 	input pg_catalog.text := CASE
-		WHEN wanted IS NULL OR s.batch_size IS NOT NULL OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
+		WHEN wanted IS NULL OR s.batch_size IS NOT NULL
+			OR wanted = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = queue.relation) THEN NULL
 		WHEN stored = 'bytea'::regtype AND wanted <> stored
-			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1', payload, ruststream_internal.type_text(wanted))
-		WHEN wanted = 'bytea'::regtype AND wanted <> stored THEN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'') AS f1', payload)
+			THEN format('pg_catalog.convert_from(%s, ''UTF8'')::%s AS f1',
+				payload, ruststream_internal.type_text(wanted))
+		WHEN wanted = 'bytea'::regtype AND wanted <> stored
+			THEN format('pg_catalog.convert_to(%s::pg_catalog.text, ''UTF8'') AS f1', payload)
 		ELSE format('%s::%s AS f1', payload, ruststream_internal.type_text(wanted)) END;
 BEGIN
 	RETURN jsonb_build_object(
 		'handler', handler.pronamespace::regnamespace || '.' || quote_ident(handler.proname),
 		'handler_oid', handler.oid,
-		'handler_address', quote_literal((pg_identify_object_as_address('pg_proc'::regclass, handler.oid, 0)).object_names),
+		'handler_address',
+			quote_literal((pg_identify_object_as_address('pg_proc'::regclass, handler.oid, 0)).object_names),
 		'handler_name', quote_literal((pg_identify_object('pg_proc'::regclass, handler.oid, 0)).identity),
 		'arguments', (SELECT string_agg(CASE
 				WHEN i > 1 AND handler.proargtypes[i - 1] = 'ruststream.delivery'::regtype THEN 'contexts[1]'
@@ -248,10 +266,14 @@ BEGIN
 		'batch', s.batch_size IS NOT NULL,
 		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND s.coalescing IS NOT TRUE
 			AND queue.locked_until_column IS NULL AND NOT ruststream_internal.may_undo(s.queue),
-		'null_arguments', (SELECT string_agg('NULL::' || ruststream_internal.type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
+		'null_arguments', (
+			SELECT string_agg('NULL::' || ruststream_internal.type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
 			FROM generate_series(1, handler.pronargs) AS i),
 		'transactional', coalesce(s.transactional, true),
-		CASE handler.prorettype WHEN 'void'::regtype THEN 'returns_void' WHEN 'ruststream.outcome'::regtype THEN 'returns_one' ELSE 'returns_each' END, true);
+		CASE handler.prorettype
+			WHEN 'void'::regtype THEN 'returns_void'
+			WHEN 'ruststream.outcome'::regtype THEN 'returns_one'
+			ELSE 'returns_each' END, true);
 END $$;
 
 /*
@@ -289,7 +311,8 @@ BEGIN
 END $$;
 
 -- Return a text that changes with anything on which a subscription's check or functions depend.
-CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint(s ruststream_internal.subscription, queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -305,25 +328,33 @@ BEGIN
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
 	IF ruststream_internal.has_runs(s) THEN
-		settings := concat(settings, ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id ORDER BY o.id),
+		settings := concat(settings,
+			ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream_internal.source AS o
+				WHERE o.subscription_id = s.id ORDER BY o.id),
 			(SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id));
 	END IF;
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
-		settings := concat(settings, ARRAY(SELECT ruststream_internal.citus_kind(t) FROM unnest(ruststream_internal.tables_of(s)) AS t));
+		settings := concat(settings,
+			ARRAY(SELECT ruststream_internal.citus_kind(t) FROM unnest(ruststream_internal.tables_of(s)) AS t));
 	END IF;
 	RETURN hashtextextended(concat(settings,
-		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid) FROM ruststream_internal.derived AS d
+		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid)
+			FROM ruststream_internal.derived AS d
 			WHERE d.target IN (s.queue, s.dead_letter_table) OR pg_partition_root(d.target) IS NOT NULL),
-		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules, has_schema_privilege(owner, c.relnamespace, 'USAGE'),
+		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules,
+				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
 				-- A derived table chooses its statements again when a table has doubled.
-				CASE s.handler_oid WHEN 'ruststream_internal.derived_table(text[])'::regprocedure THEN floor(log(2, greatest(c.relpages, 1))) END,
+				CASE s.handler_oid WHEN 'ruststream_internal.derived_table(text[])'::regprocedure
+					THEN floor(log(2, greatest(c.relpages, 1))) END,
 				-- Only the collations and types of users can be renamed or overloaded.
-				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END, CASE WHEN a.atttypid >= 16384 THEN
-						(ruststream_internal.column_type(c.oid, a.attname), ruststream_internal.has_runs(s) AND ruststream_internal.is_overloaded(a.atttypid)) END)
+				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
+						CASE WHEN a.atttypid >= 16384 THEN (ruststream_internal.column_type(c.oid, a.attname),
+							ruststream_internal.has_runs(s) AND ruststream_internal.is_overloaded(a.atttypid)) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
-				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
+				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i
+					WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
 			FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tables_of(s)::oid[])),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
 				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
@@ -332,7 +363,7 @@ END $$;
 
 /*
  * Check a subscription and generate its functions.  Return it, with the OID of a handler that was created again.
- * Errors: those of check_deliverable.
+ * Errors: those of check_deliverable().
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.generate(name text)
 RETURNS ruststream_internal.subscription
@@ -346,8 +377,10 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
 	followed ruststream_internal.subscription := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
 	parts pg_catalog.jsonb;
-	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types change.
-	types pg_catalog.oid[] := ARRAY(SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
+	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types
+	-- change.
+	types pg_catalog.oid[] := ARRAY(
+		SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = s.queue AND a.attnum > 0 ORDER BY a.attnum);
 	function pg_catalog.record;
 BEGIN
 	-- Keep the stored name, because a migration may rename the handler, create its successor, and then drop it.
@@ -359,14 +392,17 @@ BEGIN
 	PERFORM ruststream_internal.check_deliverable(s, queue);
 	IF ruststream_internal.has_runs(s) THEN
 		PERFORM ruststream_internal.define_recorder(s.id);
-		PERFORM ruststream_internal.remember(s.id, 'checked', ruststream_internal.fingerprint(s, ruststream_internal.queue_of(s.queue)));
+		PERFORM ruststream_internal.remember(s.id, 'checked',
+			ruststream_internal.fingerprint(s, ruststream_internal.queue_of(s.queue)));
 		RETURN s;
 	END IF;
-	parts := ruststream_internal.queue_parts(s, queue) || CASE WHEN s.handler_oid <> 0 THEN ruststream_internal.handler_parts(s, queue) ELSE '{}' END;
+	parts := ruststream_internal.queue_parts(s, queue)
+		|| CASE WHEN s.handler_oid <> 0 THEN ruststream_internal.handler_parts(s, queue) ELSE '{}' END;
 	FOR function IN SELECT * FROM ruststream_internal.templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
 		-- The table may have columns with the names of our variables.
 		PERFORM ruststream_internal.define(format('%s_%s', function.name, s.id), function.signature,
-			format(E'#variable_conflict use_variable\n-- column types: %s\n%s', types, ruststream_internal.fill(function.body, parts)));
+			format(E'#variable_conflict use_variable\n-- column types: %s\n%s',
+				types, ruststream_internal.fill(function.body, parts)));
 	END LOOP;
 	IF s.queue = 'ruststream.schedule'::regclass AND ruststream_internal.recall(s.id, 'key') IS NULL THEN
 		PERFORM ruststream_internal.remember(s.id, 'key', '');
@@ -379,7 +415,8 @@ END $$;
  * Lock a subscription's table, and check that the caller may run its code.  Return true if its functions are current.
  * Errors: 55P03 if the table is locked and "waits" is false, 42501, 42P01 the table was dropped.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.open(s ruststream_internal.subscription, queue ruststream_internal.queue, waits boolean)
+CREATE OR REPLACE FUNCTION ruststream_internal.open(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, waits boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -414,8 +451,9 @@ BEGIN
 	RETURN pg_catalog.clock_timestamp();
 END $$;
 
--- Return a subscription that is ready for this transaction.  Errors: those of open and generate.
-CREATE OR REPLACE FUNCTION ruststream_internal.prepare(s ruststream_internal.subscription, queue ruststream_internal.queue)
+-- Return a subscription that is ready for this transaction.  Errors: those of open() and generate().
+CREATE OR REPLACE FUNCTION ruststream_internal.prepare(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

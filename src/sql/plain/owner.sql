@@ -87,7 +87,8 @@ BEGIN
 	RETURN (SELECT pg_get_userbyid(a.usesysid) FROM pg_stat_get_activity(pg_backend_pid()) AS a);
 END $$;
 
--- Run check_superuser for the current user, and for the role that has logged in, to which user code could switch back.
+-- Run check_superuser() for the current user, and for the role that has logged in, to which user code could switch
+-- back.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_caller(tables regclass[], handler oid DEFAULT 0)
 RETURNS void
 LANGUAGE plpgsql STABLE

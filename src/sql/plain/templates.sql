@@ -2,8 +2,8 @@
  * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
  *
  *	look_N		returns false if no row can be due; much cheaper than a claim
- *	watch_N	locks the table, and returns a text that changes with the subscription, its tables or its handler
- *	claim_N	returns the next rows, locked
+ *	watch_N		locks the table, and returns a text that changes with the subscription, its tables or its handler
+ *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
  *	head_N		locks the next row of one FIFO group or partition key
  *	operate_N	executes one statement on a claimed row
@@ -33,10 +33,14 @@ WITH range (template) AS (SELECT $template$
 			taken := taken + found_now;
 			EXIT WHEN taken >= max_rows;$template$),
 level (template) AS (SELECT $template$
-		IF after_id IS NULL THEN $template$ || format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]]') || $template$
-		ELSIF after_due IS NULL THEN $template$ || format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]] AND q.{id} > after_id') || $template$
+		IF after_id IS NULL THEN $template$
+			|| format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]]') || $template$
+		ELSIF after_due IS NULL THEN $template$
+			|| format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]] AND q.{id} > after_id')
+			|| $template$
 		END IF;
-		[[retry_after: $template$ || format(r.template, $template$%1$s AND q.{retry_after} >= COALESCE(after_due, '-infinity') AND q.{retry_after} <= now
+		[[retry_after: $template$ || format(r.template, $template$%1$s
+				AND q.{retry_after} >= COALESCE(after_due, '-infinity') AND q.{retry_after} <= now
 				AND (after_due IS NULL OR q.{retry_after} > after_due OR q.{id} > after_id)$template$) || ']]'
 	FROM range AS r)
 SELECT $template$
@@ -57,9 +61,11 @@ BEGIN
 		END IF;
 		[[priority:
 		IF level IS NULL THEN
-			SELECT q.{priority} INTO level FROM {table} AS q WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1;
+			SELECT q.{priority} INTO level FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1;
 		ELSE
-			SELECT q.{priority} INTO level FROM {table} AS q WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;
+			SELECT q.{priority} INTO level FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;
 		END IF;]]
 		EXIT WHEN level IS NULL;
 		[[priority:
@@ -102,7 +108,8 @@ BEGIN
 		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))]]
 		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
 	THEN
-		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]] FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
+		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
+			FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
 		-- The head of a partition key is its first due row.  If the first row of a priority waits, all its rows do.
 		[[!fifo: [[priority:
 		WHILE NOT is_due LOOP
@@ -114,24 +121,29 @@ BEGIN
 	[[lease:
 	-- No row of the series may have a live lease.  An expired one is revoked, unless its delivery is settling.
 	IF head IS NOT NULL AND (SELECT count(*) FROM {table} AS q WHERE {leased_of_series}) > (
-		SELECT count(*) FROM (SELECT FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
+		SELECT count(*) FROM (SELECT FROM {table} AS q
+			WHERE {leased_of_series} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
 	THEN
 		head := NULL;
 	END IF;]]
 	[[coalescing:
 	-- A parked row shows when its key has failed last.  A new row gives the key a new chance only after retry_delay.
 	IF head IS NOT NULL AND (
-		NOT EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})))
+		NOT EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1
+			AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})))
 		OR EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 {due}))
 	THEN
 		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} FOR UPDATE SKIP LOCKED);
 	END IF;
 	IF cardinality(run) > 0 THEN
-		run := run || ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > now);
+		run := run || ARRAY(
+			SELECT q.{id} FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > now);
 	END IF;
 	head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);]]
 	SELECT ({delivery}).* INTO result FROM {table} AS q
-		WHERE q.{id} = head AND {own_rows} AND q.{series} = series [[!coalescing: {due}]] {free} AND q.{id} <> ALL (skipped) FOR UPDATE SKIP LOCKED;
+		WHERE q.{id} = head AND {own_rows} AND q.{series} = series [[!coalescing: {due}]] {free}
+			AND q.{id} <> ALL (skipped)
+		FOR UPDATE SKIP LOCKED;
 	IF NOT FOUND THEN
 		RAISE SQLSTATE 'RS000';
 	END IF;
@@ -172,13 +184,17 @@ DECLARE
 BEGIN
 	{use_path}
 	[[!fifo:
-	FOR candidate IN SELECT * FROM ruststream_internal.scan_{subscription}(max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path) LOOP
+	FOR candidate IN
+		SELECT * FROM ruststream_internal.scan_{subscription}(
+			max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path)
+	LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
 		IF candidate.series IS NULL THEN
 			skipped := array_append(skipped, candidate.id::{id_type});
 			SELECT ({delivery}).* INTO candidate FROM {table} AS q
-				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free} FOR UPDATE SKIP LOCKED;
+				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free}
+				FOR UPDATE SKIP LOCKED;
 		ELSE
 			tried := array_append(tried, candidate.series);
 			candidate := ruststream_internal.head_{subscription}(candidate.series, skipped_ids, aside_ids, busy, path);
@@ -192,12 +208,15 @@ BEGIN
 		RETURN;
 	END IF;]]
 	LOOP
-		SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
+		SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
+			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
 		IF series IS NULL THEN
 			[[!fifo:
 			-- The rows without a key have their turn after the last key.
 			IF NOT has_wrapped THEN
-				FOR candidate IN SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} AND q.{series} IS NULL {due} {free} AND q.{id} <> ALL (skipped)
+				FOR candidate IN
+					SELECT ({delivery}).* FROM {table} AS q
+					WHERE {own_rows} AND q.{series} IS NULL {due} {free} AND q.{id} <> ALL (skipped)
 					ORDER BY q.{series}, {order} LIMIT max_rows - taken FOR UPDATE SKIP LOCKED
 				LOOP
 					RETURN NEXT candidate;
@@ -206,11 +225,13 @@ BEGIN
 			END IF;]]
 			EXIT WHEN has_wrapped OR NOT may_wrap OR taken = max_rows;
 			has_wrapped := true;
-			SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
+			SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
+				WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
 		END IF;
 		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
 		CONTINUE WHEN concat(series) = ANY (tried);
-		candidate := CASE WHEN is_due THEN ruststream_internal.head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
+		candidate := CASE WHEN is_due
+			THEN ruststream_internal.head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
@@ -251,12 +272,16 @@ BEGIN
 	[[id_may_repeat: IF operation = ANY (ARRAY[ 'end_others', 'park_others' [[!attempt: , 'take']] ]) THEN
 		{use_path}
 		others := CASE WHEN operation = 'take' THEN ARRAY[ id ] ELSE others END;
-		PERFORM ruststream_internal.refuse_twins({queue}) FROM {table} AS q WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
+		PERFORM ruststream_internal.refuse_twins({queue}) FROM {table} AS q
+			WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
 	END IF;]]
-	CASE operation $template$ || string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$
+	CASE operation $template$
+		|| string_agg(format(E'\n\tWHEN %L THEN\n\t\t{use_path}\n\t\t%s', o.name, o.statement), '') || $template$
 	END CASE;
 	GET DIAGNOSTICS row_count=ROW_COUNT;
-	[[id_may_repeat: IF row_count > 1 AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ]) THEN
+	[[id_may_repeat: IF row_count > 1
+		AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ])
+	THEN
 		PERFORM ruststream_internal.refuse_twins({queue});
 	END IF;]]
 	RETURN row_count;
@@ -264,44 +289,58 @@ END$template$
 FROM (VALUES
 	-- Lock a candidate if it is unchanged, and still the next row of its partition key.
 	('take', $template$[[advisory_lock: PERFORM FROM {table} AS q
-			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1] [[attempt: AND {counted} = d.attempt]]
+			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
+				[[attempt: AND {counted} = d.attempt]]
 				[[series: AND (q.{series} IS NULL AND series IS NULL OR q.{id} = (SELECT q.{id} FROM {table} AS q
-					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (aside) ORDER BY {order} LIMIT 1))]]
+					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (aside)
+					ORDER BY {order} LIMIT 1))]]
 			FOR UPDATE SKIP LOCKED;]]$template$),
 	-- Write the lease, and count the attempt.
-	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]] WHERE {is_named} AND q.{id} = id;]]
+	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]]
+			WHERE {is_named} AND q.{id} = id;]]
 		[[!lease: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {is_named} AND q.{id} = id;]] ]]$template$),
-	('revoke', $template$[[lease: [[series: UPDATE {table} AS q SET {locked_until}=NULL WHERE {leased_of_series} AND q.{id} <> id;]] ]]$template$),
+	('revoke', $template$[[lease: [[series: UPDATE {table} AS q SET {locked_until}=NULL
+			WHERE {leased_of_series} AND q.{id} <> id;]] ]]$template$),
 	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
 	-- Find the row if another session has the guard of its series, and find a live lease of another row.
-	('contested', $template$[[series: PERFORM WHERE NOT (pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))
-			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]);]]$template$),
-	('overtaken', $template$[[lease: [[series: PERFORM FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
+	('contested', $template$[[series: PERFORM WHERE NOT (
+			pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))
+			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
+		);]]$template$),
+	('overtaken', $template$[[lease: [[series: PERFORM FROM {table} AS q
+			WHERE {leased_of_series} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
 	-- Lock the row again after a rollback, unless another session has delivered it meanwhile.
 	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
 			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] FOR UPDATE SKIP LOCKED;$template$),
-	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows} [[attempt: AND {counted} = {next_attempt}]]
+	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
+			[[attempt: AND {counted} = {next_attempt}]]
 			[[retry_after: AND COALESCE(q.{retry_after}, '-infinity') = COALESCE(d.due, '-infinity')]];$template$),
 	('visible', $template$PERFORM FROM {table} AS q WHERE {is_named} AND q.{id} = id;$template$),
 	('check', 'SET CONSTRAINTS ALL IMMEDIATE;'),
 	('end', $template${end} WHERE {this_row};$template$),
 	-- In the other forms, the claim has counted the attempt.
 	('retry', $template$[[lease: UPDATE {table} AS q SET {locked_until}=NULL WHERE {this_row};]]
-		[[row_lock: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {this_row};]] [[!attempt: PERFORM;]] ]] [[advisory_lock: PERFORM;]]$template$),
+		[[row_lock: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {this_row};]] [[!attempt: PERFORM;]] ]]
+		[[advisory_lock: PERFORM;]]$template$),
 	('delay', $template$[[retry_after: UPDATE {table} AS q SET {retry_after}=until [[lease: , {locked_until}=NULL]]
 			[[row_lock: [[attempt: , {count_attempt}]] ]] WHERE {this_row};]]$template$),
-	('move', $template$[[dead_letter_group: UPDATE {table} AS q SET {group}={dead_letter_group} [[headers: , {headers}={dead_headers}]]
-			[[lease: , {locked_until}=NULL]] WHERE {this_row};]]
-		[[dead_letter_table: WITH q AS (DELETE FROM {table} AS q WHERE {this_row} AND {dead_letter_is_named} RETURNING q.*)
+	('move', $template$[[dead_letter_group: UPDATE {table} AS q SET {group}={dead_letter_group}
+			[[headers: , {headers}={dead_headers}]] [[lease: , {locked_until}=NULL]] WHERE {this_row};]]
+		[[dead_letter_table:
+			WITH q AS (DELETE FROM {table} AS q WHERE {this_row} AND {dead_letter_is_named} RETURNING q.*)
 			INSERT INTO {dead_letter_table} ({moved_columns}) OVERRIDING SYSTEM VALUE
 			SELECT {moved_values} FROM q [[headers: , LATERAL (SELECT {dead_headers}) AS h (value)]];]]$template$),
-	('end_others', $template$[[coalescing: {end} WHERE {is_named} AND q.{id} = ANY (ARRAY({others} FOR UPDATE SKIP LOCKED));]]$template$),
+	('end_others', $template$[[coalescing: {end}
+			WHERE {is_named} AND q.{id} = ANY (ARRAY({others} FOR UPDATE SKIP LOCKED));]]$template$),
 	-- The older rows of a failed run wait until its newest row has ended, so later failures need not write them again.
-	('park_others', $template$[[coalescing: UPDATE {table} AS q SET {retry_after}=GREATEST(until, {parked}), {attempt}={next_attempt}
+	('park_others', $template$[[coalescing: UPDATE {table} AS q
+			SET {retry_after}=GREATEST(until, {parked}), {attempt}={next_attempt}
 			WHERE {is_named} AND q.{id} = ANY (ARRAY({others}
-				AND (q.{retry_after} IS NULL OR q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds})))
+				AND (q.{retry_after} IS NULL
+					OR q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds})))
 				FOR UPDATE SKIP LOCKED));]]$template$),
-	('unsettled', $template$PERFORM WHERE NOT {is_named} OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
+	('unsettled', $template$PERFORM WHERE NOT {is_named}
+			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
 	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {own_rows}
 			[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= until)]] LIMIT 1;$template$),
 	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
@@ -345,11 +384,13 @@ BEGIN
 				[[!row_lock: [[attempt: task.{attempt} := d.attempt;]] [[lease: task.{locked_until} := NULL;]] ]]
 				[[input: SELECT {input} INTO input;
 				[[strict: IF input.f1::text IS NULL THEN
-					RAISE null_value_not_allowed USING MESSAGE='the payload is null, and the handler is declared STRICT';
+					RAISE null_value_not_allowed USING
+						MESSAGE='the payload is null, and the handler is declared STRICT';
 				END IF;]] ]]
 				[[headers: headers := task.{headers};]]
 				-- Times in JSON do not depend on DateStyle.
-				context := ROW({name}, {queue}, d.id, LEAST(d.attempt, 2147483647), headers, to_json(clock_timestamp()), to_json(d.lease));
+				context := ROW({name}, {queue}, d.id, LEAST(d.attempt, 2147483647), headers,
+					to_json(clock_timestamp()), to_json(d.lease));
 				[[takes_delivery: contexts := array_append(contexts, context::ruststream.delivery);]]
 				[[batch: tasks := array_append(tasks, task);]]
 				first_context := COALESCE(first_context, context);
@@ -370,25 +411,32 @@ BEGIN
 	error := NULL;
 	BEGIN
 		context := set_config('ruststream_session.delivery', first_context, true);
-		context := set_config('ruststream_session.attempt', LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
+		context := set_config('ruststream_session.attempt',
+			LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);
 		IF traces THEN
 			PERFORM ruststream_internal.trace_step('HANDLER');
 		END IF;
 		-- No lock keeps the handler's name.  After a transient failure, the next step generates this function again.
-		IF ((pg_identify_object_as_address('pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE THEN
+		IF ((pg_identify_object_as_address(
+			'pg_catalog.pg_proc'::regclass, {handler_oid}, 0)).object_names = {handler_address}) IS NOT TRUE
+		THEN
 			RAISE serialization_failure USING MESSAGE='the handler was renamed or dropped';
 		END IF;
 		[[returns_void: PERFORM {handler}({arguments}); answers := acks;]]
 		[[returns_one: answers := ARRAY[ {handler}({arguments}) ];]]
 		[[returns_each: answers := {handler}({arguments});]]
-		context := set_config('ruststream_session.delivery', '', true) || set_config('ruststream_session.attempt', '', true);
+		context := set_config('ruststream_session.delivery', '', true) || set_config(
+			'ruststream_session.attempt', '', true);
 		-- Restore the settings on which later steps rely.  The handler's role may not be allowed to call our functions.
 		IF settings <> {settings} THEN
 			PERFORM set_config('session_authorization', settings[1], false), set_config('role', settings[2], false),
-				set_config('default_transaction_isolation', settings[3], false), set_config('default_transaction_read_only', settings[4], false);
+				set_config('default_transaction_isolation', settings[3], false),
+				set_config('default_transaction_read_only', settings[4], false);
 		END IF;
-		[[returns_one: answers := array_fill(ruststream_internal.check_answer({handler_name}, answers[1]), ARRAY[ cardinality(called) ]);]]
-		[[returns_each: answers := ruststream_internal.check_answers({handler_name}, answers, ARRAY(SELECT (deliveries[c]).id FROM unnest(called) AS c));]]
+		[[returns_one: answers := array_fill(
+			ruststream_internal.check_answer({handler_name}, answers[1]), ARRAY[ cardinality(called) ]);]]
+		[[returns_each: answers := ruststream_internal.check_answers(
+			{handler_name}, answers, ARRAY(SELECT (deliveries[c]).id FROM unnest(called) AS c));]]
 		[[transactional: IF (answers[1]).action <> 'ack' THEN
 			is_undoing := true;
 			RAISE SQLSTATE 'RS000';
@@ -407,9 +455,10 @@ BEGIN
 		d.answer := answers[i];
 		d.error := error;
 		[[simple_ack:
-		-- The common ack needs none of the decisions of settle, unless the handler has changed its row.
+		-- The common ack needs none of the decisions in settle.sql, unless the handler has changed its row.
 		IF ends AND d.cause = 'answer' AND (d.answer).action = 'ack' THEN
-			d.outcome := CASE WHEN ruststream_internal.operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1 THEN 'ack' END;
+			d.outcome := CASE WHEN ruststream_internal.operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1
+				THEN 'ack' END;
 		END IF;]]
 		deliveries[ called[i] ] := d;
 	END LOOP;
@@ -426,42 +475,57 @@ AS $$
 DECLARE
 	-- No statement may scan or sort the queue, whatever the statistics say.  Turn off JIT too, because a plan that
 	-- needs a disabled node has a cost that would trigger it.
-	planned pg_catalog.text := ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off
-		SET enable_indexscan = on SET enable_sort = off SET plan_cache_mode = force_generic_plan SET jit = off';
-	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], aside_ids text[], start ruststream_internal.position, last_series text,
-		running pg_catalog.text[], may_wrap boolean, may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
+	planned pg_catalog.text := ' SET search_path = pg_catalog, pg_temp
+		SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET enable_sort = off
+		SET plan_cache_mode = force_generic_plan SET jit = off';
+	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], aside_ids text[],
+		start ruststream_internal.position, last_series text, running pg_catalog.text[], may_wrap boolean,
+		may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces pg_catalog.text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
 		['settings', $template$ARRAY[ current_setting('session_authorization'), current_setting('role'),
-			current_setting('default_transaction_isolation'), current_setting('default_transaction_read_only') ]$template$],
+			current_setting('default_transaction_isolation'),
+			current_setting('default_transaction_read_only') ]$template$],
 		['take_error', 'GET STACKED DIAGNOSTICS error.code=RETURNED_SQLSTATE, error.message=MESSAGE_TEXT,
 			error.detail=PG_EXCEPTION_DETAIL, error.hint=PG_EXCEPTION_HINT, error.context=PG_EXCEPTION_CONTEXT;'],
-		['delivery', 'ROW(q.{id}::text, [[attempt: {counted}]] [[!attempt: 1]], [[priority: q.{priority}]] [[!priority: NULL]],
-			[[retry_after: q.{retry_after}]] [[!retry_after: NULL]], [[series: CASE WHEN q.{series} IS NOT NULL THEN concat(q.{series}) END]] [[!series: NULL]],
-			NULL, [[row_lock: q.ctid]] [[!row_lock: NULL]], [[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
+		['delivery', 'ROW(q.{id}::text,
+			[[attempt: {counted}]] [[!attempt: 1]],
+			[[priority: q.{priority}]] [[!priority: NULL]],
+			[[retry_after: q.{retry_after}]] [[!retry_after: NULL]],
+			[[series: CASE WHEN q.{series} IS NOT NULL THEN concat(q.{series}) END]] [[!series: NULL]],
+			NULL,
+			[[row_lock: q.ctid]] [[!row_lock: NULL]],
+			[[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
-				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]] ], NULL)]] [[!advisory_lock: NULL]],
+				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]]
+				], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
 		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the twin.
-		['refuse_twin', $template$[[id_may_repeat: PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
+		['refuse_twin', $template$[[id_may_repeat:
+			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
 		['head_is_due', '(true [[fifo: {due} OR q.{id} = ANY (skipped)]])'],
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
-		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]] [[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
+		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]]
+			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
 		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
 		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (aside)'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
-		['this_row', '{is_named} AND q.{id} = id [[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
-			[[is_schedule: AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
+		['this_row', '{is_named} AND q.{id} = id
+			[[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
+			[[is_schedule:
+				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
 		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
-		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]] [[!processed_at: DELETE FROM {table} AS q]]'],
+		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]]
+			[[!processed_at: DELETE FROM {table} AS q]]'],
 		['count_attempt', '{attempt}=LEAST({counted}, {last_counted}) + 1'],
 		['next_attempt', '(LEAST(d.attempt, {last_counted}) + 1)'],
 		['counted', 'GREATEST(q.{attempt}, 1)'],
 		['dead_headers', $template$ruststream_internal.change_headers(q.{headers}::json, NULL,
-			(origin [[group: || jsonb_build_object('ruststream-origin-group', q.{group})]])::json)::{headers_type}$template$]];
+			(origin [[group: || jsonb_build_object('ruststream-origin-group', q.{group})]])::json
+			)::{headers_type}$template$]];
 	piece pg_catalog.text[];
 BEGIN
 	FOR name, needs, signature, body IN VALUES
@@ -469,7 +533,8 @@ BEGIN
 BEGIN
 	{use_path}
 	-- The first row is the first one that is due, unless there are priorities or several groups.
-	RETURN NOT {is_named} OR COALESCE((SELECT [[!priority: [[!fifo: [[retry_after: (q.{retry_after} <= clock_timestamp()) IS NOT FALSE AND]] ]] ]] true
+	RETURN NOT {is_named} OR COALESCE((
+		SELECT [[!priority: [[!fifo: [[retry_after: (q.{retry_after} <= clock_timestamp()) IS NOT FALSE AND]] ]] ]] true
 		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
 END$template$),
 		-- PostgreSQL plans a statement again after any change of an object that the statement names.
@@ -483,31 +548,37 @@ BEGIN
 	RETURN (SELECT concat(ruststream_internal.planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
 		FROM ruststream_internal.subscription AS s, ruststream_internal.queue AS q
 		WHERE s.id = {subscription} AND q.relation = s.queue
-			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]] OR {handler}({null_arguments}) IS NULL));
+			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]]
+				OR {handler}({null_arguments}) IS NULL));
 END$template$),
-		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]', ruststream_internal.series_template(), ruststream_internal.scan_template())),
+		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]',
+			ruststream_internal.series_template(), ruststream_internal.scan_template())),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], aside_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, ruststream_internal.head_template()),
-		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb, aside_ids text[], path text)
-			RETURNS bigint' || planned, ruststream_internal.operate_template()),
+		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
+			aside_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
 		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$
 BEGIN
 	{use_path}
-	SELECT q.* INTO task FROM {table} AS q WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
+	SELECT q.* INTO task FROM {table} AS q
+		WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
 END$template$),
-		('find', 'id', '(row_id text, locks boolean, path text) RETURNS ruststream_internal.delivery' || planned, $template$
+		('find', 'id', '(row_id text, locks boolean, path text)
+			RETURNS ruststream_internal.delivery' || planned, $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
 	PERFORM FROM {table} AS q WHERE locks AND q.{id} = row_id::{id_type} FOR UPDATE SKIP LOCKED;
-	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
+	SELECT ({delivery}).* INTO result FROM {table} AS q
+		WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
 	RETURN result;
 END$template$),
 		('show', 'id', '(deliveries ruststream_internal.delivery[], path text)
-			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)' || planned, $template$
+			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)'
+			|| planned, $template$
 DECLARE
 	d ruststream_internal.delivery;
 BEGIN
@@ -522,7 +593,8 @@ BEGIN
 	END LOOP;
 END$template$),
 		('handle', 'handler', '(deliveries ruststream_internal.delivery[], ends boolean, traces boolean, path text)
-			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp', ruststream_internal.handle_template())
+			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp',
+			ruststream_internal.handle_template())
 	LOOP
 		FOREACH piece SLICE 1 IN ARRAY pieces LOOP
 			body := replace(body, '{' || piece[1] || '}', piece[2]);

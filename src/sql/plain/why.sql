@@ -13,7 +13,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT min(l.pid) FROM pg_locks AS l
 WHERE l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = transaction_id
-	OR l.locktype = 'advisory' AND l.objsubid = 1 AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(name, 0)
+	OR l.locktype = 'advisory' AND l.objsubid = 1
+		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(name, 0)
 		AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()));
 $$;
 
@@ -24,7 +25,8 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT l.pid, ruststream_internal.label(l.relation)
-FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database JOIN unnest(ruststream_internal.tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
+FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
+	JOIN unnest(ruststream_internal.tree(queue)) WITH ORDINALITY AS t (relation, n) USING (relation)
 WHERE d.datname = current_database() AND l.locktype = 'relation' AND l.pid <> pg_backend_pid()
 	AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
 ORDER BY l.granted DESC, t.n LIMIT 1;
@@ -51,7 +53,8 @@ RETURNS boolean
 LANGUAGE sql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_stat_activity AS a WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream\\.(work|drain)')
+SELECT EXISTS (SELECT FROM pg_stat_activity AS a
+		WHERE a.pid = holder AND a.query ~* E'^\\s*call\\s+ruststream\\.(work|drain)')
 	OR EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = holder AND l.locktype = 'advisory' AND l.objsubid = 1
 		AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended('ruststream.claim', 0));
 $$;
@@ -82,7 +85,8 @@ LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT c.name
-FROM generate_series(1, (SELECT count(*) + 1 FROM ruststream.subscriptions)) AS n, concat(stem, '_' || nullif(n, 1)) AS c (name)
+FROM generate_series(1, (SELECT count(*) + 1 FROM ruststream.subscriptions)) AS n,
+	concat(stem, '_' || nullif(n, 1)) AS c (name)
 WHERE c.name NOT IN (SELECT s.name FROM ruststream.subscriptions AS s)
 ORDER BY n
 LIMIT 1;
@@ -95,40 +99,60 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	relation pg_catalog.regclass := queue.relation;
-	own_rows pg_catalog.text := format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
-	series_column pg_catalog.text := quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
+	own_rows pg_catalog.text :=
+		format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
+	series_column pg_catalog.text :=
+		quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed pg_catalog.text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
-	due pg_catalog.text := CASE WHEN NOT queue.fifo THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
+	due pg_catalog.text := CASE WHEN NOT queue.fifo
+		THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
 	task ruststream_internal.task;
 	locker pg_catalog.xid;
 	lock_key pg_catalog.text;
 	row_count bigint;
 BEGIN
-	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L', queue.id_column,
-		coalesce('q.' || quote_ident(queue.group_column), 'NULL'), coalesce('q.' || series_column, 'NULL'),
-		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'), coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
-		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'), coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
+	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L',
+		queue.id_column,
+		coalesce('q.' || quote_ident(queue.group_column), 'NULL'),
+		coalesce('q.' || series_column, 'NULL'),
+		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
 		own_rows, id) INTO task;
 	GET DIAGNOSTICS row_count = ROW_COUNT;
-	PERFORM ruststream_internal.refuse_twins(queue.relation) WHERE row_count > 1;
+	IF row_count > 1 THEN
+		PERFORM ruststream_internal.refuse_twins(queue.relation);
+	END IF;
 	IF task.is_found IS NULL THEN
 		task.id := id;
 		task.is_found := false;
 		RETURN task;
 	END IF;
 	EXECUTE format('SELECT q.xmax, %s FROM %s AND q.%I = %L',
-		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END, own_rows, queue.id_column, id) INTO locker, lock_key;
+		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END,
+		own_rows, queue.id_column, id) INTO locker, lock_key;
 	task.holder := CASE WHEN locker <> '0' THEN ruststream_internal.holder(locker, NULL) END;
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream_internal.holder(NULL, lock_key) END;
 	IF task.series IS NOT NULL THEN
-		task.series_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.series)) FROM unnest(ruststream_internal.guards(queue)) AS g (name));
+		task.series_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.series))
+			FROM unnest(ruststream_internal.guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
-		EXECUTE format('SELECT q.%I::text FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AND %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
-				WHERE q.%1$I::text <> ALL ($2)%8$s ORDER BY ($1 IS NOT NULL AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE, %7$s LIMIT 1',
-			queue.id_column, own_rows, series_column, task.series, ' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
-			unprocessed, ruststream_internal.claim_order(queue), due, ' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
-			INTO task.first_id USING task.series_holder, ARRAY(SELECT unnest(s.set_aside) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
+		EXECUTE format('SELECT q.%I::text
+			FROM (SELECT q.*, q.xmax AS ruststream_locker FROM %s AND %s = %L%s%s ORDER BY %s LIMIT 1000) AS q
+			WHERE q.%1$I::text <> ALL ($2)%8$s
+			ORDER BY ($1 IS NOT NULL
+				AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE,
+				%7$s
+			LIMIT 1',
+			queue.id_column, own_rows, series_column, task.series,
+			' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
+			unprocessed, ruststream_internal.claim_order(queue), due,
+			' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
+		INTO task.first_id
+		USING task.series_holder,
+			ARRAY(SELECT unnest(s.set_aside) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
 	END IF;
 	RETURN task;
 END $$;
@@ -143,7 +167,7 @@ SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)
 FROM ruststream.failure AS f WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
 $$;
 
--- Return the reason why a subscription does not claim a task, in the form of cause, or NULL.
+-- Return the reason why a subscription does not claim a task, in the form of cause(), or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.subscription_cause(s ruststream_internal.subscription, id text)
 RETURNS text[]
 LANGUAGE plpgsql
@@ -155,19 +179,24 @@ DECLARE
 BEGIN
 	broken.problem := coalesce(broken.problem, ruststream_internal.recall(s.id, 'problem'));
 	IF NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
-		RETURN ARRAY['copied', format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
+		RETURN ARRAY['copied',
+			format('Subscription %s was made in another database, of which this is a copy.', s.name), resume];
 	ELSIF s.paused THEN
 		RETURN ARRAY['paused', format('Subscription %s is paused.', s.name), resume];
 	ELSIF broken.problem IS NOT NULL THEN
-		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem), substring(broken.hint FROM '^Run (.*)[.]$')];
+		RETURN ARRAY['broken', format('Subscription %s cannot deliver: %s.', s.name, broken.problem),
+			substring(broken.hint FROM '^Run (.*)[.]$')];
 	ELSIF ruststream_internal.is_hidden(s) THEN
 		RETURN ARRAY['hidden',
-			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. The remedy opens all rows to that role.',
+			format('Row-level security of %s hides task %s from %s, the owner of subscription %s. '
+				'The remedy opens all rows to that role.',
 				ruststream_internal.label(s.queue), id, ruststream_internal.owner(), s.name),
 			ruststream_internal.policy_remedy(s.queue, ruststream_internal.owner())];
 	ELSIF id = ANY (s.set_aside) THEN
 		RETURN ARRAY['set_aside',
-			format('Task %s was set aside, because it could not become a dead letter. First fix the cause that ruststream.failure shows.', id), resume];
+			format('Task %s was set aside, because it could not become a dead letter. '
+				'First fix the cause that ruststream.failure shows.', id),
+			resume];
 	END IF;
 	RETURN NULL;
 END $$;
@@ -175,10 +204,12 @@ END $$;
 /*
  * Return the cause to fix first, as an array: its name, an explanation, and SQL that lets the task start.  "s" is a
  * subscription that could take the task, or NULL.  is_first is true in the recursive call that explains the first
- * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier task.
+ * task of a FIFO group or partition key.  That call neither checks the subscription again nor looks for an earlier
+ * task.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.cause(
-	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription, is_first boolean)
+	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription,
+	is_first boolean)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -197,27 +228,37 @@ DECLARE
 BEGIN
 	IF task.processed_at IS NOT NULL THEN
 		RETURN ARRAY['finished',
-			format('Task %s finished at %s. The remedy runs it again.', task.id, date_trunc('second', task.processed_at)),
+			format('Task %s finished at %s. The remedy runs it again.',
+				task.id, date_trunc('second', task.processed_at)),
 			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row];
 	ELSIF s.id IS NULL THEN
 		SELECT * INTO dead FROM ruststream_internal.find_dead_letter(queue, task);
 		RETURN CASE
 			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
-				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place) || ruststream_internal.header(dead.headers, 'ruststream-dead-lettered-at')
+				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place)
+						|| ruststream_internal.header(dead.headers, 'ruststream-dead-lettered-at')
 						|| concat(': ' || ruststream_internal.header(dead.headers, 'ruststream-reason'), '.'),
-					format('Task %s is a dead letter in %s.%s', task.id, dead.place, ruststream_internal.last_failure(queue.relation, task.id))),
-				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)', dead.source, dead.subscription, task.id)]
+					format('Task %s is a dead letter in %s.%s',
+						task.id, dead.place, ruststream_internal.last_failure(queue.relation, task.id))),
+				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)',
+					dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
-				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without an index. Ask again after the remedy.', task.id, dead.unread),
+				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without '
+					'an index. Ask again after the remedy.', task.id, dead.unread),
 				format('CREATE INDEX ON %s (%I)', dead.unread, queue.id_column)]
 			WHEN NOT task.is_found THEN ARRAY['gone',
-				format('There is no task %s. It has finished and was deleted, or the transaction that inserted it has not committed%s.', task.id,
+				format('There is no task %s. It has finished and was deleted, '
+					'or the transaction that inserted it has not committed%s.', task.id,
 					CASE WHEN row_security_active(queue.relation) THEN ', or you may not see it' END), NULL]
 			WHEN task.group_name IS NULL AND queue.group_column IS NOT NULL THEN ARRAY['no_subscription',
 				format('Task %s has no group, so no subscription reads it.', task.id),
 				change || quote_ident(queue.group_column) || ' = '
-					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name))) FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation) || this_row]
-			ELSE ARRAY['no_subscription', format('No subscription reads %s. Write your function in place of "handler".', coalesce('group ' || task.group_name, label)),
+					|| (SELECT quote_literal(min(coalesce(o.group_name, o.name)))
+						FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation)
+					|| this_row]
+			ELSE ARRAY['no_subscription',
+				format('No subscription reads %s. Write your function in place of "handler".',
+					coalesce('group ' || task.group_name, label)),
 				format('SELECT ruststream.subscribe(%L, %L, ''handler''%s)',
 					ruststream_internal.unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
 					', group_name => ' || quote_literal(task.group_name))] END;
@@ -225,10 +266,14 @@ BEGIN
 
 	-- Use IF and not one CASE, because PL/pgSQL then plans only the expressions that it reaches.
 	IF ruststream_internal.is_delivering(task.holder) THEN
-		RETURN ARRAY['running', format('Process %s has claimed task %s, maybe together with others, and runs them now.', task.holder, task.id), NULL];
+		RETURN ARRAY['running',
+			format('Process %s has claimed task %s, maybe together with others, and runs them now.',
+				task.holder, task.id),
+			NULL];
 	ELSIF ruststream_internal.is_delivering(task.key_holder) THEN
 		-- An advisory lock does not show which task or queue its holder is processing.
-		RETURN ARRAY[CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
+		RETURN ARRAY[
+			CASE WHEN strpos(queue.lock_key, '{' || queue.id_column || '}') > 0 THEN 'running' ELSE 'lock_key' END,
 			format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL];
 	END IF;
 
@@ -239,42 +284,64 @@ BEGIN
 		RETURN ruststream_internal.locked('locked', task.holder, 'task ' || task.id);
 	ELSIF task.locked_until > clock_timestamp() THEN
 		RETURN ARRAY['leased',
-			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.', task.id, date_trunc('second', task.locked_until)),
+			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.',
+				task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
 	ELSIF task.first_id <> task.id AND NOT is_first AND s.coalescing IS NOT TRUE
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
 		first := ruststream_internal.read_task(queue, task.first_id);
 		cause := ruststream_internal.cause(queue, first, CASE WHEN first.is_found THEN s END, true);
-		RETURN ARRAY[series_word, format('Task %s waits for task %s, which has the same %s. %s', task.id, task.first_id, series_words, cause[2]), cause[3]];
+		RETURN ARRAY[series_word,
+			format('Task %s waits for task %s, which has the same %s. %s',
+				task.id, task.first_id, series_words, cause[2]),
+			cause[3]];
 	ELSIF task.retry_after > clock_timestamp() THEN
 		RETURN ARRAY['not_due',
-			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)), ruststream_internal.last_failure(queue.relation, task.id)),
+			concat(format('Task %s is not due until %s.', task.id, date_trunc('second', task.retry_after)),
+				ruststream_internal.last_failure(queue.relation, task.id)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
 	ELSIF ruststream_internal.is_delivering(task.series_holder) THEN
-		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this task.
-		RETURN ARRAY[series_word, format('Process %s runs task %s, or another task with the same %s.', task.series_holder, task.id, series_words), NULL];
+		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this
+		-- task.
+		RETURN ARRAY[series_word,
+			format('Process %s runs task %s, or another task with the same %s.',
+				task.series_holder, task.id, series_words),
+			NULL];
 	ELSIF task.series_holder IS NOT NULL THEN
-		RETURN ruststream_internal.locked(series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
+		RETURN ruststream_internal.locked(
+			series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
 	ELSIF task.key_holder IS NOT NULL THEN
 		RETURN ruststream_internal.locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;
 
-	failure := CASE WHEN queue.retry_after_column IS NULL THEN ruststream_internal.last_failure(queue.relation, task.id) END;
+	failure := CASE WHEN queue.retry_after_column IS NULL
+		THEN ruststream_internal.last_failure(queue.relation, task.id) END;
 	IF failure IS NOT NULL THEN
 		RETURN ARRAY['failed',
-			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s', task.id, s.name, failure), drain];
+			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s',
+				task.id, s.name, failure),
+			drain];
 	ELSIF ruststream_internal.is_hidden(s) IS NULL THEN
-		RETURN ARRAY['ready', format('Task %s is due, unless a row-level security policy of %s hides it from %s.', task.id, label, ruststream_internal.owner()), NULL];
+		RETURN ARRAY['ready',
+			format('Task %s is due, unless a row-level security policy of %s hides it from %s.',
+				task.id, label, ruststream_internal.owner()),
+			NULL];
 	END IF;
-	failure := (SELECT t.explanation FROM ruststream.status AS t WHERE t.subscription = s.name AND t.state = 'unserved');
+	failure := (
+		SELECT t.explanation FROM ruststream.status AS t WHERE t.subscription = s.name AND t.state = 'unserved');
 	IF failure IS NOT NULL THEN
-		RETURN ARRAY['no_workers', format('Subscription %s has no workers (%s).', s.name, failure), CASE WHEN s.handler_oid <> 0 THEN drain END];
+		RETURN ARRAY['no_workers', format('Subscription %s has no workers (%s).', s.name, failure),
+			CASE WHEN s.handler_oid <> 0 THEN drain END];
 	ELSIF s.handler_oid = 0 THEN
-		RETURN ARRAY['ready', format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.', task.id), NULL];
+		RETURN ARRAY['ready',
+			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.',
+				task.id),
+			NULL];
 	END IF;
-	RETURN ARRAY['ready', format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain];
+	RETURN ARRAY['ready',
+		format('Task %s is due. The next session that delivers takes it after the tasks ahead of it.', task.id), drain];
 END $$;
 
 -- Return an expression that reads column q.<name> as text.  If there is no such column, the expression is NULL.  It
@@ -290,8 +357,8 @@ $$;
 
 -- Find the task among the dead letters that the caller may read.
 CREATE OR REPLACE FUNCTION ruststream_internal.find_dead_letter(
-	queue ruststream_internal.queue, task ruststream_internal.task, OUT source text, OUT place text, OUT headers json, OUT unread text,
-	OUT subscription text)
+	queue ruststream_internal.queue, task ruststream_internal.task,
+	OUT source text, OUT place text, OUT headers json, OUT unread text, OUT subscription text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -307,28 +374,34 @@ BEGIN
 		ELSIF NOT task.is_found AND has_table_privilege(s.dead_letter_table, 'SELECT')
 			-- Require the same id type in both tables, because parsing the id as a user-defined type could run any
 			-- code.
-			AND ruststream_internal.column_type(s.dead_letter_table, queue.id_column) = ruststream_internal.column_type(queue.relation, queue.id_column)
+			AND ruststream_internal.column_type(s.dead_letter_table, queue.id_column)
+				= ruststream_internal.column_type(queue.relation, queue.id_column)
 		THEN
 			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
 				SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
-				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL AND a.attname = queue.id_column)
+				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL
+					AND a.attname = queue.id_column)
 			THEN
 				unread := ruststream_internal.label(s.dead_letter_table);
 				CONTINUE;
 			END IF;
 			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
 			-- If the named table does not exist, accept the row, because this queue may have been renamed.
-			EXECUTE format($query$SELECT %L, %s FROM %5$s AS q, ruststream_internal.header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
+			EXECUTE format($query$SELECT %L, %s
+				FROM %5$s AS q, ruststream_internal.header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
 				WHERE %6$s AND q.%3$I = %4$L AND (o.origin <> $1
-					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))) IS NOT TRUE$query$,
-				ruststream_internal.label(s.dead_letter_table), ruststream_internal.as_text(s.dead_letter_table, queue.headers_column),
-				queue.id_column, task.id, ruststream_internal.only(s.dead_letter_table), ruststream_internal.is_named(s.dead_letter_table))
+					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))
+				) IS NOT TRUE$query$,
+				ruststream_internal.label(s.dead_letter_table),
+				ruststream_internal.as_text(s.dead_letter_table, queue.headers_column), queue.id_column, task.id,
+				ruststream_internal.only(s.dead_letter_table), ruststream_internal.is_named(s.dead_letter_table))
 				INTO source, headers USING queue.relation::text;
 			place := 'table ' || source;
 		END IF;
 		CONTINUE WHEN source IS NULL;
 		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream_internal.subscription AS o
-			WHERE o.queue = s.queue AND o.name = coalesce(ruststream_internal.header(headers, 'ruststream-origin-subscription'),
+			WHERE o.queue = s.queue AND o.name = coalesce(
+				ruststream_internal.header(headers, 'ruststream-origin-subscription'),
 				(SELECT f.subscription FROM ruststream.failure AS f
 				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
 		RETURN;
@@ -343,11 +416,13 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT c.cause
 FROM ruststream_internal.read_task($1, $2) AS task
-	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (queue.group_column IS NULL
+	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (
+		queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
-ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,partition_key,lock_key,failed,ready}', c.cause[1]) DESC
+ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,'
+	'partition_key,lock_key,failed,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 
@@ -360,7 +435,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT coalesce(jsonb_object_agg(d.name, jsonb_build_object('inserted', d.i, 'updated', d.u, 'deleted', d.d)), '{}')
 FROM (SELECT c.name, c.n_tup_ins - coalesce((b.counts ->> 'inserted')::bigint, 0) AS i,
-		c.n_tup_upd - coalesce((b.counts ->> 'updated')::bigint, 0) AS u, c.n_tup_del - coalesce((b.counts ->> 'deleted')::bigint, 0) AS d
+		c.n_tup_upd - coalesce((b.counts ->> 'updated')::bigint, 0) AS u,
+		c.n_tup_del - coalesce((b.counts ->> 'deleted')::bigint, 0) AS d
 	  FROM (SELECT t.relid::regclass::text AS name, t.* FROM pg_stat_xact_user_tables AS t) AS c
 		CROSS JOIN LATERAL (SELECT before -> c.name AS counts) AS b) AS d
 WHERE d.i + d.u + d.d > 0;
@@ -407,7 +483,8 @@ BEGIN
 	IF holder.pid IS NOT NULL THEN
 		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
-		PERFORM ruststream_internal.check_caller(queue || ARRAY(SELECT s.dead_letter_table FROM ruststream_internal.subscription AS s WHERE s.queue = $1));
+		PERFORM ruststream_internal.check_caller(
+			queue || ARRAY(SELECT s.dead_letter_table FROM ruststream_internal.subscription AS s WHERE s.queue = $1));
 		answer := ruststream_internal.explain(found_queue, id);
 	END IF;
 	cause := answer[1];
