@@ -22,27 +22,36 @@ BEGIN
 			MESSAGE = 'schema "ruststream_internal" exists, but schema "ruststream" does not',
 			HINT = 'Run DROP SCHEMA ruststream_internal CASCADE to remove the rest of an earlier installation.';
 	ELSIF owner IS NULL THEN
-		-- If Citus has not sent our role to its nodes yet, it can do that only as a superuser, who must send the schema too.
+		-- If Citus has not sent our role to its nodes yet, it can do that only as a superuser, who must send the schema
+		-- too.
 		IF pg_catalog.to_regclass('pg_catalog.pg_dist_object') IS NOT NULL THEN
-			PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', 'off', true) WHERE NOT EXISTS (
-				SELECT FROM pg_catalog.pg_dist_object AS o WHERE o.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_authid'::pg_catalog.regclass
-					AND pg_catalog.pg_get_userbyid(o.objid) OPERATOR(pg_catalog.=) CURRENT_USER);
+			IF NOT EXISTS (SELECT FROM pg_catalog.pg_dist_object AS o
+				WHERE o.classid OPERATOR(pg_catalog.=) 'pg_catalog.pg_authid'::pg_catalog.regclass
+					AND pg_catalog.pg_get_userbyid(o.objid) OPERATOR(pg_catalog.=) CURRENT_USER)
+			THEN
+				PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', 'off', true);
+			END IF;
 		END IF;
 		CREATE SCHEMA ruststream;
 		CREATE SCHEMA ruststream_internal;
-		PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', propagation, true) WHERE propagation IS NOT NULL;
+		IF propagation IS NOT NULL THEN
+			PERFORM pg_catalog.set_config('citus.enable_ddl_propagation', propagation, true);
+		END IF;
 	ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_class AS c WHERE c.relname OPERATOR(pg_catalog.=) 'memo'
 		AND c.relnamespace OPERATOR(pg_catalog.=) pg_catalog.to_regnamespace('ruststream_internal'))
 	THEN
 		IF EXISTS (SELECT FROM pg_catalog.pg_extension AS e WHERE e.extname OPERATOR(pg_catalog.=) 'ruststream') THEN
 			RAISE duplicate_object USING
-				MESSAGE = 'this database has the extension ruststream', HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
+				MESSAGE = 'this database has the extension ruststream',
+				HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
 		END IF;
 		RAISE duplicate_schema USING
-			MESSAGE = 'schema "ruststream" exists, but does not contain the plain SQL edition', HINT = 'Rename or drop that schema.';
+			MESSAGE = 'schema "ruststream" exists, but does not contain the plain SQL edition',
+			HINT = 'Rename or drop that schema.';
 	ELSIF NOT pg_catalog.pg_has_role(owner, 'USAGE') THEN
 		RAISE insufficient_privilege USING
-			MESSAGE = 'must be owner of schema ruststream', HINT = pg_catalog.format('Connect as %s to upgrade ruststream.', owner);
+			MESSAGE = 'must be owner of schema ruststream',
+			HINT = pg_catalog.format('Connect as %s to upgrade ruststream.', owner);
 	END IF;
 
 CREATE FUNCTION ruststream_internal.install(is_new boolean)

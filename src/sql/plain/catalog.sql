@@ -6,7 +6,8 @@
  */
 
 -- Refuse an argument that is null or negative.
-CREATE OR REPLACE FUNCTION ruststream_internal.require(argument text, value anycompatible, zero anycompatible DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.require(
+	argument text, value anycompatible, zero anycompatible DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -37,7 +38,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF span NOT BETWEEN '0' AND '36500 days' THEN
-		RAISE invalid_parameter_value USING MESSAGE = format('%s is out of range', argument), HINT = 'Use an interval from 0 to 36500 days.';
+		RAISE invalid_parameter_value USING
+			MESSAGE = format('%s is out of range', argument),
+			HINT = 'Use an interval from 0 to 36500 days.';
 	END IF;
 	RETURN make_interval(secs => ruststream_internal.seconds(span));
 END $$;
@@ -134,8 +137,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF ruststream_internal.has_runs(s) THEN
-		RETURN ARRAY(SELECT o.relation FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id ORDER BY o.id)
-			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id);
+		RETURN ARRAY(SELECT o.relation FROM ruststream_internal.source AS o
+				WHERE o.subscription_id = s.id ORDER BY o.id)
+			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream_internal.derived AS d
+				WHERE d.subscription_id = s.id);
 	END IF;
 	RETURN ARRAY[s.queue, s.dead_letter_table];
 END $$;
@@ -193,7 +198,8 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT m.value FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
+	RETURN (SELECT m.value FROM ruststream_internal.memo AS m
+		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
 END $$;
 
 -- Replace a subscription's memo of this kind.  NULL deletes it.
@@ -204,7 +210,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = ANY (ARRAY(
-		SELECT o.number FROM ruststream_internal.memo AS o WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
+		SELECT o.number FROM ruststream_internal.memo AS o
+		WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
 	INSERT INTO ruststream_internal.memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
 END $$;
 
@@ -219,17 +226,23 @@ DECLARE
 BEGIN
 	SELECT q.* INTO existing FROM ruststream_internal.queue AS q WHERE q.relation = queue.relation FOR UPDATE;
 	IF NOT FOUND THEN
-		INSERT INTO ruststream_internal.queue SELECT ($1).*;
+		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
+			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
+			headers_column, payload_column, lock_key, isolation, published_at_column)
+		SELECT ($1).*;
 		RETURN;
 	END IF;
-	PERFORM ruststream_internal.check_protection(queue.relation, existing.id_column, queue.id_column,
-			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key)
-		WHERE EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation);
+	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation) THEN
+		PERFORM ruststream_internal.check_protection(queue.relation, existing.id_column, queue.id_column,
+			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key);
+	END IF;
 	UPDATE ruststream_internal.queue AS q
-		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column, attempt_column,
-			processed_at_column, locked_until_column, headers_column, payload_column, lock_key, isolation, published_at_column) = ROW(($1).*)
+		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,
+			attempt_column, processed_at_column, locked_until_column, headers_column, payload_column, lock_key,
+			isolation, published_at_column) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
-	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation;
+	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s
+		WHERE s.queue = existing.relation;
 END $$;
 
 -- Insert or replace a subscription, and return it with its id.
@@ -239,20 +252,27 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s WHERE s.name = subscription.name FOR NO KEY UPDATE;
+	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s
+		WHERE s.name = subscription.name FOR NO KEY UPDATE;
 	IF NOT FOUND THEN
 		subscription.id := nextval('ruststream_internal.subscription_id');
-		INSERT INTO ruststream_internal.subscription SELECT subscription.*;
+		INSERT INTO ruststream_internal.subscription (id, name, queue, handler, handler_oid, owner, owner_name,
+			database, system_identifier, paused, group_name, transactional, workers, batch_size, max_attempts,
+			dead_letter_group, dead_letter_table, on_error, on_decode_error, retry_delay, backoff, max_retry_delay,
+			lease, timeout, poll_interval, deliveries_per_commit, max_commit_wait, handler_owner, search_path,
+			set_aside, coalescing, min_interval, settings, catalog, renamed_handler)
+		SELECT subscription.*;
 	ELSE
 		EXECUTE (SELECT format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
 				string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum))
-			FROM pg_attribute AS a WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
+			FROM pg_attribute AS a
+			WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
 			USING subscription;
 	END IF;
 	RETURN subscription;
 END $$;
 
--- Delete a subscription with its history.  The caller must then call sweep.
+-- Delete a subscription with its history.  The caller must then call sweep().
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_subscription(s ruststream_internal.subscription)
 RETURNS void
 LANGUAGE sql
@@ -263,24 +283,26 @@ DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = s
 SELECT ruststream_internal.remember(s.id, 'deleted', s.queue::oid::text);
 $$;
 
--- Delete a queue and its subscriptions, and return their names.  The caller must then call sweep.
+-- Delete a queue and its subscriptions, and return their names.  The caller must then call sweep().
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_queue(relation regclass)
 RETURNS text[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names pg_catalog.text[] := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
+	names pg_catalog.text[] := ARRAY(
+		SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
 BEGIN
-	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s WHERE s.queue = relation;
+	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s
+		WHERE s.queue = relation;
 	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
 	RETURN names;
 END $$;
 
 /*
- * Delete the queues and sources of dropped tables, because an ordinary role cannot create an event trigger.  Also drop the
- * functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so may
- * still be delivering.
+ * Delete the queues and sources of dropped tables, because an ordinary role cannot create an event trigger.  Also drop
+ * the functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so
+ * may still be delivering.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.sweep()
 RETURNS void
@@ -294,7 +316,8 @@ DECLARE
 BEGIN
 	FOR dropped IN SELECT q.relation FROM ruststream_internal.queue AS q
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = q.relation)
-			AND NOT (ruststream_internal.keeps_orphans() AND EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = q.relation))
+			AND NOT (ruststream_internal.keeps_orphans()
+				AND EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = q.relation))
 		FOR UPDATE SKIP LOCKED
 	LOOP
 		PERFORM ruststream_internal.delete_queue(dropped);
@@ -303,7 +326,8 @@ BEGIN
 	FOR deleted IN SELECT m.subscription_id FROM ruststream_internal.memo AS m
 		-- A handler can delete its own subscription.
 		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''
-			AND m.value NOT IN (SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
+			AND m.value NOT IN (
+				SELECT l.relation::text FROM pg_locks AS l WHERE l.relation <> 0 AND l.pid <> pg_backend_pid())
 		FOR UPDATE SKIP LOCKED
 	LOOP
 		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = deleted;

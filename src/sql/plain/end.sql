@@ -3,15 +3,18 @@
  * Complete the installation.
  */
 
-PERFORM ruststream_internal.define_recorder(s.id) FROM ruststream_internal.subscription AS s WHERE ruststream_internal.has_runs(s);
+PERFORM ruststream_internal.define_recorder(s.id) FROM ruststream_internal.subscription AS s
+	WHERE ruststream_internal.has_runs(s);
 
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
 FOR command IN
-	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
+	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s',
+		o.object, coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC'))
 	FROM (
 		SELECT n.oid, 'SCHEMA ' || n.nspname, n.nspowner, n.nspacl FROM pg_namespace AS n WHERE n.oid = ANY (schemas)
 		UNION ALL
-		SELECT c.oid, 'TABLE ' || c.oid::regclass, c.relowner, c.relacl FROM pg_class AS c WHERE c.relnamespace = ANY (schemas)
+		SELECT c.oid, 'TABLE ' || c.oid::regclass, c.relowner, c.relacl
+		FROM pg_class AS c WHERE c.relnamespace = ANY (schemas)
 		UNION ALL
 		SELECT p.oid, 'ROUTINE ' || p.oid::regprocedure, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner))
 		FROM pg_proc AS p WHERE p.pronamespace = ANY (schemas)

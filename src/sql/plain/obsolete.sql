@@ -5,7 +5,8 @@
  */
 command := (SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ') FROM pg_proc AS p
 	WHERE p.ctid = ANY (old_routines) AND p.oid = ANY (old_objects) AND (p.pronamespace = internal
-		OR p.proname IN (SELECT o.proname FROM pg_proc AS o WHERE o.pronamespace = p.pronamespace AND o.ctid <> ALL (old_routines))));
+		OR p.proname IN (SELECT o.proname FROM pg_proc AS o
+			WHERE o.pronamespace = p.pronamespace AND o.ctid <> ALL (old_routines))));
 IF command IS NOT NULL THEN
 	EXECUTE command;
 END IF;

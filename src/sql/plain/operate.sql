@@ -2,8 +2,9 @@
  * Operating a queue.
  */
 
--- Run the query "finding" of change_rows.  Use an index if there is one, whatever the statistics say.
-CREATE OR REPLACE FUNCTION ruststream_internal.lock_rows(path text, finding text, OUT places tid[], OUT tables oid[], OUT destinations text[])
+-- Run the query "finding" of change_rows().  Use an index if there is one, whatever the statistics say.
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_rows(
+	path text, finding text, OUT places tid[], OUT tables oid[], OUT destinations text[])
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -26,7 +27,8 @@ END $$;
  *
  * Errors: 55000 a row has no destination, or a trigger or policy has kept a row.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.change_rows(path text, relation regclass, finding text, changing text, parts jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.change_rows(
+	path text, relation regclass, finding text, changing text, parts jsonb)
 RETURNS bigint
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -37,8 +39,10 @@ DECLARE
 	destinations pg_catalog.text[];
 	changed bigint;
 BEGIN
-	parts := parts || jsonb_build_object('table', ruststream_internal.only(relation), 'is_named', ruststream_internal.is_named(relation));
-	SELECT * INTO places, tables, destinations FROM ruststream_internal.lock_rows(path, ruststream_internal.fill(finding, parts));
+	parts := parts || jsonb_build_object(
+		'table', ruststream_internal.only(relation), 'is_named', ruststream_internal.is_named(relation));
+	SELECT * INTO places, tables, destinations
+		FROM ruststream_internal.lock_rows(path, ruststream_internal.fill(finding, parts));
 	IF places IS NULL THEN
 		RETURN 0;
 	ELSIF array_position(destinations, NULL) IS NOT NULL THEN
@@ -46,14 +50,16 @@ BEGIN
 			MESSAGE = format('the headers of a row of %s do not name an origin that uses this dead_letter', relation),
 			HINT = 'Choose the subscription that gets such rows: subscription => ..';
 	END IF;
-	changing := ruststream_internal.fill(replace(changing, '{found}', 'ROWS FROM (unnest($1), unnest($2), unnest($3)) AS f (place, relation, destination)
+	changing := ruststream_internal.fill(replace(changing, '{found}',
+		'ROWS FROM (unnest($1), unnest($2), unnest($3)) AS f (place, relation, destination)
 		WHERE {is_named} AND q.ctid = f.place AND q.tableoid = f.relation'), parts);
 	PERFORM set_config('search_path', path, true);
 	EXECUTE changing USING places, tables, destinations;
 	GET DIAGNOSTICS changed = ROW_COUNT;
 	IF changed OPERATOR(pg_catalog.<>) pg_catalog.cardinality(places) THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = pg_catalog.format('only %s of %s rows of table %s could be changed', changed, pg_catalog.cardinality(places), relation),
+			MESSAGE = pg_catalog.format('only %s of %s rows of table %s could be changed',
+				changed, pg_catalog.cardinality(places), relation),
 			HINT = 'Check whether a trigger or a row-level security policy keeps you from changing them.';
 	END IF;
 	RETURN changed;
@@ -69,16 +75,21 @@ DECLARE
 	until pg_catalog.timestamptz := clock_timestamp() - ruststream_internal.duration('older_than', older_than);
 	q ruststream_internal.queue := ruststream_internal.queue_found(queue);
 BEGIN
-	PERFORM ruststream_internal.check_queue(q), ruststream_internal.require_owner(queue), ruststream_internal.check_caller(ARRAY[queue]);
+	PERFORM ruststream_internal.check_queue(q);
+	PERFORM ruststream_internal.require_owner(queue);
+	PERFORM ruststream_internal.check_caller(ARRAY[queue]);
 	IF q.processed_at_column IS NULL THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s keeps no processed rows', queue),
 			HINT = 'Attach the queue with processed_at_column to keep them.';
 	ELSIF EXISTS (SELECT FROM ruststream_internal.derived_with(queue)) THEN
-		RAISE wrong_object_type USING MESSAGE = format('derived table %s cannot be purged', queue), HINT = 'Remove the rows from its view instead.';
+		RAISE wrong_object_type USING
+			MESSAGE = format('derived table %s cannot be purged', queue),
+			HINT = 'Remove the rows from its view instead.';
 	END IF;
 	RETURN ruststream_internal.change_rows(path, queue,
-		$sql$SELECT q.ctid, q.tableoid, ''::text FROM {table} AS q WHERE {is_named} AND q.{processed_at} <= '{until}'$sql$,
+		$sql$SELECT q.ctid, q.tableoid, ''::text FROM {table} AS q
+			WHERE {is_named} AND q.{processed_at} <= '{until}'$sql$,
 		'DELETE FROM {table} AS q USING {found}',
 		jsonb_build_object('processed_at', quote_ident(q.processed_at_column), 'until', until));
 END $$;

@@ -37,7 +37,8 @@ BEGIN
 			MESSAGE = format('queue %s has groups, so group_name is needed', queue),
 			HINT = 'Name the group that the task is for.';
 	ELSIF jsonb_typeof(headers) <> 'object' OR EXISTS (
-		SELECT FROM jsonb_each(CASE WHEN jsonb_typeof(headers) = 'object' THEN headers END) AS h WHERE jsonb_typeof(h.value) <> 'string')
+		SELECT FROM jsonb_each(CASE WHEN jsonb_typeof(headers) = 'object' THEN headers END) AS h
+		WHERE jsonb_typeof(h.value) <> 'string')
 	THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = 'headers must be an object of strings', HINT = 'Write them as {"name": "value"}.';
@@ -47,17 +48,21 @@ BEGIN
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
 	-- A task without headers gets the column's default, or else an empty object.
-	IF headers IS NULL AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = queue AND a.attname = q.headers_column AND NOT a.atthasdef) THEN
+	IF headers IS NULL AND EXISTS (
+		SELECT FROM pg_attribute AS a WHERE a.attrelid = queue AND a.attname = q.headers_column AND NOT a.atthasdef)
+	THEN
 		headers := '{}';
 	END IF;
 	RETURN (
 		SELECT format('INSERT INTO %s AS q %s RETURNING q.%I::pg_catalog.text, %s', queue,
-			coalesce('(' || string_agg(quote_ident(v.column_name), ', ') || ') VALUES (' || string_agg(quote_literal(v.value), ', ') || ')', 'DEFAULT VALUES'),
+			coalesce('(' || string_agg(quote_ident(v.column_name), ', ')
+				|| ') VALUES (' || string_agg(quote_literal(v.value), ', ') || ')', 'DEFAULT VALUES'),
 			q.id_column, ruststream_internal.is_named(queue))
 		FROM (VALUES
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
-				(q.retry_after_column, to_json(clock_timestamp() + ruststream_internal.duration('delay', delay)) #>> '{}'),
+				(q.retry_after_column,
+					to_json(clock_timestamp() + ruststream_internal.duration('delay', delay)) #>> '{}'),
 				(q.headers_column, headers::text),
 				(q.partition_key_column, partition_key),
 				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text
@@ -84,7 +89,9 @@ BEGIN
 	EXECUTE ruststream_internal.publishing(queue, payload::pg_catalog.text, group_name, priority, delay, headers,
 		CASE WHEN partition_key IS NOT NULL THEN pg_catalog.concat(partition_key) END) INTO id, is_queue;
 	IF NOT is_queue THEN
-		RAISE serialization_failure USING MESSAGE = 'another table has taken the name of the queue', HINT = 'Repeat the transaction.';
+		RAISE serialization_failure USING
+			MESSAGE = 'another table has taken the name of the queue',
+			HINT = 'Repeat the transaction.';
 	END IF;
 	PERFORM ruststream_internal.citus_fence();
 	RETURN id;

@@ -4,7 +4,8 @@
  */
 
 -- Read a field of a cron expression: the values that it allows.  Day 0 is the last one of the month.
-CREATE OR REPLACE FUNCTION ruststream_internal.read_field(field text, first integer, last integer, names text[], problem text)
+CREATE OR REPLACE FUNCTION ruststream_internal.read_field(
+	field text, first integer, last integer, names text[], problem text)
 RETURNS integer[]
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
@@ -28,7 +29,8 @@ BEGIN
 		IF part[1] = '*' AND part[2] IS NULL THEN
 			bounds := ARRAY[first, last];
 		ELSE
-			bounds := ARRAY(SELECT coalesce(first + array_position(names, p) - 1, CASE WHEN p ~ '^[0-9]{1,9}$' THEN p::integer END)
+			bounds := ARRAY(
+				SELECT coalesce(first + array_position(names, p) - 1, CASE WHEN p ~ '^[0-9]{1,9}$' THEN p::integer END)
 				FROM unnest(ARRAY[part[1], coalesce(part[2], part[1])]) WITH ORDINALITY AS v (p, n) ORDER BY n);
 			IF (bounds[1] BETWEEN first AND last AND bounds[2] BETWEEN first AND last) IS NOT TRUE THEN
 				wrong := problem;
@@ -45,11 +47,14 @@ BEGIN
 			wrong := 'A step is a positive number.';
 		END IF;
 		IF wrong IS NOT NULL THEN
-			RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not valid in a schedule', item), DETAIL = wrong;
+			RAISE invalid_parameter_value USING
+				MESSAGE = format('"%s" is not valid in a schedule', item),
+				DETAIL = wrong;
 		END IF;
 		-- Skip repeated values, because the caller combines each hour with each minute.
 		result := result || ARRAY(SELECT CASE last WHEN 7 THEN v % 7 ELSE v END
-			FROM generate_series(bounds[1], bounds[2], step::integer) AS v WHERE CASE last WHEN 7 THEN v % 7 ELSE v END <> ALL (result));
+			FROM generate_series(bounds[1], bounds[2], step::integer) AS v
+			WHERE CASE last WHEN 7 THEN v % 7 ELSE v END <> ALL (result));
 	END LOOP;
 	RETURN result;
 END $$;
@@ -101,7 +106,8 @@ DECLARE
 	result pg_catalog.timestamptz := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, after);
 BEGIN
 	WHILE row_of.pauses @> result LOOP
-		result := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, upper(p)) FROM unnest(row_of.pauses) AS p WHERE p @> result;
+		result := ruststream_internal.next_time(row_of.schedule, row_of.time_zone, upper(p))
+			FROM unnest(row_of.pauses) AS p WHERE p @> result;
 	END LOOP;
 	RETURN result;
 END $$;
@@ -153,7 +159,8 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.schedule(
-	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean, settings jsonb)
+	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean,
+	settings jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -162,7 +169,9 @@ BEGIN
 	IF schedule IS NULL OR handler IS NULL OR time_zone IS NULL OR catch_up IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'schedule, handler, time_zone and catch_up must not be null';
 	-- The server accepts any name that contains a number as a time zone, so check such names.
-	ELSIF time_zone ~ '[0-9]' AND NOT EXISTS (SELECT FROM pg_timezone_names AS z WHERE lower(z.name) = lower(time_zone)) THEN
+	ELSIF time_zone ~ '[0-9]'
+		AND NOT EXISTS (SELECT FROM pg_timezone_names AS z WHERE lower(z.name) = lower(time_zone))
+	THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('time zone "%s" does not exist', time_zone),
 			HINT = 'Use a name from the view pg_timezone_names, such as "Europe/Berlin".';
@@ -170,14 +179,18 @@ BEGIN
 	PERFORM ruststream_internal.next_time(schedule, time_zone, now());
 	INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, retry_after_column, attempt_column,
 		processed_at_column, payload_column, lock_key, isolation)
-	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt', 'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed')
+	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt',
+		'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed')
 	ON CONFLICT DO NOTHING;
 	PERFORM ruststream_internal.subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
 	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.
 	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
-		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
-		WHEN NOT MATCHED THEN INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
-		USING name, schedule, time_zone, catch_up, ruststream_internal.next_time(schedule, time_zone, clock_timestamp());
+		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN
+			UPDATE SET schedule = $2, time_zone = $3, catch_up = $4
+		WHEN NOT MATCHED THEN
+			INSERT (id, name, schedule, time_zone, catch_up, run_at, due) VALUES ($1, $1, $2, $3, $4, $5, $5)'
+		USING name, schedule, time_zone, catch_up,
+			ruststream_internal.next_time(schedule, time_zone, clock_timestamp());
 END $$;
 
 -- If the subscription belongs to a schedule, record its pause or resumption.  Runs in between are skipped.
@@ -216,7 +229,8 @@ SET search_path = pg_catalog, pg_temp
 SET TimeZone = 'UTC'
 AS $$
 DECLARE
-	general_problem pg_catalog.text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), such as "30 3 * * *", or is an interval such as "30 s".';
+	general_problem pg_catalog.text := 'A schedule has five fields (minute, hour, day of the month, month, weekday), '
+		'such as "30 3 * * *", or is an interval such as "30 s".';
 	fields pg_catalog.text[];
 	minutes integer[];
 	hours integer[];
@@ -250,7 +264,8 @@ BEGIN
 	END IF;
 	minutes := ruststream_internal.read_field(fields[1], 0, 59, NULL, 'A minute is a number from 0 to 59.');
 	hours := ruststream_internal.read_field(fields[2], 0, 23, NULL, 'An hour is a number from 0 to 23.');
-	days := ruststream_internal.read_field(fields[3], 1, 31, NULL, 'A day of the month is a number from 1 to 31, or L for the last day.');
+	days := ruststream_internal.read_field(fields[3], 1, 31, NULL,
+		'A day of the month is a number from 1 to 31, or L for the last day.');
 	months := ruststream_internal.read_field(fields[4], 1, 12, '{jan,feb,mar,apr,may,jun,jul,aug,sep,oct,nov,dec}',
 		'A month is a number from 1 to 12, or a name such as jan.');
 	weekdays := ruststream_internal.read_field(fields[5], 0, 7, '{sun,mon,tue,wed,thu,fri,sat}',
@@ -261,7 +276,9 @@ BEGIN
 	FOR i IN 0 .. 41 * 366 LOOP
 		fits_month := extract(day FROM day) = ANY (days) OR 0 = ANY (days) AND extract(day FROM day + 1) = 1;
 		fits_week := extract(dow FROM day) = ANY (weekdays);
-		IF extract(month FROM day) = ANY (months) AND (fits_month AND fits_week OR either_day AND (fits_month OR fits_week)) THEN
+		IF extract(month FROM day) = ANY (months)
+			AND (fits_month AND fits_week OR either_day AND (fits_month OR fits_week))
+		THEN
 			IF hours @> ARRAY(SELECT generate_series(0, 23)) THEN
 				-- An expression that includes every hour means an interval, so test the local time of each real minute.
 				result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamptz - interval '3 h');
@@ -284,7 +301,9 @@ BEGIN
 		END IF;
 		day := day + 1;
 	END LOOP;
-	RAISE invalid_parameter_value USING MESSAGE = format('"%s" is not a schedule', schedule), DETAIL = 'No month has such a day.';
+	RAISE invalid_parameter_value USING
+		MESSAGE = format('"%s" is not a schedule', schedule),
+		DETAIL = 'No month has such a day.';
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.settle_schedule()
@@ -348,8 +367,9 @@ LANGUAGE sql
 AS $$
 SELECT ruststream_internal.schedule(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
 	name, schedule, handler, time_zone, catch_up, pg_catalog.jsonb_build_object(
-		'transactional', transactional, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error, 'retry_delay', retry_delay,
-		'backoff', backoff, 'max_retry_delay', max_retry_delay, 'timeout', timeout, 'poll_interval', '1 min', 'coalescing', false));
+		'transactional', transactional, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error,
+		'retry_delay', retry_delay, 'backoff', backoff, 'max_retry_delay', max_retry_delay, 'timeout', timeout,
+		'poll_interval', '1 min', 'coalescing', false));
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)

@@ -57,7 +57,7 @@ CREATE TYPE ruststream_internal.state AS (
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
-	watched text, -- the result of watch_N, or the fingerprint for runs, when the subscription was last checked in this turn
+	watched text, -- the result of watch_N(), or the fingerprint for runs, at the last check in this turn
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
 	handler_level text,
@@ -135,5 +135,7 @@ CREATE TABLE ruststream_internal.counter (
 -- A publication FOR ALL TABLES would otherwise refuse deletes.
 ALTER TABLE ruststream_internal.counter REPLICA IDENTITY FULL;
 
--- This edition logs each row as an entry, so a mapping must find the old rows of a source without reading the whole backlog.
-CREATE INDEX old_rows ON ruststream_internal.change (subscription_id, source_id) WHERE has_old AND source_id IS NOT NULL;
+-- This edition logs each row as an entry, so a mapping must find the old rows of a source without reading the whole
+-- backlog.
+CREATE INDEX old_rows ON ruststream_internal.change (subscription_id, source_id)
+	WHERE has_old AND source_id IS NOT NULL;

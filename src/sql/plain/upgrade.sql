@@ -6,29 +6,36 @@ ELSE
 	installed := string_to_array(substring(ruststream.version() FROM E'\\d+(?:\\.\\d+)*'), '.');
 	IF installed > installing THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('ruststream %s is installed, which is newer than this file''s version @VERSION@', ruststream.version()),
+			MESSAGE = format('ruststream %s is installed, which is newer than this file''s version @VERSION@',
+				ruststream.version()),
 			HINT = 'Use the file of the installed version, or of a later one.';
 	-- If pg_tle runs this file as an update, this function is a member of the extension.
 	ELSIF EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream') AND NOT EXISTS (
-		SELECT FROM pg_depend AS d WHERE d.classid = 'pg_proc'::regclass AND d.objid = 'ruststream_internal.install'::regproc AND d.deptype = 'e')
+		SELECT FROM pg_depend AS d
+		WHERE d.classid = 'pg_proc'::regclass AND d.objid = 'ruststream_internal.install'::regproc AND d.deptype = 'e')
 	THEN
 		RAISE duplicate_object USING
-			MESSAGE = 'this database has the extension ruststream', HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
+			MESSAGE = 'this database has the extension ruststream',
+			HINT = 'Run ALTER EXTENSION ruststream UPDATE to upgrade it.';
 	END IF;
 
 	/*
-	 * Wait for the running deliveries, and keep new ones from starting.  Sessions lock our tables in any order.  To avoid
-	 * deadlocks, wait long for only one table, and start again if another is busy.  A reader of a view locks the view
-	 * before its tables, so the views come first if one was busy.
+	 * Wait for the running deliveries, and keep new ones from starting.  Sessions lock our tables in any order.  To
+	 * avoid deadlocks, wait long for only one table, and start again if another is busy.  A reader of a view locks the
+	 * view before its tables, so the views come first if one was busy.
 	 */
 	LOOP
 		BEGIN
-			FOR locking IN SELECT c.oid::regclass AS name, c.relkind = 'v' AS is_view, c.oid = awaited OR c.relkind = 'v' AND views_first AS waits
-				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v') ORDER BY waits DESC, is_view DESC, c.oid DESC
+			FOR locking IN
+				SELECT c.oid::regclass AS name, c.relkind = 'v' AS is_view,
+					c.oid = awaited OR c.relkind = 'v' AND views_first AS waits
+				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v')
+				ORDER BY waits DESC, is_view DESC, c.oid DESC
 			LOOP
 				PERFORM set_config('lock_timeout', CASE WHEN locking.waits THEN patience ELSE '50 ms' END, true);
 				-- LOCK on a view would also lock the catalogs that it reads.
-				EXECUTE format(CASE WHEN locking.is_view THEN 'ALTER VIEW %s RESET (check_option)' ELSE 'LOCK %s' END, locking.name);
+				EXECUTE format(CASE WHEN locking.is_view THEN 'ALTER VIEW %s RESET (check_option)' ELSE 'LOCK %s' END,
+					locking.name);
 			END LOOP;
 			EXIT;
 		EXCEPTION
@@ -59,10 +66,12 @@ ELSE
 	old_routines := ARRAY(SELECT p.ctid FROM pg_proc AS p
 		WHERE p.pronamespace = ANY (schemas) AND p.proname !~ '^([a-z]+_[0-9]+|install)$');
 	executors := (SELECT string_agg(e.name, ', ') FROM (
-		SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC') FROM pg_proc AS p CROSS JOIN aclexplode(p.proacl) AS g
+		SELECT coalesce(nullif(g.grantee, 0)::regrole::text, 'PUBLIC')
+		FROM pg_proc AS p CROSS JOIN aclexplode(p.proacl) AS g
 		WHERE p.ctid = ANY (old_routines) AND p.pronamespace = internal
 		GROUP BY g.grantee
-		HAVING count(DISTINCT p.oid) = (SELECT count(*) FROM pg_proc AS o WHERE o.ctid = ANY (old_routines) AND o.pronamespace = internal)
+		HAVING count(DISTINCT p.oid) = (
+			SELECT count(*) FROM pg_proc AS o WHERE o.ctid = ANY (old_routines) AND o.pronamespace = internal)
 	) AS e (name));
 
 	/*
