@@ -509,17 +509,15 @@ write_row(Oid catalog, const RsRow *row, bool update)
 	Relation relation = table_open(catalog, RowExclusiveLock);
 	TupleDesc descriptor = RelationGetDescr(relation);
 	const char *name = rs_relation_label(catalog);
-	StringInfoData sql;
+	StringInfoData columns;
+	StringInfoData parameters;
+	const char *sql;
 	Oid types[RS_MAX_NATTS];
 	Datum values[RS_MAX_NATTS];
 	char nulls[RS_MAX_NATTS];
 
-	initStringInfo(&sql);
-	if (update)
-		appendStringInfo(&sql, "UPDATE %s SET", name);
-	else
-		appendStringInfo(&sql, "INSERT INTO %s VALUES (", name);
-
+	initStringInfo(&columns);
+	initStringInfo(&parameters);
 	for (int i = 0; i < descriptor->natts; i++)
 	{
 		Form_pg_attribute attribute = TupleDescAttr(descriptor, i);
@@ -527,21 +525,18 @@ write_row(Oid catalog, const RsRow *row, bool update)
 		types[i] = attribute->atttypid;
 		values[i] = row->values[i];
 		nulls[i] = row->nulls[i] ? 'n' : ' ';
-		if (i > 0)
-			appendStringInfoString(&sql, ", ");
-		if (update)
-			appendStringInfo(&sql, " %s = $%d", quote_identifier(NameStr(attribute->attname)),
-							 i + 1);
-		else
-			appendStringInfo(&sql, "$%d", i + 1);
+		appendStringInfo(&columns, "%s%s", i > 0 ? ", " : "",
+						 quote_identifier(NameStr(attribute->attname)));
+		appendStringInfo(&parameters, "%s$%d", i > 0 ? ", " : "", i + 1);
 	}
 	if (update)
-		appendStringInfo(&sql, " WHERE %s = $1",
-						 quote_identifier(NameStr(TupleDescAttr(descriptor, 0)->attname)));
+		sql =
+			psprintf("UPDATE %s SET (%s) = (%s) WHERE %s = $1", name, columns.data, parameters.data,
+					 quote_identifier(NameStr(TupleDescAttr(descriptor, 0)->attname)));
 	else
-		appendStringInfoChar(&sql, ')');
+		sql = psprintf("INSERT INTO %s (%s) VALUES (%s)", name, columns.data, parameters.data);
 
-	(void) rs_catalog_execute(sql.data, descriptor->natts, types, values, nulls);
+	(void) rs_catalog_execute(sql, descriptor->natts, types, values, nulls);
 	table_close(relation, NoLock);
 }
 

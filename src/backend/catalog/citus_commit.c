@@ -8,7 +8,7 @@
  * write, but not the settlement.  The fence sets the flag that makes Citus prepare all remote
  * writers.  The flag has no effect on a transaction without them.
  *
- * Citus has a function for that, but PostgreSQL 16 and later hide its symbol.  citus_fence
+ * Citus has a function for that, but PostgreSQL 16 and later hide its symbol.  citus_fence()
  * then runs a statement that sets the flag.
  *
  *-------------------------------------------------------------------------

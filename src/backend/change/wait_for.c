@@ -61,7 +61,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	NullableDatum awaited[2] = {{0}}; /* the ids of the subscriptions, and the horizon */
 	TimestampTz explain_at = rs_steady_now() + EXPLAIN_USEC;
 	TimestampTz deadline;
-	int links; /* the further horizons: see first_awaited */
+	int links; /* the further horizons: see first_awaited() */
 
 	if (rs_call_is_atomic(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),

@@ -32,7 +32,7 @@ PG_FUNCTION_INFO_V1(rs_sql_open_mapping);
 /* Each set of sources has its own mapping. */
 #define MAX_KEPT_PLANS 40
 
-/* The first fields of ruststream_internal.run, and the results of run_keys. */
+/* The first fields of ruststream_internal.run, and the results of run_keys(). */
 enum
 {
 	ENTRIES = 1,
@@ -146,7 +146,7 @@ execute(void *arg)
 }
 
 /*
- * Execute the call of an engine.  run_keys tells a cancel of the session by its message,
+ * Execute the call of an engine.  run_keys() tells a cancel of the session by its message,
  * so reword the error if the function has only raised that SQLSTATE, as after a remote timeout.
  */
 static void

@@ -103,7 +103,7 @@ def apply(database: Any = "", *, with_steps: bool = True) -> None:
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
-            insert = f"INSERT INTO {QUEUES} VALUES (%s) ON CONFLICT DO NOTHING"
+            insert = f"INSERT INTO {QUEUES} (name) VALUES (%s) ON CONFLICT DO NOTHING"
             execute(connection, insert, [name])
         for step in steps.values() if with_steps else []:
             step(connection)

@@ -196,7 +196,7 @@ newest_time(const Timetable *timetable, TimestampTz first, TimestampTz now, int6
 	}
 }
 
-/* next_time: return the first time of a schedule that is later than the given one. */
+/* next_time(): return the first time of a schedule that is later than the given one. */
 Datum
 rs_sql_next_time(PG_FUNCTION_ARGS)
 {

@@ -98,7 +98,7 @@ read_slot(RsSlot *slot, RsSlot *copy)
 	return present;
 }
 
-/* What hinders a subscription, in the terms of counters. */
+/* What hinders a subscription, in the terms of ruststream_internal.counters(). */
 typedef struct Health
 {
 	char reason[RS_REASON_BYTES];
@@ -293,7 +293,7 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 	PG_RETURN_NULL();
 }
 
-/* Add the rows that workers outside the server have claimed to the result of workers. */
+/* Add the rows that workers outside the server have claimed to the result of workers(). */
 static void
 put_claimants(ReturnSetInfo *result)
 {

@@ -74,7 +74,7 @@ typedef struct Depth
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
 	List *locks;        /* advisory locks that may keep rows from being claimed */
 	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
-	Datum log;          /* the result of log_depth, for a subscription of on_change */
+	Datum log;          /* the result of log_depth(), for a subscription of on_change */
 } Depth;
 
 /*
