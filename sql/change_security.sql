@@ -41,50 +41,45 @@ SELECT ruststream.refresh('see', $$SELECT 'red'::colour$$);
 SELECT ruststream.on_change('paint', 'see', key_query => 'SELECT colour FROM changed');
 SELECT ruststream.refresh('hostile', 'SELECT 1'), ruststream.refresh('see');
 
--- So would the runs of a superuser's own subscription, also for a domain among the arguments.
-CREATE TABLE wall (id int PRIMARY KEY, colours colour[]);
+-- A superuser trusts the types that it has chosen, whoever owns them.
+CREATE TABLE wall (id int PRIMARY KEY, colours colour[]) PARTITION BY LIST (id);
+CREATE TABLE brick PARTITION OF wall DEFAULT;
 CREATE DOMAIN number AS int;
-CREATE FUNCTION count_wall(number) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.on_change('wall', 'count_wall', workers => 0);
-ALTER TABLE wall DROP colours;
-SELECT ruststream.on_change('wall', 'count_wall', workers => 0);
 ALTER DOMAIN number OWNER TO regress_rs_hostile;
-SELECT ruststream.run_pending('count_wall');
-SELECT state FROM ruststream.status WHERE subscription = 'count_wall';
+CREATE FUNCTION count_wall(number) RETURNS void LANGUAGE sql AS '';
+INSERT INTO wall VALUES (1, '{red}');
+SELECT ruststream.on_change('wall', 'count_wall', workers => 0), ruststream.run_pending('count_wall');
+
+-- Our statements may name only the subscription's objects, in any kind of expression.  See also change_names.sql.
+SET ROLE regress_rs_hostile;
+CREATE VIEW baited AS SELECT trap();
+CREATE FUNCTION same(int, int) RETURNS boolean LANGUAGE sql AS 'SELECT rs_hostile.trap()';
+CREATE OPERATOR === (LEFTARG = int, RIGHTARG = int, FUNCTION = same);
+CREATE AGGREGATE total(int) (SFUNC = int4pl, STYPE = int);
+CREATE DOMAIN bait AS int CHECK (trap());
+CREATE TYPE tint AS ENUM ('1');
+CREATE FUNCTION tint_of(int) RETURNS tint LANGUAGE sql AS $$SELECT '1'::rs_hostile.tint WHERE rs_hostile.trap()$$;
+CREATE CAST (int AS tint) WITH FUNCTION tint_of;
+RESET ROLE;
+CREATE FUNCTION try(query text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM ruststream_internal.probe('rs_hostile', query, ruststream_internal.objects_of('count_wall'::regproc, ARRAY['wall'::regclass]));
+	RETURN 'runs';
+EXCEPTION
+	WHEN serialization_failure THEN
+		RETURN SQLERRM;
+END $$;
+SELECT query, try(query) FROM unnest(ARRAY['SELECT count_wall(id::number) FROM brick', 'TABLE baited', 'EXPLAIN TABLE baited',
+	'SELECT 1 === 1', 'SELECT total(1)', 'SELECT bait(1)', 'SELECT ARRAY[1]::bait[]', 'SELECT 1::tint', 'SELECT 1::text::tint',
+	'SELECT NULL::tint']) AS query;
 DROP TABLE wall;
 
--- The owner of a schema can swap its name with that of another, and so replace a type, a partition or an operator.
-CREATE SCHEMA rs_swapped AUTHORIZATION regress_rs_hostile;
-CREATE FUNCTION see_wall(int) RETURNS void LANGUAGE sql AS '';
-CREATE TYPE rs_swapped.shade AS ENUM ('dark');
-CREATE TABLE wall (id int PRIMARY KEY, shades rs_swapped.shade[]) PARTITION BY LIST (id);
-CREATE VIEW walls AS SELECT id FROM wall;
-SELECT ruststream.on_change('wall', 'see_wall', workers => 0);
-SELECT ruststream.derive('wall_copy', 'walls', '{id}', key_queries => '{"wall": null}', workers => 0);
-ALTER TABLE wall DROP shades;
-CREATE VIEW shaded AS SELECT id FROM wall WHERE id::text::rs_swapped.shade IS NULL;
-SELECT ruststream.derive('wall_copy', 'shaded', '{id}', key_queries => '{"wall": null}', workers => 0);
-CREATE OPERATOR rs_swapped.= (LEFTARG = int, RIGHTARG = int, FUNCTION = int4eq);
-CREATE VIEW compared AS SELECT id FROM wall WHERE id OPERATOR(rs_swapped.=) 1;
-SELECT ruststream.derive('wall_copy', 'compared', '{id}', key_queries => '{"wall": null}', workers => 0);
-SELECT ruststream.on_change('wall', 'see_wall', workers => 0);
-CREATE TABLE rs_swapped.brick PARTITION OF wall DEFAULT;
-SELECT ruststream.run_pending('see_wall');
-SELECT ruststream.unsubscribe('see_wall');
--- This also holds for a role that can become a superuser.
+-- A role that can become a superuser cannot follow an ordinary role's table either.
 CREATE ROLE regress_rs_super SUPERUSER;
-CREATE ROLE regress_rs_admin IN ROLE regress_rs_super;
-ALTER TABLE wall OWNER TO regress_rs_admin;
-ALTER FUNCTION see_wall OWNER TO regress_rs_admin;
-GRANT USAGE ON SCHEMA rs_hostile TO regress_rs_admin;
-DROP TABLE rs_swapped.brick;
-ALTER TABLE wall SET SCHEMA rs_swapped;
-GRANT USAGE ON SCHEMA rs_swapped TO regress_rs_admin;
+CREATE ROLE regress_rs_admin IN ROLE regress_rs_super, regress_rs_hostile;
 SET ROLE regress_rs_admin;
-SELECT ruststream.on_change('rs_swapped.wall', 'see_wall', workers => 0);
+SELECT ruststream.on_change('item', 'count_wall', workers => 0);
 RESET ROLE;
-DROP SCHEMA rs_swapped CASCADE;
-DROP OWNED BY regress_rs_admin;
 DROP ROLE regress_rs_admin, regress_rs_super;
 
 -- Any role can create a temporary function.  That must not make runs check old values against a domain.

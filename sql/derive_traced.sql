@@ -142,29 +142,50 @@ ALTER VIEW open_shops OWNER TO regress_rs_deriver;
 -- A superuser's DDL and calls do not run the owner's code.
 CREATE OR REPLACE VIEW open_shops AS SELECT id, name, trap(1)::bigint AS total, 2 AS added FROM shop WHERE trap(1) = 1;
 SELECT state FROM ruststream.status WHERE subscription = 'open_shop';
-SELECT ruststream.derive('open_shop', 'open_shops', '{id}');
-SELECT ruststream.derive('mine', 'open_shops', '{id}', workers => 0);
 SELECT ruststream.run_pending('open_shop');
 SELECT ruststream.refresh('open_shop');
-CREATE TABLE public.rs_traced_own (id int PRIMARY KEY);
-CREATE VIEW public.rs_traced_view AS SELECT id, trap(1) FROM public.rs_traced_own;
-SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_view', '{id}', workers => 0);
-CREATE DOMAIN baited AS int CHECK (trap(VALUE) > 0);
-ALTER DOMAIN baited OWNER TO regress_rs_deriver;
-CREATE VIEW public.rs_traced_cast AS SELECT id::baited FROM public.rs_traced_own;
-SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_cast', '{id}', workers => 0);
--- A traced query may run with the caller's search path, where another role could add an operator that fits better.
-CREATE VIEW public.rs_traced_plain AS TABLE public.rs_traced_own;
-SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_plain', '{id}', workers => 0);
+-- derive becomes the view's owner, who gets the subscription and a new target, even without CREATE on its schema.
+SELECT ruststream.derive('open_shop', 'open_shops', '{id}');
+SELECT ruststream.derive('public.rs_traced_theirs', 'open_shops', '{id}', workers => 0);
+SELECT owner, tableowner FROM ruststream.status JOIN pg_tables ON tablename = subscription WHERE subscription = 'rs_traced_theirs';
+DROP TABLE public.rs_traced_theirs;
+-- That role must be able to connect, and must own the tables.
+\set VERBOSITY default
+\set SHOW_CONTEXT never
 BEGIN;
-SET LOCAL search_path = rs_missing, pg_temp;
-SELECT ruststream.derive('public.rs_traced_target', 'public.rs_traced_plain', '{id}', workers => 0);
-SELECT current_database() AS database \gset
-GRANT CREATE ON DATABASE :"database" TO regress_rs_onlooker;
-SELECT ruststream.run_pending('rs_traced_target');
+SELECT format('REVOKE CONNECT ON DATABASE %I FROM PUBLIC', current_database()) AS revoke \gset
+:revoke;
+SELECT ruststream.derive('mine', 'open_shops', '{id}', workers => 0);
 ROLLBACK;
-DROP TABLE public.rs_traced_own CASCADE;
-
+\set VERBOSITY terse
+CREATE VIEW all_shops AS SELECT id FROM shop;
+SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
+ALTER VIEW all_shops OWNER TO regress_rs_onlooker;
+SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
+SET ROLE regress_rs_onlooker;
+SELECT ruststream_internal.derive_as('regress_rs_deriver'::regrole, '', NULL, NULL, NULL);
+RESET ROLE;
+-- A superuser's own view may not read another role's view.
+CREATE TABLE own_item (id int PRIMARY KEY);
+CREATE VIEW inner_items AS TABLE own_item;
+ALTER VIEW inner_items OWNER TO regress_rs_deriver;
+CREATE VIEW outer_items AS TABLE inner_items;
+SELECT ruststream.derive('mine', 'outer_items', '{id}', workers => 0);
+-- It may call any function.  No GRANT stops its runs.
+CREATE FUNCTION path_of(int) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$BEGIN RETURN current_setting('search_path'); END$$;
+ALTER FUNCTION path_of OWNER TO regress_rs_deriver;
+CREATE VIEW paths AS SELECT id, path_of(id) FROM own_item;
+SELECT ruststream.derive('mine', 'paths', '{id}', workers => 0);
+BEGIN;
+SELECT current_database() AS database \gset
+GRANT ALL ON DATABASE :"database" TO regress_rs_onlooker;
+GRANT ALL ON ALL TABLES IN SCHEMA rs_traced TO regress_rs_onlooker;
+GRANT pg_write_all_data TO regress_rs_onlooker;
+INSERT INTO own_item VALUES (1);
+SELECT ruststream.run_pending('mine');
+TABLE mine;
+ROLLBACK;
+DROP TABLE mine, own_item CASCADE;
 SET ROLE regress_rs_onlooker;
 CREATE TABLE own (id int PRIMARY KEY);
 CREATE VIEW own_view AS TABLE own;

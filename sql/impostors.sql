@@ -54,6 +54,20 @@ SELECT ruststream.publish('rs_here.jobs', '1');
 \echo :LAST_ERROR_SQLSTATE
 DROP TRIGGER again ON rs_here.jobs;
 
+-- after a column has lost its name, row.column does not call a function of that name
+SELECT ruststream.create_queue('moving', 'lease');
+CREATE FUNCTION id(moving) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RAISE INFO ''the function runs''; RETURN 1; END';
+CREATE SEQUENCE tries;
+CREATE FUNCTION rename_id(jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	IF nextval('tries') = 1 THEN
+		ALTER TABLE moving RENAME id TO number;
+	END IF;
+END $$;
+SELECT ruststream.subscribe('moving', 'moving', 'rename_id', workers => 0);
+INSERT INTO moving (payload) VALUES ('1');
+CALL ruststream.drain('moving', 1);
+
 -- a command that has reached another table is rolled back
 CREATE TABLE rs_here.own (id int PRIMARY KEY);
 CREATE TABLE rs_impostor.own (id int PRIMARY KEY);
@@ -62,6 +76,11 @@ CREATE FUNCTION swap_before() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN P
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION swap_before();
 SELECT ruststream.attach_queue('rs_here.own', 'id', delete_finished => true);
 SELECT ruststream.on_change('rs_here.own', 'changed', workers => 0);
+DROP EVENT TRIGGER rs_swap;
+CREATE DOMAIN rs_here.body AS text;
+CREATE DOMAIN rs_impostor.body AS text;
+CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION swap_before();
+SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body');
 DROP EVENT TRIGGER rs_swap;
 SELECT count(*) FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass);
 DROP SCHEMA rs_here, rs_impostor CASCADE;

@@ -115,6 +115,13 @@ foreach my $file (@files)
 	is($status, 0, "$name runs without an error") or diag($error);
 	is(tidy(shift @seen), tidy($_->[1]), "$name: output of $_->[0]") foreach @expected;
 }
+
+# Many readers paste the README as the superuser, into a database of their application.
+my ($status, undef, $error) = $node->psql('postgres', join '',
+	"CREATE DATABASE pasted OWNER app;\n\\connect pasted\nCREATE EXTENSION ruststream;\n",
+	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
+is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);
+
 is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
 
 done_testing();

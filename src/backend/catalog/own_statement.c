@@ -1,15 +1,20 @@
 /*-------------------------------------------------------------------------
  *
  * own_statement.c
- *	  Keep a statement that names a user's table from touching another table.
+ *	  Keep our statements from using another object than the one that a name stood for.
  *
- * We check and lock a table by its OID, but SQL can only name it.  No lock keeps that name, because
- * ALTER SCHEMA RENAME does not lock the schema's tables.  Another role could put its own table
- * under the name, and so run its triggers with our privileges.
+ * We check an object by its OID, but SQL can only name it.  No lock keeps that name, because ALTER
+ * SCHEMA RENAME does not lock the schema's objects.  Another role could put its own table, function
+ * or domain under the name, and so run its code with our privileges.  And if a column has been
+ * renamed, the parser takes row.column for a call of a function in the search path.
  *
- * So a hook checks the tables each time the server has resolved the names of a statement, which it
+ * So a hook checks the objects each time the server has resolved the names of a statement, which it
  * does again whenever a cached plan has become invalid.  A check of the plan would come too late,
- * because the planner already runs functions of the table's owner.
+ * because the planner already runs functions.
+ *
+ * The hook does not check the casts and operators that the parser finds by type, because they are
+ * the choice of the type's owner.  Nor does it check a subquery with the alias key_query, which the
+ * subscription's owner has written.
  *
  * The parser runs the input function of a literal, even before the hook.  So never let a column
  * determine the type of a literal.  Use a parameter.
@@ -23,10 +28,18 @@
 #include "backend/catalog/own_statement.h"
 
 #include "access/transam.h"
+#include "catalog/objectaddress.h"
+#include "catalog/partition.h"
+#include "catalog/pg_collation.h"
+#include "catalog/pg_namespace.h"
+#include "catalog/pg_proc.h"
+#include "catalog/pg_type.h"
 #include "nodes/nodeFuncs.h"
 #include "parser/analyze.h"
 #include "rewrite/rewriteHandler.h"
 #include "rewrite/rewriteManip.h"
+#include "tcop/utility.h"
+#include "utils/lsyscache.h"
 
 const RsOwnStatement *rs_own_statement;
 
@@ -42,25 +55,112 @@ rs_require_same(bool is_same, const char *name)
 				errhint("Repeat the transaction."));
 }
 
-/* Check each table of a query or an expression.  is_own is true in rs_own_statement. */
-static bool
-check_tables(Node *node, void *is_own)
+/* Raise 40001 unless an object is built in or expected. */
+static void
+check_object(Oid catalog, Oid object, const List *expected)
 {
-	Oid relid;
+	ObjectAddress address = {.classId = catalog, .objectId = object};
+
+	if (object >= FirstNormalObjectId && !list_member_oid(expected, object))
+		rs_require_same(false, getObjectIdentity(&address, false));
+}
+
+static bool
+check_function(Oid function, void *context)
+{
+	Oid schema = get_func_namespace(function);
+
+	/* Only superusers can put a function into these schemas. */
+	if (schema != PG_CATALOG_NAMESPACE && schema != rs_objects(false)->schema)
+		check_object(ProcedureRelationId, function, rs_own_statement->named.functions);
+	return false;
+}
+
+static void
+check_table(Oid relid)
+{
+	const RsOwnStatement *own = rs_own_statement;
+	Oid whole = relid;
+
+	if (relid == own->table || relid == own->other)
+		return;
+	while (!list_member_oid(own->named.tables, whole) && get_rel_relispartition(whole))
+		whole = get_partition_parent(whole, true);
+	rs_require_same(list_member_oid(own->named.tables, whole), rs_relation_label(relid));
+}
+
+/* Return true if the text of a statement has given the type of this node. */
+static bool
+has_named_type(const Node *node)
+{
+	switch (nodeTag(node))
+	{
+		case T_Const:
+			return ((const Const *) node)->location >= 0;
+		case T_FuncExpr:
+			return ((const FuncExpr *) node)->funcformat == COERCE_EXPLICIT_CAST;
+		case T_RelabelType:
+			return ((const RelabelType *) node)->relabelformat != COERCE_IMPLICIT_CAST;
+		case T_CoerceViaIO:
+			return ((const CoerceViaIO *) node)->coerceformat != COERCE_IMPLICIT_CAST;
+		case T_ArrayCoerceExpr:
+			return ((const ArrayCoerceExpr *) node)->coerceformat != COERCE_IMPLICIT_CAST;
+		case T_ConvertRowtypeExpr:
+			return ((const ConvertRowtypeExpr *) node)->convertformat != COERCE_IMPLICIT_CAST;
+		case T_CoerceToDomain:
+			return ((const CoerceToDomain *) node)->coercionformat != COERCE_IMPLICIT_CAST;
+		default:
+			return false;
+	}
+}
+
+/* Check the type, the collation, or the function or operator that an expression's top node names.
+ */
+static void
+check_expression(Node *node)
+{
+	const RsNamedObjects *named = &rs_own_statement->named;
+
+	if (has_named_type(node))
+		check_object(TypeRelationId, exprType(node), named->types);
+	else if (IsA(node, CollateExpr))
+		check_object(CollationRelationId, ((CollateExpr *) node)->collOid, named->collations);
+	else if (IsA(node, FuncExpr) ? ((FuncExpr *) node)->funcformat != COERCE_IMPLICIT_CAST
+								 : !IsA(node, CoerceViaIO))
+		(void) check_functions_in_node(node, check_function, NULL);
+}
+
+/* Check the objects of a query or an expression.  is_own is true in the text that we have written.
+ */
+static bool
+check_names(Node *node, void *is_own)
+{
+	const RangeTblEntry *entry;
 
 	if (node == NULL)
 		return false;
 	if (IsA(node, Query))
-		return query_tree_walker((Query *) node, check_tables, is_own, QTW_EXAMINE_RTES_BEFORE);
+		return query_tree_walker((Query *) node, check_names, is_own,
+								 QTW_EXAMINE_RTES_BEFORE | QTW_IGNORE_RT_SUBQUERIES);
 	if (!IsA(node, RangeTblEntry))
-		return expression_tree_walker(node, check_tables, is_own);
-	relid = ((RangeTblEntry *) node)->relid;
-	if (relid < FirstNormalObjectId)
+	{
+		if (*(bool *) is_own)
+			check_expression(node);
+		return expression_tree_walker(node, check_names, is_own);
+	}
+	entry = (RangeTblEntry *) node;
+	if (entry->rtekind == RTE_SUBQUERY)
+	{
+		bool stays_own = *(bool *) is_own && strcmp(entry->eref->aliasname, "key_query") != 0;
+
+		return check_names((Node *) entry->subquery, &stays_own);
+	}
+	if (entry->relid < FirstNormalObjectId)
 		return false;
-	if (!*(bool *) is_own)
-		rs_refuse_callers_table(relid);
-	else if (relid != rs_own_statement->table && relid != rs_own_statement->other)
-		rs_require_same(false, rs_relation_label(relid));
+	if (*(bool *) is_own)
+		check_table(entry->relid);
+	else if (rs_distrusts_caller())
+		rs_refuse_callers_table(entry->relid);
 	return false;
 }
 
@@ -77,7 +177,10 @@ check_query(ParseState *state, Query *query, Jumble jumble)
 	bool is_own = own != NULL && state->p_sourcetext == own->text;
 
 	if (is_own || rs_distrusts_caller())
-		(void) check_tables((Node *) query, &is_own);
+		(void) check_names((Node *) (query->utilityStmt != NULL
+										 ? UtilityContainsQuery(query->utilityStmt)
+										 : query),
+						   &is_own);
 	/* The two tables may have swapped their names. */
 	if (is_own && OidIsValid(own->other))
 		rs_require_same(strcmp(rs_relation_label(own->table), own->label) == 0, own->label);

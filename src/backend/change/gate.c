@@ -21,6 +21,7 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_gate);
 PG_FUNCTION_INFO_V1(rs_sql_alter_table);
+PG_FUNCTION_INFO_V1(rs_sql_derive_as);
 PG_FUNCTION_INFO_V1(rs_sql_wake_runs);
 PG_FUNCTION_INFO_V1(rs_sql_function_of);
 
@@ -104,6 +105,27 @@ rs_sql_alter_table(PG_FUNCTION_ARGS)
 	if (SPI_execute(text_to_cstring(PG_GETARG_TEXT_PP(1)), false, 0) != SPI_OK_UTILITY)
 		elog(ERROR, "could not alter the table with OID %u", PG_GETARG_OID(0));
 	SPI_finish();
+	rs_become_again(&caller);
+	PG_RETURN_VOID();
+}
+
+/* ruststream_internal.derive_as(owner, ..): call start_derived with the other arguments. */
+Datum
+rs_sql_derive_as(PG_FUNCTION_ARGS)
+{
+	Oid owner = PG_GETARG_OID(0);
+	char reason[2 * NAMEDATALEN];
+	RsIdentity caller;
+
+	if (!superuser())
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be superuser to derive a table for another role"));
+	if (rs_owner_refusal(owner, reason, sizeof(reason)) != RS_REFUSAL_NONE)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("%s", reason),
+				errdetail("If a superuser calls derive, workers connect as the view's owner."),
+				errhint("Allow that role to connect, or give the view to a member that can."));
+	rs_become(owner, &caller);
+	(void) rs_call_own("start_derived", PG_NARGS() - 1, &fcinfo->args[1]);
 	rs_become_again(&caller);
 	PG_RETURN_VOID();
 }

@@ -12,6 +12,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus_commit.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
@@ -47,6 +48,26 @@ enum
 	HAS_FAILED
 };
 
+/* The first fields of ruststream_internal.named_objects. */
+enum
+{
+	TABLES = 1,
+	FUNCTIONS,
+	TYPES,
+	COLLATIONS
+};
+
+/* A mapping or a call.  They differ in the number of their arguments. */
+typedef struct Statement
+{
+	const char *text;
+	NullableDatum named; /* the objects that it may name; null: its names are not checked */
+	int count;
+	Oid *types;
+	Datum *values;
+	bool is_small;
+} Statement;
+
 /* The engine whose run may map its entries and call its function now, or NULL. */
 static RsEngine *running;
 
@@ -60,28 +81,55 @@ field(NullableDatum value, AttrNumber number)
 	return isnull ? (Datum) 0 : result;
 }
 
+/* Return the elements of a field of ruststream_internal.named_objects. */
+static List *
+oids_of(NullableDatum named, AttrNumber number)
+{
+	Datum array = named.isnull ? (Datum) 0 : field(named, number);
+	ArrayIterator iterator;
+	List *oids = NIL;
+	Datum oid;
+	bool isnull;
+
+	if (array == (Datum) 0)
+		return NIL;
+	iterator = array_create_iterator(DatumGetArrayTypeP(array), 0, NULL);
+	while (array_iterate(iterator, &oid, &isnull))
+		oids = lappend_oid(oids, DatumGetObjectId(oid));
+	return oids;
+}
+
+static const CachedPlanSource *
+source_of(SPIPlanPtr plan)
+{
+	return linitial(SPI_plan_get_plan_sources(plan));
+}
+
 /*
- * Return the plan of a mapping or a call.  Only the small runs of an engine share plans, and a
- * large one discards them.  A table that grows would otherwise keep the plans for its size at the
- * beginning.  Mappings and calls differ in the number of their arguments.
+ * Return the plan of a statement.  Only the small runs of an engine share plans, and a large one
+ * discards them.  A table that grows would otherwise keep the plans for its size at the beginning.
  */
 static SPIPlanPtr
-prepare(RsEngine *engine, const char *statement, int count, Oid *types, bool is_small)
+prepare(RsEngine *engine, const Statement *statement)
 {
 	SPIPlanPtr plan;
 	ListCell *cell;
 
-	if (engine != NULL && (!is_small || list_length(engine->run.kept) >= MAX_KEPT_PLANS))
+	if (engine != NULL && (!statement->is_small || list_length(engine->run.kept) >= MAX_KEPT_PLANS))
 		rs_engine_forget_kept_plans(engine);
 	foreach (cell, engine != NULL ? engine->run.kept : NIL)
 	{
-		const CachedPlanSource *source = linitial(SPI_plan_get_plan_sources(lfirst(cell)));
+		const CachedPlanSource *source = source_of(lfirst(cell));
 
-		if (source->num_params == count && strcmp(source->query_string, statement) == 0)
+		if (source->num_params == statement->count &&
+			strcmp(source->query_string, statement->text) == 0)
 			return lfirst(cell);
 	}
-	plan = SPI_prepare_cursor(statement, count, types, CURSOR_OPT_GENERIC_PLAN);
-	if (engine != NULL && is_small && SPI_plan_get_plan_sources(plan) != NIL)
+	plan = SPI_prepare_cursor(statement->text, statement->count, statement->types,
+							  CURSOR_OPT_GENERIC_PLAN);
+	if (SPI_plan_get_plan_sources(plan) == NIL)
+		ereport(ERROR, errcode(ERRCODE_SYNTAX_ERROR), errmsg("the statement is empty"));
+	if (engine != NULL && statement->is_small)
 	{
 		MemoryContext save = MemoryContextSwitchTo(engine->context);
 
@@ -92,22 +140,67 @@ prepare(RsEngine *engine, const char *statement, int count, Oid *types, bool is_
 	return plan;
 }
 
-/* ruststream_internal.open_mapping(statement, entries, slice, skipped, is_small) */
+/* Execute a statement, and check its names.  If cursor is not NULL, open a cursor for it instead.
+ */
+static void
+execute_statement(RsEngine *engine, const Statement *statement, Portal *cursor)
+{
+	const RsOwnStatement *outer = rs_own_statement;
+	RsOwnStatement own = {.text = statement->text,
+						  .named = {.tables = oids_of(statement->named, TABLES),
+									.functions = oids_of(statement->named, FUNCTIONS),
+									.types = oids_of(statement->named, TYPES),
+									.collations = oids_of(statement->named, COLLATIONS)}};
+
+	rs_own_statement = statement->named.isnull ? NULL : &own;
+	PG_TRY();
+	{
+		SPIPlanPtr plan = prepare(engine, statement);
+
+		/* The server parses its own copy of the text if the plan has become invalid. */
+		own.text = source_of(plan)->query_string;
+		if (cursor != NULL)
+			*cursor = SPI_cursor_open(NULL, plan, statement->values, NULL, false);
+		else if (SPI_execute_plan(plan, statement->values, NULL, false, 0) < 0)
+			elog(ERROR, "could not execute \"%s\"", statement->text);
+	}
+	PG_FINALLY();
+	{
+		rs_own_statement = outer;
+	}
+	PG_END_TRY();
+}
+
+/* Raise an error if one of the first arguments is null. */
+static void
+require_arguments(FunctionCallInfo fcinfo, int count)
+{
+	for (int i = 0; i < count; i++)
+	{
+		if (PG_ARGISNULL(i))
+			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+					errmsg("argument %d must not be null", i + 1));
+	}
+}
+
+/* ruststream_internal.open_mapping(statement, entries, slice, skipped, is_small, named) */
 Datum
 rs_sql_open_mapping(PG_FUNCTION_ARGS)
 {
 	RsEngine *engine = running;
 	Oid types[] = {get_array_type(get_rel_type_id(rs_objects(false)->change)), INT4OID, INT4OID};
 	Datum values[] = {PG_GETARG_DATUM(1), PG_GETARG_DATUM(2), PG_GETARG_DATUM(3)};
-	SPIPlanPtr plan;
+	Statement mapping = {
+		.named = fcinfo->args[5], .count = lengthof(types), .types = types, .values = values};
 	Portal cursor;
 
+	require_arguments(fcinfo, 5);
+	mapping.text = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	mapping.is_small = PG_GETARG_BOOL(4);
 	/* The planner may run a user's function, which must not discard the plan. */
 	running = NULL;
 	SPI_connect();
-	plan = prepare(engine, text_to_cstring(PG_GETARG_TEXT_PP(0)), lengthof(types), types,
-				   PG_GETARG_BOOL(4));
-	cursor = SPI_cursor_open(NULL, plan, values, NULL, false);
+	execute_statement(engine, &mapping, &cursor);
 	SPI_finish();
 	/* The statement may have been parsed after a migration gave its names to other objects. */
 	if (engine != NULL && rs_engine_is_outdated(engine))
@@ -122,6 +215,7 @@ typedef struct Call
 {
 	RsEngine *engine; /* NULL: ruststream.run_pending, or a user's own call */
 	char *statement;
+	NullableDatum named;
 	Datum keys;
 } Call;
 
@@ -138,11 +232,14 @@ execute(void *arg)
 	const Call *call = arg;
 	Datum keys = call->keys;
 	int count = count_keys(DatumGetArrayTypeP(keys));
-	SPIPlanPtr plan = prepare(call->engine, call->statement, 1, (Oid[]){TEXTARRAYOID},
-							  count > 0 && count <= SMALL_RUN_KEYS);
+	Statement statement = {.text = call->statement,
+						   .named = call->named,
+						   .count = 1,
+						   .types = (Oid[]){TEXTARRAYOID},
+						   .values = &keys,
+						   .is_small = count > 0 && count <= SMALL_RUN_KEYS};
 
-	if (SPI_execute_plan(plan, &keys, NULL, false, 0) < 0)
-		elog(ERROR, "could not execute \"%s\"", call->statement);
+	execute_statement(call->engine, &statement, NULL);
 }
 
 /*
@@ -210,16 +307,14 @@ call_for_engine(Call *call)
 	rs_stats_ran(shown.claimed_at);
 }
 
-/* ruststream_internal.call_function(statement, keys, search_path, timeout) */
+/* ruststream_internal.call_function(statement, keys, search_path, timeout, named) */
 Datum
 rs_sql_call_function(PG_FUNCTION_ARGS)
 {
-	Call call = {.engine = running};
+	Call call = {.engine = running, .named = fcinfo->args[4]};
 	int nest_level = NewGUCNestLevel();
 
-	if (PG_ARGISNULL(0) || PG_ARGISNULL(1) || PG_ARGISNULL(2))
-		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("only the argument \"%s\" may be null", "timeout"));
+	require_arguments(fcinfo, 3);
 	running = NULL;
 	call.statement = text_to_cstring(PG_GETARG_TEXT_PP(0));
 	call.keys = PointerGetDatum(PG_GETARG_ARRAYTYPE_P(1));

@@ -32,14 +32,26 @@ RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
--- Open a cursor for the statement of portions, with the next three arguments.  Workers and drains keep the plans of small runs.
-CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[], slice integer, skipped integer, is_small boolean)
+-- Call start_derived as another role.  Error: 42501 the caller is no superuser, or workers cannot connect as that role.
+CREATE OR REPLACE FUNCTION ruststream_internal.derive_as(owner oid, path text, u ruststream_internal.subscription,
+	d ruststream_internal.derived, key_queries jsonb)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_derive_as';
+
+/*
+ * Open a cursor for a query, with the next three arguments.  Workers and drains keep the plans of small runs.
+ * Error: 40001 the query has found an object that is not in "named".
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[],
+	slice integer, skipped integer, is_small boolean, named ruststream_internal.named_objects)
 RETURNS refcursor
-LANGUAGE c STRICT
+LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_open_mapping';
 
 -- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
-CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval,
+	named ruststream_internal.named_objects)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_call_function';

@@ -4,7 +4,8 @@
 
 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
 GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery, ruststream_internal.queue_name,
-	ruststream_internal.plan, ruststream_internal.run, ruststream_internal.mapping TO PUBLIC;
+	ruststream_internal.plan, ruststream_internal.run, ruststream_internal.mapping,
+	ruststream_internal.named_objects TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream, ruststream_internal TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_worker, ruststream.running_delivery,

@@ -54,14 +54,29 @@ BEGIN
 	RETURN s.handler_oid;
 END $$;
 
--- Open a cursor for the statement of portions.  This runs with the subscription's search path.
-CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[], slice integer, skipped integer, is_small boolean)
+-- Raise a transient error if one of these objects has lost its name.  Only C can check a statement after it was parsed.
+CREATE OR REPLACE FUNCTION ruststream_internal.require_names(named ruststream_internal.named_objects)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.names_of(named) <> named.names THEN
+		RAISE serialization_failure USING MESSAGE = 'a name has changed its meaning', HINT = 'Repeat the transaction.',
+			DETAIL = 'An object or its schema was renamed or replaced during the run.';
+	END IF;
+END $$;
+
+-- Open a cursor for a query, with the next three arguments.  This runs with the subscription's search path.
+CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[],
+	slice integer, skipped integer, is_small boolean, named ruststream_internal.named_objects)
 RETURNS refcursor
-LANGUAGE plpgsql STRICT
+LANGUAGE plpgsql
 AS $$
 DECLARE
 	mapping pg_catalog.refcursor;
 BEGIN
+	PERFORM ruststream_internal.require_names(named);
 	OPEN mapping NO SCROLL FOR EXECUTE statement USING entries, slice, skipped;
 	RETURN mapping;
 END $$;
@@ -70,7 +85,8 @@ END $$;
  * Execute the statement that calls a run's function for these keys.  No subscription of this edition has a timeout.
  * Instead, a cancel of the session counts as one, so that a key whose function hangs does not stop each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval,
+	named ruststream_internal.named_objects)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -79,6 +95,7 @@ DECLARE
 	names CONSTANT pg_catalog.text[] := '{session_authorization, role, default_transaction_isolation, default_transaction_read_only}';
 	settings pg_catalog.text[] := ARRAY(SELECT current_setting(n) FROM unnest(names) AS n);
 BEGIN
+	PERFORM ruststream_internal.require_names(named);
 	PERFORM set_config('search_path', path, true);
 	EXECUTE statement USING keys;
 	-- Restore the settings on which later steps rely.  The function's SET would outlast the SET clauses of our functions.

@@ -37,7 +37,7 @@ END $$;
 
 /*
  * Raise an error if this role is a superuser, and an ordinary role could choose the code that runs on these tables or
- * in this handler.  The owner of a schema could do so, too, by renaming the schema between our check and our statement.
+ * in this handler, or could replace our functions.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_superuser(role name, tables regclass[], handler oid)
 RETURNS void
@@ -54,17 +54,12 @@ BEGIN
 		WITH RECURSIVE member (id) AS (
 			SELECT t::oid FROM unnest(tables) AS t
 			UNION SELECT i.inhrelid FROM member AS m JOIN pg_inherits AS i ON i.inhparent = m.id
-				WHERE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = m.id) = 'p'),
-		object AS (
-			SELECT c.tableoid AS catalog, c.oid AS id, c.relowner AS owner, c.relnamespace AS schema
+				WHERE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = m.id) = 'p')
+		SELECT c.tableoid AS catalog, c.oid AS id, pg_get_userbyid(c.relowner) AS owner
 			FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT m.id FROM member AS m))
-			UNION ALL SELECT p.tableoid, p.oid, p.proowner, p.pronamespace FROM pg_proc AS p WHERE p.oid = handler)
-		SELECT o.catalog, o.id, pg_get_userbyid(o.owner) AS owner FROM (
-			SELECT o.catalog, o.id, o.owner FROM object AS o
-			UNION ALL
-			SELECT n.tableoid, n.oid, CASE n.nspowner WHEN 'pg_database_owner'::regrole
-				THEN (SELECT d.datdba FROM pg_database AS d WHERE d.datname = current_database()) ELSE n.nspowner END
-			FROM pg_namespace AS n WHERE n.nspname = 'ruststream' OR n.oid IN (SELECT o.schema FROM object AS o)) AS o
+		UNION ALL SELECT p.tableoid, p.oid, pg_get_userbyid(p.proowner) FROM pg_proc AS p WHERE p.oid = handler
+		UNION ALL SELECT n.tableoid, n.oid, pg_get_userbyid(n.nspowner) FROM pg_namespace AS n
+			WHERE n.nspname IN ('ruststream', 'ruststream_internal')
 	LOOP
 		CONTINUE WHEN foreign_object.owner = role OR ruststream_internal.may_be_superuser(foreign_object.owner);
 		RAISE insufficient_privilege USING

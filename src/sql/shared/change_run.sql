@@ -124,44 +124,6 @@ BEGIN
 		ruststream_internal.list('pg_catalog.unnest(' || vals || '[:][%1$s:%1$s])', columns), ruststream_internal.list('c%s', columns));
 END $$;
 
--- Refuse a role that can become a superuser if an ordinary role owns one of these schemas.  It could swap what a name in our statements means.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_schema_owners(role name, schemas oid[])
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	bad pg_catalog.record;
-BEGIN
-	FOR bad IN SELECT n.nspname, o.owner::regrole FROM pg_namespace AS n JOIN pg_database AS d ON d.datname = current_database(),
-			LATERAL (SELECT CASE n.nspowner WHEN 'pg_database_owner'::regrole THEN d.datdba ELSE n.nspowner END) AS o (owner)
-		WHERE n.oid = ANY (schemas) AND (SELECT bool_or(pg_has_role(role, r.oid, 'MEMBER')) AND NOT bool_or(pg_has_role(o.owner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper)
-	LOOP
-		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = format('Role %I is or can become a superuser, but schema %I belongs to %s.', role, bad.nspname, bad.owner),
-			HINT = 'Let an ordinary role own the table and the subscription.';
-	END LOOP;
-END $$;
-
--- Do that for a function, for tables with their partitions, and for the types and index operators of both.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_schemas(role name, function oid, relations oid[])
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	types pg_catalog.oid[];
-BEGIN
-	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(role, r.oid, 'MEMBER')) THEN
-		RETURN;
-	END IF;
-	types := ruststream_internal.types_of(function, relations);
-	PERFORM ruststream_internal.check_schema_owners(role, ARRAY(SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = function
-		UNION SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = ANY (ARRAY(SELECT unnest(ruststream_internal.tree(r)) FROM unnest(relations) AS r))
-		UNION SELECT t.typnamespace FROM pg_type AS t WHERE t.oid = ANY (types)
-		UNION SELECT o.oprnamespace FROM pg_amop AS m JOIN pg_operator AS o ON o.oid = m.amopopr WHERE m.amoplefttype = ANY (types)));
-END $$;
-
 -- Add the types of the key to a plan, and the statement that calls the function.
 CREATE OR REPLACE FUNCTION ruststream_internal.plan_call(plan ruststream_internal.plan, function oid)
 RETURNS ruststream_internal.plan
@@ -228,8 +190,9 @@ BEGIN
 		END IF;
 	END LOOP;
 
-	PERFORM ruststream_internal.check_schemas(current_user, function, plan.relations);
-	PERFORM ruststream_internal.check_path(plan) WHERE EXISTS (SELECT FROM unnest(sources) AS o WHERE o.is_traced);
+	IF (plan.derived).target IS NULL THEN
+		plan.named := ruststream_internal.objects_of(function, plan.relations);
+	END IF;
 	RETURN plan;
 END $$;
 
@@ -324,7 +287,7 @@ DECLARE
 	mapping pg_catalog.refcursor;
 BEGIN
 	PERFORM set_config('search_path', coalesce(plan.settings ->> 'search_path', ''), true);
-	mapping := ruststream_internal.open_mapping(statement, entries, own.number, skipped, is_small);
+	mapping := ruststream_internal.open_mapping(statement, entries, own.number, skipped, is_small, plan.named);
 	LOOP
 		FETCH mapping INTO slice, is_first, cause, rows, total, is_local, vals;
 		EXIT WHEN NOT FOUND;
@@ -447,8 +410,9 @@ RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	EXECUTE format('SELECT count(c) FROM (%s) AS c',
-		coalesce(plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream_internal.logged_keys(plan))) USING ARRAY[entry];
+	PERFORM ruststream_internal.probe('pg_catalog, pg_temp', format('SELECT count(c) FROM (%s) AS c', coalesce(
+			plan.logged[array_position(plan.source_ids, entry.source_id)], ruststream_internal.logged_keys(plan))),
+		plan.named, ARRAY[entry]);
 	RETURN true;
 EXCEPTION
 	WHEN data_exception OR integrity_constraint_violation THEN
@@ -605,7 +569,7 @@ BEGIN
 				-- Check deferred constraints here, so that a key is blamed for them.
 				PERFORM ruststream_internal.call_function(
 					CASE keys.vals WHEN '{}' THEN plan.whole_call ELSE plan.call END || CASE WHEN run.is_inline THEN '' ELSE '; SET CONSTRAINTS ALL IMMEDIATE' END,
-					keys.vals, coalesce(plan.settings ->> 'search_path', ''), plan.timeout);
+					keys.vals, coalesce(plan.settings ->> 'search_path', ''), plan.timeout, plan.named);
 				done := keys.rows;
 			END IF;
 		EXCEPTION
@@ -616,8 +580,10 @@ BEGIN
 				GET STACKED DIAGNOSTICS error.sqlstate = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT, error.detail = PG_EXCEPTION_DETAIL,
 					error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 				error.context := nullif(regexp_replace(error.context, E'(^|\n)[^\n]*(FROM \\(SELECT DISTINCT v\\.c1|ruststream_internal\\.|SQL statement "\n).*', ''), '');
-				-- A type or a collation in the statements may have been renamed since the plan was checked.
-				PERFORM ruststream_internal.check_plan(plan) WHERE error.sqlstate = '42704' AND NOT run.is_inline;
+				-- An object in the statements may have been renamed since the plan was checked.
+				IF error.sqlstate IN ('42704', '40001') AND NOT run.is_inline THEN
+					PERFORM ruststream_internal.check_plan(plan);
+				END IF;
 				IF is_derived THEN
 					entries := ruststream_internal.widen(plan, entries, step = 1, error);
 				END IF;

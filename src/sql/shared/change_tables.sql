@@ -86,6 +86,15 @@ CREATE TABLE ruststream_internal.slice (
 	PRIMARY KEY (subscription_id, number)
 );
 
+-- The objects of users that our statements may name.  src/backend/delivery/run.c numbers the fields.
+CREATE TYPE ruststream_internal.named_objects AS (
+	tables regclass[], -- each stands for its partitions too
+	functions regprocedure[],
+	types regtype[],
+	collations regcollation[],
+	names text -- their names at that time, which the plain edition compares
+);
+
 -- The parts of the statements that map and run the keys of a subscription.  The arrays have one element per source.
 CREATE TYPE ruststream_internal.plan AS (
 	subscription_id integer,
@@ -100,6 +109,7 @@ CREATE TYPE ruststream_internal.plan AS (
 	key_queries text[],
 	columns text[], -- the select list that makes "changed" from the table
 	logged text[], -- the query that makes "changed" from the entries in $1
+	named ruststream_internal.named_objects, -- NULL for a derived table, whose statements are not checked
 	derived ruststream_internal.derived, -- this and the rest are NULL for on_change
 	whole_call text, -- like call, for all keys
 	all_keys text, -- the query for all keys of view and target

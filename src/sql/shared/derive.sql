@@ -202,6 +202,84 @@ BEGIN
 	RETURN name;
 END $$;
 
+/*
+ * Return the role that completes a call of derive.  That is the caller, unless the caller is a superuser, who must not
+ * run another role's code.  Then it is the owner of the subscription with this name, or else the owner of the view.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.owner_for(subscription text, view regclass)
+RETURNS oid
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	owner pg_catalog.oid := (SELECT r.oid FROM pg_roles AS r WHERE r.rolname = current_user AND NOT r.rolsuper);
+	bad record;
+BEGIN
+	owner := coalesce(owner, (SELECT r.oid FROM ruststream_internal.visible_subscription AS v
+		JOIN pg_roles AS r ON r.rolname = v.owner WHERE v.name = subscription));
+	IF owner IS NOT NULL THEN
+		RETURN owner;
+	END IF;
+	owner := (SELECT c.relowner FROM pg_class AS c WHERE c.oid = view);
+	FOR bad IN SELECT r.relation, c.relowner::regrole AS owner
+		FROM ruststream_internal.view_reads(view) AS r JOIN pg_class AS c ON c.oid = r.relation
+		WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND (NOT pg_has_role(owner, c.relowner, 'USAGE')
+			OR (SELECT bool_or(pg_has_role(owner, s.oid, 'MEMBER'))
+				AND NOT bool_or(pg_has_role(c.relowner, s.oid, 'MEMBER')) FROM pg_roles AS s WHERE s.rolsuper))
+	LOOP
+		RAISE insufficient_privilege USING
+			MESSAGE = format('view %s and table %s have different owners', view, bad.relation),
+			DETAIL = format('If a superuser calls derive, the view''s owner %s owns the subscription.', owner::regrole),
+			HINT = format('Run ALTER VIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.',
+				view, bad.owner, bad.relation, owner::regrole);
+	END LOOP;
+	RETURN owner;
+END $$;
+
+-- Give a new target to another role.  Its name may have passed to another table, so check the result.
+CREATE OR REPLACE FUNCTION ruststream_internal.give_target(target regclass, owner oid)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	is_new boolean := (SELECT age(t.xmin) <= 0 FROM pg_type AS t WHERE t.typrelid = target);
+BEGIN
+	EXECUTE format('ALTER TABLE %s OWNER TO %s', target, owner::regrole);
+	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = target AND c.relowner = owner AND is_new) THEN
+		RAISE serialization_failure USING MESSAGE = format('the name %s has changed its meaning', target),
+			HINT = 'Repeat the transaction.';
+	END IF;
+END $$;
+
+-- Create or alter the subscription of a derived table, and define it.  This is the part of derive that runs the view.
+CREATE OR REPLACE FUNCTION ruststream_internal.start_derived(path text, u ruststream_internal.subscription,
+	d ruststream_internal.derived, key_queries jsonb)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	settings pg_catalog.jsonb;
+	old ruststream_internal.derived;
+BEGIN
+	d.subscription_id := ruststream_internal.subscribe_to_log(path, u);
+	u := ruststream_internal.identify(d.subscription_id);
+	PERFORM ruststream_internal.refuse_superuser(u.id), ruststream_internal.check_view(d.view, d.target, u.owner), ruststream_internal.log_follow(u.id);
+	old := ruststream_internal.log_derived(u.id);
+	settings := ruststream_internal.session_settings(path);
+
+	-- Runs find each duplicate.  Look at some rows now, before any source is locked, because a wrong key is a common mistake.
+	PERFORM ruststream_internal.probe(path, format('SELECT ruststream_internal.refuse_duplicate(%s, %L, ROW(%s)::pg_catalog.text)
+			FROM (SELECT %3$s FROM %4$s AS v WHERE ROW(%3$s) IS NOT NULL LIMIT 10000) AS v GROUP BY %3$s HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 1',
+			d.view::oid, d.key, ruststream_internal.fields('v', d.key), d.view))
+		WHERE (old.view, old.key) IS DISTINCT FROM (d.view, d.key);
+	IF (ruststream_internal.log_settings(u.id)).settings IS DISTINCT FROM settings THEN
+		PERFORM ruststream_internal.log_configure(u.id, settings), ruststream_internal.log_refresh(u.id, NULL);
+	END IF;
+	PERFORM ruststream_internal.define_derived(u.id, d, ruststream_internal.given_queries(path, d.view, key_queries));
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream_internal.derive(path text, target text, view regclass, key name[], reset name[], key_queries jsonb,
 	workers integer, min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
 RETURNS regclass
@@ -209,9 +287,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	settings pg_catalog.jsonb := ruststream_internal.session_settings(path);
 	u ruststream_internal.subscription;
-	old ruststream_internal.derived;
+	owner pg_catalog.oid;
 	d ruststream_internal.derived;
 	is_created boolean;
 BEGIN
@@ -238,24 +315,15 @@ BEGIN
 	d.target := ruststream_internal.find_table(path, target);
 	SELECT ruststream_internal.name_for(d.target), 'ruststream_internal.derived_table(text[])', workers, min_interval, timeout, retry_delay, max_retry_delay
 		INTO u.name, u.handler, u.workers, u.min_interval, u.timeout, u.retry_delay, u.max_retry_delay;
-	d.subscription_id := ruststream_internal.subscribe_to_log(path, u);
-	u := ruststream_internal.identify(d.subscription_id);
-	-- In the plain edition, the caller may be only a member of the owner.
-	IF is_created AND pg_get_userbyid(u.owner) <> current_user THEN
-		EXECUTE format('ALTER TABLE %s OWNER TO %s', d.target, u.owner::regrole);
+	owner := ruststream_internal.owner_for(u.name, view);
+	IF pg_get_userbyid(owner) = current_user THEN
+		PERFORM ruststream_internal.start_derived(path, u, d, key_queries);
+		RETURN d.target;
 	END IF;
-	PERFORM ruststream_internal.refuse_superuser(u.id), ruststream_internal.check_view(view, d.target, u.owner), ruststream_internal.log_follow(u.id);
-	old := ruststream_internal.log_derived(u.id);
-
-	-- Runs find each duplicate.  Look at some rows now, before any source is locked, because a wrong key is a common mistake.
-	PERFORM ruststream_internal.probe(path, format('SELECT ruststream_internal.refuse_duplicate(%s, %L, ROW(%s)::pg_catalog.text)
-			FROM (SELECT %3$s FROM %4$s AS v WHERE ROW(%3$s) IS NOT NULL LIMIT 10000) AS v GROUP BY %3$s HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 1',
-			view::oid, d.key, ruststream_internal.fields('v', d.key), view))
-		WHERE (old.view, old.key) IS DISTINCT FROM (d.view, d.key);
-	IF (ruststream_internal.log_settings(u.id)).settings IS DISTINCT FROM settings THEN
-		PERFORM ruststream_internal.log_configure(u.id, settings), ruststream_internal.log_refresh(u.id, NULL);
+	IF is_created THEN
+		PERFORM ruststream_internal.give_target(d.target, owner);
 	END IF;
-	PERFORM ruststream_internal.define_derived(u.id, d, ruststream_internal.given_queries(path, view, key_queries));
+	PERFORM ruststream_internal.derive_as(owner, path, u, d, key_queries);
 	RETURN d.target;
 END $$;
 
@@ -271,8 +339,9 @@ END $$;
  *				extension finds the missing ones in the view
  *	..			as for on_change
  *
- * Runs use the search_path, TimeZone and similar settings of this call.  A repeated call changes nothing, and does not
- * block writers.
+ * Runs use the search_path, TimeZone and similar settings of this call.
+ * If a superuser calls it, the view's owner owns the subscription and a new table.  A repeated call changes nothing,
+ * and does not block writers.
  *
  * Errors: those of on_change; 0A000 the view can change without a write, or a key query is missing; 23505 the key is not
  * unique; 42P16 or 42804 an existing table does not fit; 42P19 the table would be derived from itself.

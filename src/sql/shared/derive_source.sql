@@ -90,40 +90,6 @@ BEGIN
 END $$;
 
 /*
- * Refuse a caller that can become a superuser if an ordinary role can create objects in the search path of its runs.  A
- * traced query may be planned with that path, where a new operator or function can fit better than a built-in one.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.check_path(plan ruststream_internal.plan)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	superusers pg_catalog.oid[] := ARRAY(SELECT r.oid FROM pg_roles AS r WHERE r.rolsuper);
-	path pg_catalog.text := plan.settings ->> 'search_path';
-	schemas pg_catalog.name[];
-	lacks_schema boolean;
-	bad pg_catalog.name;
-BEGIN
-	IF NOT EXISTS (SELECT FROM unnest(superusers) AS s WHERE pg_has_role(s, 'MEMBER')) THEN
-		RETURN;
-	END IF;
-	schemas := ARRAY(SELECT n FROM unnest(ruststream_internal.probe(path, 'SELECT pg_catalog.current_schemas(false)')::name[]) AS n WHERE NOT starts_with(n, 'pg_temp_'));
-	lacks_schema := cardinality(schemas) < (SELECT count(DISTINCT trim(n)) FROM string_to_table(path, ',') AS n WHERE trim(n) NOT IN ('pg_temp', '""'));
-	SELECT r.rolname INTO bad FROM pg_roles AS r, pg_database AS d
-		WHERE d.datname = current_database() AND r.rolname <> 'pg_database_owner'
-			AND (lacks_schema AND (r.oid = d.datdba OR has_database_privilege(r.oid, d.oid, 'CREATE')) OR EXISTS (SELECT FROM pg_namespace AS n
-				WHERE n.nspname = ANY (schemas) AND (pg_has_role(r.oid, n.nspowner, 'MEMBER') OR has_schema_privilege(r.oid, n.oid, 'CREATE'))))
-			AND NOT EXISTS (SELECT FROM unnest(superusers) AS s WHERE pg_has_role(r.oid, s, 'MEMBER'))
-		ORDER BY r.oid DESC LIMIT 1;
-	IF FOUND THEN
-		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = format('Role %I is or can become a superuser, but %I can create objects in its search path, %s.', current_user, bad, path),
-			HINT = 'Let an ordinary role own the tables and call ruststream.derive, or first remove such schemas from search_path.';
-	END IF;
-END $$;
-
-/*
  * Return the sources of a derived table, and its definition with the columns of its runs' keys.  "given" has the key
  * queries that replace the traced ones, as given_queries returns them.  With the SET clauses, every session
  * writes the constants of a traced query in the same way, and reads them correctly.  Money and backslashes have no such
@@ -156,7 +122,6 @@ BEGIN
 			DETAIL = 'Only the extension can find key queries in the view.',
 			HINT = 'Call ruststream.derive with a query for each table that the view reads, or with null to refresh all keys after its changes.';
 	END IF;
-	PERFORM ruststream_internal.check_path(plan) WHERE traced <> '{}';
 	d.run_key := coalesce(nullif(ARRAY(SELECT k FROM unnest(d.key) AS k
 		WHERE given @? '$.* ? (@ != "")' OR EXISTS (SELECT FROM unnest(mappings) AS m WHERE k = ANY (m.key_columns) AND m.source <> ALL (coarse))), '{}'), d.key);
 	d.run_types := ruststream_internal.view_key_types(d.view, d.run_key);

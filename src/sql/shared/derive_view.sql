@@ -230,25 +230,21 @@ BEGIN
 		RAISE insufficient_privilege USING MESSAGE = format('role "%s" may not read view %s', role, view), HINT = format('Run GRANT SELECT ON %s TO %I.', view, role);
 	END IF;
 	PERFORM ruststream_internal.check_table(owner, t) FROM unnest(tables || target::oid) AS t WHERE t IS NOT NULL;
-	PERFORM ruststream_internal.check_type_owners(owner, NULL, tables || target::oid), ruststream_internal.check_schemas(role, NULL, tables || target::oid);
 	FOR bad IN SELECT t::regclass AS whole, p::regclass AS part FROM unnest(tables) AS t, unnest((ruststream_internal.tree(t))[2:]) AS p WHERE p = ANY (tables) LOOP
 		RAISE feature_not_supported USING MESSAGE = format('view %s reads both table %s and its partition %s', view, bad.whole, bad.part),
 			HINT = 'Read only the partitioned table, with a condition for the partition.';
 	END LOOP;
 
-	-- The owner of a view or function below can replace it.  The owner of a type can add a constraint or a cast.
-	FOR bad IN SELECT p.catalog, p.id, coalesce(c.relowner, f.proowner, t.typowner, o.oprowner) AS owner, coalesce(c.relnamespace, f.pronamespace, t.typnamespace, o.oprnamespace) AS schema
-		FROM (SELECT o.catalog, o.id FROM ruststream_internal.view_parts(view) AS o UNION ALL SELECT 'pg_type', unnest(ruststream_internal.view_types(view))) AS p
-			LEFT JOIN pg_class AS c ON p.catalog = 'pg_class'::regclass AND c.oid = p.id LEFT JOIN pg_proc AS f ON p.catalog = 'pg_proc'::regclass AND f.oid = p.id
-			LEFT JOIN pg_type AS t ON p.catalog = 'pg_type'::regclass AND t.oid = p.id LEFT JOIN pg_operator AS o ON p.catalog = 'pg_operator'::regclass AND o.oid = p.id
-		WHERE p.id >= 16384 AND EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role($3, r.oid, 'MEMBER'))
+	-- The owner of the view, or of a view below it, can replace it.
+	FOR bad IN SELECT c.oid::regclass AS view, c.relowner::regrole AS owner
+		FROM ruststream_internal.view_parts(view) AS p JOIN pg_class AS c ON p.catalog = c.tableoid AND c.oid = p.id
+		WHERE c.relkind = 'v' AND (SELECT bool_or(pg_has_role($3, r.oid, 'MEMBER'))
+			AND NOT bool_or(pg_has_role(c.relowner, r.oid, 'MEMBER')) FROM pg_roles AS r WHERE r.rolsuper)
 	LOOP
-		IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(bad.owner, r.oid, 'MEMBER')) THEN
-			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-				DETAIL = format('Role %I is or can become a superuser, but %s belongs to %s.', role, pg_describe_object(bad.catalog, bad.id, 0), bad.owner::regrole),
-				HINT = 'Let an ordinary role own the tables, and call ruststream.derive as that role.';
-		END IF;
-		PERFORM ruststream_internal.check_schema_owners(role, ARRAY[bad.schema]);
+		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
+			DETAIL = format('Role %I is or can become a superuser, but view %s belongs to %s.',
+				role, bad.view, bad.owner),
+			HINT = 'Let one role own the views and tables. Unsubscribe if the derived table exists, and repeat the call.';
 	END LOOP;
 END $$;
 

@@ -280,9 +280,9 @@ BEGIN
 	PERFORM ruststream_internal.log_configure(u.id, plan.settings) WHERE has_new_settings;
 
 	function := ruststream_internal.function_of(u.id);
-	PERFORM ruststream_internal.check_schemas(pg_get_userbyid(u.owner), function, ARRAY[source::oid]), ruststream_internal.check_type_owners(u.owner, function, ARRAY[source::oid]);
+	plan.named := ruststream_internal.objects_of(function, ARRAY[source]);
 	plan.key_types := ruststream_internal.key_types_of(function);
-	PERFORM ruststream_internal.check_comparable(plan.key_types::regtype[]);
+	PERFORM ruststream_internal.check_comparable(ruststream_internal.key_types_of(function));
 	s := NULL;
 	SELECT source, key, columns, rtrim(key_query, E'; \t\r\n'), coalesce(backfill, true) INTO s.relation, s.recorded, s.watched, s.key_query, s.backfill;
 	s := ruststream_internal.find_source_columns(s, plan);

@@ -73,7 +73,9 @@ DECLARE
 	type pg_catalog.regtype;
 BEGIN
 	FOREACH type IN ARRAY types LOOP
-		EXECUTE format('SELECT hash_record(ROW(NULL::%1$s)), NULL::%1$s ORDER BY 2', type);
+		PERFORM ruststream_internal.probe('pg_catalog, pg_temp',
+			format('SELECT hash_record(ROW(NULL::%1$s)) ORDER BY NULL::%1$s', type),
+			ruststream_internal.objects_of(NULL, NULL, ARRAY[type]));
 	END LOOP;
 EXCEPTION
 	WHEN undefined_function THEN
@@ -113,41 +115,41 @@ BEGIN
 		SELECT u.id FROM used AS u ORDER BY 1);
 END $$;
 
--- Return those types for the arguments of a function and the columns of relations.
-CREATE OR REPLACE FUNCTION ruststream_internal.types_of(function oid, relations oid[])
-RETURNS oid[]
-LANGUAGE sql STABLE
+-- Return the present names of these objects.
+CREATE OR REPLACE FUNCTION ruststream_internal.names_of(named ruststream_internal.named_objects)
+RETURNS text
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream_internal.with_inner_types(ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function
-	UNION ALL SELECT a.atttypid FROM pg_attribute AS a WHERE a.attrelid = ANY (relations)));
-$$;
+BEGIN
+	RETURN concat(named.tables, named.functions, named.types, named.collations);
+END $$;
 
--- Refuse a superuser as the owner if an ordinary role owns the type of an argument or a column.  That role can add a cast or a constraint, which runs would execute.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_type_owners(owner oid, function oid, relations oid[])
-RETURNS void
+-- Return the objects that our statements about a function, its tables and further types may name.
+CREATE OR REPLACE FUNCTION ruststream_internal.objects_of(function oid, tables oid[], types oid[] DEFAULT NULL)
+RETURNS ruststream_internal.named_objects
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	types pg_catalog.oid[];
-	bad pg_catalog.record;
+	named ruststream_internal.named_objects;
 BEGIN
-	IF NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(owner, r.oid, 'MEMBER')) THEN
-		RETURN;
-	END IF;
-	types := ruststream_internal.types_of(function, relations);
-	FOR bad IN SELECT t.oid, t.typowner FROM pg_type AS t
-		WHERE t.oid = ANY (types) AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(t.typowner, r.oid, 'MEMBER')) ORDER BY t.oid
-	LOOP
-		RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-			DETAIL = format('Role %s is or can become a superuser, but type %s belongs to %s.', owner::regrole, bad.oid::regtype, bad.typowner::regrole),
-			HINT = 'Let an ordinary role own the table and the subscription.';
-	END LOOP;
+	named.tables := tables;
+	named.functions := ARRAY[function];
+	SELECT types || array_agg(a.atttypid), array_agg(DISTINCT a.attcollation) FILTER (WHERE a.attcollation >= 16384)
+		INTO types, named.collations FROM pg_attribute AS a WHERE a.attrelid = ANY (tables);
+	named.types := ruststream_internal.with_inner_types(
+		types || ARRAY(SELECT unnest(p.proargtypes) FROM pg_proc AS p WHERE p.oid = function));
+	named.names := ruststream_internal.names_of(named);
+	RETURN named;
 END $$;
 
--- Execute a statement that contains a user's query, with the given search path.  Return its only value.  A cursor refuses several statements.
-CREATE OR REPLACE FUNCTION ruststream_internal.probe(path text, statement text)
+/*
+ * Execute a query with the given search path, and return its only value.  "named" has the objects that it may name
+ * outside a key_query, and $1 is "entries".  A cursor refuses several statements.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.probe(path text, statement text,
+	named ruststream_internal.named_objects DEFAULT NULL, entries ruststream_internal.change[] DEFAULT '{}')
 RETURNS text
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -156,21 +158,25 @@ SET jit = off
 AS $$
 DECLARE
 	result pg_catalog.text;
+	rows pg_catalog.refcursor;
 BEGIN
 	PERFORM pg_catalog.set_config('search_path', path, true);
-	FOR result IN EXECUTE statement LOOP
-	END LOOP;
+	rows := ruststream_internal.open_mapping(statement, entries, 0, 0, false, named);
+	FETCH rows INTO result;
+	CLOSE rows;
 	RETURN result;
 END $$;
 
 -- Return a FROM item q for a user's query.  "changed" is the query of that name, or NULL.
+-- src/backend/catalog/own_statement.c knows the user's part by its alias.
 CREATE OR REPLACE FUNCTION ruststream_internal.wrap_query(changed text, query text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN format(E'(%s SELECT * FROM (%s\n) AS q) AS q', 'WITH changed AS NOT MATERIALIZED (' || changed || ')', query);
+	RETURN format(E'(%s SELECT * FROM (%s\n) AS key_query) AS q',
+		'WITH changed AS NOT MATERIALIZED (' || changed || ')', query);
 END $$;
 
 -- Raise an error unless a user's query returns the columns of the key.  Return their types.  The query is planned, but not run.
@@ -190,7 +196,9 @@ DECLARE
 BEGIN
 	BEGIN
 		columns := (SELECT count(*) FROM json_object_keys(
-			ruststream_internal.probe(path, format('SELECT pg_catalog.row_to_json(r.*) FROM (SELECT q.* FROM %s ON false) AS r', nulls))::json));
+			ruststream_internal.probe(path,
+				format('SELECT pg_catalog.row_to_json(r.*) FROM (SELECT q.* FROM %s ON false) AS r', nulls),
+				plan.named)::json));
 	EXCEPTION
 		WHEN syntax_error_or_access_rule_violation OR feature_not_supported THEN
 			GET STACKED DIAGNOSTICS message = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
@@ -199,9 +207,12 @@ BEGIN
 	END;
 	IF columns > 0 THEN
 		nulls := format('%s (%s) ON false', nulls, ruststream_internal.list('c%s', columns));
-		types := ruststream_internal.probe(path, format('SELECT ARRAY[%s] FROM %s', ruststream_internal.list('pg_catalog.pg_typeof(q.c%s)::pg_catalog.oid', columns), nulls));
+		types := ruststream_internal.probe(path, format('SELECT ARRAY[%s] FROM %s',
+			ruststream_internal.list('pg_catalog.pg_typeof(q.c%s)::pg_catalog.oid', columns), nulls), plan.named);
 		collations := ruststream_internal.probe(path, format('SELECT ARRAY[%s] FROM %s',
-			ruststream_internal.list('pg_catalog.to_regcollation(pg_catalog.pg_collation_for(q.c%s::pg_catalog.text))::pg_catalog.oid', columns), nulls));
+			ruststream_internal.list(
+				'pg_catalog.to_regcollation(pg_catalog.pg_collation_for(q.c%s::pg_catalog.text))::pg_catalog.oid',
+				columns), nulls), plan.named);
 	END IF;
 	PERFORM ruststream_internal.check_types('key_query', types::regtype[], collations, plan.key_types::regtype[]);
 	RETURN types;
@@ -231,8 +242,10 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	named ruststream_internal.named_objects := ruststream_internal.objects_of(NULL, ARRAY[relation]);
 	plan pg_catalog.text := ruststream_internal.probe(path,
-		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM ' || ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, NULL), query));
+		'EXPLAIN (VERBOSE, FORMAT JSON) SELECT * FROM '
+			|| ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, NULL), query), named);
 	columns pg_catalog.name[] := '{}';
 	c pg_catalog.record;
 BEGIN
@@ -241,8 +254,9 @@ BEGIN
 			columns := columns || c.attname;
 		ELSIF strpos(lower(query), lower(c.attname::text COLLATE "default")) > 0 THEN
 			BEGIN
-				PERFORM ruststream_internal.probe(path,
-					format('SELECT 1 FROM %s LIMIT 0', ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, c.attname), query)));
+				PERFORM ruststream_internal.probe(path, format('SELECT 1 FROM %s LIMIT 0',
+					ruststream_internal.wrap_query(ruststream_internal.marked_rows(relation, c.attname), query)),
+					named);
 			EXCEPTION
 				WHEN syntax_error_or_access_rule_violation THEN
 					columns := columns || c.attname;

@@ -469,8 +469,9 @@ BEGIN
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
 		s := ruststream_internal.rebind(s);
 		PERFORM ruststream_internal.check_bound(u.name, ruststream_internal.owner_of(u), s);
-		PERFORM ruststream_internal.check_fit(s, u.handler_oid), ruststream_internal.check_type_owners(ruststream_internal.owner_of(u), u.handler_oid, ARRAY[s.relation::oid])
-			WHERE s.is_traced IS NULL;
+		IF s.is_traced IS NULL THEN
+			PERFORM ruststream_internal.check_fit(s, u.handler_oid);
+		END IF;
 	END LOOP;
 	IF NOT FOUND AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1) THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = format('subscription "%s" follows no table', u.name),

@@ -547,7 +547,12 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 	schema = RangeVarGetCreationNamespace(relation);
 	relid = get_relname_relid(relation->relname, schema);
 	if (!OidIsValid(relid))
-		return colocate(create_table(schema, relation->relname, new_queue), true, new_queue);
+	{
+		relid = create_table(schema, relation->relname, new_queue);
+		rs_require_same(shape_difference(relid, new_queue) == NULL,
+						format_type_be(new_queue->payload_type));
+		return colocate(relid, true, new_queue);
+	}
 	require_owner(relid);
 	difference = shape_difference(relid, new_queue);
 	if (difference != NULL)
