@@ -256,6 +256,57 @@ is(sql('app', 'plain_clone', q{SELECT ruststream.run_pending(), state FROM rusts
 	'plain: the copy follows its source');
 $writer->disconnect;
 
+# --------------------------------------------------------- the order of loading
+
+# Resume a restored database, and change a source.  Return its definitions and states, and the results of its deliveries.
+sub outcome_of
+{
+	my ($database, $result) = @_;
+	my $session = $node->open_session($database, 'app');
+
+	return join "\n", map { RuststreamNode::rows_of($session, $_) } 'SELECT ruststream.resume()', 'INSERT INTO item VALUES (3)',
+	  'SELECT FROM ruststream.run_pending()', 'SELECT ruststream.definitions()', 'SELECT subscription, state FROM ruststream.status ORDER BY 1',
+	  'SELECT name, next_time FROM ruststream.schedules', $claim, "SELECT DISTINCT id FROM $result ORDER BY 1";
+}
+
+# pg_restore --jobs loads our tables in any order.  A serial restore loads the subscriptions last.
+foreach my $edition (qw(extension plain))
+{
+	my ($name, $dump) = ("loaded_$edition", "$directory/$edition.dump");
+	my $result = $edition eq 'plain' ? 'seen' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
+
+	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app") foreach $name, "${name}_jobs", "${name}_backward";
+	$edition eq 'plain' ? sql('app', $name, slurp_file("$directory/ruststream.sql")) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
+	sql('app', $name, <<'SQL');
+CREATE TABLE item (id int PRIMARY KEY);
+CREATE TABLE seen (id int);
+CREATE VIEW item_view AS TABLE item;
+CREATE FUNCTION see(int) RETURNS void LANGUAGE sql AS 'INSERT INTO seen VALUES ($1)';
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('outside', ruststream.create_queue('jobs'), NULL), ruststream.publish('jobs', '1');
+SELECT ruststream.on_change('item', 'see'), ruststream.schedule('yearly', '@yearly', 'tick');
+SQL
+	sql('app', $name, q{SELECT ruststream.derive('item_copy', 'item_view', key => '{id}')}) if $edition ne 'plain';
+	sql('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
+	system_or_bail('pg_dump', '--format=custom', "--file=$dump", $node->connstr($name));
+	my $expected = outcome_of($name, $result);
+	like($expected, qr/\n1\n1\n2\n3\z/, "$edition: the original delivers its task and its changes");
+
+	shell($superuser, "pg_restore --jobs=3 --dbname=${name}_jobs $dump", "$edition: pg_restore --jobs succeeds");
+	is(outcome_of("${name}_jobs", $result), $expected, "$edition: its result works like the original");
+
+	# Now our triggers exist before the rows, and monitoring reads the views while the subscriptions lack all other rows.
+	my @entries = reverse grep { / (TABLE DATA|SEQUENCE SET) / } `pg_restore --list $dump`;
+	my $restore_into = "pg_restore --dbname=${name}_backward $dump";
+	append_to_file("$dump.first", join '', grep { / subscription / } @entries);
+	append_to_file("$dump.rest", join '', grep { !/ subscription / } @entries);
+	shell($superuser, "$restore_into --schema-only\n$restore_into --use-list=$dump.first", "$edition: subscriptions can be loaded first");
+	like(sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'), qr/^yearly\|.*\|copied\|/m,
+		"$edition: the views work meanwhile");
+	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
+	is(outcome_of("${name}_backward", $result), $expected, "$edition: that result works like the original, too");
+}
+
 # ------------------------------------------------------------- renamed handlers
 
 # Return the definitions' handler in a copy of a database, and the effect of a task that the copy delivers.

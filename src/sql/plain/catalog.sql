@@ -255,6 +255,10 @@ BEGIN
 	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s
 		WHERE s.name = subscription.name FOR NO KEY UPDATE;
 	IF NOT FOUND THEN
+		PERFORM FROM ruststream_internal.queue AS q WHERE q.relation = subscription.queue FOR KEY SHARE;
+		IF NOT FOUND THEN
+			PERFORM ruststream_internal.queue_found(subscription.queue);
+		END IF;
 		subscription.id := nextval('ruststream_internal.subscription_id');
 		INSERT INTO ruststream_internal.subscription (id, name, queue, handler, handler_oid, owner, owner_name,
 			database, system_identifier, paused, group_name, transactional, workers, batch_size, max_attempts,
@@ -290,12 +294,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names pg_catalog.text[] := ARRAY(
-		SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
+	names pg_catalog.text[];
 BEGIN
+	-- This waits for the sessions that are adding a subscription.
+	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
+	names := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
 	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s
 		WHERE s.queue = relation;
-	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
 	RETURN names;
 END $$;
 

@@ -215,6 +215,7 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 BEGIN
+	PERFORM FROM ruststream_internal.subscription AS s WHERE s.name = $1 FOR KEY SHARE;
 	PERFORM ruststream_internal.schedule_found(name);
 	DELETE FROM ruststream.schedule AS r WHERE r.name = $1 AND r.processed_at IS NOT NULL;
 	INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due)

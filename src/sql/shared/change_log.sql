@@ -351,6 +351,30 @@ BEGIN
 		WHERE s.id IS NOT NULL;
 END $$;
 
+-- Delete the rows of a subscription in schedule, derived and source.
+CREATE OR REPLACE FUNCTION ruststream_internal.delete_parts()
+RETURNS trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	-- Each definition updates the subscription.  So a snapshot that shows its newest version also shows these rows.
+	PERFORM FROM ruststream_internal.subscription AS s WHERE s.id = old.id FOR UPDATE;
+	IF NOT FOUND THEN
+		RAISE serialization_failure USING MESSAGE = 'could not serialize access due to concurrent update';
+	END IF;
+	DELETE FROM ruststream.schedule AS r WHERE r.name = old.name;
+	-- A worker that follows a changed view locks this row while it adds sources, so wait for it first.
+	DELETE FROM ruststream_internal.derived AS d WHERE d.subscription_id = old.id;
+	DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = old.id;
+	RETURN old;
+END $$;
+
+CREATE OR REPLACE TRIGGER delete_parts BEFORE DELETE ON ruststream_internal.subscription FOR EACH ROW
+	WHEN (old.queue = 'ruststream_internal.change'::regclass OR old.queue = 'ruststream.schedule'::regclass)
+	EXECUTE FUNCTION ruststream_internal.delete_parts();
+ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER delete_parts;
+
 /*
  * Delete the entries and slices of subscriptions that no longer exist.  Do not wait for a run, which may itself wait for
  * a table that this transaction drops.  The next call deletes what that run leaves.

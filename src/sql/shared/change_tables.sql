@@ -5,7 +5,7 @@
 -- A table that a subscription follows.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
 CREATE TABLE ruststream_internal.source (
 	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'), -- a new definition gets a new id
-	subscription_id integer NOT NULL REFERENCES ruststream_internal.subscription ON DELETE CASCADE,
+	subscription_id integer NOT NULL,
 	relation regclass NOT NULL,
 	key_query text, -- NULL: the recorded columns are the key; empty, for a derived table: all keys
 	recorded name[] NOT NULL, -- the columns of the key, or those that key_query reads
@@ -25,7 +25,7 @@ CREATE TABLE ruststream_internal.source (
 
 -- A table that a subscription keeps equal to a view.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
 CREATE TABLE ruststream_internal.derived (
-	subscription_id integer PRIMARY KEY REFERENCES ruststream_internal.subscription ON DELETE CASCADE,
+	subscription_id integer PRIMARY KEY,
 	target regclass NOT NULL UNIQUE,
 	view regclass, -- NULL: it was dropped
 	key name[] NOT NULL,

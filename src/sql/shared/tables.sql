@@ -6,6 +6,10 @@
  * used only in the database in which it was looked up.  A subscription stores its
  * owner and its database, so that a copy of the database can be recognized.
  *
+ * The tables have no foreign keys, because pg_restore loads them in any order.  So readers must expect a row whose
+ * parent is missing.  A function that adds a row locks its parent until the commit.  A function that deletes a queue
+ * deletes the subscriptions afterwards, and the trigger delete_parts deletes the rows of a subscription.
+ *
  * src/backend/catalog/catalog.h numbers the columns of the first two tables, so
  * keep their order.
  */
@@ -34,7 +38,7 @@ CREATE SEQUENCE ruststream_internal.subscription_id AS integer;
 CREATE TABLE ruststream_internal.subscription (
 	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
 	name text NOT NULL UNIQUE,
-	queue regclass NOT NULL REFERENCES ruststream_internal.queue ON DELETE CASCADE,
+	queue regclass NOT NULL,
 	handler text NOT NULL,
 	handler_oid oid NOT NULL,
 	owner oid NOT NULL,
@@ -79,7 +83,7 @@ CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
  */
 CREATE TABLE ruststream.schedule (
 	id text PRIMARY KEY, -- the name; for a run that run_now has added, the name and the time
-	name text NOT NULL REFERENCES ruststream_internal.subscription (name) ON DELETE CASCADE,
+	name text NOT NULL,
 	schedule text, -- NULL: a single run
 	time_zone text,
 	catch_up boolean NOT NULL,

@@ -594,10 +594,11 @@ static void
 delete_queue(Oid relid)
 {
 	static const char *const statements[] = {
+		/* This waits for the sessions that are adding a subscription. */
+		"DELETE FROM ruststream_internal.queue WHERE relation = $1",
 		("DELETE FROM ruststream_internal.failure_history WHERE subscription_id IN "
 		 "(SELECT id FROM ruststream_internal.subscription WHERE queue = $1)"),
 		"DELETE FROM ruststream_internal.subscription WHERE queue = $1",
-		"DELETE FROM ruststream_internal.queue WHERE relation = $1",
 	};
 	Oid type = REGCLASSOID;
 	Datum value = ObjectIdGetDatum(relid);

@@ -528,10 +528,10 @@ rs_sql_run_now(PG_FUNCTION_ARGS)
 	(void) rs_catalog_execute(
 		"DELETE FROM ruststream.schedule WHERE name = $1 AND processed_at IS NOT NULL", 1, types,
 		values, NULL);
-	(void) rs_catalog_execute(
-		"INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due) "
-		"VALUES (ruststream_internal.single_run_id($1, $2), $1, false, $2, $2)",
-		lengthof(types), types, values, NULL);
+	(void) rs_catalog_execute("INSERT INTO ruststream.schedule (id, name, catch_up, run_at, due) "
+							  "SELECT ruststream_internal.single_run_id($1, $2), $1, false, $2, $2 "
+							  "FROM ruststream_internal.subscription WHERE name = $1 FOR KEY SHARE",
+							  lengthof(types), types, values, NULL);
 	wake_schedule(PG_GETARG_DATUM(0));
 	PG_RETURN_VOID();
 }

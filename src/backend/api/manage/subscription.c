@@ -437,6 +437,18 @@ note_pause(const RsRow *row, bool pauses)
 
 /* ---------------------------------------------------------------- the functions */
 
+/* Keep a queue attached until the commit.  Raise an error if it has just been detached. */
+static void
+lock_queue(Datum queue)
+{
+	static const char sql[] =
+		"SELECT FROM ruststream_internal.queue WHERE relation = $1 FOR KEY SHARE";
+	Oid type = REGCLASSOID;
+
+	while (rs_catalog_execute(sql, 1, &type, &queue, NULL) == 0)
+		(void) rs_queue_row_of(DatumGetObjectId(queue));
+}
+
 /*
  * Store a subscription.  If existing is not NULL, replace that subscription.  row contains the
  * name, queue and handler.  first is the number of the argument with the first setting.
@@ -484,7 +496,10 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 		rs_catalog_update(catalog, row);
 	}
 	else
+	{
+		lock_queue(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
 		rs_catalog_insert(catalog, row);
+	}
 }
 
 Datum
