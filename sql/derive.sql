@@ -1,4 +1,4 @@
--- derive with key queries, which both editions have: its arguments, its refusals, and its runs.
+-- derive: its arguments, its refusals, and its runs.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -25,8 +25,7 @@ CREATE TABLE payment (id int PRIMARY KEY, rental int, day int, amount numeric);
 INSERT INTO rental VALUES (1, 1), (2, 1), (3, NULL);
 INSERT INTO payment VALUES (1, 1, 1, 10), (2, 2, 2, 5), (3, 3, 2, 1);
 CREATE VIEW sums AS SELECT store, day, sum(amount) AS amount FROM payment AS p JOIN rental AS r ON r.id = p.rental GROUP BY store, day;
-\set queries '{"payment": "SELECT store, day FROM changed AS p JOIN rental AS r ON r.id = p.rental", "rental": "SELECT store, day FROM changed AS r JOIN payment AS p ON r.id = p.rental;"}'
-SELECT ruststream.derive('revenue', 'sums', '{store, day}', key_queries => :'queries', workers => 0, retry_delay => '1 h');
+SELECT ruststream.derive('revenue', 'sums', '{store, day}', workers => 0, retry_delay => '1 h');
 SELECT source, columns FROM ruststream.sources WHERE subscription = 'revenue' ORDER BY source::text;
 SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'revenue'::regclass AND contype = 'p';
 -- The row with a NULL in its key is left out.
@@ -59,7 +58,7 @@ SELECT ready FROM ruststream.status WHERE subscription = 'revenue';
 
 -- A repeated call changes nothing, and takes no lock that blocks a writer.
 BEGIN;
-SELECT ruststream.derive('revenue', 'sums', '{store, day}', key_queries => :'queries');
+SELECT ruststream.derive('revenue', 'sums', '{store, day}');
 SELECT DISTINCT mode FROM pg_locks WHERE pid = pg_backend_pid() AND relation IN ('rental'::regclass, 'payment'::regclass, 'revenue'::regclass) AND mode ~ '^(Share|Exclusive|AccessExclusive)';
 COMMIT;
 SELECT ready FROM ruststream.status WHERE subscription = 'revenue';
@@ -79,14 +78,13 @@ SELECT refused($$SELECT ruststream.unsubscribe('revenue', 'payment')$$);
 
 -- A mapping does not compare each changed row with each old row.  The function counts the comparisons, or the hashed rows.
 CREATE SEQUENCE compared;
-CREATE FUNCTION counted(a int) RETURNS int LANGUAGE plpgsql STABLE COST 1 AS $$ BEGIN PERFORM nextval('compared'); RETURN a; END $$;
+CREATE FUNCTION counted(a int) RETURNS int LANGUAGE plpgsql IMMUTABLE COST 1 AS $$ BEGIN PERFORM nextval('compared'); RETURN a; END $$;
 CREATE TABLE staff (id int PRIMARY KEY, boss int);
 INSERT INTO staff SELECT i, i FROM generate_series(1, 15000) AS i;
 CREATE INDEX ON staff (boss);
 ANALYZE staff;
-CREATE VIEW bosses AS SELECT e.id, b.boss FROM staff AS e JOIN staff AS b ON b.id = e.boss WHERE e.id <= 100;
-SELECT ruststream.derive('boss', 'bosses', '{id}', workers => 0,
-	key_queries => '{"staff": "SELECT id FROM changed UNION SELECT e.id FROM changed AS c JOIN staff AS e ON e.boss = counted(c.id)"}');
+CREATE VIEW bosses AS SELECT e.id, b.boss FROM staff AS e JOIN staff AS b ON e.boss = counted(b.id) WHERE e.id <= 100 AND b.id <= 101;
+SELECT ruststream.derive('boss', 'bosses', '{id}', workers => 0);
 CALL ruststream.drain('boss');
 UPDATE staff SET boss = boss + 1 WHERE id <= 100;
 CALL ruststream.drain('boss');
@@ -97,7 +95,7 @@ DROP TABLE boss;
 -- A chain, in a test's transaction.  A cycle is refused.
 --
 CREATE VIEW totals AS SELECT store, sum(amount) AS amount FROM revenue GROUP BY store;
-SELECT ruststream.derive('total', 'totals', '{store}', key_queries => '{"revenue": "SELECT store FROM changed"}', workers => 0);
+SELECT ruststream.derive('total', 'totals', '{store}', workers => 0);
 CALL ruststream.drain('total');
 BEGIN;
 UPDATE rental SET store = 1;
@@ -106,9 +104,9 @@ TABLE total;
 ROLLBACK;
 UPDATE payment SET amount = 10 WHERE id = 1;
 CREATE VIEW circle AS SELECT store, 1 AS day, amount FROM total;
-SELECT refused($$SELECT ruststream.derive('revenue', 'circle', '{store, day}', key_queries => '{"total": null}')$$);
+SELECT refused($$SELECT ruststream.derive('revenue', 'circle', '{store, day}')$$);
 CREATE VIEW itself AS TABLE total;
-SELECT refused($$SELECT ruststream.derive('total', 'itself', '{store}', key_queries => '{"total": null}')$$);
+SELECT refused($$SELECT ruststream.derive('total', 'itself', '{store}')$$);
 -- wait_for finds the change that waits upstream.
 \set VERBOSITY default
 \set SHOW_CONTEXT never
@@ -124,7 +122,7 @@ CREATE TABLE event (id int, kind text, body text, divisor int DEFAULT 1);
 INSERT INTO event VALUES (1, 'order', '7'), (2, 'order', '8');
 CREATE VIEW orders AS SELECT body::int AS customer, 10 / divisor AS share FROM event WHERE kind = 'order';
 CREATE VIEW failures AS SELECT DISTINCT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'share' ORDER BY 1;
-SELECT ruststream.derive('share', 'orders', '{customer}', key_queries => '{"event": "SELECT body::int FROM changed"}', workers => 0, retry_delay => '1 h');
+SELECT ruststream.derive('share', 'orders', '{customer}', workers => 0, retry_delay => '1 h');
 CALL ruststream.drain('share');
 -- A key query that fails means all keys.
 INSERT INTO event VALUES (3, 'login', 'guest'), (4, 'order', '9');
@@ -137,7 +135,9 @@ CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
 TABLE failures;
 -- The same holds if each change refreshes all keys.
-SELECT ruststream.derive('share', 'orders', '{customer}', key_queries => '{"event": null}');
+CREATE OR REPLACE VIEW orders AS SELECT body::int AS customer, 10 / divisor AS share FROM event WHERE kind = 'order' AND EXISTS (TABLE event);
+SELECT ruststream.derive('share', 'orders', '{customer}');
+SELECT note FROM ruststream.sources WHERE subscription = 'share';
 DELETE FROM event WHERE id = 4;
 CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
@@ -157,7 +157,7 @@ CREATE TABLE rate AS SELECT 1 AS rate;
 CREATE TABLE cost AS SELECT id, 1 AS divisor FROM generate_series(1, 1002) AS id;
 CREATE INDEX ON cost (id);
 CREATE VIEW prices AS SELECT id, rate / divisor AS price FROM cost, rate;
-SELECT ruststream.derive('price', 'prices', '{id}', key_queries => '{"cost": null, "rate": null}', workers => 0, retry_delay => '1 h');
+SELECT ruststream.derive('price', 'prices', '{id}', workers => 0, retry_delay => '1 h');
 CALL ruststream.drain('price');
 CREATE FUNCTION inflate() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -178,7 +178,7 @@ CREATE TABLE visit (at timestamptz);
 CREATE VIEW days AS SELECT date(at) AS day, date(at)::text AS label, count(*) AS "Copies", count(*) AS copies FROM visit GROUP BY 1, 2;
 SET TimeZone = 'Asia/Tokyo';
 SET DateStyle = German;
-SELECT ruststream.derive('"Visits, daily"', 'days', '{label, day}', key_queries => '{"visit": "SELECT date(at)::text, date(at) FROM changed"}', workers => 0);
+SELECT ruststream.derive('"Visits, daily"', 'days', '{label, day}', workers => 0);
 RESET TimeZone;
 SET DateStyle = ISO, MDY;
 CALL ruststream.drain('Visits, daily');
@@ -196,11 +196,11 @@ CREATE TABLE exam AS SELECT 'a'::grade;
 CREATE VIEW exams AS TABLE exam;
 CREATE TABLE graded (grade grade PRIMARY KEY) PARTITION BY LIST (grade);
 CREATE TABLE best PARTITION OF graded DEFAULT;
-SELECT ruststream.derive('graded', 'exams', '{grade}', key_queries => '{"exam": "TABLE changed"}', workers => 0);
+SELECT ruststream.derive('graded', 'exams', '{grade}', workers => 0);
 SELECT ruststream.run_pending('graded') > 0;
 TABLE graded;
 -- Two derived tables would overwrite each other's rows.
-SELECT refused($$SELECT ruststream.derive('best', 'exams', '{grade}', key_queries => '{"exam": null}')$$);
+SELECT refused($$SELECT ruststream.derive('best', 'exams', '{grade}')$$);
 SELECT ruststream.unsubscribe('graded');
 
 -- Nor does a user's cast read a recorded text.  This one maps every text to the same value.
@@ -212,7 +212,7 @@ CREATE TABLE member (tiers tier_pair);
 CREATE VIEW members AS SELECT (tiers).one, count(*) FROM member GROUP BY 1;
 CREATE TABLE handled_tier (tier tier);
 CREATE FUNCTION handle_tier(tier) RETURNS void LANGUAGE sql AS 'INSERT INTO handled_tier VALUES ($1)';
-SELECT ruststream.derive('tier_size', 'members', '{one}', key_queries => '{"member": "SELECT (tiers).one FROM changed"}', workers => 0);
+SELECT ruststream.derive('tier_size', 'members', '{one}', workers => 0);
 SELECT ruststream.on_change('tier_size', 'handle_tier', workers => 0);
 SELECT ruststream.run_pending('tier_size'), ruststream.run_pending('handle_tier');
 INSERT INTO member VALUES ('(high,)');
@@ -231,7 +231,7 @@ CREATE FUNCTION band(cents) RETURNS int IMMUTABLE RETURN $1 / 100;
 CREATE TABLE offer (price cents, shop int) PARTITION BY LIST (shop);
 CREATE TABLE first_offer PARTITION OF offer FOR VALUES IN (1);
 CREATE VIEW bands AS SELECT DISTINCT band(price) FROM offer;
-SELECT ruststream.derive('price_band', 'bands', '{band}', key_queries => '{"offer": "SELECT band(c.amount) FROM changed AS c (amount)"}', workers => 0);
+SELECT ruststream.derive('price_band', 'bands', '{band}', workers => 0);
 SELECT ruststream.run_pending('price_band');
 INSERT INTO offer VALUES (350, 1);
 SELECT ruststream.run_pending('price_band') > 0;
@@ -242,7 +242,7 @@ SELECT ruststream.run_pending('price_band') > 0;
 TABLE price_band ORDER BY 1;
 SELECT ruststream.unsubscribe('price_band');
 CREATE TEMPORARY VIEW passing AS TABLE exam;
-SELECT refused($$SELECT ruststream.derive('best', 'passing', '{grade}', key_queries => '{"exam": null}')$$);
+SELECT refused($$SELECT ruststream.derive('best', 'passing', '{grade}')$$);
 
 --
 -- An existing target with further columns
@@ -252,7 +252,7 @@ INSERT INTO item VALUES (1, '{}'), (2, '{}');
 CREATE VIEW items AS TABLE item;
 CREATE TABLE copy (number serial PRIMARY KEY, id int NOT NULL UNIQUE, kept text, cleared text DEFAULT 'new');
 INSERT INTO copy (id, kept, cleared) VALUES (1, 'kept', 'old'), (3, 'gone', 'old');
-SELECT ruststream.derive('copy', 'items', '{id}', reset => '{cleared}', key_queries => '{"item": "SELECT id FROM changed"}', workers => 0);
+SELECT ruststream.derive('copy', 'items', '{id}', reset => '{cleared}', workers => 0);
 CALL ruststream.drain('copy');
 UPDATE copy SET cleared = 'old';
 UPDATE item SET body = '[]' WHERE id = 1;
@@ -261,8 +261,8 @@ SELECT id, body, kept, cleared FROM copy ORDER BY id;
 SELECT substring(d FROM 'ruststream.derive.*workers') FROM ruststream.definitions() AS d WHERE d LIKE '%rs_derive.copy%';
 -- A table of another schema gets another name.
 CREATE SCHEMA rs_derive_2;
-SELECT ruststream.derive('rs_derive_2.copy', 'items', '{id}', key_queries => '{"item": null}', workers => 0);
-SELECT subscription, note FROM ruststream.sources WHERE source = 'item'::regclass ORDER BY 1;
+SELECT ruststream.derive('rs_derive_2.copy', 'items', '{id}', workers => 0);
+SELECT subscription FROM ruststream.sources WHERE source = 'item'::regclass ORDER BY 1;
 SELECT ruststream.unsubscribe('copy'), ruststream.unsubscribe('rs_derive_2.copy');
 
 --
@@ -289,13 +289,7 @@ SELECT refused(format('SELECT ruststream.derive(%s)', arguments)) FROM unnest(AR
 	$$'mistyped', 'items', '{id}'$$,
 	$$'demanding', 'items', '{id}'$$,
 	$$'t', 'items', '{id}', '{body}'$$,
-	$$'t', 'items', '{id}', '{nothing}'$$,
-	$$'t', 'items', '{id}', key_queries => '[]'$$,
-	$$'t', 'items', '{id}', key_queries => '{"item": ";"}'$$,
-	$$'t', 'items', '{id}', key_queries => '{"event": null}'$$,
-	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT id, id FROM changed"}'$$,
-	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT nothing FROM changed"}'$$,
-	$$'t', 'items', '{id}', key_queries => '{"item": "SELECT id FROM changed JOIN rs_derive.item USING (id)"}'$$]) AS arguments;
+	$$'t', 'items', '{id}', '{nothing}'$$]) AS arguments;
 
 --
 -- A view reads only a generated column.  From PostgreSQL 18 on it is virtual, so a trigger sees only its inputs.
@@ -304,7 +298,7 @@ SELECT CASE WHEN current_setting('server_version_num')::int >= 180000 THEN 'VIRT
 CREATE TABLE number (id int PRIMARY KEY, n int, twice int GENERATED ALWAYS AS (n * 2) :kind);
 INSERT INTO number VALUES (1, 1);
 CREATE VIEW doubles AS SELECT id, twice FROM number;
-SELECT ruststream.derive('doubled', 'doubles', '{id}', key_queries => '{"number": "SELECT id FROM changed"}', workers => 0);
+SELECT ruststream.derive('doubled', 'doubles', '{id}', workers => 0);
 CALL ruststream.drain('doubled');
 UPDATE number SET n = 2;
 CALL ruststream.drain('doubled');
@@ -330,7 +324,7 @@ CREATE TABLE parted (id int) PARTITION BY LIST (id);
 CREATE TABLE part PARTITION OF parted DEFAULT;
 CREATE TABLE ancestor (id int);
 CREATE TABLE heir () INHERITS (ancestor);
-SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', '{id}', key_queries => '{"t": null}')$$, query)) FROM unnest(ARRAY[
+SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', '{id}')$$, query)) FROM unnest(ARRAY[
 	'SELECT id FROM t JOIN recent USING (id)',
 	'SELECT id FROM t WHERE at > current_date',
 	'SELECT id, age(at) FROM t',
@@ -361,7 +355,7 @@ SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', 
 -- Stable functions that read only settings are allowed.  An immutable function gets a warning.  A name is not taken for a part of the query tree.
 SET client_min_messages = warning;
 CREATE VIEW x AS SELECT id, lying(id), age(at, at), jsonb_agg(at) AS " :funcid 1299 {SQLVALUEFUNCTION :op " FROM t GROUP BY id;
-SELECT ruststream.derive('y', 'x', '{id}', key_queries => '{"t": null}', workers => 0);
+SELECT ruststream.derive('y', 'x', '{id}', workers => 0);
 SELECT ruststream.unsubscribe('y');
 
 SET client_min_messages = error;

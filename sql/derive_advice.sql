@@ -61,8 +61,7 @@ CREATE TABLE actor (actor_id int PRIMARY KEY, name text);
 CREATE TABLE film_actor (film_id int, actor_id int, PRIMARY KEY (film_id, actor_id));
 CREATE VIEW document AS SELECT film_id, title, max(name) FROM film LEFT JOIN film_actor USING (film_id) LEFT JOIN actor USING (actor_id) GROUP BY film_id;
 CREATE VIEW advice AS SELECT subscription, source, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL ORDER BY 1, source::text;
-CREATE FUNCTION search() RETURNS regclass RETURN ruststream.derive('search', 'document', '{film_id}', workers => 0, key_queries => '{"film": "SELECT film_id FROM changed",
-	"film_actor": "SELECT film_id FROM changed", "actor": "SELECT film_id FROM changed JOIN film_actor USING (actor_id)"}');
+CREATE FUNCTION search() RETURNS regclass RETURN ruststream.derive('search', 'document', '{film_id}', workers => 0);
 SELECT search();
 SELECT search();
 TABLE advice;
@@ -72,12 +71,12 @@ TABLE advice;
 
 -- An outer join can make a NOT NULL column NULL.
 CREATE VIEW casting AS SELECT film_id, actor_id FROM film LEFT JOIN film_actor USING (film_id);
-SELECT ruststream.derive('pairs', 'casting', '{film_id, actor_id}', workers => 0, key_queries => '{"film": null, "film_actor": null}');
+SELECT ruststream.derive('pairs', 'casting', '{film_id, actor_id}', workers => 0);
 DROP TABLE pairs;
 
 -- Only json_agg has no defined order.
 CREATE VIEW lists AS SELECT film_id, json_agg(actor_id), array_agg(DISTINCT actor_id), string_agg('x', '' ORDER BY actor_id), count(*) FROM film_actor GROUP BY 1;
-SELECT ruststream.derive('listed', 'lists', '{film_id}', workers => 0, key_queries => '{"film_actor": "SELECT film_id FROM changed"}');
+SELECT ruststream.derive('listed', 'lists', '{film_id}', workers => 0);
 DROP TABLE listed;
 
 --
@@ -86,7 +85,7 @@ DROP TABLE listed;
 CREATE TABLE line (cust int NOT NULL, qty int) WITH (autovacuum_enabled = off);
 CREATE VIEW line_sum AS SELECT cust, sum(qty) FROM line GROUP BY 1;
 CREATE FUNCTION reads_whole(name text) RETURNS boolean RETURN (ruststream_internal.log_derived(ruststream_internal.follower(name))).reads_whole;
-SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": "SELECT cust FROM changed"}');
+SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0);
 SELECT reads_whole('total');
 INSERT INTO line SELECT i % 500, 1 FROM generate_series(1, 10000) AS i;
 ANALYZE line;
@@ -108,14 +107,13 @@ INSERT INTO subject SELECT generate_series(1, 10000);
 ANALYZE remark, subject;
 CREATE VIEW remarked AS SELECT * FROM subject LEFT JOIN (SELECT line AS id, sum(n), avg(n), min(n), max(n), stddev(n) FROM remark GROUP BY 1) AS r USING (id);
 SET work_mem = '64kB';
-SELECT ruststream.derive('remarks', 'remarked', '{id}', workers => 0, key_queries => '{"subject": "SELECT id FROM changed", "remark": "SELECT line FROM changed"}');
+SELECT ruststream.derive('remarks', 'remarked', '{id}', workers => 0);
 RESET work_mem;
 SELECT reads_whole('remarks');
 DROP TABLE remarks;
 
 CREATE VIEW staff_sum AS SELECT s.store, sum(l.sum) FROM staff AS s JOIN line_sum AS l ON l.cust = s.id GROUP BY 1;
-SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0,
-	key_queries => '{"staff": "SELECT store FROM changed", "line": "SELECT store FROM changed JOIN staff ON id = cust"}');
+SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0);
 TABLE advice;
 DROP TABLE store_total;
 
@@ -131,7 +129,7 @@ CREATE OPERATOR = (LEFTARG = json, RIGHTARG = json, FUNCTION = same);
 CREATE VIEW called AS SELECT same(j, j) AS k FROM rs_far;
 CREATE VIEW compared AS SELECT nullif(j, j)::text AS k FROM rs_far;
 RESET search_path;
-SELECT ruststream.derive(v, ('rs_far.' || v)::regclass, '{k}', workers => 0, key_queries => '{"rs_far.rs_far": null}') FROM unnest('{called, compared}'::text[]) AS v;
+SELECT ruststream.derive(v, ('rs_far.' || v)::regclass, '{k}', workers => 0) FROM unnest('{called, compared}'::text[]) AS v;
 SELECT missing_index FROM advice WHERE subscription = 'called';
 DROP TABLE called, compared;
 RESET client_min_messages;
@@ -145,12 +143,12 @@ CREATE TABLE ruled (cust int PRIMARY KEY, sum bigint);
 CREATE RULE keep AS ON DELETE TO ruled DO INSTEAD NOTHING;
 CREATE TABLE revoked (cust int PRIMARY KEY, sum bigint);
 REVOKE DELETE ON revoked FROM advice_owner;
-SELECT ruststream.derive('generated', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
-SELECT ruststream.derive('numbered', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
-SELECT ruststream.derive('ruled', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
-SELECT ruststream.derive('revoked', 'line_sum', '{cust}', workers => 0, key_queries => '{"line": null}');
+SELECT ruststream.derive('generated', 'line_sum', '{cust}', workers => 0);
+SELECT ruststream.derive('numbered', 'line_sum', '{cust}', workers => 0);
+SELECT ruststream.derive('ruled', 'line_sum', '{cust}', workers => 0);
+SELECT ruststream.derive('revoked', 'line_sum', '{cust}', workers => 0);
 
--- Traced key queries.  Runs get only a part of this key, which does not begin the index of the target.
+-- Runs get only a part of this key, which does not begin the index of the target.
 DROP INDEX film_actor_actor_id_idx;
 CREATE VIEW billing AS SELECT film_id, row_number() OVER (PARTITION BY film_id ORDER BY name, actor_id) AS place, name FROM film_actor JOIN actor USING (actor_id);
 SELECT ruststream.derive('billed', 'billing', '{place, film_id}', workers => 0);

@@ -36,8 +36,7 @@ INSERT INTO tag VALUES (1, 'a');
 CREATE FUNCTION scale(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1';
 CREATE VIEW inner_view AS SELECT id, scale(price) AS price FROM item;
 CREATE VIEW v AS SELECT id, price FROM inner_view;
-\set item '{"item": "SELECT id FROM changed"}'
-SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item', workers => 0);
+SELECT ruststream.derive('target', 'v', '{id}', workers => 0);
 SELECT outcome();
 
 --
@@ -72,15 +71,14 @@ SELECT outcome();
 -- A source comes and goes
 --
 CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item WHERE id IN (SELECT item FROM tag);
-SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb || '{"tag": "SELECT item FROM changed"}');
+SELECT ruststream.derive('target', 'v', '{id}');
 SELECT outcome();
 INSERT INTO tag VALUES (2, 'b');
 SELECT outcome();
--- The view keeps its table and its column if others take their names, but a key query does not.
-\set tag '{"tag": "SELECT id FROM changed JOIN item ON id = changed.item"}'
-SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb || :'tag');
+-- The key queries keep their table and their column if others take their names, as the view does.
 ALTER TABLE item RENAME TO former;
 CREATE TABLE item (id int);
+DELETE FROM tag WHERE item = 2;
 SELECT outcome();
 DROP TABLE item;
 ALTER TABLE former RENAME TO item;
@@ -88,8 +86,7 @@ BEGIN;
 ALTER TABLE tag RENAME item TO former;
 ALTER TABLE tag ADD item int;
 COMMIT;
-SELECT outcome();
-SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item'::jsonb || '{"tag": "SELECT former AS item FROM changed"}');
+INSERT INTO tag (former, item) VALUES (2, 1);
 SELECT outcome();
 CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item;
 SELECT outcome();
@@ -115,7 +112,7 @@ INSERT INTO item VALUES (1, 10), (2, 20);
 ALTER TABLE item DISABLE TRIGGER USER;
 DELETE FROM item WHERE id = 2;
 SELECT outcome();
-SELECT ruststream.derive('target', 'v', '{id}', key_queries => :'item');
+SELECT ruststream.derive('target', 'v', '{id}');
 SELECT outcome();
 TABLE state;
 -- Since PostgreSQL 17, one partition can get another expression for a generated column.
@@ -190,17 +187,17 @@ TABLE state;
 CREATE TABLE item (id text PRIMARY KEY, cost bigint);
 INSERT INTO item VALUES ('a', 5000000000);
 CREATE VIEW v AS SELECT id AS number, cost AS price FROM item;
-SELECT ruststream.derive('target', 'v', '{number}', key_queries => :'item');
+SELECT ruststream.derive('target', 'v', '{number}');
 SELECT outcome();
 TABLE state;
 -- The values of a column cannot be converted.
 CREATE VIEW dated AS SELECT id AS number, date '2026-01-01' AS price FROM item;
-SELECT ruststream.derive('target', 'dated', '{number}', key_queries => :'item');
+SELECT ruststream.derive('target', 'dated', '{number}');
 -- A key query sees the padding of char(n), as the view does.
 DROP VIEW v, dated;
 ALTER TABLE item ALTER id TYPE char(3);
 CREATE VIEW v AS SELECT concat(id, '!') AS number, cost AS price FROM item;
-SELECT ruststream.derive('target', 'v', '{number}', key_queries => '{"item": "SELECT concat(id, ''!'') FROM changed"}');
+SELECT ruststream.derive('target', 'v', '{number}');
 SELECT outcome();
 UPDATE item SET id = 'b';
 SELECT outcome();

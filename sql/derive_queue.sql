@@ -14,7 +14,7 @@ CREATE INDEX ON vec (topic, id) WHERE done IS NULL;
 CREATE INDEX ON vec (lane, id) WHERE done IS NULL;
 CREATE TABLE dead (LIKE vec);
 CREATE FUNCTION derive(reset name[]) RETURNS regclass LANGUAGE sql AS $$
-	SELECT ruststream.derive('vec', 'texts', '{id}', reset, '{"doc": "SELECT id FROM changed"}', workers => 0)
+	SELECT ruststream.derive('vec', 'texts', '{id}', reset, workers => 0)
 $$;
 CREATE VIEW state AS SELECT state, explanation ~ '^derived table' AS says_why FROM ruststream.status WHERE subscription = 'embed';
 
@@ -82,14 +82,14 @@ SELECT ruststream.subscribe('embed', 'vec', 'handle', workers => 0, transactiona
 CREATE TABLE parted (LIKE texts, PRIMARY KEY (id), done timestamptz) PARTITION BY RANGE (id);
 CREATE TABLE part PARTITION OF parted DEFAULT;
 SELECT ruststream.attach_queue('part', 'id', delete_finished => true), ruststream.subscribe('part', 'part', NULL);
-SELECT ruststream.derive('parted', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0);
-SELECT ruststream.unsubscribe('part'), ruststream.derive('parted', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0);
+SELECT ruststream.derive('parted', 'texts', '{id}', workers => 0);
+SELECT ruststream.unsubscribe('part'), ruststream.derive('parted', 'texts', '{id}', workers => 0);
 SELECT ruststream.subscribe('part', 'part', NULL);
 CREATE INDEX ON parted (id) WHERE done IS NULL;
 SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done');
 SELECT ruststream.purge('part', '0');
 SELECT ruststream.unsubscribe('parted'), ruststream.detach_queue('part');
-SELECT ruststream.derive('part', 'texts', '{id}', key_queries => '{"doc": null}', workers => 0), ruststream.attach_queue('parted', 'id', delete_finished => true);
+SELECT ruststream.derive('part', 'texts', '{id}', workers => 0), ruststream.attach_queue('parted', 'id', delete_finished => true);
 SELECT ruststream.subscribe('parted', 'parted', NULL);
 SELECT ruststream.unsubscribe('part'), ruststream.detach_queue('parted');
 

@@ -1,4 +1,4 @@
--- derive without key queries: parts of a key, all keys, tracing again, and other roles.
+-- What derive traces: parts of a key, all keys, tracing again, and other roles.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -163,7 +163,7 @@ SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
 ALTER VIEW all_shops OWNER TO regress_rs_onlooker;
 SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
 SET ROLE regress_rs_onlooker;
-SELECT ruststream_internal.derive_as('regress_rs_deriver'::regrole, '', NULL, NULL, NULL);
+SELECT ruststream_internal.derive_as('regress_rs_deriver'::regrole, '', NULL, NULL);
 RESET ROLE;
 -- A superuser's own view may not read another role's view.
 CREATE TABLE own_item (id int PRIMARY KEY);
@@ -207,10 +207,10 @@ TABLE open_shop ORDER BY 1;
 
 -- Runs share the plan of their mapping.  The planner calls the immutable function, and each run causes the next one.
 CREATE SEQUENCE planned;
-CREATE FUNCTION note_plan() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$ BEGIN RETURN nextval('planned') > 0; END $$;
+CREATE FUNCTION note_plan() RETURNS int LANGUAGE plpgsql IMMUTABLE AS $$ BEGIN RETURN nextval('planned') * 0; END $$;
 CREATE TABLE step (id int PRIMARY KEY);
-CREATE VIEW steps AS TABLE step;
-SELECT ruststream.derive('taken', 'steps', '{id}', key_queries => '{"step": "SELECT id FROM changed WHERE note_plan()"}', workers => 0);
+CREATE VIEW steps AS SELECT id + note_plan() AS id FROM step;
+SELECT ruststream.derive('taken', 'steps', '{id}', workers => 0);
 CREATE FUNCTION next_step() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO step SELECT new.id + 1 WHERE new.id < 30; RETURN NULL; END $$;
 CREATE TRIGGER next_step AFTER INSERT ON taken FOR EACH ROW EXECUTE FUNCTION next_step();
 INSERT INTO step VALUES (1);

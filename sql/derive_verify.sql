@@ -12,8 +12,7 @@ CREATE TABLE tax (rate int);
 INSERT INTO tax VALUES (0);
 INSERT INTO item SELECT i, 'item ' || i, 1.0 FROM generate_series(1, 9) AS i;
 CREATE VIEW offer_view AS SELECT id, title, price + (SELECT rate FROM tax) AS price, at::date AS day FROM item;
-SELECT ruststream.derive('offer', 'offer_view', '{id}', workers => 0, retry_delay => '1 h',
-	key_queries => '{"item": "SELECT id + 0 / (id - 77) FROM changed", "tax": null}');
+SELECT ruststream.derive('offer', 'offer_view', '{id}', workers => 0, retry_delay => '1 h');
 RESET client_min_messages;
 
 -- Until the table is filled, an empty result would be a lie.
@@ -61,8 +60,12 @@ UPDATE tax SET rate = 1;
 SELECT * FROM ruststream.verify('offer');
 CALL ruststream.drain('offer');
 BEGIN;
-INSERT INTO item (id) VALUES (77);
-SELECT * FROM ruststream.verify('offer');
+SET LOCAL client_min_messages = error;
+CREATE TABLE code (code text, is_number boolean);
+CREATE VIEW number_view AS SELECT code::int FROM code WHERE is_number;
+SELECT ruststream.derive('number', 'number_view', '{code}', workers => 0), ruststream.run_pending('number');
+INSERT INTO code VALUES ('1', true), ('a key query fails for this', false);
+SELECT * FROM ruststream.verify('number');
 ROLLBACK;
 BEGIN;
 SELECT ruststream.refresh('offer', 'SELECT generate_series(0, 100000)');
@@ -85,9 +88,7 @@ CREATE TABLE payment (staff_id int, day date, amount int);
 INSERT INTO staff VALUES (1, 'a b'), (2, 'c');
 INSERT INTO payment VALUES (1, '2030-01-01', 5), (2, '2030-01-01', 7);
 CREATE VIEW sales_view AS SELECT sum(amount) AS total, day, store FROM payment JOIN staff USING (staff_id) GROUP BY store, day;
-SELECT ruststream.derive('sales', 'sales_view', '{store, day}', workers => 0, key_queries => '{
-	"staff": "SELECT store, day FROM changed JOIN payment USING (staff_id)",
-	"payment": "SELECT store, day FROM changed JOIN staff USING (staff_id)"}');
+SELECT ruststream.derive('sales', 'sales_view', '{store, day}', workers => 0);
 RESET client_min_messages;
 CALL ruststream.drain('sales');
 UPDATE staff SET store = 'd' WHERE staff_id = 2;

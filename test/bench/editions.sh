@@ -1,4 +1,5 @@
-# What test/bench/changes and test/bench/derive share.  Source script/lib.sh first, and set the arrays EXTENSION and PLAIN.
+# What test/bench/changes and test/bench/derive share.  Source script/lib.sh first, and set the array EXTENSION.
+# Set the array PLAIN to measure that edition too.
 # shellcheck shell=bash
 
 # Build both editions, and start a server with the role bench.
@@ -47,17 +48,19 @@ measure_edition() {
 	sql -c "DROP DATABASE $1 (FORCE)"
 }
 
-# compare_editions FILE: run a file that includes join.sql in both editions.
+# compare_editions FILE: run a file that includes join.sql in each edition.
 compare_editions() {
 	# These measurements fill the log faster than autovacuum would clean it by default.
 	sql -o /dev/null -c "ALTER SYSTEM SET autovacuum_naptime = '5s'" -c 'SELECT pg_reload_conf()'
 	create_database extension
 	measure_edition extension "$1" "${EXTENSION[@]}"
-	create_database plain
-	for _ in 1 2; do
-		sql -d plain -U bench -c "CALL ruststream.work('1 h')" 2>>"$WORK/tmp/work.log" &
-	done
-	measure_edition plain "$1" "${PLAIN[@]}"
+	if [ -v PLAIN ]; then
+		create_database plain
+		for _ in 1 2; do
+			sql -d plain -U bench -c "CALL ruststream.work('1 h')" 2>>"$WORK/tmp/work.log" &
+		done
+		measure_edition plain "$1" "${PLAIN[@]}"
+	fi
 	sql -o /dev/null -c 'ALTER SYSTEM RESET autovacuum_naptime' -c 'SELECT pg_reload_conf()'
 }
 
@@ -67,11 +70,11 @@ print_rows() { sed 's/|/ | /g; s/.*/| & |/'; }
 # Print the figures of compare_editions.  Omit a row without figures.
 print_comparison() {
 	say
-	say "PostgreSQL $(ask 'SHOW server_version'), $(nproc) cores; ${EXTENSION[0]} rows for the extension, ${PLAIN[0]} for the plain edition"
+	say "PostgreSQL $(ask 'SHOW server_version'), $(nproc) cores; ${EXTENSION[0]} rows for the extension${PLAIN:+, ${PLAIN[0]} for the plain edition}"
 	say
-	say '| | extension | plain edition |'
-	say '| --- | ---: | ---: |'
-	paste -d '|' - extension.figures plain.figures <<'TITLES' | grep -v '||$' | print_rows
+	say "| | extension |${PLAIN:+ plain edition |}"
+	say "| --- | ---: |${PLAIN:+ ---: |}"
+	paste -d '|' - extension.figures ${PLAIN:+plain.figures} <<'TITLES' | grep -v '^[^|]*|*$' | print_rows
 fill / one set-based statement
 the writer of a fifth of the rows / without a trigger
 the same with catching up / the writer and one set-based statement

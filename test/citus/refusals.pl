@@ -48,8 +48,6 @@ sub test_refusals
 
 	refused("SELECT ruststream.on_change('$_', 'note')", 'of Citus, which cannot be a source', "on_change refuses $_")
 	  for qw(spread linked everywhere parted part), "${edition}_tenant.jobs";
-	refused(q{SELECT ruststream.derive('copy', 'above', '{id}')}, 'spread is a distributed table', 'derive refuses a table below its views');
-	refused(q{SELECT ruststream.derive('spread', 'of_ordinary', '{id}')}, 'spread is a distributed table', 'derive refuses a target');
 	refused(attach($_), 'of Citus, which cannot be a queue', "attach_queue refuses $_") for qw(linked everywhere), "${edition}_tenant.jobs";
 	refused("SELECT ruststream.create_queue('${edition}_tenant.tasks')", 'in a distributed schema', 'create_queue refuses a distributed schema');
 	refused(q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'spread')}, 'cannot be the dead-letter table', 'a dead-letter table is refused');
@@ -57,8 +55,6 @@ sub test_refusals
 	define(source('later'), q{SELECT create_distributed_table('later', 'id')});
 	is_broken('later', 'a source that is distributed later breaks its subscription');
 	like(error_of($coordinator, q{CALL ruststream.wait_for('later')}), qr/is broken: .*later is a distributed table/, '.. and wait_for fails');
-	define(q{SELECT ruststream.derive('copy', 'of_ordinary', '{id}', key_queries => '{"ordinary": null}')}, q{SELECT create_distributed_table('copy', 'id')});
-	is_broken(run(q{SELECT subscription FROM ruststream.sources WHERE target IS NOT NULL}), 'so does a target');
 	define(queue('shared'), q{SELECT create_reference_table('shared')});
 	is_broken('shared', 'so does a queue that becomes a reference table');
 	define(table('dead'), q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'dead')}, q{SELECT create_distributed_table('dead', 'id')});
@@ -73,6 +69,10 @@ run('CREATE TABLE country (code integer PRIMARY KEY)', q{SELECT create_reference
 
 $edition = 'extension';
 test_refusals();
+refused(q{SELECT ruststream.derive('copy', 'above', '{id}')}, 'spread is a distributed table', 'derive refuses a table below its views');
+refused(q{SELECT ruststream.derive('spread', 'of_ordinary', '{id}')}, 'spread is a distributed table', 'derive refuses a target');
+define(q{SELECT ruststream.derive('copy', 'of_ordinary', '{id}')}, q{SELECT create_distributed_table('copy', 'id')});
+is_broken(run(q{SELECT subscription FROM ruststream.sources WHERE target IS NOT NULL}), 'a target that is distributed later breaks its subscription');
 refused(add_link($_), 'Citus cannot replace', "a foreign key from $_ to a reference table is refused") for qw(linked_queue linked_source);
 refused("SELECT undistribute_table('$_')", 'Citus cannot replace', "undistribute_table refuses $_") for qw(later copy shared);
 refused(q{SELECT alter_distributed_table('later', shard_count => 2, cascade_to_colocated => false)}, 'Citus cannot replace', 'alter_distributed_table is refused');

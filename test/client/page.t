@@ -195,10 +195,8 @@ ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#
 shows('h1', qr/cannot deliver/, '.. also in the headline');
 
 # The second target reads the first one, and also that target's source.
-app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0,
-		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed'))},
-	'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0,
-		key_queries => jsonb_build_object('"<b>sale"', 'SELECT id FROM changed', 'first', 'SELECT id FROM changed'))},
+app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0)},
+	'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0)},
 	q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
 my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
 ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');

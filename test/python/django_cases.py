@@ -1,7 +1,6 @@
 """Tests of ruststream.django.  django.pl runs them in the project examples/django."""
 
 import io
-import json
 from datetime import timedelta
 from importlib import import_module
 from unittest.mock import patch
@@ -9,8 +8,10 @@ from unittest.mock import patch
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
-from django.db import IntegrityError, connection, transaction
-from django.test import TestCase, TransactionTestCase
+from django.db import IntegrityError, NotSupportedError, connection, transaction
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+from django.test import TestCase, TransactionTestCase, tag
 from django.utils import timezone
 from shop.models import Invoice, Message, Order, Product, Sales
 from shop.tasks import task
@@ -18,7 +19,7 @@ from shop.tasks import task
 import ruststream
 from ruststream import definitions, tasks
 from ruststream.deliveries import TransactionEnded
-from ruststream.django import Backend, Underive, each, on_change, run_pending
+from ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
 
 
 def query(text):
@@ -252,10 +253,21 @@ class Migrations(TransactionTestCase):
         self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(3,)])
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
 
+    @tag("plain")
+    def test_derive_is_refused(self):
+        migration = Migration("copy", "shop")
+        migration.operations = [Derive("copy", "TABLE shop_order", key=["id"])]
+        for migration.atomic in True, False:
+            with self.assertRaisesRegex(NotSupportedError, "HINT: .*on_change") as e:
+                with connection.schema_editor(atomic=migration.atomic) as editor:
+                    migration.apply(ProjectState(), editor)
+            self.assertEqual(e.exception.__cause__.sqlstate, "0A000")
+            self.assertEqual(query("SELECT to_regclass('copy_view')"), [(None,)])
+
+    @tag("extension")
     def test_underive(self):
         [derive] = import_module("shop.migrations.0002_sales").Migration.operations
-        queries = json.loads(derive.key_queries)
-        drop = Underive(derive.table, derive.query, key=derive.key, key_queries=queries)
+        drop = Underive(derive.table, derive.query, key=derive.key)
         for step, name in (drop.database_forwards, None), (
             drop.database_backwards,
             "shop_sales",
@@ -270,5 +282,6 @@ class Migrations(TransactionTestCase):
         Order.objects.create(product=Product.objects.create(title="a", price=1))
         migrate()
         run_pending()
-        self.assertEqual(Sales.objects.get().quantity, 1)
         self.assertEqual(Invoice.objects.count(), 1)
+        if connection.settings_dict["TEST"]["TEMPLATE"] == "extension":
+            self.assertEqual(Sales.objects.get().quantity, 1)

@@ -252,6 +252,7 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_prepare_on_a_derived_table(db, work):
     db.execute(
         """
@@ -262,14 +263,12 @@ def test_prepare_on_a_derived_table(db, work):
             processed_at timestamptz, locked_until timestamptz);
         CREATE INDEX ON vector (id) WHERE processed_at IS NULL;
         SELECT ruststream.derive('vector', 'film_text', key => '{id}',
-            reset => '{size, processed_at, locked_until}',
-            key_queries => '{"film": "SELECT id FROM changed"}');
+            reset => '{size, processed_at, locked_until}');
         SELECT ruststream.attach_queue('vector', 'id',
             processed_at_column => 'processed_at', locked_until_column => 'locked_until');
         SELECT ruststream.subscribe('embed', 'vector', NULL)
         """
     )
-    db.execute("SELECT ruststream.run_pending()")
     db.until("(SELECT count(*) = 5 FROM vector)")
     batches = []
 

@@ -1,5 +1,5 @@
-# The model test of on_change and derive, on both editions.  Two subscriptions and a derived table maintain a document per
-# film, from five tables.  Two more derived tables are a rollup, and a rollup on top of it.  In each round, 20 sessions
+# The model test of on_change, on both editions, and of derive.  Two subscriptions and a derived table maintain a document
+# per film, from five tables.  Two more derived tables are a rollup, and a rollup on top of it.  In each round, 20 sessions
 # write at random, while workers are killed or a migration runs.  When the writers have paused and wait_for has returned,
 # all results must equal freshly computed ones.  The rounds are short, because later runs would repair earlier errors.
 #
@@ -79,29 +79,19 @@ CREATE OR REPLACE VIEW rollup_view AS SELECT c.<name> AS category, f.rentals % 4
 	FROM <film> AS f JOIN film_category USING (film_id) JOIN category AS c USING (category_id) GROUP BY 1, 2
 SQL
 
-# On the plain edition, derived tables make the rounds much more expensive, so only script/torture has them there.
-sub derives { return $edition eq 'extension' || $ENV{MODEL_SECONDS}; }
+sub derives { return $edition eq 'extension'; }
 
-# Return the statements that define the derived tables.  Only the plain edition gets key queries.
+# Return the statements that define the derived tables.
 sub derivation
 {
 	return unless derives();
-	my $films = 'SELECT film_id::int FROM changed';    # A migration retypes that column.
-	my $groups = 'SELECT <name>, rentals % 4 FROM changed';
-	my @queries = map { $edition eq 'plain' ? "jsonb_object(ARRAY[@{[ join ', ', map { qq('$_') } @$_ ]}])" : 'NULL' }
-		[ '<film>' => $films, '<film_actor>' => $films, film_category => $films,
-			'<actor>' => "$films JOIN <film_actor> USING (actor_id)", category => "$films JOIN film_category USING (category_id)" ],
-		[ '<film>' => "$groups JOIN film_category USING (film_id) JOIN category USING (category_id)",
-			film_category => "$groups JOIN <film> USING (film_id) JOIN category USING (category_id)",
-			category => "$groups JOIN film_category USING (category_id) JOIN <film> USING (film_id)" ],
-		[ rollup => 'SELECT shelf FROM changed' ];
 	my $settings = "retry_delay => '10 ms', max_retry_delay => '50 ms'";
 
 	return "$views;
-		SELECT ruststream.derive('by_view', 'document_view', '{film_id}', key_queries => $queries[0], workers => 3, $settings);
-		SELECT ruststream.derive('rollup', 'rollup_view', '{category, shelf}', key_queries => $queries[1], workers => 2, $settings);
+		SELECT ruststream.derive('by_view', 'document_view', '{film_id}', workers => 3, $settings);
+		SELECT ruststream.derive('rollup', 'rollup_view', '{category, shelf}', workers => 2, $settings);
 		CREATE OR REPLACE VIEW total_view AS SELECT shelf, sum(films) AS films, sum(extra) AS extra FROM rollup GROUP BY shelf;
-		SELECT ruststream.derive('total', 'total_view', '{shelf}', key_queries => $queries[2], $settings)";
+		SELECT ruststream.derive('total', 'total_view', '{shelf}', $settings)";
 }
 
 # -------------------------------------------------------------------- the writers

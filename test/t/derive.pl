@@ -1,4 +1,4 @@
-# Derived tables with workers: definitions that workers follow, the exclusion of runs for all keys, and dumps of both editions.
+# Derived tables with workers: definitions that workers follow, the exclusion of runs for all keys, and dumps.
 use strict;
 use warnings;
 
@@ -13,7 +13,7 @@ build_locale();
 my $node = new_node('derive', extension => 0, conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN; CREATE DATABASE shop OWNER app; CREATE DATABASE plain OWNER app');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE shop OWNER app');
 
 my ($app, $root) = map { $node->open_session('shop', $_) } 'app', $superuser;
 
@@ -26,7 +26,8 @@ sub fresh_rows
 	return rows_of($app, $_[0]);
 }
 
-my $shop = <<'SQL';
+ask($root, 'CREATE EXTENSION ruststream');
+ask($app, <<'SQL');
 CREATE TABLE item (gone int, id int PRIMARY KEY, kind int);
 ALTER TABLE item DROP gone;
 CREATE TABLE kind (id int PRIMARY KEY, name text);
@@ -35,8 +36,6 @@ INSERT INTO kind VALUES (1, 'a'), (2, 'b');
 CREATE VIEW joined AS SELECT i.id, k.name FROM item AS i JOIN kind AS k ON k.id = i.kind;
 CREATE VIEW listed AS SELECT id, name FROM joined;
 SQL
-ask($root, 'CREATE EXTENSION ruststream');
-ask($app, $shop);
 
 # ------------------------------------------------------------------ definitions
 
@@ -154,51 +153,28 @@ ask($app, 'DROP TABLE late');
 
 my $directory = PostgreSQL::Test::Utils::tempdir();
 
-# Dump a database with waiting changes, and restore it into a new one.  Return a session of the owner.
-sub copy
-{
-	my ($from, $to, $owner, $restorer, @options) = @_;
-
-	ask($root, "CREATE DATABASE $to OWNER $owner");
-	$node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/$to", $from ]) or die 'the dump has failed';
-	$node->run_log([ 'pg_restore', '-U', $restorer, '--exit-on-error', @options, '-d', $to, "$directory/$to" ]) or die 'the restore has failed';
-	return $node->open_session($to, $owner);
-}
-
-my $changes = "UPDATE kind SET name = 'c' WHERE id = 1; DELETE FROM item WHERE id = 2";
-ask($app, "SELECT ruststream.alter_subscription('listing', workers => 0); $changes");
-my $copy = copy('shop', 'restored', 'app', $superuser);
+ask($app, "SELECT ruststream.alter_subscription('listing', workers => 0); UPDATE kind SET name = 'c' WHERE id = 1; DELETE FROM item WHERE id = 2");
+ask($root, 'CREATE DATABASE restored OWNER app');
+$node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/dump", 'shop' ]) or die 'the dump has failed';
+$node->run_log([ 'pg_restore', '--exit-on-error', '-d', 'restored', "$directory/dump" ]) or die 'the restore has failed';
+my $copy = $node->open_session('restored', 'app');
 ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'SELECT ruststream.resume()', "CALL ruststream.drain('listing')";
 is(rows_of($copy, 'listing'), '(1,c,1) (3,b,0)', 'a restored derived table handles the changes from before the dump and after the restore');
 ask($copy, $_) for "UPDATE kind SET name = 'd' WHERE id = 2", "CALL ruststream.drain('listing')";
 is(rows_of($copy, 'listing') . ask($copy, 'SELECT count(*) FROM ruststream.failure'), '(1,c,1) (3,d,0)0', 'and later ones');
 
-my $plain = $node->open_session('plain', 'app');
-$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
-ask($plain, $shop);
-like(eval { ask($plain, $derive) } // $@, qr/key_queries has no query for public.item, public.kind/, 'the plain edition names the missing key queries');
-ask($plain, $_) for <<'SQL', "CALL ruststream.drain('listing')", $changes;
-SELECT ruststream.derive('listing', 'listed', '{id}',
-	key_queries => '{"item": "SELECT id FROM changed", "kind": "SELECT i.id FROM changed AS k JOIN item AS i ON i.kind = k.id"}')
-SQL
-$copy = copy('plain', 'inherited', 'heir', 'heir', '--no-owner');
-ask($copy, $_) for 'SELECT ruststream.resume()', 'INSERT INTO item VALUES (3, 2)', "CALL ruststream.drain('listing')";
-is(rows_of($copy, 'listing'), '(1,c) (3,b)', 'another role can restore a derived table of the plain edition');
-
 # A reader keeps a concurrent DETACH from finishing.  The key comes from two tables, and the other one changes meanwhile.
-for my $database ('shop', 'plain')
-{
-	my ($owner, $reader) = map { $node->open_session($database, 'app') } 1 .. 2;
-	my $sales = sub { ask($owner, "SELECT ruststream.run_pending('sales')"); return rows_of($owner, 'sales') };
-	my $begin_detach = sub {
-		ask($reader, "BEGIN; SELECT FROM $_[0]");
-		$owner->do("ALTER TABLE $_[0] DETACH PARTITION $_[1] CONCURRENTLY", { pg_async => PG_ASYNC });
-		wait_until($node, 'SELECT count(*) FROM pg_inherits WHERE inhdetachpending', 1, $database);
-		$owner->pg_cancel;
-		ask($reader, 'COMMIT');
-	};
+my ($owner, $reader) = map { $node->open_session('shop', 'app') } 1 .. 2;
+my $sales = sub { ask($owner, "SELECT ruststream.run_pending('sales')"); return rows_of($owner, 'sales') };
+my $begin_detach = sub {
+	ask($reader, "BEGIN; SELECT FROM $_[0]");
+	$owner->do("ALTER TABLE $_[0] DETACH PARTITION $_[1] CONCURRENTLY", { pg_async => PG_ASYNC });
+	wait_until($node, 'SELECT count(*) FROM pg_inherits WHERE inhdetachpending', 1, 'shop');
+	$owner->pg_cancel;
+	ask($reader, 'COMMIT');
+};
 
-	ask($owner, <<'SQL');
+ask($owner, <<'SQL');
 CREATE TABLE till AS SELECT 1 AS till, 1 AS store;
 CREATE TABLE sale (till int, day int) PARTITION BY LIST (day);
 CREATE TABLE sale_1 PARTITION OF sale FOR VALUES IN (1);
@@ -207,36 +183,28 @@ INSERT INTO sale VALUES (1, 1), (1, 2);
 CREATE VIEW sold AS SELECT store, day FROM sale JOIN till USING (till);
 CREATE TABLE sales (LIKE sold, PRIMARY KEY (store, day)) PARTITION BY RANGE (day);
 CREATE TABLE sales_1 PARTITION OF sales FOR VALUES FROM (0) TO (9);
-SELECT ruststream.derive('sales', 'sold', '{store, day}', workers => 0, key_queries => jsonb_build_object(
-	'sale', 'SELECT store, day FROM changed JOIN till USING (till)', 'till', 'SELECT store, day FROM changed JOIN sale USING (till)'))
+SELECT ruststream.derive('sales', 'sold', '{store, day}', workers => 0)
 SQL
-	$sales->();
-	$begin_detach->('sale', 'sale_2');
-	ask($owner, 'UPDATE till SET store = 2');
-	is($sales->(), '(2,1)', "$database: the rows of a partition leave the target while its DETACH is pending");
-	ask($owner, $_) for 'INSERT INTO sales VALUES (0, 0)', 'ALTER TABLE sale DETACH PARTITION sale_2 FINALIZE';
-	is($sales->(), '(2,1)', "$database: the end of that DETACH refreshes all keys");
-	$begin_detach->('sales', 'sales_1');
-	like(eval { $sales->() } // $@, qr/no partition/, "$database: a pending DETACH of the target's partition is noticed too");
-	ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
-}
+$sales->();
+$begin_detach->('sale', 'sale_2');
+ask($owner, 'UPDATE till SET store = 2');
+is($sales->(), '(2,1)', "the rows of a partition leave the target while its DETACH is pending");
+ask($owner, $_) for 'INSERT INTO sales VALUES (0, 0)', 'ALTER TABLE sale DETACH PARTITION sale_2 FINALIZE';
+is($sales->(), '(2,1)', "the end of that DETACH refreshes all keys");
+$begin_detach->('sales', 'sales_1');
+like(eval { $sales->() } // $@, qr/no partition/, "a pending DETACH of the target's partition is noticed too");
+ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
 
 # One session defines a derived table, and a session with other settings follows its definition and does its runs.
 for my $case (
-	[ 'shop', 'traced', 'lc_monetary = "de_DE"', 'lc_monetary = "C"' ],
-	[ 'shop', 'given', 'DateStyle = dmy', 'DateStyle = mdy' ],
-	[ 'shop', 'traced', 'standard_conforming_strings = on', 'standard_conforming_strings = off' ],
-	[ 'shop', 'given', 'standard_conforming_strings = on', 'standard_conforming_strings = off' ],
-	[ 'plain', 'given', 'standard_conforming_strings = off', 'standard_conforming_strings = on' ])
+	[ 'lc_monetary = "de_DE"', 'lc_monetary = "C"' ],
+	[ 'standard_conforming_strings = on', 'standard_conforming_strings = off' ],
+	[ 'standard_conforming_strings = off', 'standard_conforming_strings = on' ])
 {
-	my ($database, $kind, $defined_with, $run_with) = @$case;
+	my ($defined_with, $run_with) = @$case;
 	next if "@$case" =~ /off/ && $node->pg_version->major >= 19; # where that setting is always on
-	my ($definer, $runner) = map { $node->open_session($database, 'app') } 1 .. 2;
+	my ($definer, $runner) = map { $node->open_session('shop', 'app') } 1 .. 2;
 	my $run = "SELECT ruststream.run_pending('sizes')";
-	my $backslash = $defined_with =~ /off/ ? q{'\\\\'} : q{'\\'};
-	my $day = $defined_with =~ /dmy/ ? '31/12/2020' : '2020-12-31';
-	my $queries = $kind eq 'traced' ? 'NULL' : "jsonb_build_object('file', 'SELECT id FROM changed',
-		'folder', \$\$SELECT id FROM changed AS c JOIN file AS f ON c.path = replace(f.path, $backslash, '/') WHERE now() > '$day'\$\$)";
 
 	ask($runner, <<'SQL');
 CREATE TABLE file (id int PRIMARY KEY, path text, price money);
@@ -245,44 +213,31 @@ INSERT INTO file VALUES (1, 'a\b', 1);
 INSERT INTO folder VALUES ('a/b', 1001, 1);
 CREATE VIEW filed AS SELECT f.id, d.size FROM file AS f JOIN folder AS d ON (d.path, d.price) = (replace(f.path, '\', '/'), f.price + '1000')
 SQL
-	ask($definer, $_) for "SET $defined_with", "SELECT ruststream.derive('sizes', 'filed', '{id}', key_queries => $queries, workers => 0)";
+	ask($definer, $_) for "SET $defined_with", "SELECT ruststream.derive('sizes', 'filed', '{id}', workers => 0)";
 	is(eval { ask($runner, $_) for "SET $run_with", $run, 'UPDATE folder SET size = 2', $run; rows_of($runner, 'sizes') } // $@, '(1,2)',
-		"$database: a $kind key query that was defined with $defined_with works with $run_with");
+		"a key query that was defined with $defined_with works with $run_with");
 	ask($runner, $_) for "SELECT ruststream.unsubscribe('sizes')", 'DROP TABLE sizes, file, folder CASCADE';
 }
 
-my $worker = $node->open_session('plain', 'app');
-$worker->do("CALL ruststream.work('1 h')", { pg_async => PG_ASYNC });
-wait_until($node, 'SELECT count(*) FROM listing', 1, 'plain');
-ask($plain, 'CREATE OR REPLACE VIEW joined AS SELECT i.id, upper(k.name) AS name FROM item AS i JOIN kind AS k ON k.id = i.kind');
-wait_for($node, 'SELECT name FROM listing', 'an idle work notices a replaced view', 'C', 'plain');
-
-ask($plain, <<'SQL');
+ask($app, <<'SQL');
 CREATE DOMAIN code AS text;
 CREATE FUNCTION normal(code) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT upper($1)';
 CREATE TABLE coded AS SELECT 'a'::code;
 CREATE VIEW normals AS SELECT DISTINCT normal(code) FROM coded;
-SELECT ruststream.derive('normal', 'normals', '{normal}', key_queries => '{"coded": "SELECT normal(code) FROM changed"}')
+SELECT ruststream.derive('normal', 'normals', '{normal}')
 SQL
-my $wait = "CALL ruststream.wait_for('normal', $patience)";
-ask($plain, $_) for $wait, "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'", "INSERT INTO coded VALUES ('b')", $wait;
-is(rows_of($plain, 'normal'), '(A) (B)', 'work notices a new overload of a function that a key query calls for a domain');
+fresh_rows('normal');
+ask($app, $_) for "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'", "INSERT INTO coded VALUES ('b')";
+is(fresh_rows('normal'), '(A) (B)', 'a key query does not call a new overload of the function that the view calls for a domain');
 
-ask($plain, <<'SQL');
+ask($app, <<'SQL');
 CREATE COLLATION bytes FROM "C";
 CREATE TABLE word (word text COLLATE bytes);
 CREATE VIEW initials AS SELECT DISTINCT ascii(upper(word)) FROM word;
-SELECT ruststream.derive('initial', 'initials', '{ascii}', key_queries => '{"word": "SELECT ascii(upper(word)) FROM changed"}')
+SELECT ruststream.derive('initial', 'initials', '{ascii}')
 SQL
-$wait = "CALL ruststream.wait_for('initial', $patience)";
-ask($plain, $_) for $wait, "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')", 'INSERT INTO word VALUES (chr(233))', $wait;
-is(rows_of($plain, 'initial'), '(233)', 'work notices that another collation has taken the name of a column\'s');
-$worker->pg_cancel;
-
-my $mover = $node->open_session('plain', $superuser);
-ask($mover, $_) for "CREATE EXTENSION ruststream VERSION 'plain'", 'ALTER EXTENSION ruststream UPDATE';
-$app = $node->open_session('plain', 'app');
-ask($app, "UPDATE kind SET name = 'e'");
-is(fresh_rows('listing'), '(1,E)', 'a derived table continues after the move to the extension');
+fresh_rows('initial');
+ask($app, $_) for "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')", 'INSERT INTO word VALUES (chr(233))';
+is(fresh_rows('initial'), '(233)', 'a worker notices that another collation has taken the name of a column\'s');
 
 done_testing();

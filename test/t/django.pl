@@ -79,8 +79,9 @@ PYTHON
 
 	wait_for($node, q{
 		SELECT (SELECT count(*) FROM ruststream_tasks.task), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
-			(SELECT quantity FROM shop_sales), EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
-		"$edition: tasks, changes, the derived table and the schedule have run", '0|40|green-tea|40|t', $edition);
+			EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
+		"$edition: tasks, changes and the schedule have run", '0|40|green-tea|t', $edition);
+	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition) if $edition eq 'extension';
 	$worker->signal('TERM');
 	succeeds("$edition: the worker exits after SIGTERM", $worker, $output);
 	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice");
@@ -88,16 +89,27 @@ PYTHON
 	return;
 }
 
-# The other cases test only the Python code, and cost more on the plain edition.
-my %cases = (extension => 'django_cases', plain => 'django_cases.Migrations');
-foreach my $edition (sort keys %cases)
-{
-	succeeds("$edition: Django's tests pass in parallel",
-		start($edition, qw(manage.py test --settings=django_settings --parallel=2 shop), $cases{$edition}));
-	test_kills($edition);
-}
 succeeds('the example is formatted', start('empty', qw(-m black --check --quiet .)));
 succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
+
+# The other cases test only the Python code, and cost more on the plain edition.
+my %cases = (
+	extension => [qw(--exclude-tag=plain django_cases)],
+	plain => [qw(--exclude-tag=extension django_cases.Migrations)]);
+foreach my $edition (sort keys %cases)
+{
+	if ($edition eq 'plain')
+	{
+		# Do what the example's migration of the derived table says.
+		my $copy = PostgreSQL::Test::Utils::tempdir();
+		system_or_bail('cp', '-R', "$directory/.", $copy);
+		unlink "$copy/shop/migrations/0002_sales.py" or die $!;
+		$directory = $copy;
+	}
+	succeeds("$edition: Django's tests pass in parallel",
+		start($edition, qw(manage.py test --settings=django_settings --parallel=2), @{ $cases{$edition} }, 'shop'));
+	test_kills($edition);
+}
 
 my ($setting, $task) = slurp_file(source_dir() . '/docs/django.md') =~ /^```python\n(.*?)^```$/msg;
 $directory = PostgreSQL::Test::Utils::tempdir();

@@ -161,15 +161,10 @@ is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be
 is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream_internal.change), count(*) FROM pg_proc WHERE proname ~ '^recorder_'}),
 	'0|0', 'work deletes a subscription with its last source');
 
-# As a worker does, a session finds that the view was dropped.  It waits for a transaction that gives the derived table a new one.
-my $derive = q{CREATE VIEW keys AS SELECT DISTINCT key FROM seen; SELECT FROM ruststream.derive('copy', 'keys', '{key}', key_queries => '{"seen": null}')};
-run_as('app', $derive, 'DROP VIEW keys');
-$other = $node->open_session('shop', 'app');
-$other->do("SET client_min_messages = warning; BEGIN; $derive");
-my $waiter = IPC::Run::start([ 'psql', '-XU', 'app', '-d', $node->connstr('shop'), '-c', 'SELECT ruststream_internal.forget_sources()' ], '<', \undef, '&>', \my $ignored);
-wait_until($node, 'SELECT count(*) > 0 FROM pg_locks WHERE NOT granted');
-$other->do('COMMIT');
-$waiter->finish;
-is(run_as('app', $state), 'external', 'a session that forgets a dropped view keeps its successor');
+for my $call (q{derive('copy', 'keys', '{key}')}, q{verify('seen')})
+{
+	my (undef, undef, $error) = $node->psql('shop', "CREATE TEMP VIEW keys AS TABLE seen; SELECT ruststream.$call", extra_params => [qw(-U app -v VERBOSITY=verbose)]);
+	like($error, qr/ERROR:  0A000: ruststream.\w+ needs the extension\n.*^HINT:  .*install the extension/ms, "$call is refused");
+}
 
 done_testing();

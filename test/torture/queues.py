@@ -1,6 +1,5 @@
 """The two editions, with handlers that run inside the server."""
 
-import json
 import random
 import time
 
@@ -26,13 +25,6 @@ QUEUES = {
 }
 DEAD_LETTERS = {'row lock, dead letters': 'dead_rows', 'lease, dead letters': 'dead_leases'}
 
-# The tables that must equal their views in the end, and their keys.
-MAINTAINED = {
-	'on_change': ('category_size', 'category_id'),
-	'derive, a join': ('byline', 'id'),
-	'derive, a rollup of that join': ('category_authors', 'category_id'),
-}
-
 ALL_WORKERS = 'all workers at once'
 CLOCK = 'the clock jumped'
 TIMEOUT = 'a handler timed out'
@@ -44,11 +36,11 @@ class Queues(Postgres):
 
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
-	key_queries: that argument of derive, for each derived table that needs it
+	derived: the derived tables and their keys, by their titles in the report
 	"""
 
 	settings = ''
-	key_queries = {}
+	derived = {}
 	accidents = {
 		CLOCK: None,
 		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
@@ -61,8 +53,8 @@ class Queues(Postgres):
 		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
 		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
-		self.derive('byline', 'id')
-		self.derive('category_authors', 'category_id')
+		for target, key in self.derived.values():
+			self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}')")
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
@@ -83,14 +75,6 @@ class Queues(Postgres):
 				$$ SELECT leave_effect('{name}', id, seconds => 0.001) FROM unnest(tasks) $$""")
 		self.sql(f"""SELECT ruststream.subscribe('{name}', '"{name}"', '{handler}', workers => 2, retry_delay => '10 ms',
 			max_retry_delay => '100 ms' {self.settings} {subscription and ',' + subscription})""")
-
-	def derive(self, target, key):
-		queries = f", key_queries => '{json.dumps(self.key_queries[target])}'" if self.key_queries else ''
-		self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}'{queries})")
-
-	def read_log(self, text):
-		super().read_log(text)
-		self.events[INTERRUPTED_RUN] += text.count('a run lingers') - text.count('a run goes on')
 
 	def publish(self):
 		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles()')
@@ -192,7 +176,7 @@ class Queues(Postgres):
 		"""Treat each key as a task, which is lost if its row differs from that of the view."""
 		with self.reported():
 			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream_internal.change', role='postgres')[0][0], 'the last changes')
-		for name, (table, key) in MAINTAINED.items():
+		for name, (table, key) in {'on_change': ('category_size', 'category_id'), **self.derived}.items():
 			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
 				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")
 			yield Result(name, keys, wrong, None, None, 0, 0)
@@ -208,6 +192,7 @@ ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"
+	derived = {'derive, a join': ('byline', 'id'), 'derive, a rollup of that join': ('category_authors', 'category_id')}
 	accidents = {
 		**Queues.accidents,
 		'a handler was cancelled': """SELECT FROM (SELECT * FROM ruststream.running_delivery
@@ -221,6 +206,7 @@ ruststream.crash_restart_delay = 0
 
 	def read_log(self, text):
 		super().read_log(text)
+		self.events[INTERRUPTED_RUN] += text.count('a run lingers') - text.count('a run goes on')
 		self.events[TIMEOUT] += text.count('cancelled after its timeout')
 
 
@@ -235,10 +221,6 @@ client_min_messages = error
 """
 	# A new session serves the subscriptions in name order, each for 100 ms, so it needs this long to reach the last one.
 	pause = 2
-	key_queries = {
-		'byline': {'article': 'SELECT id FROM changed', 'author': 'SELECT r.id FROM changed JOIN article AS r ON r.author_id = changed.id'},
-		'category_authors': {'byline': 'SELECT category_id FROM changed'},
-	}
 	sessions = ()
 
 	def install(self):

@@ -1,4 +1,4 @@
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 from ruststream.django import run_pending
 
 from .models import Message, Order, Product, Sales
@@ -30,6 +30,7 @@ class Shop:
         self.assertEqual(self.order.invoice_set.get().amount, 6)
         self.assertIsNotNone(Order.objects.get().invoiced_at)
 
+    @tag("extension")
     def test_sales(self):
         Order.objects.create(product=self.tea, quantity=5)
         run_pending()

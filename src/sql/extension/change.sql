@@ -34,7 +34,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
 -- Call start_derived as another role.  Error: 42501 the caller is no superuser, or workers cannot connect as that role.
 CREATE OR REPLACE FUNCTION ruststream_internal.derive_as(owner oid, path text, u ruststream_internal.subscription,
-	d ruststream_internal.derived, key_queries jsonb)
+	d ruststream_internal.derived)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_derive_as';

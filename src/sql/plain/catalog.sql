@@ -138,9 +138,7 @@ AS $$
 BEGIN
 	IF ruststream_internal.has_runs(s) THEN
 		RETURN ARRAY(SELECT o.relation FROM ruststream_internal.source AS o
-				WHERE o.subscription_id = s.id ORDER BY o.id)
-			|| (SELECT array_remove(ARRAY[d.target, d.view], NULL) FROM ruststream_internal.derived AS d
-				WHERE d.subscription_id = s.id);
+				WHERE o.subscription_id = s.id ORDER BY o.id);
 	END IF;
 	RETURN ARRAY[s.queue, s.dead_letter_table];
 END $$;

@@ -27,14 +27,6 @@ BEGIN
 	EXECUTE statement;
 END $$;
 
--- Return no row, because only the extension can trace a view.
-CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[])
-RETURNS SETOF ruststream_internal.mapping
-LANGUAGE plpgsql STABLE
-AS $$
-BEGIN
-END $$;
-
 -- Check a subscription's settings and privileges, and return its function.
 CREATE OR REPLACE FUNCTION ruststream_internal.function_of(subscription_id integer)
 RETURNS oid
@@ -111,7 +103,7 @@ EXCEPTION
 		RAISE query_canceled USING MESSAGE = 'the handler was cancelled', DETAIL = SQLERRM;
 END $$;
 
--- Lock a subscription's sources, which its function will most likely read, and its target and view.  Error: 55P03 if "waits" is false.
+-- Lock a subscription's sources, which its function will most likely read.  Error: 55P03 if "waits" is false.
 CREATE OR REPLACE FUNCTION ruststream_internal.lock_sources(subscription_id integer, waits boolean)
 RETURNS void
 LANGUAGE plpgsql

@@ -330,24 +330,17 @@ BEGIN
 	IF ruststream_internal.has_runs(s) THEN
 		settings := concat(settings,
 			ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream_internal.source AS o
-				WHERE o.subscription_id = s.id ORDER BY o.id),
-			(SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id));
+				WHERE o.subscription_id = s.id ORDER BY o.id));
 	END IF;
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
 		settings := concat(settings,
 			ARRAY(SELECT ruststream_internal.citus_kind(t) FROM unnest(ruststream_internal.tables_of(s)) AS t));
 	END IF;
 	RETURN hashtextextended(concat(settings,
-		ARRAY(SELECT (d.target::oid, d.columns, d.reset, pg_partition_root(d.target)::oid)
-			FROM ruststream_internal.derived AS d
-			WHERE d.target IN (s.queue, s.dead_letter_table) OR pg_partition_root(d.target) IS NOT NULL),
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules,
 				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
-				-- A derived table chooses its statements again when a table has doubled.
-				CASE s.handler_oid WHEN 'ruststream_internal.derived_table(text[])'::regprocedure
-					THEN floor(log(2, greatest(c.relpages, 1))) END,
 				-- Only the collations and types of users can be renamed or overloaded.
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
 						CASE WHEN a.atttypid >= 16384 THEN (ruststream_internal.column_type(c.oid, a.attname),

@@ -82,10 +82,6 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s keeps no processed rows', queue),
 			HINT = 'Attach the queue with processed_at_column to keep them.';
-	ELSIF EXISTS (SELECT FROM ruststream_internal.derived_with(queue)) THEN
-		RAISE wrong_object_type USING
-			MESSAGE = format('derived table %s cannot be purged', queue),
-			HINT = 'Remove the rows from its view instead.';
 	END IF;
 	RETURN ruststream_internal.change_rows(path, queue,
 		$sql$SELECT q.ctid, q.tableoid, ''::text FROM {table} AS q

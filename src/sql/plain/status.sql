@@ -19,13 +19,11 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
 	s.handler_oid
 FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
--- Hide a subscription that sweep() will delete, because its queue, its target or its last source was dropped.
+-- Hide a subscription that sweep() will delete, because its queue or its last source was dropped.
 -- With Citus, it stays: see keeps_orphans().
 WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
 	OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
 		AND (s.queue <> 'ruststream_internal.change'::regclass OR coalesce(
-			(SELECT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target)
-				FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id),
 			(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation))
 				FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id),
 			true))

@@ -433,8 +433,6 @@ BEGIN
 	IF s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
 	END IF;
-	PERFORM ruststream_internal.check_target_queue(
-		s.queue, s.transactional, s.dead_letter_table, s.dead_letter_group IS NOT NULL);
 	FOR missing IN
 		SELECT m AS index FROM ruststream_internal.missing_indexes(queue) AS m WHERE NOT ruststream_internal.has_runs(s)
 	LOOP

@@ -20,6 +20,36 @@ BEGIN
 	RETURN plan;
 END $$;
 
+-- Return the definition of a derived table, or NULL for another subscription.
+CREATE OR REPLACE FUNCTION ruststream_internal.log_derived(subscription_id integer)
+RETURNS ruststream_internal.derived
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1);
+END $$;
+
+/*
+ * Return the subscriptions of the derived tables from which a subscription gets its changes, directly or indirectly.
+ * This must run as the owner of our tables.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.upstream(subscription_id integer)
+RETURNS integer[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN ARRAY(WITH RECURSIVE chain (id, is_start) AS (
+			SELECT $1, true
+			UNION
+			SELECT d.subscription_id, false FROM chain AS c JOIN ruststream_internal.source AS s ON s.subscription_id = c.id, ruststream_internal.tree(s.relation) AS t (tables),
+				ruststream_internal.derived AS d
+			WHERE d.target = ANY (t.tables) OR d.target IN (SELECT pg_partition_ancestors(s.relation)))
+		SELECT c.id FROM chain AS c WHERE NOT c.is_start ORDER BY c.id);
+END $$;
+
 -- Add entries.  Their writer is not kept, because no trigger has recorded them.
 CREATE OR REPLACE FUNCTION ruststream_internal.log_put(subscription_id integer, entries ruststream_internal.change[])
 RETURNS void

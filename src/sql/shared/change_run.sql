@@ -159,14 +159,18 @@ DECLARE
 	function pg_catalog.oid := ruststream_internal.function_of(subscription_id);
 	plan ruststream_internal.plan := ruststream_internal.log_settings(subscription_id);
 	sources ruststream_internal.source[] := coalesce(ruststream_internal.log_sources(subscription_id), '{}');
-	has_given_query boolean := EXISTS (SELECT FROM unnest(sources) AS o WHERE o.key_query <> '' AND o.is_traced IS NOT TRUE);
+	has_given_query boolean := EXISTS (SELECT FROM unnest(sources) AS o WHERE o.key_query <> '' AND o.is_traced IS NULL);
 	s ruststream_internal.source;
 	columns pg_catalog.record;
 	rows pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.log_check(subscription_id);
 	plan.derived := ruststream_internal.log_derived(subscription_id);
-	plan := CASE WHEN (plan.derived).target IS NULL THEN ruststream_internal.plan_call(plan, function) ELSE ruststream_internal.plan_recompute(plan) END;
+	IF (plan.derived).target IS NULL THEN
+		plan := ruststream_internal.plan_call(plan, function);
+	ELSE
+		plan := ruststream_internal.plan_recompute(plan);
+	END IF;
 	FOREACH s IN ARRAY sources LOOP
 		-- "changed" has all columns of a source with a key_query.  Those that the query does not read are not recorded.
 		-- A partition may order its columns differently, so name them all.
@@ -194,6 +198,21 @@ BEGIN
 		plan.named := ruststream_internal.objects_of(function, plan.relations);
 	END IF;
 	RETURN plan;
+END $$;
+
+-- Compare the sources with the catalog, and bring the definition of a derived table up to date.  A worker calls this, so it must not keep writers waiting behind its lock requests.
+CREATE OR REPLACE FUNCTION ruststream_internal.follow(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	patience pg_catalog.text := current_setting('lock_timeout');
+BEGIN
+	PERFORM ruststream_internal.log_follow($1);
+	IF (ruststream_internal.log_derived($1)).target IS NOT NULL THEN
+		PERFORM set_config('lock_timeout', '100 ms', true), ruststream_internal.define_derived($1), set_config('lock_timeout', patience, true);
+	END IF;
 END $$;
 
 -- Raise a transient error if a plan is outdated.  The worker then makes a new one.
@@ -555,8 +574,10 @@ BEGIN
 	END LOOP;
 	FOR step IN 1 .. 2 LOOP
 		BEGIN
-			IF step = 1 THEN
-				keys := CASE WHEN is_derived THEN ruststream_internal.map_derived(plan, run) ELSE ruststream_internal.map(plan, run) END;
+			IF step = 1 AND is_derived THEN
+				keys := ruststream_internal.map_derived(plan, run);
+			ELSIF step = 1 THEN
+				keys := ruststream_internal.map(plan, run);
 			ELSE
 				-- The statement for all keys replaces the waiting entries.  If it fails, they must stay, or new changes would starve them.
 				IF keys.vals = '{}' THEN

@@ -16,7 +16,7 @@ CREATE TABLE ruststream_internal.source (
 	shape jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
 	key_types regtype[], -- what key_query returned when it was given
-	is_traced boolean, -- for a derived table: we have found key_query, not the user
+	is_traced boolean, -- true for a derived table, otherwise NULL
 	reason text, -- why key_query is empty, or has to ask view and target for the rest of a key
 	missing_index text,
 	advice text, -- how to rewrite the view, so that a key does not read the whole table

@@ -30,7 +30,6 @@ COMMENT ON FUNCTION ruststream.alter_subscription
 COMMENT ON FUNCTION ruststream.on_change
 	IS 'after each change of a table, call a function with the keys that the change affects';
 COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
-COMMENT ON FUNCTION ruststream_internal.derived_table IS 'marks the subscription of a derived table, as its handler';
 COMMENT ON FUNCTION ruststream.verify
 	IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe

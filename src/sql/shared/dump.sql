@@ -66,8 +66,6 @@ SELECT s.id, concat(
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
 				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
-				'key_queries', (SELECT jsonb_object_agg(o.relation, nullif(o.key_query, ''))
-					FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND NOT o.is_traced)::text,
 				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
 				'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (

@@ -31,3 +31,14 @@ BEGIN
 			HINT = 'Detach the queue first.  That deletes its subscriptions.';
 	END IF;
 END $$;
+
+-- Return the table that a user's text names in the user's search path, or NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.find_table(path text, name text)
+RETURNS regclass
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM set_config('search_path', path, true);
+	RETURN pg_catalog.to_regclass(name);
+END $$;

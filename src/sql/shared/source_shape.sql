@@ -3,7 +3,6 @@
  *
  * source.shape has these members:
  *
- *	name	the table's name
  *	tables	for each leaf, by OID: its file, the versions (xmin) of our two triggers, its own generating expressions,
  *			and whether DETACH CONCURRENTLY has begun to hide its rows
  *	columns	for each watched or recorded column, by name: its number, type, generating expression and version.  Former
@@ -193,34 +192,6 @@ BEGIN
 		AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint = ANY (array_remove(s.recorded_numbers, a.attnum)) LIMIT 1);
 END $$;
 
--- Return the former name of a source, and the names that have passed from one of its columns to another.
-CREATE OR REPLACE FUNCTION ruststream_internal.moved_names(s ruststream_internal.source)
-RETURNS SETOF name
-LANGUAGE plpgsql STABLE ROWS 1
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN QUERY SELECT (s.shape ->> 'name')::name FROM pg_class AS c WHERE c.oid = s.relation AND c.relname <> s.shape ->> 'name'
-		UNION ALL SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = s.relation AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint <> a.attnum;
-END $$;
-
--- Raise an error if a given key query of a derived table uses such a name.  The view keeps its tables and columns, but the query would read others.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_names(s ruststream_internal.source, sources ruststream_internal.source[])
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	bad pg_catalog.name;
-BEGIN
-	FOR bad IN SELECT n FROM ruststream_internal.moved_names(s) AS n, unnest(sources) AS o
-		WHERE NOT o.is_traced AND o.key_query ~* format('(?<![[:word:]])%s(?![[:word:]])', regexp_replace(n::text COLLATE "default", '[^[:word:]]+', '[^[:word:]]+', 'g'))
-	LOOP
-		RAISE ambiguous_column USING MESSAGE = format('a key query uses the name "%s", whose meaning has changed in table %s', bad, s.relation),
-			HINT = 'Check key_queries, and repeat the call of ruststream.derive.';
-	END LOOP;
-END $$;
-
 -- Raise an error unless a subscription can follow a source, whose columns rebind has found.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_bound(subscription text, owner oid, s ruststream_internal.source)
 RETURNS void
@@ -240,14 +211,12 @@ BEGIN
 	IF 0 = ANY (s.recorded_numbers) AND s.is_traced IS NOT TRUE THEN
 		RAISE undefined_column USING
 			MESSAGE = format('column "%s" of table %s does not exist', s.recorded[array_position(s.recorded_numbers, 0::smallint)], s.relation),
-			HINT = CASE WHEN s.is_traced IS NULL THEN 'Call ruststream.on_change for that table with another key or key_query.'
-				ELSE 'Call ruststream.derive with other key_queries.' END;
+			HINT = 'Call ruststream.on_change for that table with another key or key_query.';
 	ELSIF ruststream_internal.rival_of_key(s) IS NOT NULL THEN
 		RAISE ambiguous_column USING
 			MESSAGE = format('another column of table %s has taken the name "%s" from the key', s.relation, ruststream_internal.rival_of_key(s)),
 			HINT = 'Call ruststream.on_change for that table, and name the key.';
 	END IF;
-	PERFORM ruststream_internal.check_names(s, ARRAY(SELECT o FROM ruststream_internal.source AS o WHERE o.subscription_id = s.subscription_id)) WHERE s.is_traced IS NOT NULL;
 END $$;
 
 -- Return a source with its current partitions and shape.
@@ -277,7 +246,7 @@ BEGIN
 	WITH followed AS (
 		SELECT a.xmin::text AS version, a.* FROM pg_attribute AS a WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
 			AND (s.watched IS NULL OR a.attnum = ANY (s.watched_numbers || s.recorded_numbers)))
-	SELECT jsonb_build_object('name', (SELECT c.relname FROM pg_class AS c WHERE c.oid = s.relation), 'tables', tables, 'owner', ownership, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
+	SELECT jsonb_build_object('tables', tables, 'owner', ownership, 'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
 			'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 				'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 				'expression', (SELECT d.oid FROM pg_attrdef AS d WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
@@ -416,7 +385,9 @@ DECLARE
 BEGIN
 	SELECT s.name, ruststream_internal.owner_of(s) INTO name, owner FROM ruststream_internal.subscription AS s
 		WHERE s.id = $1 AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
-	PERFORM ruststream_internal.follow_shape($1) WHERE name IS NOT NULL;
+	IF name IS NOT NULL AND (ruststream_internal.log_derived($1)).target IS NOT NULL THEN
+		PERFORM ruststream_internal.follow_shape($1);
+	END IF;
 	FOR look IN SELECT s AS old, ruststream_internal.look_at(name, owner, s) AS new FROM ruststream_internal.source AS s
 		WHERE s.subscription_id = $1 AND name IS NOT NULL ORDER BY s.id
 	LOOP
@@ -465,7 +436,9 @@ BEGIN
 	IF NOT FOUND THEN
 		RETURN;
 	END IF;
-	PERFORM ruststream_internal.check_derived(u);
+	IF (ruststream_internal.log_derived($1)).target IS NOT NULL THEN
+		PERFORM ruststream_internal.check_derived(u);
+	END IF;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 ORDER BY o.id LOOP
 		s := ruststream_internal.rebind(s);
 		PERFORM ruststream_internal.check_bound(u.name, ruststream_internal.owner_of(u), s);

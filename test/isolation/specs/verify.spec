@@ -12,7 +12,7 @@ setup
 		RETURN title;
 	END $$;
 	CREATE VIEW titles AS SELECT id, pause(title) AS title FROM item;
-	DO $$ BEGIN PERFORM ruststream.derive('copy', 'titles', ARRAY['id'], key_queries => jsonb_build_object('item', 'SELECT id FROM changed'), workers => 0); END $$;
+	DO $$ BEGIN PERFORM ruststream.derive('copy', 'titles', ARRAY['id'], workers => 0); END $$;
 }
 setup { DO $$ BEGIN PERFORM ruststream.run_pending('copy'); END $$; INSERT INTO copy VALUES (3, 'c'); }
 

@@ -1,7 +1,6 @@
 """Migration operations for derived tables."""
 
-import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
@@ -11,21 +10,17 @@ from django.db.migrations.operations.base import Operation
 class Derive(Operation):
     """Keep a new table equal to a query, which becomes the view TABLE_view.
 
-    key names the columns that identify a row.  The plain SQL edition needs key_queries.
+    key names the columns that identify a row.  This needs the extension: on the plain
+    SQL edition, the migration fails with SQLSTATE 0A000.
     """
 
-    def __init__(
-        self,
-        table: str,
-        query: str,
-        *,
-        key: Sequence[str],
-        key_queries: Mapping[str, str | None] | None = None,
-    ) -> None:
+    # If derive fails, the view must not stay, even in a migration that is not atomic.
+    atomic = True
+
+    def __init__(self, table: str, query: str, *, key: Sequence[str]) -> None:
         self.table = table
         self.query = query
         self.key = list(key)
-        self.key_queries = json.dumps(key_queries) if key_queries else None
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Change no model, because the table's model has managed = False."""
@@ -34,10 +29,8 @@ class Derive(Operation):
         if editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
             editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
-            editor.execute(
-                "SELECT ruststream.derive(%s, %s, %s, key_queries => %s)",
-                [table, view, self.key, self.key_queries],
-            )
+            arguments = [table, view, self.key]
+            editor.execute("SELECT ruststream.derive(%s, %s, %s)", arguments)
 
     def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
         if editor.connection.alias == DEFAULT_DB_ALIAS:

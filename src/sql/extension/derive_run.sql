@@ -29,16 +29,6 @@
  * the holder of slice 0 does that.
  */
 
--- Return the definition of a derived table, or NULL for another subscription.
-CREATE OR REPLACE FUNCTION ruststream_internal.log_derived(subscription_id integer)
-RETURNS ruststream_internal.derived
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (SELECT d FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1);
-END $$;
-
 /*
  * Return the values of a source's entries that may hold old rows.  As a stable function, this has the snapshot of its caller's statement.
  *
@@ -101,15 +91,13 @@ BEGIN
 	RETURN cause;
 END $$;
 
--- Return true if a key query may join the old rows of a table.  A traced query names them, and a given one gets them under the table's name.
+-- Return true if a key query may join the old rows of a table.
 CREATE OR REPLACE FUNCTION ruststream_internal.joins(s ruststream_internal.source, relation oid)
 RETURNS boolean
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT CASE WHEN s.is_traced THEN s.key_query ~ format('[[:<:]]old_%s[[:>:]]', c.oid)
-	ELSE strpos(lower(s.key_query), lower(replace(c.relname, '"', '""') COLLATE "default")) > 0 END
-FROM pg_class AS c WHERE c.oid = relation;
+SELECT s.key_query ~ format('[[:<:]]old_%s[[:>:]]', relation);
 $$;
 
 -- Add the types of the key to the plan of a derived table, and its statements.
@@ -145,10 +133,6 @@ DECLARE
 		UNION ALL SELECT * FROM ruststream_internal.log_old_rows(%s, %3$s)) AS e, %5$s OFFSET 0)', s.relation::oid, columns, s.id, s.subscription_id, rows);
 	joiners ruststream_internal.source[] := ARRAY(SELECT o FROM unnest(sources) AS o WHERE ruststream_internal.joins(o, s.relation));
 BEGIN
-	IF EXISTS (SELECT FROM unnest(joiners) AS o WHERE NOT o.is_traced) THEN
-		old_rows := format('%s, %I AS NOT MATERIALIZED (TABLE %s UNION ALL TABLE old_%s)', old_rows,
-			(SELECT c.relname FROM pg_class AS c WHERE c.oid = s.relation), s.relation, s.relation::oid);
-	END IF;
 	plan.old_rows := plan.old_rows || old_rows;
 	plan.joined_by := plan.joined_by || ARRAY(SELECT o.id FROM unnest(joiners) AS o)::text;
 	plan.key_positions := array_append(plan.key_positions, (SELECT array_position(s.recorded_numbers, a.attnum) FROM pg_attribute AS a
@@ -207,19 +191,6 @@ BEGIN
 END $$;
 
 /*
- * Do what map does, but read the joined tables whole.  A given key query joins a table and its old rows as one
- * relation.  So if it probes the table by index, it reads all old rows for each probe.  The comment in the statement gives it a separate kept plan.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.map_by_hash(plan ruststream_internal.plan, run ruststream_internal.run, query text)
-RETURNS ruststream_internal.change
-LANGUAGE plpgsql
-SET enable_nestloop = off
-AS $$
-BEGIN
-	RETURN ruststream_internal.map(plan, run, '/* by hash */ ' || query);
-END $$;
-
-/*
  * Do what map does, for a derived table.  If the result has an empty array of values, the run handles all keys
  * in one statement.  That is cheapest, but live changes wait for it.  So we do it only if they gain little from portions:
  * if each run reads a whole table anyway, or if changes of some source affect all keys.
@@ -251,7 +222,7 @@ BEGIN
 		END IF;
 	END LOOP;
 	-- Small changes of traced sources are the common case, and need no count.
-	IF NOT wants_all AND source_ids IS NOT NULL AND (merged.lane = 'bulk' OR (source_ids <@ plan.traced_ids) IS NOT TRUE) THEN
+	IF NOT wants_all AND source_ids IS NOT NULL AND merged.lane = 'bulk' THEN
 		joined := ARRAY(SELECT plan.source_ids[i] FROM generate_subscripts(plan.source_ids, 1) AS i WHERE plan.joined_by[i]::integer[] && source_ids);
 		old_rows := ruststream_internal.log_count_rows(plan.subscription_id, joined, true)
 			+ (SELECT coalesce(sum(e.rows), 0) FROM unnest(run.entries) AS e WHERE e.has_old AND e.source_id = ANY (joined));
@@ -283,10 +254,6 @@ BEGIN
 	IF source_ids <@ plan.traced_ids THEN
 		-- Traced queries rely on the search path with which they were written.
 		plan.settings := '{"search_path": "pg_catalog, pg_temp"}';
-	ELSIF old_rows > 0 THEN
-		IF merged.rows * old_rows > ruststream_internal.estimate_rows(ARRAY(SELECT plan.relations[array_position(plan.source_ids, j)] FROM unnest(joined) AS j), 10000) THEN
-			RETURN ruststream_internal.map_by_hash(plan, run, query);
-		END IF;
 	END IF;
 	RETURN ruststream_internal.map(plan, run, query);
 END $$;
@@ -311,7 +278,7 @@ BEGIN
 		RETURN ARRAY[ruststream_internal.all_keys(plan, least(cause, ruststream_internal.log_take_all(plan.subscription_id, 'sources')), (entries[1]).attempt)];
 	ELSIF in_mapping THEN
 		RAISE WARNING 'a key query of derived table % has failed: %', (plan.derived).target, error.message
-			USING DETAIL = 'All keys are refreshed instead.', HINT = 'If this happens often, give a query that skips such rows in key_queries.';
+			USING DETAIL = 'All keys are refreshed instead.', HINT = 'If this happens often, make the expressions of the view safe for all rows of its tables.';
 	ELSE
 		cause := least(cause, ruststream_internal.log_take_all(plan.subscription_id, 'sources'));
 	END IF;

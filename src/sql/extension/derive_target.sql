@@ -3,17 +3,6 @@
  * read and write it.  These statements run with the subscription's search path, so they qualify all names.
  */
 
--- Return the table that a user's text names in the user's search path, or NULL.
-CREATE OR REPLACE FUNCTION ruststream_internal.find_table(path text, name text)
-RETURNS regclass
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM set_config('search_path', path, true);
-	RETURN pg_catalog.to_regclass(name);
-END $$;
-
 -- Create a target in the given search path.  Return false if a concurrent call has done so.
 CREATE OR REPLACE FUNCTION ruststream_internal.create_target(path text, name text, view regclass, key name[])
 RETURNS boolean

@@ -309,7 +309,7 @@ BEGIN
 		CONTINUE WHEN s.key_query <> '' OR NOT s.is_traced;
 		RAISE NOTICE 'each change of table % refreshes all of table %', s.relation, d.target USING
 			DETAIL = format('Its rows cannot be traced to the key, because %s.', s.reason),
-			HINT = 'If that is too slow, set min_interval, give a query in key_queries, or move that part into a second view on top of the derived table.';
+			HINT = 'If that is too slow, set min_interval, or move that part into a second view on top of the derived table.';
 	END LOOP;
 	FOR s IN SELECT * FROM unnest(sources) AS o WHERE o.advice IS NOT NULL LOOP
 		RAISE NOTICE 'each run for table % reads all of table %', d.target, s.relation USING HINT = substring(s.advice FROM '[.] (.*)');

@@ -1,8 +1,8 @@
 /*
  * Find out what the view of a derived table reads, and refuse a view whose result can change without a write.
  *
- * These functions read only the catalog, and lock nothing.  They search the text of the view's stored query tree, so
- * that both editions have the same rules.  pg_depend is not enough, because it omits built-in functions and whole rows.
+ * These functions read only the catalog, and lock nothing.  They search the text of the view's stored query tree.
+ *  pg_depend is not enough, because it omits built-in functions and whole rows.
  * A name cannot imitate a field of that text, because its spaces are escaped.
  */
 
@@ -246,26 +246,6 @@ BEGIN
 				role, bad.view, bad.owner),
 			HINT = 'Let one role own the views and tables. Unsubscribe if the derived table exists, and repeat the call.';
 	END LOOP;
-END $$;
-
-/*
- * Return the subscriptions of the derived tables from which a subscription gets its changes, directly or indirectly.
- * This must run as the owner of our tables.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.upstream(subscription_id integer)
-RETURNS integer[]
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-SET jit = off
-AS $$
-BEGIN
-	RETURN ARRAY(WITH RECURSIVE chain (id, is_start) AS (
-			SELECT $1, true
-			UNION
-			SELECT d.subscription_id, false FROM chain AS c JOIN ruststream_internal.source AS s ON s.subscription_id = c.id, ruststream_internal.tree(s.relation) AS t (tables),
-				ruststream_internal.derived AS d
-			WHERE d.target = ANY (t.tables) OR d.target IN (SELECT pg_partition_ancestors(s.relation)))
-		SELECT c.id FROM chain AS c WHERE NOT c.is_start ORDER BY c.id);
 END $$;
 
 -- Raise an error with a hint if a subscription is that of a derived table, and cannot keep it equal.  This is a part of log_check.
