@@ -22,15 +22,48 @@ ALTER TABLE tasks ALTER id TYPE bigint;
 INSERT INTO tasks VALUES (3, '"new id type"');
 CALL ruststream.drain('tasks');
 
--- PL/pgSQL keeps the old type of a row's field in its plans.  That costs only one attempt.
+-- PL/pgSQL keeps the old type of a row's field in its plans.  That must not fail a handler, or a trigger of the dead-letter table.
 CREATE TABLE words (id int PRIMARY KEY, word varchar(9), attempt int NOT NULL DEFAULT 1);
-CREATE FUNCTION spell(task words) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO given (payload) VALUES (task.word); END';
+CREATE TABLE dead_words (LIKE words, remark varchar(9) DEFAULT 'remark');
+CREATE FUNCTION spell(task words) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO given (payload) VALUES (task.word);
+	IF task.word = 'mismatch' THEN
+		RAISE datatype_mismatch;
+	END IF;
+	RETURN CASE task.word WHEN 'dead' THEN ruststream.dead_letter() ELSE ruststream.ack() END;
+END $$;
+CREATE FUNCTION mourn() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO given (payload) VALUES (NEW.remark); RETURN NEW; END';
+CREATE TRIGGER mourn BEFORE INSERT ON dead_words FOR EACH ROW EXECUTE FUNCTION mourn();
 SELECT ruststream.attach_queue('words', 'id', attempt_column => 'attempt', delete_finished => true);
-SELECT ruststream.subscribe('words', 'words', 'spell', workers => 0, retry_delay => '1 ms');
-INSERT INTO words VALUES (1, 'varchar');
+SELECT ruststream.subscribe('words', 'words', 'spell', workers => 0, on_error => 'discard', dead_letter => 'dead_words');
+INSERT INTO words VALUES (1, 'varchar'), (2, 'dead');
 CALL ruststream.drain('words');
 ALTER TABLE words ALTER word TYPE text;
-INSERT INTO words VALUES (2, 'text');
+ALTER TABLE dead_words ALTER word TYPE text;
+INSERT INTO words VALUES (3, 'text'), (4, 'dead');
+CALL ruststream.drain('words');
+ALTER TABLE dead_words ALTER remark TYPE text;
+INSERT INTO words VALUES (5, 'dead');
+CALL ruststream.drain('words');
+-- The handler's own error remains a failure.
+INSERT INTO words VALUES (6, 'mismatch');
+CALL ruststream.drain('words');
+
+-- If the handler reads a row of another table, its old plans cost one attempt.
+CREATE TABLE other AS SELECT 'other'::varchar(9) AS word;
+CREATE FUNCTION look_up(words) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+	entry record;
+BEGIN
+	SELECT * INTO entry FROM other;
+	INSERT INTO given (payload) VALUES (entry.word);
+END $$;
+SELECT ruststream.alter_subscription('words', handler => 'look_up', on_error => 'retry', retry_delay => '1 ms');
+INSERT INTO words VALUES (7);
+CALL ruststream.drain('words');
+ALTER TABLE other ALTER word TYPE text;
+INSERT INTO words VALUES (8);
 SET client_min_messages = error;
 CALL ruststream.drain('words', 2);
 RESET client_min_messages;

@@ -298,5 +298,62 @@ SQL
 wait_for($node, 'SELECT count(*) FROM toasted', 'tasks with long keys, groups and headers are delivered', '160');
 unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or delivery fails to read a long value');
 
+# ------------------------------------------------------------------ migrations
+
+# The handler of row 2 waits until ALTER TABLE waits for the queue.  So the migration runs as soon as
+# the handler's transaction ends, which is before a settlement in a separate transaction.
+ask(<<'SQL');
+CREATE SCHEMA migrated;
+CREATE TABLE migrated.ran (id text);
+CREATE FUNCTION migrated.audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM OLD.word; RETURN OLD; END';
+SQL
+($gate, $migration) = map { $node->open_session('postgres', ask('SELECT current_user')) } 1 .. 2;
+my $lease = q{locked_until_column => 'locked_until'};
+my $key = q{lock_key => 'migrated-{id}'};
+my $word = 'ALTER word TYPE text';
+for my $case (
+	[ 'a variable of the type of a column', 'lock_key => NULL', '', 'ack', $word, '1,2,3|' ],
+	[ 'a trigger of the ack', $lease, ', transactional => false', 'ack', $word, '1,2,3|' ],
+	[ 'the id of an ack', $key, ', transactional => false', 'ack', 'ALTER id TYPE text', '1,2,2,3|' ],
+	[ 'the columns of a dead letter', $lease, '', 'dead_letter', $word, '|1,2,3' ])
+{
+	my ($what, $form, $settings, $outcome, $change, $expected) = @$case;
+
+	$gate->do('SELECT pg_advisory_lock(5)');
+	ask(<<"SQL");
+CREATE TABLE migrated.jobs (id int PRIMARY KEY, word varchar(3), attempt int DEFAULT 1, locked_until timestamptz);
+CREATE TABLE migrated.dead (LIKE migrated.jobs);
+CREATE TRIGGER audit BEFORE DELETE ON migrated.jobs FOR EACH ROW EXECUTE FUNCTION migrated.audit();
+CREATE FUNCTION migrated.handle(task migrated.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
+DECLARE
+	word migrated.jobs.word%TYPE := task.word;
+BEGIN
+	INSERT INTO migrated.ran VALUES (task.id);
+	IF task.id::text = '2' THEN
+		PERFORM pg_advisory_xact_lock(5);
+	END IF;
+	RETURN ruststream.$outcome();
+END \$\$;
+INSERT INTO migrated.jobs VALUES (1, 'one'), (2, 'two');
+SELECT ruststream.attach_queue('migrated.jobs', 'id', attempt_column => 'attempt', delete_finished => true, $form);
+SELECT ruststream.subscribe('migrated', 'migrated.jobs', 'migrated.handle', workers => 1, max_attempts => 1,
+	dead_letter => 'migrated.dead' $settings);
+SQL
+	wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
+	my $third = $change eq $word ? 'three' : 'tri';
+	$migration->do("ALTER TABLE migrated.jobs $change; ALTER TABLE migrated.dead $change; INSERT INTO migrated.jobs VALUES ('3', '$third')",
+		{ pg_async => PG_ASYNC });
+	wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'migrated.jobs'::regclass AND NOT granted)");
+	$gate->do('SELECT pg_advisory_unlock(5)');
+	$migration->pg_result;
+	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'";
+	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs) OR ($failures) IS NOT NULL");
+	is( ask("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
+			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.dead), ($failures)"),
+		"$expected|", "no delivery fails if a migration changes $what");
+	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs, migrated.dead CASCADE; TRUNCATE migrated.ran");
+}
+$_->disconnect for $gate, $migration;
+
 $node->stop;
 done_testing();

@@ -94,7 +94,8 @@ settle(RsClaim *claim, RsDelivery *delivery)
 
 /*
  * Settle a row of a non-transactional handler, whose writes are already committed.  After a
- * transient failure, repeat only the settlement, so that the handler does not run twice.
+ * transient failure, repeat only the settlement, so that the handler does not run twice.  That does
+ * not help if our statement no longer fits the queue, so the row is then claimed again.
  */
 static void
 settle_apart(RsClaim *claim, RsDelivery *delivery)
@@ -118,6 +119,12 @@ settle_apart(RsClaim *claim, RsDelivery *delivery)
 		PG_END_TRY();
 		if (settled)
 			return;
+		if (claim->is_outdated && !rs_is_callers_cancel(claim->engine, delivery->error))
+		{
+			rs_stats_count(RS_COUNT_TRANSIENT);
+			rs_release_row(delivery);
+			return;
+		}
 		if (!rs_is_transient(delivery->error))
 			break;
 		rs_stats_count(RS_COUNT_TRANSIENT);

@@ -70,6 +70,7 @@ typedef struct RsClaim
 	RsDelivery *settling; /* the delivery whose settlement is under way */
 	int subtransactions;  /* the most subtransaction ids that one call has used */
 	bool has_inserted;    /* a handler may have inserted into this queue */
+	bool is_outdated;     /* the settlement's statements are older than the queue's columns */
 
 	/* The row lock form sets these. */
 	bool shares_commit;        /* several deliveries commit or roll back together */
@@ -200,6 +201,9 @@ extern bool rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mod
  * left the queue.  Its rows may have been copied back then, and a settlement would miss the copy.
  */
 extern bool rs_lock_partition(const RsEngine *engine);
+
+/* Lock the queue again.  Return true if its columns have changed since the engine has loaded it. */
+extern bool rs_queue_was_altered(const RsEngine *engine);
 
 /* Lock the queue and that partition again.  Raise a transient error if one of them has changed. */
 extern void rs_lock_queue(const RsEngine *engine);

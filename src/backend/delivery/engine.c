@@ -11,13 +11,17 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
 
+#include "access/relation.h"
 #include "catalog/pg_inherits.h"
+#include "common/hashfn.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
+#include "utils/plancache.h"
+#include "utils/rel.h"
 #include "utils/snapmgr.h"
 
 static const RsForm *const forms[RS_FORM_COUNT] = {
@@ -113,6 +117,58 @@ lock_queue(const RsEngine *engine)
 	return is_locked;
 }
 
+/* A table's columns, as this process has last seen them. */
+typedef struct Columns
+{
+	Oid relid;
+	uint32 hash;
+} Columns;
+
+static uint32
+hash_columns(Oid relid)
+{
+	Relation relation = relation_open(relid, AccessShareLock);
+	uint32 hash = 0;
+
+	for (int i = 0; i < RelationGetNumberOfAttributes(relation); i++)
+	{
+		Form_pg_attribute column = TupleDescAttr(RelationGetDescr(relation), i);
+		Oid type[] = {column->atttypid, (Oid) column->atttypmod, column->attcollation};
+
+		hash = hash_combine(hash, string_hash(NameStr(column->attname), NAMEDATALEN));
+		hash = hash_combine(hash, tag_hash(type, sizeof(type)));
+	}
+	relation_close(relation, NoLock);
+	return hash;
+}
+
+/*
+ * Discard the session's plans, unless the table has the columns that it had at the last call.
+ * Return true if it had others.  The server does not invalidate a plan of PL/pgSQL that reads a
+ * field of the table's row, so a handler or a trigger would fail on the field's new type.
+ */
+static bool
+follow_columns(Oid relid)
+{
+	static HTAB *tables = NULL;
+	uint32 hash = hash_columns(relid);
+	Columns *columns;
+	bool is_known;
+
+	if (tables == NULL)
+	{
+		HASHCTL control = {.keysize = sizeof(Oid), .entrysize = sizeof(Columns)};
+
+		tables = hash_create("ruststream columns", 16, &control, HASH_ELEM | HASH_BLOBS);
+	}
+	columns = hash_search(tables, &relid, HASH_ENTER, &is_known);
+	if (is_known && columns->hash == hash)
+		return false;
+	columns->hash = hash;
+	ResetPlanCache();
+	return is_known;
+}
+
 void
 rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 {
@@ -133,6 +189,9 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->queue_plans = engine->plans = rs_plans_create(queue, engine->context);
 	rs_plans_set_destination(engine->plans, subscription->dead_letter_table,
 							 &subscription->destination);
+	engine->has_new_columns = follow_columns(queue->relid);
+	if (OidIsValid(subscription->dead_letter_table))
+		engine->has_new_columns |= follow_columns(subscription->dead_letter_table);
 }
 
 /* Load the subscription again after DDL for a relation below its view. */

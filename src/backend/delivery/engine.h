@@ -171,6 +171,7 @@ typedef struct RsEngine
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	RsIdType id_type;
+	bool has_new_columns; /* this process has seen the queue or its dead-letter table with others */
 	struct
 	{
 		Datum plan; /* a ruststream_internal.plan, in the subscription's memory */

@@ -90,7 +90,7 @@ rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery
 	RsIdentity before;
 	int rc;
 
-	/* If a column has got another type, PL/pgSQL would expect the old one until we exit. */
+	/* PL/pgSQL would expect the old type of any other table's column until we exit (engine.c). */
 	if (error->sqlerrcode == ERRCODE_DATATYPE_MISMATCH)
 		ResetPlanCache();
 

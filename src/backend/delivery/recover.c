@@ -270,7 +270,8 @@ rs_recover(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	RsDelivery *failed = claim->current;
 	int count = claim->current_count;
-	bool is_transient = engine->subscription != NULL && rs_is_transient(claim->error);
+	bool is_transient =
+		engine->subscription != NULL && (rs_is_transient(claim->error) || claim->is_outdated);
 	bool in_handler = is_transient && claim->stage != RS_STAGE_SETTLE;
 
 	rs_lease_unreserve();

@@ -23,6 +23,7 @@
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
+#include "utils/plancache.h"
 
 /* ------------------------------------------------------------------ deciding */
 
@@ -271,6 +272,10 @@ rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
 			return true;
 		case RS_STEP_BEGIN:
 			rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+			/* Try the settlement even after a migration, so that the handler does not run again. */
+			claim->is_outdated = rs_queue_was_altered(engine);
+			if (claim->is_outdated)
+				ResetPlanCache(); /* for the queue's triggers: see engine.c */
 			return true;
 		case RS_STEP_SETTLE:
 			return settle(claim, delivery);

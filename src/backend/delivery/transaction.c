@@ -165,14 +165,21 @@ rs_lock_partition(const RsEngine *engine)
 			list_member_oid(get_partition_ancestors(leaf->relid), queue->relid));
 }
 
+bool
+rs_queue_was_altered(const RsEngine *engine)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+
+	LockRelationOid(queue->relid, AccessShareLock);
+	return rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(queue);
+}
+
 void
 rs_lock_queue(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
 
-	LockRelationOid(subscription->queue.relid, AccessShareLock);
-	if (!rs_lock_partition(engine) ||
-		(rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(&subscription->queue)))
+	if (rs_queue_was_altered(engine) || !rs_lock_partition(engine))
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("the queue of subscription \"%s\" changed during a delivery",
 					   subscription->name));

@@ -211,6 +211,15 @@ show_subscription(const RsSubscription *subscription)
 	pgstat_report_activity(STATE_RUNNING, activity);
 }
 
+/* Exit while rows may be due, so let the next worker continue where we stop. */
+static void
+leave_to_successor(void)
+{
+	for (int i = 0; i < engine_count; i++)
+		rs_hand_over(&engines[i]->engine);
+	proc_exit(0);
+}
+
 static void
 worker_loaded(const RsSubscription *subscription)
 {
@@ -219,6 +228,9 @@ worker_loaded(const RsSubscription *subscription)
 	if (is_anothers)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("subscription \"%s\" belongs to another role now", subscription->name));
+	/* PL/pgSQL resolves %TYPE only once per process, so a handler may still have the old type. */
+	if (current->engine.has_new_columns)
+		leave_to_successor();
 	show_subscription(subscription);
 }
 
@@ -294,15 +306,6 @@ get_engine(int32 subscription)
 	rs_engine_init(&engine->engine, &worker_session, subscription, worker_context);
 	engines[engine_count++] = engine;
 	return engine;
-}
-
-/* Exit while rows may be due, so let the next worker continue where we stop. */
-static void
-leave_to_successor(void)
-{
-	for (int i = 0; i < engine_count; i++)
-		rs_hand_over(&engines[i]->engine);
-	proc_exit(0);
 }
 
 /* Make the engine of a duty's subscription the current one. */
