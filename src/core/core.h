@@ -413,7 +413,9 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
 	X(RS_OP_CANDIDATES_BEHIND_PRIORITY, "candidates_behind_priority")                              \
-	X(RS_OP_FREE_CANDIDATES, "free_candidates")   /* only rows whose lock key is not held */       \
+	X(RS_OP_FREE_CANDIDATES, "free_candidates") /* only rows whose lock key is not held */         \
+	X(RS_OP_FREE_CANDIDATES_BEHIND, "free_candidates_behind")                                      \
+	X(RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY, "free_candidates_behind_priority")                    \
 	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \

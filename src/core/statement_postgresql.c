@@ -314,6 +314,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * transaction ends.
 	 */
 	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, "")}, .forms = KEYED},
+	[RS_OP_FREE_CANDIDATES_BEHIND] = {.statements = {FIND(OF_FREE_CANDIDATES,
+														  OF_NO_PRIORITY BEHIND)},
+									  .forms = KEYED},
+	[RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY] = {.statements = {FIND(OF_FREE_CANDIDATES,
+																   OF_PRIORITY BEHIND)},
+											   .needs = RS_ROLE_PRIORITY,
+											   .forms = KEYED},
 
 	/*
 	 * WITH ruststream_found (id, attempt, headers, input, priority, retry_after) AS MATERIALIZED (

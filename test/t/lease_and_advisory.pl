@@ -298,6 +298,62 @@ SQL
 wait_for($node, 'SELECT count(*) FROM toasted', 'tasks with long keys, groups and headers are delivered', '160');
 unlike(slurp_file($node->logfile, $log_start), qr/toast data/, 'no claim or delivery fails to read a long value');
 
+# ------------------------------------------------------------- held lock keys
+
+# Another session holds account 1, which has 20,000 rows, and account 2, which has row 100.
+my $holder = $node->open_session('postgres', ask('SELECT current_user'));
+my $statistics = "FROM pg_stat_user_tables WHERE relname = 'backlog'";
+
+sub hold_backlog
+{
+	my ($column, $part) = @_;
+
+	$holder->do("SELECT pg_advisory_unlock_all(); SELECT pg_advisory_lock(hashtextextended('account-' || n, 0)) FROM generate_series(1, 2) AS n");
+	ask(<<"SQL");
+DROP TABLE IF EXISTS backlog, served CASCADE;
+CREATE TABLE backlog (id int PRIMARY KEY, account int, part int) WITH (autovacuum_enabled = false);
+CREATE TABLE served (n serial, id int);
+CREATE INDEX ON backlog (part, id);
+CREATE FUNCTION serve(task backlog) RETURNS void LANGUAGE sql AS 'INSERT INTO served (id) VALUES (task.id)';
+SELECT ruststream.attach_queue('backlog', 'id', partition_key_column => $column, lock_key => 'account-{account}', delete_finished => true);
+SELECT ruststream.subscribe('backlog', 'backlog', 'serve', workers => 0, poll_interval => '10 ms');
+INSERT INTO backlog SELECT n, CASE WHEN n = 100 THEN 2 WHEN n <= 20000 THEN 1 ELSE n END, $part FROM generate_series(1, 20050) AS n;
+SQL
+	return;
+}
+
+for my $case ([ 'a partition key for each row', "'part'", 'n' ], [ 'rows without a partition key', "'part'", 'NULL' ], [ 'no partition keys', 'NULL', 'NULL' ])
+{
+	my ($what, @layout) = @$case;
+
+	hold_backlog(@layout);
+	ask("CALL ruststream.drain('backlog'); SELECT pg_stat_force_next_flush()");
+	is(ask('SELECT count(*) FROM served'), 50, "$what: drain delivers 50 tasks behind a held key");
+	cmp_ok(ask("SELECT idx_tup_fetch / 20000 $statistics"), '<', 20, "$what: it reads the rows of that key only a few times");
+}
+
+# A poll scans the index at most twice.
+ask("SELECT pg_stat_reset_single_table_counters('backlog'::regclass), ruststream.alter_subscription('backlog', workers => 1)");
+wait_until($node, "SELECT idx_scan >= 80 $statistics");
+cmp_ok(ask("SELECT idx_tup_fetch / 20000.0 / idx_scan $statistics"), '<', 0.1, 'most polls of an idle worker do not read those rows');
+ask('INSERT INTO backlog VALUES (0, 3), (20100, 3)');
+wait_for($node, 'SELECT count(*) FROM served', 'the worker finds new rows on both sides of them', 52);
+
+# The handler of row 20101 waits until account 2 is free, and the worker then finds row 20102 behind the passed rows.
+ask(<<'SQL');
+TRUNCATE served;
+CREATE OR REPLACE FUNCTION serve(task backlog) RETURNS void LANGUAGE sql AS $$
+	SELECT pg_advisory_xact_lock(hashtextextended('account-2', 0)) WHERE task.id = 20101;
+	INSERT INTO served (id) VALUES (task.id) $$;
+INSERT INTO backlog VALUES (20101, 3), (20102, 2);
+SQL
+wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
+$holder->do("SELECT pg_advisory_unlock(hashtextextended('account-2', 0))");
+wait_until($node, 'SELECT count(*) FROM served', 3);
+$holder->disconnect;
+wait_for($node, "SELECT (array_agg(id ORDER BY n))[:6] FROM served", 'the rows of a released key run in order', '{20101,100,20102,1,2,3}');
+ask('DROP TABLE backlog CASCADE');
+
 # ------------------------------------------------------------------ migrations
 
 # The handler of row 2 waits until ALTER TABLE waits for the queue.  So the migration runs as soon as

@@ -59,6 +59,7 @@ typedef struct RsClaim
 	int capacity;           /* the length of that array */
 	int count;              /* the number of claimed rows */
 	bool has_skipped;       /* the search has left out skipped rows */
+	int heads_left; /* the heads of partition keys that the advisory lock form may still try */
 	RsOutlook outlook;
 
 	/* The loop of deliver.c advances these. */
@@ -297,6 +298,19 @@ extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery)
 /* A floor that was handed over ends after this many claims without a failure, or by this call. */
 #define RS_HANDOVER_CLAIMS 100
 extern void rs_end_handed_floor(RsEngine *engine);
+
+/* ---------------------------------------------------------------- passed.c */
+
+/*
+ * Find up to "limit" candidates whose lock keys are free, and return their number.  If
+ * "may_shorten" is true, first search behind the rows that an earlier claim has passed.  If the
+ * claim then takes a row, call rs_note_free_row.
+ */
+extern int rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates);
+extern void rs_note_free_row(RsEngine *engine, const RsClaimedRow *row);
+
+/* Record a search that has passed over all rows of held keys, and has just ended. */
+extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain);
 
 /* ---------------------------------------------------------------- leaves.c */
 

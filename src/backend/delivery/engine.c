@@ -70,6 +70,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 	engine->table = NULL;
 	engine->subscription = NULL;
 	engine->series.list = NULL; /* was in the subscription's memory */
+	engine->passed = NIL;
 	engine->mark.is_set = false;
 }
 

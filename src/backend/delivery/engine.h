@@ -185,11 +185,14 @@ typedef struct RsEngine
 	RsMark mark;            /* claim.c */
 	RsLeaves leaves;        /* leaves.c */
 	RsTurns series;         /* series.c */
+	List *passed;           /* passed.c; in the subscription's memory */
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 
 	/* These are shared with the caller of rs_deliver. */
 	Oid queue;                  /* a worker sets the table to lock before the first load */
+	bool looks_again;           /* the caller delivers again at RsOutlook.next_due, unlike drain */
+	bool is_polling;            /* it expects no row: only poll_interval has passed */
 	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
 } RsEngine;
 

@@ -103,22 +103,26 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 
 /* ------------------------------------------------------------------ the form */
 
-/* Take the first row of a partition key.  If that fails, begin a transaction for the next key. */
+/*
+ * Take the first row of a partition key.  If that fails, begin a transaction for the next key.
+ * Return true to end the search, also if it has tried enough keys.
+ */
 static bool
 take_head(RsClaim *claim, const RsDelivery *candidate)
 {
 	if (take_candidates(claim, 1, candidate, 1) > 0)
 		return true;
 	begin(claim->engine);
-	return false;
+	return --claim->heads_left == 0;
 }
 
-/* Take a row of any partition key. */
+/* Take a row of any partition key, but give up after "heads" of them have failed. */
 static int
-take_of_other_key(RsClaim *claim, TimestampTz began)
+take_of_other_key(RsClaim *claim, int heads, TimestampTz began)
 {
+	claim->heads_left = heads;
 	begin(claim->engine);
-	if (rs_take_series_candidate(claim, take_head))
+	if (rs_take_series_candidate(claim, take_head) && claim->heads_left > 0)
 		return 1;
 	rs_look_ahead(claim, began);
 	return take_candidates(claim, 1, NULL, 0);
@@ -126,33 +130,57 @@ take_of_other_key(RsClaim *claim, TimestampTz began)
 
 /*
  * Take up to "limit" rows whose keys are not locked.  The candidates of such a search can fail,
- * too: another session was faster, or a schedule has moved to a later time (schedule.c).
+ * too: another session was faster, a schedule has moved to a later time (schedule.c), or they are
+ * not the heads of their partition keys.  Return -1 if that has happened in all of the tries.
  */
 static int
-take_free_rows(RsClaim *claim, int limit, TimestampTz began)
+take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
 {
-	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES};
 	RsEngine *engine = claim->engine;
 	int sought = Max(limit, RS_MAX_CANDIDATES);
 
-	for (int i = 0; i < RS_MAX_CANDIDATES; i++)
+	for (int i = 0; i < tries; i++)
 	{
 		RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
-		RsValues values;
 		int count;
 		int taken;
 
 		begin(engine);
-		rs_claim_values(engine, sought, &values);
-		count = rs_find(engine, search, true, &values, candidates);
+		count = rs_find_free(claim, i < tries - 1, sought, candidates);
 		if (count == 0)
 			rs_look_ahead(claim, began);
 		taken = take_candidates(claim, limit, candidates, count);
+		if (taken > 0)
+			rs_note_free_row(engine, &claim->deliveries->row);
 		if (taken > 0 || count == 0)
 			return taken;
 	}
 	claim->outlook.was_blocked = true;
-	return 0;
+	return -1;
+}
+
+/*
+ * Take a row of a queue with partition keys, whose first rows are busy.
+ *
+ * The walk (series.c) passes a busy partition key in one step, however many rows it has.  But it
+ * needs several transactions for each head whose lock key is held, and any number of partition keys
+ * can share one.  So it soon gives way to the search for free rows, and goes on only if that fails.
+ */
+static int
+take_beside_busy_keys(RsClaim *claim, bool begins_with_key, int limit, TimestampTz began)
+{
+	int taken = begins_with_key ? take_of_other_key(claim, RS_MAX_CANDIDATES, began) : 0;
+	TimestampTz searched_at = rs_steady_now();
+
+	if (taken > 0 || (begins_with_key && claim->heads_left > 0))
+		return taken;
+	taken = take_free_rows(claim, limit, 2, began);
+	if (taken >= 0)
+		return taken;
+	taken = take_of_other_key(claim, INT_MAX, began);
+	if (taken == 0)
+		rs_note_full_search(claim->engine, searched_at, true);
+	return taken;
 }
 
 /*
@@ -178,7 +206,10 @@ claim_rows(RsClaim *claim)
 		return taken;
 	/* The end of a lock wakes nobody, and a schedule is polled only once a minute. */
 	claim->outlook.was_blocked |= queue->schedule != 0;
-	return has_keys ? take_of_other_key(claim, began) : take_free_rows(claim, most, began);
+	if (has_keys)
+		return take_beside_busy_keys(claim, candidates->row.has_series, most, began);
+	taken = take_free_rows(claim, most, RS_MAX_CANDIDATES, began);
+	return Max(taken, 0);
 }
 
 static void

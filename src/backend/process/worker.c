@@ -304,6 +304,7 @@ get_engine(int32 subscription)
 		free_engine(oldest);
 	engine = MemoryContextAllocZero(worker_context, sizeof(Engine));
 	rs_engine_init(&engine->engine, &worker_session, subscription, worker_context);
+	engine->engine.looks_again = true;
 	engines[engine_count++] = engine;
 	return engine;
 }
@@ -316,6 +317,7 @@ turn_to(const RsDuty *duty)
 
 	next->used = ++uses;
 	next->engine.queue = duty->queue;
+	next->engine.is_polling = rs_duty_is_poll();
 	if (next != current && next->engine.subscription != NULL)
 	{
 		rs_stats_attach(next->engine.subscription);

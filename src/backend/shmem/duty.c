@@ -36,6 +36,7 @@
 /* The duty that this worker has taken, and when the worker took it. */
 static RsDuty *my_duty = NULL;
 static TimestampTz taken_at;
+static bool is_poll;
 
 /*
  * The number of other duties that were waiting at that time, and the time at which the next one is
@@ -533,13 +534,19 @@ rs_duty_take(TimestampTz now, TimestampTz *until)
 			continue;
 		}
 		/* Clear the due and poll times.  The claim that follows determines them again. */
-		pg_atomic_write_u64(&duty->due_at, (uint64) DT_NOEND);
 		pg_atomic_write_u64(&duty->poll_at, (uint64) DT_NOEND);
-		pg_atomic_write_u32(&duty->announced, 0);
+		is_poll = pg_atomic_exchange_u64(&duty->due_at, (uint64) DT_NOEND) == (uint64) DT_NOEND;
+		is_poll &= pg_atomic_exchange_u32(&duty->announced, 0) == 0;
 		pg_memory_barrier();
 		return duty;
 	}
 	return NULL;
+}
+
+bool
+rs_duty_is_poll(void)
+{
+	return is_poll;
 }
 
 /* Lower a time, unless another worker has found an earlier one in the meantime. */

@@ -665,6 +665,10 @@ extern void rs_duty_watch(void);
  */
 extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
 
+/* Return true if the taken duty was not announced, and no claim had left a time for its next row.
+ */
+extern bool rs_duty_is_poll(void);
+
 /*
  * Release the taken duty.  If look_again is true, more rows may be due now.  Otherwise, workers
  * look again at due_at or poll_at, whichever is earlier.

@@ -86,6 +86,7 @@ update_engines(Work *work)
 		RsEngine *engine = palloc(sizeof(RsEngine));
 
 		rs_engine_init(engine, &rs_drain_session, lfirst_int(cell), PortalContext);
+		engine->looks_again = true;
 		work->engines = lappend(work->engines, engine);
 	}
 	SPI_commit();
