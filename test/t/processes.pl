@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
+use DBD::Pg qw(:async);
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -306,6 +307,22 @@ is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'),
 is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'workers_off', 'without preloading, status says so');
 is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"), '16',
 	'without preloading, the settings exist');
+
+$plain->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock(1)';
+SELECT ruststream.on_change('done', 'follow', key => '{id}');
+SQL
+like(($plain->psql('postgres', "CALL ruststream.wait_for('follow', '1 min')"))[2], qr/no worker can serve.*shared_preload_libraries/s,
+	'without preloading, wait_for says so before its timeout');
+my ($holder, $drainer) = map { $plain->open_session('postgres') } 1 .. 2;
+$holder->do('SELECT pg_advisory_lock(1)');
+$drainer->do("CALL ruststream.drain('follow')", { pg_async => PG_ASYNC });
+wait_until($plain, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
+like(($plain->psql('postgres', "CALL ruststream.wait_for('follow', '500 ms')"))[2], qr/has not handled all changes/,
+	'but it waits while another session delivers');
+$holder->disconnect;
+$drainer->pg_result;
+$drainer->disconnect;
 $plain->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
 $plain->stop;
 

@@ -364,6 +364,15 @@ rs_queue_claim_index(const RsQueue *queue)
 	return index;
 }
 
+static List *
+add_missing(List *missing, const char *statement, const char *kind, const char *reader)
+{
+	RsMissingIndex *index = palloc(sizeof(RsMissingIndex));
+
+	*index = (RsMissingIndex){.statement = statement, .kind = kind, .reader = reader};
+	return lappend(missing, index);
+}
+
 List *
 rs_queue_missing_indexes(const RsQueue *queue)
 {
@@ -375,15 +384,17 @@ rs_queue_missing_indexes(const RsQueue *queue)
 	{
 		if (rs_index_is_needed(RS_DIALECT_POSTGRESQL, &queue->table, (rs_index) i) &&
 			!OidIsValid(find_index(relation, (rs_index) i, queue)))
-			missing = lappend(missing, index_sql(&queue->table, (rs_index) i));
+			missing = add_missing(missing, index_sql(&queue->table, (rs_index) i),
+								  "serves its claims", "claim");
 	}
 	/* Settlements find a row by its id.  The claim index does that if it has no other role. */
 	if (!has_id_index(relation, ID_IS_FIRST, queue->attnum[RS_ROLE_ID]) &&
 		(rs_index_columns(RS_DIALECT_POSTGRESQL, &queue->table, RS_INDEX_CLAIM, roles) > 1 ||
 		 queue->table.column[RS_ROLE_PROCESSED_AT] != NULL))
-		missing =
-			lappend(missing, psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(queue->relid),
-									  quote_identifier(queue->table.column[RS_ROLE_ID])));
+		missing = add_missing(missing,
+							  psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(queue->relid),
+									   quote_identifier(queue->table.column[RS_ROLE_ID])),
+							  "begins with its id", "settlement");
 	table_close(relation, NoLock);
 	return missing;
 }

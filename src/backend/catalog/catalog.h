@@ -281,7 +281,14 @@ extern void rs_refuse_log(Oid relid);
  */
 extern bool rs_queue_has_its_shape(const RsQueue *queue);
 
-/* Return CREATE INDEX statements, in the current context, for missing indexes that claims need. */
+typedef struct RsMissingIndex
+{
+	const char *statement; /* CREATE INDEX */
+	const char *kind;      /* completes "has no index that" */
+	const char *reader;    /* "claim" or "settlement" */
+} RsMissingIndex;
+
+/* Return an RsMissingIndex, in the current context, for each index that a queue lacks. */
 extern List *rs_queue_missing_indexes(const RsQueue *queue);
 
 /* Return the index that claims scan, or InvalidOid.  Its first column is the group, if any. */

@@ -320,13 +320,14 @@ static void
 check_claim_index(const RsSubscription *subscription)
 {
 	List *missing = rs_queue_missing_indexes(&subscription->queue);
+	const RsMissingIndex *index = missing != NIL ? linitial(missing) : NULL;
 
-	if (missing != NIL)
+	if (index != NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("queue %s has no index that serves its claims",
-					   rs_relation_label(subscription->queue.relid)),
-				errdetail("Without it, each claim would read the whole table."),
-				rs_errremedy(linitial(missing)));
+				errmsg("queue %s has no index that %s",
+					   rs_relation_label(subscription->queue.relid), index->kind),
+				errdetail("Without it, each %s would read the whole table.", index->reader),
+				rs_errremedy(index->statement));
 }
 
 /* Read the ids of the rows that are set aside. */

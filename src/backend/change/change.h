@@ -93,4 +93,9 @@ extern void rs_record_truncate(const char *subscription, Relation table);
 /* Install the hook for TRUNCATE, DROP and DETACH of partitions.  Called by _PG_init. */
 extern void rs_removal_init(void);
 
+/* -------------------------------------------------------------- wait_for.c */
+
+/* Show or stop showing to wait_for that this session delivers for the role that has connected. */
+extern void rs_set_serving(bool is_serving);
+
 #endif /* RUSTSTREAM_CHANGE_H */

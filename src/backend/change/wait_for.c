@@ -15,8 +15,11 @@
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "access/xlog.h"
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
+#include "miscadmin.h"
+#include "storage/lock.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/memutils.h"
@@ -27,6 +30,56 @@ PG_FUNCTION_INFO_V1(rs_sql_wait_for);
 
 /* While it waits, look this often whether the subscription has become broken or paused. */
 #define EXPLAIN_USEC USECS_PER_SEC
+
+/* If nothing serves a subscription, wait this long for a session that is between two calls. */
+#define UNSERVED_USEC (USECS_PER_SEC / 4)
+
+/* Sessions in drain or work show that by a lock, because there may be no shared memory of ours. */
+static LOCKTAG
+serving_lock(Oid owner)
+{
+	return (LOCKTAG){.locktag_field1 = MyDatabaseId,
+					 .locktag_field2 = owner,
+					 .locktag_type = LOCKTAG_USERLOCK,
+					 .locktag_lockmethodid = USER_LOCKMETHOD};
+}
+
+void
+rs_set_serving(bool is_serving)
+{
+	LOCKTAG tag = serving_lock(GetAuthenticatedUserId());
+
+	if (is_serving)
+		(void) LockAcquire(&tag, ShareLock, true, false);
+	else if (rs_lock_held_by_me(&tag, ShareLock)) /* a handler may have released it */
+		(void) LockRelease(&tag, ShareLock, true);
+}
+
+/* Return true if the subscription asks for no workers, or if a session stands in for them. */
+static bool
+may_be_served(const char *name)
+{
+	const RsRow *row = rs_subscription_row(name);
+	LOCKTAG tag;
+	int sessions;
+
+	if (row == NULL || DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) == 0)
+		return true;
+	tag = serving_lock(rs_subscription_owner(row));
+	(void) GetLockConflicts(&tag, ExclusiveLock, &sessions);
+	return sessions > 0;
+}
+
+static void
+refuse_without_workers(const char *name)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("no worker can serve subscription \"%s\"", name),
+			rs_preloaded() ? errdetail("The setting ruststream.workers is off.")
+						   : errdetail("The library is not in shared_preload_libraries."),
+			errhint("%s, or use ruststream.drain instead of wait_for.",
+					rs_preloaded() ? "Turn it on" : "Add it and restart the server"));
+}
 
 /* End the transaction.  The next one sees each new commit. */
 static void
@@ -51,8 +104,8 @@ call_as_extension(const char *name, int count, const NullableDatum *arguments)
 
 /*
  * ruststream.wait_for(subscription, timeout).  Errors: 25001 inside a transaction block, 42704 no
- * such subscription, 42809 it does not follow tables, 55000 it is paused or broken, or the timeout
- * has passed.
+ * such subscription, 42809 it does not follow tables, 55000 it is paused or broken, no worker can
+ * serve it, or the timeout has passed.
  */
 Datum
 rs_sql_wait_for(PG_FUNCTION_ARGS)
@@ -60,6 +113,9 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	MemoryContext lasting = CurrentMemoryContext;
 	NullableDatum awaited[2] = {{0}}; /* the ids of the subscriptions, and the horizon */
 	TimestampTz explain_at = rs_steady_now() + EXPLAIN_USEC;
+	/* A standby waits for the primary's workers. */
+	bool lacks_workers = !(rs_preloaded() && rs_workers_enabled) && !RecoveryInProgress();
+	TimestampTz refuse_at = rs_steady_now() + UNSERVED_USEC;
 	TimestampTz deadline;
 	int links; /* the further horizons: see first_awaited() */
 
@@ -100,6 +156,9 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 			continue;
 		}
 		is_late = rs_steady_now() >= deadline;
+		lacks_workers = lacks_workers && !may_be_served(TextDatumGetCString(name.value));
+		if (lacks_workers && !is_late && rs_steady_now() >= refuse_at)
+			refuse_without_workers(TextDatumGetCString(name.value));
 		if (is_late || rs_steady_now() >= explain_at)
 		{
 			(void) rs_call_own("explain_wait", 2,

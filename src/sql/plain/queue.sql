@@ -121,15 +121,16 @@ END $$;
 
 -- Return CREATE INDEX commands for the indexes that claims need, and that the table lacks.
 CREATE OR REPLACE FUNCTION ruststream_internal.missing_indexes(queue ruststream_internal.queue)
-RETURNS SETOF text
+RETURNS TABLE (statement text, kind text, reader text)
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN QUERY SELECT i.statement FROM ruststream_internal.indexes(queue, ruststream_internal.nulls_first(queue)) AS i
-		WHERE NOT i.is_present;
+	RETURN QUERY SELECT i.statement, 'serves its claims', 'claim'
+		FROM ruststream_internal.indexes(queue, ruststream_internal.nulls_first(queue)) AS i WHERE NOT i.is_present;
 	-- Settlements find a row by its id.  The claim index does that if it has no other role.
-	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column)
+	RETURN QUERY SELECT format('CREATE INDEX ON %s (%I)', queue.relation, queue.id_column),
+			'begins with its id', 'settlement'
 		FROM ruststream_internal.id_indexes(queue) AS i
 		WHERE NOT i.is_first AND num_nonnulls(
 			queue.group_column, queue.priority_column, queue.retry_after_column, queue.processed_at_column) > 0;
@@ -551,7 +552,7 @@ BEGIN
 	THEN
 		EXECUTE format('ALTER TABLE %s OWNER TO %I', queue.relation, ruststream_internal.owner());
 	END IF;
-	FOR missing IN SELECT ruststream_internal.missing_indexes(queue) LOOP
+	FOR missing IN SELECT m.statement FROM ruststream_internal.missing_indexes(queue) AS m LOOP
 		EXECUTE missing;
 	END LOOP;
 	PERFORM ruststream_internal.attach(queue);
@@ -565,7 +566,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	missing pg_catalog.text;
+	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.refuse_log(queue.relation);
 	PERFORM ruststream_internal.require_owner(queue.relation);
@@ -583,10 +584,10 @@ BEGIN
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
 		PERFORM ruststream_internal.store_queue(queue);
 	END IF;
-	FOR missing IN SELECT ruststream_internal.missing_indexes(queue) LOOP
+	FOR missing IN SELECT * FROM ruststream_internal.missing_indexes(queue) LOOP
 		RAISE NOTICE USING
-			MESSAGE = format('queue %s has no index that serves its claims', ruststream_internal.label(queue.relation)),
-			HINT = format('Before you subscribe, run %s.', missing);
+			MESSAGE = format('queue %s has no index that %s', ruststream_internal.label(queue.relation), missing.kind),
+			HINT = format('Before you subscribe, run %s.', missing.statement);
 	END LOOP;
 END $$;
 

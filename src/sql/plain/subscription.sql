@@ -434,12 +434,12 @@ BEGIN
 		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
 	END IF;
 	FOR missing IN
-		SELECT m AS index FROM ruststream_internal.missing_indexes(queue) AS m WHERE NOT ruststream_internal.has_runs(s)
+		SELECT * FROM ruststream_internal.missing_indexes(queue) WHERE NOT ruststream_internal.has_runs(s)
 	LOOP
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('queue %s has no index that serves its claims', s.queue),
-			DETAIL = 'Without it each claim would read the whole table.',
-			HINT = format('Run %s.', missing.index);
+			MESSAGE = format('queue %s has no index that %s', s.queue, missing.kind),
+			DETAIL = format('Without it, each %s would read the whole table.', missing.reader),
+			HINT = format('Run %s.', missing.statement);
 	END LOOP;
 	IF s.handler_oid <> 0 AND NOT EXISTS (SELECT FROM pg_proc AS p WHERE p.oid = s.handler_oid) THEN
 		RAISE undefined_function USING

@@ -15,6 +15,7 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
@@ -443,6 +444,7 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 
 	PG_TRY();
 	{
+		rs_set_serving(true);
 		loop(arg);
 		foreach (cell, *engines)
 			rs_drain_prune_failures(lfirst(cell));
@@ -459,6 +461,7 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 		if (error != NULL)
 			tidy_after_error(lfirst(cell));
 	}
+	rs_set_serving(false);
 	rs_lease_forget();
 	rs_stats_detach();
 	rs_signals_give_back();

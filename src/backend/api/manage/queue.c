@@ -246,9 +246,13 @@ attach(RsRow *row)
 
 	missing = rs_queue_missing_indexes(&queue);
 	foreach (cell, missing)
+	{
+		const RsMissingIndex *index = lfirst(cell);
+
 		ereport(NOTICE,
-				errmsg("queue %s has no index that serves its claims", rs_relation_label(relid)),
-				errhint("Before you subscribe, run %s.", (char *) lfirst(cell)));
+				errmsg("queue %s has no index that %s", rs_relation_label(relid), index->kind),
+				errhint("Before you subscribe, run %s.", index->statement));
+	}
 }
 
 /*
@@ -525,7 +529,7 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	rs_queue_bind(&row, &queue);
 	missing = rs_queue_missing_indexes(&queue);
 	foreach (cell, missing)
-		rs_execute_as_caller(lfirst(cell));
+		rs_execute_as_caller(((RsMissingIndex *) lfirst(cell))->statement);
 	rs_require_same(rs_queue_missing_indexes(&queue) == NIL, rs_relation_label(relid));
 	attach(&row);
 	return relid;
