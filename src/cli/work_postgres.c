@@ -27,6 +27,8 @@
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
+static const rs_listener notices = {.callback = show_notice};
+
 typedef struct task
 {
 	ruststream_delivery delivery;
@@ -47,6 +49,7 @@ typedef struct worker
 	int64_t timeout;     /* 0: none */
 	void *connections;   /* the HTTP connections, if the handler is a URL */
 	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
+	rs_log_limit *log_limit;
 
 	/* The subscription's settings; times are in microseconds. */
 	PGresult *settings;
@@ -518,9 +521,9 @@ settle(worker *me, task *one)
 	}
 	me->thread->delivered++;
 	me->thread->failed += !is_settled || one->answer.failed;
-	if (!is_settled)
+	if (!is_settled && rs_may_log(me->log_limit, &notices))
 		report(me, one, "could not be settled", me->error.message);
-	else if (one->answer.failed)
+	else if (is_settled && one->answer.failed && rs_may_log(me->log_limit, &notices))
 		report(me, one, "failed", one->answer.reason);
 	return is_settled || (one->lease[0] != '\0' && me->error.code == RUSTSTREAM_DATABASE);
 }
@@ -655,8 +658,12 @@ deliver(worker *me)
 static bool
 serve_program(worker *me, const char *name)
 {
+	me->log_limit = rs_log_limit_open(me->thread->asked->url, name);
+	if (me->log_limit == NULL)
+		return rs_out_of_memory(&me->error);
 	while (stage == STAGE_RUNNING)
 	{
+		rs_log_omitted(me->log_limit, &notices);
 		if ((rs_monotonic() - me->loaded_at > RS_SECOND && !load(me, name)) || !claim(me))
 			return false;
 		if (me->count == 0 && me->drains)
@@ -728,6 +735,7 @@ work_postgres(work_thread *thread, bool only_checks)
 			print_error(thread->asked, result, me.error.message, me.error.hint, me.error.state);
 	}
 	rs_http_close(me.connections);
+	rs_log_limit_close(me.log_limit, &notices);
 	json_decref(me.problems[0]);
 	json_decref(me.problems[1]);
 	rs_arena_free(&me.arena);

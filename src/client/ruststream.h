@@ -250,8 +250,8 @@ RUSTSTREAM_API ruststream_code ruststream_subscribe(ruststream *handle,
 													const ruststream_subscription *subscription);
 
 /*
- * Delete, pause or resume a subscription.  Running deliveries finish.  RUSTSTREAM_NOT_FOUND: there
- * is no subscription with this name.
+ * Delete, pause or resume a subscription.  Running deliveries finish.  Resuming also ends the waits
+ * of rows that have come back.  RUSTSTREAM_NOT_FOUND: there is no subscription with this name.
  */
 RUSTSTREAM_API ruststream_code ruststream_unsubscribe(ruststream *handle, const char *name);
 RUSTSTREAM_API ruststream_code ruststream_pause(ruststream *handle, const char *name);
@@ -306,8 +306,8 @@ typedef struct ruststream_status
 {
 	const char *subscription;
 	const char *queue;
-	const char *state;       /* "running", "paused", "no_workers" or "broken" */
-	const char *explanation; /* the reason why it is broken, or NULL */
+	const char *state;       /* "running", "failing", "paused", "no_workers" or "broken" */
+	const char *explanation; /* the reason why it is failing or broken, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;
 	int64_t ready; /* -1 if the rows cannot be counted, like the next three */
@@ -458,7 +458,7 @@ typedef enum ruststream_run
 {
 	RUSTSTREAM_FOREVER, /* until the worker is stopped, even if connections are lost or the
 						   subscription is broken */
-	RUSTSTREAM_DRAIN    /* until nothing is due */
+	RUSTSTREAM_DRAIN    /* until nothing is due, except rows that have come back five times */
 } ruststream_run;
 
 /*

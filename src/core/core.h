@@ -420,13 +420,14 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
-	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
-	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
-	X(RS_OP_UNSETTLED, "unsettled") /* test whether a row can still be claimed */                  \
-	X(RS_OP_CLAIMABLE, "claimable") /* test whether a settlement has left a row due */             \
-	X(RS_OP_LAST, "last")           /* the last row in claim order: id, priority, retry_after */   \
-	X(RS_OP_VISIBLE, "visible")     /* test whether the current user sees a row */                 \
-	X(RS_OP_READ_ROW, "read_row")   /* lock a row by id, and return it like a claim */             \
+	X(RS_OP_NEXT_DUE, "next_due")     /* when the next row is due; NULL: no row waits */           \
+	X(RS_OP_RECLAIM, "reclaim")       /* lock one row again, to settle it in a new transaction */  \
+	X(RS_OP_UNSETTLED, "unsettled")   /* test whether a row can still be claimed */                \
+	X(RS_OP_CLAIMABLE, "claimable")   /* test whether a settlement has left a row due */           \
+	X(RS_OP_UNFINISHED, "unfinished") /* test whether a row is still a task, without locking it */ \
+	X(RS_OP_LAST, "last")             /* the last row in claim order: id, priority, retry_after */ \
+	X(RS_OP_VISIBLE, "visible")       /* test whether the current user sees a row */               \
+	X(RS_OP_READ_ROW, "read_row")     /* lock a row by id, and return it like a claim */           \
 	X(RS_OP_READ_PAYLOAD, "read_payload")                                                          \
 	X(RS_OP_ACK, "ack") /* end the row: delete it, or mark it as processed */                      \
 	X(RS_OP_RETRY, "retry")                                                                        \

@@ -69,21 +69,21 @@
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key, because the skipped row goes first.  With coalescing, rows that
- * are newer than the skipped row are not excluded.  The driver repeats the SQL between the two
- * "skipped" markers for each skipped row.
+ * are newer than the skipped row are not excluded.  The driver repeats each marked parameter for
+ * each skipped row.
  */
+#define SKIPPED " IN (/*skipped*/:skipped)"
 #define NOT_SKIPPED                                                                                \
 	ABOVE_FLOOR WHERE                                                                              \
-		" NOT (/*skipped*/ruststream_row.{id} <=> :skipped[partition_key: OR"                      \
-		" COALESCE(ruststream_row.{partition_key} = (SELECT ruststream_skipped.{partition_key}"    \
-		" FROM {table} AS ruststream_skipped WHERE"                                                \
+		" (ruststream_row.{id}" SKIPPED ") IS NOT TRUE"                                            \
+		"[partition_key: AND (ruststream_row.{partition_key} IN ("                                 \
+		"SELECT ruststream_skipped.{partition_key} FROM {table} AS ruststream_skipped WHERE"       \
 		"[group: ruststream_skipped.{group} = :group AND]"                                         \
 		"[coalescing: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                         \
 		"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                            \
 		"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                  \
 		" OR ruststream_skipped.{retry_after} <= :now) AND]"                                       \
-		" ruststream_skipped.{id} = :skipped), FALSE)]"                                            \
-		"/*skipped*/)"
+		" ruststream_skipped.{id}" SKIPPED ")) IS NOT TRUE]"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */
@@ -238,7 +238,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
 	 *     AND (ruststream_row.`retry_after` IS NULL OR ruststream_row.`retry_after` <= :now)
 	 *     AND (ruststream_row.`locked_until` IS NULL OR ruststream_row.`locked_until` <= :now)
-	 *     AND NOT (ruststream_row.`id` <=> :skipped)
+	 *     AND (ruststream_row.`id` IN (:skipped)) IS NOT TRUE
 	 * ORDER BY ruststream_row.`priority`, ruststream_row.`retry_after`, ruststream_row.`id`
 	 * LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
@@ -459,6 +459,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/* SELECT 1 FROM .. WHERE `id` = :id AND .. it is in the group, unprocessed and due .. */
 	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW DUE
 										" FOR UPDATE"}},
+	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
 
 	/*
 	 * UPDATE `db`.`table` SET `processed_at` = :now, `locked_until` = NULL

@@ -17,7 +17,7 @@
  *
  * The client's driver registers these functions on the connection:
  *
- *	ruststream_is_skipped(id)				true if this worker skips the row, which has just failed
+ *	ruststream_is_skipped(id)				true if this worker skips the row, which has come back
  *	ruststream_skipped_id(n)				the id of the n-th such row, from 0; NULL after the last
  *	ruststream_key_is_held(key)			true if this process has locked "key" for this database
  *	ruststream_partition_is_held(key)	the same for a partition key, in the advisory lock form
@@ -349,6 +349,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_CLAIMABLE] =
 		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
 						"[retry_after: AND ifnull(ruststream_row.{retry_after} <= :now, 1)]"}},
+	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED GUARD}},
 

@@ -1311,6 +1311,17 @@ answer_by_id(ruststream_delivery *const *deliveries, size_t count, void *arg)
 	return ++*calls % 5 == 0 ? RUSTSTREAM_FAIL : RUSTSTREAM_ACK;
 }
 
+/* Keep the queue's length constant, because a worker lists the rows that have come back. */
+static void
+refill_and_step(ruststream *db, ruststream_worker *worker)
+{
+	(void) sql("PRAGMA synchronous = off;"
+			   "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)"
+			   " INSERT INTO leased (payload) SELECT 'number ' || i FROM n"
+			   " WHERE i > (SELECT count(*) FROM leased)");
+	must(db, ruststream_worker_step(worker, NULL));
+}
+
 static void
 test_batch_memory(void)
 {
@@ -1321,15 +1332,12 @@ test_batch_memory(void)
 	size_t before;
 	int calls = 0;
 
-	(void) sql("PRAGMA synchronous = off;"
-			   "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000)"
-			   " INSERT INTO leased (payload) SELECT 'number ' || i FROM n");
 	must(db, ruststream_subscribe(db, &subscription));
 	must(db, ruststream_worker_open_batch(db, "b", answer_by_id, &calls, &worker));
 	/* A small cache for SQLite, so that it is full soon. */
 	(void) sqlite3_exec(ruststream_connection(db), "PRAGMA cache_size = 10", NULL, NULL, NULL);
 	for (int i = 0; i < 50; i++)
-		must(db, ruststream_worker_step(worker, NULL));
+		refill_and_step(db, worker);
 	before = allocated();
 	/* Valgrind's allocator reports no size, and the first batches have shown it every outcome. */
 	if (before > 0)
@@ -1337,7 +1345,7 @@ test_batch_memory(void)
 		size_t after;
 
 		for (int i = 50; i < 200; i++)
-			must(db, ruststream_worker_step(worker, NULL));
+			refill_and_step(db, worker);
 		after = allocated();
 		ok(calls > 150 && after < before + 65536,
 		   "memory does not grow with the number of batches");

@@ -8,17 +8,19 @@ use MysqlServer;
 use Test::More;
 
 my $drivers = `@{[program()]} --version`;
-my $BAD = long_run() ? 300 : 70;    # more than a worker can list
+my $BAD = long_run() ? 300 : 70;    # more than a short round
 
 my %ENGINE = (
 	sqlite => {
 		start => sub { new_database(); return (url(), \&sql) },
 		time => 'TEXT', text => 'TEXT', most => '9223372036854775807', earlier => q{strftime('%Y-%m-%dT%H:%M:%fZ', due, '-61 minutes')},
+		span => '(julianday(max(at)) - julianday(min(at))) * 86400',
 		undo => 'AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = NULL WHERE id = 1; END',
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
 		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767, earlier => 'due - INTERVAL 61 MINUTE',
+		span => 'TIMESTAMPDIFF(MICROSECOND, MIN(at), MAX(at)) / 1e6',
 		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = NULL',
 	},
 );
@@ -61,6 +63,49 @@ for my $name (sort keys %ENGINE)
 			$works_until->('EXISTS (SELECT 1 FROM seen WHERE id = 5001)', "a good row passes $BAD bad rows (@$roles)");
 		}
 		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: a row waits behind the failing row of its key");
+
+		# Only the good rows have a payload.  The others say retry.
+		my $retries = $name eq 'sqlite' ? 'SELECT ruststream_retry() WHERE :payload IS NULL' : q{SET @ruststream_outcome = IF(:payload IS NULL, 'retry', NULL)};
+		$prepare->([]);
+		must('subscribe', $url, 's', 'jobs', '--handler', "INSERT INTO seen VALUES (:id, ''); $retries", qw(--retry-delay 1ms));
+		$sql->("INSERT INTO jobs (id, payload) VALUES (1, NULL), (2, 'x')");
+		must('work', $url, '--drain');
+		is($sql->('SELECT attempt FROM jobs WHERE done IS NULL'), 6, "$name: retry stops no other row, and a drain ends after the fifth");
+
+		$prepare->([], qw(--retry-delay 1h --poll-interval 20ms));
+		$sql->('INSERT INTO jobs (id) VALUES ' . join(', ', map { "($_)" } 1 .. $BAD));
+		my $worker = start({}, 'work', $url);
+		my $tried = sub { my $times = shift; eventually { $sql->("SELECT COUNT(*) FROM jobs WHERE attempt > $times") == $BAD } };
+		$tried->(1);
+		must('resume', $url, 's');
+		ok($tried->(2), "$name: resume ends the wait of failed rows");
+		$sql->("INSERT INTO jobs (id, payload) VALUES (-1, 'x')");
+		ok(eventually { $sql->('SELECT COUNT(*) FROM seen') }, "$name: a new row in front of the failed rows does not wait with them");
+		kill 'TERM', $worker->{pid};
+		my $log = (finish($worker))[2];
+		is(scalar(() = $log =~ /delivery of row/g) + ($log =~ /(\d+) failures were not logged/)[0], 2 * $BAD, "$name: the log accounts for each failure");
+		like($log, qr/\A(.*delivery of row.*\n){5}.*further failures are not logged/, "$name: .. but shows only five");
+
+		$prepare->([], qw(--retry-delay 1ms --poll-interval 20ms));
+		$sql->('INSERT INTO jobs (id) VALUES (1)');
+		$worker = start({}, 'work', $url);
+		ok(eventually { must('status', $url) =~ / failing .*\n +rows keep failing/ }, "$name: status says that rows keep failing");
+		eventually { $sql->('SELECT attempt FROM jobs') > 9 };
+		cmp_ok($sql->("SELECT $engine->{span} FROM ruststream_failure"), '>=', 0.25, "$name: a row waits longer each time");
+		$sql->('DELETE FROM jobs');
+		ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'running' }, "$name: the state ends with the row");
+		kill 'TERM', $worker->{pid};
+		finish($worker);
+
+		# SQLite claims the rows of a batch one by one, which is too slow for this.
+		if (long_run() && $name eq 'mysql')
+		{
+			$prepare->([]);
+			must('subscribe', $url, 's', 'jobs', '--handler', 'INSERT INTO seen VALUES (1, NULL)', qw(--retry-delay 1h --batch-size 500 --transactional off));
+			$sql->('INSERT INTO jobs (id) SELECT 100 * a.seq + b.seq FROM seq_1_to_110 AS a, seq_1_to_100 AS b');
+			$works_until->('MIN(IFNULL(attempt, 1)) = 2 FROM jobs', 'a worker tries more bad rows than it can list');
+			is($sql->('SELECT MAX(attempt) FROM jobs'), 2, "$name: .. each of them once");
+		}
 
 		# Whole seconds would leave pauses between the retries, in which the good row could pass.
 		$sql->('ALTER TABLE jobs MODIFY due DATETIME(6)') if $name eq 'mysql';

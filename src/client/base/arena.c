@@ -155,23 +155,24 @@ rs_text(const char *text)
 	return (rs_value){.kind = RS_TEXT, .text = text, .length = strlen(text)};
 }
 
+int
+rs_value_compare(const rs_value *a, const rs_value *b)
+{
+	if (a->kind != b->kind || a->kind == RS_NULL)
+		return (int) a->kind - (int) b->kind;
+	if (a->kind == RS_INTEGER)
+		return (a->integer > b->integer) - (a->integer < b->integer);
+	if (a->kind == RS_REAL)
+		return (a->real > b->real) - (a->real < b->real);
+	if (a->length != b->length)
+		return a->length > b->length ? 1 : -1;
+	return a->length > 0 ? memcmp(a->text, b->text, a->length) : 0;
+}
+
 bool
 rs_value_equal(const rs_value *a, const rs_value *b)
 {
-	if (a->kind != b->kind)
-		return false;
-	switch (a->kind)
-	{
-		case RS_NULL:
-			return true;
-		case RS_INTEGER:
-			return a->integer == b->integer;
-		case RS_REAL:
-			return !(a->real < b->real) && !(a->real > b->real);
-		default:
-			return a->length == b->length &&
-				   (a->length == 0 || memcmp(a->text, b->text, a->length) == 0);
-	}
+	return rs_value_compare(a, b) == 0;
 }
 
 rs_value

@@ -123,6 +123,8 @@ extern void rs_arena_free(rs_arena *arena);
 
 extern rs_value rs_integer(int64_t integer);
 extern rs_value rs_text(const char *text); /* NULL gives RS_NULL */
+/* Compare for a binary search.  The order is not that of a database. */
+extern int rs_value_compare(const rs_value *a, const rs_value *b);
 extern bool rs_value_equal(const rs_value *a, const rs_value *b);
 /* Copy a value, and give it a terminated text. */
 extern rs_value rs_copy_value(rs_arena *arena, const rs_value *value);
@@ -155,6 +157,20 @@ extern void rs_make_utf8(char *text);
 
 /* Return true if the text is JSON in UTF-8.  If not, *problem is the offset of the error. */
 extern bool rs_is_json(const char *text, size_t length, size_t *problem);
+
+/* -------------------------------------------------------------- log_limit.c */
+
+/* The limit on a subscription's notices of failures.  All workers of a process share it. */
+typedef struct rs_log_limit rs_log_limit;
+
+/* Return NULL if memory is exhausted. */
+extern rs_log_limit *rs_log_limit_open(const char *database, const char *subscription);
+/* The last user reports the number of omitted notices.  NULL is allowed. */
+extern void rs_log_limit_close(rs_log_limit *limit, const rs_listener *listener);
+/* Return true if the caller may log a failure.  Otherwise count it as omitted. */
+extern bool rs_may_log(rs_log_limit *limit, const rs_listener *listener);
+/* Report the number of omitted notices, if their minute has ended. */
+extern void rs_log_omitted(rs_log_limit *limit, const rs_listener *listener);
 
 /* ------------------------------------------------------------------ clock.c */
 

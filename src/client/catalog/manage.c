@@ -220,8 +220,10 @@ pause_subscription(rs_session *session, void *plan)
 static bool
 resume_subscription(rs_session *session, void *plan)
 {
-	return change_subscription(session, plan,
-							   "UPDATE ruststream_subscription SET paused = 0 WHERE name = ?");
+	return change_subscription(
+		session, plan,
+		"UPDATE ruststream_subscription SET paused = 0, resumed = resumed + 1"
+		" WHERE name = ?");
 }
 
 static ruststream_code

@@ -50,8 +50,9 @@ static const setting of_queue[MAX_SETTINGS] = {
 };
 
 static const setting of_subscription[MAX_SETTINGS] = {
-	/* This one comes first, because subscribing does not write it. */
+	/* These two come first, because subscribing does not write them. */
 	{.name = "paused", .offset = offsetof(rs_plan, is_paused), FLAG},
+	{.name = "resumed", .offset = offsetof(rs_plan, resumed), NUMBER},
 	{OF(queue)},
 	{OF(handler)},
 	{OF(program)},
@@ -230,6 +231,6 @@ rs_store_queue(rs_session *session, void *plan)
 bool
 rs_store_subscription(rs_session *session, rs_plan *plan)
 {
-	return store(session, plan, "ruststream_subscription", of_subscription + 1,
+	return store(session, plan, "ruststream_subscription", of_subscription + 2,
 				 plan->subscription.name);
 }

@@ -428,7 +428,7 @@ claim_by_keys(rs_claim *claim)
 	ruststream_worker *worker = claim->worker;
 	int limit = worker->limit < MAX_KEYS ? worker->limit : MAX_KEYS;
 	rs_rows found = {.arena = &worker->arena};
-	candidate tried[RS_MAX_SKIPPED + MAX_KEYS];
+	candidate tried[RS_MAX_PASSED + MAX_KEYS];
 	int next = 0;
 
 	do
@@ -446,7 +446,7 @@ claim_by_keys(rs_claim *claim)
 			if (!take_candidates(claim, &found, tried, &next, limit))
 				return false;
 		}
-	} while (claim->count == 0 && worker->skipped.count + found.count < RS_MAX_SKIPPED);
+	} while (claim->count == 0 && found.count < RS_MAX_PASSED);
 	claim->has_missed = found.count > 0;
 	if (claim->count > 0)
 		RS_FAILPOINT("after_take");

@@ -155,7 +155,7 @@ found_nothing(const rs_claim *claim)
 	worker->miss_count = 0;
 	if (worker->transient_id == NULL)
 		worker->transient_count = 0;
-	return worker->skipped.count > 0 ? RS_PROGRESS_SKIPPED : RS_PROGRESS_NOTHING;
+	return rs_is_skipping(&worker->skipped) ? RS_PROGRESS_SKIPPED : RS_PROGRESS_NOTHING;
 }
 
 /* Claim rows, deliver them and settle them. */

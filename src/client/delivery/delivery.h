@@ -146,6 +146,7 @@ struct ruststream_worker
 	rs_arena arena; /* reset before each claim */
 	rs_skip_list skipped;
 	rs_watch watch;
+	rs_log_limit *log_limit;
 
 	char *transient_id;  /* the last row with a transient failure; NULL if the claim failed */
 	int transient_count; /* the number of its consecutive transient failures */
@@ -161,6 +162,7 @@ struct ruststream_worker
 	_Atomic int64_t failed;
 	char id[96];       /* host, pid and number */
 	char problem[256]; /* the reason why the worker is broken, or empty */
+	bool is_failing;   /* it reports that rows keep failing */
 	bool is_registered;
 	int64_t next_flush; /* monotonic, like the next two */
 	int64_t next_look;
@@ -236,10 +238,13 @@ extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
 
 /* skip.c */
-extern void rs_skip_row(const rs_row *row);
-extern void rs_yield_after_failure(const rs_row *row);
+extern void rs_skip_after_delivery(const rs_row *row);
+extern bool rs_is_skipping(const rs_skip_list *skipped);
 extern int64_t rs_skipped_until(const rs_skip_list *skipped);
-extern bool rs_end_round(rs_skip_list *skipped, int64_t time);
+extern bool rs_drain_waits(const rs_skip_list *skipped);
+extern int64_t rs_backoff_attempt(const rs_row *row);
+extern void rs_forget_skipped(rs_skip_list *skipped);
+extern bool rs_end_round(ruststream_worker *worker, int64_t time);
 extern void rs_end_long_round(ruststream_worker *worker, int64_t now);
 
 #endif /* RUSTSTREAM_DELIVERY_H */

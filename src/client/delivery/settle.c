@@ -134,7 +134,7 @@ delay_of(const rs_row *row)
 	if (row->settlement.delay_is_given)
 		return row->answer.delay;
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
-							row->attempt, rs_random());
+							rs_backoff_attempt(row), rs_random());
 }
 
 /*
@@ -228,12 +228,20 @@ rs_record_failure(const rs_row *row)
 
 /* -------------------------------------------------------------- reporting */
 
+static bool
+may_log(const ruststream_worker *worker)
+{
+	return rs_may_log(worker->log_limit, &worker->handle->notices);
+}
+
 /* Report one line for a batch whose rows have failed together. */
 void
 rs_report_batch(const rs_claim *claim, const rs_error *error)
 {
 	bool was_given = claim->given_count > 0;
 
+	if (!may_log(claim->worker))
+		return;
 	rs_notice(
 		&claim->worker->handle->notices,
 		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
@@ -251,10 +259,10 @@ rs_conclude(rs_row *row, bool is_settled)
 	rs_unlock_keys(row);
 	row->is_over = true;
 	worker->delivered++;
-	worker->skipped.deliveries += worker->skipped.count > 0;
+	rs_skip_after_delivery(row);
 	worker->transient_count = 0;
 	worker->counts[row->settlement.outcome] += is_settled;
-	if (is_settled && row->settlement.lacks_retry_after)
+	if (is_settled && row->settlement.lacks_retry_after && may_log(worker))
 		rs_notice(&worker->handle->notices,
 				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
 				  row->delivery.id, worker->plan.table.name);
@@ -262,13 +270,9 @@ rs_conclude(rs_row *row, bool is_settled)
 		return;
 	worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
-	if (!row->is_told)
+	if (!row->is_told && may_log(worker))
 		rs_notice(&worker->handle->notices,
 				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
 				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
 				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
-	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
-		rs_skip_row(row);
-	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
-		rs_yield_after_failure(row);
 }

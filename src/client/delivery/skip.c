@@ -1,14 +1,17 @@
 /*-------------------------------------------------------------------------
  *
  * skip.c
- *	  Keep failed rows that are due again immediately from starving the rows behind them.
+ *	  Keep rows that come back without a delay from starving other rows, and from running in a loop.
  *
- * A worker skips such a row for the retry delay, and until the end of a round.  A round ends when a
- * claim finds nothing.  A busy queue may never be empty, so a round also ends when the worker has
- * delivered as many rows as were due.  Other workers may take a skipped row.
+ * A row comes back after the outcome retry, or after a failure that cannot be delayed.  Its worker
+ * lists the row, and skips it until the end of a round.  A round ends when a claim finds nothing.
+ * A busy queue may never be empty, so a round also ends when the worker has delivered as many rows
+ * as were due.  The row also waits for the backoff, which grows each time that the row comes back.
+ * Only its first retry waits for nothing but the round.  Other workers may take a skipped row.
  *
- * If the list of skipped rows is full, its oldest row becomes the floor, and claims skip all rows
- * up to the floor in claim order.  Earlier claims have tried these rows.
+ * If the list is full, the row becomes the floor instead, and claims skip all rows up to the floor
+ * in claim order.  Earlier claims have tried these rows.  They wait together, for a backoff that
+ * grows with each such round.  A new row below the floor must wait too, so the list is long.
  *
  * A failed row with a delay goes to the end of its priority.  If retries keep failing, each such
  * row is the floor of the next claim, and so yields that claim to the less urgent rows.
@@ -23,83 +26,279 @@
 /* Retries begin to yield when this many have failed since a claim last found nothing. */
 #define FAILED_RETRIES 10
 
-/* Return the time at which the delay of the first skipped row ends, or INT64_MAX. */
-int64_t
-rs_skipped_until(const rs_skip_list *skipped)
+/* A claim of MySQL has two parameters for each listed row, and at most 65,535 in all. */
+#define MAX_LISTED 10000
+
+/* A row that has come back this many times keeps failing, or is no longer awaited by a drain. */
+#define FAILING_TIMES 3
+#define DRAIN_TIMES 5
+
+#define MINUTE (60 * RS_SECOND)
+
+/* --------------------------------------------------------------- the list */
+
+/* Copy an id out of the worker's arena.  Return NULL if memory is exhausted. */
+static rs_value
+copy_id(rs_value id)
 {
-	if (skipped->floor.kind != RS_NULL)
-		return skipped->floor_until;
-	return skipped->count > 0 ? skipped->until[0] : INT64_MAX;
+	char *text = malloc(id.length + 1);
+
+	if (text == NULL)
+		return RS_VALUE_NULL;
+	id.text = memcpy(text, id.text, id.length + 1);
+	return id;
 }
 
 static void
-remove_oldest(rs_skip_list *skipped)
+replace_id(rs_value *id, rs_value by)
 {
-	size_t count = (size_t) --skipped->count;
-
-	memmove(skipped->ids, skipped->ids + 1, sizeof(skipped->ids[0]) * count);
-	memmove(skipped->until, skipped->until + 1, sizeof(skipped->until[0]) * count);
+	free((char *) id->text);
+	*id = by;
 }
 
-/* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
-bool
-rs_end_round(rs_skip_list *skipped, int64_t time)
+/* Add a row, and take over the text of its id.  If memory is exhausted, drop the row. */
+static void
+add_row(rs_returned_rows *rows, rs_returned row)
 {
-	/* The list ends with the floor, or its rows would lift the next floor over untried rows. */
-	int64_t limit = skipped->floor.kind != RS_NULL ? INT64_MAX : time;
+	rs_returned *grown = NULL;
+	int at;
 
-	skipped->deliveries = skipped->round_length = 0;
-	if (skipped->count == 0 || rs_skipped_until(skipped) > time)
-		return false;
-	free((char *) skipped->floor.text);
-	skipped->floor = RS_VALUE_NULL;
-	while (skipped->count > 0 && skipped->until[0] <= limit)
+	if (row.id.kind != RS_NULL)
+		grown = realloc(rows->row, sizeof(row) * (size_t) (rows->count + 1));
+	if (grown == NULL)
 	{
-		free((char *) skipped->ids[0].text);
-		remove_oldest(skipped);
+		free((char *) row.id.text);
+		return;
 	}
-	return true;
+	rows->row = grown;
+	(void) rs_find_returned(rows, &row.id, &at);
+	memmove(grown + at + 1, grown + at, sizeof(row) * (size_t) (rows->count++ - at));
+	grown[at] = row;
 }
 
+/* Remove the row with this id.  Return how often it had come back, or 0 if rows lacks it. */
+static int64_t
+remove_row(rs_returned_rows *rows, const rs_value *id)
+{
+	rs_returned row;
+	int at;
+
+	if (!rs_find_returned(rows, id, &at))
+		return 0;
+	row = rows->row[at];
+	memmove(rows->row + at, rows->row + at + 1, sizeof(row) * (size_t) (--rows->count - at));
+	free((char *) row.id.text);
+	return row.times;
+}
+
+static int
+count_rows(const rs_skip_list *skipped)
+{
+	return skipped->listed.count + skipped->released.count;
+}
+
+static void
+clear_rows(rs_returned_rows *rows)
+{
+	for (int i = 0; i < rows->count; i++)
+		free((char *) rows->row[i].id.text);
+	free(rows->row);
+}
+
+/* Stop skipping all rows, and begin their backoff again. */
 void
-rs_skip_row(const rs_row *row)
+rs_forget_skipped(rs_skip_list *skipped)
+{
+	clear_rows(&skipped->listed);
+	clear_rows(&skipped->released);
+	free((char *) skipped->floor.text);
+	free((char *) skipped->next_yield.text);
+	*skipped = (rs_skip_list){0};
+}
+
+bool
+rs_is_skipping(const rs_skip_list *skipped)
+{
+	return skipped->listed.count > 0 || skipped->floor.kind != RS_NULL;
+}
+
+/* Return the time at which the first wait ends, or INT64_MAX. */
+int64_t
+rs_skipped_until(const rs_skip_list *skipped)
+{
+	int64_t first = skipped->floor.kind != RS_NULL ? skipped->floor_until : INT64_MAX;
+
+	for (int i = 0; i < skipped->listed.count; i++)
+	{
+		if (skipped->listed.row[i].until < first)
+			first = skipped->listed.row[i].until;
+	}
+	return first;
+}
+
+/* Return true if a drain must wait for a skipped row. */
+bool
+rs_drain_waits(const rs_skip_list *skipped)
+{
+	for (int i = 0; i < skipped->listed.count; i++)
+	{
+		if (skipped->listed.row[i].times < DRAIN_TIMES)
+			return true;
+	}
+	return skipped->floor.kind != RS_NULL && skipped->floor_times < DRAIN_TIMES;
+}
+
+/* ------------------------------------------------------------- deliveries */
+
+/* Return the attempt for the backoff of a delayed row.  Without that column, the worker counts. */
+int64_t
+rs_backoff_attempt(const rs_row *row)
+{
+	const rs_returned_rows *released = &row->worker->skipped.released;
+	int at;
+
+	if (row->worker->plan.table.column[RS_ROLE_ATTEMPT] != NULL)
+		return row->attempt;
+	return rs_find_returned(released, &row->id, &at) ? released->row[at].times + 1 : 1;
+}
+
+/* Begin the wait of a row that has come back this many times, and return its end. */
+static int64_t
+begin_wait(const rs_row *row, int64_t times)
+{
+	const rs_policy *policy = &row->worker->plan.policy;
+	rs_skip_list *skipped = &row->worker->skipped;
+	int64_t attempt = row->has_error ? times : times - 1;
+	int64_t until = rs_monotonic();
+	int64_t delay = 0;
+
+	/* A schedule's next run has the same id, so a growing wait would make that run late. */
+	if (row->worker->plan.subscription.schedule == NULL)
+		delay = rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
+								 attempt, 0);
+	if (attempt > 0)
+		until += delay > policy->retry_delay ? delay : policy->retry_delay;
+	if (times >= FAILING_TIMES && until + MINUTE > skipped->failing_until)
+		skipped->failing_until = until + MINUTE;
+	return until;
+}
+
+static void
+skip_row(const rs_row *row, int64_t times)
 {
 	rs_skip_list *skipped = &row->worker->skipped;
-	char *text = malloc(row->id.length + 1);
 
-	if (text == NULL)
-		return;
-	if (skipped->count == RS_MAX_SKIPPED)
+	if (count_rows(skipped) < MAX_LISTED)
 	{
-		free((char *) skipped->floor.text);
-		skipped->floor = skipped->ids[0];
-		skipped->floor_until = skipped->until[0];
-		remove_oldest(skipped);
+		add_row(&skipped->listed, (rs_returned){copy_id(row->id), begin_wait(row, times), times});
+		return;
 	}
-	skipped->ids[skipped->count] = row->id;
-	memcpy(text, row->id.text, row->id.length + 1);
-	skipped->ids[skipped->count].text = text;
-	skipped->until[skipped->count++] = rs_monotonic() + row->worker->plan.policy.retry_delay;
+	if (skipped->floor.kind == RS_NULL)
+		skipped->floor_until = begin_wait(row, ++skipped->floor_times);
+	replace_id(&skipped->floor, copy_id(row->id));
 }
 
 /* Call this for a failed row that was delayed. */
-void
-rs_yield_after_failure(const rs_row *row)
+static void
+yield_after_failure(const rs_row *row)
 {
 	const rs_table *table = &row->worker->plan.table;
 	rs_skip_list *skipped = &row->worker->skipped;
-	char *text;
 
 	if (table->column[RS_ROLE_PRIORITY] == NULL || table->fifo ||
 		(table->column[RS_ROLE_ATTEMPT] != NULL && row->attempt <= 1))
 		return;
 	skipped->failed_retries += skipped->failed_retries < FAILED_RETRIES;
-	if (skipped->failed_retries < FAILED_RETRIES || (text = malloc(row->id.length + 1)) == NULL)
-		return;
-	free((char *) skipped->next_yield.text);
-	memcpy(text, row->id.text, row->id.length + 1);
-	skipped->next_yield = row->id;
-	skipped->next_yield.text = text;
+	if (skipped->failed_retries == FAILED_RETRIES)
+		replace_id(&skipped->next_yield, copy_id(row->id));
+}
+
+/* Call this at the end of each delivery. */
+void
+rs_skip_after_delivery(const rs_row *row)
+{
+	rs_skip_list *skipped = &row->worker->skipped;
+	/* A coalesced run may deliver a listed row. */
+	int64_t times =
+		remove_row(&skipped->released, &row->id) + remove_row(&skipped->listed, &row->id);
+
+	skipped->deliveries += rs_is_skipping(skipped);
+	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
+		skip_row(row, times + 1);
+	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER && !row->settlement.delay_is_given)
+	{
+		if (row->has_error)
+			yield_after_failure(row);
+		if (row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL &&
+			count_rows(skipped) < MAX_LISTED)
+			add_row(&skipped->released,
+					(rs_returned){copy_id(row->id), rs_monotonic() + MINUTE, times + 1});
+	}
+}
+
+/* ----------------------------------------------------------------- rounds */
+
+/* Remove a row if another session has finished or deleted it.  Return true in that case. */
+static bool
+remove_if_finished(ruststream_worker *worker, rs_returned_rows *rows, int at)
+{
+	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+
+	with.value[RS_PARAM_ID] = rows->row[at].id;
+	return rs_run(&with, RS_OP_UNFINISHED, NULL) && with.session->found == 0 &&
+		   remove_row(rows, &rows->row[at].id) > 0;
+}
+
+/*
+ * Check each released row once per minute.  Of the listed rows, check only that one still exists,
+ * because the worker then has a reason to wait.  The others are checked after their release.
+ */
+static void
+remove_finished_rows(ruststream_worker *worker, int64_t time)
+{
+	rs_returned_rows *listed = &worker->skipped.listed;
+	rs_returned_rows *released = &worker->skipped.released;
+
+	for (int i = released->count - 1; i >= 0; i--)
+	{
+		if (released->row[i].until <= time && !remove_if_finished(worker, released, i))
+			released->row[i].until = time + MINUTE;
+	}
+	while (listed->count > 0 && remove_if_finished(worker, listed, listed->count - 1))
+		continue;
+}
+
+/*
+ * Stop skipping the rows whose wait was over at this time.  Return true if there were any.  No
+ * transaction may be open.
+ */
+bool
+rs_end_round(ruststream_worker *worker, int64_t time)
+{
+	rs_skip_list *skipped = &worker->skipped;
+	rs_returned_rows *listed = &skipped->listed;
+	bool releases;
+	int kept = 0;
+
+	skipped->deliveries = skipped->round_length = 0;
+	remove_finished_rows(worker, time);
+	/* If all listed rows are gone, the rows below the floor are probably gone too. */
+	if (count_rows(skipped) == 0)
+		skipped->floor_until = skipped->failing_until = 0;
+	releases = rs_skipped_until(skipped) <= time;
+	if (skipped->floor.kind == RS_NULL)
+		skipped->floor_times = 0;
+	else if (skipped->floor_until <= time)
+		replace_id(&skipped->floor, RS_VALUE_NULL);
+	for (int i = 0; i < listed->count; i++)
+	{
+		if (listed->row[i].until > time)
+			listed->row[kept++] = listed->row[i];
+		else
+			add_row(&skipped->released, listed->row[i]);
+	}
+	listed->count = kept;
+	return releases;
 }
 
 /* End the round if the worker has had enough deliveries.  No transaction may be open. */
@@ -124,5 +323,5 @@ rs_end_long_round(ruststream_worker *worker, int64_t now)
 		skipped->counted_at = now;
 	}
 	if (skipped->deliveries >= skipped->round_length)
-		(void) rs_end_round(skipped, skipped->counted_at);
+		(void) rs_end_round(worker, skipped->counted_at);
 }

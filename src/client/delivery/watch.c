@@ -139,10 +139,12 @@ report_task(rs_watch *watch)
 	pthread_mutex_unlock(&watch->mutex);
 	is_revoked =
 		has_session &&
-		rs_query(watch->own, NULL,
-				 "UPDATE ruststream_worker SET seen_at = ?, state = 'running', explanation = NULL,"
-				 " task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)",
-				 RS_VALUES(rs_text(seen.text), task, worker, task)) &&
+		rs_query(
+			watch->own, NULL,
+			"UPDATE ruststream_worker SET seen_at = ?,"
+			" explanation = CASE WHEN state <> 'broken' THEN explanation END, state = 'running',"
+			" task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)",
+			RS_VALUES(rs_text(seen.text), task, worker, task)) &&
 		watch->own->found == 0 &&
 		rs_query(
 			watch->own, NULL,

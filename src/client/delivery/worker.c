@@ -16,6 +16,10 @@
 #define FLUSH_INTERVAL RS_SECOND
 #define SEEN_INTERVAL (5 * RS_SECOND)
 
+#define FAILING                                                                                    \
+	"rows keep failing or being retried, and wait longer each time"                                \
+	" (fix what ruststream_failure says, then resume)"
+
 /* ---------------------------------------------------------------- loading */
 
 /* Check that the worker's handler fits a subscription. */
@@ -75,6 +79,9 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 		return false;
 	if (plan->is_paused && !previous.is_paused)
 		rs_notice(&worker->handle->notices, "subscription \"%s\" is paused", worker->name);
+	/* After resume or with other settings, the skipped rows may succeed. */
+	if (!rs_same_settings(plan, &previous))
+		rs_forget_skipped(&worker->skipped);
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
 	worker->next_look = 0;
@@ -167,7 +174,9 @@ write_state(rs_session *session, void *arg)
 	const rs_value *now = &with.value[RS_PARAM_NOW];
 	bool is_broken = worker->problem[0] != '\0';
 	rs_value state = rs_text(is_broken ? "broken" : "running");
-	rs_value explanation = rs_text(is_broken ? worker->problem : NULL);
+	rs_value explanation = rs_text(is_broken            ? worker->problem
+								   : worker->is_failing ? FAILING
+														: NULL);
 
 	if (!rs_bind_until(&with, -3600 * RS_SECOND) ||
 		!rs_query(
@@ -200,14 +209,17 @@ static void
 report_if_due(ruststream_worker *worker, ruststream_run how)
 {
 	int64_t now = rs_monotonic();
+	bool is_failing = now < worker->skipped.failing_until;
 
 	if (now >= worker->next_flush)
 	{
 		flush_counts(worker);
+		rs_log_omitted(worker->log_limit, &worker->handle->notices);
 		worker->next_flush = now + FLUSH_INTERVAL;
 	}
-	if (atomic_exchange(&worker->watch.has_reported, false))
+	if (atomic_exchange(&worker->watch.has_reported, false) || is_failing != worker->is_failing)
 		worker->next_seen = 0;
+	worker->is_failing = is_failing;
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_seen)
 	{
 		worker->is_registered |= report(worker, write_state);
@@ -266,7 +278,10 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	(void) gethostname(host, sizeof(host) - 1);
 	(void) snprintf(worker->id, sizeof(worker->id), "%s:%ld:%d", host, (long) getpid(),
 					atomic_fetch_add(&number, 1) + 1);
-	if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
+	worker->log_limit = rs_log_limit_open(handle->url.display, name);
+	if (worker->log_limit == NULL)
+		(void) rs_out_of_memory(&handle->error);
+	else if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
 	else if (load(worker))
 		*result = worker;
@@ -308,8 +323,8 @@ ruststream_worker_close(ruststream_worker *worker)
 		(void) report(worker, unregister);
 	rs_watch_destroy(&worker->watch);
 	rs_http_close(worker->connections);
-	(void) rs_end_round(&worker->skipped, INT64_MAX);
-	free((char *) worker->skipped.next_yield.text);
+	rs_forget_skipped(&worker->skipped);
+	rs_log_limit_close(worker->log_limit, &worker->handle->notices);
 	if (worker->handle->session != NULL)
 		rs_forget_statements(worker->handle->session);
 	for (int i = 0; i < 2 && worker->stop_pipe[i] >= 0; i++)
@@ -373,10 +388,13 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
 	int64_t time = most;
 
-	if (progress == RS_PROGRESS_SKIPPED)
-		time = rs_skipped_until(&worker->skipped) - rs_monotonic();
-	else if (progress == RS_PROGRESS_NOTHING)
+	if (progress != RS_PROGRESS_BROKEN)
+	{
+		int64_t skips = rs_skipped_until(&worker->skipped) - rs_monotonic();
+
 		time = time_until_due(worker);
+		time = skips < time ? skips : time;
+	}
 	else if (time > 60 * RS_SECOND)
 		time = 60 * RS_SECOND;
 	rs_wait(worker, time < most ? time : most);
@@ -418,7 +436,7 @@ deliver_in_turn(ruststream_worker *worker)
 
 /* Deliver one claim, if the subscription allows it.  Wait after a transient failure. */
 static rs_progress
-step(ruststream_worker *worker)
+step(ruststream_worker *worker, bool drains)
 {
 	int64_t now = rs_monotonic();
 	/* Reload a schedule before each claim, so that no run starts after it was paused. */
@@ -430,7 +448,10 @@ step(ruststream_worker *worker)
 		rs_end_long_round(worker, now);
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);
 	}
-	if (progress == RS_PROGRESS_SKIPPED && rs_end_round(&worker->skipped, now))
+	if (progress == RS_PROGRESS_SKIPPED && drains && !rs_drain_waits(&worker->skipped))
+		return RS_PROGRESS_NOTHING;
+	if ((progress == RS_PROGRESS_SKIPPED || progress == RS_PROGRESS_NOTHING) &&
+		rs_end_round(worker, now))
 		progress = deliver_in_turn(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_back_off(worker);
@@ -455,7 +476,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
 	do
-		progress = step(worker);
+		progress = step(worker, false);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
 	report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
@@ -470,8 +491,11 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
+	if (how == RUSTSTREAM_DRAIN)
+		rs_forget_skipped(&worker->skipped);
 	report_if_due(worker, how);
-	while (!atomic_load(&worker->stops) && (progress = step(worker)) != RS_PROGRESS_RELEASED)
+	while (!atomic_load(&worker->stops) &&
+		   (progress = step(worker, how == RUSTSTREAM_DRAIN)) != RS_PROGRESS_RELEASED)
 	{
 		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
 

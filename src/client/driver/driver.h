@@ -40,17 +40,33 @@ typedef struct rs_time_text
 	char text[RS_TIME_SIZE + 8];
 } rs_time_text;
 
-/* The rows that a worker skips for the retry delay, because they have just failed. */
-#define RS_MAX_SKIPPED 64
+/* A row that has come back from its delivery without a delay (delivery/skip.c). */
+typedef struct rs_returned
+{
+	rs_value id;   /* the worker owns its text */
+	int64_t until; /* monotonic: the end of its wait, or if released its next check */
+	int64_t times; /* how often in a row it has come back */
+} rs_returned;
+
+typedef struct rs_returned_rows
+{
+	rs_returned *row; /* ordered by rs_value_compare */
+	int count;
+} rs_returned_rows;
+
+/* The most candidates that one claim skips because it has tried them. */
+#define RS_MAX_PASSED 64
+
 typedef struct rs_skip_list
 {
-	int count;
-	rs_value ids[RS_MAX_SKIPPED];  /* the worker owns their text */
-	int64_t until[RS_MAX_SKIPPED]; /* on the monotonic clock, microseconds */
-	rs_value floor;                /* skip all rows up to this id in claim order as well; or NULL */
+	rs_returned_rows listed;   /* claims skip these */
+	rs_returned_rows released; /* claims take these, and only their counts matter */
+	rs_value floor;            /* skip all rows up to this id in claim order as well; or NULL */
 	int64_t floor_until;
-	int64_t deliveries;   /* in this round (delivery/skip.c) */
-	int64_t round_length; /* the number of deliveries that ends the round; 0: not counted yet */
+	int64_t floor_times;   /* the number of consecutive rounds that have needed a floor */
+	int64_t failing_until; /* until then, the worker reports that rows keep failing */
+	int64_t deliveries;    /* in this round (delivery/skip.c) */
+	int64_t round_length;  /* the number of deliveries that ends the round; 0: not counted yet */
 	int64_t counted_at;
 	int failed_retries;  /* since a claim last found nothing */
 	rs_value yield;      /* the floor of the current claim only; or NULL */
@@ -265,6 +281,8 @@ extern bool rs_transact(rs_session *session, int tries,
 /* Return the id of the n-th row that the running claim skips, or NULL after the last one. */
 extern const rs_value *rs_skipped(const rs_session *session, int n);
 extern bool rs_is_skipped(const rs_session *session, const rs_value *id);
+/* Return true if rows has this id.  Set *at to its position, or to where it would be inserted. */
+extern bool rs_find_returned(const rs_returned_rows *rows, const rs_value *id, int *at);
 
 /* ------------------------------------------------------------------ plans */
 
@@ -284,6 +302,7 @@ typedef struct rs_plan
 	ruststream_queue queue;
 	ruststream_subscription subscription;
 	bool is_paused;
+	int resumed; /* the number of calls of resume */
 
 	/* The table (check_queue.c). */
 	rs_table table;

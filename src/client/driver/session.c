@@ -226,22 +226,40 @@ rs_transact(rs_session *session, int tries, bool (*apply)(rs_session *session, v
 const rs_value *
 rs_skipped(const rs_session *session, int n)
 {
-	int failed = session->skipped != NULL ? session->skipped->count : 0;
+	int listed = session->skipped != NULL ? session->skipped->listed.count : 0;
 
-	if (n < 0 || n >= failed + session->passed.count)
+	if (n < 0 || n >= listed + session->passed.count)
 		return NULL;
-	return n < failed ? &session->skipped->ids[n] : &session->passed.row[n - failed][0];
+	return n < listed ? &session->skipped->listed.row[n].id : &session->passed.row[n - listed][0];
 }
 
 bool
 rs_is_skipped(const rs_session *session, const rs_value *id)
 {
-	const rs_value *skipped;
+	int at;
 
-	for (int n = 0; (skipped = rs_skipped(session, n)) != NULL; n++)
+	if (session->skipped != NULL && rs_find_returned(&session->skipped->listed, id, &at))
+		return true;
+	for (int n = 0; n < session->passed.count; n++)
 	{
-		if (rs_value_equal(id, skipped))
+		if (rs_value_equal(id, &session->passed.row[n][0]))
 			return true;
 	}
 	return false;
+}
+
+bool
+rs_find_returned(const rs_returned_rows *rows, const rs_value *id, int *at)
+{
+	*at = 0;
+	for (int end = rows->count; *at < end;)
+	{
+		int middle = (*at + end) / 2;
+
+		if (rs_value_compare(&rows->row[middle].id, id) < 0)
+			*at = middle + 1;
+		else
+			end = middle;
+	}
+	return *at < rows->count && rs_value_equal(&rows->row[*at].id, id);
 }

@@ -23,48 +23,48 @@
 
 #define MAX_CANDIDATES 16
 
-/* The core's templates put this marker before and after the condition for one skipped row. */
-#define HELD "/*skipped*/"
+/* The core's templates put this marker before each parameter that stands for the skipped rows. */
+#define SKIPPED "/*skipped*/"
 
-/* Execute a statement, and repeat the condition between the markers for each skipped row. */
+/* Execute a statement, and repeat each marked parameter for each skipped row. */
 static bool
 run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
 {
 	const rs_statement *statement = &command->statement;
-	const char *begin = strstr(command->text, HELD) + strlen(HELD);
-	const char *end = strstr(begin, HELD);
-	int skipped = base->skipped->count + base->passed.count;
-	int first = 0;
-	int last = statement->parameter_count - 1;
-	int count;
+	const char *from = command->text;
+	int skipped = base->skipped->listed.count + base->passed.count;
+	size_t most = (size_t) statement->parameter_count;
+	int count = 0;
 	rs_value *all;
 	char *text;
-	char *at;
+	char *to;
 	bool done;
 
-	while (statement->parameters[first] != RS_PARAM_SKIPPED)
-		first++;
-	while (statement->parameters[last] != RS_PARAM_SKIPPED)
-		last--;
-	count = statement->parameter_count + skipped * (last - first + 1);
-	all = malloc(sizeof(rs_value) * (size_t) count + statement->length + 1 +
-				 (size_t) (skipped * (end - begin + 4)));
+	for (int i = 0; i < statement->parameter_count; i++)
+		most += statement->parameters[i] == RS_PARAM_SKIPPED ? (size_t) skipped : 0;
+	all = malloc((sizeof(rs_value) + strlen("?,")) * most + statement->length + 1);
 	if (all == NULL)
 		return rs_out_of_memory(base->error);
-	text = (char *) (all + count);
-	at = mempcpy(text, command->text, (size_t) (begin - command->text));
-	memcpy(all, values, sizeof(rs_value) * (size_t) first);
-	count = first;
-	for (int n = 0; n < skipped; n++)
+	to = text = (char *) (all + most);
+	for (int i = 0; i < statement->parameter_count; i++)
 	{
-		at += sprintf(at, "%s%.*s", n > 0 ? " OR " : "", (int) (end - begin), begin);
-		for (int i = first; i <= last; i++)
-			all[count++] =
-				statement->parameters[i] == RS_PARAM_SKIPPED ? *rs_skipped(base, n) : values[i];
+		const char *marker;
+
+		if (statement->parameters[i] != RS_PARAM_SKIPPED)
+		{
+			all[count++] = values[i];
+			continue;
+		}
+		marker = strstr(from, SKIPPED);
+		to = mempcpy(to, from, (size_t) (marker - from));
+		from = marker + strlen(SKIPPED);
+		for (int n = 0; n < skipped; n++)
+		{
+			to = stpcpy(to, n > 0 ? "?," : "");
+			all[count++] = *rs_skipped(base, n);
+		}
 	}
-	memcpy(at, end, strlen(end) + 1);
-	for (int i = last + 1; i < statement->parameter_count; i++)
-		all[count++] = values[i];
+	strcpy(to, from);
 	done = rs_query(base, rows, text, all, count);
 	free(all);
 	return done;
@@ -83,7 +83,7 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 	command = rs_bind(with, operation, 0, values);
 	if (command == NULL)
 		return false;
-	if (rs_skipped(with->session, 0) != NULL && strstr(command->text, HELD) != NULL)
+	if (rs_skipped(with->session, 0) != NULL && strstr(command->text, SKIPPED) != NULL)
 		return run_skipping(with->session, command, values, rows);
 	return rs_execute(with->session, rows, command->text, values,
 					  command->statement.parameter_count);
@@ -218,7 +218,7 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 				found.row[tried++] = found.row[n];
 		}
 		found.count = tried;
-		has_more &= tried > base->passed.count && base->skipped->count + tried < RS_MAX_SKIPPED;
+		has_more &= tried > base->passed.count && tried < RS_MAX_PASSED;
 	}
 	return true;
 }

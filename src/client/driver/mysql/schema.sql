@@ -52,6 +52,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	timeout_ms BIGINT CHECK (timeout_ms > 0),
 	poll_interval_ms BIGINT NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused TINYINT NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+	resumed INT NOT NULL DEFAULT 0 COMMENT 'counts the calls of resume, so that workers notice each one',
 	batch_size INT COMMENT 'the maximum number of rows per handler call' CHECK (batch_size BETWEEN 1 AND 10000),
 	coalescing TINYINT NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
@@ -114,7 +115,7 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	started_at DATETIME(6) NOT NULL,
 	seen_at DATETIME(6) NOT NULL,
 	state VARCHAR(20) NOT NULL COMMENT 'running, broken, or cancelling if a user wants the task to end',
-	explanation TEXT COMMENT 'the reason why it is broken',
+	explanation TEXT COMMENT 'the reason why it is broken, or that rows keep failing',
 	task TEXT COMMENT 'the id of the task, during a long delivery'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -124,10 +125,11 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
+		WHEN w.explanation IS NOT NULL THEN 'failing'
 		WHEN w.workers > 0 THEN 'running'
 		ELSE 'no_workers'
 	END AS state,
-	CASE WHEN s.paused = 0 THEN w.broken END AS explanation,
+	CASE WHEN s.paused = 0 THEN COALESCE(w.broken, w.explanation) END AS explanation,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	COALESCE(c.acked, 0) AS delivered,
@@ -139,7 +141,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, COUNT(*) AS workers,
+		SELECT subscription, COUNT(*) AS workers, MAX(explanation) AS explanation,
 			MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND

@@ -55,6 +55,7 @@ CREATE TABLE ruststream_subscription (
 	timeout_ms INTEGER CHECK (timeout_ms > 0),
 	poll_interval_ms INTEGER NOT NULL DEFAULT 1000 CHECK (poll_interval_ms > 0),
 	paused INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+	resumed INTEGER NOT NULL DEFAULT 0, -- counts the calls of resume, so that workers notice each one
 	batch_size INTEGER CHECK (batch_size BETWEEN 1 AND 10000),
 	coalescing INTEGER NOT NULL DEFAULT 0 CHECK (coalescing IN (0, 1)),
 	schedule TEXT,
@@ -120,7 +121,7 @@ CREATE TABLE ruststream_worker (
 	started_at TEXT NOT NULL,
 	seen_at TEXT NOT NULL,
 	state TEXT NOT NULL,          -- 'running', 'broken', or 'cancelling' if a user wants the task to end
-	explanation TEXT,             -- the reason why it is broken
+	explanation TEXT,             -- the reason why it is broken, or that rows keep failing
 	task TEXT                     -- the id of the task, during a long delivery
 );
 
@@ -130,10 +131,11 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
+		WHEN w.explanation IS NOT NULL THEN 'failing'
 		WHEN w.workers > 0 THEN 'running'
 		ELSE 'no_workers'
 	END AS state,
-	CASE WHEN s.paused = 0 THEN w.broken END AS explanation,
+	CASE WHEN s.paused = 0 THEN ifnull(w.broken, w.explanation) END AS explanation,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	ifnull(c.acked, 0) AS delivered,
@@ -145,7 +147,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, count(*) AS workers,
+		SELECT subscription, count(*) AS workers, max(explanation) AS explanation,
 			max(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '-30 seconds')

@@ -1,0 +1,114 @@
+/*-------------------------------------------------------------------------
+ *
+ * log_limit.c
+ *	  Keep rows that always fail from filling the log.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/base/base.h"
+
+#include <pthread.h>
+
+#define LOGGED_PER_MINUTE 5
+
+struct rs_log_limit
+{
+	rs_log_limit *next;
+	int users;
+	int64_t minute_ends; /* monotonic */
+	int64_t failures;    /* in this minute, whether logged or not */
+	const char *subscription;
+	char database[];
+};
+
+/* Guards the list and its members. */
+static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
+static rs_log_limit *limits;
+
+rs_log_limit *
+rs_log_limit_open(const char *database, const char *subscription)
+{
+	rs_log_limit *limit;
+
+	pthread_mutex_lock(&mutex);
+	for (limit = limits; limit != NULL; limit = limit->next)
+	{
+		if (strcmp(limit->database, database) == 0 &&
+			strcmp(limit->subscription, subscription) == 0)
+			break;
+	}
+	if (limit == NULL &&
+		(limit = calloc(1, sizeof(*limit) + strlen(database) + strlen(subscription) + 2)) != NULL)
+	{
+		limit->subscription = strcpy(stpcpy(limit->database, database) + 1, subscription);
+		limit->next = limits;
+		limits = limit;
+	}
+	if (limit != NULL)
+		limit->users++;
+	pthread_mutex_unlock(&mutex);
+	return limit;
+}
+
+/* End the minute if it is over at this time, and report the number of its omitted notices. */
+static void
+end_minute(rs_log_limit *limit, const rs_listener *listener, int64_t time)
+{
+	int64_t omitted = 0;
+
+	pthread_mutex_lock(&mutex);
+	if (time >= limit->minute_ends)
+	{
+		omitted = limit->failures - LOGGED_PER_MINUTE;
+		limit->failures = 0;
+	}
+	pthread_mutex_unlock(&mutex);
+	if (omitted > 0)
+		rs_notice(listener, "subscription \"%s\": %lld failures were not logged",
+				  limit->subscription, (long long) omitted);
+}
+
+void
+rs_log_omitted(rs_log_limit *limit, const rs_listener *listener)
+{
+	end_minute(limit, listener, rs_monotonic());
+}
+
+bool
+rs_may_log(rs_log_limit *limit, const rs_listener *listener)
+{
+	int64_t number;
+
+	rs_log_omitted(limit, listener);
+	pthread_mutex_lock(&mutex);
+	if (limit->failures == 0)
+		limit->minute_ends = rs_monotonic() + 60 * RS_SECOND;
+	number = ++limit->failures;
+	pthread_mutex_unlock(&mutex);
+	if (number == LOGGED_PER_MINUTE + 1)
+		rs_notice(listener,
+				  "subscription \"%s\": further failures are not logged for up to a minute",
+				  limit->subscription);
+	return number <= LOGGED_PER_MINUTE;
+}
+
+void
+rs_log_limit_close(rs_log_limit *limit, const rs_listener *listener)
+{
+	rs_log_limit **at = &limits;
+	bool is_last;
+
+	if (limit == NULL)
+		return;
+	pthread_mutex_lock(&mutex);
+	while (*at != limit)
+		at = &(*at)->next;
+	is_last = --limit->users == 0;
+	if (is_last)
+		*at = limit->next;
+	pthread_mutex_unlock(&mutex);
+	if (!is_last)
+		return;
+	end_minute(limit, listener, INT64_MAX);
+	free(limit);
+}
