@@ -194,19 +194,23 @@ $browser->go("$place#");
 ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}), 'a missing worker is shown as a problem');
 shows('h1', qr/cannot deliver/, '.. also in the headline');
 
-# The second target reads the first one, and also that target's source.
-app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0)},
-	'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0)},
-	q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
-my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
-ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
-ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.,]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
-app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
-ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
-$browser->click('.graph a');
-ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
-unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
+if (has_extension())
+{
+	# The second target reads the first one, and also that target's source.
+	app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0)},
+		'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0)},
+		q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
+	my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
+	ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
+	ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.,]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
+	app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
+	ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
+	$browser->click('.graph a');
+	ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
+	unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
+}
 
+$browser->go("$place#items");
 $browser->value(q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))});
 shows('main', qr/Cannot read the tasks and failures: it broke/, '.. and reports an error instead of omitting its details');
 
