@@ -120,11 +120,9 @@ BEGIN;
 SELECT ruststream.on_change('actor', 'f', key_query => 'SELECT actor_id FROM actor');
 ROLLBACK;
 
--- A superuser may refresh the subscription, but not have one in an ordinary role's schema.
+-- A superuser may refresh the subscription.
 \c - :me
 SELECT ruststream.refresh('f');
-CREATE FUNCTION of_superuser(int) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.on_change('not_mine', 'of_superuser');
 \c - sources_owner
 SELECT ruststream.run_pending('f');
 

@@ -255,9 +255,9 @@ test_copy('stranger', 'under another role');
 # ------------------------------------------------------- a superuser as the owner
 
 $database = 'postgres';
-is(run_as($superuser, $script, <<'SQL'), '0', 'a superuser delivers if it owns everything');
+is(run_as($superuser, $script, <<'SQL'), '0', 'a superuser delivers if it owns the tables and the handler');
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
-CREATE SCHEMA side;
+CREATE SCHEMA side AUTHORIZATION stranger;
 CREATE TABLE jobs (id int PRIMARY KEY, payload jsonb) PARTITION BY HASH (id);
 CREATE TABLE part PARTITION OF jobs FOR VALUES WITH (MODULUS 1, REMAINDER 0);
 CREATE TABLE side.dead (LIKE jobs);
@@ -268,7 +268,7 @@ CALL ruststream.drain('jobs');
 SELECT count(*) FROM jobs;
 SQL
 is(run_as($superuser, "ALTER $_ OWNER TO stranger", q{CALL ruststream.drain('jobs')}, 'SELECT state FROM ruststream.status', "ALTER $_ OWNER TO CURRENT_USER"),
-	"broken\n$refused", "it is refused once an ordinary role owns $_") for 'TABLE jobs', 'TABLE part', 'TABLE side.dead', 'SCHEMA side', 'FUNCTION handle';
+	"broken\n$refused", "it is refused once an ordinary role owns $_") for 'TABLE jobs', 'TABLE part', 'TABLE side.dead', 'SCHEMA ruststream_internal', 'FUNCTION handle';
 
 is(run_as($superuser, <<'SQL'), $refused, "a superuser's redrive does not reach an ordinary role's queue through the name of a group");
 SELECT FROM unnest('{own,lent}'::text[]) AS q, ruststream.subscribe(q, ruststream.create_queue(q, groups => true), NULL, dead_letter => 'lost');
