@@ -47,7 +47,7 @@ DELETE FROM rental WHERE id >= 100;
 
 -- A run writes only the rows that differ, and compares their bytes.  A column that the view does not read is not watched.
 CREATE TABLE written (operation text, store int);
-CREATE FUNCTION note_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO written VALUES (TG_OP, coalesce(new.store, old.store)); RETURN NULL; END $$;
+CREATE FUNCTION note_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO rs_derive.written VALUES (TG_OP, coalesce(new.store, old.store)); RETURN NULL; END $$;
 CREATE TRIGGER note_write AFTER INSERT OR UPDATE OR DELETE ON revenue FOR EACH ROW EXECUTE FUNCTION note_write();
 SELECT ruststream.refresh('revenue');
 UPDATE payment SET amount = 5.0 WHERE id = 2;
@@ -64,7 +64,7 @@ COMMIT;
 SELECT ready FROM ruststream.status WHERE subscription = 'revenue';
 
 -- What a trigger on the target writes to a source is recorded, also for a key of the same run.
-CREATE FUNCTION cap() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE payment SET amount = 99 WHERE amount > 99; RETURN NULL; END $$;
+CREATE FUNCTION cap() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE rs_derive.payment SET amount = 99 WHERE amount > 99; RETURN NULL; END $$;
 CREATE TRIGGER cap AFTER UPDATE ON revenue FOR EACH ROW EXECUTE FUNCTION cap();
 UPDATE payment SET amount = 1000 WHERE id = 1;
 CALL ruststream.drain('revenue');
@@ -78,7 +78,7 @@ SELECT refused($$SELECT ruststream.unsubscribe('revenue', 'payment')$$);
 
 -- A mapping does not compare each changed row with each old row.  The function counts the comparisons, or the hashed rows.
 CREATE SEQUENCE compared;
-CREATE FUNCTION counted(a int) RETURNS int LANGUAGE plpgsql IMMUTABLE COST 1 AS $$ BEGIN PERFORM nextval('compared'); RETURN a; END $$;
+CREATE FUNCTION counted(a int) RETURNS int LANGUAGE plpgsql IMMUTABLE COST 1 AS $$ BEGIN PERFORM nextval('rs_derive.compared'); RETURN a; END $$;
 CREATE TABLE staff (id int PRIMARY KEY, boss int);
 INSERT INTO staff SELECT i, i FROM generate_series(1, 15000) AS i;
 CREATE INDEX ON staff (boss);
@@ -159,7 +159,7 @@ CREATE INDEX ON cost (id);
 CREATE VIEW prices AS SELECT id, rate / divisor AS price FROM cost, rate;
 SELECT ruststream.derive('price', 'prices', '{id}', workers => 0, retry_delay => '1 h');
 CALL ruststream.drain('price');
-CREATE FUNCTION inflate() RETURNS trigger LANGUAGE plpgsql AS $$
+CREATE FUNCTION inflate() RETURNS trigger LANGUAGE plpgsql SET search_path = rs_derive AS $$
 BEGIN
 	ASSERT current_setting('jit') = 'off';
 	UPDATE rate SET rate = rate + 1 WHERE rate < 1003 AND (SELECT price FROM price WHERE id = 1001) = 1;
@@ -311,7 +311,7 @@ CREATE TABLE t (id int PRIMARY KEY, at timestamptz, word text);
 CREATE MATERIALIZED VIEW m AS TABLE t;
 CREATE SEQUENCE q;
 CREATE FUNCTION honest(int) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
-CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
+CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM rs_derive.item';
 CREATE FUNCTION exposed(int) RETURNS bigint IMMUTABLE RETURN (SELECT count(*) FROM item);
 CREATE FUNCTION step(bigint, int) RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION near(int, int) RETURNS boolean STABLE LANGUAGE sql AS 'SELECT count(*) > 0 FROM item';

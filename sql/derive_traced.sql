@@ -171,7 +171,7 @@ CREATE VIEW inner_items AS TABLE own_item;
 ALTER VIEW inner_items OWNER TO regress_rs_deriver;
 CREATE VIEW outer_items AS TABLE inner_items;
 SELECT ruststream.derive('mine', 'outer_items', '{id}', workers => 0);
--- It may call any function.  No GRANT stops its runs.
+-- It may call any function.  Its runs do not search the schemas to which other roles can add, and no GRANT stops them.
 CREATE FUNCTION path_of(int) RETURNS text LANGUAGE plpgsql IMMUTABLE AS $$BEGIN RETURN current_setting('search_path'); END$$;
 ALTER FUNCTION path_of OWNER TO regress_rs_deriver;
 CREATE VIEW paths AS SELECT id, path_of(id) FROM own_item;
@@ -184,6 +184,11 @@ GRANT pg_write_all_data TO regress_rs_onlooker;
 INSERT INTO own_item VALUES (1);
 SELECT ruststream.run_pending('mine');
 TABLE mine;
+ROLLBACK;
+-- The same holds if an owner becomes a superuser later.
+BEGIN;
+ALTER ROLE regress_rs_deriver SUPERUSER;
+SELECT (ruststream_internal.log_settings(ruststream_internal.follower('open_shop'))).settings ->> 'search_path';
 ROLLBACK;
 DROP TABLE mine, own_item CASCADE;
 SET ROLE regress_rs_onlooker;

@@ -17,6 +17,12 @@ DECLARE
 BEGIN
 	SELECT s.id, s.settings, ARRAY(SELECT jsonb_object_keys(s.settings - 'search_path')), s.timeout
 		INTO plan.subscription_id, plan.settings, plan.setting_names, plan.timeout FROM ruststream_internal.subscription AS s WHERE s.id = $1;
+	-- The owner may have become a superuser since the call of derive.
+	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s, ruststream_internal.derived AS d, pg_roles AS r
+		WHERE s.id = $1 AND d.subscription_id = $1 AND r.rolsuper AND pg_has_role(s.owner, r.oid, 'MEMBER'))
+	THEN
+		plan.settings := plan.settings || '{"search_path": "pg_catalog, pg_temp"}';
+	END IF;
 	RETURN plan;
 END $$;
 
