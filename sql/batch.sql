@@ -155,6 +155,8 @@ SELECT count(*) FROM jobs;
 INSERT INTO jobs (id, payload) VALUES (1, '{"do": "ack"}'), (2, '{"do": "retry"}'), (3, '{"do": "ack"}');
 CALL ruststream.drain('s', 4);
 SELECT * FROM state;
+-- a second retry in one call would wait for the backoff
+CALL ruststream.drain('s', 1);
 CALL ruststream.drain('s');
 SELECT * FROM state;
 TRUNCATE jobs, dead, effect;

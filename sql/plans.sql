@@ -160,7 +160,7 @@ SELECT ruststream.attach_queue('locks', 'id', priority_column => 'priority', pay
 SELECT ruststream.subscribe('plans locks', 'locks', 'handle', workers => 0);
 INSERT INTO locks SELECT i, i % 10, '{}' FROM generate_series(1, 20000) AS i;
 INSERT INTO locks VALUES (-1, -1, '{"do": "retry"}');
-CALL ruststream.drain('plans locks', 5);
+CALL ruststream.drain('plans locks', 1);
 SELECT id FROM locks WHERE xmax <> 0;
 DELETE FROM locks WHERE id < 0;
 CALL ruststream.drain('plans locks', 100);

@@ -92,14 +92,13 @@ TABLE commits;
 TABLE rows;
 SELECT ruststream.alter_subscription('work', reset => '{transactional}');
 
--- A row that is due again immediately is delivered next, so the commit happens before the rows
--- behind it are delivered.
+-- A row that is retried lets the rows behind it go first, in the same commit.
 CALL fill('{}', '{}', '{}');
 CREATE FUNCTION handle_twice(job jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO rs_commits.effect VALUES (d.id, d.attempt);
-	RETURN CASE WHEN d.id = '2' AND d.attempt < 3 THEN ruststream.retry() ELSE ruststream.ack() END;
+	RETURN CASE WHEN d.id = '2' AND d.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END;
 END $$;
 SELECT ruststream.alter_subscription('work', handler => 'handle_twice');
 SET ruststream.trace = on;

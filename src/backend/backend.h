@@ -121,6 +121,7 @@ typedef struct RsSubscription
 {
 	MemoryContext context;
 	int32 id;
+	TransactionId version; /* of its row, so that resume and each other change give it a new one */
 	char *name;
 	Oid owner;
 	char *group_name; /* NULL: the table has no groups, or every group is read */

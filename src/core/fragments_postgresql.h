@@ -68,13 +68,15 @@
 #define NEXT_ATTEMPT(attempt) "LEAST(" attempt ", {last_counted}) OPERATOR(pg_catalog.+) 1"
 #define COUNT_ATTEMPT "{attempt} = " NEXT_ATTEMPT(ATTEMPT)
 
-/* The rows that this worker skips for now, because they have just failed.  See delivery/skip.c. */
+/* The rows that this worker skips for now, because they came back.  See skip.c and backoff.c. */
 #define ABOVE_FLOOR                                                                                \
 	"[!fifo:" WHERE " (:floor IS NULL OR ROW("                                                     \
 	"[priority:COALESCE(ruststream_row.{priority}::pg_catalog.int8, '-9223372036854775808'), ]"    \
 	"[retry_after:COALESCE(ruststream_row.{retry_after}, '-infinity'), ]ruststream_row.{id})"      \
 	" OPERATOR(pg_catalog.>) ROW([priority::floor_priority, ][retry_after::floor_due, ]:floor))]"
-#define NOT_SKIPPED ABOVE_FLOOR WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"
+#define NOT_SKIPPED                                                                                \
+	ABOVE_FLOOR WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                \
+					  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
 
 /*
  * The rows that were set aside until the subscription is resumed.  Their series continues without

@@ -60,8 +60,8 @@
 		", ARRAY(SELECT ruststream_run.id FROM ruststream_run WHERE"                               \
 		" ruststream_run.id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                          \
 		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
-		" (SELECT ruststream_run.id FROM ruststream_run ORDER BY ruststream_run.id DESC LIMIT "    \
-		"1)" NOT_SKIPPED " FOR UPDATE SKIP LOCKED"
+		" (SELECT ruststream_run.id FROM ruststream_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED      \
+		" FOR UPDATE SKIP LOCKED"
 
 #define READ(carried)                                                                              \
 	"SELECT " CLAIMED(carried) PLACE " FROM {table} AS ruststream_row" THIS_ROW                    \
@@ -195,6 +195,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     AND (ruststream_row."retry_after" IS NULL
 	 *          OR ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now)
 	 *     AND ruststream_row."id" OPERATOR(pg_catalog.<>) ALL (:skipped)
+	 *     AND NOT ruststream_internal.is_waiting(ruststream_row."id")
 	 *     AND (SELECT ruststream_row."locked_until" FROM "schema"."table" AS ruststream_row
 	 *          WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *              AND ruststream_row."processed_at" IS NULL
@@ -249,6 +250,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the run ..)
 	 *     AND ruststream_row."id" OPERATOR(pg_catalog.<>) ALL (:skipped)
+	 *     AND NOT ruststream_internal.is_waiting(ruststream_row."id")
 	 * FOR UPDATE SKIP LOCKED
 	 */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {CLAIM_RUN("ruststream_row")},

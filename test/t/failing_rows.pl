@@ -1,13 +1,14 @@
-# Workers deliver a good row behind many failing rows, whichever form the queue has.
+# Workers deliver a good row behind many failing rows, whichever form the queue has.  The failing rows cost less and less.
 use strict;
 use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
+use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('failing', conf => "synchronous_commit = off\nlog_min_messages = fatal");
+my $node = new_node('failing', conf => 'synchronous_commit = off');
 
 $node->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION work(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$
@@ -77,6 +78,46 @@ foreach my $kind (long_run() ? qw(row_lock shared lease advisory keys) : qw(row_
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('urgent_$kind')");
 }
 
+# The second retry of a row waits for an hour.  There are more rows than a worker lists.
+my $counted = q{SELECT acked, retried FROM ruststream.stat_subscription WHERE subscription = 'again'};
+my $counts_are = sub { wait_until($node, "SELECT acked >= $_[0] AND retried >= $_[1] FROM ($counted) AS c"); is($node->safe_psql('postgres', $counted), "$_[0]|$_[1]", $_[2]) };
+$node->safe_psql('postgres', <<'SQL');
+CREATE TABLE again (id int PRIMARY KEY, is_good boolean);
+INSERT INTO again SELECT i, i > 1100 FROM generate_series(1, 1101) AS i;
+CREATE FUNCTION again(task again) RETURNS ruststream.outcome LANGUAGE sql
+	AS 'SELECT CASE WHEN task.is_good THEN ruststream.ack() ELSE ruststream.retry() END';
+SELECT ruststream.attach_queue('again', 'id', delete_finished => true);
+SELECT ruststream.subscribe('again', 'again', 'again', workers => 1, retry_delay => '1 h', poll_interval => '1 h');
+SQL
+$counts_are->(1, 2200, 'a good row passes rows that are retried, and these wait after their second retry');
+like($node->safe_psql('postgres', "SELECT cause, explanation, remedy FROM ruststream.why('again', '7')"),
+	qr/^failed\|.*2 times in a row.*\|SELECT ruststream.resume\('again'\)$/, 'why says that a row waits for its backoff');
+$node->safe_psql('postgres', 'INSERT INTO again VALUES (0, true)');
+$counts_are->(2, 2200, 'a new row in front of them does not wait');
+$node->safe_psql('postgres', <<'SQL');
+SELECT pg_terminate_backend(pid, 60000) FROM ruststream.stat_worker;
+INSERT INTO again VALUES (2000, true);
+SQL
+$counts_are->(3, 2200, 'the waits outlast the worker');
+$node->safe_psql('postgres', "SELECT ruststream.resume('again')");
+$counts_are->(3, 4400, 'resume ends the waits');
+$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('again')");
+
+make('loud', '', '', q{SELECT i, '0' FROM generate_series(1, 10) AS i});
+wait_for($node, "SELECT state = 'failing' FROM ruststream.status WHERE subscription = 'loud'", 'status says that rows keep failing');
+$node->safe_psql('postgres', q{UPDATE loud SET payload = '"good"' WHERE id > 1; SELECT ruststream.resume('loud')});
+$node->wait_for_log(qr/"loud": \d+ failures were not logged/);
+my ($first_minute) = slurp_file($node->logfile) =~ /\A(.*?)"loud": further failures are not logged/s;
+is(scalar(() = $first_minute =~ /"loud": delivery of row/g), 5, 'the log has five failures, and counts the others');
+is($node->safe_psql('postgres', q{SELECT FROM ruststream.alter_subscription('loud', retry_delay => '1 h');
+	SELECT state FROM ruststream.status WHERE subscription = 'loud'}), 'running', 'a change of the subscription ends that state');
+$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('loud')");
+
+make('uncounted', $delays, ', workers => 0', 'VALUES (1)');
+my $fail = q{UPDATE uncounted SET due = NULL; SELECT FROM ruststream.claim('uncounted') AS c, ruststream.settle('uncounted', c.id, ruststream.failed('no'));};
+is($node->safe_psql('postgres', qq{SELECT FROM ruststream.alter_subscription('uncounted', retry_delay => '1 h', max_retry_delay => '1 d');
+	$fail $fail SELECT due > now() + '1 h' FROM uncounted}), 't', 'the backoff grows without an attempt column');
+
 # Each worker is replaced before it has tried all bad rows, because another role is always busy.
 $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;
@@ -85,7 +126,7 @@ CREATE ROLE busy LOGIN;
 CREATE SCHEMA AUTHORIZATION busy;
 SET SESSION AUTHORIZATION busy;
 SELECT ruststream.create_queue('busy.jobs');
-CREATE FUNCTION busy.again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry() FROM pg_sleep(0.1)';
+CREATE FUNCTION busy.again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry_after(''0'') FROM pg_sleep(0.1)';
 SELECT ruststream.subscribe('busy', 'busy.jobs', 'busy.again'), ruststream.publish('busy.jobs', '{}');
 SQL
 my $bad_then_good = q{CASE WHEN i <= 4 THEN '0.55' ELSE '"good"' END::jsonb};

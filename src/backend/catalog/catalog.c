@@ -184,6 +184,7 @@ read_row(HeapTuple tuple, TupleDesc descriptor)
 	RsRow *row = palloc0(sizeof(RsRow));
 	HeapTuple copy = heap_copytuple(tuple);
 
+	row->version = HeapTupleHeaderGetRawXmin(tuple->t_data);
 	for (int i = 0; i < RS_MAX_NATTS; i++)
 	{
 		row->nulls[i] = i >= descriptor->natts;

@@ -113,6 +113,7 @@ typedef struct RsRow
 {
 	Datum values[RS_MAX_NATTS];
 	bool nulls[RS_MAX_NATTS];
+	TransactionId version; /* the transaction that has written the row */
 } RsRow;
 
 static inline Datum

@@ -519,6 +519,7 @@ rs_subscription_build(const RsRow *row, MemoryContext parent)
 	RsSubscription *subscription = palloc0(sizeof(RsSubscription));
 
 	subscription->context = context;
+	subscription->version = row->version;
 	fill(row, subscription);
 	MemoryContextSwitchTo(save_context);
 	MemoryContextSetParent(context, parent);

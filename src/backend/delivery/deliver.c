@@ -54,6 +54,7 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	claim->has_skipped |= rs_skipped_until(engine) != 0;
 	rs_skip_before_claim(engine);
 	claim->count = engine->form->claim(claim);
+	claim->has_skipped |= engine->backoff.until != DT_NOEND;
 	if (claim->count == 0)
 		return false;
 	rs_engine_check_enabled(engine);
@@ -185,12 +186,9 @@ static bool
 has_room_for_next(const RsClaim *claim)
 {
 	const RsEngine *engine = claim->engine;
-	const RsDelivery *last = claim->current;
 	int used_subxids = MyProc->subxidStatus.count;
 
-	/* A row that is retried immediately is next in claim order, so commit and claim it again. */
-	if (claim->done == claim->count ||
-		(last->settlement.outcome == RS_OUTCOME_RETRY && last->error == NULL))
+	if (claim->done == claim->count)
 		return false;
 	/* If the subtransactions overflowed the cache in MyProc, all sessions would slow down. */
 	if (used_subxids >= RS_MAX_SUBTRANSACTIONS || MyProc->subxidStatus.overflowed ||
@@ -325,6 +323,7 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	RsDelivered result;
 	TimestampTz began = rs_steady_now();
 
+	engine->backoff.until = DT_NOEND;
 	/* Claim nothing while backing off after a full disk or repeated failures. */
 	if (engine->skipped.all_until > began)
 		return (RsDelivered){.progress = RS_PROGRESS_SKIPPED};
@@ -388,7 +387,7 @@ search(RsEngine *engine, int64 max_rows)
 
 		if (result.progress == RS_PROGRESS_SKIPPED)
 		{
-			TimestampTz until = rs_skipped_until(engine);
+			TimestampTz until = rs_next_skipped(engine);
 
 			until = until != 0 ? until : rs_steady_now();
 			if (outlook->skipped_until == 0 || until < outlook->skipped_until)

@@ -279,11 +279,16 @@ extern RsSkipped *rs_skipped_create(RsEngine *engine, RsPosition position, Times
 extern void rs_skipped_free(const RsEngine *engine, RsSkipped **row);
 
 /*
- * rs_skip_row makes this worker skip a row for retry_delay, and until the round ends.
+ * rs_skip_row makes this worker skip a row until the given time, and until the round ends.
  * rs_skipped_until returns the earliest end of such a delay, or 0 if the worker skips no row.
+ * rs_next_skipped does the same, but also for the waits of the rows that the last claim has passed.
  */
-extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery);
+extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until);
 extern TimestampTz rs_skipped_until(RsEngine *engine);
+extern TimestampTz rs_next_skipped(RsEngine *engine);
+
+/* Return true if the skipped rows outlast the load that is under way.  A resume releases them. */
+extern bool rs_keeps_skipping(const RsEngine *engine);
 
 /* Call these in a claim's transaction: before its search, and after it has found rows. */
 extern void rs_skip_before_claim(RsEngine *engine);
@@ -311,6 +316,26 @@ extern void rs_note_free_row(RsEngine *engine, const RsClaimedRow *row);
 
 /* Record a search that has passed over all rows of held keys, and has just ended. */
 extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain);
+
+/* --------------------------------------------------------------- backoff.c */
+
+/* Return how often in a row the row will have come back, if this delivery does not end it. */
+extern int rs_count_of_returns(const RsDelivery *delivery);
+
+/*
+ * Call one of these after each delivery.  rs_back_off is for a row that is still due, and returns
+ * until when this worker must skip it.  rs_end_backoff resets the row's count, unless that count
+ * replaces a missing attempt column.
+ */
+extern TimestampTz rs_back_off(const RsDelivery *delivery);
+extern void rs_end_backoff(const RsDelivery *delivery);
+
+/* Let the statements of the following claim skip the engine's waiting rows. */
+extern void rs_backoff_begin_claim(RsEngine *engine);
+extern void rs_backoff_forget_engine(const RsEngine *engine);
+
+/* Return the level at which to report a failure: the given one, or a lower one after too many. */
+extern int rs_failure_level(RsEngine *engine, int level);
 
 /* ---------------------------------------------------------------- leaves.c */
 
@@ -534,6 +559,9 @@ extern void rs_record_failure(const RsDelivery *delivery);
 
 /* Report the error of a batch, if it has one, to the log or to drain's caller. */
 extern void rs_report_batch(const RsClaim *claim);
+
+/* Return true if a settled row is due again immediately. */
+extern bool rs_comes_back(const RsDelivery *delivery);
 
 /* Finish a delivery after its commit: report any error, and update counters and skipped rows. */
 extern void rs_conclude(RsDelivery *delivery);

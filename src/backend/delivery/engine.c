@@ -44,6 +44,8 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 	engine->claim_context =
 		AllocSetContextCreate(engine->context, "ruststream claim", ALLOCSET_DEFAULT_SIZES);
 	engine->subscription_id = subscription_id;
+	engine->backoff.until = DT_NOEND;
+	SpinLockInit(&engine->backoff.failing.mutex);
 }
 
 void
@@ -77,6 +79,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 void
 rs_engine_free(RsEngine *engine)
 {
+	rs_backoff_forget_engine(engine);
 	rs_engine_forget_subscription(engine);
 	MemoryContextDelete(engine->context);
 }
@@ -180,9 +183,9 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->form = forms[rs_table_form(&queue->table)];
 	engine->form->prepare(engine);
 	rs_leaves_take(engine);
-	/* Skipped rows are known by their ids, also after a reload. */
-	if (engine->id_type.oid != id_type)
+	if (!rs_keeps_skipping(engine))
 		(void) rs_end_round(engine, DT_NOEND);
+	engine->version = subscription->version;
 	get_typlenbyvalalign(id_type, &engine->id_type.length, &engine->id_type.byval,
 						 &engine->id_type.align);
 	engine->id_type.oid = id_type;

@@ -12,6 +12,7 @@
 #define RUSTSTREAM_ENGINE_H
 
 #include "backend/delivery/execute.h"
+#include "backend/shmem/returns.h"
 
 /*
  * Callbacks that control transactions: directly in a worker, and through SPI in drain.
@@ -90,7 +91,8 @@ typedef struct RsYield
 	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
 } RsYield;
 
-/* Rows that have failed and are due again immediately.  The engine skips them for a while. */
+/* Rows that have come back, so that they are due immediately.  The engine skips them for a while.
+ */
 typedef struct RsSkipList
 {
 	List *rows;             /* of RsSkipped, in the order of their failures */
@@ -102,6 +104,15 @@ typedef struct RsSkipList
 	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
 	RsYield yield;
 } RsSkipList;
+
+/* What an engine keeps for the rows that come back again and again. */
+typedef struct RsBackoff
+{
+	TimestampTz claim_began;
+	TimestampTz until;  /* the first wait of the rows that the claim has passed; DT_NOEND: none */
+	RsReturns *returns; /* instead of shared memory; may be NULL */
+	RsFailing failing;  /* instead of shared memory */
+} RsBackoff;
 
 /* The number of rows whose consecutive transient failures an engine can count. */
 #define RS_MAX_TRANSIENT 1000
@@ -157,6 +168,7 @@ typedef struct RsEngine
 	/* These do not change. */
 	const RsSession *session;
 	int32 subscription_id;
+	bool is_drain; /* it serves one call of ruststream.drain */
 	MemoryContext context;
 	MemoryContext claim_context;    /* reset per claim: its deliveries and their errors */
 	MemoryContext delivery_context; /* reset per call of the handler */
@@ -172,6 +184,7 @@ typedef struct RsEngine
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	RsIdType id_type;
 	bool has_new_columns; /* this process has seen the queue or its dead-letter table with others */
+	TransactionId version; /* of the subscription, to notice a resume */
 	struct
 	{
 		Datum plan; /* a ruststream_internal.plan, in the subscription's memory */
@@ -181,6 +194,7 @@ typedef struct RsEngine
 	/* These carry knowledge from one claim to the next. */
 	RsLimit limit;          /* claim.c */
 	RsSkipList skipped;     /* skip.c */
+	RsBackoff backoff;      /* backoff.c */
 	RsTransients transient; /* claim.c */
 	RsMark mark;            /* claim.c */
 	RsLeaves leaves;        /* leaves.c */

@@ -92,13 +92,11 @@ take_state(List **states, Oid relid)
 void
 rs_leaves_take(RsEngine *engine)
 {
-	const RsQueue *queue = &engine->subscription->queue;
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 	RsLeaves *leaves = &engine->leaves;
 	List *old = leaves->states;
 	List *none = NIL;
-	/* Skipped rows are known by their ids, also after a reload. */
-	List **kept = engine->id_type.oid == queue->type[RS_ROLE_ID] ? &old : &none;
+	List **kept = rs_keeps_skipping(engine) ? &old : &none;
 	int count = list_length(old);
 	ListCell *cell;
 

@@ -121,12 +121,15 @@ check_not_undone(const RsDelivery *delivery, RsValues *values)
 static int64
 delay_of(const RsDelivery *delivery)
 {
-	const rs_policy *policy = &delivery->engine->subscription->policy;
+	const RsSubscription *subscription = delivery->engine->subscription;
+	const rs_policy *policy = &subscription->policy;
+	bool has_attempt = subscription->queue.attnum[RS_ROLE_ATTEMPT] != 0;
 
 	if (delivery->settlement.delay_is_given)
 		return delivery->answer.delay;
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
-							delivery->row.attempt, pg_prng_uint32(&pg_global_prng_state));
+							has_attempt ? delivery->row.attempt : rs_count_of_returns(delivery),
+							pg_prng_uint32(&pg_global_prng_state));
 }
 
 bool
@@ -322,6 +325,7 @@ static void
 report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 {
 	RsEngine *engine = delivery->engine;
+	int level;
 
 	/* The next rows would fail, too, and each would be logged. */
 	if (error->sqlerrcode == ERRCODE_DISK_FULL)
@@ -331,7 +335,8 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 	 * settle and record it a second time.
 	 */
 	HOLD_CANCEL_INTERRUPTS();
-	ereport(engine->session->trace_level == NOTICE ? WARNING : LOG, errcode(error->sqlerrcode),
+	level = rs_failure_level(engine, engine->session->trace_level == NOTICE ? WARNING : LOG);
+	ereport(level, errcode(error->sqlerrcode),
 			count > 1
 				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
 						 engine->subscription->name, count, delivery->row.id_text, error->message)
@@ -351,6 +356,26 @@ rs_report_batch(const RsClaim *claim)
 		report_failure(claim->call.deliveries[0], claim->call.count, claim->call.error);
 }
 
+static void
+report_lack_of_column(const RsDelivery *delivery)
+{
+	const rs_table *table = &delivery->engine->subscription->queue.table;
+	int level = rs_failure_level(delivery->engine, WARNING);
+
+	ereport(level,
+			errmsg("row %s is retried immediately: queue %s has no retry_after column",
+				   delivery->row.id_text, quote_qualified_identifier(table->schema, table->name)),
+			errhint("Attach the queue with retry_after_column to delay its rows."),
+			errhidestmt(true), errhidecontext(true));
+}
+
+bool
+rs_comes_back(const RsDelivery *delivery)
+{
+	return delivery->is_unsettled ||
+		   (delivery->settlement.outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside);
+}
+
 void
 rs_conclude(RsDelivery *delivery)
 {
@@ -362,27 +387,22 @@ rs_conclude(RsDelivery *delivery)
 		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
 	};
 	RsEngine *engine = delivery->engine;
-	const rs_table *table = &engine->subscription->queue.table;
 	rs_outcome outcome = delivery->settlement.outcome;
 
 	HOLD_CANCEL_INTERRUPTS(); /* as in report_failure */
 	delivery->is_over = true;
 	rs_forget_lease(delivery);
 	if (delivery->settlement.lacks_retry_after)
-		ereport(WARNING,
-				errmsg("row %s is retried immediately: queue %s has no retry_after column",
-					   delivery->row.id_text,
-					   quote_qualified_identifier(table->schema, table->name)),
-				errhint("Attach the queue with retry_after_column to delay its rows."),
-				errhidestmt(true), errhidecontext(true));
+		report_lack_of_column(delivery);
+	if (rs_comes_back(delivery))
+		rs_skip_row(engine, delivery, rs_back_off(delivery));
+	else
+		rs_end_backoff(delivery);
 	if (delivery->error != NULL)
 	{
 		if (!delivery->is_reported)
 			report_failure(delivery, 1, delivery->error);
-		/* The row is due again immediately, so this worker skips it.  Others may claim it. */
-		if (delivery->is_unsettled || (outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside))
-			rs_skip_row(engine, delivery);
-		else if (outcome == RS_OUTCOME_RETRY_AFTER)
+		if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
 			rs_yield_after_failure(engine, delivery);
 		rs_stats_count(RS_COUNT_FAILED);
 	}

@@ -1,12 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * skip.c
- *	  Keep failed rows that are due again immediately from starving the rows behind them.
+ *	  Keep rows that are due again immediately from starving the rows behind them.
  *
- * An engine skips such a row for retry_delay.  That is not enough, because the first of many rows
- * is due again before the last has failed.  So the engine works in rounds, and skips a row until
- * the end of a round as well.  A round ends when a claim finds nothing.  A busy queue may never be
- * empty, so a round also ends when claims have passed the row that was last in claim order.
+ * Such a row has failed, or its outcome was retry.  It waits for a time (backoff.c).  That is not
+ * enough, because the first of many rows is due again before the last has failed.  So the engine
+ * works in rounds, and skips a row until the end of a round as well.  A round ends when a claim
+ * finds nothing.  A busy queue may never be empty, so a round also ends when claims have passed
+ * the row that was last in claim order.
  *
  * The list of skipped rows is limited.  If it is full, the row that comes first in claim order
  * leaves it and becomes the floor, and claims skip all rows up to the floor.  Earlier claims have
@@ -14,7 +15,7 @@
  *
  * The walk of series.c does not follow the claim order, so its rows cannot become the floor.  They
  * need no rounds either, because the walk gives each series a turn.  If such a row must leave a
- * full list early, the walk does not begin again before the row's retry_delay has passed.
+ * full list early, the walk does not begin again before the row's delay has passed.
  *
  * A failed row with a delay goes to the end of its priority, so it can starve only less urgent
  * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
@@ -135,10 +136,9 @@ end_yield(RsEngine *engine)
 /* ----------------------------------------------------------------- the list */
 
 void
-rs_skip_row(RsEngine *engine, const RsDelivery *delivery)
+rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 {
-	RsSkipped *row = rs_skipped_create(engine, rs_position_of(&delivery->row),
-									   rs_steady_now() + engine->subscription->policy.retry_delay);
+	RsSkipped *row = rs_skipped_create(engine, rs_position_of(&delivery->row), until);
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 
 	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
@@ -211,6 +211,23 @@ rs_skipped_until(RsEngine *engine)
 	return first == DT_NOEND ? 0 : first;
 }
 
+TimestampTz
+rs_next_skipped(RsEngine *engine)
+{
+	TimestampTz listed = rs_skipped_until(engine);
+
+	if (engine->backoff.until == DT_NOEND)
+		return listed;
+	return listed != 0 ? Min(listed, engine->backoff.until) : engine->backoff.until;
+}
+
+bool
+rs_keeps_skipping(const RsEngine *engine)
+{
+	return engine->id_type.oid == engine->subscription->queue.type[RS_ROLE_ID] &&
+		   engine->version == engine->subscription->version;
+}
+
 /* Remove the first row in claim order from the list, or else the oldest row of the walk. */
 static void
 shorten(RsEngine *engine)
@@ -274,6 +291,7 @@ rs_skip_before_claim(RsEngine *engine)
 	TimestampTz until = rs_skipped_until(engine);
 	TimestampTz now;
 
+	rs_backoff_begin_claim(engine);
 	if (engine->skipped.yield.floor != NULL)
 		engine->skipped.yield.floor->until = rs_steady_now();
 	/* A yielded claim has left due rows in front of its mark. */
@@ -281,13 +299,11 @@ rs_skip_before_claim(RsEngine *engine)
 		engine->mark.is_set = false;
 	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
 		rs_skipped_free(engine, &engine->skipped.floor);
-	if (until == 0)
-		return;
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
 	while (list_length(engine->skipped.rows) > MAX_LISTED)
 		shorten(engine);
 	now = rs_steady_now();
-	if (until <= now && engine->skipped.last == NULL)
+	if (until != 0 && until <= now && engine->skipped.last == NULL)
 		find_last(engine, now);
 }
 

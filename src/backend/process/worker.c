@@ -57,6 +57,7 @@ typedef struct Engine
 	RsEngine engine;
 	int64 used;
 	int blocked_claims; /* the number of consecutive blocked claims that found no row */
+	bool skips;         /* the last claim found only skipped rows */
 } Engine;
 
 static MemoryContext worker_context;
@@ -369,6 +370,7 @@ serve(RsEngine *engine)
 {
 	RsDelivered result = deliver(engine);
 
+	current->skips = result.progress == RS_PROGRESS_SKIPPED;
 	switch (result.progress)
 	{
 		case RS_PROGRESS_DELIVERED:
@@ -453,7 +455,7 @@ wait_until(TimestampTz until)
 	pg_memory_barrier();
 	if (timeout > 0 && !rs_wake_pending())
 	{
-		bool skips = current != NULL && rs_skipped_until(&current->engine) > rs_steady_now();
+		bool skips = current != NULL && current->skips;
 
 		rs_stats_state(skips ? RS_WORKER_SKIPPING : RS_WORKER_IDLE);
 		pgstat_report_activity(STATE_IDLE, NULL);

@@ -86,6 +86,10 @@ get_counters(int32 subscription)
 
 	set_to_zero(counters);
 	pg_atomic_write_u64(&counters->served_at, 0);
+	SpinLockAcquire(&counters->failing.mutex);
+	counters->failing.version = InvalidTransactionId;
+	counters->failing.in_minute = 0;
+	SpinLockRelease(&counters->failing.mutex);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
@@ -161,6 +165,12 @@ has_counters(void)
 {
 	return my_counters != NULL && my_counters->database == MyDatabaseId &&
 		   my_counters->subscription == my_subscription;
+}
+
+RsFailing *
+rs_stats_failing(void)
+{
+	return has_counters() ? &my_counters->failing : NULL;
 }
 
 void

@@ -94,7 +94,7 @@ shmem_request(void)
 {
 	if (previous_shmem_request != NULL)
 		previous_shmem_request();
-	RequestAddinShmemSpace(shared_size());
+	RequestAddinShmemSpace(add_size(shared_size(), rs_returns_shared_size()));
 	RequestNamedLWLockTranche("ruststream", 1);
 }
 
@@ -193,6 +193,7 @@ shmem_startup(void)
 				pg_atomic_init_u64(&counters->rate[j], 0);
 			rs_histogram_init(&counters->waiting);
 			rs_histogram_init(&counters->running);
+			SpinLockInit(&counters->failing.mutex);
 		}
 		for (int i = 0; i < rs_shared->slots; i++)
 		{
@@ -252,6 +253,7 @@ shmem_startup(void)
 			rs_shared->quiet_until = last_crash.at + factor * rs_crash_restart_delay * 1000;
 		}
 	}
+	rs_returns_start();
 	LWLockRelease(AddinShmemInitLock);
 
 	/* Register the callback each time, because freeing shared memory removes it. */

@@ -28,6 +28,7 @@
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/histogram.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
 
 #include "storage/condition_variable.h"
@@ -329,6 +330,8 @@ typedef struct RsCounters
 
 	RsHistogram waiting; /* from the time at which a task was due until its handler began */
 	RsHistogram running; /* the durations of handler calls */
+
+	RsFailing failing; /* has its own lock */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */

@@ -380,7 +380,8 @@ function subscriptionPage(name) {
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
 		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
-			h('div', {class: 'actions'}, ['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
+			h('div', {class: 'actions'}, row.state === 'failing' && button('Resume', 'resume', name),
+				['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
 		h('div', {class: 'figures'}, figures(row)),

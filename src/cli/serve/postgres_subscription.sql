@@ -20,9 +20,7 @@ SELECT jsonb_build_object(
 		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
-		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[]
-		- CASE WHEN s.retry_after_column IS NULL AND s.queue <> 'ruststream_internal.change'::regclass
-			THEN '{backoff, max_retry_delay}' ELSE '{}' END::text[],
+		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[],
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r

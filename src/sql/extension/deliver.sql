@@ -23,3 +23,9 @@ AS 'MODULE_PATHNAME', 'rs_sql_drain';
 CREATE OR REPLACE PROCEDURE ruststream.work(duration interval)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
+
+-- Return true if the running claim must skip the row with this id.  See delivery/backoff.c.
+CREATE OR REPLACE FUNCTION ruststream_internal.is_waiting(id anyelement)
+RETURNS boolean
+LANGUAGE c STABLE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_is_waiting';

@@ -238,6 +238,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT served_at timestamptz, -- the last sign of a worker outside the server
+	OUT failing_until timestamptz, -- rows keep coming back, and the next is expected before this time
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
@@ -245,7 +246,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
 	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
-	p.problem, NULL::text, false, greatest(c.latest, r.latest), c.since
+	p.problem, NULL::text, false, greatest(c.latest, r.latest), NULL::timestamptz, c.since
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
 		min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c

@@ -57,6 +57,10 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
 					ELSE 'a session that calls ruststream.work' END]
+			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
+				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
+			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
+				|| '(fix what ruststream.failure says, then resume)']
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
 			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']

@@ -239,18 +239,23 @@ find_unclaimed(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	TimestampTz began = rs_steady_now();
+	List *failed = rs_claimed_deliveries(engine, RS_CLAIMED_FAILED);
 	volatile int count = 0;
 
 	rs_skip_before_claim(engine);
 	/* SKIP LOCKED does not skip the rows of this transaction. */
-	engine->skipped.claimed = rs_claimed_deliveries(engine, /* with_failed */ true);
+	engine->skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
 	/* A session can lock its own guards again, so they do not protect the series of these rows. */
-	claim->unsettled = rs_claimed_deliveries(engine, /* with_failed */ false);
+	claim->unsettled = rs_claimed_deliveries(engine, RS_CLAIMED_UNSETTLED);
 	PG_TRY();
 	{
 		count = rs_find_rows(claim, claim->capacity);
-		if (count == 0 && rs_end_round(engine, began))
+		if (count == 0 && (rs_end_round(engine, began) ||
+						   list_length(failed) < list_length(engine->skipped.claimed)))
+		{
+			engine->skipped.claimed = failed;
 			count = rs_find_rows(claim, claim->capacity);
+		}
 		if (count > 0)
 			rs_skip_after_claim(claim);
 	}
@@ -281,9 +286,10 @@ static RsClaim
 claim_rows(RsEngine *engine, int limit)
 {
 	const RsSubscription *subscription = engine->subscription;
-	int before = list_length(rs_claimed_deliveries(engine, /* with_failed */ true));
+	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
 	RsClaim claim = {.engine = engine, .is_requested = true};
 
+	engine->backoff.until = DT_NOEND;
 	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
@@ -598,7 +604,7 @@ rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 {
 	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
 	TimestampTz skipped_until =
-		outlook->skipped_until != 0 ? outlook->skipped_until : rs_skipped_until(engine);
+		outlook->skipped_until != 0 ? outlook->skipped_until : rs_next_skipped(engine);
 
 	if (outlook->next_due != 0)
 		next = Min(next, rs_steady_time(outlook->next_due));

@@ -50,11 +50,15 @@ extern int rs_claimed_count(const RsEngine *engine);
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */
 extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 
-/*
- * Return the engine's deliveries that this transaction has yet to settle.  with_failed adds those
- * that have failed within retry_delay, and whose rows were due again immediately.
- */
-extern List *rs_claimed_deliveries(const RsEngine *engine, bool with_failed);
+/* Sets of this transaction's deliveries.  Each includes the ones above it. */
+typedef enum RsClaimedSet
+{
+	RS_CLAIMED_UNSETTLED,
+	RS_CLAIMED_FAILED, /* within retry_delay, and their rows were due again immediately */
+	RS_CLAIMED_RETRIED /* by the outcome retry */
+} RsClaimedSet;
+
+extern List *rs_claimed_deliveries(const RsEngine *engine, RsClaimedSet set);
 
 /* ------------------------------------------------------------- claim_row.c */
 

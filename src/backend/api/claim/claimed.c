@@ -56,18 +56,20 @@ rs_claimed_count(const RsEngine *engine)
 
 /* Return true if claims must skip a settled row.  After the commit, skip.c takes over. */
 static bool
-is_skipped(const RsClaimed *entry)
+is_skipped(const RsClaimed *entry, RsClaimedSet set)
 {
 	const RsDelivery *delivery = &entry->delivery;
 
-	return delivery->error != NULL &&
-		   (delivery->is_unsettled || delivery->settlement.outcome == RS_OUTCOME_RETRY) &&
-		   GetCurrentTimestamp() - entry->settled_at <
-			   delivery->engine->subscription->policy.retry_delay;
+	if (set == RS_CLAIMED_UNSETTLED || !rs_comes_back(delivery))
+		return false;
+	if (delivery->error == NULL)
+		return set == RS_CLAIMED_RETRIED;
+	return GetCurrentTimestamp() - entry->settled_at <
+		   delivery->engine->subscription->policy.retry_delay;
 }
 
 List *
-rs_claimed_deliveries(const RsEngine *engine, bool with_failed)
+rs_claimed_deliveries(const RsEngine *engine, RsClaimedSet set)
 {
 	List *deliveries = NIL;
 	ListCell *cell;
@@ -77,7 +79,7 @@ rs_claimed_deliveries(const RsEngine *engine, bool with_failed)
 		RsClaimed *entry = lfirst(cell);
 
 		if (entry->delivery.engine == engine &&
-			(entry->settled_by == InvalidSubTransactionId || (with_failed && is_skipped(entry))))
+			(entry->settled_by == InvalidSubTransactionId || is_skipped(entry, set)))
 			deliveries = lappend(deliveries, &entry->delivery);
 	}
 	return deliveries;

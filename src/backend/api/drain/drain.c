@@ -507,6 +507,7 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 		refuse_caller(name, NULL);
 	rs_drain_check_subscription(id);
 	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
+	drain.engine.is_drain = true;
 	rs_drain_run(deliver_all, &drain, &engines);
 	PG_RETURN_VOID();
 }

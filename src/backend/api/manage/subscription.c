@@ -508,7 +508,7 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	static const char *const required[] = {"name", "queue"};
 	const int first_setting = 3;
 	RsRow *existing;
-	RsRow row;
+	RsRow row = {0};
 
 	for (int i = 0; i < (int) lengthof(required); i++)
 	{
@@ -657,6 +657,9 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	check(row);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	rs_nodes_resume(row);
+	/* The new version of the row ends all backoffs, so rows may be due. */
+	rs_wake_subscription_at_commit(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)),
+								   DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 	PG_RETURN_VOID();
 }
 

@@ -25,7 +25,7 @@ PG_FUNCTION_INFO_V1(rs_sql_percentiles);
 PG_FUNCTION_INFO_V1(rs_sql_workers);
 PG_FUNCTION_INFO_V1(rs_sql_reset_stats);
 
-#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 6)
+#define COUNTERS_COLUMNS (2 + RS_COUNTER_COUNT + 7)
 
 #define PERCENTILES_COLUMNS (1 + 2 * RS_PERCENTILES)
 
@@ -159,6 +159,23 @@ count_workers(int32 subscription)
 	return workers;
 }
 
+/* Return until when the subscription's rows count as failing, or 0. */
+static TimestampTz
+read_failing(int32 subscription, RsFailing *failing)
+{
+	TimestampTz now = rs_steady_now();
+	TransactionId version;
+	TimestampTz until;
+	const RsRow *row;
+
+	SpinLockAcquire(&failing->mutex);
+	version = failing->version;
+	until = failing->until;
+	SpinLockRelease(&failing->mutex);
+	row = until > now ? rs_subscription_row_by_id(subscription) : NULL;
+	return row != NULL && row->version == version ? GetCurrentTimestamp() + (until - now) : 0;
+}
+
 /* Add the row of a subscription.  If it has no counters, add a row only if something hinders it. */
 static void
 put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
@@ -170,6 +187,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	Health health;
 	RsVisibility seen;
 	TimestampTz served_at;
+	TimestampTz failing_until;
 
 	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
@@ -207,6 +225,9 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	served_at = counters != NULL ? (TimestampTz) pg_atomic_read_u64(&counters->served_at) : 0;
 	nulls[column] = (served_at == 0);
 	values[column++] = TimestampTzGetDatum(served_at);
+	failing_until = counters != NULL ? read_failing(subscription, &counters->failing) : 0;
+	nulls[column] = (failing_until == 0);
+	values[column++] = TimestampTzGetDatum(failing_until);
 	nulls[column] = (counters == NULL);
 	values[column] = TimestampTzGetDatum(counters != NULL ? counters->reset_at : 0);
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);

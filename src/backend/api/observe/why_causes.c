@@ -15,6 +15,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/returns.h"
 
 #include "storage/procarray.h"
 #include "utils/builtins.h"
@@ -455,6 +456,21 @@ is_not_due(RsWhy *why)
 					  : set_column(why, RS_ROLE_RETRY_AFTER, "now()"));
 }
 
+static bool
+is_backing_off(RsWhy *why)
+{
+	RsReturn row = rs_returns_get(rs_returns_shared(), why->subscription, why->task.id_text);
+	int64 wait = row.until - rs_steady_now();
+
+	return row.is_hidden && wait > 0 &&
+		   answer(why,
+				  psprintf("Task %s has failed or was retried %d times in a row, so it waits "
+						   "until %s.%s",
+						   why->task.id_text, row.count, time_text(GetCurrentTimestamp() + wait),
+						   last_failure(why)),
+				  psprintf("SELECT ruststream.resume(%s)", quote_literal_cstr(why->name)));
+}
+
 /* The worker skips the failed row for a while, but another session can claim it. */
 static bool
 has_failed(RsWhy *why)
@@ -464,7 +480,7 @@ has_failed(RsWhy *why)
 
 	return failure[0] != '\0' &&
 		   answer(why,
-				  psprintf("Its worker tries task %s again after the retry delay of "
+				  psprintf("Its worker tries task %s again after the backoff of "
 						   "subscription %s, when it has tried the other due tasks.%s",
 						   why->task.id_text, why->name, failure),
 				  rs_why_drain_remedy(why));
@@ -522,6 +538,7 @@ static const struct
 	{"partition_key", is_behind_in_key},
 	{"lock_key", is_key_locked},
 	{"no_workers", rs_why_needs_drain},
+	{"failed", is_backing_off},
 	{"failed", has_failed},
 	{"no_workers", rs_why_is_unserved},
 	{"no_slot", rs_why_waits_for_slot},
