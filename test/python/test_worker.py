@@ -114,6 +114,17 @@ def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
     assert ["at commit" in message for message in db.failures()] == [True]
 
 
+def test_only_a_few_failures_are_logged(db, work, caplog):
+    failing = ruststream.task(max_attempts=1)(lambda connection: 1 / 0)
+    work()
+    for _ in range(8):
+        failing.enqueue(db.connection)
+    db.until(lambda: "further failures are not logged" in caplog.text)
+    db.until(EMPTY)
+    assert len(re.findall(r"task \d+ of default failed", caplog.text)) <= 5
+    assert len(db.failures()) == 8
+
+
 @pytest.mark.long
 def test_row_locks(db, work, caplog):
     db.execute(

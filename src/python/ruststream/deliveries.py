@@ -12,6 +12,7 @@ import json
 import logging
 import math
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -31,6 +32,8 @@ from .tasks import Delivery, Handler
 log = logging.getLogger("ruststream")
 
 LEASE_LOST = "55R01"
+
+LOGGED_PER_MINUTE = 5
 
 # COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
 # commit.  The ack closes the cursor, which fails if the handler has rolled back.
@@ -162,6 +165,9 @@ class Runner:
         # The rows of queues without leases that the threads are delivering.
         self.running: set[tuple[str, str]] = set()
         self.running_changed = threading.Condition()
+        # For each subscription: the end of a minute, and the failures in that minute.
+        self.minutes: dict[str, tuple[float, int]] = {}
+        self.minutes_lock = threading.Lock()
 
     def holding(
         self, subscription: Subscription, claimed: list[Delivery]
@@ -341,7 +347,8 @@ class Runner:
                 yield group[0], error
                 return
             # One bad item must not use up the attempts of the others.
-            log.warning("prepare failed, and now gets one item at a time: %r", error)
+            if self.may_log(group[0].subscription):
+                log.warning("prepare failed, so it gets one item at a time: %r", error)
             for each in group:
                 if each.is_open:
                     yield from self.prepare(handler, [each])
@@ -491,11 +498,27 @@ class Runner:
         except Exception as second:
             if sqlstate(second) != LEASE_LOST:
                 raise
-            log.warning("%s has lost its lease: %s", label, reason)
+            if self.may_log(subscription.name):
+                log.warning("%s has lost its lease: %s", label, reason)
             return
-        if not is_outcome:
+        if not is_outcome and self.may_log(subscription.name):
             log.error("%s failed", label, exc_info=error)
         self.settled(delivery, error, has_ended)
+
+    def may_log(self, name: str) -> bool:
+        """Count a subscription's failure.  Return true for the first few per minute."""
+        now = time.monotonic()
+        left_out = 0
+        with self.minutes_lock:
+            ends, count = self.minutes.get(name, (now, 0))
+            if now >= ends:
+                ends, count, left_out = now + 60, 0, count - LOGGED_PER_MINUTE
+            self.minutes[name] = ends, count + 1
+        if left_out > 0:
+            log.error("%s: %d failures were not logged", name, left_out)
+        if count == LOGGED_PER_MINUTE:
+            log.error("%s: further failures are not logged for up to a minute", name)
+        return count < LOGGED_PER_MINUTE
 
 
 def _is_interrupt(error: BaseException) -> bool:
