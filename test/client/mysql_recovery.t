@@ -52,6 +52,19 @@ is(sql('SELECT transient, failed FROM ruststream_counter'), '10 1', '.. ten time
 is(sql('SELECT COUNT(*), MAX(attempt) FROM jobs'), '1 2', '.. which counts one attempt');
 sql('SET GLOBAL innodb_lock_wait_timeout = 50');
 
+# The handler's snapshot is older than the rebuilt table, so InnoDB refuses to read the table.
+new_queue('advisory_lock', '--isolation', 'repeatable read');
+sql("INSERT INTO jobs (payload) VALUES ('x')");
+subscribe("SELECT COUNT(*) FROM other; DO GET_LOCK('migrated', 600); SELECT COUNT(*) FROM jobs; $EFFECT", qw(--on-error discard));
+$session->do("DO GET_LOCK('migrated', 0)");
+$worker = start({}, 'work', $url, '--drain');
+wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE state = 'User lock'", 1);
+sql('ALTER TABLE jobs MODIFY priority BIGINT');
+$session->do("DO RELEASE_LOCK('migrated')");
+finish($worker);
+is(left(), '01', 'a migration of the queue during a delivery discards no task');
+is(sql('SELECT transient, failed FROM ruststream_counter'), '1 0', '.. because its error is transient');
+
 # InnoDB rolls back the whole transaction after a deadlock.  If a handler ignores the error, its later writes must not be
 # committed without the earlier ones.
 for my $case (['row_lock'], ['lease'], ['advisory_lock'], [qw(row_lock --batch-size 2 --transactional off)])

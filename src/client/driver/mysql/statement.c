@@ -30,6 +30,9 @@ kind_of(unsigned code)
 	if (code == ER_LOCK_DEADLOCK || code == ER_LOCK_WAIT_TIMEOUT || code == ER_CHECKREAD ||
 		code == MYSQL_LOCK_NOWAIT)
 		return RS_TRANSIENT;
+	/* A migration has outdated the transaction's snapshot, or a prepared statement. */
+	if (code == ER_TABLE_DEF_CHANGED || code == ER_NEED_REPREPARE)
+		return RS_TRANSIENT;
 	return RS_FAILED;
 }
 
