@@ -420,10 +420,11 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
-	X(RS_OP_NEXT_DUE, "next_due")     /* when the next row is due; NULL: no row waits */           \
-	X(RS_OP_RECLAIM, "reclaim")       /* lock one row again, to settle it in a new transaction */  \
-	X(RS_OP_UNSETTLED, "unsettled")   /* test whether a row can still be claimed */                \
-	X(RS_OP_CLAIMABLE, "claimable")   /* test whether a settlement has left a row due */           \
+	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
+	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
+	X(RS_OP_UNSETTLED, "unsettled") /* test whether a row can still be claimed */                  \
+	X(RS_OP_CLAIMABLE, "claimable") /* test whether a settlement has left a row due */             \
+	X(RS_OP_MORE_CANDIDATES, "more_candidates") /* SQLite: find many candidates at once */         \
 	X(RS_OP_UNFINISHED, "unfinished") /* test whether a row is still a task, without locking it */ \
 	X(RS_OP_LAST, "last")             /* the last row in claim order: id, priority, retry_after */ \
 	X(RS_OP_VISIBLE, "visible")       /* test whether the current user sees a row */               \

@@ -83,6 +83,9 @@
 #define CLAIMED                                                                                    \
 	"{id}, [attempt:{attempt} - 1][!attempt:1], [headers:{headers}][!headers:NULL],"               \
 	" [payload:{payload}][!payload:NULL]"
+#define CANDIDATE                                                                                  \
+	"ruststream_row.{id},[advisory_lock: {key},]"                                                  \
+	" [partition_key:ruststream_row.{partition_key}][!partition_key:NULL]"
 
 /*
  * Skip rows whose lock key or partition key is being processed.  A separate index finds the few
@@ -269,6 +272,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * other process can take the candidate's key, and one candidate is enough.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {FIND("")}, .forms = KEYED, .of_runs = true},
+
+	/* The same for many candidates.  This statement also reads rows that are not due. */
+	[RS_OP_MORE_CANDIDATES] =
+		{.statements = {"SELECT " CANDIDATE " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED
+						"[retry_after:" WHERE
+						" ifnull(ruststream_row.{retry_after} <= :now, 1)]" KEY_NOT_IN_WORK
+							NOT_SKIPPED CLAIM_ORDER " LIMIT :limit"},
+		 .forms = KEYED},
 
 	/*
 	 * List the rows that have the same partition key as row :id.  Include only due rows and rows
@@ -598,9 +609,7 @@ static const char sqlite_before_lease[] =
 	" WHERE ruststream_row.{id} = ";
 static const char sqlite_after_lease[] = " RETURNING " CLAIMED;
 static const char sqlite_before_candidate[] =
-	"SELECT ruststream_row.{id},[advisory_lock: {key},]"
-	" [partition_key:ruststream_row.{partition_key}][!partition_key:NULL]"
-	" FROM {table} AS ruststream_row WHERE ruststream_row.{id} = ";
+	"SELECT " CANDIDATE " FROM {table} AS ruststream_row WHERE ruststream_row.{id} = ";
 
 /*
  * INSERT INTO "main"."table" DEFAULT VALUES RETURNING "id"

@@ -4,7 +4,9 @@ use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
+use File::Temp;
 use MysqlServer;
+use POSIX ();
 use Test::More;
 
 my $drivers = `@{[program()]} --version`;
@@ -15,12 +17,14 @@ my %ENGINE = (
 		start => sub { new_database(); return (url(), \&sql) },
 		time => 'TEXT', text => 'TEXT', most => '9223372036854775807', earlier => q{strftime('%Y-%m-%dT%H:%M:%fZ', due, '-61 minutes')},
 		span => '(julianday(max(at)) - julianday(min(at))) * 86400',
+		backlog => 'SELECT value AS seq FROM generate_series(1, 100000)',
 		undo => 'AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = NULL WHERE id = 1; END',
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
 		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767, earlier => 'due - INTERVAL 61 MINUTE',
 		span => 'TIMESTAMPDIFF(MICROSECOND, MIN(at), MAX(at)) / 1e6',
+		backlog => 'SELECT 100 * a.seq + b.seq AS seq FROM seq_1_to_200 AS a, seq_1_to_100 AS b',
 		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = NULL',
 	},
 );
@@ -136,6 +140,34 @@ for my $name (sort keys %ENGINE)
 			is($runs->('UPDATE jobs SET due = NULL WHERE id = 2'), '5,7,8', "$name: .. but joins its retry");
 			is($runs->("UPDATE jobs SET due = $engine->{earlier} WHERE id = 3"), '5,6,7,8', "$name: .. or runs after retry_delay");
 		}
+
+		# One worker holds the key of a backlog, and the other one delivers the rows behind it.
+		my $directory = File::Temp->newdir;
+		$sql->('DELETE FROM jobs; DELETE FROM ruststream_subscription');
+		must('attach', $url, 'jobs', qw(--id id --payload payload --processed-at done --lock-key {part} --create-index));
+		must('subscribe', $url, 's', 'jobs', qw(--workers 2 --poll-interval 1ms --exec),
+			"test \$RUSTSTREAM_ID != 1 || { touch $directory/held; exec sleep 600; }; echo \$RUSTSTREAM_ID >> $directory/order");
+		$sql->("INSERT INTO jobs (id, part) VALUES (1, 'busy')");
+		$worker = start({}, 'work', $url, qw(--trace --grace 0s));
+		appears("$directory/held");
+		$sql->("INSERT INTO jobs (id, part) SELECT 1 + seq, 'busy' FROM ($engine->{backlog}) AS n");
+		my $claims = sub { my $count = shift; return scalar(() = ClientTest::contents("$worker->{files}.out") =~ /^CLAIM $count/mg) };
+		my $idle = sub { my $wanted = $claims->(0) + shift; eventually { $claims->(0) >= $wanted } };
+		$idle->(9);
+		$sql->('INSERT INTO jobs (id, part) VALUES ' . join(', ', map { "($_, 'k" . $_ % 2 . "')" } 500001 .. 500040));
+		eventually { ClientTest::contents("$directory/order") =~ /500040\n/ };
+		cmp_ok($claims->('[1-9]'), '<', 35, "$name: the tasks behind a busy key's backlog share their searches");
+		is(ClientTest::contents("$directory/order"), join('', map { "$_\n" } 500001 .. 500040), "$name: .. and keep their order");
+		my $searcher = $server ? $server->{pid} : $worker->{pid};
+		my $ticks = sub { my @stat = split ' ', ClientTest::contents("/proc/$searcher/stat"); return ($stat[13], (POSIX::times())[0]) };
+		$idle->(1);
+		my @before = $ticks->();
+		$idle->(2);
+		my @after = $ticks->();
+		cmp_ok(($after[0] - $before[0]) / ($after[1] - $before[1]), '<', 0.3, "$name: .. and an idle worker mostly rests");
+		kill 'TERM', $worker->{pid};
+		finish($worker);
+		$sql->('DELETE FROM ruststream_subscription');
 
 		# The trigger also undoes the backoff of row 1.
 		$prepare->([qw(--retry-after due)], qw(--retry-delay 1h --dead-letter graves));

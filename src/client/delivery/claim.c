@@ -3,6 +3,10 @@
  * claim.c
  *	  Claim rows in each form, and hold their leases or advisory keys.
  *
+ * A search reads all rows of busy keys that come before the first free row.  If that keeps being
+ * slow, an idle worker rests (wait.c).  In the advisory lock form, one search then also finds the
+ * candidates for the next claims.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/delivery/delivery.h"
@@ -10,6 +14,13 @@
 /* Advisory lock form: the most keys that a claim locks, and the fewest candidates it asks for. */
 #define MAX_KEYS 100
 #define LEAST_CANDIDATES 8
+
+/* Searches are slow if this many in a row have taken this long.  One may have waited for a lock. */
+#define SLOW_SEARCHES 8
+#define SLOW_SEARCH (10 * RS_MILLISECOND)
+
+/* Candidates last this many times as long as their search, because more urgent rows may arrive. */
+#define CANDIDATES_LAST 10
 
 /* ------------------------------------------------------------------- rows */
 
@@ -24,12 +35,20 @@ trace_claim(const ruststream_worker *worker, int count)
 	rs_trace(worker, RS_STEP_CLAIM, number);
 }
 
+/* Return the duration of the last search if searches are slow, otherwise 0. */
+int64_t
+rs_search_cost(const ruststream_worker *worker)
+{
+	return worker->slow_searches == SLOW_SEARCHES ? worker->search_time : 0;
+}
+
 /* Search for rows, except those already in found and those that this worker skips. */
 static bool
 search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 {
 	rs_session *session = with->session;
 	int before = found->count;
+	int64_t started = rs_monotonic();
 	bool done;
 
 	session->table = &worker->plan.table;
@@ -41,6 +60,12 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->table = NULL;
 	session->skipped = NULL;
 	session->passed.count = 0;
+	session->reads_ahead = false;
+	worker->search_time = rs_monotonic() - started;
+	if (worker->search_time < SLOW_SEARCH)
+		worker->slow_searches = 0;
+	else if (worker->slow_searches < SLOW_SEARCHES)
+		worker->slow_searches++;
 	if (done)
 		trace_claim(worker, found->count - before);
 	return done;
@@ -421,32 +446,73 @@ take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *ne
 	return done && rs_commit(worker);
 }
 
+/* Take the rows of the first free candidates from number *next on. */
+static bool
+take_free_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *next, int limit)
+{
+	while (*next < found->count && claim->count == 0)
+	{
+		if (!take_candidates(claim, found, tried, next, limit))
+			return false;
+	}
+	return true;
+}
+
+/* Keep the untried candidates, except those that would overtake a passed one with the same key. */
+static void
+keep_candidates(ruststream_worker *worker, rs_rows found, const candidate *tried, int next)
+{
+	worker->candidates = found;
+	worker->candidates.count = 0;
+	for (int n = next; n < found.count; n++)
+	{
+		bool overtakes = false;
+
+		for (int i = 0; i < next; i++)
+			overtakes |=
+				!tried[i].is_locked && rs_value_equal(&tried[i].columns[1], &found.row[n][1]);
+		if (!overtakes)
+			found.row[worker->candidates.count++] = found.row[n];
+	}
+}
+
 /* Claim rows in the advisory lock form.  If no candidate is free, search for the next ones. */
 static bool
 claim_by_keys(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
 	int limit = worker->limit < MAX_KEYS ? worker->limit : MAX_KEYS;
-	rs_rows found = {.arena = &worker->arena};
+	int least = rs_search_cost(worker) > 0 ? MAX_KEYS : LEAST_CANDIDATES;
+	rs_rows found = worker->candidates;
 	candidate tried[RS_MAX_PASSED + MAX_KEYS];
 	int next = 0;
 
-	do
+	worker->candidates.count = 0;
+	if (rs_monotonic() < worker->candidates_until &&
+		!take_free_candidates(claim, &found, tried, &next, limit))
+		return false;
+	if (claim->count == 0)
+	{
+		rs_arena_reset(&worker->candidates_arena);
+		found = (rs_rows){.arena = &worker->candidates_arena};
+		next = 0;
+	}
+	while (claim->count == 0 && found.count < RS_MAX_PASSED)
 	{
 		rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 
-		if (!rs_begin(worker, RS_FOR_US) ||
-			!search(worker, &with, limit > LEAST_CANDIDATES ? limit : LEAST_CANDIDATES, &found) ||
-			!rs_commit(worker))
+		if (!rs_begin(worker, RS_FOR_US))
 			return false;
+		with.session->reads_ahead = least == MAX_KEYS;
+		if (!search(worker, &with, limit > least ? limit : least, &found) || !rs_commit(worker))
+			return false;
+		worker->candidates_until = rs_monotonic() + CANDIDATES_LAST * rs_search_cost(worker);
 		if (next == found.count)
 			break;
-		while (next < found.count && claim->count == 0)
-		{
-			if (!take_candidates(claim, &found, tried, &next, limit))
-				return false;
-		}
-	} while (claim->count == 0 && found.count < RS_MAX_PASSED);
+		if (!take_free_candidates(claim, &found, tried, &next, limit))
+			return false;
+	}
+	keep_candidates(worker, found, tried, next);
 	claim->has_missed = found.count > 0;
 	if (claim->count > 0)
 		RS_FAILPOINT("after_take");

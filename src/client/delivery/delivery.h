@@ -143,7 +143,10 @@ struct ruststream_worker
 	bool is_loaded;
 	bool has_handled; /* a handler has run in the session */
 
-	rs_arena arena; /* reset before each claim */
+	rs_arena arena;     /* reset before each claim */
+	rs_rows candidates; /* advisory lock form: those that no claim has tried yet */
+	rs_arena candidates_arena;
+	int64_t candidates_until; /* monotonic; later claims search again */
 	rs_skip_list skipped;
 	rs_watch watch;
 	rs_log_limit *log_limit;
@@ -151,6 +154,8 @@ struct ruststream_worker
 	char *transient_id;  /* the last row with a transient failure; NULL if the claim failed */
 	int transient_count; /* the number of its consecutive transient failures */
 	int limit;           /* rows per claim; reduced after a batch could not be settled */
+	int slow_searches;   /* consecutive ones; see rs_search_cost */
+	int64_t search_time; /* of the last search */
 	int miss_count;      /* consecutive claims that found candidates but could take none */
 
 	atomic_bool stops;
@@ -189,6 +194,7 @@ typedef enum rs_progress
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
+extern int64_t rs_rest(ruststream_worker *worker);
 extern void rs_back_off(ruststream_worker *worker);
 
 /* deliver.c */
@@ -203,6 +209,7 @@ extern bool rs_undo(ruststream_worker *worker);
 /* claim.c */
 extern rs_binding rs_binding_of_row(rs_row *row);
 extern int64_t rs_parking_delay(const rs_policy *policy);
+extern int64_t rs_search_cost(const ruststream_worker *worker);
 extern bool rs_claim_rows(rs_claim *claim);
 extern bool rs_claim_again(rs_claim *claim);
 extern bool rs_holds_keys(const rs_row *row);

@@ -12,6 +12,10 @@
 /* The interval at which an idle worker asks its driver for commits of other sessions. */
 #define NEWS_MS 20
 
+/* After a slow search without a result, rest this many times as long, up to a limit. */
+#define REST_FACTOR 10
+#define MAX_REST (5 * RS_SECOND)
+
 /* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
 void
 rs_wait(ruststream_worker *worker, int64_t time)
@@ -27,6 +31,19 @@ rs_wait(ruststream_worker *worker, int64_t time)
 			poll(&stop, 1, ms < slice ? (int) ms : slice) != 0)
 			return;
 	}
+}
+
+/* Rest if searches are slow, even if there may be new rows.  Return the duration. */
+int64_t
+rs_rest(ruststream_worker *worker)
+{
+	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
+	int64_t rest = REST_FACTOR * rs_search_cost(worker);
+
+	rest = rest < MAX_REST ? rest : MAX_REST;
+	if (rest > 0)
+		(void) poll(&stop, 1, (int) (rest / RS_MILLISECOND));
+	return rest;
 }
 
 /* Wait for a random time, which grows with the number of consecutive transient failures. */

@@ -84,7 +84,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 		rs_forget_skipped(&worker->skipped);
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
-	worker->next_look = 0;
+	worker->next_look = worker->candidates_until = worker->slow_searches = 0;
 	worker->plan = *plan;
 	*plan = previous;
 	return true;
@@ -331,6 +331,7 @@ ruststream_worker_close(ruststream_worker *worker)
 		(void) close(worker->stop_pipe[i]);
 	rs_arena_free(&worker->plan.arena);
 	rs_arena_free(&worker->arena);
+	rs_arena_free(&worker->candidates_arena);
 	free(worker->transient_id);
 	worker->handle->worker = NULL;
 	free(worker);
@@ -381,7 +382,7 @@ time_until_due(ruststream_worker *worker)
 	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
 }
 
-/* Wait after a step that has delivered nothing, at most for the poll interval. */
+/* Wait after a step that has delivered nothing, at most for the poll interval or a rest. */
 static void
 wait_while_idle(ruststream_worker *worker, rs_progress progress)
 {
@@ -397,7 +398,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	}
 	else if (time > 60 * RS_SECOND)
 		time = 60 * RS_SECOND;
-	rs_wait(worker, time < most ? time : most);
+	rs_wait(worker, (time < most ? time : most) - rs_rest(worker));
 }
 
 /* ---------------------------------------------------------------- running */

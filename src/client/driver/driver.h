@@ -98,7 +98,8 @@ typedef struct rs_session
 	/* Set during a claim. */
 	const rs_table *table;
 	const rs_skip_list *skipped;
-	rs_rows passed; /* candidates already tried, which the next search also skips */
+	rs_rows passed;   /* candidates already tried, which the next search also skips */
+	bool reads_ahead; /* the search finds candidates for the next claims too */
 
 	bool pauses;  /* SQLite: a worker is delivering, and must leave room for other writers */
 	bool handles; /* a handler is running */

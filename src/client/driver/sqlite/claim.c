@@ -258,6 +258,7 @@ rs_sqlite_register_claims(rs_session *base)
 /*
  * Each statement finds one row, and skips rows already found.  Without batches, one candidate is
  * enough, because the statement skips held advisory keys, and no other process can lock a key.
+ * To read ahead, a second statement finds the others, so that busy keys are not read for each one.
  */
 bool
 rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
@@ -270,6 +271,12 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 			with->session->passed = *rows;
 		if (!rs_run_one(with, leases ? RS_OP_CLAIM_ROW : RS_OP_CANDIDATES, 0, rows))
 			return false;
+		if (with->session->reads_ahead && with->session->found > 0)
+		{
+			with->session->passed = *rows;
+			with->value[RS_PARAM_LIMIT] = rs_integer(limit - 1);
+			return rs_run(with, RS_OP_MORE_CANDIDATES, rows);
+		}
 	} while (with->session->found > 0 && --limit > 0 && with->plan->subscription.batch_size > 0);
 	return true;
 }
