@@ -309,6 +309,56 @@ for my $form (qw(row_lock lease))
 		@work, done("held_$form"), 'SELECT count(*) FROM pg_cursors'), "1,2\n0", "$form: a handler's cursor WITH HOLD does not fail the commit");
 }
 
+# ------------------------------------------------------------- rows that return
+
+# Return statements that create a table without retry_after, and its subscription.  Rows with the payload true fail.
+sub returning
+{
+	my ($name, $roles, $settings) = @_;
+	return ($pause_all, "CREATE TABLE $name (id text PRIMARY KEY, bad jsonb, attempt int DEFAULT 1, key text, due timestamptz)",
+		"CREATE INDEX ON $name (key, id)", "CREATE INDEX ON $name (due NULLS FIRST, id)",
+		"SELECT FROM ruststream.attach_queue('$name', 'id', payload_column => 'bad', delete_finished => true $roles)",
+		"SELECT FROM ruststream.subscribe('$name', '$name', 'fail_if' $settings)");
+}
+sub work_until { return "DO \$\$ BEGIN WHILE NOT ($_[0]) LOOP $work; END LOOP; END \$\$" }
+my $counted = q{, attempt_column => 'attempt'};
+run_as('app', q{CREATE FUNCTION fail_if(bad jsonb) RETURNS void LANGUAGE plpgsql AS $$BEGIN ASSERT bad = 'false'; END$$});
+
+(undef, $error) = run_as('app', returning('returned', $counted, q{, retry_delay => '1 h'}),
+	q{INSERT INTO returned SELECT i, 'true' FROM generate_series(101, 320) AS i}, work_until('SELECT min(attempt) = 2 FROM returned'));
+is(join(',', $error =~ /WARNING: .*(failed \(|not logged)/g), 'failed (,' x 5 . 'not logged', 'work logs only five failures per minute');
+is(run_as('app', q{INSERT INTO returned VALUES ('100', 'false')}, $work, 'SELECT count(*), max(attempt) FROM returned',
+		q{SELECT failed FROM ruststream.status WHERE subscription = 'returned'}),
+	"220|2\n220", 'the next CALL skips the failed rows, but delivers a new row in front of them');
+is(run_as('app', q{SELECT FROM ruststream.resume('returned')}, $work, 'SELECT max(attempt) FROM returned'), 3, 'resume ends their wait');
+
+# The waits are 20, 40 and 80 ms.  Each failure is recorded before its wait begins.
+my $grows = sub { "SELECT max(at) - min(at) >= '$_[1]' FROM ruststream.failure WHERE subscription = '$_[0]'" };
+my $four_failures = sub { work_until("SELECT count(*) >= 4 FROM ruststream.failure WHERE subscription = '$_[0]'") };
+is(run_as('app', returning('backed_off', '', q{, retry_delay => '20 ms'}), q{INSERT INTO backed_off VALUES ('1', 'true')},
+	$four_failures->('backed_off'), $grows->('backed_off', '140 ms')), 't', 'the wait of a row grows from one CALL to the next');
+is(run_as('app', state_of('backed_off'), q{SELECT FROM ruststream.resume('backed_off')}, state_of('backed_off')), "failing\nexternal",
+	'status says that rows keep failing, until a resume');
+is(run_as('app', q{CREATE FUNCTION again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()'},
+		returning('retried', $counted, q{, retry_delay => '1 h'}), q{SELECT FROM ruststream.alter_subscription('retried', handler => 'again')},
+		q{INSERT INTO retried VALUES ('1')}, work_until('SELECT attempt > 2 FROM retried'), @work, 'SELECT attempt FROM retried',
+		q{SELECT cause, remedy FROM ruststream.why('retried', '1')}),
+	"3\nfailed|SELECT ruststream.resume('retried')", 'only the first retry of a row does not wait, and why explains that');
+is(run_as('app', returning('uncounted', q{, retry_after_column => 'due'}, q{, retry_delay => '1 h', max_retry_delay => '1 day'}),
+		q{INSERT INTO uncounted VALUES ('1', 'true')}, ('UPDATE uncounted SET due = NULL', $work) x 3, q{SELECT due > now() + '2 h' FROM uncounted}),
+	't', 'so does the delay in a table that counts no attempts');
+
+# Fifty of these ids fill the list.  The good row is last in claim order.
+for my $kind ([ rows => '', '' ], [ groups => q{, group_column => 'key', fifo => true}, q{, group_name => '*'} ])
+{
+	my ($name, $roles, $settings) = ("full_$kind->[0]", @$kind[ 1, 2 ]);
+	is(run_as('app', returning($name, $counted . $roles, ", retry_delay => '1 h' $settings"),
+			"INSERT INTO $name SELECT i || repeat('x', 10000), to_jsonb(i < 160), 1, i FROM generate_series(100, 160) AS i",
+			work_until("SELECT count(*) = 60 FROM $name"), @work, "SELECT min(attempt), max(attempt) FROM $name"),
+		'2|2', "more $kind->[0] fail than a cursor can list, and each is tried once");
+}
+run_as('app', $pause_all);
+
 # ----------------------------------------------------------------------- work
 
 run_as('postgres', 'CREATE ROLE lone LOGIN', 'CREATE DATABASE lone OWNER lone');
@@ -331,7 +381,7 @@ if (!long_run())
 
 # --------------------------------------------------------------- failing rows
 
-# Each CALL has time for only a part of the failing rows.  The last row is the only good one.  A cursor lists at most 200 rows.
+# Each CALL has time for only a part of the failing rows.  The last row is the only good one.
 my $failing = 2000;
 run_as('app', $pause_all, queue('crowded', handler => q{IF task <> '0' THEN PERFORM pg_sleep(0.01) WHERE task::int <= 30; RAISE 'no'; END IF;}), 'TRUNCATE crowded',
 	'ALTER TABLE crowded DROP retry_after', q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true)},

@@ -270,6 +270,7 @@ BEGIN
 			FROM pg_attribute AS a
 			WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
 			USING subscription;
+		PERFORM ruststream_internal.remember(subscription.id, 'failing', NULL);
 	END IF;
 	RETURN subscription;
 END $$;

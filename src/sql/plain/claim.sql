@@ -10,6 +10,7 @@
  *
  *	claimed_N	the deliveries of this transaction by id; null if the row is settled
  *	cursor_N	its cursor
+ *	returns_N	that cursor's list of returns, which can be large, and changes rarely
  */
 
 -- Return a lease as text, because some drivers lose the microseconds of a timestamp.
@@ -130,6 +131,7 @@ DECLARE
 BEGIN
 	state.path := coalesce(s.search_path, path);
 	state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.session_value('cursor', s.id));
+	state.cursor.returns := nullif(ruststream_internal.session_value('returns', s.id), '{}');
 	RETURN state;
 END $$;
 
@@ -141,6 +143,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+	IF (state.cursor).has_news THEN
+		PERFORM set_config('ruststream_session.returns_' || s.id, coalesce((state.cursor).returns, '{}')::text, false);
+	END IF;
+	state.cursor.returns := NULL;
+	state.cursor.has_news := NULL;
 	PERFORM set_config('ruststream_session.cursor_' || s.id, jsonb_strip_nulls(to_jsonb(state.cursor))::text, false),
 		set_config('ruststream_session.claimed_' || s.id, claimed::text, true);
 END $$;
@@ -174,6 +181,9 @@ BEGIN
 			jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
+		IF (state.cursor).has_news THEN
+			PERFORM ruststream_internal.store_session(s, state, claimed);
+		END IF;
 		RETURN;
 	END IF;
 	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id)
@@ -346,16 +356,18 @@ LANGUAGE plpgsql
 AS $$
 DECLARE
 	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	began pg_catalog.timestamptz;
 	is_due boolean;
 BEGIN
 	CALL ruststream_internal.refuse_block('wait');
 	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
 	LOOP
 		CALL ruststream_internal.end_transaction(false, 'read committed');
+		began := pg_catalog.clock_timestamp();
 		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
 			pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		PERFORM pg_catalog.pg_sleep(0.1);
+		PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream_internal.next_look(began, '1 s')));
 	END LOOP;
 END $$;

@@ -1,22 +1,117 @@
 /*
- * Claim rows, so that failing rows do not starve the rows behind them.  src/backend/delivery/skip.c has the same rules.
+ * Claim rows, so that failing rows do not starve the rows behind them, and cost less over time.  skip.c and backoff.c
+ * in src/backend/delivery have the same rules.
  *
- * A session skips a failed row that is due again immediately.  It returns to the row when retry_delay has passed and a
- * round has ended.  A round has as many deliveries as rows were due when it began, or ends when a claim finds nothing.
- * If the list of skipped rows is full, the oldest one becomes the floor, and claims begin after the floor.
+ * A row "returns" if its delivery leaves it due: after a failure without a delay, or after the outcome retry.  The
+ * session then skips the row until the backoff for its consecutive returns has passed, and a round has ended.  A round
+ * has as many deliveries as rows were due when it began, or ends when a claim finds nothing.  Its end moves the
+ * horizon, and claims skip the rows that wait until a later time.  Any change of the subscription ends all waits.
+ *
+ * Each delivery copies the list of returns, so its size is limited.  If it is full, the row becomes the floor, and the
+ * list begins again.  Claims then skip all rows up to the floor, even new ones.  The floor waits like a single row.
  *
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
  * FIFO groups and partition keys take turns.  There may be a million that wait, and a few with due rows.  So a claim
  * that has visited many in vain tries the recent ones, and leaves the remaining visits to the next claims.
  *
- * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks, nine
- * of ten claims begin at the mark, which is the last finished row.
+ * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks or
+ * returns, nine of ten claims begin at the mark, which is the last of these rows.
  */
+
+-- Return a text that changes with the subscription's row, and so with each resume.
+CREATE OR REPLACE FUNCTION ruststream_internal.row_version(s ruststream_internal.subscription)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT concat(o.xmin, o.ctid) FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
+END $$;
+
+-- Return the number of a row's consecutive returns, if the current delivery becomes one.
+CREATE OR REPLACE FUNCTION ruststream_internal.next_return(returns jsonb, id text)
+RETURNS bigint
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN coalesce((returns -> id ->> 0)::bigint, 0) + 1;
+END $$;
+
+-- Let status know that rows keep failing, until about a minute after one of them is expected again.
+CREATE OR REPLACE FUNCTION ruststream_internal.note_failing(s ruststream_internal.subscription, expected timestamptz)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF coalesce(ruststream_internal.recall(s.id, 'failing')::timestamptz < expected + interval '30 s', true) THEN
+		PERFORM ruststream_internal.remember(s.id, 'failing', to_jsonb(expected + interval '1 min') #>> '{}');
+	END IF;
+EXCEPTION
+	WHEN serialization_failure THEN
+		NULL; -- another session has just done so
+END $$;
+
+/*
+ * Return the cursor after a row has returned.  The outcome retry promises that the row is due immediately, which holds
+ * once.  A drain must end, so it does not wait for a row after its fifth return.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.skip(
+	cursor ruststream_internal.cursor, s ruststream_internal.subscription, d ruststream_internal.delivery,
+	is_drain boolean)
+RETURNS ruststream_internal.cursor
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	count bigint := ruststream_internal.next_return(cursor.returns, d.id);
+	is_full boolean := count = 1 AND pg_column_size(cursor.returns) > 500000;
+	steps bigint;
+	until pg_catalog.timestamptz := clock_timestamp();
+BEGIN
+	IF is_full AND (cursor.floor).id IS NULL THEN
+		cursor.floor_returns := coalesce(cursor.floor_returns, 0) + 1;
+	END IF;
+	IF is_full OR (cursor.floor).id IS NOT NULL THEN
+		count := greatest(count, cursor.floor_returns);
+	END IF;
+	steps := count - ((d.error).code IS NULL)::integer;
+	IF is_drain AND count >= 5 THEN
+		until := 'infinity';
+	ELSIF steps > 0 THEN
+		until := until + greatest(s.retry_delay, make_interval(secs => ruststream_internal.backoff(s, steps)));
+	END IF;
+	IF count >= 3 AND NOT is_drain THEN
+		PERFORM ruststream_internal.note_failing(s, until);
+	END IF;
+	IF is_full THEN
+		cursor.floor := ROW(d.id, d.priority, d.due, until);
+		cursor.returns := NULL;
+	END IF;
+	RETURN ruststream_internal.list_return(cursor, s, d.id, jsonb_build_array(count, until));
+END $$;
+
+-- Return the cursor with this entry in its list of returns.
+CREATE OR REPLACE FUNCTION ruststream_internal.list_return(
+	cursor ruststream_internal.cursor, s ruststream_internal.subscription, id text, entry jsonb)
+RETURNS ruststream_internal.cursor
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	cursor.returns := coalesce(cursor.returns, '{}') || jsonb_build_object(id, entry);
+	cursor.until := least(cursor.until, (entry ->> -1)::timestamptz);
+	cursor.version := coalesce(cursor.version, ruststream_internal.row_version(s));
+	cursor.has_news := true;
+	RETURN cursor;
+END $$;
 
 -- Return the cursor after a delivery has ended.
 CREATE OR REPLACE FUNCTION ruststream_internal.advance(
-	cursor ruststream_internal.cursor, s ruststream_internal.subscription, d ruststream_internal.delivery)
+	cursor ruststream_internal.cursor, s ruststream_internal.subscription, d ruststream_internal.delivery,
+	is_drain boolean)
 RETURNS ruststream_internal.cursor
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -24,51 +119,68 @@ AS $$
 DECLARE
 	place ruststream_internal.position := ROW(d.id, d.priority, d.due, NULL);
 	has_failed boolean := (d.error).code IS NOT NULL;
+	count bigint;
 BEGIN
 	cursor.round := cursor.round - 1;
 	IF d.series IS NOT NULL THEN
 		cursor.series := CASE WHEN d.is_out_of_turn THEN cursor.series ELSE d.series END;
 		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
+		-- A floor leaves each series only one turn per round, so rounds must not slow down while a series succeeds.
+		cursor.floor_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.floor_returns END;
 	END IF;
-	cursor.streak := CASE WHEN d.outcome = 'ack' AND d.series IS NULL THEN coalesce(cursor.streak, 0) + 1 END;
+	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.series IS NULL
+		THEN coalesce(cursor.streak, 0) + 1 END;
 	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
-	IF has_failed AND d.outcome IN ('retry', 'unsettled') THEN
-		place.until := clock_timestamp() + s.retry_delay;
-		cursor.skipped := cursor.skipped || place;
-		IF cardinality(cursor.skipped) > 200 THEN
-			cursor.floor := cursor.skipped[1];
-			cursor.skipped := cursor.skipped[2:];
-		END IF;
+	IF d.outcome = 'retry' OR has_failed AND d.outcome = 'unsettled' THEN
+		RETURN ruststream_internal.skip(cursor, s, d, is_drain);
 	ELSIF has_failed AND d.outcome = 'retry_after' AND d.due IS NOT NULL THEN
 		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;
 		place.due := 'infinity';
 		cursor.mark := CASE WHEN cursor.failed_retries >= 10 THEN place END;
 	END IF;
+	IF d.outcome = 'retry_after' THEN
+		-- If the queue does not count attempts, the backoff of a delayed row needs our count.
+		count := ruststream_internal.next_return(cursor.returns, d.id);
+		IF (ruststream_internal.queue_of(s.queue)).attempt_column IS NULL
+			AND (count > 1 OR coalesce(pg_column_size(cursor.returns), 0) < 400000)
+		THEN
+			RETURN ruststream_internal.list_return(cursor, s, d.id, jsonb_build_array(count, NULL,
+				clock_timestamp() + make_interval(secs => ruststream_internal.backoff(s, count))));
+		END IF;
+	END IF;
+	IF cursor.returns ? d.id THEN
+		cursor.returns := nullif(cursor.returns - d.id, '{}');
+		cursor.has_news := true;
+	END IF;
 	RETURN cursor;
 END $$;
 
--- Return the time at which the first skipped row may be tried again, or NULL.
-CREATE OR REPLACE FUNCTION ruststream_internal.skipped_until(cursor ruststream_internal.cursor)
-RETURNS timestamptz
-LANGUAGE plpgsql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN least((cursor.floor).until, (cursor.skipped[1]).until);
-END $$;
-
--- Stop skipping the rows whose delay was over at this time.
+/*
+ * Stop skipping the rows whose wait was over at this time.  The round has missed the rows whose wait was over before it
+ * began.  Other sessions have ended most of these, but may still be delivering some, so keep the counts of a hundred.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.end_round(cursor ruststream_internal.cursor, at timestamptz)
 RETURNS ruststream_internal.cursor
-LANGUAGE plpgsql IMMUTABLE
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	missed pg_catalog.text[];
 BEGIN
-	cursor.skipped := (SELECT array_agg(p) FROM unnest(cursor.skipped) AS p WHERE p.until > at);
+	SELECT min(r.until) FILTER (WHERE r.until > at),
+			array_agg(r.id ORDER BY r.until DESC) FILTER (WHERE r.until <= cursor.horizon)
+		INTO cursor.until, missed
+		FROM (SELECT e.key, (e.value ->> -1)::timestamptz FROM jsonb_each(cursor.returns) AS e) AS r (id, until);
+	IF cardinality(missed) > 100 THEN
+		cursor.returns := cursor.returns - missed[101:];
+	END IF;
 	cursor.floor := CASE WHEN (cursor.floor).until > at THEN cursor.floor END;
+	cursor.until := least(cursor.until, (cursor.floor).until);
+	cursor.horizon := at;
 	cursor.round := NULL;
 	cursor.mark := NULL;
+	cursor.has_news := true;
 	RETURN cursor;
 END $$;
 
@@ -110,7 +222,7 @@ DECLARE
 	busy bigint[] := CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.busy_keys(s) END;
 	held_ids pg_catalog.text[] := '{}';
 	running pg_catalog.text[] := '{}';
-	skipped pg_catalog.text[];
+	horizon pg_catalog.timestamptz;
 	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY coalesce(held, '{}') LOOP
@@ -122,37 +234,37 @@ BEGIN
 	IF queue.fifo OR queue.partition_key_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
 		max_rows := least(max_rows, 100);
 	END IF;
-	cursor.claims := coalesce(cursor.claims, 0) + 1;
-	IF ruststream_internal.skipped_until(cursor) <= now THEN
-		IF queue.fifo THEN
-			-- FIFO groups take turns anyway.
-			cursor := ruststream_internal.end_round(cursor, now);
-		ELSIF cursor.round <= 0 THEN
-			cursor := ruststream_internal.end_round(cursor, cursor.round_began);
-		ELSIF cursor.round IS NULL THEN
-			cursor.round := ruststream_internal.operate(state, s, 'due', NULL);
-			cursor.round_began := now;
+	IF cursor.version IS NOT NULL THEN
+		IF cursor.version <> ruststream_internal.row_version(s) THEN
+			cursor := jsonb_populate_record(NULL::ruststream_internal.cursor,
+				jsonb_build_object('series', cursor.series, 'has_news', true));
 		END IF;
 	END IF;
+	cursor.claims := coalesce(cursor.claims, 0) + 1;
+	IF cursor.until <= now AND cursor.round <= 0 THEN
+		cursor := ruststream_internal.end_round(cursor, cursor.round_began);
+	ELSIF cursor.until <= now AND cursor.round IS NULL THEN
+		-- FIFO groups take turns anyway, so their rows wait for no round.  Their rounds only shorten the list.
+		cursor.round := CASE WHEN queue.fifo THEN 10000 ELSE ruststream_internal.operate(state, s, 'due', NULL) END;
+		cursor.round_began := now;
+	END IF;
 	LOOP
-		skipped := held_ids;
-		IF cursor.skipped IS NOT NULL THEN
-			skipped := skipped || ARRAY(SELECT p.id FROM unnest(cursor.skipped) AS p);
-		END IF;
+		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
 		-- Visiting all series again would reach the rows that the floor hides.
 		EXECUTE format('SELECT array_agg(d)
-				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) AS d', s.id)
+				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) AS d', s.id)
 			INTO state.deliveries
-			USING max_rows, skipped, coalesce(s.set_aside, '{}'), coalesce(cursor.mark, cursor.floor), cursor.series,
-				running, (cursor.floor).id IS NULL, cursor.recent IS NOT NULL, busy, state.path;
+			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
+				coalesce(cursor.mark, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
+				cursor.recent IS NOT NULL, busy, state.path;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
 			EXECUTE format('SELECT array_agg(d) FROM (
-					SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5) AS d
-					WHERE d.id IS NOT NULL LIMIT $6) AS c', s.id)
+					SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5, $6, $7) AS d
+					WHERE d.id IS NOT NULL LIMIT $8) AS c', s.id)
 				INTO state.deliveries
-				USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), skipped,
-					coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
+				USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), held_ids,
+					cursor.returns, horizon, coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
 			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
 				state.deliveries[i].is_out_of_turn := true;
 			END LOOP;
@@ -162,12 +274,13 @@ BEGIN
 		EXIT WHEN state.deliveries IS NOT NULL;
 		IF (cursor.mark).id IS NOT NULL THEN
 			cursor.mark := NULL;
-		ELSIF ruststream_internal.skipped_until(cursor) <= now THEN
+		ELSIF cursor.until <= now THEN
 			cursor := ruststream_internal.end_round(cursor, now);
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
-			IF cursor.skipped IS NOT NULL THEN
+			cursor.floor_returns := CASE WHEN (cursor.floor).id IS NOT NULL THEN cursor.floor_returns END;
+			IF cursor.until IS NOT NULL THEN
 				PERFORM ruststream_internal.note_worker(s);
 			END IF;
 			EXIT;

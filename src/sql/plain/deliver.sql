@@ -86,8 +86,9 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF (d.error).code IS NOT NULL THEN
-		RAISE WARNING 'subscription "%": delivery of row % failed (attempt %): %',
-			s.name, d.id, d.attempt, (d.error).message USING ERRCODE = (d.error).code;
+		state := ruststream_internal.warn(state, s, (d.error).code, format(
+			'subscription "%s": delivery of row %s failed (attempt %s): %s',
+			s.name, d.id, d.attempt, (d.error).message));
 	END IF;
 	RETURN ruststream_internal.conclude(state, s, d);
 END $$;
@@ -133,7 +134,7 @@ BEGIN
 		-- The next CALL of work begins with other rows, in case this one always takes too long.
 		failed[1].error := error;
 		failed[1].outcome := 'unsettled';
-		state.cursor := ruststream_internal.advance(state.cursor, s, failed[1]);
+		state.cursor := ruststream_internal.advance(state.cursor, s, failed[1], is_drain => NOT state.is_work);
 		RETURN ruststream_internal.release(state);
 	ELSIF ruststream_internal.is_transient(error) THEN
 		state.events := state.events || 'transient'::text;
@@ -235,9 +236,7 @@ BEGIN
 				END IF;
 				done := done || d;
 			END LOOP;
-			-- A row that is retried immediately is next in claim order.
-			EXIT WHEN i = cardinality(state.deliveries) OR d.outcome = 'retry' AND d.cause = 'answer'
-				OR clock_timestamp() - began >= s.max_commit_wait;
+			EXIT WHEN i = cardinality(state.deliveries) OR clock_timestamp() - began >= s.max_commit_wait;
 			EXIT WHEN NOT EXISTS (
 				SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
 		END LOOP;

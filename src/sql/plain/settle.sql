@@ -130,9 +130,23 @@ BEGIN
 	RETURN d;
 END $$;
 
--- Return the time at which a delayed row is due: after the handler's delay, or after the backoff.
+-- Return the seconds that a row waits after this attempt.
+CREATE OR REPLACE FUNCTION ruststream_internal.backoff(s ruststream_internal.subscription, attempt bigint)
+RETURNS numeric
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN least(ruststream_internal.seconds(s.max_retry_delay),
+		ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
+			WHEN 'linear' THEN attempt
+			WHEN 'exponential' THEN 2.0 ^ least(attempt - 1, 100)
+			ELSE 1 END);
+END $$;
+
+-- Return the time at which a delayed row is due: after the handler's delay, or after the backoff for this attempt.
 CREATE OR REPLACE FUNCTION ruststream_internal.due_again(
-	s ruststream_internal.subscription, d ruststream_internal.delivery)
+	s ruststream_internal.subscription, d ruststream_internal.delivery, attempt bigint)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -141,11 +155,7 @@ DECLARE
 	seconds numeric := coalesce(
 		CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after'
 			THEN ruststream_internal.seconds((d.answer).delay) END,
-		(1 - random() / 4)::numeric * least(ruststream_internal.seconds(s.max_retry_delay),
-			ruststream_internal.seconds(s.retry_delay) * CASE s.backoff
-				WHEN 'linear' THEN d.attempt
-				WHEN 'exponential' THEN 2.0 ^ least(d.attempt - 1, 100)
-				ELSE 1 END));
+		(1 - random() / 4)::numeric * ruststream_internal.backoff(s, attempt));
 BEGIN
 	RETURN clock_timestamp() + make_interval(secs => greatest(seconds, 0));
 EXCEPTION
@@ -288,7 +298,10 @@ BEGIN
 		RETURN ruststream_internal.lose(s, d);
 	END IF;
 
-	due := CASE d.outcome WHEN 'retry' THEN now WHEN 'retry_after' THEN ruststream_internal.due_again(s, d) END;
+	due := CASE d.outcome
+		WHEN 'retry' THEN now
+		WHEN 'retry_after' THEN ruststream_internal.due_again(s, d, CASE WHEN queue.attempt_column IS NULL
+			THEN ruststream_internal.next_return((state.cursor).returns, d.id) ELSE d.attempt END) END;
 	changed := CASE
 		WHEN d.outcome = 'dead_letter' THEN ruststream_internal.move(state, s, queue, d)
 		WHEN due IS NULL THEN ruststream_internal.operate(state, s, 'end', d)
@@ -450,6 +463,61 @@ BEGIN
 	RETURN d;
 END $$;
 
+-- Count a warning, and return true if it is among the subscription's first five in a minute.
+CREATE OR REPLACE FUNCTION ruststream_internal.may_log(s ruststream_internal.subscription)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	logged pg_catalog.jsonb := ruststream_internal.recall(s.id, 'logged');
+	count integer := (logged ->> 0)::integer + 1;
+	until pg_catalog.timestamptz := logged ->> 1;
+BEGIN
+	IF until IS NULL OR until <= clock_timestamp() THEN
+		count := 1;
+		until := clock_timestamp() + interval '1 min';
+	END IF;
+	IF count <= 6 THEN
+		PERFORM ruststream_internal.remember(s.id, 'logged', jsonb_build_array(count, until)::text);
+	END IF;
+	IF count = 6 THEN
+		RAISE WARNING 'subscription "%": further failures are not logged for up to a minute', s.name
+			USING HINT = 'See ruststream.failure.';
+	END IF;
+	RETURN count <= 5;
+EXCEPTION
+	WHEN serialization_failure THEN
+		RETURN false; -- another session has just logged a warning
+END $$;
+
+/*
+ * Warn of a failure, unless there were too many.  A drain reports all failures to its caller, but after the fifth with
+ * notices, which the server does not log by default.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.warn(
+	state ruststream_internal.state, s ruststream_internal.subscription, code text, message text,
+	hint text DEFAULT NULL)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF state.is_work IS false THEN
+		state.warnings := least(coalesce(state.warnings, 0) + 1, 6);
+	ELSIF NOT ruststream_internal.may_log(s) THEN
+		RETURN state;
+	END IF;
+	IF state.warnings = 6 THEN
+		RAISE NOTICE USING ERRCODE = code, MESSAGE = message;
+	ELSIF hint IS NULL THEN
+		RAISE WARNING USING ERRCODE = code, MESSAGE = message;
+	ELSE
+		RAISE WARNING USING ERRCODE = code, MESSAGE = message, HINT = hint;
+	END IF;
+	RETURN state;
+END $$;
+
 -- Count a delivery that has ended, and advance the cursor.
 CREATE OR REPLACE FUNCTION ruststream_internal.conclude(
 	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
@@ -465,12 +533,13 @@ BEGIN
 			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
 	END IF;
 	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.cause = 'answer' THEN
-		RAISE WARNING 'row % is retried immediately: queue % has no retry_after column', d.id, s.queue
-			USING HINT = 'Attach the queue with retry_after_column to delay its rows.';
+		state := ruststream_internal.warn(state, s, '01000',
+			format('row %s is retried immediately: queue %s has no retry_after column', d.id, s.queue),
+			'Attach the queue with retry_after_column to delay its rows.');
 	END IF;
 	state.remaining := state.remaining - 1;
 	state.single_rows := nullif(state.single_rows - 1, 0);
 	state.transients := state.transients - d.id - '';
-	state.cursor := ruststream_internal.advance(state.cursor, s, d);
+	state.cursor := ruststream_internal.advance(state.cursor, s, d, is_drain => state.is_work IS false);
 	RETURN state;
 END $$;

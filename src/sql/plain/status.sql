@@ -246,7 +246,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
 	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
-	p.problem, NULL::text, false, greatest(c.latest, r.latest), NULL::timestamptz, c.since
+	p.problem, NULL::text, false, greatest(c.latest, r.latest),
+	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
 		min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c

@@ -38,8 +38,13 @@ CREATE TYPE ruststream_internal.position AS (
 
 -- Where a session's next claim begins, and which rows it skips.  cursor.sql explains the fields.
 CREATE TYPE ruststream_internal.cursor AS (
-	skipped ruststream_internal.position[],
+	returns jsonb, -- by id: [count, end of the wait], or [count, null, due time] for a row that claims do not skip
 	floor ruststream_internal.position,
+	floor_returns bigint, -- the consecutive rounds that have needed a floor
+	horizon timestamptz,
+	until timestamptz, -- the first time of a return or the floor that is after the horizon
+	version text, -- of the subscription's row, at the first return
+	has_news boolean, -- the fields above have changed since the cursor was stored
 	round bigint,
 	round_began timestamptz,
 	mark ruststream_internal.position,
@@ -74,6 +79,7 @@ CREATE TYPE ruststream_internal.state AS (
 	transients jsonb, -- the numbers of consecutive transient failures, by id
 	acked bigint, -- the counts that are not in the counters yet
 	events text[],
+	warnings integer, -- the failures that a drain has reported
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	broken_at timestamptz,
 	plan ruststream_internal.plan, -- on_change
@@ -104,7 +110,10 @@ CREATE TYPE ruststream_internal.task AS (
  *
  *	checked		the fingerprint for which the subscription was checked, and its functions were generated
  *	problem		the error of its last claim in ruststream.work
- *	cursor		the cursor that a CALL of ruststream.work has left for the next one
+ *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
+ *	returns		the list of returns of that cursor, and the fields that belong to it
+ *	failing		the time until which status says that rows keep failing
+ *	logged		the number of warnings in the current minute, and the end of that minute
  *	key			a row whose lock is the key of a schedule
  *	deleted		the table of a deleted subscription whose functions still exist
  */

@@ -27,7 +27,7 @@ LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 WITH range (template) AS (SELECT $template$
-			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} AND q.{id} <> ALL (skipped)
+			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} {not_skipped}
 				ORDER BY {order} LIMIT max_rows - taken [[!series: FOR UPDATE SKIP LOCKED]];
 			GET DIAGNOSTICS found_now=ROW_COUNT;
 			taken := taken + found_now;
@@ -142,7 +142,7 @@ BEGIN
 	head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);]]
 	SELECT ({delivery}).* INTO result FROM {table} AS q
 		WHERE q.{id} = head AND {own_rows} AND q.{series} = series [[!coalescing: {due}]] {free}
-			AND q.{id} <> ALL (skipped)
+			{not_skipped}
 		FOR UPDATE SKIP LOCKED;
 	IF NOT FOUND THEN
 		RAISE SQLSTATE 'RS000';
@@ -186,7 +186,7 @@ BEGIN
 	[[!fifo:
 	FOR candidate IN
 		SELECT * FROM ruststream_internal.scan_{subscription}(
-			max_rows + 9, skipped_ids, aside_ids, start, NULL, NULL, false, false, busy, path)
+			max_rows + 9, skipped_ids, returns, horizon, aside_ids, start, NULL, NULL, false, false, busy, path)
 	LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
@@ -197,7 +197,8 @@ BEGIN
 				FOR UPDATE SKIP LOCKED;
 		ELSE
 			tried := array_append(tried, candidate.series);
-			candidate := ruststream_internal.head_{subscription}(candidate.series, skipped_ids, aside_ids, busy, path);
+			candidate := ruststream_internal.head_{subscription}(
+				candidate.series, skipped_ids, returns, horizon, aside_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
 		RETURN NEXT candidate;
@@ -216,7 +217,7 @@ BEGIN
 			IF NOT has_wrapped THEN
 				FOR candidate IN
 					SELECT ({delivery}).* FROM {table} AS q
-					WHERE {own_rows} AND q.{series} IS NULL {due} {free} AND q.{id} <> ALL (skipped)
+					WHERE {own_rows} AND q.{series} IS NULL {due} {free} {not_skipped}
 					ORDER BY q.{series}, {order} LIMIT max_rows - taken FOR UPDATE SKIP LOCKED
 				LOOP
 					RETURN NEXT candidate;
@@ -231,7 +232,8 @@ BEGIN
 		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
 		CONTINUE WHEN concat(series) = ANY (tried);
 		candidate := CASE WHEN is_due
-			THEN ruststream_internal.head_{subscription}(concat(series), skipped_ids, aside_ids, busy, path) END;
+			THEN ruststream_internal.head_{subscription}(
+				concat(series), skipped_ids, returns, horizon, aside_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
@@ -478,9 +480,10 @@ DECLARE
 	planned pg_catalog.text := ' SET search_path = pg_catalog, pg_temp
 		SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET enable_sort = off
 		SET plan_cache_mode = force_generic_plan SET jit = off';
-	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], aside_ids text[],
-		start ruststream_internal.position, last_series text, running pg_catalog.text[], may_wrap boolean,
-		may_pause boolean, busy bigint[], path text) RETURNS SETOF ruststream_internal.delivery' || planned;
+	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], returns jsonb, horizon timestamptz,
+		aside_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
+		may_wrap boolean, may_pause boolean, busy bigint[], path text)
+		RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces pg_catalog.text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
@@ -505,7 +508,13 @@ DECLARE
 		['refuse_twin', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
-		['head_is_due', '(true [[fifo: {due} OR q.{id} = ANY (skipped)]])'],
+		-- This test of the first row of a series saves most calls of head_N.
+		['head_is_due', '(true [[fifo: {due} AND NOT {is_waiting} OR q.{id} = ANY (skipped)]]
+			[[!fifo: [[!coalescing: AND NOT ({is_waiting} {due} AND q.{id} <> ALL (skipped))]] ]])'],
+		['not_skipped', 'AND q.{id} <> ALL (skipped) AND NOT {is_waiting}'],
+		-- cursor.sql explains the list of returns.
+		['is_waiting', '(returns IS NOT NULL AND
+			(jsonb_array_element_text(jsonb_object_field(returns, q.{id}::text), 1)::timestamptz > horizon) IS TRUE)'],
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
 		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]]
 			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
@@ -554,7 +563,8 @@ END$template$),
 		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]',
 			ruststream_internal.series_template(), ruststream_internal.scan_template())),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
-		('head', 'series', '(series_text text, skipped_ids text[], aside_ids text[], busy bigint[], path text)
+		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
+			aside_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, ruststream_internal.head_template()),
 		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
 			aside_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),

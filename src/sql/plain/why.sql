@@ -223,6 +223,8 @@ DECLARE
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
 	dead pg_catalog.record;
 	failure pg_catalog.text;
+	left_by_work pg_catalog.jsonb;
+	returned pg_catalog.jsonb;
 	first ruststream_internal.task;
 	cause pg_catalog.text[];
 BEGIN
@@ -316,11 +318,22 @@ BEGIN
 		RETURN ruststream_internal.locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;
 
+	left_by_work := ruststream_internal.recall(s.id, 'returns');
+	returned := left_by_work -> 'returns' -> task.id;
+	IF (returned ->> 1)::timestamptz > clock_timestamp() AND (returned ->> 0)::bigint > 1
+		AND left_by_work ->> 'version' = ruststream_internal.row_version(s)
+	THEN
+		RETURN ARRAY['failed',
+			format('Task %s has failed or was retried %s times in a row, so it waits until %s.%s', task.id,
+				returned ->> 0, date_trunc('second', (returned ->> 1)::timestamptz),
+				ruststream_internal.last_failure(queue.relation, task.id)),
+			format('SELECT ruststream.resume(%L)', s.name)];
+	END IF;
 	failure := CASE WHEN queue.retry_after_column IS NULL
 		THEN ruststream_internal.last_failure(queue.relation, task.id) END;
 	IF failure IS NOT NULL THEN
 		RETURN ARRAY['failed',
-			format('The session that ran task %s tries it again after the retry delay of subscription %s.%s',
+			format('The session that ran task %s tries it again after the backoff of subscription %s.%s',
 				task.id, s.name, failure),
 			drain];
 	ELSIF ruststream_internal.is_hidden(s) IS NULL THEN

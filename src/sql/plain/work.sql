@@ -57,7 +57,8 @@ BEGIN
 	state.has_claimed := false;
 	IF is_work THEN
 		state.cursor := jsonb_populate_record(state.cursor,
-			ruststream_internal.recall(subscription_id, 'cursor')::jsonb);
+			coalesce(ruststream_internal.recall(subscription_id, 'returns'), '{}')::jsonb
+				|| coalesce(ruststream_internal.recall(subscription_id, 'cursor'), '{}')::jsonb);
 	END IF;
 	RETURN state;
 END $$;
@@ -70,13 +71,17 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	id integer := state.subscription_id;
+	s ruststream_internal.subscription;
 	cursor ruststream_internal.cursor := state.cursor;
 	problem pg_catalog.text := CASE WHEN NOT ruststream_internal.is_cancel(state.error) THEN (state.error).message END;
 BEGIN
 	IF state.is_work AND problem IS NOT NULL THEN
 		IF state.broken_at IS NULL THEN
-			RAISE WARNING 'subscription "%" cannot deliver: %',
-				(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.id = state.subscription_id), problem;
+			s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
+			IF s.id IS NOT NULL THEN
+				state := ruststream_internal.warn(state, s, '01000',
+					format('subscription "%s" cannot deliver: %s', s.name, problem));
+			END IF;
 		END IF;
 		-- If this caller is refused, other roles can still deliver.
 		IF problem IS DISTINCT FROM ruststream_internal.recall(id, 'problem')
@@ -85,7 +90,7 @@ BEGIN
 			PERFORM ruststream_internal.remember(id, 'problem', problem);
 		END IF;
 		-- The cursor may be the cause, if its ids or keys do not fit the types of their columns any more.
-		PERFORM ruststream_internal.remember(id, 'cursor', NULL);
+		PERFORM ruststream_internal.remember(id, 'cursor', NULL), ruststream_internal.remember(id, 'returns', NULL);
 		cursor := NULL;
 		state.cursor := NULL;
 		state.broken_at := clock_timestamp();
@@ -93,12 +98,22 @@ BEGIN
 	ELSIF problem IS NULL AND state.has_claimed AND ruststream_internal.recall(id, 'problem') IS NOT NULL THEN
 		PERFORM ruststream_internal.remember(id, 'problem', NULL);
 	END IF;
+	-- The list of returns can be large, so write it only if it has changed.
+	IF state.is_work AND cursor.has_news THEN
+		state.cursor.has_news := NULL;
+		PERFORM ruststream_internal.remember(id, 'returns', CASE
+			WHEN cursor.returns IS NOT NULL OR cursor.until IS NOT NULL
+			THEN jsonb_build_object('returns', cursor.returns, 'floor', cursor.floor, 'horizon', cursor.horizon,
+				'floor_returns', cursor.floor_returns, 'until', cursor.until, 'version', cursor.version)::text END);
+	END IF;
 	-- Without failures, the next CALL only needs the turn of the series, and only if rows are left.
-	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR (state.error).code IS NOT NULL) THEN
+	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news) THEN
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
-			WHEN ruststream_internal.skipped_until(cursor) IS NOT NULL OR cursor.failed_retries > 0
+			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0
 				OR cursor.series IS NOT NULL AND NOT state.is_idle
-			THEN to_jsonb(cursor)::text END);
+			THEN jsonb_build_object('round', cursor.round, 'round_began', cursor.round_began, 'mark', cursor.mark,
+				'streak', cursor.streak, 'claims', cursor.claims, 'failed_retries', cursor.failed_retries,
+				'series', cursor.series, 'recent', cursor.recent)::text END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
 		PERFORM ruststream_internal.count(id, state.events, state.acked);
@@ -196,21 +211,34 @@ BEGIN
 	RETURN state;
 END $$;
 
+-- Return the time of an idle drain's next claim, or NULL if it waits for no skipped row.
+CREATE OR REPLACE FUNCTION ruststream_internal.drain_until(cursor ruststream_internal.cursor)
+RETURNS timestamptz
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN nullif(least((cursor.floor).until, (
+		SELECT min((e.value ->> 1)::timestamptz) FROM jsonb_each(cursor.returns) AS e
+		WHERE (e.value ->> 1)::timestamptz > coalesce(cursor.horizon, '-infinity'))), 'infinity');
+END $$;
+
 CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	state ruststream_internal.state;
+	until pg_catalog.timestamptz;
 BEGIN
 	CALL ruststream_internal.refuse_block('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	LOOP
 		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		CONTINUE WHEN NOT state.is_idle;
-		EXIT WHEN ruststream_internal.skipped_until(state.cursor) IS NULL;
+		until := ruststream_internal.drain_until(state.cursor);
+		EXIT WHEN until IS NULL;
 		-- pg_sleep holds a snapshot, so sleep only briefly.
-		PERFORM pg_catalog.pg_sleep_until(LEAST(ruststream_internal.skipped_until(state.cursor),
-			pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
+		PERFORM pg_catalog.pg_sleep_until(LEAST(until, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
 	END LOOP;
 END $$;
 
@@ -240,7 +268,8 @@ BEGIN
 			m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
 			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
-				WHERE o.subscription_id = u.id AND o.kind <> 'key' ORDER BY o.kind) AS kinds OFFSET 0) AS m
+				WHERE o.subscription_id = u.id AND o.kind IN ('checked', 'cursor', 'problem')
+				ORDER BY o.kind) AS kinds OFFSET 0) AS m
 		WHERE u.workers > 0 AND u.handler_oid <> 0 AND NOT u.paused
 		ORDER BY 'cursor' = ANY (m.kinds), u.name
 	LOOP
