@@ -416,6 +416,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	label pg_catalog.text := ruststream_internal.only(s.queue);
+	setting pg_catalog.text := 'ruststream_session.fingerprint_' || s.id;
+	fingerprint pg_catalog.text;
 BEGIN
 	IF label IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('the table of subscription "%s" does not exist any more', s.name),
@@ -432,7 +434,13 @@ BEGIN
 		RETURN ruststream_internal.open(s, queue, waits);
 	END IF;
 	PERFORM ruststream_internal.check_caller(ruststream_internal.tables_of(s), s.handler_oid);
-	RETURN coalesce(ruststream_internal.recall(s.id, 'checked') = ruststream_internal.fingerprint(s, queue), false);
+	fingerprint := ruststream_internal.fingerprint(s, queue);
+	-- If a column has got another type, this session's plans of handlers and triggers would fail on the row's field.
+	IF current_setting(setting, true) NOT IN ('', fingerprint) THEN
+		DISCARD PLANS;
+	END IF;
+	PERFORM set_config(setting, fingerprint, false);
+	RETURN coalesce(ruststream_internal.recall(s.id, 'checked') = fingerprint, false);
 END $$;
 
 -- Return the current time.  This function claims to be immutable, so a statement gets the time at which it was planned.

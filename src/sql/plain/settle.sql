@@ -186,7 +186,7 @@ BEGIN
 	IF error.code = '2D000' AND error.hint = '' THEN
 		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
 	ELSIF error.code = '42804' THEN
-		-- If a column has got another type, the handler's plans would expect the old one until the session ends.
+		-- If another table's column has got another type, the handler's plans would expect the old one for ever.
 		DISCARD PLANS;
 	END IF;
 	INSERT INTO ruststream_internal.failure_history (
