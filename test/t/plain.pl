@@ -129,12 +129,13 @@ is(run_as('app', 'SELECT count(*) FROM app.child'), '3', 'every handler of a sha
 # Run statements in one session, because it keeps the plans.  Return the rows and index entries that the last one reads.
 sub reads_of
 {
-	my $last = pop;
-	my $read = <<'SQL';
-SELECT pg_stat_force_next_flush() \gset
-SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'jobs') FROM pg_stat_user_tables WHERE relname = 'jobs'
+	my ($table, @statements) = @_;
+	my $last = pop @statements;
+	my $read = <<"SQL";
+SELECT pg_stat_force_next_flush() \\gset
+SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = '$table') FROM pg_stat_user_tables WHERE relname = '$table'
 SQL
-	my ($before, $after) = split /\n/, run_as('app', @_, $read, $last, $read);
+	my ($before, $after) = split /\n/, run_as('app', @statements, $read, $last, $read);
 	return $after - $before;
 }
 sub backlog { return qq{INSERT INTO app.jobs (payload) SELECT '"x"' FROM generate_series(1, $_[0])} }
@@ -143,14 +144,14 @@ if (long_run())
 {
 	# The plans are made for a nearly empty table, and the table is never analyzed afterwards.
 	run_as('app', 'ALTER TABLE app.jobs SET (autovacuum_enabled = off)', 'VACUUM FULL ANALYZE app.jobs');
-	cmp_ok(reads_of((insert('x'), q{CALL ruststream.drain('jobs')}) x 7, backlog(5000), q{CALL ruststream.drain('jobs', 100)}), '<', 2000,
+	cmp_ok(reads_of('jobs', (insert('x'), q{CALL ruststream.drain('jobs')}) x 7, backlog(5000), q{CALL ruststream.drain('jobs', 100)}), '<', 2000,
 		'claims and acks read the rows they take, and no others');
 
 	# An old snapshot keeps the index entries of finished rows.  100 claims from the front would read 100,000 of them.
 	run_as('app', 'TRUNCATE app.jobs, app.done');
 	my $snapshot = $node->background_psql('plain');
 	$snapshot->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
-	cmp_ok(reads_of(backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
+	cmp_ok(reads_of('jobs', backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
 	$snapshot->quit;
 	is(run_as('app', insert('overtake'), backlog(1000), q{CALL ruststream.drain('jobs', 300)}, q{SELECT word FROM app.done WHERE id < 0}), 'early',
 		'a smaller id that arrives later does not wait for the whole backlog');
@@ -297,6 +298,21 @@ for my $mode ('ACCESS EXCLUSIVE', 'SHARE')
 $locker->do('BEGIN; SELECT FROM a_locked WHERE id = 1 FOR UPDATE');
 is(run_as('app', $work, done('a_locked'), q{SELECT id FROM ruststream.running_delivery WHERE subscription = 'a_locked'}), "2\n1", 'it skips a locked row, which is shown as running');
 $locker->do('ROLLBACK');
+
+# Each of 50 claims from the front would read the whole backlog of key 0.
+$locker->do(q{SELECT pg_advisory_lock(hashtextextended('k0', 0))});
+cmp_ok(reads_of('behind', <<'SQL', q{CALL ruststream.drain('behind')}), '<', 25 * 100_000, 'claims do not pass the backlog of a held lock key again and again');
+CREATE TABLE behind (id int, key int);
+INSERT INTO behind SELECT i, greatest(i - 100000, 0) FROM generate_series(1, 100050) AS i;
+ALTER TABLE behind ADD PRIMARY KEY (id);
+CREATE FUNCTION behind(task behind) RETURNS void LANGUAGE sql AS $$INSERT INTO done VALUES (task.id, 'behind')$$;
+SELECT FROM ruststream.attach_queue('behind', 'id', lock_key => 'k{key}', delete_finished => true), ruststream.subscribe('behind', 'behind', 'behind')
+SQL
+is(run_as('app', $work, 'INSERT INTO behind VALUES (200000, 1), (200001, 0)', $work, q{SELECT count(*) FROM done WHERE word = 'behind'}), 51,
+	'they deliver all rows of other keys');
+$locker->do('SELECT pg_advisory_unlock_all()');
+is(run_as('app', 'TRUNCATE done', $work, q{SELECT min(id), max(id) < 200000 FROM done WHERE word = 'behind'}, q{SELECT FROM ruststream.pause('behind')}),
+	'1|t', 'the backlog goes first when its key is released');
 $locker->disconnect;
 
 for my $form (qw(row_lock lease))

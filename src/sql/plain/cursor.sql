@@ -17,6 +17,9 @@
  *
  * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks or
  * returns, nine of ten claims begin at the mark, which is the last of these rows.
+ *
+ * No index leads past the rows of a busy lock key.  So after a slow search, claims begin at the bypass, which is the
+ * row at which that search has ended.  They skip the keys that were busy then, so that no row overtakes its own key.
  */
 
 -- Return a text that changes with the subscription's row, and so with each resume.
@@ -89,6 +92,7 @@ BEGIN
 	IF is_full THEN
 		cursor.floor := ROW(d.id, d.priority, d.due, until);
 		cursor.returns := NULL;
+		cursor.bypass := NULL;
 	END IF;
 	RETURN ruststream_internal.list_return(cursor, s, d.id, jsonb_build_array(count, until));
 END $$;
@@ -180,6 +184,7 @@ BEGIN
 	cursor.horizon := at;
 	cursor.round := NULL;
 	cursor.mark := NULL;
+	cursor.bypass := NULL;
 	cursor.has_news := true;
 	RETURN cursor;
 END $$;
@@ -205,6 +210,32 @@ BEGIN
 END $$;
 
 /*
+ * Return the state's cursor with a bypass, after a search that began at "began", and passed these busy keys.  A row
+ * that appears before the bypass waits at most twenty times as long as the first such search took.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.bypass(
+	state ruststream_internal.state, s ruststream_internal.subscription, busy bigint[], began timestamptz)
+RETURNS ruststream_internal.cursor
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	cursor ruststream_internal.cursor := state.cursor;
+	d ruststream_internal.delivery := state.deliveries[1];
+BEGIN
+	IF d.id IS NULL THEN
+		EXECUTE format('SELECT * FROM ruststream_internal.last_%s($1, $2)', s.id) INTO d USING busy, state.path;
+	END IF;
+	IF d.id IS NOT NULL THEN
+		cursor.bypassed_keys := ARRAY(SELECT DISTINCT unnest(busy));
+		cursor.bypass := ROW(d.id, d.priority, d.due,
+			coalesce((cursor.bypass).until, clock_timestamp() + least((clock_timestamp() - began) * 20, '1 min')));
+		cursor.has_new_bypass := true;
+	END IF;
+	RETURN cursor;
+END $$;
+
+/*
  * Lock up to max_rows due rows, apart from the rows, series and keys that the session has in "held".  Return the state
  * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
  * candidates whose keys are free.
@@ -223,6 +254,8 @@ DECLARE
 	held_ids pg_catalog.text[] := '{}';
 	running pg_catalog.text[] := '{}';
 	horizon pg_catalog.timestamptz;
+	avoided bigint[];
+	began pg_catalog.timestamptz;
 	d ruststream_internal.delivery;
 BEGIN
 	FOREACH d IN ARRAY coalesce(held, '{}') LOOP
@@ -248,15 +281,20 @@ BEGIN
 		cursor.round := CASE WHEN queue.fifo THEN 10000 ELSE ruststream_internal.operate(state, s, 'due', NULL) END;
 		cursor.round_began := now;
 	END IF;
+	IF (cursor.bypass).until <= now THEN
+		cursor.bypass := NULL;
+	END IF;
 	LOOP
+		began := clock_timestamp();
+		avoided := busy || CASE WHEN (cursor.bypass).id IS NOT NULL THEN cursor.bypassed_keys END;
 		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
 		-- Visiting all series again would reach the rows that the floor hides.
 		EXECUTE format('SELECT array_agg(d)
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
-				coalesce(cursor.mark, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
-				cursor.recent IS NOT NULL, busy, state.path;
+				coalesce(cursor.mark, cursor.bypass, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
+				cursor.recent IS NOT NULL, avoided, state.path;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
 			EXECUTE format('SELECT array_agg(d) FROM (
@@ -276,6 +314,11 @@ BEGIN
 			cursor.mark := NULL;
 		ELSIF cursor.until <= now THEN
 			cursor := ruststream_internal.end_round(cursor, now);
+		-- Search all rows again if a key is free now, and before a drain ends.
+		ELSIF (cursor.bypass).id IS NOT NULL AND held_ids = '{}'
+			AND NOT (state.is_work AND busy @> cursor.bypassed_keys)
+		THEN
+			cursor.bypass := NULL;
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
@@ -286,8 +329,13 @@ BEGIN
 			EXIT;
 		END IF;
 	END LOOP;
-	cursor.mark := NULL;
 	state.cursor := cursor;
+	state.cursor.mark := NULL;
+	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}' AND (cursor.mark).id IS NULL
+		AND clock_timestamp() - began > '5 ms'
+	THEN
+		state.cursor := ruststream_internal.bypass(state, s, avoided, began);
+	END IF;
 	RETURN state;
 END $$;
 

@@ -85,16 +85,19 @@ BEGIN
 END $$;
 
 -- Return the order of claims, for row "q".
-CREATE OR REPLACE FUNCTION ruststream_internal.claim_order(queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.claim_order(
+	queue ruststream_internal.queue, is_reversed boolean DEFAULT false)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	nulls pg_catalog.text := CASE WHEN ruststream_internal.nulls_first(queue) THEN ' NULLS FIRST, ' ELSE ', ' END;
+	direction pg_catalog.text := CASE WHEN is_reversed THEN ' DESC' END;
+	nulls pg_catalog.text := concat(direction, CASE WHEN ruststream_internal.nulls_first(queue)
+		THEN CASE WHEN is_reversed THEN ' NULLS LAST' ELSE ' NULLS FIRST' END END, ', ');
 BEGIN
 	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls,
-		'q.' || quote_ident(queue.retry_after_column) || nulls, 'q.' || quote_ident(queue.id_column));
+		'q.' || quote_ident(queue.retry_after_column) || nulls, 'q.' || quote_ident(queue.id_column), direction);
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
@@ -195,6 +198,7 @@ BEGIN
 		'is_named', ruststream_internal.is_named(queue.relation),
 		'own_rows', ruststream_internal.own_rows(s, queue),
 		'order', ruststream_internal.claim_order(queue),
+		'reverse_order', ruststream_internal.claim_order(queue, is_reversed => true),
 		'id_type', ruststream_internal.type_name(queue, queue.id_column),
 		'id_may_repeat', NOT (ruststream_internal.id_indexes(queue)).is_unique,
 		'payload_type', ruststream_internal.type_name(queue, queue.payload_column),

@@ -48,6 +48,9 @@ CREATE TYPE ruststream_internal.cursor AS (
 	round bigint,
 	round_began timestamptz,
 	mark ruststream_internal.position,
+	bypass ruststream_internal.position,
+	bypassed_keys bigint[],
+	has_new_bypass boolean, -- since the cursor was stored
 	streak bigint,
 	claims bigint,
 	failed_retries bigint,

@@ -6,6 +6,7 @@
  *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
  *	head_N		locks the next row of one FIFO group or partition key
+ *	last_N		advisory lock form: returns the last due row whose key is busy
  *	operate_N	executes one statement on a claimed row
  *	find_N		returns the delivery of the row with an id, whether it is due or not
  *	read_N		returns a claimed row
@@ -584,6 +585,17 @@ BEGIN
 	PERFORM FROM {table} AS q WHERE locks AND q.{id} = row_id::{id_type} FOR UPDATE SKIP LOCKED;
 	SELECT ({delivery}).* INTO result FROM {table} AS q
 		WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
+	RETURN result;
+END$template$),
+		('last', 'advisory_lock', '(busy bigint[], path text) RETURNS ruststream_internal.delivery' || planned,
+			$template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	result ruststream_internal.delivery;
+BEGIN
+	{use_path}
+	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE {own_rows} {due} AND NOT (true {free})
+		ORDER BY {reverse_order} LIMIT 1;
 	RETURN result;
 END$template$),
 		('show', 'id', '(deliveries ruststream_internal.delivery[], path text)

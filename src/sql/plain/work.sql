@@ -106,14 +106,16 @@ BEGIN
 			THEN jsonb_build_object('returns', cursor.returns, 'floor', cursor.floor, 'horizon', cursor.horizon,
 				'floor_returns', cursor.floor_returns, 'until', cursor.until, 'version', cursor.version)::text END);
 	END IF;
-	-- Without failures, the next CALL only needs the turn of the series, and only if rows are left.
-	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news) THEN
+	-- The next CALL needs the turn of the series only if rows are left.
+	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news OR cursor.has_new_bypass) THEN
+		state.cursor.has_new_bypass := NULL;
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
-			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0
+			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
 				OR cursor.series IS NOT NULL AND NOT state.is_idle
 			THEN jsonb_build_object('round', cursor.round, 'round_began', cursor.round_began, 'mark', cursor.mark,
 				'streak', cursor.streak, 'claims', cursor.claims, 'failed_retries', cursor.failed_retries,
-				'series', cursor.series, 'recent', cursor.recent)::text END);
+				'series', cursor.series, 'recent', cursor.recent, 'bypass', cursor.bypass,
+				'bypassed_keys', cursor.bypassed_keys)::text END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
 		PERFORM ruststream_internal.count(id, state.events, state.acked);
