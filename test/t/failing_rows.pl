@@ -103,6 +103,19 @@ $node->safe_psql('postgres', "SELECT ruststream.resume('again')");
 $counts_are->(3, 4400, 'resume ends the waits');
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('again')");
 
+# A drain has no room to count so many rows, but their first retry still waits only for the round.
+if (long_run())
+{
+	is($node->safe_psql('postgres', <<'SQL'), '34000', 'drain tries each of very many rows twice');
+TRUNCATE again;
+INSERT INTO again SELECT i, false FROM generate_series(1, 17000) AS i;
+SELECT FROM ruststream.subscribe('many', 'again', 'again', workers => 0, retry_delay => '1 h', deliveries_per_commit => 50);
+SET statement_timeout = '1 min';
+CALL ruststream.drain('many', 34000);
+SELECT retried FROM ruststream.stat_subscription WHERE subscription = 'many';
+SQL
+}
+
 make('loud', '', '', q{SELECT i, '0' FROM generate_series(1, 10) AS i});
 wait_for($node, "SELECT state = 'failing' FROM ruststream.status WHERE subscription = 'loud'", 'status says that rows keep failing');
 $node->safe_psql('postgres', q{UPDATE loud SET payload = '"good"' WHERE id > 1; SELECT ruststream.resume('loud')});

@@ -79,7 +79,7 @@ end_of_wait(const RsDelivery *delivery, int count, TimestampTz now)
 		rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay, steps, 0);
 	int64 grain = 1;
 
-	if (steps == 0)
+	if (steps <= 0)
 		return now;
 	if (delivery->engine->is_drain && count >= DRAIN_RETURNS)
 		return DT_NOEND;
@@ -123,12 +123,14 @@ rs_back_off(const RsDelivery *delivery)
 	{
 		RsReturn *all = &failing->overflow;
 
-		if (all->until <= now)
+		/* Count rounds, because a long one can outlast several waits. */
+		if (all->until <= now && !delivery->engine->skipped.has_overflow)
 		{
 			all->count = all->until < now - RS_RETURN_LIFE ? 1 : Min(all->count, PG_INT16_MAX) + 1;
 			all->until = end_of_wait(delivery, all->count, now);
 		}
-		row = *all;
+		delivery->engine->skipped.has_overflow = true;
+		row = (RsReturn){.count = all->count, .until = end_of_wait(delivery, all->count, now)};
 	}
 	if (row.count >= FAILING_RETURNS && row.until != DT_NOEND)
 		failing->until = Max(failing->until, row.until + FAILING_MARGIN);

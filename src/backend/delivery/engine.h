@@ -102,6 +102,7 @@ typedef struct RsSkipList
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
 	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
 	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
+	bool has_overflow;      /* this round has had a row that backoff.c could not store */
 	RsYield yield;
 } RsSkipList;
 

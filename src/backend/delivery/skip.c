@@ -189,7 +189,7 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	}
 	rs_skipped_free(engine, &skipped->last);
 	if (has_released)
-		engine->mark.is_set = false;
+		engine->mark.is_set = skipped->has_overflow = false;
 	return has_released;
 }
 
