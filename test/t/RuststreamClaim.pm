@@ -67,6 +67,7 @@ SQL
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
 	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
 	test_one_transaction($run, $_) for qw(row_lock lease);
+	test_retries($run, $_) for qw(row_lock lease);
 	test_unserved($run);
 	test_revoked_leases($run);
 	test_refusals($run);
@@ -112,6 +113,24 @@ sub test_one_transaction
 		'INSERT INTO node VALUES (4, 3) RETURNING id', $deliver->('ack()'));
 	is($out, "1|1|t\n2|1|f\n4", "$form: constraints are deferred again after a settlement");
 	like($error, qr/Key \(parent\)=\(3\) is not present/, "$form: the next settlement checks them");
+	return;
+}
+
+sub test_retries
+{
+	my ($run, $form) = @_;
+	my $name = "retried_$form";
+	my $retry = "SELECT id FROM ruststream.claim('$name') AS c, ruststream.settle('$name', c.id, ruststream.retry(), c.lease)";
+	my $resume = "SELECT FROM ruststream.resume('$name')";
+	my $state = "SELECT state FROM ruststream.status WHERE subscription = '$name'";
+	my $ids = sub { join ' ', split ' ', scalar $run->('app', @_) };
+
+	is($ids->(queue($name, ", '$form'", q{, retry_delay => '1 h'}), ($retry) x 5, $resume, $retry), '1 2 1 2 1',
+		"$form: retried rows take turns, and then wait until resume");
+	is($ids->($resume, 'BEGIN', ($retry) x 3, 'ROLLBACK'), '1 2 1', "$form: they also take turns in one transaction");
+	is($ids->("DELETE FROM app.$name WHERE id = 2", "SELECT FROM ruststream.alter_subscription('$name', retry_delay => '1 ms')",
+			($retry, "CALL ruststream.wait('$name', '1 min')") x 3, $state, $resume, $state),
+		'1 1 1 failing external', "$form: wait returns after the backoff, and status shows the retries until resume");
 	return;
 }
 
