@@ -330,6 +330,7 @@ for my $case ([ 'a partition key for each row', "'part'", 'n' ], [ 'rows without
 	ask("CALL ruststream.drain('backlog'); SELECT pg_stat_force_next_flush()");
 	is(ask('SELECT count(*) FROM served'), 50, "$what: drain delivers 50 tasks behind a held key");
 	cmp_ok(ask("SELECT idx_tup_fetch / 20000 $statistics"), '<', 20, "$what: it reads the rows of that key only a few times");
+	cmp_ok(ask("SELECT idx_scan $statistics"), '<', 20000, "$what: it does not try them one by one");
 }
 
 # A poll scans the index at most twice.
