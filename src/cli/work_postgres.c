@@ -58,7 +58,6 @@ typedef struct worker
 	rs_outcome on_decode_error;
 	int64_t max_attempts;
 	int64_t lease;
-	int64_t poll_interval;
 	int64_t max_retry_delay;
 
 	/* The current claim. */
@@ -217,8 +216,7 @@ load(worker *me, const char *name)
 	if (!run(me,
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
-			 " extract(epoch FROM lease), extract(epoch FROM poll_interval),"
-			 " retry_after_column,"
+			 " extract(epoch FROM lease), retry_after_column,"
 			 " extract(epoch FROM max_retry_delay)"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
 			 PARAMETERS(name)))
@@ -233,7 +231,7 @@ load(worker *me, const char *name)
 			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
 			"subscription \"%s\" %s", name,
 			me->program == NULL ? "has no handler" : "already has a handler");
-	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 6))
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 5))
 		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
 							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
 	PQclear(me->settings);
@@ -243,15 +241,8 @@ load(worker *me, const char *name)
 	me->max_attempts = atoll(PQgetvalue(me->settings, 0, 2));
 	(void) rs_outcome_find(PQgetvalue(me->settings, 0, 3), &me->on_decode_error);
 	me->lease = time_setting(me, 4);
-	me->poll_interval = time_setting(me, 5);
-	me->max_retry_delay = time_setting(me, 7);
+	me->max_retry_delay = time_setting(me, 6);
 	return me->program == NULL || rs_program_check(me->program, &me->error);
-}
-
-static bool
-wait_for_task(worker *me, const char *name)
-{
-	return run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name));
 }
 
 /* -------------------------------------------------------------- functions */
@@ -269,13 +260,15 @@ drain(worker *me, const char *name)
 		char number[16];
 
 		if (!run(me,
-				 "SELECT pg_catalog.sum(deliveries) FROM ruststream.stat_subscription"
+				 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried)"
+				 " FROM ruststream.stat_subscription"
 				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
 				 PARAMETERS(name)))
 			return false;
 		/*
-		 * If the last CALL counted no delivery, either nothing is due or the server keeps no
-		 * counters.  Rows may remain in the second case, so finish with an unlimited drain.
+		 * If the last CALL counted no progress, finish with an unlimited drain.  Rows may remain
+		 * because the server keeps no counters, or because each CALL begins with the same rows,
+		 * which keep coming back.
 		 */
 		if (atoll(PQgetvalue(me->result, 0, 0)) == counted)
 			return run(me, "CALL ruststream.drain($1)", PARAMETERS(name));
@@ -291,47 +284,33 @@ drain(worker *me, const char *name)
 	return true;
 }
 
+/*
+ * Deliver for one subscription, or for all if name is NULL.  Repeated calls of drain would not do,
+ * because each one tries the failing rows again, whatever their backoff.
+ */
 static bool
-serve_function(worker *me, const char *name)
+serve_functions(worker *me, const char *name)
 {
-	bool can_wait = true;
-
-	while (drain(me, name))
+	while (stage == STAGE_RUNNING)
 	{
-		int64_t next_poll = rs_monotonic() + me->poll_interval;
-
-		if (me->drains || stage != STAGE_RUNNING)
-			return true;
+		json_decref(me->problems[1]);
+		me->problems[1] = me->problems[0];
+		me->problems[0] = json_object();
+		if (!run(me,
+				 name != NULL ? "CALL ruststream.work('1 s', $1)" : "CALL ruststream.work('1 s')",
+				 PARAMETERS(name)))
+			return false;
 		me->thread->problem[0] = '\0';
-		/* ruststream.wait raises 0A000 for some queues (e.g. advisory locks), so poll those. */
-		can_wait = can_wait && wait_for_task(me, name);
-		if (!can_wait && !has_state(me, "0A000"))
-			break;
-		while (!can_wait && stage == STAGE_RUNNING && rs_monotonic() < next_poll)
-			(void) poll(NULL, 0, RS_CANCEL_INTERVAL_MS);
 	}
-	return false;
+	return true;
 }
 
 static bool
-serve_all_functions(worker *me)
+drain_all(worker *me)
 {
 	PGresult *names;
 	bool is_done = true;
 
-	if (!me->drains)
-	{
-		while (stage == STAGE_RUNNING && is_done)
-		{
-			json_decref(me->problems[1]);
-			me->problems[1] = me->problems[0];
-			me->problems[0] = json_object();
-			is_done = run(me, "CALL ruststream.work('1 s')", NULL);
-			if (is_done)
-				me->thread->problem[0] = '\0';
-		}
-		return is_done;
-	}
 	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
 	if (!run(me,
 			 "SELECT s.name FROM ruststream.subscriptions AS s"
@@ -668,7 +647,8 @@ serve_program(worker *me, const char *name)
 			return false;
 		if (me->count == 0 && me->drains)
 			break;
-		if (me->count == 0 ? !wait_for_task(me, name) : !deliver(me))
+		if (me->count == 0 ? !run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name))
+						   : !deliver(me))
 			return false;
 		me->thread->problem[0] = '\0';
 	}
@@ -723,8 +703,9 @@ work_postgres(work_thread *thread, bool only_checks)
 	is_done = open_session(&me) && (!is_named || load(&me, name));
 	if (is_done && !only_checks)
 		is_done = me.program != NULL ? serve_program(&me, name)
-				  : is_named         ? serve_function(&me, name)
-									 : serve_all_functions(&me);
+				  : !me.drains       ? serve_functions(&me, is_named ? name : NULL)
+				  : is_named         ? drain(&me, name)
+									 : drain_all(&me);
 	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
 	{
 		/* Replace the server's hint, because this command always claims at READ COMMITTED. */

@@ -98,6 +98,25 @@ for my $case (['1h', '1|2', 'the running function finishes, and no other starts'
 }
 $gate->close;
 
+# Negative payloads always come back.
+app(q{CREATE FUNCTION again(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql
+	AS 'SELECT CASE WHEN payload::integer < 0 THEN ruststream.retry() ELSE ruststream.ack() END'});
+fresh('row_lock', "'again'");
+publish(-1, 1);
+$worker = start({}, 'work', $url, 's');
+wait_until('SELECT count(*), max(attempt) FROM jobs', '1|3');
+publish(2);
+shows('SELECT count(*), max(attempt) FROM jobs', '1|3', 'a worker for one subscription runs new rows while a row waits for its backoff');
+stop($worker);
+app("SELECT ruststream.alter_subscription('s', retry_delay => '1 ms')");
+publish(3);
+exits(0, qr/\A\z/, 'work', $url, '--drain');
+is(app('SELECT payload FROM jobs'), -1, '--drain leaves only the row that keeps coming back');
+
+fresh('lease', 'NULL');
+publish(1 .. 7);
+exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were not logged/, 'work', $url, 's', '--drain', '--exec', 'false');
+
 $worker = start({}, 'work', $url);
 shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, 'without names, the worker calls work');
 server()->stop('immediate');

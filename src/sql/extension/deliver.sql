@@ -18,9 +18,10 @@ AS 'MODULE_PATHNAME', 'rs_sql_drain';
 
 /*
  * work: deliver in this session for all subscriptions of its role, in turns, until the time is over.
- * Errors: 25001 inside a transaction block, 42501 after SET ROLE.
+ * With a name, deliver only for that subscription, even if it has workers => 0.
+ * Errors: 25001 inside a transaction block, 42501 after SET ROLE, and with a name those of drain.
  */
-CREATE OR REPLACE PROCEDURE ruststream.work(duration interval)
+CREATE OR REPLACE PROCEDURE ruststream.work(duration interval, subscription text DEFAULT NULL)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
 

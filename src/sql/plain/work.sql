@@ -248,7 +248,8 @@ END $$;
  * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those
  * whose table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, OUT due integer[], OUT poll_interval interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, named integer,
+	OUT due integer[], OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -272,7 +273,7 @@ BEGIN
 			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
 				WHERE o.subscription_id = u.id AND o.kind IN ('checked', 'cursor', 'problem')
 				ORDER BY o.kind) AS kinds OFFSET 0) AS m
-		WHERE u.workers > 0 AND u.handler_oid <> 0 AND NOT u.paused
+		WHERE coalesce(u.id = named, u.workers > 0) AND u.handler_oid <> 0 AND NOT u.paused
 		ORDER BY 'cursor' = ANY (m.kinds), u.name
 	LOOP
 		poll_interval := least(poll_interval, s.poll_interval);
@@ -312,7 +313,7 @@ BEGIN
 	RETURN clock_timestamp() + least(greatest((clock_timestamp() - began) * 45, '100 ms'), poll_interval, '1 s');
 END $$;
 
-CREATE OR REPLACE PROCEDURE ruststream.work(duration interval)
+CREATE OR REPLACE PROCEDURE ruststream.work(duration interval, subscription text DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -325,11 +326,15 @@ DECLARE
 	look pg_catalog.record;
 	began pg_catalog.timestamptz;
 	follow_at pg_catalog.timestamptz := '-infinity';
+	named integer;
 	id integer;
 	is_idle boolean;
 BEGIN
 	CALL ruststream_internal.refuse_block('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
+	IF subscription IS NOT NULL THEN
+		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;
+	END IF;
 	LOOP
 		CALL ruststream_internal.end_transaction(false, 'read committed');
 		-- Wait for an upgrade here, because a look waits for no lock.  The next CALL then runs the new code.
@@ -339,7 +344,7 @@ BEGIN
 			follow_at := ruststream_internal.follow_all();
 		END IF;
 		began := pg_catalog.clock_timestamp();
-		look := ruststream_internal.look(path);
+		look := ruststream_internal.look(path, named);
 		is_idle := true;
 		FOREACH id IN ARRAY look.due LOOP
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN

@@ -49,7 +49,8 @@ COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name,
 COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible)
 	IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON PROCEDURE ruststream.drain IS 'deliver in this session until no row is due';
-COMMENT ON PROCEDURE ruststream.work IS 'deliver for all subscriptions of this role until the duration has passed';
+COMMENT ON PROCEDURE ruststream.work IS
+	'deliver for one or all subscriptions of this role until the duration has passed';
 COMMENT ON FUNCTION ruststream.refresh IS 'have a subscription of on_change handle all keys again, or those of a query';
 COMMENT ON FUNCTION ruststream.run_pending
 	IS 'handle the waiting changes in the caller''s transaction, for tests; returns the number of keys';

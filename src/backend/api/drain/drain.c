@@ -430,6 +430,19 @@ rs_drain_check_subscription(int32 id)
 	MemoryContextDelete(subscription->context);
 }
 
+int32
+rs_drain_find_subscription(const char *name)
+{
+	int32 id = rs_subscription_id(name, false);
+
+	/* Check this before loading the subscription, because only its owner may see errors of the
+	 * load. */
+	if (rs_subscription_visibility(id) != RS_SEES_ALL)
+		refuse_caller(name, NULL);
+	rs_drain_check_subscription(id);
+	return id;
+}
+
 void
 rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 {
@@ -486,7 +499,6 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 {
 	Drain drain = {.limit = PG_ARGISNULL(1) ? -1 : PG_GETARG_INT64(1)};
 	List *engines = list_make1(&drain.engine);
-	char *name;
 	int32 id;
 
 	rs_drain_check_call(fcinfo, "drain");
@@ -497,15 +509,7 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_deliveries must not be negative"));
 
-	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
-	id = rs_subscription_id(name, false);
-	/*
-	 * Check this before loading the subscription, because only its owner may see errors of the
-	 * load.
-	 */
-	if (rs_subscription_visibility(id) != RS_SEES_ALL)
-		refuse_caller(name, NULL);
-	rs_drain_check_subscription(id);
+	id = rs_drain_find_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
 	drain.engine.is_drain = true;
 	rs_drain_run(deliver_all, &drain, &engines);

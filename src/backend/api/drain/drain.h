@@ -26,6 +26,9 @@ extern void rs_drain_check_call(FunctionCallInfo fcinfo, const char *name);
 /* Raise an error if this session cannot deliver for the subscription. */
 extern void rs_drain_check_subscription(int32 id);
 
+/* The same for a name.  Return the id. */
+extern int32 rs_drain_find_subscription(const char *name);
+
 /* Run a loop of deliveries.  Then restore the session and free the engines, also after an error. */
 extern void rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines);
 

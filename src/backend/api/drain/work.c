@@ -18,6 +18,7 @@
 #include "backend/shmem/shmem.h"
 
 #include "miscadmin.h"
+#include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/memutils.h"
 
@@ -31,14 +32,15 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 
 typedef struct Work
 {
+	int32 named; /* the only subscription to serve, or 0 */
 	TimestampTz deadline;
 	TimestampTz next_look; /* when a row may be due, unless a transaction publishes earlier */
 	List *engines;         /* in PortalContext */
 } Work;
 
-/* Return the ids of the caller's subscriptions that workers would serve, in the current context. */
+/* Return the ids of the caller's subscriptions that are to be served, in the current context. */
 static List *
-list_subscriptions(void)
+list_subscriptions(int32 named)
 {
 	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
 								 ObjectIdGetDatum(GetUserId()));
@@ -48,12 +50,14 @@ list_subscriptions(void)
 	foreach (cell, rows)
 	{
 		const RsRow *row = lfirst(cell);
+		int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 
-		if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0 &&
+		if ((named != 0 ? id == named
+						: DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0) &&
 			OidIsValid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID))) &&
 			!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) &&
 			!rs_subscription_is_copied(row))
-			ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+			ids = lappend_int(ids, id);
 	}
 	return ids;
 }
@@ -66,7 +70,7 @@ update_engines(Work *work)
 	ListCell *cell;
 
 	MemoryContextSwitchTo(TopTransactionContext);
-	ids = list_subscriptions();
+	ids = list_subscriptions(work->named);
 	MemoryContextSwitchTo(PortalContext);
 	foreach (cell, work->engines)
 	{
@@ -178,9 +182,9 @@ serve(void *arg)
 }
 
 /*
- * ruststream.work(duration interval): deliver for all subscriptions of the caller until the time
- * is over.  Each of them has at least one turn.  Errors: 25001 inside a transaction block, 42501
- * after SET ROLE.
+ * ruststream.work(duration interval, subscription text): deliver for one or all subscriptions of
+ * the caller until the time is over.  Each of them has at least one turn.  Errors: 25001 inside a
+ * transaction block, 42501 after SET ROLE, and with a name those of drain.
  */
 Datum
 rs_sql_work(PG_FUNCTION_ARGS)
@@ -198,6 +202,8 @@ rs_sql_work(PG_FUNCTION_ARGS)
 						GetUserNameFromId(GetUserId(), false)));
 	work.deadline = rs_steady_now() + rs_interval_microseconds(PG_GETARG_INTERVAL_P(0), "duration",
 															   0, RS_MAX_INTERVAL);
+	if (!PG_ARGISNULL(1))
+		work.named = rs_drain_find_subscription(text_to_cstring(PG_GETARG_TEXT_PP(1)));
 	rs_drain_run(serve, &work, &work.engines);
 	PG_RETURN_VOID();
 }
