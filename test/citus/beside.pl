@@ -212,7 +212,7 @@ test_crash('hidden');
 # ------------------------------------------------- the plain SQL edition
 
 administer('DROP EXTENSION ruststream CASCADE');
-administer('DROP SCHEMA IF EXISTS ruststream');
+administer('DROP SCHEMA IF EXISTS ruststream, ruststream_internal');
 install_plain($coordinator);
 test_deliveries('plain', 'drain');
 test_sessions('plain');

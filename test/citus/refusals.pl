@@ -80,10 +80,10 @@ is(define(q{SELECT ruststream.unsubscribe('later')}, q{SELECT undistribute_table
 		'DROP TABLE renamed_1, linked_source', q{SELECT count(*) FROM ruststream.status WHERE subscription ~ '^(linked|later)'}),
 	'0', 'extension: Citus may replace a table after unsubscribe, and users may rename and drop tables');
 
-$coordinator->safe_psql('postgres', $_) for 'DROP EXTENSION ruststream CASCADE', 'DROP SCHEMA IF EXISTS ruststream';
+$coordinator->safe_psql('postgres', $_) for 'DROP EXTENSION ruststream CASCADE', 'DROP SCHEMA IF EXISTS ruststream, ruststream_internal';
 $_->safe_psql('postgres', 'SET citus.enable_ddl_propagation = off; CREATE ROLE unsent LOGIN; GRANT CREATE ON DATABASE postgres TO unsent') for $coordinator, @nodes;
 ok(eval { install_plain($coordinator, 'unsent'); 1 }, 'a role that Citus has not sent to the nodes can install the plain SQL edition');
-$coordinator->safe_psql('postgres', 'DROP SCHEMA IF EXISTS ruststream CASCADE');
+$coordinator->safe_psql('postgres', 'DROP SCHEMA IF EXISTS ruststream, ruststream_internal CASCADE');
 install_plain($coordinator);
 $edition = 'plain';
 test_refusals();

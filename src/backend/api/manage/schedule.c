@@ -376,7 +376,8 @@ rs_sql_settle_schedule(PG_FUNCTION_ARGS)
 	if (!CALLED_AS_TRIGGER(fcinfo) || !TRIGGER_FIRED_BEFORE(trigger->tg_event) ||
 		!TRIGGER_FIRED_FOR_ROW(trigger->tg_event) || !TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
 		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-				errmsg("function \"%s\" was not called by its trigger", "settle_schedule"));
+				errmsg("function \"%s\" was not called by its trigger",
+					   "ruststream_internal.settle_schedule"));
 	descriptor = RelationGetDescr(trigger->tg_relation);
 	Assert(descriptor->natts == COLUMNS);
 	heap_deform_tuple(trigger->tg_trigtuple, descriptor, old.values, old.nulls);

@@ -37,7 +37,8 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 
 	if (!CALLED_AS_TRIGGER(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED),
-				errmsg("function \"%s\" was not called by trigger manager", "changed"));
+				errmsg("function \"%s\" was not called by trigger manager",
+					   "ruststream_internal.changed"));
 	relation = ((TriggerData *) fcinfo->context)->tg_relation;
 	if (!rs_class_ownercheck(RelationGetRelid(relation), GetUserId()))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),

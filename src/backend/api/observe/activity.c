@@ -244,7 +244,7 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 	if (rs_shared == NULL)
 		PG_RETURN_NULL();
 	if (result->setDesc->natts != COUNTERS_COLUMNS)
-		elog(ERROR, "counters does not fit this library");
+		elog(ERROR, "ruststream_internal.counters does not fit this library");
 
 	/* Search without the lock, because most entries are free or belong to other databases. */
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
@@ -291,7 +291,7 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 
 	InitMaterializedSRF(fcinfo, 0);
 	if (result->setDesc->natts != PERCENTILES_COLUMNS)
-		elog(ERROR, "percentiles does not fit this library");
+		elog(ERROR, "ruststream_internal.percentiles does not fit this library");
 
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS && rs_shared != NULL; i++)
 	{
@@ -352,7 +352,7 @@ rs_sql_workers(PG_FUNCTION_ARGS)
 	if (rs_shared == NULL)
 		PG_RETURN_NULL();
 	if (result->setDesc->natts != WORKERS_COLUMNS)
-		elog(ERROR, "workers does not fit this library");
+		elog(ERROR, "ruststream_internal.workers does not fit this library");
 	put_claimants(result);
 
 	for (int i = 0; i < rs_shared->slots; i++)
