@@ -3,6 +3,8 @@
 SET client_min_messages = warning;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE ROLE regress_rs_hostile;
+-- The checks must hold even for a role that may call the functions that only C starts.
+GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA ruststream_internal TO regress_rs_hostile;
 CREATE SCHEMA rs_hostile;
 GRANT ALL ON SCHEMA rs_hostile TO regress_rs_hostile;
 SET search_path = rs_hostile;
@@ -120,4 +122,5 @@ SET search_path = rs_hostile;
 SELECT ruststream.on_change('tree', 'handle', '{id}', name => 'hostile');
 
 DROP SCHEMA rs_hostile CASCADE;
+DROP OWNED BY regress_rs_hostile;
 DROP ROLE regress_rs_hostile;

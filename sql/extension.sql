@@ -17,11 +17,7 @@ WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
     AND refobjid = (SELECT oid FROM pg_extension WHERE extname = 'ruststream')
 GROUP BY 1 ORDER BY classid::regclass::text;
 
--- Functions and relations that every role may use.
-SELECT p.proname || '(' || pg_get_function_identity_arguments(p.oid) || ')' AS not_for_everybody
-FROM pg_proc AS p
-WHERE pronamespace::regnamespace::text ~ '^ruststream' AND NOT has_function_privilege('ext_user', p.oid, 'EXECUTE')
-ORDER BY 1;
+-- Relations that every role may use.  test/t/interface.pl checks the functions.
 SELECT relname AS readable, relkind
 FROM pg_class
 WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'v', 'S')

@@ -22,8 +22,9 @@ BEGIN
 				coalesce(proacl, acldefault('f', proowner))
 			FROM pg_proc WHERE pronamespace = ANY (schemas)
 			UNION ALL
-			SELECT 'TYPE ' || oid::regtype, typowner, typacl
-			FROM pg_type WHERE typnamespace = ANY (schemas)
+			SELECT 'TYPE ' || oid::regtype, typowner,
+				CASE typnamespace WHEN schemas[2] THEN coalesce(typacl, acldefault('T', typowner)) ELSE typacl END
+			FROM pg_type WHERE typnamespace = ANY (schemas) AND typelem = 0
 		) AS o (object, owner, acl), aclexplode(o.acl) AS g
 		WHERE g.grantee <> o.owner
 	LOOP

@@ -5,9 +5,7 @@
  * and in the move from it, so they use CREATE OR REPLACE.  The search path is pg_catalog while the scripts run.
  *
  * The schema ruststream has the interface, which docs/sql-reference.md describes.  Everything else belongs in the
- * schema ruststream_internal.  Other roles can execute the internal functions that the views call, because a function
- * in a view runs with the privileges of the role that reads the view.  These functions return only what their caller
- * may see.
+ * schema ruststream_internal.  Other roles can execute some of its functions, which extension/end.sql lists.
  */
 
 COMMENT ON SCHEMA ruststream IS 'keeps derived data fresh, and makes any table a transactional task queue';
