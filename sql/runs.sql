@@ -220,10 +220,10 @@ SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM change
 SELECT step(:'plan');
 -- A renamed type means a new plan, not a failure.
 ALTER TABLE busy ADD colour colour;
-SELECT ruststream.run_pending('pass'), ruststream_internal.make_plan(:id) AS plan \gset
+CREATE TABLE before_rename AS SELECT ruststream.run_pending('pass'), ruststream_internal.make_plan(:id) AS plan;
 ALTER TYPE colour RENAME TO color;
 INSERT INTO busy VALUES (1);
-SELECT step(:'plan');
+SELECT step(plan) FROM before_rename;
 -- PL/pgSQL keeps the old type of a row's field in its plans.  That must not make the function fail for ever.
 CREATE TABLE word (id int PRIMARY KEY, spelling varchar(9));
 CREATE TABLE spelled (spelling text);
