@@ -126,7 +126,7 @@ for (@defects)
 {
 	my ($name, $known_seed, $change, $old_rows) = (@$_, '\&');
 	my $mappings = "SELECT source, key_columns, regexp_replace(query, 'old_\\d+', '$old_rows', 'g') AS query, reason,
-		read_tables, read_columns FROM ruststream.real_trace('app.twin'::text::regclass, key)";
+		read_tables, read_columns FROM ruststream_internal.real_trace('app.twin'::text::regclass, key)";
 	my $found;
 
 	$admin->do("CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[]) RETURNS SETOF ruststream_internal.mapping
@@ -138,7 +138,7 @@ for (@defects)
 		create_view($seed, 'twin', $change) or next;
 		# Write to the tables whose mappings the defect changes.
 		my @tables = @{ ask("WITH defective AS (SELECT * FROM ruststream_internal.trace('random', '{$key}'))
-			SELECT DISTINCT source::text FROM (SELECT source, query FROM defective EXCEPT SELECT source, query FROM ruststream.real_trace('random', '{$key}')) m
+			SELECT DISTINCT source::text FROM (SELECT source, query FROM defective EXCEPT SELECT source, query FROM ruststream_internal.real_trace('random', '{$key}')) m
 			WHERE source NOT IN (SELECT source FROM defective WHERE query IS NULL) ORDER BY 1") } or next;
 
 		note "$name: seed $seed";
