@@ -60,6 +60,8 @@ sub new_node
 	my ($name, %option) = @_;
 	my $node = RuststreamNode->new($name);
 
+	# test/bin/initdb then copies a cluster that has the extension already.
+	local $ENV{INITDB_EXTENSION} = ($option{extension} // 1) && ($option{start} // 1);
 	$node->init(%{ $option{init} // {} });
 	$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\n")
 	  if $option{preload} // 1;
@@ -71,7 +73,7 @@ CONF
 	$node->append_conf('postgresql.conf', "$option{conf}\n") if defined $option{conf};
 	return $node unless $option{start} // 1;
 	$node->start;
-	$node->safe_psql('postgres', 'CREATE EXTENSION ruststream')
+	$node->safe_psql('postgres', 'CREATE EXTENSION IF NOT EXISTS ruststream')
 	  if $option{extension} // 1;
 	return $node;
 }

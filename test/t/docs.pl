@@ -55,16 +55,16 @@ my @files = grep { !m{docs/(?:sql|client)-reference\.md$} } @pages, glob(source_
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+$node->safe_psql('template1', 'CREATE EXTENSION ruststream');
 
-# Install the edition that a page is about, and connect as the role.
+# Create a database with the edition that a page is about, and connect as the role.
 sub installation
 {
-	my ($name) = @_;
+	my ($name, $database) = @_;
+	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
-	return "CREATE EXTENSION ruststream;\n\\connect - app\n" if $name ne 'plain-sql.md';
-	my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-	system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
-	return "\\connect - app\n\\include $script\n";
+	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md';
+	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ source_dir() ]}/ruststream.sql\n";
 }
 
 # An expected output starts with psql's header and the line below it.
@@ -107,8 +107,7 @@ foreach my $file (@files)
 	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
 	my ($script, @expected) = mark_outputs($sql);
 	my ($status, $output, $error) = $node->psql('postgres',
-		"CREATE DATABASE $database OWNER app;\n\\connect $database\n" . installation($name) . $script
-		  . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
+		installation($name, $database) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
 		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
 	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
 
@@ -118,7 +117,7 @@ foreach my $file (@files)
 
 # Many readers paste the README as the superuser, into a database of their application.
 my ($status, undef, $error) = $node->psql('postgres', join '',
-	"CREATE DATABASE pasted OWNER app;\n\\connect pasted\nCREATE EXTENSION ruststream;\n",
+	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream;\n",
 	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
 is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);
 

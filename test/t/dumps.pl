@@ -46,7 +46,7 @@ sub create_database
 {
 	my ($name, $owner) = @_;
 
-	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner");
+	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner STRATEGY file_copy");
 	sql($superuser, $name, 'CREATE EXTENSION ruststream');
 	return;
 }
@@ -178,7 +178,7 @@ $writer->disconnect;
 
 my $stopped = q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
 
-sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app');
+sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app STRATEGY file_copy');
 like(error_of('app', 'clone', $_), qr/"outside" waits for resume/, "in a copy, $_ asks for resume")
   foreach q{SELECT ruststream.claim('outside')}, q{CALL ruststream.wait('outside', '1 s')};
 sql('other', 'clone', 'SELECT ruststream.resume()');
@@ -187,7 +187,7 @@ is(sql('app', 'clone', "SELECT ruststream.resume(); $stopped"), "it's paused pau
 is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
 
 # A restore may also leave out triggers.
-sql($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app');
+sql($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app STRATEGY file_copy');
 is(handled('app', 'untriggered', 'DROP TRIGGER ruststream_index_changes ON "My shop".item; INSERT INTO "My shop".item VALUES (4); SELECT ruststream.resume()'),
 	'1 4 7|Asia/Tokyo|workers_off', 'resume() creates a missing trigger, and asks for all keys');
 
@@ -196,7 +196,7 @@ is(sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.st
 	'a run that falls into a pause is not ready');
 
 # A dropped handler stops only its own subscription, even if another function has its name.
-sql($superuser, 'postgres', 'CREATE DATABASE damaged TEMPLATE shop OWNER app');
+sql($superuser, 'postgres', 'CREATE DATABASE damaged TEMPLATE shop OWNER app STRATEGY file_copy');
 my @outcome = $node->psql('damaged', <<"SQL", extra_params => [ '-U', 'app' ]);
 DROP FUNCTION "My shop".handle;
 CREATE FUNCTION "My shop".handle(int) RETURNS void LANGUAGE sql AS '';
@@ -226,7 +226,7 @@ is(stored('shop'), $original, 'the database again has the same definitions');
 # ------------------------------------------------------------ the plain edition
 
 system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
-sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app") foreach qw(plain empty_plain);
+sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(plain empty_plain);
 sql('app', 'plain', slurp_file("$directory/ruststream.sql"));
 # The subscription "handle" gets another id when the definitions run.
 sql('app', 'plain', <<'SQL');
@@ -248,7 +248,7 @@ $writer->do('COMMIT');
 is(sql('app', 'empty_plain', 'SELECT ruststream.run_pending()'), '1', 'plain: changes are recorded');
 like(error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}), qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
-sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain');
+sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
 like(error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}), qr/waits for resume/, 'plain: in a copy, claim asks for resume');
 is(sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"), 'outside paused', 'plain: resume() starts all copies, and keeps pauses');
 sql('app', 'plain_clone', 'INSERT INTO item VALUES (1)');
@@ -275,7 +275,7 @@ foreach my $edition (qw(extension plain))
 	my ($name, $dump) = ("loaded_$edition", "$directory/$edition.dump");
 	my $result = $edition eq 'plain' ? 'seen' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
-	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app") foreach $name, "${name}_jobs", "${name}_backward";
+	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, "${name}_jobs", "${name}_backward";
 	$edition eq 'plain' ? sql('app', $name, slurp_file("$directory/ruststream.sql")) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
 	sql('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
@@ -316,7 +316,7 @@ sub handler_of_copy
 
 	# The plain edition notices a rename when it delivers.
 	sql('app', $database, "CALL ruststream.drain('renamed')");
-	sql($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database");
+	sql($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database STRATEGY file_copy");
 	my $named = sql('app', $copy, q{SELECT substring(d FROM 'handler => ''(.*?)[(]') FROM ruststream.definitions() AS d WHERE d LIKE '%''renamed''%'});
 	sql('app', $copy, $_) for q{SELECT ruststream.resume('renamed'), ruststream.publish('tasks', '1')}, "CALL ruststream.drain('renamed')";
 	return "$named " . sql('app', $copy, 'TABLE effect');
@@ -344,7 +344,7 @@ CREATE FUNCTION first.take(tasks) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.alter_subscription('renamed', 'first.take');
 ALTER TABLE tasks RENAME TO chores;
 SQL
-	sql($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database");
+	sql($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database STRATEGY file_copy");
 	is(error_of('app', "${database}_third", q{SELECT ruststream.resume('renamed')}), 'no error', "$database: a copy finds a handler whose argument's type was renamed");
 }
 

@@ -111,7 +111,7 @@ sub run_test
 	# If a test catches an error and prints it, let it print only the SQLSTATE.
 	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
 	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';
-	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression';
+	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression STRATEGY file_copy';
 	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
 	$output =~ s/^\\set ECHO none\n.*?^end of setup\n//msg;

@@ -23,15 +23,16 @@ my $force_parallel = $node->pg_version >= 16 ? 'debug_parallel_query' : 'force_p
 sub sql
 {
 	my ($sql) = @_;
-	my ($out, $err);
 
 	for (1 .. 1000)
 	{
-		return $out if eval { $node->psql('postgres', $sql, stdout => \$out, stderr => \$err, on_error_die => 1) == 0 };
-		die "$sql: $err" if ($err // '') =~ /ERROR/;
+		my $out = eval { $node->safe_psql('postgres', $sql) };
+
+		return $out if defined $out;
+		die $@ if $@ =~ /ERROR/;
 		Time::HiRes::usleep(50_000);
 	}
-	die "the server does not come back: $err";
+	die "the server does not come back: $@";
 }
 
 # Insert the rows of a statement once, even if the server crashes before it answers.

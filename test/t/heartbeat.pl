@@ -9,6 +9,7 @@ use lib $FindBin::RealBin;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
+use Time::HiRes ();
 
 my $node = new_node('heartbeat', conf => <<'CONF');
 restart_after_crash = on
@@ -185,15 +186,18 @@ $locker->query_safe('BEGIN; SELECT id FROM jobs WHERE id = 13 FOR UPDATE');
 
 my $deadline = time + $PostgreSQL::Test::Utils::timeout_default;
 my ($looks, $expired, $enough) = (0, 0, '');
+my $observer = $node->open_session('postgres');
 while ($enough ne 't' && time < $deadline)
 {
 	my $live;
-	($live, $enough) = split /\|/, $node->safe_psql('postgres',
+	Time::HiRes::sleep(0.01);
+	($live, $enough) = split /\|/, RuststreamNode::rows_of($observer,
 		"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '6 s'"
 		  . " FROM jobs q JOIN ruststream.running_delivery w ON w.id = q.id::text WHERE q.id = 14");
 	$looks++;
 	$expired++ if $live ne 't';
 }
+$observer->disconnect;
 is($enough, 't', 'a row has been running for six leases');
 is($expired, 0, "the lease of that row has never ended ($looks checks)");
 is(join(' ', map { begun($_) } 12 .. 14), '1 1 1', 'no row was delivered a second time');
