@@ -76,6 +76,8 @@ DECLARE
 BEGIN
 	IF is_full AND (cursor.floor).id IS NULL THEN
 		cursor.floor_returns := coalesce(cursor.floor_returns, 0) + 1;
+		-- Partition keys may have run out of turn so far.  Begin at the first, so that each of them gets its turn.
+		cursor.series := CASE WHEN (ruststream_internal.queue_of(s.queue)).fifo THEN cursor.series END;
 	END IF;
 	IF is_full OR (cursor.floor).id IS NOT NULL THEN
 		count := greatest(count, cursor.floor_returns);

@@ -163,6 +163,9 @@ $$;
  * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
  * transaction from the series that it has claimed already, so "running" lists these.
  *
+ * Without may_wrap, there is a floor, so no series may have a second turn.  That includes a key whose first row is
+ * hidden by the floor, but whose second row is not.
+ *
  * With may_pause, stop after many series without a due row, and return the last of them in a row without an id.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.series_template()
@@ -174,7 +177,8 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || aside_ids;
 	first {series_type} := last_series;
-	series {series_type} := first;
+	series {series_type};
+	aside {id_type}[] := aside_ids;
 	tried pg_catalog.text[] := running;
 	candidate ruststream_internal.delivery;
 	candidates integer := 0;
@@ -197,11 +201,17 @@ BEGIN
 				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free}
 				FOR UPDATE SKIP LOCKED;
 		ELSE
+			series := candidate.series;
+			IF NOT may_wrap THEN
+				CONTINUE WHEN candidate.id::{id_type} <> (
+					SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} ORDER BY {order} LIMIT 1);
+			END IF;
 			tried := array_append(tried, candidate.series);
 			candidate := ruststream_internal.head_{subscription}(
 				candidate.series, skipped_ids, returns, horizon, aside_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
+		candidate.is_out_of_turn := true;
 		RETURN NEXT candidate;
 		taken := taken + 1;
 		EXIT WHEN taken = max_rows;
@@ -209,6 +219,7 @@ BEGIN
 	IF taken = max_rows OR candidates < (max_rows + 9) THEN
 		RETURN;
 	END IF;]]
+	series := first;
 	LOOP
 		SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
 			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
@@ -225,7 +236,7 @@ BEGIN
 					taken := taken + 1;
 				END LOOP;
 			END IF;]]
-			EXIT WHEN has_wrapped OR NOT may_wrap OR taken = max_rows;
+			EXIT WHEN has_wrapped OR NOT may_wrap AND first IS NOT NULL OR taken = max_rows;
 			has_wrapped := true;
 			SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
 				WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
