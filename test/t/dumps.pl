@@ -288,7 +288,7 @@ SELECT ruststream.on_change('item', 'see'), ruststream.schedule('yearly', '@year
 SQL
 	sql('app', $name, q{SELECT ruststream.derive('item_copy', 'item_view', key => '{id}')}) if $edition ne 'plain';
 	sql('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
-	system_or_bail('pg_dump', '--format=custom', "--file=$dump", $node->connstr($name));
+	command_checks_all([ 'pg_dump', '--format=custom', "--file=$dump", $node->connstr($name) ], 0, [], [qr/\A\z/], "$edition: pg_dump does not warn");
 	my $expected = outcome_of($name, $result);
 	like($expected, qr/\n1\n1\n2\n3\z/, "$edition: the original delivers its task and its changes");
 

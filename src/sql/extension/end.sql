@@ -3,7 +3,7 @@
  */
 
 GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
-GRANT USAGE ON TYPE ruststream.form, ruststream.outcome, ruststream.delivery TO PUBLIC;
+GRANT USAGE ON TYPE ruststream.form TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
 	ruststream.stat_worker, ruststream.running_delivery,
@@ -13,6 +13,18 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change
 	TO pg_database_owner;
+
+DO $$
+BEGIN
+	-- Every role may use the row types of the interface.
+	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', '))
+		FROM pg_class AS c WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v', 'c'));
+END $$;
+
+-- pg_dump would warn about each of these entries, because it cannot dump the privileges on a table's row type.
+DELETE FROM pg_init_privs AS i USING pg_class AS c
+	WHERE i.classoid = 'pg_type'::regclass AND i.objoid = c.reltype AND c.relkind <> 'c'
+		AND c.relnamespace IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace);
 
 /*
  * Grant an internal function only if a statement calls it with the privileges of a user.  Triggers and rs_call_own need

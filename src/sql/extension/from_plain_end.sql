@@ -21,8 +21,4 @@ BEGIN
 
 	-- No event trigger has reported the sources that were dropped.
 	PERFORM ruststream_internal.forget_sources();
-
-	-- Every role may use the row types of the interface.
-	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', '))
-		FROM pg_class AS c WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v', 'c'));
 END $$;
