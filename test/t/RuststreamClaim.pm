@@ -277,6 +277,11 @@ SQL
 	my ($out, $error) = $run->('lone', q{CALL ruststream.work('0 s')}, $handled);
 	is($out, 'first,second', 'work delivers for the subscriptions of its role that workers would serve');
 	is(join(',', $error =~ /(WARNING|ERROR):/g), 'WARNING,WARNING', 'it warns of broken subscriptions, and continues');
+	($out, $error) = $run->('lone', q{SELECT FROM ruststream.publish('first', '"unnamed"')},
+		(map { "CALL ruststream.work('0 s', 'lone $_')" } qw(manual paused outside missing)), $handled,
+		'TRUNCATE first', q{SELECT FROM ruststream.publish('manual', '"manual"')});
+	is($out, 'first,manual,second', 'with a name, work delivers only for that subscription, even if it has no workers');
+	like($error, qr/ERROR: .*is paused.*ERROR: .*has no handler.*ERROR: .*does not exist/s, 'it makes the checks of drain');
 
 	$run->('lone', <<'SQL');
 SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"')
