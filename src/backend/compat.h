@@ -130,12 +130,24 @@
  */
 #if PG_VERSION_NUM < 180000
 #define rs_flatten_grouping(query) ((void) 0)
+#define rs_is_valid_not_null(column) ((column)->attnotnull)
 #define rs_virtual_column(relation, number) NULL
 #define rs_column_is_not_null(relation, number)                                                    \
 	(TupleDescAttr((relation)->rd_att, (number) -1)->attnotnull)
 #else
+#include "catalog/pg_constraint.h"
 #include "optimizer/optimizer.h"
 #include "rewrite/rewriteHandler.h"
+
+/* This takes no lock on the table. */
+static inline bool
+rs_is_valid_not_null(Form_pg_attribute column)
+{
+	HeapTuple constraint =
+		column->attnotnull ? findNotNullConstraintAttnum(column->attrelid, column->attnum) : NULL;
+
+	return constraint != NULL && ((Form_pg_constraint) GETSTRUCT(constraint))->convalidated;
+}
 
 static inline void
 rs_flatten_grouping(Query *query)
@@ -152,6 +164,35 @@ rs_flatten_grouping(Query *query)
 		 : NULL)
 #define rs_column_is_not_null(relation, number)                                                    \
 	(TupleDescCompactAttr((relation)->rd_att, (number) -1)->attnullability == ATTNULLABLE_VALID)
+#endif
+
+/* PostgreSQL 16 moved the privileges that a query needs from its range table to a list. */
+#if PG_VERSION_NUM < 160000
+#define rs_take_permissions(query, state) ((void) 0)
+#define rs_selected_columns(query, entry) ((entry)->selectedCols)
+#else
+#define rs_take_permissions(query, state) ((query)->rteperminfos = (state)->p_rteperminfos)
+#define rs_selected_columns(query, entry)                                                          \
+	(getRTEPermissionInfo((query)->rteperminfos, entry)->selectedCols)
+#endif
+
+/* The ON of a MERGE, which has its own field from PostgreSQL 17 on. */
+#if PG_VERSION_NUM < 170000
+#define rs_merge_condition(query) ((query)->jointree->quals)
+#else
+#define rs_merge_condition(query) ((query)->mergeJoinCondition)
+#endif
+
+/*
+ * PostgreSQL 19 gives the hook of the parser a constant argument, and wants a call after the last
+ * column of a TupleDesc was set.
+ */
+#if PG_VERSION_NUM < 190000
+typedef struct JumbleState *RsJumble;
+#define rs_finish_columns(columns) ((void) 0)
+#else
+typedef const struct JumbleState *RsJumble;
+#define rs_finish_columns(columns) TupleDescFinalize(columns)
 #endif
 
 #endif /* RUSTSTREAM_COMPAT_H */

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * failpoint.c
- *	  Named points at which a test can kill or stop a process.
+ *	  Named points at which a test can kill or stop a process, and the other settings for tests.
  *
  * They exist only in builds with RUSTSTREAM_FAILPOINTS, not in releases.
  *
@@ -29,6 +29,9 @@
 static char *failpoint;
 static int reached;
 
+char *rs_defect;
+int rs_key_limit = INT_MAX;
+
 /* Start counting again if the setting changes, but not after a reload with the same value. */
 static void
 assign_failpoint(const char *value, void *extra)
@@ -46,6 +49,11 @@ rs_failpoint_init(void)
 							   "\"name:n:postmaster\" to the postmaster first; "
 							   "\"name:n:stop\" sends SIGSTOP.",
 							   &failpoint, "", PGC_SIGHUP, 0, NULL, assign_failpoint, NULL);
+	DefineCustomStringVariable("ruststream.defect", "Plants a named defect (test builds only).",
+							   NULL, &rs_defect, "", PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("ruststream.key_limit",
+							"Limits the keys that a run writes at once (test builds only).", NULL,
+							&rs_key_limit, INT_MAX, 1, INT_MAX, PGC_USERSET, 0, NULL, NULL, NULL);
 }
 
 void

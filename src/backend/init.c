@@ -23,6 +23,7 @@
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/process/process.h"
+#include "backend/query/query.h"
 #include "backend/shmem/shared.h"
 
 #if PG_VERSION_NUM >= 180000
@@ -91,6 +92,7 @@ _PG_init(void)
 
 	rs_catalog_init();
 	rs_statement_init();
+	rs_query_init();
 	rs_planner_init();
 	rs_wake_init();
 	rs_buffer_init();

@@ -48,10 +48,10 @@ DECLARE
 	began float;
 BEGIN
 	CALL probe('warming up', 200, seconds / 10, 5);
-	cpu := reading('server') - reading('session');
+	cpu := reading('others');
 	began := reading('wall');
 	CALL probe('steady', 200, seconds, 5);
-	INSERT INTO measured VALUES ('cpu', 1, greatest(reading('server') - reading('session') - cpu, 0) / (reading('wall') - began));
+	INSERT INTO measured VALUES ('cpu', 1, (reading('others') - cpu) / (reading('wall') - began));
 END $$;
 
 CREATE FUNCTION staleness(measurement text, fraction float) RETURNS text LANGUAGE sql

@@ -13,7 +13,12 @@ start_bench_server() {
 	build "$WORK/source" "$WORK/stage"
 	as_server make -s -C "$WORK/source" PG_CONFIG="$PG_CONFIG" plain
 
-	start_server data "$WORK/stage" <<'CONF'
+	start_bench_instance data "$WORK/stage"
+}
+
+# start_bench_instance NAME STAGE
+start_bench_instance() {
+	start_server "$1" "$2" <<'CONF'
 shared_preload_libraries = 'ruststream'
 shared_buffers = 1GB
 max_wal_size = 8GB

@@ -50,7 +50,8 @@ BEGIN
 		WHILE NOT EXISTS (SELECT FROM listing WHERE id = 1 AND title = what || i) LOOP
 		END LOOP;
 		seconds := date_part('epoch', clock_timestamp()) - began;
-		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream_internal.change WHERE lane <> 'live');
+		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream_internal.waiting WHERE lane = 'bulk')
+			AND NOT EXISTS (SELECT FROM ruststream_internal.progress WHERE refresh_cause IS NOT NULL);
 		INSERT INTO measured VALUES (what, i, seconds);
 	END LOOP;
 END $$;

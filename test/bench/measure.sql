@@ -10,13 +10,14 @@ CREATE FUNCTION cpu_of(pid text) RETURNS float LANGUAGE sql
 RETURN (SELECT sum(ticks::float) / :hertz
 	FROM unnest((string_to_array(split_part(pg_read_file('/proc/' || pid || '/stat', 0, 4096, true), ') ', -1), ' '))[12:15]) AS ticks);
 
--- Read a clock: 'wall', or the CPU time of the 'session' or of the whole 'server'.
+-- Read a clock: 'wall', or the CPU time of the 'session', of the 'others' or of the whole 'server'.
 CREATE FUNCTION reading(clock text) RETURNS float LANGUAGE sql
 RETURN CASE clock
 	WHEN 'wall' THEN date_part('epoch', clock_timestamp())
 	WHEN 'session' THEN cpu_of('self')
 	ELSE (SELECT sum(cpu_of(pid))
-		FROM string_to_table(pg_read_file(format('/proc/%1$s/task/%1$s/children', :postmaster)) || :postmaster, ' ') AS pid) END;
+		FROM string_to_table(pg_read_file(format('/proc/%1$s/task/%1$s/children', :postmaster)) || :postmaster, ' ') AS pid
+		WHERE clock = 'server' OR pid <> pg_backend_pid()::text) END;
 
 -- Return the statements that measure these statements, for \gexec.  Each is a transaction of its own.
 CREATE FUNCTION measure(what text, round int, clock text, VARIADIC statements text[]) RETURNS SETOF text LANGUAGE sql AS $$

@@ -36,8 +36,8 @@ $node->safe_psql('postgres', 'CREATE ROLE colleague; CREATE ROLE app LOGIN IN RO
 
 # The edition, which is also the name of its database, and its sessions.  Only the plain edition has @workers.
 my ($edition, $control, $migrator, $killer, @writers, @workers);
-# The current names of the tables and columns that migrations rename, and an expression of the views.  Statements have
-# them in angle brackets.
+# The current names of the tables and columns that migrations rename, an expression of the views, and the number of
+# workers.  Statements have them in angle brackets.
 my %name;
 my %count;
 
@@ -61,7 +61,7 @@ END $$
 SQL
 
 my $deployment = join ';', map { <<"SQL" } qw(index_films index_film);
-SELECT ruststream.on_change('<film>', '$_', columns => '{<title>}', workers => 3, retry_delay => '10 ms', max_retry_delay => '50 ms');
+SELECT ruststream.on_change('<film>', '$_', columns => '{<title>}', workers => <workers>, retry_delay => '10 ms', max_retry_delay => '50 ms');
 SELECT ruststream.on_change('<film_actor>', '$_', key => '{film_id}');
 SELECT ruststream.on_change('film_category', '$_', key => '{film_id}');
 SELECT ruststream.on_change('<actor>', '$_', key_query => 'SELECT film_id FROM changed JOIN <film_actor> USING (actor_id)');
@@ -189,6 +189,7 @@ my %migrations = (
 	'rename the schema' => sub { ('ALTER SCHEMA app RENAME TO old', random_pause(), 'ALTER SCHEMA old RENAME TO app') },
 	'change an owner' => sub { 'ALTER TABLE ' . pick(qw(<film> <actor> category)) . ' OWNER TO ' . pick(qw(app colleague)) },
 	'cluster' => sub { 'VACUUM FULL ' . pick(qw(<film> <film_actor>)) },
+	'refresh' => sub { map { ("SELECT ruststream.refresh(subscription) FROM ruststream.status", random_pause()) } 1, 2 },
 	'repeat the deployment' => sub { ($deployment, derivation()) },
 	'replace the views' => sub { (sub { $name{extra} = pick('', 'f.serial + ', 'length(f.<title>) + ') . $count{rounds} }, $views) },
 	'remove and add a source' => sub { "SELECT ruststream.unsubscribe('index_films', '<actor>'); $deployment" });
@@ -364,7 +365,7 @@ sub kill_worker
 
 sub round_with_kill
 {
-	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film), derives() ? qw(by_view rollup) : ()), pick(1 .. 3);
+	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film), derives() ? qw(by_view rollup) : ()), pick(1 .. $name{workers});
 
 	stall(random_staller());
 	run_scripts(writer_scripts(0 .. 19), [ $control, random_pause(), sub { kill_worker('TERM') }, $release ], [ $migrator, random_pause(), $alter ]);
@@ -388,6 +389,17 @@ sub round_with_crash
 	return $wrong || differences();
 }
 
+# Runs have to give way to locks on their results, and to transactions that do runs themselves.
+sub round_with_locks
+{
+	my @tables = (qw(by_set by_key), derives() ? qw(by_view rollup) : ());
+	my @locking = map { [ $writers[$_], 'BEGIN', 'SELECT FROM ' . pick(@tables) . ' FOR UPDATE', random_pause(), random_write(), 'COMMIT' ] } 0, 1;
+	my @running = map { [ $writers[$_], random_pause(), 'BEGIN', random_write(), 'SELECT ruststream.run_pending()', random_write(), pick(qw(COMMIT ROLLBACK)) ] } 2, 3;
+
+	run_scripts(@locking, @running, writer_scripts(4 .. 19));
+	return differences();
+}
+
 sub round_with_migration
 {
 	my ($migration) = @_;
@@ -404,7 +416,8 @@ sub cycle
 	splice @migrations, 2 unless long_run();
 	return shuffle(
 		(map { my $name = $_; [ $name, sub { round_with_migration($name) } ] } @migrations),
-		([ 'a late commit', \&round_with_late_commit ], [ 'a kill', \&round_with_kill ], [ 'a stall', \&round_with_stall ]) x (long_run() ? 3 : 1),
+		([ 'a late commit', \&round_with_late_commit ], [ 'a kill', \&round_with_kill ], [ 'a stall', \&round_with_stall ],
+			[ 'locks', \&round_with_locks ]) x (long_run() ? 3 : 1),
 		([ 'a crash', \&round_with_crash ]) x long_run());
 }
 
@@ -419,15 +432,35 @@ sub install
 	return;
 }
 
-# Let runs begin without the lock on their slice.
+sub configure
+{
+	$killer->do($_) for "ALTER SYSTEM $_[0]", 'SELECT pg_reload_conf()';
+	return;
+}
+
+# Vary the paths of the next round.  With a low limit, changes are large, and a refresh has many ranges.  A single worker
+# writes in the snapshot of its take, and may compute the whole view.
+sub vary_runs
+{
+	configure(pick('RESET ruststream.key_limit', map { "SET ruststream.key_limit = $_" } 4, 15));
+	ask(sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film by_view rollup)), pick(1, 1, 3));
+	return;
+}
+
+# Let two runs have the same key.
 sub remove_exclusion
 {
-	my $function = 'ruststream_internal.log_take' . ($edition eq 'extension' ? '_unchecked' : '');
+	if (derives())
+	{
+		configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = share_keys';
+		ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
+		return;
+	}
+	my $function = 'ruststream_internal.log_take';
 	my $definition = RuststreamNode::rows_of($killer, "SELECT pg_get_functiondef('$function'::regproc)");
 
 	$definition =~ s/ FOR UPDATE SKIP LOCKED// or die "$function locks no slice";
 	$killer->do($definition);
-	ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
 	return;
 }
 
@@ -441,7 +474,7 @@ sub stalls_cause
 for (qw(extension plain))
 {
 	$edition = $_;
-	%name = (extra => 0);
+	%name = (extra => 0, workers => derives() ? 3 : 1);
 	%count = ();
 	srand $seed;
 	install();
@@ -453,6 +486,7 @@ for (qw(extension plain))
 		{
 			last if $wrong;
 			note 'round ', ++$count{rounds}, ': ', $round = $_->[0];
+			vary_runs() if derives();
 			$wrong = eval { $_->[1]->() } // $@;
 		}
 	} until $wrong || time >= $end;

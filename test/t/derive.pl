@@ -97,7 +97,7 @@ CREATE VIEW rising AS SELECT (a < b)::int AS rises, count(*) FROM pair GROUP BY 
 SELECT ruststream.derive('rises', 'rising', '{rises}')
 SQL
 fresh_rows('rises');
-ask($root, 'BEGIN; LOCK ruststream_internal.slice');
+ask($root, 'BEGIN; LOCK ruststream_internal.progress');
 ask($app, "INSERT INTO pair VALUES ('low', 'high')");
 wait_until($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name LIKE '%rises%' AND wait_event_type = 'Lock'", 't', 'shop');
 ask($root, "ALTER TYPE rank RENAME TO old_rank; CREATE TYPE rank AS ENUM ('high', 'low'); COMMIT");
@@ -131,20 +131,21 @@ $node->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
 
 # ------------------------------------------------------------------- all keys
 
-# A run of slice 1 is about to insert a key, while the holder of slice 0 lists all keys.  The view no longer has that key.
+# One worker is about to insert a key, while the other one refreshes all keys.  The view no longer has that key.
 ask($app, <<'SQL');
 CREATE TABLE number (n int PRIMARY KEY);
 CREATE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT true';
 CREATE VIEW wanted AS SELECT n FROM number WHERE is_wanted(n);
 SELECT ruststream.derive('late', 'wanted', '{n}', workers => 2);
-CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END';
+CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
+	AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END';
 CREATE TRIGGER gate BEFORE INSERT ON late FOR EACH ROW EXECUTE FUNCTION gate()
 SQL
 fresh_rows('late');
-ask($app, 'SELECT pg_advisory_lock(1); INSERT INTO number SELECT min(n) FROM generate_series(1, 100) AS n WHERE hash_record(ROW(n)) % 2 <> 0');
+ask($app, 'SELECT pg_advisory_lock(1); INSERT INTO number VALUES (1)');
 wait_until($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 1);
 ask($app, "CREATE OR REPLACE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT false'; SELECT ruststream.refresh('late')");
-wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted", 'the list of all keys waits for a run of another slice', 1);
+wait_for($node, "SELECT count(*) FROM pg_locks WHERE NOT granted", 'a refresh waits for the run of another worker', 2);
 ask($app, 'SELECT pg_advisory_unlock(1)');
 is(fresh_rows('late'), '', 'so it finds the key that this run adds');
 ask($app, 'DROP TABLE late');

@@ -16,9 +16,9 @@ my $first_seed = $ENV{DERIVE_SEED} || 1 + int rand 1e9;
 my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 35 : 7);
 note "DERIVE_SEED=$first_seed";
 
-my $node = new_node('derive_generated', conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s");
+my $node = new_node('derive_generated', conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s\nruststream.workers = off");
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE SCHEMA AUTHORIZATION app');
-my ($admin, $app) = map { $node->open_session('postgres', $_) } undef, 'app';
+my $app = $node->open_session('postgres', 'app');
 
 sub ask { return $app->selectcol_arrayref($_[0]); }
 
@@ -35,16 +35,20 @@ sub run
 
 run('SET client_min_messages = warning', slurp_file(source_dir() . '/test/derive/views.sql') =~ /^CREATE TABLE .*/mg);
 
-# Create the view of a seed, changed by a function, and return its key and statements.
-# Return nothing for a view that PostgreSQL cannot plan.
+# Return the statements that create the view of a seed, and its key.
+sub view_of
+{
+	srand $_[0];
+	my ($sql, @key) = random_view('random');
+	return ($sql, join ',', @key);
+}
+
+# Return false for a view that PostgreSQL cannot plan.
 sub create_view
 {
-	my ($seed, $name, $change) = @_;
+	my ($sql) = @_;
 
-	srand $seed;
-	my ($sql, @key) = random_view($name);
-	$sql = $change->($sql) if $change;
-	return (join(',', @key), $sql) if eval { run("$sql; EXPLAIN TABLE $name"); 1 };
+	return 1 if eval { run("$sql; EXPLAIN TABLE random"); 1 };
 	die $@ if $@ !~ /FULL JOIN is only supported/;
 	return;
 }
@@ -56,22 +60,25 @@ sub drop_views
 	return;
 }
 
-# Return the traced tables of the view "random".  A write to another table refreshes all keys, which repairs any error.
-sub traced_tables
+# Return the tables that are traced, or those that are not.  A write to the latter refreshes all keys, which repairs any error.
+sub tables
 {
-	my ($key) = @_;
-	return @{ ask("SELECT source::text FROM ruststream_internal.trace('random', '{$key}') GROUP BY 1 HAVING every(query IS NOT NULL) ORDER BY 1") };
+	my ($are_traced) = @_;
+	return @{ ask("SELECT source::text FROM ruststream.sources
+		WHERE coalesce(note, '') @{[ $are_traced ? 'NOT' : '' ]} LIKE 'Each change refreshes all keys%' ORDER BY 1") };
 }
 
 # Derive a table from the view "random", and write for some rounds.  Return the first difference, or nothing.
 sub find_difference
 {
-	my ($key, $rounds, @traced) = @_;
+	my ($key, $rounds) = @_;
 	my $view = "SELECT v::text FROM random v WHERE ROW($key) IS NOT NULL";
 	my $target = 'SELECT t::text FROM target t';
-	my @history = random_rows();
+	my $setting = ('workers => 1', 'workers => 2', 'consistent => true')[ rand 3 ];
+	my @history = (random_rows(), "SELECT ruststream.derive('target', 'random', '{$key}', $setting)", "CALL ruststream.drain('target')");
 
-	run(@history, "SELECT ruststream.derive('target', 'random', '{$key}', workers => 0)", "CALL ruststream.drain('target')");
+	run(@history);
+	my @traced = tables(1);
 	for my $round (1 .. $rounds)
 	{
 		for (0 .. rand 4)
@@ -80,13 +87,12 @@ sub find_difference
 			run($history[-1]);
 			next if rand() < 0.85;
 
-			# An entry that has been tried before gets a run of its own.  So the next writes meet a part of the log.
-			push @history, '-- one run';
-			$admin->do('UPDATE ruststream_internal.change SET attempt = 1');
-			run("CALL ruststream.drain('target', 1)");
+			# A run inside a transaction takes the changes so far, and the same transaction makes more.
+			push @history, join '; ', "SELECT ruststream.run_pending('target')", random_write(@traced ? @traced : qw(a b c d));
+			run($history[-1]);
 		}
-		push @history, '-- drain';
-		run("CALL ruststream.drain('target')");
+		push @history, "CALL ruststream.drain('target')";
+		run($history[-1]);
 		my $wrong = ask("SELECT 'lacks ' || v FROM ($view EXCEPT $target) v UNION ALL SELECT 'has ' || t FROM ($target EXCEPT $view) t
 			UNION ALL SELECT 'failed: ' || f FROM ruststream.failure f");
 		return join "\n", @history, "-- the target @$wrong" if @$wrong;
@@ -99,11 +105,12 @@ sub find_difference
 my ($done, $fully_traced, @failures) = (0, 0);
 for (my $seed = $first_seed; $done < $views && @failures < 3; $seed++)
 {
-	my ($key, $sql) = create_view($seed, 'random') or next;
-	my $difference = eval { find_difference($key, 4, traced_tables($key)) } || $@;
+	my ($sql, $key) = view_of($seed);
+	create_view($sql) or next;
+	my $difference = eval { find_difference($key, 4) } || $@;
 
 	push @failures, "DERIVE_SEED=$seed, key $key:\n$sql\n$difference" if $difference;
-	$fully_traced += ask("SELECT every(query IS NOT NULL)::int FROM ruststream_internal.trace('random', '{$key}')")->[0];
+	$fully_traced++ if !tables(0);
 	$done++;
 	drop_views();
 }
@@ -111,38 +118,30 @@ is(join("\n\n", @failures), '', "$done random views, $fully_traced of them with 
 
 # ---------------------------------------------------------------------- the defects
 
-# Most defects trace a "twin" of the view, which lacks the construct that the tracer must respect.  The number is the
-# first seed that finds the defect.  The search starts there to save time, so update it after a change of the generator.
-my $parentheses = qr/(\((?:[^()]++|(?-1))*\))/;
+# Each defect has the construct that it needs, and the first seed that finds it.  The search starts there to save time,
+# so update the seed after a change of the generator.
 my @defects = (
-	[ 'old rows are ignored', 66, sub { $_[0] }, '(TABLE \& LIMIT 0)' ],
-	[ 'a column passes a LIMIT', 24, sub { $_[0] =~ s/ (?:LIMIT|OFFSET) \d//gr } ],
-	[ 'any column passes a DISTINCT ON', 179, sub { $_[0] =~ s/DISTINCT ON \(1\)//gr } ],
-	[ 'any column passes a window', 419, sub { $_[0] =~ s/\w+$parentheses OVER $parentheses/(SELECT 1::bigint)/gr } ],
-	[ 'the ON of an outer join is a fact', 45, sub { $_[0] =~ s/(?:LEFT|RIGHT|FULL) JOIN/JOIN/gr } ]);
+	[ 'old rows are ignored', 'ignore_old_rows', qr/JOIN/, 66 ],
+	[ 'a column passes a LIMIT', 'pass_limit', qr/LIMIT|OFFSET/, 24 ],
+	[ 'any column passes a DISTINCT ON', 'pass_distinct', qr/DISTINCT ON/, 179 ],
+	[ 'any column passes a window', 'pass_window', qr/OVER/, 419 ],
+	[ 'the ON of an outer join is a fact', 'ignore_outer_join', qr/(?:LEFT|RIGHT|FULL) JOIN/, 45 ]);
 
-$admin->do('ALTER FUNCTION ruststream_internal.trace RENAME TO real_trace');
 for (@defects)
 {
-	my ($name, $known_seed, $change, $old_rows) = (@$_, '\&');
-	my $mappings = "SELECT source, key_columns, regexp_replace(query, 'old_\\d+', '$old_rows', 'g') AS query, reason,
-		read_tables, read_columns FROM ruststream_internal.real_trace('app.twin'::text::regclass, key)";
+	my ($name, $defect, $construct, $known_seed) = @$_;
 	my $found;
 
-	$admin->do("CREATE OR REPLACE FUNCTION ruststream_internal.trace(view regclass, key name[]) RETURNS SETOF ruststream_internal.mapping
-		LANGUAGE sql STABLE AS \$\$ $mappings \$\$");
+	run("SET ruststream.defect = $defect");
 	for my $seed ($known_seed .. 2000)
 	{
-		drop_views();
-		my ($key) = create_view($seed, 'random') or next;
-		create_view($seed, 'twin', $change) or next;
-		# Write to the tables whose mappings the defect changes.
-		my @tables = @{ ask("WITH defective AS (SELECT * FROM ruststream_internal.trace('random', '{$key}'))
-			SELECT DISTINCT source::text FROM (SELECT source, query FROM defective EXCEPT SELECT source, query FROM ruststream_internal.real_trace('random', '{$key}')) m
-			WHERE source NOT IN (SELECT source FROM defective WHERE query IS NULL) ORDER BY 1") } or next;
+		my ($sql, $key) = view_of($seed);
 
+		next if $sql !~ $construct;
+		drop_views();
+		create_view($sql) or next;
 		note "$name: seed $seed";
-		last if $found = find_difference($key, 10, @tables);
+		last if $found = find_difference($key, 30);
 	}
 	like($found, qr/^-- the target (?:lacks|has)/m, "the defect is found: $name");
 }

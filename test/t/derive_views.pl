@@ -104,7 +104,7 @@ my @views = shuffle sort keys %key;
 ask('BEGIN');
 for my $view (@views)
 {
-	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', workers => @{[ pick(1, 1, 1, 2) ]})");
+	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('workers => 1') x 2, 'workers => 2', 'consistent => true') ]})");
 	ask("CREATE VIEW ${view}_wrong AS
 		WITH v AS (SELECT ROW(v.*)::text FROM $view AS v WHERE ROW($key{$view}) IS NOT NULL), t AS (SELECT ROW(t.*)::text FROM ${view}_table AS t)
 		SELECT '$view lacks ' || row FROM (TABLE v EXCEPT ALL TABLE t) AS r UNION ALL SELECT '$view has ' || row FROM (TABLE t EXCEPT ALL TABLE v) AS r");
@@ -114,7 +114,8 @@ ask('COMMIT');
 # Wait for the workers, and return the rows that differ.  wait_for would check all definitions, which costs more than a round.
 sub differences
 {
-	wait_until_empty($node, 'ruststream_internal.change');
+	wait_until_empty($node, '(SELECT FROM ruststream_internal.change UNION ALL SELECT FROM ruststream_internal.waiting
+		UNION ALL SELECT FROM ruststream_internal.progress WHERE refresh_cause IS NOT NULL) AS work');
 	return ask(join ' UNION ALL ', map { "TABLE ${_}_wrong" } @views);
 }
 
@@ -136,15 +137,12 @@ sub run_rounds
 is(differences(), '', 'the targets of ' . @views . ' views are filled');
 is(run_rounds($ENV{MODEL_ROUNDS} // (long_run() ? 40 : 15)), '', 'they equal their views after each round');
 is(ask('SELECT subscription, message FROM ruststream.failure'), '', 'no run has failed');
-is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no key query has failed, after which all keys would be refreshed');
+is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no mapping has failed, after which all keys would be refreshed');
 
-# Let key queries join only the current rows.
+# Let mappings join only the current rows.
 ask(join ';', map { "DROP TABLE ${_}_table CASCADE" } grep { $_ ne 'fork_day' } @views);
 @views = 'fork_day';
-my $definition = ask("SELECT pg_get_functiondef('ruststream_internal.plan_old_rows'::regproc)");
-$definition =~ s/AS e, %5\$s\K/ WHERE false/ or die 'plan_old_rows has changed';
-$node->open_session('postgres')->do($definition, { pg_direct => 1 });
-$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
+$node->safe_psql('postgres', 'ALTER SYSTEM SET ruststream.defect = ignore_old_rows; SELECT pg_reload_conf()');
 like(run_rounds(500), qr/^fork_day has /m, 'if old rows are ignored, a target keeps a row that its view has lost');
 
 done_testing();

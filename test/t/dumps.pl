@@ -216,7 +216,8 @@ shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.du
 is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
 sql('app', 'shop', 'SELECT ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT count(writer), count(DISTINCT cause) FROM ruststream_internal.change'), '0|1', 'restored entries have no former transaction ids');
+is(sql($superuser, 'shop', 'SELECT bool_and(writer::xid = xmin AND cause = writer) FROM ruststream_internal.change'), 't',
+	'restored entries have no former transaction ids');
 is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
 	'the restored changes are handled, and new ones are recorded with the right column');
 

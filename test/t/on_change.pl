@@ -1,4 +1,4 @@
-# Runs of on_change in workers: their wake-up, size, order and failures, and wait_for.  change_model.pl has the
+# Runs of on_change in workers: their wake-up, size, order, failures and locks, and wait_for.  change_model.pl has the
 # random writers, kills and migrations.
 use strict;
 use warnings;
@@ -36,8 +36,9 @@ SQL
 
 sub keys_done { return "SELECT count(DISTINCT id) FROM call, unnest(ids) AS id WHERE name = '$_[0]'"; }
 
-# A function that calls $gate waits while this session holds the advisory lock.
-my $gate = 'PERFORM pg_advisory_xact_lock_shared(1)';
+# A function that calls $gate waits while this session holds the advisory lock.  Its run does not give way there.
+ask("CREATE FUNCTION gate() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock_shared(1)'");
+my $gate = 'PERFORM gate()';
 my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
 sub close_gate { return ask('SELECT pg_advisory_lock(1)'); }
 sub open_gate { return ask('SELECT pg_advisory_unlock(1)'); }
@@ -175,6 +176,62 @@ ask('INSERT INTO fixed VALUES (1); ALTER TABLE fixed RENAME id TO other');
 wait_until($node, "SELECT broken IS NOT NULL FROM ruststream_internal.counters() WHERE subscription_id = ruststream_internal.follower('fixed')");
 ask('ALTER TABLE fixed RENAME other TO id');
 is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_for does not fail for a cause that has been fixed');
+
+# ------------------------------------------------------------------------- giving way
+
+ask(<<"SQL");
+CREATE TABLE audit (id int);
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN $gate; INSERT INTO audit VALUES (new.id); RETURN new; END';
+CREATE TABLE counted_copy (id int PRIMARY KEY, value int, note text);
+CREATE TABLE derived_copy (LIKE counted_copy INCLUDING ALL);
+INSERT INTO counted_copy VALUES (1), (2)
+SQL
+follow('counted', 2, 'FOR i IN 1 .. 2 LOOP UPDATE counted_copy SET value = (SELECT value FROM counted WHERE id = i) WHERE id = i; END LOOP');
+ask(<<'SQL');
+CREATE TABLE derived AS TABLE counted;
+CREATE VIEW derived_view AS TABLE derived;
+SELECT ruststream.derive('derived_copy', 'derived_view', '{id}')
+SQL
+
+# The application never looks for a deadlock here.  So a run that does not give way finds it, and the log shows that.
+my $application = $node->open_session('postgres');
+$application->do("SET deadlock_timeout = '1 h'");
+
+for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'derived_copy' ])
+{
+	my ($kind, $source, $name) = @$case;
+	my $copy = "${source}_copy";
+	my $status = "FROM ruststream.status WHERE subscription = '$name'";
+	my $outcome = "SELECT count(*), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$name') FROM $source JOIN $copy USING (id, value)";
+
+	catch_up($name);
+	ask("CREATE TRIGGER audit BEFORE UPDATE OF value ON $copy FOR EACH ROW EXECUTE FUNCTION audit()");
+	# At the gate, the run has locked row 1 of the copy.  It needs the table audit and row 2 next.
+	for my $conflict (
+		[ 'a writer of two rows', "UPDATE $copy SET note = 'a' WHERE id = 2; UPDATE $copy SET note = 'a' WHERE id = 1" ],
+		[ 'a single ALTER TABLE', "ALTER TABLE audit ADD FOREIGN KEY (id) REFERENCES $copy" ])
+	{
+		my $offset = -s $node->logfile;
+
+		close_gate();
+		ask("UPDATE $source SET value = value + 1");
+		wait_until($node, $at_gate, 1);
+		$application->do($conflict->[1], { pg_async => PG_ASYNC });
+		wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $application->{pg_pid}");
+		open_gate();
+		$application->pg_result;
+		catch_up($name);
+		unlike(slurp_file($node->logfile, $offset), qr/deadlock detected/, "$kind: a run gives way to $conflict->[0]");
+		is(ask($outcome), '2|0', "$kind: it is repeated, and that is no failure");
+	}
+
+	$application->do("BEGIN; SELECT FROM $copy WHERE id = 2 FOR UPDATE");
+	ask("UPDATE $source SET value = value + 1");
+	wait_for($node, "SELECT state $status", "$kind: status shows repeated waits", 'locked');
+	$application->do('COMMIT');
+	catch_up($name);
+	is(ask("SELECT state $status") . '|' . ask($outcome), 'running|2|0', "$kind: they end with the lock, without a failure");
+}
 
 # ------------------------------------------------------------------ a dropped source
 

@@ -28,7 +28,8 @@ sub keys_after
 $sql;
 SELECT ruststream.run_pending('$subscription') \\gset
 WITH taken AS (DELETE FROM seen RETURNING key)
-SELECT concat(string_agg(DISTINCT key, ' '), ruststream_internal.log_lost(ruststream_internal.follower('$subscription'))) FROM taken;
+SELECT concat(string_agg(DISTINCT key, ' '), (SELECT min(reason) FROM ruststream_internal.loss
+	WHERE subscription_id = ruststream_internal.follower('$subscription'))) FROM taken;
 SQL
 }
 
@@ -102,7 +103,7 @@ SELECT ruststream_internal.flush_changes() \gset
 SELECT vals FROM ruststream_internal.change WHERE writer = pg_current_xact_id();
 ROLLBACK;
 SQL
-is(sql($without_trigger), '{{2}}', 'TRUNCATE of a partition that lacks the trigger');
+is(sql($without_trigger), '{2}', 'TRUNCATE of a partition that lacks the trigger');
 
 $first->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
 keys_after('item', 'INSERT INTO item VALUES (1)');
@@ -123,13 +124,13 @@ $_->query_safe('COMMIT') for $first, $second;
 is(keys_after('item', ''), '4 5', 'so serializable writers do not conflict');
 $_->quit for $first, $second;
 
-is(sql(<<'SQL'), "live|1\nbulk|1000\nbulk|500", 'a small change is live, and a large one is not');
+is(sql(<<'SQL'), "f|1\nt|1000\nt|500", 'only a large change is bulk');
 BEGIN;
 INSERT INTO item VALUES (6);
 SELECT ruststream_internal.flush_changes() \gset
 INSERT INTO item SELECT generate_series(1001, 2500);
 SELECT ruststream_internal.flush_changes() \gset
-SELECT lane, rows FROM ruststream_internal.change WHERE writer = pg_current_xact_id() ORDER BY due, rows DESC;
+SELECT is_bulk, rows FROM ruststream_internal.change WHERE writer = pg_current_xact_id() ORDER BY is_bulk, rows DESC;
 ROLLBACK;
 SQL
 
@@ -163,7 +164,7 @@ SELECT count(*) FROM ruststream_internal.change WHERE writer = pg_current_xact_i
 ROLLBACK;
 SQL
 
-like(($node->psql('postgres', 'BEGIN; ALTER TABLE ruststream_internal.change DROP total; INSERT INTO item VALUES (10); COMMIT'))[2],
+like(($node->psql('postgres', 'BEGIN; ALTER TABLE ruststream_internal.change DROP has_old; INSERT INTO item VALUES (10); COMMIT'))[2],
 	qr/table ruststream_internal.change was altered/, 'an altered log does not crash the writer');
 
 if (long_run())

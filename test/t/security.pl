@@ -5,6 +5,7 @@
 use strict;
 use warnings;
 
+use DBD::Pg qw(:async);
 use FindBin;
 use IPC::Run;
 use lib $FindBin::RealBin;
@@ -204,6 +205,80 @@ wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%unsafe privilege
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('REVOKE ALL ON ruststream_internal.subscription FROM bob');
 wait_for_empty($node, 'parts', 'the task is delivered when that privilege was revoked');
+
+# ------------------------------------------------------------ swapped names
+
+# Mallory owns the schema of a superuser's derived table.  Her own schema has the same names, and all of its objects log "trapped".
+my $objects = <<'SQL';
+CREATE DOMAIN code AS int CHECK (mark());
+CREATE FUNCTION twice(int) RETURNS int LANGUAGE sql IMMUTABLE RETURN CASE WHEN mark() THEN 2 * $1 END;
+CREATE OPERATOR ## (RIGHTARG = int, FUNCTION = twice);
+CREATE TABLE item (id int PRIMARY KEY, kind int);
+CREATE TABLE kind (id int PRIMARY KEY, size code);
+CREATE VIEW sized AS SELECT i.id, k.size FROM item AS i JOIN kind AS k ON k.id = twice(## i.kind)::code;
+CREATE TABLE size (id int PRIMARY KEY, size code);
+CREATE INDEX ON size (id) WHERE mark();
+CREATE INDEX ON item (id) WHERE mark();
+INSERT INTO kind VALUES (4, 0);
+SQL
+sql(<<"SQL");
+CREATE ROLE mallory LOGIN;
+GRANT CREATE ON DATABASE postgres TO mallory;
+CREATE SCHEMA shop AUTHORIZATION mallory;
+SET search_path = shop;
+-- It waits for the test.  Its first lock of a table then makes the session notice the new names.
+CREATE FUNCTION mark() RETURNS boolean LANGUAGE plpgsql IMMUTABLE SET lock_timeout = 0 AS \$\$
+BEGIN
+	IF NOT pg_try_advisory_xact_lock_shared(35) THEN
+		PERFORM pg_advisory_xact_lock_shared(35);
+		PERFORM FROM public.root_done;
+	END IF;
+	RETURN true;
+END \$\$;
+$objects
+SELECT ruststream.derive('size', 'sized', '{id}');
+SQL
+sql(<<"SQL", 'mallory');
+CREATE SCHEMA other;
+SET search_path = other;
+CREATE FUNCTION mark() RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS \$\$
+BEGIN
+	IF current_user <> 'mallory' THEN
+		RAISE LOG 'trapped';
+	END IF;
+	RETURN true;
+END \$\$;
+$objects
+SQL
+
+my $swap = 'ALTER SCHEMA shop RENAME TO third; ALTER SCHEMA other RENAME TO shop; ALTER SCHEMA third RENAME TO other';
+my $derived = sql("SELECT subscription FROM ruststream.sources WHERE target = 'shop.size'::regclass LIMIT 1");
+my $catch_up = "CALL ruststream.wait_for('$derived', '$PostgreSQL::Test::Utils::timeout_default s')";
+my ($mallory, $root) = ($node->open_session('postgres', 'mallory'), $node->open_session('postgres'));
+my $id = 0;
+
+sql($catch_up);
+for my $call ($catch_up, "SELECT ruststream.run_pending('$derived')", "SELECT ruststream.verify('shop.size', true)",
+	"SELECT ruststream.derive('shop.size', 'shop.sized', '{id}', workers => 0), ruststream.refresh('$derived'), ruststream.run_pending('$derived')")
+{
+	my $name = $call =~ /wait_for/ ? 'a worker' : ($call =~ /ruststream\.(\w+)/)[0];
+
+	$root->do("SELECT ruststream.pause('$derived')");
+	$root->do("INSERT INTO shop.item VALUES (@{[ ++$id ]}, 1); UPDATE shop.kind SET size = $id");
+	$mallory->do('SELECT pg_advisory_lock(35)');
+	$root->do("SELECT ruststream.resume('$derived')");
+	$root->do($call, { pg_async => PG_ASYNC });
+	wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND objid = 35 AND NOT granted});
+	$mallory->do($_) for $swap, 'SELECT pg_advisory_unlock(35)';
+	eval { $root->pg_result } or note $@;
+	$mallory->do($swap);
+	$root->do("SELECT ruststream.alter_subscription('$derived', workers => 0)");
+	wait_until($node, worker_of($derived), '0');
+	$root->do("SELECT ruststream.run_pending('$derived')");
+	unlike(slurp_file($node->logfile), qr/LOG:  trapped/, "$name runs no code of a role that swaps the names of a derived table");
+	is(sql("SELECT count(*), (SELECT count(*) FROM other.size) FROM shop.size WHERE size = $id"), "$id|0", 'the keys reach the right table');
+}
+sql('DROP SCHEMA shop, other CASCADE; REVOKE CREATE ON DATABASE postgres FROM mallory');
 
 # --------------------------------------------------------------- visibility
 

@@ -30,13 +30,16 @@ CLOCK = 'the clock jumped'
 TIMEOUT = 'a handler timed out'
 INTERRUPTED_RUN = 'a run of derive was interrupted before its commit'
 
+UNHANDLED_CHANGES = """SELECT (SELECT count(*) FROM ruststream_internal.change) + (SELECT count(*) FROM ruststream_internal.waiting)
+	+ (SELECT count(refresh_cause) FROM ruststream_internal.progress)"""
+
 
 class Queues(Postgres):
 	"""Each subclass installs one edition, and has these attributes:
 
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
-	derived: the derived tables and their keys, by their titles in the report
+	derived: the derived tables, their keys and whether they are consistent, by their titles in the report
 	"""
 
 	settings = ''
@@ -53,8 +56,8 @@ class Queues(Postgres):
 		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
 		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
-		for target, key in self.derived.values():
-			self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}')")
+		for target, key, is_consistent in self.derived.values():
+			self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}', consistent => {is_consistent})")
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
@@ -175,8 +178,8 @@ class Queues(Postgres):
 	def results_of_changes(self):
 		"""Treat each key as a task, which is lost if its row differs from that of the view."""
 		with self.reported():
-			self.until_none_left(lambda: self.sql('SELECT count(*) FROM ruststream_internal.change', role='postgres')[0][0], 'the last changes')
-		for name, (table, key) in {'on_change': ('category_size', 'category_id'), **self.derived}.items():
+			self.until_none_left(lambda: self.sql(UNHANDLED_CHANGES, role='postgres')[0][0], 'the last changes')
+		for name, (table, key, *_) in {'on_change': ('category_size', 'category_id'), **self.derived}.items():
 			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
 				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")
 			yield Result(name, keys, wrong, None, None, 0, 0)
@@ -192,7 +195,7 @@ ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"
-	derived = {'derive, a join': ('byline', 'id'), 'derive, a rollup of that join': ('category_authors', 'category_id')}
+	derived = {'derive, a join': ('byline', 'id', False), 'derive, a consistent rollup of that join': ('category_authors', 'category_id', True)}
 	accidents = {
 		**Queues.accidents,
 		'a handler was cancelled': """SELECT FROM (SELECT * FROM ruststream.running_delivery

@@ -22,6 +22,7 @@
 #include "access/relation.h"
 #include "access/table.h"
 #include "access/tableam.h"
+#include "access/xact.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
 #include "catalog/partition.h"
@@ -360,6 +361,13 @@ rs_derived_row(int32 subscription_id)
 									Int32GetDatum(subscription_id)));
 }
 
+RsRow *
+rs_derived_row_of_target(Oid relid)
+{
+	return only_row(
+		find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)));
+}
+
 /* Return true if a table, one of its partitions or one of its ancestors is a derived table. */
 bool
 rs_is_derived(Oid relid)
@@ -466,8 +474,8 @@ rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values, const 
 	return processed;
 }
 
-Oid
-rs_own_function(const char *name)
+static Oid
+own_function(const char *name)
 {
 	CatCList *list = SearchSysCacheList1(PROCNAMEARGSNSP, CStringGetDatum(name));
 	Oid function = InvalidOid;
@@ -493,7 +501,7 @@ rs_call_own(const char *name, int count, const NullableDatum *arguments)
 	FmgrInfo *function = palloc(sizeof(FmgrInfo));
 	Datum result;
 
-	fmgr_info(rs_own_function(name), function);
+	fmgr_info(own_function(name), function);
 	InitFunctionCallInfoData(*call, function, count, DEFAULT_COLLATION_OID, NULL, NULL);
 	for (int i = 0; i < count; i++)
 		call->args[i] = arguments[i];
@@ -501,6 +509,31 @@ rs_call_own(const char *name, int count, const NullableDatum *arguments)
 	result = FunctionCallInvoke(call);
 	PopActiveSnapshot();
 	return (NullableDatum){result, call->isnull};
+}
+
+NullableDatum
+rs_call_as_extension(const char *name, int count, const NullableDatum *arguments)
+{
+	RsIdentity caller;
+	NullableDatum result;
+
+	rs_become(rs_objects(false)->owner, &caller);
+	rs_ignore_search_path();
+	CommandCounterIncrement();
+	result = rs_call_own(name, count, arguments);
+	CommandCounterIncrement();
+	rs_become_again(&caller);
+	return result;
+}
+
+char *
+rs_hold_schema_name(Oid schema)
+{
+	/* ALTER SCHEMA takes no lock on the schema, but it has to update this row. */
+	(void) rs_catalog_execute("SELECT FROM pg_namespace WHERE oid = $1 FOR SHARE", 1,
+							  (Oid[]){OIDOID}, (Datum[]){ObjectIdGetDatum(schema)}, NULL);
+	AcceptInvalidationMessages();
+	return get_namespace_name(schema);
 }
 
 /* Write a row by an INSERT or UPDATE, in which $1, $2, .. are the values of the columns. */
@@ -601,6 +634,12 @@ rs_relation_label(Oid relid)
 	if (name == NULL)
 		return psprintf("%u", relid);
 	return quote_qualified_identifier(get_namespace_name(get_rel_namespace(relid)), name);
+}
+
+char *
+rs_role_label(Oid role)
+{
+	return pstrdup(quote_identifier(GetUserNameFromId(role, false)));
 }
 
 Oid

@@ -4,8 +4,8 @@
  *	  The directory catalog/: read our tables, and check queues, subscriptions and privileges.
  *
  * An RsRow is a row of ruststream_internal.queue or ruststream_internal.subscription.  A load
- *combines such rows with the table, the handler and the owner, checks them, and returns an RsQueue
- *or an RsSubscription.
+ * combines such rows with the table, the handler and the owner, checks them, and returns an RsQueue
+ * or an RsSubscription.
  *
  * Each session counts the invalidation messages for these objects in the catalog's generation.  The
  * triggers of our own tables send such messages, too.  An engine loads its subscription again when
@@ -95,7 +95,10 @@ enum
 	RS_SOURCE_RECORDED,
 	RS_SOURCE_RECORDED_NUMBERS,
 	RS_SOURCE_WATCHED,
-	RS_SOURCE_WATCHED_NUMBERS
+	RS_SOURCE_WATCHED_NUMBERS,
+	RS_SOURCE_IS_TRACED,
+	RS_SOURCE_MISSING_INDEX,
+	RS_SOURCE_NOTE
 };
 
 /* The first columns of ruststream_internal.derived. */
@@ -103,7 +106,13 @@ enum
 {
 	RS_DERIVED_SUBSCRIPTION_ID = 1,
 	RS_DERIVED_TARGET,
-	RS_DERIVED_VIEW
+	RS_DERIVED_VIEW,
+	RS_DERIVED_KEY,
+	RS_DERIVED_RESET,
+	RS_DERIVED_COLUMNS,
+	RS_DERIVED_NUMBERS,
+	RS_DERIVED_RUN_KEY,
+	RS_DERIVED_CONSISTENT
 };
 
 #define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
@@ -213,6 +222,7 @@ extern List *rs_source_rows_of_table(Oid relid);
 
 /* Return the row of ruststream_internal.derived for a subscription in the same way, or NULL. */
 extern RsRow *rs_derived_row(int32 subscription_id);
+extern RsRow *rs_derived_row_of_target(Oid relid);
 
 /* Return true if ruststream.derive keeps this table equal to a view. */
 extern bool rs_is_derived(Oid relid);
@@ -248,8 +258,12 @@ extern uint64 rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *
 /* Call one of our SQL functions, whose name must be unique, as the current user. */
 extern NullableDatum rs_call_own(const char *name, int count, const NullableDatum *arguments);
 
-/* Return the OID of such a function. */
-extern Oid rs_own_function(const char *name);
+/* Do the same as the owner of our tables.  The function must run no code of a user. */
+extern NullableDatum rs_call_as_extension(const char *name, int count,
+										  const NullableDatum *arguments);
+
+/* Return the name of a schema, and keep it from being renamed until the transaction ends. */
+extern char *rs_hold_schema_name(Oid schema);
 
 /* From now on, changes of this relation also change rs_catalog_generation. */
 extern void rs_watch_relation(Oid relid);
@@ -263,6 +277,23 @@ extern Datum rs_array(Oid type, Datum *values, int count);
 
 /* Return the schema and name of a relation, quoted if necessary, for messages and SQL. */
 extern char *rs_relation_label(Oid relid);
+extern char *rs_role_label(Oid role);
+
+/* ---------------------------------------------------------------- arrays.c */
+
+/* Return the elements of a name[] as String nodes, and those of an array of integers or OIDs. */
+extern List *rs_array_names(Datum array);
+extern List *rs_array_numbers(Datum array);
+
+#define rs_row_names(row, column) rs_array_names(rs_row_get(row, column))
+#define rs_row_numbers(row, column)                                                                \
+	(rs_row_isnull(row, column) ? NIL : rs_array_numbers(rs_row_get(row, column)))
+
+/* Return a list of integers, of OIDs or of String nodes as an array of this type. */
+extern Datum rs_list_array(const List *list, Oid type);
+
+/* Return such names as in SQL, with commas. */
+extern char *rs_quoted_names(const List *names);
 
 /* ------------------------------------------------------------------ bind.c */
 
@@ -384,6 +415,10 @@ extern void rs_check_dead_letter_columns(const RsSubscription *subscription);
 extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 
 /* ---------------------------------------------------------------- rights.c */
+
+/* Raise an error unless the caller is a member of the owner of a subscription of on_change or
+ * derive. */
+extern void rs_check_member(int32 id);
 
 /* Return true if the role is a superuser, or may SET ROLE to one. */
 extern bool rs_may_be_superuser(Oid role);

@@ -407,6 +407,14 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
+	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
+		(!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT) ||
+		 DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a consistent derived table cannot have a timeout or several workers"),
+				errdetail("Its runs are never split."),
+				errhint("Reset timeout and workers with ruststream.alter_subscription, or leave "
+						"out consistent."));
 	if (derived != NULL)
 		bind_relation(subscription, derived, RS_DERIVED_TARGET);
 	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_VIEW))
@@ -425,7 +433,7 @@ check_target_queue(const RsSubscription *subscription)
 		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
 
 	if (rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table))
-		(void) rs_call_own("check_target_queue", lengthof(arguments), arguments);
+		(void) rs_call_as_extension("check_target_queue", lengthof(arguments), arguments);
 }
 
 static void

@@ -13,8 +13,7 @@
  * because the planner already runs functions.
  *
  * The hook does not check the casts and operators that the parser finds by type, because they are
- * the choice of the type's owner.  Nor does it check a subquery with the alias key_query, which the
- * subscription's owner has written.
+ * the choice of the type's owner.
  *
  * The parser runs the input function of a literal, even before the hook.  So never let a column
  * determine the type of a literal.  Use a parameter.
@@ -26,10 +25,10 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/distrust.h"
 #include "backend/catalog/own_statement.h"
+#include "backend/compat.h"
 
 #include "access/transam.h"
 #include "catalog/objectaddress.h"
-#include "catalog/partition.h"
 #include "catalog/pg_collation.h"
 #include "catalog/pg_namespace.h"
 #include "catalog/pg_proc.h"
@@ -55,13 +54,13 @@ rs_require_same(bool is_same, const char *name)
 				errhint("Repeat the transaction."));
 }
 
-/* Raise 40001 unless an object is built in or expected. */
+/* Raise 40001 unless an object is built in. */
 static void
-check_object(Oid catalog, Oid object, const List *expected)
+check_object(Oid catalog, Oid object)
 {
 	ObjectAddress address = {.classId = catalog, .objectId = object};
 
-	if (object >= FirstNormalObjectId && !list_member_oid(expected, object))
+	if (object >= FirstNormalObjectId)
 		rs_require_same(false, getObjectIdentity(&address, false));
 }
 
@@ -72,21 +71,8 @@ check_function(Oid function, void *context)
 
 	/* Only superusers can put a function into these schemas. */
 	if (schema != PG_CATALOG_NAMESPACE && schema != rs_objects(false)->schema)
-		check_object(ProcedureRelationId, function, rs_own_statement->named.functions);
+		check_object(ProcedureRelationId, function);
 	return false;
-}
-
-static void
-check_table(Oid relid)
-{
-	const RsOwnStatement *own = rs_own_statement;
-	Oid whole = relid;
-
-	if (relid == own->table || relid == own->other)
-		return;
-	while (!list_member_oid(own->named.tables, whole) && get_rel_relispartition(whole))
-		whole = get_partition_parent(whole, true);
-	rs_require_same(list_member_oid(own->named.tables, whole), rs_relation_label(relid));
 }
 
 /* Return true if the text of a statement has given the type of this node. */
@@ -114,23 +100,23 @@ has_named_type(const Node *node)
 	}
 }
 
-/* Check the type, the collation, or the function or operator that an expression's top node names.
+/*
+ * Check the type, the collation, or the function or operator that an expression's top node names.
  */
 static void
 check_expression(Node *node)
 {
-	const RsNamedObjects *named = &rs_own_statement->named;
-
 	if (has_named_type(node))
-		check_object(TypeRelationId, exprType(node), named->types);
+		check_object(TypeRelationId, exprType(node));
 	else if (IsA(node, CollateExpr))
-		check_object(CollationRelationId, ((CollateExpr *) node)->collOid, named->collations);
+		check_object(CollationRelationId, ((CollateExpr *) node)->collOid);
 	else if (IsA(node, FuncExpr) ? ((FuncExpr *) node)->funcformat != COERCE_IMPLICIT_CAST
 								 : !IsA(node, CoerceViaIO))
 		(void) check_functions_in_node(node, check_function, NULL);
 }
 
-/* Check the objects of a query or an expression.  is_own is true in the text that we have written.
+/*
+ * Check the objects of a query or an expression.  is_own is true in the text that we have written.
  */
 static bool
 check_names(Node *node, void *is_own)
@@ -140,8 +126,7 @@ check_names(Node *node, void *is_own)
 	if (node == NULL)
 		return false;
 	if (IsA(node, Query))
-		return query_tree_walker((Query *) node, check_names, is_own,
-								 QTW_EXAMINE_RTES_BEFORE | QTW_IGNORE_RT_SUBQUERIES);
+		return query_tree_walker((Query *) node, check_names, is_own, QTW_EXAMINE_RTES_BEFORE);
 	if (!IsA(node, RangeTblEntry))
 	{
 		if (*(bool *) is_own)
@@ -149,29 +134,17 @@ check_names(Node *node, void *is_own)
 		return expression_tree_walker(node, check_names, is_own);
 	}
 	entry = (RangeTblEntry *) node;
-	if (entry->rtekind == RTE_SUBQUERY)
-	{
-		bool stays_own = *(bool *) is_own && strcmp(entry->eref->aliasname, "key_query") != 0;
-
-		return check_names((Node *) entry->subquery, &stays_own);
-	}
 	if (entry->relid < FirstNormalObjectId)
 		return false;
-	if (*(bool *) is_own)
-		check_table(entry->relid);
-	else if (rs_distrusts_caller())
+	if (!*(bool *) is_own)
 		rs_refuse_callers_table(entry->relid);
+	else if (entry->relid != rs_own_statement->table && entry->relid != rs_own_statement->other)
+		rs_require_same(false, rs_relation_label(entry->relid));
 	return false;
 }
 
-#if PG_VERSION_NUM < 190000
-typedef JumbleState *Jumble;
-#else
-typedef const JumbleState *Jumble;
-#endif
-
 static void
-check_query(ParseState *state, Query *query, Jumble jumble)
+check_query(ParseState *state, Query *query, RsJumble jumble)
 {
 	const RsOwnStatement *own = rs_own_statement;
 	bool is_own = own != NULL && state->p_sourcetext == own->text;

@@ -10,28 +10,16 @@
 
 #include "backend/backend.h"
 
-#include "nodes/pg_list.h"
-
-/* The objects of users that a statement may name, as lists of OIDs. */
-typedef struct RsNamedObjects
-{
-	List *tables; /* each stands for its partitions too */
-	List *functions;
-	List *types;
-	List *collations;
-} RsNamedObjects;
-
 /* One of our statements, and the objects that its names must mean. */
 typedef struct RsOwnStatement
 {
 	const char *text; /* the hooks recognize the statement by this address */
 	Oid table;
-	Oid other;            /* a second table, or InvalidOid */
-	const char *label;    /* with a second table: the name of the first one in the text */
-	RsNamedObjects named; /* further objects */
-	Node *condition;      /* an expression on the table that is added to WHERE, or NULL */
-	bool uses_index;      /* planner.c plans it with our settings */
-	const char *id;       /* with uses_index: the name of the id column */
+	Oid other;         /* a second table, or InvalidOid */
+	const char *label; /* with a second table: the name of the first one in the text */
+	Node *condition;   /* an expression on the table that is added to WHERE, or NULL */
+	bool uses_index;   /* planner.c plans it with our settings */
+	const char *id;    /* with uses_index: the name of the id column */
 } RsOwnStatement;
 
 /* The statement that is being prepared or executed, or NULL.  Restore it after an error, too. */

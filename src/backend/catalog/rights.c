@@ -300,6 +300,24 @@ check_grants(Oid relid, AclMode rights)
 }
 
 void
+rs_check_member(int32 id)
+{
+	const RsRow *row = rs_subscription_row_by_id(id);
+
+	if (row == NULL ||
+		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) != rs_objects(false)->change)
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
+				errmsg("subscription %d of ruststream.on_change does not exist", id),
+				errhint("Look up the name in the view ruststream.status."));
+	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be a member of the owner of subscription \"%s\"",
+					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
+				errhint("Use a role that is a member of %s.",
+						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+}
+
+void
 rs_catalog_check(void)
 {
 	const RsObjects *objects = rs_objects(false);
@@ -310,5 +328,8 @@ rs_catalog_check(void)
 	check_grants(objects->schedule, WRITING | ATTACHING);
 	check_grants(objects->source, WRITING | ATTACHING);
 	check_grants(objects->change, ATTACHING);
-	check_grants(get_relname_relid("slice", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("waiting", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("progress", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("loss", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("derived", objects->schema), WRITING | ATTACHING);
 }

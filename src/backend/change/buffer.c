@@ -14,24 +14,17 @@
 #include "postgres.h"
 
 #include "backend/change/change.h"
+#include "backend/change/log.h"
 #include "backend/compat.h"
-#include "backend/shmem/shmem.h"
 
-#include "access/htup_details.h"
-#include "access/relation.h"
 #include "access/xact.h"
-#include "catalog/indexing.h"
 #include "catalog/pg_type.h"
 #include "common/hashfn.h"
-#include "nodes/execnodes.h"
+#include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
-#include "utils/guc.h"
 #include "utils/memutils.h"
-#include "utils/rel.h"
-#include "utils/snapmgr.h"
-#include "utils/timestamp.h"
-#include "utils/xid8.h"
+#include "utils/syscache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_flush_changes);
 
@@ -40,29 +33,6 @@ PG_FUNCTION_INFO_V1(rs_sql_flush_changes);
 #define FULL_BYTES (256 * 1024)
 
 #define REMEMBERED_ROWS 128
-
-/* The columns of ruststream_internal.change. */
-enum
-{
-	LOG_SUBSCRIPTION_ID,
-	LOG_LANE,
-	LOG_SLICE,
-	LOG_DUE,
-	LOG_WRITER,
-	LOG_CAUSE,
-	LOG_ATTEMPT,
-	LOG_SOURCE_ID,
-	LOG_PART,
-	LOG_TOTAL,
-	LOG_ROWS,
-	LOG_VALS,
-	LOG_HAS_OLD,
-	LOG_NATTS
-};
-
-static const Oid log_types[LOG_NATTS] = {INT4OID, TEXTOID,      INT4OID, TIMESTAMPTZOID, XID8OID,
-										 XID8OID, INT4OID,      INT4OID, REGCLASSOID,    INT8OID,
-										 INT4OID, TEXTARRAYOID, BOOLOID};
 
 typedef struct RowBuffer
 {
@@ -91,6 +61,8 @@ static List *changed_sources;
 /* The transaction has begun to commit, so no further callback would write a buffer. */
 static bool is_committing;
 
+const RsWriter *rs_writing_run;
+
 /* ------------------------------------------------------------------ writing */
 
 /* Return the values of a buffer as an array of rows by columns. */
@@ -117,65 +89,23 @@ make_array(const RowBuffer *buffer, int width)
 											  -1, false, TYPALIGN_INT));
 }
 
-/* Return the oldest transaction that has led to this change.  A run sets it for its function. */
-static FullTransactionId
-find_cause(FullTransactionId writer)
-{
-	const char *setting = GetConfigOption("ruststream_session.cause", true, false);
-
-	if (setting == NULL || setting[0] == '\0' || setting[strspn(setting, "0123456789")] != '\0')
-		return writer;
-	return FullTransactionIdFromU64(
-		Min(strtou64(setting, NULL, 10), U64FromFullTransactionId(writer)));
-}
-
-/* Raise an error if a superuser has altered the log, so that a direct insert would be unsafe. */
 static void
-check_log(Relation log, CatalogIndexState indexes)
-{
-	bool fits = RelationGetNumberOfAttributes(log) == LOG_NATTS;
-
-	for (int i = 0; fits && i < LOG_NATTS; i++)
-		fits = TupleDescAttr(RelationGetDescr(log), i)->atttypid == log_types[i];
-	for (int i = 0; fits && i < indexes->ri_NumIndices; i++)
-		fits = indexes->ri_IndexRelationInfo[i]->ii_Expressions == NIL;
-	if (!fits)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("table ruststream_internal.change was altered"),
-				errdetail("Its columns have changed, or it has an index on an expression."),
-				errhint("Undo that change."));
-}
-
-/* Insert an entry directly, without an executor and without a check of privileges. */
-static void
-insert_entry(Relation log, const Changed *changed, const RowBuffer *buffer)
+append_entry(const Changed *changed, const RowBuffer *buffer)
 {
 	const RsOrigin *origin = &changed->origin;
-	FullTransactionId writer = GetTopFullTransactionId();
-	bool is_bulk = buffer->is_bulk || changed->rows > FULL_ROWS;
-	Datum values[LOG_NATTS] = {
-		[LOG_SUBSCRIPTION_ID] = Int32GetDatum(origin->subscription),
-		[LOG_LANE] = CStringGetTextDatum(is_bulk ? "bulk" : "live"),
-		[LOG_SLICE] = Int32GetDatum(-1),
-		[LOG_DUE] = TimestampTzGetDatum(GetCurrentTimestamp()),
-		[LOG_WRITER] = FullTransactionIdGetDatum(writer),
-		[LOG_CAUSE] = FullTransactionIdGetDatum(find_cause(writer)),
-		[LOG_ATTEMPT] = Int32GetDatum(0),
-		[LOG_SOURCE_ID] = Int32GetDatum(origin->source),
-		[LOG_ROWS] = Int32GetDatum(buffer->rows),
-		[LOG_VALS] = make_array(buffer, origin->width),
-		[LOG_HAS_OLD] = BoolGetDatum(buffer->has_old),
-	};
-	bool nulls[LOG_NATTS] = {
-		[LOG_SOURCE_ID] = origin->holds_keys, [LOG_PART] = true, [LOG_TOTAL] = true};
-	CatalogIndexState indexes = CatalogOpenIndexes(log);
+	FullTransactionId cause = GetTopFullTransactionId();
 
-	check_log(log, indexes);
-	/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
-	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
-	CatalogTupleInsertWithInfo(log, heap_form_tuple(RelationGetDescr(log), values, nulls), indexes);
-	PopActiveSnapshot();
-	CatalogCloseIndexes(indexes);
+	/* wait_for also waits for the changes that a run causes. */
+	if (rs_writing_run != NULL && FullTransactionIdPrecedes(rs_writing_run->cause, cause))
+		cause = rs_writing_run->cause;
+	rs_log_append(&(RsLogEntry){.subscription = origin->subscription,
+								.kind = origin->holds_keys ? RS_ENTRY_KEYS : RS_ENTRY_ROWS,
+								.is_bulk = buffer->is_bulk || changed->rows > FULL_ROWS,
+								.cause = cause,
+								.source = origin->source,
+								.rows = buffer->rows,
+								.values = make_array(buffer, origin->width),
+								.has_old = buffer->has_old});
 }
 
 /* Return true unless this transaction has removed the subscription since it recorded the rows. */
@@ -198,16 +128,12 @@ write_buffer(Changed *changed, const RowBuffer *buffer)
 	MemoryContext context =
 		AllocSetContextCreate(CurTransactionContext, "ruststream entry", ALLOCSET_DEFAULT_SIZES);
 	MemoryContext save = MemoryContextSwitchTo(context);
-	/* The transaction may have dropped the extension meanwhile. */
-	Relation log = try_relation_open(changed->origin.log, RowExclusiveLock);
 
-	if (log != NULL)
-	{
-		if (is_subscribed(changed))
-			insert_entry(log, changed, buffer);
-		relation_close(log, NoLock);
-		rs_wake_subscription_at_commit(changed->origin.log, changed->origin.subscription);
-	}
+	/* The transaction may have dropped the extension meanwhile. */
+	LockRelationOid(changed->origin.log, RowExclusiveLock);
+	if (SearchSysCacheExists1(RELOID, ObjectIdGetDatum(changed->origin.log)) &&
+		is_subscribed(changed))
+		append_entry(changed, buffer);
 	MemoryContextSwitchTo(save);
 	MemoryContextDelete(context);
 }
@@ -312,11 +238,10 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 }
 
 /*
- * ruststream_internal.flush_changes(): write all buffers.  Keep those of outer subtransactions,
- * because the current one may roll back their entries.
+ * Keep the buffers of outer subtransactions, because the current one may roll back their entries.
  */
-Datum
-rs_sql_flush_changes(PG_FUNCTION_ARGS)
+void
+rs_flush_changes(void)
 {
 	ListCell *cell;
 
@@ -333,6 +258,13 @@ rs_sql_flush_changes(PG_FUNCTION_ARGS)
 			buffer->written_level = GetCurrentTransactionNestLevel();
 		}
 	}
+}
+
+/* ruststream_internal.flush_changes() */
+Datum
+rs_sql_flush_changes(PG_FUNCTION_ARGS)
+{
+	rs_flush_changes();
 	PG_RETURN_VOID();
 }
 

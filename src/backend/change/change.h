@@ -1,12 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * change.h
- *	  The directory change/: the parts of ruststream.on_change that are written in C.
+ *	  The directory change/: the log of changes and the runs.  It knows no views.
  *
- * The row trigger of a source (record.c) turns changed rows into text (recorder.c), and buffer.c
- * appends them to the log.  removal.c records rows that vanish without a row trigger.  gate.c lets
- * the owner of a subscription use the log, and wait_for.c waits until the log is handled.
- * delivery/run.c drives the runs, whose logic is in src/sql/shared/change_run.sql.
+ * This header is about recording.  The row trigger of a source (record.c) turns changed rows into
+ * text (recorder.c), and buffer.c appends them to the log (log.h).  removal.c records rows that
+ * vanish without a row trigger.  run.h is about the runs, which take from the log.
  *
  *-------------------------------------------------------------------------
  */
@@ -15,6 +14,7 @@
 
 #include "backend/catalog/catalog.h"
 
+#include "access/transam.h"
 #include "executor/tuptable.h"
 #include "lib/stringinfo.h"
 
@@ -25,7 +25,7 @@ typedef struct RsOrigin
 {
 	int32 subscription;
 	int32 source;
-	bool holds_keys; /* the source has no key_query */
+	bool holds_keys; /* its recorded columns are the key */
 	int width;       /* the number of values per row, at least 1 */
 	Oid log;
 } RsOrigin;
@@ -82,6 +82,22 @@ extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRow
 /* Add a row to the log before the current subtransaction commits. */
 extern void rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind);
 
+/* Append all rows to the log now. */
+extern void rs_flush_changes(void);
+
+/* A run, while it writes. */
+typedef struct RsWriter
+{
+	int32 subscription;
+	FullTransactionId cause;
+
+	/* Return true if it writes the key in a row for rs_buffer_add.  May be NULL. */
+	bool (*is_being_written)(const char *row, void *arg);
+	void *arg;
+} RsWriter;
+
+extern const RsWriter *rs_writing_run;
+
 /* Register the transaction callbacks.  Called by _PG_init. */
 extern void rs_buffer_init(void);
 
@@ -92,10 +108,5 @@ extern void rs_record_truncate(const char *subscription, Relation table);
 
 /* Install the hook for TRUNCATE, DROP and DETACH of partitions.  Called by _PG_init. */
 extern void rs_removal_init(void);
-
-/* -------------------------------------------------------------- wait_for.c */
-
-/* Show or stop showing to wait_for that this session delivers for the role that has connected. */
-extern void rs_set_serving(bool is_serving);
 
 #endif /* RUSTSTREAM_CHANGE_H */

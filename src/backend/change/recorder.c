@@ -147,7 +147,8 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 	recorder->origin = (RsOrigin){
 		.subscription = DatumGetInt32(rs_row_get(subscription, RS_SUBSCRIPTION_ID)),
 		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
-		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY),
+		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) &&
+					  !DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED)),
 		.width = Max(list_length(recorded), 1),
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};
@@ -277,6 +278,18 @@ append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringIn
 	return is_complete;
 }
 
+/*
+ * Return true if a function has changed a key of its own run.  Recording that could go on forever.
+ */
+static bool
+is_own_change(const RsOrigin *origin, const StringInfoData *key)
+{
+	const RsWriter *run = rs_writing_run;
+
+	return run != NULL && run->subscription == origin->subscription &&
+		   run->is_being_written != NULL && run->is_being_written(key->data, run->arg);
+}
+
 void
 rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 {
@@ -298,6 +311,6 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 	is_complete = append_portable_values(recorder, row, &text);
 	if (nest_level > 0)
 		AtEOXact_GUC(true, nest_level);
-	if (is_complete || !recorder->origin.holds_keys)
+	if (!recorder->origin.holds_keys || (is_complete && !is_own_change(&recorder->origin, &text)))
 		rs_buffer_add(&recorder->origin, &text, kind);
 }

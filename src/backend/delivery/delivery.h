@@ -143,7 +143,6 @@ extern void rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscr
 extern void rs_engine_forget_subscription(RsEngine *engine);
 
 /* Discard the plans that runs have kept. */
-extern void rs_engine_forget_kept_plans(RsEngine *engine);
 
 /*
  * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing

@@ -9,6 +9,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
+#include "backend/derive/derive.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/relation.h"
@@ -16,8 +17,7 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
-#include "utils/array.h"
-#include "utils/datum.h"
+#include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/plancache.h"
@@ -49,17 +49,6 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 }
 
 void
-rs_engine_forget_kept_plans(RsEngine *engine)
-{
-	ListCell *cell;
-
-	foreach (cell, engine->run.kept)
-		SPI_freeplan(lfirst(cell));
-	list_free(engine->run.kept);
-	engine->run.kept = NIL;
-}
-
-void
 rs_engine_forget_subscription(RsEngine *engine)
 {
 	rs_leaves_forget(engine);
@@ -67,7 +56,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 		rs_plans_free(engine->queue_plans);
 	if (engine->subscription != NULL)
 		MemoryContextDelete(engine->subscription->context);
-	rs_engine_forget_kept_plans(engine);
+	engine->compiled = NULL;
 	engine->queue_plans = engine->plans = NULL;
 	engine->table = NULL;
 	engine->subscription = NULL;
@@ -198,45 +187,23 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 		engine->has_new_columns |= follow_columns(subscription->dead_letter_table);
 }
 
-/* Load the subscription again after DDL for a relation below its view. */
-static void
-watch_view(NullableDatum id)
-{
-	ArrayType *relations = DatumGetArrayTypeP(rs_call_own("view_relations", 1, &id).value);
-	ArrayIterator iterator = array_create_iterator(relations, 0, NULL);
-	Datum relation;
-	bool isnull;
-
-	while (array_iterate(iterator, &relation, &isnull))
-		rs_watch_relation(DatumGetObjectId(relation));
-}
-
 /*
- * Take a subscription that has runs.  If it can run here, first compare its sources with the
- * catalog, and make its plan.  That raises an error if it is broken.
+ * Take a subscription that has runs.  If it can run here, compile it.  That raises an error if it
+ * is broken, which rs_recover_run handles.
  */
 static void
-take_with_plan(RsEngine *engine, RsSubscription *subscription)
+take_with_runs(RsEngine *engine, RsSubscription *subscription)
 {
-	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
-
-	/* After an error, the abort frees the subscription. */
-	MemoryContextSetParent(subscription->context, CurTransactionContext);
-	if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
-	{
-		Datum plan;
-		MemoryContext save;
-
-		watch_view(id);
-		(void) rs_call_own("follow", 1, &id);
-		plan = rs_call_own("make_plan", 1, &id).value;
-		save = MemoryContextSwitchTo(subscription->context);
-		engine->run.plan = datumCopy(plan, false, -1);
-		MemoryContextSwitchTo(save);
-	}
-	MemoryContextSetParent(subscription->context, engine->context);
 	engine->subscription = subscription;
 	engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
+	if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
+	{
+		int nest_level = NewGUCNestLevel();
+
+		rs_give_way();
+		engine->compiled = rs_compile(subscription, engine->generation);
+		AtEOXact_GUC(false, nest_level);
+	}
 }
 
 /* Load the subscription in a separate transaction.  Return false if one of its tables is locked. */
@@ -266,7 +233,7 @@ load_subscription(RsEngine *engine)
 		return false;
 	}
 	if (subscription != NULL && subscription->has_runs)
-		take_with_plan(engine, subscription);
+		take_with_runs(engine, subscription);
 	else if (subscription != NULL)
 	{
 		rs_engine_take_subscription(engine, subscription);

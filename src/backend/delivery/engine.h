@@ -91,7 +91,8 @@ typedef struct RsYield
 	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
 } RsYield;
 
-/* Rows that have come back, so that they are due immediately.  The engine skips them for a while.
+/*
+ * Rows that have come back, so that they are due immediately.  The engine skips them for a while.
  */
 typedef struct RsSkipList
 {
@@ -185,12 +186,8 @@ typedef struct RsEngine
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	RsIdType id_type;
 	bool has_new_columns; /* this process has seen the queue or its dead-letter table with others */
-	TransactionId version; /* of the subscription, to notice a resume */
-	struct
-	{
-		Datum plan; /* a ruststream_internal.plan, in the subscription's memory */
-		List *kept; /* the SPI plans of its mappings and of its call */
-	} run;          /* instead of plans and form, if the subscription has runs (run.c) */
+	TransactionId version;       /* of the subscription, to notice a resume */
+	struct RsCompiled *compiled; /* instead of plans and form, if the subscription has runs */
 
 	/* These carry knowledge from one claim to the next. */
 	RsLimit limit;          /* claim.c */

@@ -12,7 +12,7 @@
  * for example because a foreign key refers to it.
  *
  * ends.c counts the process deaths.  The column ruststream_internal.subscription.set_aside stores
- *the ids of the rows that are set aside.
+ * the ids of the rows that are set aside.
  *
  *-------------------------------------------------------------------------
  */

@@ -109,7 +109,8 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 		rs_value_set(values, RS_PARAM_FLOOR_PRIORITY, Int64GetDatum(floor.priority));
 		rs_value_set(values, RS_PARAM_FLOOR_DUE, TimestampTzGetDatum(floor.due));
 	}
-	/* A parked row shows all workers when its key has failed, and so whether retry_delay is over.
+	/*
+	 * A parked row shows all workers when its key has failed, and so whether retry_delay is over.
 	 */
 	if (subscription->coalescing)
 	{

@@ -478,7 +478,8 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	/* From PostgreSQL 18 on, a cache remembers that the extension was missing. */
 	if (prepared && !had_extension)
 		AcceptInvalidationMessages();
-	/* The prepared transaction may have created the extension.  With Citus, we may become a node.
+	/*
+	 * The prepared transaction may have created the extension.  With Citus, we may become a node.
 	 */
 	if (((prepared && !had_extension) || creates_extension) && has_extension())
 		rs_wake_supervisor_at_commit();

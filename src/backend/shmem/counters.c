@@ -229,7 +229,8 @@ rs_stats_attach(const RsSubscription *subscription)
 	if (rs_my_slot != NULL)
 	{
 		rs_my_slot->subscription = subscription->id;
-		/* A worker keeps the role that it connected as, even if the subscription has a new owner.
+		/*
+		 * A worker keeps the role that it connected as, even if the subscription has a new owner.
 		 */
 		if (!rs_slot_is_worker(rs_my_slot))
 			rs_my_slot->entry.owner = subscription->owner;

@@ -668,7 +668,8 @@ extern void rs_duty_watch(void);
  */
 extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
 
-/* Return true if the taken duty was not announced, and no claim had left a time for its next row.
+/*
+ * Return true if the taken duty was not announced, and no claim had left a time for its next row.
  */
 extern bool rs_duty_is_poll(void);
 

@@ -49,6 +49,7 @@
 #include "utils/rel.h"
 #include "utils/typcache.h"
 
+#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/trace/trace.h"
 
@@ -241,12 +242,14 @@ find_obstacle(const Query *query, Node *output, const Use *use)
 {
 	ListCell *cell;
 
-	if (has_limit(query) && varies(output, &(Peers){query, NIL, use}))
+	if (has_limit(query) && !RS_DEFECT("pass_limit") && varies(output, &(Peers){query, NIL, use}))
 		return "it is read below a LIMIT";
-	if (query->distinctClause != NIL && varies(output, &(Peers){query, query->distinctClause, use}))
+	if (query->distinctClause != NIL && !RS_DEFECT("pass_distinct") &&
+		varies(output, &(Peers){query, query->distinctClause, use}))
 		return "it is read below a DISTINCT whose columns do not determine column %s";
 	foreach (cell, query->windowClause)
-		if (varies(output, &(Peers){query, lfirst_node(WindowClause, cell)->partitionClause, use}))
+		if (!RS_DEFECT("pass_window") &&
+			varies(output, &(Peers){query, lfirst_node(WindowClause, cell)->partitionClause, use}))
 			return "it is read below a window whose partition does not determine column %s";
 	if (query->groupClause != NIL && varies(output, &(Peers){query, query->groupClause, use}))
 		return "it is read below a GROUP BY whose equal values can differ in column %s";
@@ -457,9 +460,6 @@ check_term(Node *term, const Use *use)
 {
 	if (contain_volatile_functions(term))
 		return fail(use, "column %s is computed by a volatile function");
-	if (!rs_term_is_writable(term))
-		return fail(use,
-					"column %s mixes collations, or compares by an operator without naming it");
 	return term;
 }
 

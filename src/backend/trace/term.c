@@ -55,62 +55,6 @@ rs_term_collate(Node *term, Oid collation)
 	return (Node *) clause;
 }
 
-/* Return the operators that SQL for a node finds only in the search path. */
-static List *
-unqualified_operators(const Node *node)
-{
-	List *operators = NIL;
-	ListCell *cell;
-
-	if (IsA(node, DistinctExpr) || IsA(node, NullIfExpr))
-		return list_make1_oid(((OpExpr *) node)->opno);
-	if (IsA(node, RowCompareExpr))
-		return ((RowCompareExpr *) node)->opnos;
-	if (!IsA(node, CaseExpr) || ((CaseExpr *) node)->arg == NULL)
-		return NIL;
-	foreach (cell, ((CaseExpr *) node)->args)
-	{
-		Node *test = strip_implicit_coercions((Node *) lfirst_node(CaseWhen, cell)->expr);
-
-		operators = lappend_oid(operators, castNode(OpExpr, test)->opno);
-	}
-	return operators;
-}
-
-static bool
-is_misread(Node *node, Oid *collation)
-{
-	ListCell *cell;
-
-	if (node == NULL)
-		return false;
-	foreach (cell, unqualified_operators(node))
-		if (lfirst_oid(cell) >= FirstNormalObjectId)
-			return true;
-	if (IsA(node, CollateExpr))
-	{
-		Oid own = ((CollateExpr *) node)->collOid;
-
-		if (own == DEFAULT_COLLATION_OID || (OidIsValid(*collation) && own != *collation))
-			return true;
-		*collation = own;
-	}
-	return expression_tree_walker(node, is_misread, collation);
-}
-
-/*
- * Return true if the SQL for a term means the same as the term.  IS DISTINCT FROM and the like
- * cannot name the schema of an operator, so they would compare citext as text.  And a COLLATE from
- * a subquery is explicit in the term, so it can override a collation, or conflict with another.
- */
-bool
-rs_term_is_writable(Node *term)
-{
-	Oid collation = InvalidOid;
-
-	return !is_misread(term, &collation);
-}
-
 /* Return true if strings are equal in this collation only if their bytes are. */
 bool
 rs_collation_is_exact(Oid collation)

@@ -1,83 +1,88 @@
 /*-------------------------------------------------------------------------
  *
  * trace.c
- *	  ruststream_internal.trace: return the mappings of all tables of a view.
+ *	  Return the mappings of all tables of a view.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
-#include "catalog/pg_type_d.h"
-#include "funcapi.h"
-#include "nodes/makefuncs.h"
-#include "utils/array.h"
-#include "utils/builtins.h"
-#include "utils/lsyscache.h"
-#include "utils/memutils.h"
-#include "utils/tuplestore.h"
-
 #include "backend/compat.h"
 #include "backend/trace/trace.h"
+
+#include "optimizer/optimizer.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
 
 /* With more combinations of choices than this, an occurrence is traced without making any. */
 #define MAX_COMBINATIONS 64
 
-static void
-check_view(Oid view)
+typedef struct Occurrence
 {
-	if (get_rel_relkind(view) != RELKIND_VIEW)
-		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
-				errmsg("\"%s\" is not a view",
-					   DatumGetCString(DirectFunctionCall1(regclassout, ObjectIdGetDatum(view)))),
-				errhint("Create a view with the query, and pass its name."));
-	if (!rs_class_ownercheck(view, GetUserId()) &&
-		pg_class_aclcheck(view, GetUserId(), ACL_SELECT) != ACLCHECK_OK)
-		aclcheck_error(ACLCHECK_NO_PRIV, OBJECT_VIEW, get_rel_name(view));
+	const RsTree *tree;
+	const RsPart *part;
+	Oid view;
+	List *key;
+	MemoryContext results;
+} Occurrence;
+
+/* Return a reason with the name of a column in place of its %s. */
+static const char *
+explain(const char *reason, const char *column)
+{
+	const char *gap = strstr(reason, "%s");
+
+	return gap ? psprintf("%.*s\"%s\"%s", (int) (gap - reason), reason, column, gap + 2)
+			   : pstrdup(reason);
 }
 
-/* Return a Var with the base type for each of these columns of a view. */
-static List *
-find_key(Oid view, ArrayType *names)
+static RsStep *
+copy_step(const RsFacts *facts, const RsStep *original)
 {
-	ArrayIterator iterator = array_create_iterator(names, 0, NULL);
-	List *key = NIL;
-	Datum value;
-	bool is_null;
+	const RangeTblEntry *table = rs_trace_table(facts->tree, original->relation);
+	RsStep *step = palloc(sizeof(RsStep));
 
-	while (array_iterate(iterator, &value, &is_null))
-	{
-		const char *name = is_null ? "" : NameStr(*DatumGetName(value));
-		AttrNumber number = get_attnum(view, name);
-		Oid type;
-		int32 typmod;
-		Oid collation;
-
-		if (number <= 0)
-			ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
-					errmsg("view \"%s\" has no column \"%s\"", get_rel_name(view), name),
-					errhint("Name columns of the view in the key."));
-		get_atttypetypmodcoll(view, number, &type, &typmod, &collation);
-		key = lappend(key, makeVar(0, number, getBaseType(type), -1, collation, 0));
-	}
-	if (key == NIL)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE), errmsg("the key has no columns"),
-				errhint("Name the columns that identify a row of the view."));
-	return key;
+	*step = (RsStep){.relation = original->relation,
+					 .table = table != NULL ? table->relid : InvalidOid,
+					 .inherits = table != NULL && table->inh,
+					 .call = rs_copy_node(rs_trace_call(facts, original->relation)),
+					 .conditions = rs_copy_node(original->conditions)};
+	return step;
 }
 
+/* Return the mapping for some choices.  Only the result is in the caller's memory. */
 static RsMapping *
-map(const RsTree *tree, const RsPart *source, Oid view, List *key, RsChoices *choices)
+map(const Occurrence *occurrence, RsChoices *choices)
 {
-	RsFacts *facts = rs_trace_facts(tree, source, key, choices);
+	const RsFacts *facts =
+		rs_trace_facts(occurrence->tree, occurrence->part, occurrence->key, choices);
+	const RsRoute *route = rs_trace_route(facts, occurrence->key);
+	MemoryContext save = MemoryContextSwitchTo(occurrence->results);
+	RsMapping *mapping = palloc0(sizeof(RsMapping));
+	ListCell *cell;
 
-	return rs_trace_mapping(facts, rs_trace_route(facts, key), view, key);
+	mapping->source = rs_trace_table(occurrence->tree, occurrence->part->id)->relid;
+	mapping->key = rs_copy_node(route->key);
+	mapping->found = route->found;
+	foreach (cell, route->steps)
+		mapping->steps = lappend(mapping->steps, copy_step(facts, lfirst(cell)));
+	foreach (cell, route->key)
+	{
+		const Var *column = list_nth(occurrence->key, foreach_current_index(cell));
+
+		if (lfirst(cell) == NULL && mapping->reason == NULL)
+			mapping->reason = explain(list_nth(facts->reasons, foreach_current_index(cell)),
+									  get_attname(occurrence->view, column->varattno, false));
+	}
+	MemoryContextSwitchTo(save);
+	return mapping;
 }
 
 /* Return the mappings of an occurrence: one if that finds the key, or else one per choice. */
 static List *
-map_occurrence(const RsTree *tree, const RsPart *source, Oid view, List *key)
+map_occurrence(const Occurrence *occurrence)
 {
-	RsMapping *single = map(tree, source, view, key, NULL);
+	RsMapping *single = map(occurrence, NULL);
 	RsChoices choices = {NIL};
 	List *mappings = NIL;
 
@@ -85,10 +90,10 @@ map_occurrence(const RsTree *tree, const RsPart *source, Oid view, List *key)
 		return list_make1(single);
 	do
 	{
-		RsMapping *mapping = map(tree, source, view, key, &choices);
+		RsMapping *mapping = map(occurrence, &choices);
 
-		if (mapping->query == NULL)
-			return list_make1(single->query == NULL ? mapping : single);
+		if (mapping->found == 0)
+			return list_make1(single->found == 0 ? mapping : single);
 		if (list_length(mappings) == MAX_COMBINATIONS)
 			return list_make1(single);
 		mappings = lappend(mappings, mapping);
@@ -96,81 +101,39 @@ map_occurrence(const RsTree *tree, const RsPart *source, Oid view, List *key)
 	return mappings;
 }
 
-/* Convert a list of OIDs, integers or names. */
-static Datum
-to_array(const List *list, Oid type)
+List *
+rs_trace_view(Oid view, List *key)
 {
-	ArrayBuildState *array = initArrayResult(type, CurrentMemoryContext, false);
-	ListCell *cell;
-
-	foreach (cell, list)
-	{
-		Datum value;
-
-		if (type == OIDOID)
-			value = ObjectIdGetDatum(lfirst_oid(cell));
-		else if (type == INT2OID)
-			value = Int16GetDatum(lfirst_int(cell));
-		else
-			value = DirectFunctionCall1(namein, CStringGetDatum(lfirst(cell)));
-		accumArrayResult(array, value, false, type, CurrentMemoryContext);
-	}
-	return makeArrayResult(array, CurrentMemoryContext);
-}
-
-static void
-put_mapping(ReturnSetInfo *result, const RsMapping *mapping)
-{
-	Datum values[] = {ObjectIdGetDatum(mapping->source),
-					  to_array(mapping->key_columns, NAMEOID),
-					  CStringGetTextDatum(mapping->query ? mapping->query : ""),
-					  CStringGetTextDatum(mapping->reason ? mapping->reason : ""),
-					  to_array(mapping->read_tables, OIDOID),
-					  to_array(mapping->read_columns, INT2OID)};
-	bool nulls[lengthof(values)] = {false, false, mapping->query == NULL, mapping->reason == NULL};
-
-	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
-}
-
-PG_FUNCTION_INFO_V1(rs_sql_trace);
-Datum
-rs_sql_trace(PG_FUNCTION_ARGS)
-{
-	Oid view = PG_GETARG_OID(0);
-	MemoryContext caller = CurrentMemoryContext;
+	Occurrence occurrence = {rs_trace_tree(view), NULL, view, key, CurrentMemoryContext};
 	MemoryContext scratch =
-		AllocSetContextCreate(caller, "ruststream trace", ALLOCSET_DEFAULT_SIZES);
-	List *seen = NIL;
-	const RsTree *tree;
-	List *key;
-	ListCell *part;
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream trace", ALLOCSET_DEFAULT_SIZES);
+	List *mappings = NIL;
 	ListCell *cell;
 
-	check_view(view);
-	tree = rs_trace_tree(view);
-	key = find_key(view, PG_GETARG_ARRAYTYPE_P(1));
-	InitMaterializedSRF(fcinfo, 0);
-	foreach (part, tree->parts)
+	foreach (cell, occurrence.tree->parts)
 	{
-		List *mappings;
+		List *found;
 
-		if (rs_trace_table(tree, ((RsPart *) lfirst(part))->id) == NULL)
+		occurrence.part = lfirst(cell);
+		if (rs_trace_table(occurrence.tree, occurrence.part->id) == NULL)
 			continue;
 		MemoryContextSwitchTo(scratch);
-		mappings = map_occurrence(tree, lfirst(part), view, key);
-		MemoryContextSwitchTo(caller);
-		foreach (cell, mappings)
-		{
-			const RsMapping *mapping = lfirst(cell);
-			String *identity = makeString(psprintf(
-				"%u %s", mapping->source, mapping->query ? mapping->query : mapping->reason));
-
-			if (list_member(seen, identity))
-				continue;
-			seen = lappend(seen, identity);
-			put_mapping((ReturnSetInfo *) fcinfo->resultinfo, mapping);
-		}
+		found = map_occurrence(&occurrence);
+		MemoryContextSwitchTo(occurrence.results);
+		mappings = list_concat(mappings, found);
 		MemoryContextReset(scratch);
 	}
-	return (Datum) 0;
+	MemoryContextDelete(scratch);
+	return mappings;
+}
+
+List *
+rs_mapping_columns(const RsMapping *mapping, int first_step)
+{
+	List *terms = list_make1(mapping->key);
+	ListCell *cell;
+
+	for_each_from(cell, mapping->steps, first_step) terms = lappend(
+		lappend(terms, ((RsStep *) lfirst(cell))->conditions), ((RsStep *) lfirst(cell))->call);
+	return list_concat_unique(NIL, pull_var_clause((Node *) terms, 0));
 }

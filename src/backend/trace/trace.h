@@ -3,16 +3,16 @@
  * trace.h
  *	  Trace a changed row of a table to the keys of a view that it can affect.
  *
- * The result for one occurrence of a table in the view is a "mapping": a query from changed rows
- * to a superset of the affected keys, or of a part of their columns.  It is made in four steps:
+ * The result for one occurrence of a table in the view is a "mapping": the joins that lead from
+ * changed rows to a superset of the affected keys, or of a part of their columns.  It is made in
+ * three steps:
  *
  *	tree.c		expands the view into a tree of parts
  *	facts.c		finds the rows that must exist, and the conditions that must hold between them, if
  *				a row of the occurrence matters to a key.  Its head says why they hold
  *	route.c		chooses the tables that lead from that row to the key, and their order
- *	mapping.c	writes the query
  *
- * trace.c has the SQL function, and term.c small helpers.  Each step may drop a fact, because a
+ * trace.c combines them, and term.c small helpers.  Each step may drop a fact, because a
  * mapping with fewer conditions returns more keys.  Nothing here evaluates an expression.
  *
  *-------------------------------------------------------------------------
@@ -79,6 +79,11 @@ typedef struct RsStep
 {
 	int relation;
 	List *conditions; /* terms that join it to the relations of the earlier steps */
+
+	/* Only in a mapping: */
+	Oid table; /* InvalidOid: the relation is the result of a call */
+	bool inherits;
+	Node *call;
 } RsStep;
 
 typedef struct RsRoute
@@ -88,16 +93,22 @@ typedef struct RsRoute
 	int found;   /* the number of those terms */
 } RsRoute;
 
-/* The result columns of ruststream_internal.trace. */
 typedef struct RsMapping
 {
 	Oid source;
-	List *key_columns;
-	char *query;
-	const char *reason;
-	List *read_tables;
-	List *read_columns;
+	List *steps; /* this and the next two as in its route */
+	List *key;
+	int found;
+	const char *reason; /* why it does not find the whole key, or NULL */
 } RsMapping;
+
+/* trace.c.  A key is a list of Vars for columns of the view, with their base types. */
+
+/* Return the mappings of all occurrences of tables in a view.  This locks its views and tables. */
+extern List *rs_trace_view(Oid view, List *key);
+
+/* Return the distinct Vars that the key of a mapping needs, and its steps from this one on. */
+extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 
 /* tree.c */
 extern RsTree *rs_trace_tree(Oid view);
@@ -107,11 +118,10 @@ extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 extern Bitmapset *rs_term_relations(Node *term);
 extern Node *rs_term_bare(Node *term);
 extern Node *rs_term_collate(Node *term, Oid collation);
-extern bool rs_term_is_writable(Node *term);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
 
-/* facts.c.  A key is a list of Vars for columns of the view. */
+/* facts.c */
 extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, List *key,
 							   RsChoices *choices);
 extern bool rs_next_choices(RsChoices *choices);
@@ -119,8 +129,5 @@ extern Node *rs_trace_call(const RsFacts *facts, int id);
 
 /* route.c */
 extern RsRoute *rs_trace_route(const RsFacts *facts, List *key);
-
-/* mapping.c */
-extern RsMapping *rs_trace_mapping(const RsFacts *facts, const RsRoute *route, Oid view, List *key);
 
 #endif /* RUSTSTREAM_TRACE_H */

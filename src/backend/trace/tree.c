@@ -12,6 +12,7 @@
 #include "parser/parsetree.h"
 #include "rewrite/rewriteHandler.h"
 
+#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/trace/trace.h"
 
@@ -154,12 +155,11 @@ add_from(RsTree *tree, RsPart *parent, Node *node, bool optional)
 	else if (IsA(node, JoinExpr))
 	{
 		JoinExpr *join = (JoinExpr *) node;
+		bool is_outer = join->jointype != JOIN_INNER && !RS_DEFECT("ignore_outer_join");
 
 		part = add_part(tree, parent, node);
-		add_from(tree, part, join->larg,
-				 join->jointype != JOIN_INNER && join->jointype != JOIN_LEFT);
-		add_from(tree, part, join->rarg,
-				 join->jointype != JOIN_INNER && join->jointype != JOIN_RIGHT);
+		add_from(tree, part, join->larg, is_outer && join->jointype != JOIN_LEFT);
+		add_from(tree, part, join->rarg, is_outer && join->jointype != JOIN_RIGHT);
 		add_sublinks(tree, part, join->quals);
 	}
 	else if (IsA(node, SetOperationStmt))

@@ -20,54 +20,36 @@ RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_wake_runs';
 
+-- Wait for the runs in progress, and keep new ones from starting until the transaction ends.
+CREATE OR REPLACE FUNCTION ruststream_internal.stop_runs(subscription_id integer)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_stop_runs';
+
 -- Check a subscription's settings and privileges, and return its function.  Error: 42501 not a member of its owner.
 CREATE OR REPLACE FUNCTION ruststream_internal.function_of(subscription_id integer)
 RETURNS oid
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_function_of';
 
--- Execute DDL for a table.  A superuser does so as the table's owner, because opening a table may evaluate its partition key.
+-- Execute DDL for a table.  A superuser does so as its owner, because opening a table may evaluate its partition key.
 CREATE OR REPLACE FUNCTION ruststream_internal.alter_table(relation regclass, statement text)
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
--- Call start_derived as another role.  Error: 42501 the caller is no superuser, or workers cannot connect as that role.
-CREATE OR REPLACE FUNCTION ruststream_internal.derive_as(owner oid, path text, u ruststream_internal.subscription,
-	d ruststream_internal.derived)
+-- Check a key query, and add or replace a source.  Error: 42501 not a member of the subscription's owner.
+CREATE OR REPLACE FUNCTION ruststream_internal.add_source(subscription_id integer, path text, source regclass,
+	key name[], columns name[], key_query text, backfill boolean)
 RETURNS void
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'rs_sql_derive_as';
+AS 'MODULE_PATHNAME', 'rs_sql_add_source';
 
-/*
- * Open a cursor for a query, with the next three arguments.  Workers and drains keep the plans of small runs.
- * Error: 40001 the query has found an object that is not in "named".
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.open_mapping(statement text, entries ruststream_internal.change[],
-	slice integer, skipped integer, is_small boolean, named ruststream_internal.named_objects)
-RETURNS refcursor
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rs_sql_open_mapping';
-
--- Execute the statement that calls a run's function for these keys.  Workers and drains enforce the timeout.
-CREATE OR REPLACE FUNCTION ruststream_internal.call_function(statement text, keys text[], path text, timeout interval,
-	named ruststream_internal.named_objects)
+-- Delete the row of a source.  Error: 42501 not a member of the subscription's owner.
+CREATE OR REPLACE FUNCTION ruststream_internal.remove_source(subscription_id integer, source regclass)
 RETURNS void
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rs_sql_call_function';
-
-/*
- * wait_for: return when all changes that were committed before the call have been handled.
- *
- *	subscription	a subscription of on_change or derive, including the derived tables that it reads; NULL: all those of whose
- *					owner the caller is a member, including the changes that their runs cause
- *
- * Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 it does not follow tables, 55000 it is
- * paused or broken, or the timeout has passed.
- */
-CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rs_sql_wait_for';
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_remove_source';
 
 -- Return the role as which a subscription runs.  The subscription must not be a copy.
 CREATE OR REPLACE FUNCTION ruststream_internal.owner_of(s ruststream_internal.subscription)
@@ -76,3 +58,46 @@ LANGUAGE sql STABLE
 AS $$
 SELECT s.owner;
 $$;
+
+/*
+ * refresh: handle keys again, behind the live changes.
+ *
+ *	key_query	a query that returns the keys; it runs now, as the caller.  NULL: all keys of all sources.  That also
+ *				ends the state "broken" after keys may have vanished unrecorded, and drops the rows for which
+ *				a source's key_query keeps failing
+ *
+ * Only members of the subscription's owner may call it.  Errors: 42704 no such subscription, 42809 it does not follow
+ * tables, 42501, 42804 the query does not return the key, and the reason if the subscription is broken.
+ */
+CREATE OR REPLACE FUNCTION ruststream.refresh(subscription text, key_query text DEFAULT NULL)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_refresh';
+
+/*
+ * run_pending: handle the waiting changes now, in the caller's transaction, including that transaction's own.  It is
+ * meant for tests.  An error of the function is raised.  Workers wait for the subscription until the transaction ends.
+ *
+ *	subscription	includes the caller's derived tables that it reads; NULL: all of the caller's subscriptions of
+ *					on_change and derive, until they cause no more changes
+ *
+ * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not connected
+ * as its owner, 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
+ */
+CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
+RETURNS bigint
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_run_pending';
+
+/*
+ * wait_for: return when all changes that were committed before the call have been handled.
+ *
+ *	subscription	a subscription of on_change or derive, including the derived tables that it reads; NULL: all those
+ *					of whose owner the caller is a member, including the changes that their runs cause
+ *
+ * Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 it does not follow tables, 55000 it is
+ * paused or broken, only its triggers exist, or the timeout has passed.
+ */
+CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_wait_for';

@@ -1,6 +1,28 @@
 /*
- * What ruststream.status and ruststream.why say about a subscription of on_change.
+ * The answers of ruststream.status and ruststream.why about a subscription of on_change or derive.
  */
+
+/*
+ * How often the work of each subscription has failed or given way in a row.  "failure" is a sentence about the key that
+ * has failed most often.  is_stopped is true if work fails that cannot be divided, so that no key gets past it.
+ */
+CREATE OR REPLACE VIEW ruststream_internal.setback WITH (security_barrier) AS
+SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
+	greatest(p.waits, (SELECT max(w.waits) FROM unnest('{split, failed}'::text[]) AS l, LATERAL (
+		SELECT o.waits FROM ruststream_internal.waiting AS o
+		WHERE o.subscription_id = v.id AND o.lane = l LIMIT 1000) AS w)) AS waits,
+	CASE WHEN v.is_member AND f.id IS NOT NULL THEN format('Key %s has failed%s', f.id, coalesce((
+		SELECT ': ' || h.message FROM ruststream_internal.failure_history AS h
+		WHERE h.subscription_id = v.id AND h.row_id = f.id ORDER BY h.id DESC LIMIT 1), '.')) END AS failure
+FROM ruststream_internal.visible_subscription AS v
+	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
+	LEFT JOIN LATERAL (
+		SELECT w.failures, ruststream_internal.failure_id(s.relation, w.vals) AS id
+		FROM (SELECT * FROM ruststream_internal.waiting AS o
+				WHERE o.subscription_id = v.id AND o.lane = 'failed' AND o.failures > 0 LIMIT 1000) AS w
+			LEFT JOIN ruststream_internal.source AS s ON s.id = w.source_id
+		ORDER BY w.failures DESC, w.due LIMIT 1) AS f ON true
+WHERE v.queue = 'ruststream_internal.change'::regclass;
 
 -- Return the reason why a subscription may miss changes, followed by the remedy, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.change_problem(subscription_id integer)
@@ -10,8 +32,9 @@ AS $$
 DECLARE
 	hint pg_catalog.text;
 BEGIN
-	PERFORM ruststream_internal.log_check(subscription_id);
-	RETURN ruststream_internal.log_lost(subscription_id) || '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
+	PERFORM ruststream_internal.check_sources($1);
+	RETURN ruststream_internal.first_loss($1)
+		|| '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
 EXCEPTION
 	WHEN lock_not_available THEN
 		RAISE;
@@ -20,14 +43,35 @@ EXCEPTION
 		RETURN concat_ws('. ', SQLERRM, nullif(hint, ''));
 END $$;
 
+-- Return the same if changes do not reach a subscription, because a derived table before it has stopped.
+CREATE OR REPLACE FUNCTION ruststream_internal.upstream_problem(subscription_id integer)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN (SELECT format('it depends on derived table %s, which is %s. Start subscription "%s" again.',
+			d.target, t.state, s.name)
+		FROM unnest(ruststream_internal.upstream($1)) AS u (id)
+			JOIN ruststream_internal.subscription AS s ON s.id = u.id
+			JOIN ruststream_internal.derived AS d ON d.subscription_id = u.id,
+			LATERAL (SELECT CASE
+				WHEN NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN 'copied'
+				WHEN s.paused THEN 'paused'
+				WHEN ruststream_internal.change_problem(u.id) IS NOT NULL OR EXISTS (
+					SELECT FROM ruststream_internal.counters() AS c
+					WHERE c.subscription_id = u.id AND c.broken IS NOT NULL)
+				THEN 'broken' END OFFSET 0) AS t (state)
+		WHERE t.state IS NOT NULL ORDER BY u.id LIMIT 1);
+END $$;
+
 /*
- * Count the recorded rows and keys, for depth.  A key may be counted twice, and running keys are included.  An entry
- * for a whole source counts as one.  Read at most 10,000 entries per lane, but 100,000 of the bulk lane, whose entries are large.
+ * Count the recorded rows and the waiting keys, for depth.  A key may be counted twice, and running keys are included.
+ * An entry for a whole table counts as one.  Read at most 100,000 entries, and 10,000 keys per lane.
  *
- * progress and time_left are about the entries that have a total.  Those of one result have the same time.
+ * progress and time_left are about a refresh, or else about the bulk lane.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint, OUT capped boolean,
-	OUT oldest interval, OUT problem text, OUT progress double precision, OUT time_left interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint,
+	OUT capped boolean, OUT oldest interval, OUT problem text, OUT progress double precision, OUT time_left interval)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -38,144 +82,180 @@ SET jit = off
 AS $$
 DECLARE
 	now CONSTANT pg_catalog.timestamptz := clock_timestamp();
-	since pg_catalog.timestamptz;
+	p ruststream_internal.progress := (SELECT o FROM ruststream_internal.progress AS o WHERE o.subscription_id = $1);
+	log pg_catalog.record;
+	keys pg_catalog.record;
 	spent interval;
 BEGIN
-	problem := ruststream_internal.change_problem($1);
-	WITH entry AS (
-		SELECT l.lane, c.rows, c.due, c.total, c.is_whole, c.number = l.most AS is_last, l.lane <> 'failed' OR c.due <= now AS is_due
-		FROM (VALUES ('live', 10000), ('rest', 10000), ('failed', 10000), ('bulk', 100000)) AS l (lane, most),
-			LATERAL (SELECT greatest(o.rows, 1) AS rows, o.due, o.total, o.vals IS NULL AS is_whole, row_number() OVER (ROWS UNBOUNDED PRECEDING) AS number
-				FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane LIMIT l.most) AS c),
-	result AS (
-		SELECT e.due, greatest(max(e.total), sum(e.rows)) AS total, sum(e.rows) AS remaining FROM entry AS e WHERE e.total > 0 GROUP BY e.due)
-	SELECT coalesce(sum(e.rows) FILTER (WHERE e.is_due), 0), count(*) FILTER (WHERE NOT e.is_due), coalesce(bool_or(e.is_last OR e.is_whole), false),
-		min(e.due) FILTER (WHERE e.is_due AND isfinite(e.due)),
-		CASE WHEN bool_or(e.is_last AND e.lane = 'bulk') THEN NULL WHEN bool_or(e.is_whole) THEN 0
-			ELSE (SELECT 1 - sum(r.remaining) / sum(r.total) FROM result AS r) END,
-		(SELECT now - min(r.due) FROM result AS r WHERE isfinite(r.due) AND r.due <= now)
-		INTO ready, waiting, capped, since, progress, spent
-		FROM entry AS e;
-	oldest := now - least(since, CASE WHEN since IS NOT NULL THEN now END);
+	problem := coalesce(ruststream_internal.change_problem($1), ruststream_internal.upstream_problem($1));
+	SELECT coalesce(sum(greatest(c.rows, 1)), 0) AS rows, count(*) = 100000 AS is_capped, min(c.at) AS since,
+		bool_or(c.kind IN ('table', 'refresh')) IS TRUE AS has_whole
+	INTO log FROM (SELECT * FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 LIMIT 100000) AS c;
+	SELECT sum(w.due) AS due, sum(w.rows - w.due) AS later, max(w.rows) = 10000 AS is_capped, min(w.since) AS since,
+		sum(w.rows) FILTER (WHERE l = 'bulk') AS bulk
+	INTO keys FROM unnest('{live, split, bulk, failed}'::text[]) AS l, LATERAL (
+		SELECT count(*) AS rows, count(*) FILTER (WHERE l <> 'failed' OR k.due <= now) AS due,
+			min(k.due) FILTER (WHERE k.due <= now AND isfinite(k.due)) AS since
+		FROM (SELECT o.due FROM ruststream_internal.waiting AS o
+			WHERE o.subscription_id = $1 AND o.lane = l ORDER BY o.due LIMIT 10000) AS k) AS w;
+	ready := log.rows + keys.due + CASE WHEN keys.bulk = 10000 THEN greatest(p.added - p.handled - 10000, 0) ELSE 0 END;
+	waiting := keys.later;
+	capped := log.is_capped OR log.has_whole OR keys.is_capped OR p.refresh_cause IS NOT NULL;
+	oldest := now - least(log.since, keys.since, CASE WHEN p.refresh_cause IS NOT NULL THEN p.refresh_since END);
+	oldest := CASE WHEN oldest < '0' THEN '0' ELSE oldest END; -- the clock may have gone back
+	IF p.refresh_cause IS NOT NULL THEN
+		ready := ready + greatest(p.refresh_total - p.refresh_rows, 1);
+		progress := least(coalesce(p.refresh_rows::float8 / nullif(p.refresh_total, 0), 0), 0.99);
+		spent := now - p.refresh_since;
+	ELSIF log.has_whole THEN
+		progress := 0;
+	ELSIF keys.bulk > 0 AND p.added > 0 THEN
+		progress := least(p.handled::float8 / p.added, 0.99);
+		spent := now - p.added_since;
+	END IF;
 	-- At first, finding the keys has taken most of the time, so an estimate would be far too long.
-	IF progress >= 0.01 OR progress > 0 AND spent > '10 s' THEN
+	IF spent > '0' AND (progress >= 0.01 OR progress > 0 AND spent > '10 s') THEN
 		time_left := justify_hours(make_interval(secs => ceil(date_part('epoch', spent) * (1 - progress) / progress)));
 	END IF;
 END $$;
 
 /*
- * Return the first 10,000 entries of each lane, for ruststream.why, and the time until which min_interval delays the live lane.
- * An entry that a run has taken gets the lane "running".  Entries behind a lane's first 100,000 rows, and the last
- * one, lose their values, so they stand for any key.
+ * Return the work of a subscription in the form of entries, for why.  Small changes in the log have the lane "new", and
+ * work that a run has taken has "running".  "ahead" counts the rows before it in its lane.  If vals is NULL, it stands
+ * for any key.  So does the last row that is read of a lane.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.log_peek(subscription_id integer, OUT entries ruststream_internal.change[], OUT live_after timestamptz)
-RETURNS record
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET jit = off
+CREATE OR REPLACE FUNCTION ruststream_internal.peek(subscription_id integer)
+RETURNS TABLE (lane text, due timestamptz, failures integer, ahead bigint, vals text[])
+LANGUAGE sql STABLE
 AS $$
-SELECT ARRAY(
-		SELECT ROW($1, CASE WHEN c.taker IN (SELECT k.transactionid FROM pg_locks AS k) THEN 'running' ELSE c.lane END, c.slice, c.due, NULL, c.cause,
-			c.attempt, c.source_id, NULL, NULL, c.rows, CASE WHEN c.rows_before < 100000 AND c.number < 10000 THEN c.vals END, false)::ruststream_internal.change
-		FROM unnest('{live, rest, bulk, failed}'::text[]) AS l (lane),
-			LATERAL (SELECT o.*, o.xmax AS taker, sum(o.rows) OVER w - o.rows AS rows_before, row_number() OVER w AS number
-				FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 AND o.lane = l.lane
-				WINDOW w AS (ORDER BY o.slice, o.due ROWS UNBOUNDED PRECEDING) LIMIT 10000) AS c),
-	(SELECT max(l.live_at + s.min_interval) FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id WHERE s.id = $1);
+WITH work (lane, taker, due, failures, rows, vals) AS (
+	(SELECT CASE WHEN c.is_bulk THEN 'bulk' ELSE 'new' END, c.xmax, c.at, 0, greatest(c.rows, 1),
+		CASE WHEN c.kind = 'keys' THEN c.vals END
+	FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 ORDER BY c.is_bulk, c.writer LIMIT 200001)
+	UNION ALL
+	SELECT w.* FROM unnest('{live, split, bulk, failed}'::text[]) AS l, LATERAL (
+		SELECT l, o.xmax, o.due, o.failures, 1, CASE WHEN o.source_id IS NULL THEN ARRAY[o.vals] END
+		FROM ruststream_internal.waiting AS o
+		WHERE o.subscription_id = $1 AND o.lane = l ORDER BY o.due LIMIT 100001) AS w
+	UNION ALL
+	SELECT 'refresh', NULL, NULL, 0, 1, NULL FROM ruststream_internal.progress AS p
+	WHERE p.subscription_id = $1 AND p.refresh_cause IS NOT NULL)
+SELECT CASE WHEN w.taker IN (SELECT k.transactionid FROM pg_locks AS k) THEN 'running' ELSE w.lane END,
+	w.due, w.failures, w.ahead, CASE WHEN w.ahead < 100000 THEN w.vals END
+FROM (SELECT *, sum(rows) OVER (PARTITION BY lane ORDER BY due ROWS UNBOUNDED PRECEDING) - rows AS ahead
+	FROM work) AS w;
 $$;
 
 /*
- * Return the entry with this key that runs first, and the number of rows before it in its lane.  entry is NULL if none
- * has the key.  The key is written as in ruststream.failure.  key_query returns it, for ruststream.refresh.
+ * Return the row of peek with this key that runs first, or else one that stands for any key.  The key is written as in
+ * ruststream.failure.  key_query returns it, for ruststream.refresh.
  *
- * Values of other types than the built-in ones are compared as texts, because their casts could run a user's code as the caller.
+ * Values of other types than the built-in ones are compared as texts, because their casts could run a user's code.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.find_key(types oid[], entries ruststream_internal.change[], key text,
-	OUT entry ruststream_internal.change, OUT ahead bigint, OUT key_query text)
+CREATE OR REPLACE FUNCTION ruststream_internal.find_key(subscription_id integer, key text, OUT lane text,
+	OUT due timestamptz, OUT failures integer, OUT ahead bigint, OUT vals text[], OUT key_query text)
 RETURNS record
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	vals pg_catalog.text[] := ARRAY[key];
-	compared pg_catalog.text[];
-	literals pg_catalog.text;
-	place integer;
+	types pg_catalog.oid[] := coalesce(
+		(SELECT d.run_types FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1),
+		ruststream_internal.key_types_of(ruststream_internal.function_of($1)), '{}');
+	columns pg_catalog.text;
+	condition pg_catalog.text;
+	names pg_catalog.text;
 BEGIN
-	IF cardinality(types) > 1 THEN
-		vals := CASE WHEN key LIKE '{%}' THEN key::text[] END;
-	END IF;
+	vals := CASE WHEN cardinality(types) <= 1 THEN ARRAY[key] WHEN key LIKE '{%}' THEN key::text[] END;
 	IF cardinality(vals) IS DISTINCT FROM cardinality(types) THEN
-		RAISE invalid_parameter_value USING MESSAGE = format('the key has %s columns', cardinality(types)), HINT = 'Write it like an array: ''{1,a}''.';
+		RAISE invalid_parameter_value USING MESSAGE = format('the key has %s columns', cardinality(types)),
+			HINT = 'Write it like an array: ''{1,a}''.';
 	END IF;
-	SELECT array_agg(c.type ORDER BY k.n), string_agg(format('%L::%s', k.value, c.type), ', ' ORDER BY k.n),
+	SELECT string_agg(format('unnest(e.vals[:][%1$s:%1$s])', k.n), ', ' ORDER BY k.n),
+		string_agg('c' || k.n, ', ' ORDER BY k.n),
+		string_agg(format('c%s::%s = %L::%2$s', k.n, c.type, k.value), ' AND '),
 		'SELECT ' || string_agg(format('%L::%s', k.value, format_type(t.oid, -1)), ', ' ORDER BY k.n)
-		INTO compared, literals, key_query
-		FROM unnest(types, vals) WITH ORDINALITY AS k (type, value, n) JOIN pg_type AS t ON t.oid = k.type,
-			LATERAL (SELECT CASE t.typnamespace WHEN 'pg_catalog'::regnamespace THEN format_type(t.oid, -1) ELSE 'text' END) AS c (type);
+	INTO columns, names, condition, key_query
+	FROM unnest(types, vals) WITH ORDINALITY AS k (type, value, n) JOIN pg_type AS t ON t.oid = k.type, LATERAL (
+		SELECT CASE t.typnamespace WHEN 'pg_catalog'::regnamespace THEN format_type(t.oid, -1) ELSE 'text' END)
+			AS c (type);
 	EXECUTE format($find$
-		SELECT e.ordinality FROM unnest($1) WITH ORDINALITY AS e
-		WHERE CASE WHEN e.source_id IS NULL THEN EXISTS (SELECT FROM %s WHERE (%s) = (%s)) END
-		ORDER BY array_position('{running, live, rest, bulk, failed}', e.lane), e.due LIMIT 1 $find$,
-		ruststream_internal.unpack('e.vals', cardinality(types)), ruststream_internal.list('v.c%s::%s', cardinality(types), compared), literals)
-		INTO place USING entries;
-	entry := entries[place];
-	SELECT coalesce(sum(e.rows), 0) INTO ahead FROM unnest(entries) WITH ORDINALITY AS e WHERE e.lane = entry.lane AND e.ordinality < place;
+		SELECT * FROM ruststream_internal.peek($1) AS e
+		WHERE e.vals IS NULL OR EXISTS (SELECT FROM ROWS FROM (%s) AS v (%s) WHERE %s)
+		ORDER BY e.vals IS NULL, array_position('{running, new, live, split, bulk, failed}', e.lane), e.due LIMIT 1
+		$find$, columns, names, condition)
+	INTO lane, due, failures, ahead, vals USING $1;
 END $$;
 
--- Implement ruststream.why for a key of a subscription of on_change.
+-- Return the cause, the explanation and the remedy for a key of a subscription that can run.
+CREATE OR REPLACE FUNCTION ruststream_internal.explain_key(u ruststream_internal.subscription, key text)
+RETURNS text[]
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	hit pg_catalog.record := ruststream_internal.find_key(u.id, key);
+	p ruststream_internal.progress := (SELECT o FROM ruststream_internal.progress AS o WHERE o.subscription_id = u.id);
+	error pg_catalog.text := (
+		SELECT ': ' || h.message FROM ruststream_internal.failure_history AS h
+		WHERE h.subscription_id = u.id AND h.row_id = CASE WHEN hit.lane <> 'failed' THEN ''
+			ELSE ruststream_internal.failure_id(NULL, ARRAY(SELECT unnest(hit.vals))) END
+		ORDER BY h.id DESC LIMIT 1);
+BEGIN
+	RETURN CASE
+		WHEN hit.lane IS NULL THEN ARRAY['finished', format('No committed change waits for key %s.', key)]
+		WHEN p.failures > 0 AND hit.lane <> 'failed' THEN
+			ARRAY['failed', format('Key %s may be in a run that cannot be divided, and has failed%s.', key, error)]
+		WHEN hit.vals IS NULL THEN
+			ARRAY['unmapped', format('Key %s may be among waiting changes whose keys are not known here: '
+				'a backfill, a refresh, or rows for a key_query.', key)]
+		WHEN hit.lane = 'running' THEN ARRAY['running', format('A run has taken key %s.', key)]
+		WHEN hit.lane = 'failed' AND hit.due > clock_timestamp() THEN
+			ARRAY['failed', format('Key %s has failed%s. Attempt %s is due at %s.',
+					key, error, hit.failures + 1, date_trunc('second', hit.due)),
+				format('SELECT ruststream.refresh(%L, %L)', u.name, hit.key_query)]
+		WHEN hit.lane = 'new' AND p.taken_at + u.min_interval > clock_timestamp() THEN
+			ARRAY['min_interval', format('Key %s waits for min_interval, at most until %s.',
+				key, date_trunc('second', p.taken_at + u.min_interval))]
+		ELSE ARRAY['ready', format('Key %s waits among the %s, behind about %s rows and keys.', key,
+			CASE WHEN hit.lane IN ('new', 'live') THEN 'live changes'
+				WHEN hit.lane = 'bulk' THEN 'keys of large changes'
+				ELSE 'keys that runs have put back' END, hit.ahead)]
+	END;
+END $$;
+
+-- Implement ruststream.why for a key.  The caller has checked that the user is a member of the subscription's owner.
 CREATE OR REPLACE FUNCTION ruststream_internal.why_key(queue regclass, task text, subscription text, key text,
 	OUT explanation text, OUT cause text, OUT remedy text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET jit = off
 AS $$
 DECLARE
 	id integer;
-	log pg_catalog.record;
 	status pg_catalog.record;
-	hit pg_catalog.record;
 	answer pg_catalog.text[];
 BEGIN
 	IF num_nonnulls(queue, task) > 0 OR num_nulls(subscription, key) > 0 THEN
-		RAISE invalid_parameter_value USING MESSAGE = 'ruststream.why needs either a queue and an id, or a subscription and a key',
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'ruststream.why needs either a queue and an id, or a subscription and a key',
 			HINT = 'For a key, write ruststream.why(subscription => ''name'', key => ''1'').';
 	END IF;
 	id := ruststream_internal.follower(subscription);
-	SELECT * INTO log FROM ruststream_internal.log_peek(id);
 	SELECT t.state, t.explanation INTO status FROM ruststream.status AS t WHERE t.subscription = $3;
 	IF status.state IN ('copied', 'paused', 'locked', 'broken') THEN
 		cause := CASE status.state WHEN 'locked' THEN 'table_locked' ELSE status.state END;
-		explanation := format('Subscription %s is %s.', subscription, concat_ws(': ', status.state, rtrim(status.explanation, '.')));
+		explanation := format('Subscription %s is %s.',
+			subscription, concat_ws(': ', status.state, rtrim(status.explanation, '.')));
 		remedy := CASE WHEN cause IN ('copied', 'paused') THEN format('SELECT ruststream.resume(%L)', subscription) END;
 		RETURN;
 	END IF;
-	SELECT * INTO hit FROM ruststream_internal.find_key(
-		coalesce((ruststream_internal.log_derived(id)).run_types, ruststream_internal.key_types_of(ruststream_internal.function_of(id)), '{}')::oid[], log.entries, key);
-	answer := CASE
-		WHEN (hit.entry).lane = 'running' THEN ARRAY['running', format('A run has taken key %s.', key)]
-		WHEN (hit.entry).lane = 'failed' AND (hit.entry).due > clock_timestamp() THEN ARRAY['failed',
-			format('Key %s has failed%s. Attempt %s is due at %s.', key,
-				(SELECT ': ' || f.message FROM ruststream.failure AS f WHERE f.subscription = $3
-					AND f.id IN ((hit.entry).vals[1][1], ARRAY(SELECT unnest((hit.entry).vals))::text) ORDER BY f.at DESC LIMIT 1),
-				(hit.entry).attempt, date_trunc('second', (hit.entry).due)),
-			format('SELECT ruststream.refresh(%L, %L)', subscription, hit.key_query)]
-		WHEN (hit.entry).lane IS NULL AND NOT EXISTS (SELECT FROM unnest(log.entries) AS e WHERE e.source_id IS NOT NULL OR e.vals IS NULL) THEN
-			ARRAY['finished', format('No committed change waits for key %s.', key)]
-		WHEN (hit.entry).lane IS NULL THEN ARRAY['unmapped',
-			format('Key %s may be among waiting changes whose keys are not known here: a backfill, a refresh, or rows for a key_query.', key)]
-		WHEN (hit.entry).lane = 'live' AND log.live_after > clock_timestamp() THEN ARRAY['min_interval',
-			format('Key %s waits for min_interval, at most until %s.', key, date_trunc('second', log.live_after))]
-		ELSE ARRAY['ready', format('Key %s waits among the %s, behind about %s rows and keys.', key,
-			CASE (hit.entry).lane WHEN 'live' THEN 'live changes' WHEN 'bulk' THEN 'keys of large changes' ELSE 'keys that runs have put back' END, hit.ahead)]
-	END;
-	IF answer[1] IN ('unmapped', 'ready') AND status.state IN ('no_workers', 'unserved', 'workers_off', 'standby', 'no_slot') THEN
+	answer := ruststream_internal.explain_key(ruststream_internal.subscription_here(id), key);
+	IF answer[1] IN ('unmapped', 'ready')
+		AND status.state IN ('no_workers', 'unserved', 'workers_off', 'standby', 'no_slot')
+	THEN
 		answer := ARRAY[CASE status.state WHEN 'no_slot' THEN 'no_slot' ELSE 'no_workers' END,
 			format('%s Subscription %s has no workers (%s).', answer[2], subscription, status.explanation),
 			CASE WHEN status.state <> 'standby' THEN format('CALL ruststream.drain(%L)', subscription) END];
 	END IF;
-	cause := answer[1];
-	explanation := answer[2];
-	remedy := answer[3];
+	SELECT answer[1], answer[2], answer[3] INTO cause, explanation, remedy;
 END $$;

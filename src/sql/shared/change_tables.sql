@@ -1,29 +1,31 @@
 /*
- * The tables and types of ruststream.on_change and ruststream.derive.  change_run.sql explains how they work together.
+ * The tables of ruststream.on_change and ruststream.derive.  src/backend/change/run.h explains how they work together.
+ *
+ * The C code numbers their columns, so keep their order.
  */
 
--- A table that a subscription follows.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
+-- A table that a subscription follows.
 CREATE TABLE ruststream_internal.source (
-	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'), -- a new definition gets a new id
+	-- A definition that records other columns gets a new id.
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
 	subscription_id integer NOT NULL,
 	relation regclass NOT NULL,
-	key_query text, -- NULL: the recorded columns are the key; empty, for a derived table: all keys
-	recorded name[] NOT NULL, -- the columns of the key, or those that key_query reads
+	key_query text, -- NULL: the recorded columns are the key, unless is_traced
+	recorded name[] NOT NULL, -- the columns of the key, or those that key_query or the traced mappings read
 	recorded_numbers smallint[] NOT NULL, -- the same by number, which follows renames, but is not valid in a copy
 	watched name[], -- NULL: every column
 	watched_numbers smallint[],
+	is_traced boolean NOT NULL, -- it belongs to a derived table, whose view says how its rows lead to keys
+	missing_index text, -- this and the next are the advice for a traced source
+	note text,
 	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
 	shape jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
 	key_types regtype[], -- what key_query returned when it was given
-	is_traced boolean, -- true for a derived table, otherwise NULL
-	reason text, -- why key_query is empty, or has to ask view and target for the rest of a key
-	missing_index text,
-	advice text, -- how to rewrite the view, so that a key does not read the whole table
 	UNIQUE (subscription_id, relation)
 );
 
--- A table that a subscription keeps equal to a view.  src/backend/catalog/catalog.h numbers the first columns, so keep their order.
+-- A table that a subscription keeps equal to a view.  The plain SQL edition has no such rows.
 CREATE TABLE ruststream_internal.derived (
 	subscription_id integer PRIMARY KEY,
 	target regclass NOT NULL UNIQUE,
@@ -31,117 +33,101 @@ CREATE TABLE ruststream_internal.derived (
 	key name[] NOT NULL,
 	reset name[] NOT NULL,
 	columns name[] NOT NULL, -- those of the view
+	numbers smallint[], -- their numbers in the target; NULL: not known, as in a copy
 	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
+	consistent boolean NOT NULL,
 	run_types regtype[] NOT NULL,
-	reads_whole boolean NOT NULL, -- even one key makes the view read a whole table
-	shape bigint, -- what we saw in the catalog when we last looked
-	version integer NOT NULL -- counts the changes of this row
+	shape bigint -- what we saw in the catalog when we last looked
 );
 
 /*
- * The log.  Its rows are called entries.  An entry holds keys, or rows of a source that key_query must map to keys, or
- * it stands for all rows of a source.  Entries are never updated.  They can come from an edited dump, so they contain no
- * code.  Workers take the lanes in turn:
+ * The log.  Its rows are called entries.  Writers only append them, and a take deletes all that it sees.  They can come
+ * from an edited dump, so they contain no code.  There are four kinds:
  *
- *	live	small changes
- *	rest	keys for which a run had no time, and the halves of a run that has failed
- *	bulk	large changes, backfills and refreshes
- *	failed	single keys or rows that wait for their next attempt
- *	lost	no work, but the reason why keys may have vanished unrecorded; ruststream.refresh removes it
- *
- * src/backend/change/buffer.c numbers the columns, so keep their order.
+ *	keys	vals has keys
+ *	rows	vals has the recorded columns of rows of a source, which must be mapped to keys
+ *	table	it stands for all rows of a source, or of its partition "part"
+ *	refresh	it stands for all keys
  */
 CREATE TABLE ruststream_internal.change (
 	subscription_id integer NOT NULL,
-	lane text COLLATE "C" NOT NULL,
-	slice integer NOT NULL DEFAULT -1, -- the slice that should take it; -1: any
-	due timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(), -- the order; only failed entries wait for this time
-	writer xid8, -- the transaction whose trigger has recorded it; NULL: no trigger has
-	cause xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that has led to it, for wait_for
-	attempt integer NOT NULL DEFAULT 0, -- above 0: the number of its next attempt, and no run combines it with others
-	source_id integer, -- NULL: it holds keys
-	part regclass, -- if vals is NULL: the partition that it stands for; NULL: the whole source
-	total bigint, -- the number of keys of the large result from which it was cut
+	is_bulk boolean NOT NULL DEFAULT true, -- it is not among a transaction's first changes, so it skips min_interval
+	writer xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- must be the transaction that has written this row
+	kind text COLLATE "C" NOT NULL,
+	cause xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that led to it, for wait_for
+	at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+	source_id integer,
+	part regclass,
 	rows integer NOT NULL DEFAULT 0,
 	vals text[], -- rows by columns
-	has_old boolean DEFAULT false -- some of the rows may have been deleted or changed, so that their table no longer has them
+	has_old boolean NOT NULL DEFAULT false -- some of the rows may have been deleted or changed since
 );
 -- Compression would cost writers too much.  A publication FOR ALL TABLES needs the replica identity.
 ALTER TABLE ruststream_internal.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
-CREATE INDEX change_order ON ruststream_internal.change (subscription_id, lane, slice, due);
+CREATE INDEX change_order ON ruststream_internal.change (subscription_id, is_bulk, writer);
 
 /*
- * The hash of a key assigns it to one of a subscription's slices.  A run locks the row of a slice, and handles only keys
- * of that slice.  These are row locks, because any role could take an advisory lock.
+ * The set of waiting keys: those that a take has not written itself.  Runs serve the lanes in turn:
+ *
+ *	live	the keys of small changes
+ *	bulk	those of large changes, backfills and refreshes
+ *	split	the halves of a run that has failed or given way.  The rows of one half have the same "due"
+ *	failed	single keys that wait for their next attempt
+ *
+ * With a source, a row is no key, but a changed row whose key_query has failed, or without vals a whole table.
  */
-CREATE TABLE ruststream_internal.slice (
-	subscription_id integer,
-	number integer,
-	slices integer NOT NULL,
-	turn integer NOT NULL DEFAULT 0, -- the position in the round of lanes
-	size integer NOT NULL DEFAULT 10, -- the number of keys for the next run
-	shortest interval, -- the duration of a run with hardly any keys
-	ran_at timestamptz NOT NULL DEFAULT '-infinity',
-	live_at timestamptz NOT NULL DEFAULT '-infinity', -- when the last run of the live lane ended
-	PRIMARY KEY (subscription_id, number)
+CREATE TABLE ruststream_internal.waiting (
+	subscription_id integer NOT NULL,
+	lane text COLLATE "C" NOT NULL,
+	due timestamptz NOT NULL, -- the order; only a row that has failed or given way waits for this time
+	hash integer NOT NULL, -- equal keys have equal hashes, but only in one database and one edition
+	cause xid8 NOT NULL,
+	failures integer NOT NULL DEFAULT 0,
+	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has given way
+	source_id integer,
+	part regclass,
+	vals text[] -- by columns
+);
+ALTER TABLE ruststream_internal.waiting REPLICA IDENTITY FULL;
+CREATE INDEX waiting_order ON ruststream_internal.waiting (subscription_id, lane, due);
+CREATE INDEX waiting_hash ON ruststream_internal.waiting (subscription_id, hash);
+
+-- What the runs of a subscription keep between their transactions.  The first run adds the row.
+CREATE TABLE ruststream_internal.progress (
+	subscription_id integer PRIMARY KEY,
+	portion_keys integer NOT NULL DEFAULT 0, -- the size of a portion; 0: not known
+	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
+	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
+	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
+	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
+	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
+	handled bigint NOT NULL DEFAULT 0, -- those that have left it
+	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
+	refresh_cause xid8, -- NULL: no refresh is wanted
+	next_cause xid8, -- that of a refresh that begins when this one has ended
+	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
+	refresh_column integer NOT NULL DEFAULT 0, -- the column of the key whose values the ranges divide
+	refresh_position text, -- the end of the last range; NULL: the refresh has not begun
+	refresh_rows bigint NOT NULL DEFAULT 0, -- about how many rows these ranges had
+	refresh_total bigint NOT NULL DEFAULT 0, -- about how many all have; 0: not known
+	refresh_duration bigint NOT NULL DEFAULT 0,
+	failures integer NOT NULL DEFAULT 0, -- this and the rest are for a refresh, and for a take with "consistent"
+	waits integer NOT NULL DEFAULT 0,
+	failed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
+	retry_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC'
 );
 
--- The objects of users that our statements may name.  src/backend/delivery/run.c numbers the fields.
-CREATE TYPE ruststream_internal.named_objects AS (
-	tables regclass[], -- each stands for its partitions too
-	functions regprocedure[],
-	types regtype[],
-	collations regcollation[],
-	names text -- their names at that time, which the plain edition compares
+-- The reasons why keys of a subscription of on_change may have vanished unrecorded.  ruststream.refresh deletes them.
+CREATE TABLE ruststream_internal.loss (
+	subscription_id integer NOT NULL,
+	at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+	reason text NOT NULL
 );
-
--- The parts of the statements that map and run the keys of a subscription.  The arrays have one element per source.
-CREATE TYPE ruststream_internal.plan AS (
-	subscription_id integer,
-	settings jsonb,
-	setting_names text[], -- all but search_path
-	timeout interval,
-	key_types text[],
-	takes_arrays boolean,
-	call text, -- calls the function for the keys in $1
-	source_ids integer[],
-	relations oid[],
-	key_queries text[],
-	columns text[], -- the select list that makes "changed" from the table
-	logged text[], -- the query that makes "changed" from the entries in $1
-	named ruststream_internal.named_objects, -- NULL for a derived table, whose statements are not checked
-	derived ruststream_internal.derived, -- this and the rest are NULL for on_change
-	whole_call text, -- like call, for all keys
-	all_keys text, -- the query for all keys of view and target
-	old_rows text[], -- the common table expressions for a source's old rows
-	joined_by text[], -- the ids of the sources whose key queries need them, as the text of an array
-	key_positions integer[], -- if a key query only returns one recorded column, the position of that column
-	traced_ids integer[],
-	partial_ids integer[] -- the sources whose key queries read the target
-);
-
--- A result of trace: how one use of a table in a view leads to keys.
-CREATE TYPE ruststream_internal.mapping AS (
-	source regclass,
-	key_columns name[],
-	query text,
-	reason text,
-	read_tables oid[],
-	read_columns smallint[]
-);
-
--- What a run has taken from the log.
-CREATE TYPE ruststream_internal.run AS (
-	entries ruststream_internal.change[], -- NULL: nothing, for one of the next three reasons or because nothing waits
-	next_due timestamptz,
-	is_blocked boolean, -- other runs have locked what waits
-	is_resliced boolean, -- commit, and try again
-	slice ruststream_internal.slice,
-	is_inline boolean, -- for run_pending: the caller holds all slices, and gets the errors
-	version integer -- of the derived table, read after the entries were taken
-);
+ALTER TABLE ruststream_internal.loss REPLICA IDENTITY FULL;
 
 COMMENT ON TABLE ruststream_internal.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
 COMMENT ON TABLE ruststream_internal.derived IS 'the tables that are kept equal to views';
 COMMENT ON TABLE ruststream_internal.change IS 'recorded changes that wait for a run';
-COMMENT ON TABLE ruststream_internal.slice IS 'the locks that keep two runs from having a key in common';
+COMMENT ON TABLE ruststream_internal.waiting IS 'keys that wait for a later run';
+COMMENT ON TABLE ruststream_internal.progress IS 'the state of the runs of each subscription';
+COMMENT ON TABLE ruststream_internal.loss IS 'the reasons why changes may have been lost';

@@ -19,6 +19,9 @@ BEGIN
 	PERFORM pg_extension_config_dump('ruststream_internal.source', '');
 	PERFORM pg_extension_config_dump('ruststream_internal.derived', '');
 	PERFORM pg_extension_config_dump('ruststream_internal.change', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.waiting', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.progress', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.loss', '');
 EXCEPTION
 	WHEN feature_not_supported THEN
 		NULL;
@@ -66,8 +69,8 @@ SELECT s.id, concat(
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
 				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
-				'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
-				'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
+				'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
+				'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (
 			SELECT string_agg(ruststream_internal.call('on_change', json_build_object(
 				'source', o.relation, 'handler', h.handler,

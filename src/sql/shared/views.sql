@@ -35,6 +35,10 @@ FROM ruststream_internal.visible_subscription AS s
 		SELECT coalesce(sum(i.rows), 0)::bigint AS running
 		FROM ruststream_internal.workers() AS i
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
+	LEFT JOIN LATERAL (
+		SELECT * FROM ruststream_internal.setback AS o
+		WHERE s.queue = 'ruststream_internal.change'::regclass AND o.subscription_id = s.id
+		OFFSET 0) AS b ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN s.copied THEN ARRAY['copied', 'it was made in another database: resume it to start it here']
@@ -43,6 +47,11 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN d.problem IS NOT NULL OR c.broken IS NOT NULL THEN
 				ARRAY['broken',
 					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
+			WHEN b.waits >= 3 THEN
+				ARRAY['locked', 'its runs keep giving way to another session that holds a lock (see pg_locks)']
+			WHEN b.is_stopped THEN
+				ARRAY['failing', 'a run that cannot be divided has failed, so the result stays as it was '
+					|| '(fix what last_error says)']
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
 				ARRAY['no_slot',
 					'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
@@ -57,7 +66,7 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
 					ELSE 'a session that calls ruststream.work' END]
-			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
+			WHEN (c.failing_until > clock_timestamp() AND d.ready > 0 OR b.failures >= 3)
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix what ruststream.failure says, then resume)']
@@ -98,23 +107,14 @@ FROM ruststream_internal.visible_subscription AS s
 UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
 -- unique.
-SELECT a.name || CASE WHEN s.id IS NULL THEN '' ELSE ' on ' || t.tgrelid::regclass END,
-	'ruststream_internal.change', min(pg_get_userbyid(c.relowner))::name, 'broken',
-	format('the changes of %s are not recorded, because only the trigger exists. '
-		'Call ruststream.on_change again, or drop the trigger.',
-		string_agg(DISTINCT t.tgrelid::regclass::text, ', ')),
+SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on ' || o.relation END,
+	'ruststream_internal.change', min(pg_get_userbyid(o.owner))::name, 'broken',
+	format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.derive or '
+		'ruststream.on_change again, or drop the trigger. '
+		'In the original database, ruststream.definitions() returns the calls.',
+		string_agg(DISTINCT o.relation::text, ', ')),
 	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
-FROM pg_trigger AS t
-	JOIN pg_class AS c ON c.oid = t.tgrelid
-	CROSS JOIN LATERAL (
-		SELECT convert_from(substr(t.tgargs, 1, greatest(position(decode('00', 'hex') IN t.tgargs) - 1, 0)),
-			getdatabaseencoding()) COLLATE "default") AS a (name)
-	LEFT JOIN ruststream_internal.subscription AS s ON s.name = a.name
-WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0
-	AND t.tgtype & 1 = 1 -- FOR EACH ROW
-	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
-	AND NOT EXISTS (
-		SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid)
+FROM ruststream_internal.orphan AS o
 GROUP BY 1;
 
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.

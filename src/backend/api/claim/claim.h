@@ -15,7 +15,8 @@
 
 #include "nodes/execnodes.h"
 
-/* Return true in the lease form.  The only other form that these workers can use is the row lock.
+/*
+ * Return true in the lease form.  The only other form that these workers can use is the row lock.
  */
 static inline bool
 rs_has_leases(const RsEngine *engine)

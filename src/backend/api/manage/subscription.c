@@ -532,7 +532,8 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 		rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(2));
 	rs_row_set_null(&row, RS_SUBSCRIPTION_MIN_INTERVAL);
 	rs_row_set_null(&row, RS_SUBSCRIPTION_SETTINGS);
-	/* on_change subscribes to the log.  A restore would collide with a row that was always there.
+	/*
+	 * on_change subscribes to the log.  A restore would collide with a row that was always there.
 	 */
 	if (PG_GETARG_OID(1) == rs_objects(false)->change && rs_queue_row(PG_GETARG_OID(1)) == NULL)
 		(void) rs_catalog_execute(

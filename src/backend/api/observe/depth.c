@@ -356,7 +356,7 @@ count_log(RsSubscription *subscription, void *arg)
 			if (!OidIsValid(depth->locked))
 				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
 	if (!OidIsValid(depth->locked))
-		depth->log = datumCopy(rs_call_own("log_depth", 1, &id).value, false, -1);
+		depth->log = datumCopy(rs_call_as_extension("log_depth", 1, &id).value, false, -1);
 }
 
 /* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */

@@ -16,6 +16,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/change/member.h"
 #include "backend/api/observe/why.h"
 #include "backend/catalog/distrust.h"
 #include "backend/compat.h"
@@ -191,7 +192,11 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	bool nulls[3] = {false};
 
 	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
-		return rs_call_own("why_key", 4, fcinfo->args).value;
+	{
+		if (!PG_ARGISNULL(2))
+			rs_check_member(rs_follower(text_to_cstring(PG_GETARG_TEXT_PP(2))));
+		return rs_call_as_extension("why_key", 4, fcinfo->args).value;
+	}
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
 		PG_RETURN_NULL();
 	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)

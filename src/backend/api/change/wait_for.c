@@ -10,7 +10,7 @@
  */
 #include "postgres.h"
 
-#include "backend/change/change.h"
+#include "backend/api/change/member.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
@@ -90,18 +90,6 @@ begin_anew(void)
 	MemoryContextSwitchTo(CurTransactionContext);
 }
 
-static NullableDatum
-call_as_extension(const char *name, int count, const NullableDatum *arguments)
-{
-	RsIdentity caller;
-	NullableDatum result;
-
-	rs_become(rs_objects(false)->owner, &caller);
-	result = rs_call_own(name, count, arguments);
-	rs_become_again(&caller);
-	return result;
-}
-
 /*
  * ruststream.wait_for(subscription, timeout).  Errors: 25001 inside a transaction block, 42704 no
  * such subscription, 42809 it does not follow tables, 55000 it is paused or broken, no worker can
@@ -136,7 +124,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
-	(void) call_as_extension("check_awaited", 1, awaited);
+	(void) rs_call_as_extension("check_awaited", 1, awaited);
 	/* Read the horizon after the check, which may have asked for a refresh. */
 	begin_anew();
 	awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
@@ -147,7 +135,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
-		name = call_as_extension("first_awaited", 2, awaited);
+		name = rs_call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull && links-- <= 0)
 			break;
 		if (name.isnull)

@@ -1,0 +1,331 @@
+/*-------------------------------------------------------------------------
+ *
+ * derive.c
+ *	  ruststream.derive and ruststream.verify, and what our SQL needs to know about views.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/change/member.h"
+#include "backend/change/change.h"
+#include "backend/compat.h"
+
+#include "catalog/namespace.h"
+#include "catalog/pg_type_d.h"
+#include "commands/tablecmds.h"
+#include "funcapi.h"
+#include "tcop/utility.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/lsyscache.h"
+#include "utils/varlena.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_derive);
+PG_FUNCTION_INFO_V1(rs_sql_verify);
+PG_FUNCTION_INFO_V1(rs_sql_redefine);
+PG_FUNCTION_INFO_V1(rs_sql_check_view);
+PG_FUNCTION_INFO_V1(rs_sql_derived_shape);
+
+/* The arguments of derive. */
+enum
+{
+	TARGET,
+	VIEW,
+	KEY,
+	RESET,
+	CONSISTENT,
+	WORKERS,
+	MIN_INTERVAL,
+	TIMEOUT,
+	RETRY_DELAY,
+	MAX_RETRY_DELAY
+};
+
+/* ------------------------------------------------------------------- derive */
+
+/*
+ * Report these mistakes first, because the hints of later checks would be about the wrong relation.
+ */
+static void
+check_target_name(Oid target, const RsView *view)
+{
+	char kind = get_rel_relkind(target);
+
+	if (kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE)
+		ereport(
+			ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+			errmsg("target %s is not a table", rs_relation_label(target)),
+			errhint("Pass a new name as the first argument, so that derive creates the table."));
+	if (list_member_oid(view->tables, target))
+		ereport(
+			ERROR, errcode(ERRCODE_INVALID_RECURSION),
+			errmsg("table %s would be derived from itself", rs_relation_label(target)),
+			errdetail("View %s reads that table.", rs_relation_label(view->oid)),
+			errhint("Pass a new name as the first argument, or use ruststream.on_change to fill a "
+					"column of a source."));
+}
+
+static void
+check_source_owner(const RsView *view, Oid owner, Oid table)
+{
+	Oid table_owner = rs_relation_owner(table);
+	char kind = get_rel_relkind(table);
+
+	/* rs_view_check refuses the others, with a better reason. */
+	if (table < FirstNormalObjectId ||
+		(kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE))
+		return;
+	if (!has_privs_of_role(owner, table_owner) ||
+		(rs_may_be_superuser(owner) && !rs_may_be_superuser(table_owner)))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("view %s and table %s have different owners", rs_relation_label(view->oid),
+					   rs_relation_label(table)),
+				errdetail("If a superuser calls derive, the view's owner %s owns the subscription.",
+						  rs_role_label(owner)),
+				errhint("Run ALTER VIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
+						rs_relation_label(view->oid), rs_role_label(table_owner),
+						rs_relation_label(table), rs_role_label(owner)));
+}
+
+/*
+ * Return the role that completes the call.  That is the caller, unless the caller is a superuser,
+ * who must not run another role's code.  Then it is the owner of the subscription, or else of the
+ * view.
+ */
+static Oid
+choose_role(const char *name, const RsView *view)
+{
+	const RsRow *existing = rs_subscription_row(name);
+	Oid role = existing != NULL ? rs_subscription_owner(existing) : InvalidOid;
+	char reason[2 * NAMEDATALEN];
+	ListCell *cell;
+
+	if (!superuser())
+		return GetUserId();
+	if (!OidIsValid(role))
+	{
+		role = rs_relation_owner(view->oid);
+		foreach (cell, view->tables)
+			check_source_owner(view, role, lfirst_oid(cell));
+	}
+	if (role != GetUserId() && rs_owner_refusal(role, reason, sizeof(reason)) != RS_REFUSAL_NONE)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("%s", reason),
+				errdetail("If a superuser calls derive, workers connect as the view's owner."),
+				errhint("Allow that role to connect, or give the view to a member that can."));
+	return role;
+}
+
+/* Create or alter the subscription, with the settings of the call.  Return its id. */
+static int32
+subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name,
+		  const RsDefinition *wanted)
+{
+	const RsDefinition *old =
+		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
+
+	/* The new settings may conflict with the old value. */
+	if (old != NULL && old->is_consistent && !wanted->is_consistent)
+	{
+		rs_check_member(old->subscription);
+		(void) rs_catalog_execute(
+			"UPDATE ruststream_internal.derived SET consistent = false WHERE subscription_id = $1",
+			1, (Oid[]){INT4OID}, (Datum[]){Int32GetDatum(old->subscription)}, NULL);
+	}
+	return DatumGetInt32(
+		rs_call_own(
+			"subscribe_to_log", 8,
+			(NullableDatum[]){path,
+							  name,
+							  {CStringGetTextDatum("ruststream_internal.derived_table(text[])")},
+							  arguments[WORKERS],
+							  arguments[MIN_INTERVAL],
+							  arguments[TIMEOUT],
+							  arguments[RETRY_DELAY],
+							  arguments[MAX_RETRY_DELAY]})
+			.value);
+}
+
+/* The part of derive that runs the view. */
+static void
+define(RsDefinition *wanted, const RsView *view, NullableDatum path)
+{
+	int32 id = wanted->subscription;
+	Oid owner = rs_subscription_owner(rs_subscription_row_by_id(id));
+	const RsDefinition *old = rs_definition_read(id);
+
+	rs_refuse_superuser(owner);
+	rs_view_check(view, wanted->target, owner);
+	(void) rs_call_for(id, "follow");
+	(void) rs_call_as_extension(
+		"configure_derived", 2,
+		(NullableDatum[]){{Int32GetDatum(id)}, rs_call_own("session_settings", 1, &path)});
+	/* Runs find each duplicate, but this one comes before any source is locked. */
+	if (old == NULL || old->view != wanted->view || !equal(old->key, wanted->key))
+	{
+		int nest_level = NewGUCNestLevel();
+
+		rs_use_settings(rs_derived_settings(id));
+		rs_probe_duplicates(wanted);
+		AtEOXact_GUC(false, nest_level);
+	}
+	rs_derived_define(wanted);
+	(void) rs_call_for(id, "check_sources");
+	(void) rs_load_as_member(id);
+}
+
+static int
+compare_names(const ListCell *left, const ListCell *right)
+{
+	return strcmp(strVal(lfirst(left)), strVal(lfirst(right)));
+}
+
+static RsDefinition
+read_arguments(FunctionCallInfo fcinfo)
+{
+	RsDefinition wanted = {.is_consistent =
+							   !PG_ARGISNULL(CONSISTENT) && PG_GETARG_BOOL(CONSISTENT)};
+
+	if (!PG_ARGISNULL(KEY))
+		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
+	if (PG_ARGISNULL(TARGET) || PG_ARGISNULL(VIEW) || wanted.key == NIL)
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("derive needs a target, a view and a key"),
+				errhint("Write ruststream.derive('table', 'view', key => '{column}')."));
+	wanted.view = PG_GETARG_OID(VIEW);
+	if (!PG_ARGISNULL(RESET))
+		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
+	list_sort(wanted.reset, compare_names);
+	return wanted;
+}
+
+/* ruststream.derive(target, view, key, reset, consistent, ..) */
+Datum
+rs_sql_derive(PG_FUNCTION_ARGS)
+{
+	RsDefinition wanted = read_arguments(fcinfo);
+	RangeVar *target = makeRangeVarFromNameList(textToQualifiedNameList(PG_GETARG_TEXT_PP(TARGET)));
+	NullableDatum path = {CStringGetTextDatum(namespace_search_path)};
+	const RsView *view = rs_view_read(wanted.view);
+	bool is_created = false;
+	RsIdentity caller;
+	NullableDatum name;
+	Oid role;
+
+	PreventCommandIfReadOnly("ruststream.derive");
+	if (view == NULL)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("%s is not a view", rs_relation_label(wanted.view)),
+				errhint("Create an ordinary view with the query, and pass its name as the second "
+						"argument."));
+	rs_flush_changes();
+	(void) rs_key_columns(wanted.view, wanted.key);
+	wanted.target = RangeVarGetRelid(target, NoLock, true);
+	if (!OidIsValid(wanted.target))
+		wanted.target = rs_target_create(target, wanted.view, wanted.key, &is_created);
+	check_target_name(wanted.target, view);
+	name = rs_call_as_extension("name_for", 1, &(NullableDatum){ObjectIdGetDatum(wanted.target)});
+	role = choose_role(TextDatumGetCString(name.value), view);
+	if (is_created && role != GetUserId())
+	{
+		ATExecChangeOwner(wanted.target, role, false, AccessExclusiveLock);
+		CommandCounterIncrement();
+	}
+	rs_become(role, &caller);
+	wanted.subscription = subscribe(fcinfo->args, path, name, &wanted);
+	define(&wanted, view, path);
+	rs_become_again(&caller);
+	if (is_created)
+		rs_report_exposure(view, wanted.target);
+	PG_RETURN_OID(wanted.target);
+}
+
+/* ------------------------------------------------------------------- verify */
+
+/* ruststream.verify(target, repair) */
+Datum
+rs_sql_verify(PG_FUNCTION_ARGS)
+{
+	const RsRow *row = PG_ARGISNULL(0) ? NULL : rs_derived_row_of_target(PG_GETARG_OID(0));
+	RsSubscription *subscription;
+	const RsDerived *derived;
+	RsCompiled *compiled;
+
+	if (row == NULL)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("%s is not a derived table",
+					   PG_ARGISNULL(0) ? "NULL" : rs_relation_label(PG_GETARG_OID(0))),
+				errhint("Name a table that ruststream.derive has returned."));
+	subscription = rs_load_as_member(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
+	rs_refuse_superuser(subscription->owner);
+	/* A snapshot does not hide a later TRUNCATE or a replaced view, but it would hide their
+	 * entries. */
+	rs_lock_relations(subscription);
+	rs_flush_changes();
+	if (!XactReadOnly)
+		(void) rs_call_for(subscription->id, "follow");
+	(void) rs_call_for(subscription->id, "check_sources");
+	derived = rs_derived_as_stored(subscription->id);
+	if (derived == NULL)
+		rs_refuse_verify(subscription, PG_GETARG_OID(0),
+						 "The columns of the view or the table have changed.");
+	compiled = rs_compile_derived(subscription, rs_catalog_generation(), derived);
+	rs_lock_relations(subscription);
+	InitMaterializedSRF(fcinfo, 0);
+	rs_verify(compiled, !PG_ARGISNULL(1) && PG_GETARG_BOOL(1),
+			  (ReturnSetInfo *) fcinfo->resultinfo);
+	return (Datum) 0;
+}
+
+/* --------------------------------------------------------------- for our SQL */
+
+/* ruststream_internal.redefine(id, views) */
+Datum
+rs_sql_redefine(PG_FUNCTION_ARGS)
+{
+	int32 id = PG_GETARG_INT32(0);
+	const RsRow *row = rs_subscription_row_by_id(id);
+	const RsDefinition *stored = rs_definition_read(id);
+	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
+	ListCell *cell;
+
+	if (view == NULL || row == NULL || rs_subscription_is_copied(row) ||
+		rs_subscription_owner(row) != GetUserId())
+		PG_RETURN_VOID();
+	foreach (cell, rs_array_numbers(PG_GETARG_DATUM(1)))
+	{
+		if (!list_member_oid(view->views, (Oid) lfirst_int(cell)))
+			continue;
+		(void) rs_call_for(id, "follow");
+		(void) rs_derived_follow(id);
+		(void) rs_call_for(id, "check_sources");
+		break;
+	}
+	PG_RETURN_VOID();
+}
+
+/* ruststream_internal.check_view(id) */
+Datum
+rs_sql_check_view(PG_FUNCTION_ARGS)
+{
+	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
+	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
+
+	if (row == NULL || stored == NULL)
+		PG_RETURN_VOID();
+	rs_view_check(rs_view_read(stored->view), stored->target, rs_subscription_owner(row));
+	rs_target_check_names(stored);
+	PG_RETURN_VOID();
+}
+
+/* ruststream_internal.derived_shape(id) */
+Datum
+rs_sql_derived_shape(PG_FUNCTION_ARGS)
+{
+	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
+	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
+
+	if (view == NULL)
+		PG_RETURN_NULL();
+	PG_RETURN_INT64(rs_derived_shape(view, stored->target));
+}

@@ -1,0 +1,43 @@
+/*-------------------------------------------------------------------------
+ *
+ * member.h
+ *	  The directory api/change/: the SQL functions of on_change and derive.
+ *
+ * They check their caller, run the user's code as that role, and call the shared SQL functions that
+ * use our tables as the extension's owner.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_MEMBER_H
+#define RUSTSTREAM_MEMBER_H
+
+#include "backend/derive/derive.h"
+
+/* wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
+ * connected. */
+extern void rs_set_serving(bool is_serving);
+
+/*
+ * Return the id of the subscription of on_change or derive with this name.  Errors: 42704, 42809.
+ */
+extern int32 rs_follower(const char *name);
+
+/*
+ * Load such a subscription.  Errors: 42704, 42501 if the caller is not a member of its owner, 55000
+ * if it is a copy, and the reason if its settings or its function are not valid.
+ */
+extern RsSubscription *rs_load_as_member(int32 id);
+
+/* Raise 42501 if the caller is a superuser, and would run the code of an ordinary owner. */
+extern void rs_refuse_superuser(Oid owner);
+
+/* Lock the sources of a subscription and what else its runs read. */
+extern void rs_lock_relations(const RsSubscription *subscription);
+
+/* Return the text of a user's query without a final semicolon. */
+extern char *rs_query_text(Datum text);
+
+/* Call an SQL function that takes a subscription's id, as the extension's owner. */
+extern NullableDatum rs_call_for(int32 id, const char *function);
+
+#endif /* RUSTSTREAM_MEMBER_H */

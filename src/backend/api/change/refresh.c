@@ -1,0 +1,71 @@
+/*-------------------------------------------------------------------------
+ *
+ * refresh.c
+ *	  ruststream.refresh: handle all keys again, or those of a query.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/change/member.h"
+#include "backend/change/change.h"
+
+#include "miscadmin.h"
+#include "utils/builtins.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_refresh);
+
+static TupleDesc
+key_of(const RsSubscription *subscription)
+{
+	const RsDefinition *derived = rs_definition_read(subscription->id);
+
+	if (derived != NULL)
+		return rs_key_columns(derived->view, derived->run_key);
+	return rs_key_of_function(subscription->handler.function)->columns;
+}
+
+/* Run a query as the caller, and append its keys to the log. */
+static void
+refresh_keys(const RsSubscription *subscription, const char *text)
+{
+	TupleDesc key = key_of(subscription);
+	RsKeyQuery *query;
+	RsScope scope;
+	RsRows *keys;
+
+	for (int i = 0; i < key->natts; i++)
+	{
+		if (TupleDescAttr(key, i)->atttypid >= FirstNormalObjectId)
+			rs_refuse_superuser(subscription->owner);
+	}
+	rs_scope_begin(&scope);
+	query = rs_key_query_create(text, NULL, key);
+	rs_key_query_check(query);
+	keys = rs_rows_create(&scope, key);
+	rs_key_query_run(&scope, query, NULL, keys);
+	rs_log_keys(subscription->id, rs_rows_distinct(&scope, key, list_make1(keys)));
+	rs_scope_end(&scope);
+}
+
+/* ruststream.refresh(subscription, key_query) */
+Datum
+rs_sql_refresh(PG_FUNCTION_ARGS)
+{
+	int32 id = rs_follower(PG_ARGISNULL(0) ? "" : text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	const RsSubscription *subscription = rs_load_as_member(id);
+
+	PreventCommandIfReadOnly("ruststream.refresh");
+	rs_flush_changes();
+	(void) rs_call_for(id, "follow");
+	(void) rs_call_for(id, "check_sources");
+	if (!PG_ARGISNULL(1))
+		refresh_keys(subscription, rs_query_text(PG_GETARG_DATUM(1)));
+	else
+	{
+		(void) rs_lock_run(id, RS_LOCK_SET, ExclusiveLock, true);
+		(void) rs_call_for(id, "refresh_all");
+		rs_unlock_run(id, RS_LOCK_SET);
+	}
+	PG_RETURN_VOID();
+}

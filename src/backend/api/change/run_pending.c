@@ -1,0 +1,118 @@
+/*-------------------------------------------------------------------------
+ *
+ * run_pending.c
+ *	  ruststream.run_pending: do the runs of the caller's subscriptions in its own transaction.
+ *
+ * The locks of the runs are held until that transaction ends.  So these takes are a part of the
+ * same series as those of the workers, and the entries that they delete need no second run.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/change/member.h"
+#include "backend/change/change.h"
+
+#include "miscadmin.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/inval.h"
+#include "utils/memutils.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_run_pending);
+
+static void
+check_session(void)
+{
+	PreventCommandIfReadOnly("ruststream.run_pending");
+	if (IsolationUsesXactSnapshot())
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("ruststream.run_pending needs the isolation level read committed"),
+				errdetail("With an older snapshot, the function could overwrite a newer result."),
+				errhint("Use BEGIN ISOLATION LEVEL READ COMMITTED."));
+	if (rs_is_running)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("ruststream.run_pending cannot be called by a run"),
+				errhint("Remove the call. Workers handle the changes that a function causes."));
+	if (GetUserId() != GetAuthenticatedUserId())
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("ruststream.run_pending cannot be called after a change of role"),
+				errdetail("The function could switch back to the role that has logged in."),
+				errhint("Connect as the owner of the subscription, without SET ROLE."));
+}
+
+/* Return the ids of the caller's subscriptions: all, or the named one and those that it reads. */
+static List *
+find_own(const char *name)
+{
+	const RsObjects *objects = rs_objects(false);
+	int32 named = name != NULL ? rs_follower(name) : 0;
+	List *chain = name != NULL ? rs_array_numbers(rs_call_for(named, "upstream").value) : NIL;
+	List *ids = NIL;
+	ListCell *cell;
+
+	foreach (cell, rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+								   ObjectIdGetDatum(objects->change)))
+	{
+		int32 id = DatumGetInt32(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_ID));
+
+		if (rs_subscription_owner(lfirst(cell)) == GetUserId() &&
+			(name == NULL || id == named || list_member_int(chain, id)))
+			ids = lappend_int(ids, id);
+	}
+	if (name != NULL && !list_member_int(ids, named))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("must be the owner of subscription \"%s\"", name),
+				errdetail("Its function runs as the caller."), errhint("Connect as its owner."));
+	return ids;
+}
+
+/* Return a subscription that is compiled and locked.  "compiled" is an earlier result, or NULL. */
+static RsCompiled *
+prepare(int32 id, RsCompiled *compiled)
+{
+	RsSubscription *subscription;
+	uint64 generation;
+
+	AcceptInvalidationMessages();
+	generation = rs_catalog_generation();
+	if (compiled != NULL && compiled->generation == generation)
+		return compiled;
+	if (compiled != NULL)
+		MemoryContextDelete(compiled->subscription->context);
+	subscription = rs_load_as_member(id);
+	rs_lock_relations(subscription);
+	rs_stop_runs(id);
+	compiled = rs_compile(subscription, generation);
+	rs_lock_relations(subscription);
+	return compiled;
+}
+
+/* ruststream.run_pending(subscription) */
+Datum
+rs_sql_run_pending(PG_FUNCTION_ARGS)
+{
+	RsCompiled **compiled;
+	bool has_run = true;
+	int64 keys = 0;
+	List *ids;
+
+	check_session();
+	ids = find_own(PG_ARGISNULL(0) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
+	rs_flush_changes();
+	while (has_run)
+	{
+		has_run = false;
+		for (int i = 0; i < list_length(ids); i++)
+		{
+			RsRunResult result;
+
+			compiled[i] = prepare(list_nth_int(ids, i), compiled[i]);
+			result = rs_run_once(compiled[i], NULL);
+			keys += result.keys;
+			has_run |= result.has_run;
+		}
+	}
+	PG_RETURN_INT64(keys);
+}

@@ -1,0 +1,155 @@
+/*-------------------------------------------------------------------------
+ *
+ * attempt.c
+ *	  Try work in a subtransaction, and decide when to try it again after an error.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/inval.h"
+#include "utils/timestamp.h"
+
+/* A serialization failure or a deadlock is a failure only after this many waits. */
+#define MOST_TRANSIENT 10
+
+ErrorData *
+rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
+{
+	MemoryContext context = CurrentMemoryContext;
+	ResourceOwner owner = CurrentResourceOwner;
+	ErrorData *volatile error = NULL;
+
+	BeginInternalSubTransaction(NULL);
+	MemoryContextSwitchTo(context);
+	PG_TRY();
+	{
+		work(run, arg);
+		ReleaseCurrentSubTransaction();
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		RollbackAndReleaseCurrentSubTransaction();
+	}
+	PG_END_TRY();
+	MemoryContextSwitchTo(context);
+	CurrentResourceOwner = owner;
+	if (error != NULL && (run->host != NULL ? run->host->is_fatal(error)
+											: error->sqlerrcode == ERRCODE_QUERY_CANCELED))
+		ReThrowError(error);
+	return error;
+}
+
+/* Return true if an error only means that the run has met other work. */
+static bool
+has_given_way(const RsTries *tries, const ErrorData *error)
+{
+	bool is_transient = error->sqlerrcode == ERRCODE_T_R_SERIALIZATION_FAILURE ||
+						error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED;
+
+	return error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
+		   (is_transient && tries->waits < MOST_TRANSIENT);
+}
+
+TimestampTz
+rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error)
+{
+	const rs_policy *policy = &run->compiled->subscription->policy;
+
+	if (run->host == NULL)
+		ReThrowError((ErrorData *) error);
+	if (has_given_way(tries, error))
+	{
+		/* Rest after repeated waits, so that the worker has time for other keys. */
+		int64 rest = Min(tries->waits, 10) * (int64) 10000;
+
+		tries->waits++;
+		return GetCurrentTimestamp() + rest;
+	}
+	tries->waits = 0;
+	tries->failures++;
+	run->host->fail(run, id, tries->failures, error);
+	run->result.failures++;
+	return GetCurrentTimestamp() + rs_backoff_delay(RS_BACKOFF_EXPONENTIAL, policy->retry_delay,
+													policy->max_retry_delay, tries->failures, 0);
+}
+
+void
+rs_postpone(RsRun *run, const ErrorData *error)
+{
+	RsRunProgress *progress = &run->progress;
+	RsTries tries = {.failures = progress->failures, .waits = progress->waits};
+
+	progress->retry_at = rs_count_error(run, &tries, "", error);
+	progress->failed_at = GetCurrentTimestamp();
+	progress->failures = tries.failures;
+	progress->waits = tries.waits;
+	progress->is_changed = true;
+}
+
+void
+rs_end_postponement(RsRun *run)
+{
+	RsRunProgress *progress = &run->progress;
+
+	progress->is_changed |= progress->failures > 0 || progress->waits > 0;
+	progress->failures = progress->waits = 0;
+	progress->retry_at = 0;
+}
+
+void
+rs_report_unreadable(RsRun *run, ErrorData *error)
+{
+	int category = ERRCODE_TO_CATEGORY(error->sqlerrcode);
+
+	/* Other errors may pass. */
+	if (category != ERRCODE_DATA_EXCEPTION && category != ERRCODE_INTEGRITY_CONSTRAINT_VIOLATION)
+		ReThrowError(error);
+	(void) rs_call_as_extension(
+		"request_refresh", 2,
+		(NullableDatum[]){
+			{Int32GetDatum(run->compiled->subscription->id)},
+			{CStringGetTextDatum("a recorded value is no longer valid for its type")}});
+}
+
+void
+rs_await_portions(RsRun *run)
+{
+	int nest_level = NewGUCNestLevel();
+
+	/* Portions wait for no lock for long, so this causes no deadlock with the application. */
+	rs_use_setting("lock_timeout", "0");
+	(void) rs_lock_run(run->compiled->subscription->id, RS_LOCK_WRITE, ExclusiveLock, true);
+	AtEOXact_GUC(false, nest_level);
+	rs_scope_renew(&run->scope);
+}
+
+void
+rs_require_current(const RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+
+	AcceptInvalidationMessages();
+	if (run->host != NULL && compiled->generation != rs_catalog_generation())
+		ereport(
+			ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+			errmsg("subscription \"%s\" has changed during the run", compiled->subscription->name),
+			errhint("Try again."));
+}
+
+bool
+rs_is_due(RsRun *run, TimestampTz time)
+{
+	if (run->host == NULL || time <= GetCurrentTimestamp())
+		return true;
+	if (run->result.next_due == 0 || time < run->result.next_due)
+		run->result.next_due = time;
+	return false;
+}

@@ -1,0 +1,170 @@
+/*-------------------------------------------------------------------------
+ *
+ * compile.c
+ *	  Compile the parts of a subscription that on_change and derive have in common.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/own_statement.h"
+#include "backend/change/run.h"
+#include "backend/compat.h"
+
+#include "access/genam.h"
+#include "access/relation.h"
+#include "catalog/pg_am_d.h"
+#include "catalog/pg_inherits.h"
+#include "nodes/makefuncs.h"
+#include "optimizer/plancat.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/jsonb.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/typcache.h"
+
+/* ----------------------------------------------------------------- settings */
+
+List *
+rs_settings_of(Datum object)
+{
+	JsonbIterator *iterator = JsonbIteratorInit(&DatumGetJsonbP(object)->root);
+	List *settings = NIL;
+	JsonbIteratorToken token;
+	JsonbValue value;
+	char *name = NULL;
+
+	while ((token = JsonbIteratorNext(&iterator, &value, true)) != WJB_DONE)
+	{
+		if (token == WJB_KEY)
+			name = pnstrdup(value.val.string.val, value.val.string.len);
+		else if (token == WJB_VALUE && value.type == jbvString)
+			settings =
+				lappend(settings, makeDefElem(name,
+											  (Node *) makeString(pnstrdup(value.val.string.val,
+																		   value.val.string.len)),
+											  -1));
+	}
+	return settings;
+}
+
+void
+rs_use_setting(const char *name, const char *value)
+{
+	if (strcmp(GetConfigOption(name, false, false), value) != 0)
+		(void) set_config_option(name, value, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true, 0,
+								 false);
+}
+
+void
+rs_use_plain_queries(void)
+{
+	rs_use_setting("jit", "off");
+	rs_use_setting("row_security", "off");
+}
+
+void
+rs_use_settings(const List *settings)
+{
+	ListCell *cell;
+
+	foreach (cell, settings)
+		rs_use_setting(lfirst_node(DefElem, cell)->defname,
+					   strVal(lfirst_node(DefElem, cell)->arg));
+}
+
+/* --------------------------------------------------------- the subscription */
+
+RsCompiled *
+rs_compile_begin(const RsSubscription *subscription, uint64 generation)
+{
+	const RsRow *row = rs_subscription_row_by_id(subscription->id);
+	RsCompiled *compiled = palloc0(sizeof(RsCompiled));
+	ListCell *cell;
+
+	rs_require_same(row != NULL, subscription->name);
+	compiled->subscription = subscription;
+	compiled->generation = generation;
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
+		compiled->settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+		compiled->min_interval = rs_interval_microseconds(
+			DatumGetIntervalP(rs_row_get(row, RS_SUBSCRIPTION_MIN_INTERVAL)), "min_interval", 0,
+			RS_MAX_INTERVAL);
+	foreach (cell, rs_source_rows(subscription->id))
+	{
+		RsSource *source = palloc0(sizeof(RsSource));
+
+		source->id = DatumGetInt32(rs_row_get(lfirst(cell), RS_SOURCE_ID));
+		source->relation = DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION));
+		if (!rs_row_isnull(lfirst(cell), RS_SOURCE_KEY_QUERY))
+			source->key_query = TextDatumGetCString(rs_row_get(lfirst(cell), RS_SOURCE_KEY_QUERY));
+		source->recorded = rs_row_numbers(lfirst(cell), RS_SOURCE_RECORDED_NUMBERS);
+		compiled->sources = lappend(compiled->sources, source);
+	}
+	return compiled;
+}
+
+/* ------------------------------------------------------------------- ranges */
+
+bool
+rs_begins_index(Oid relid, AttrNumber number, Form_pg_attribute key)
+{
+	Relation table = relation_open(relid, AccessShareLock);
+	Form_pg_attribute column = TupleDescAttr(RelationGetDescr(table), number - 1);
+	Oid family = lookup_type_cache(key->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf;
+	bool is_found = false;
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(table))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+
+		is_found |= index->rd_index->indisvalid && index->rd_index->indkey.values[0] == number &&
+					index->rd_opfamily[0] == family &&
+					index->rd_indcollation[0] == key->attcollation &&
+					RelationGetIndexPredicate(index) == NIL;
+		index_close(index, NoLock);
+	}
+	is_found &=
+		getBaseType(column->atttypid) == key->atttypid && column->attcollation == key->attcollation;
+	relation_close(table, NoLock);
+	return is_found;
+}
+
+void
+rs_select_range(RsSelect *select, Node *value, RsRange range)
+{
+	if (range.lower != NULL)
+		rs_select_where(select, rs_comparison(rs_copy_node(value), BTGreaterStrategyNumber,
+											  (Node *) range.lower));
+	if (range.upper != NULL)
+		rs_select_where(select, rs_comparison(rs_copy_node(value), BTLessEqualStrategyNumber,
+											  (Node *) range.upper));
+}
+
+double
+rs_estimate_rows(Oid relid, double *pages)
+{
+	double total = 0;
+	ListCell *cell;
+
+	*pages = 0;
+	foreach (cell, find_all_inheritors(relid, AccessShareLock, NULL))
+	{
+		Relation table = relation_open(lfirst_oid(cell), NoLock);
+		BlockNumber blocks;
+		double rows;
+		double visible;
+
+		estimate_rel_size(table, NULL, &blocks, &rows, &visible);
+		if (table->rd_rel->relkind == RELKIND_RELATION)
+		{
+			total += rows;
+			*pages += blocks;
+		}
+		relation_close(table, NoLock);
+	}
+	return total;
+}

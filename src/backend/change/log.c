@@ -1,0 +1,178 @@
+/*-------------------------------------------------------------------------
+ *
+ * log.c
+ *	  Append entries to the log, and read them.
+ *
+ * The index orders the entries by their writers.  Deleted entries stay in it until the next VACUUM,
+ * so a search begins at the oldest transaction that an earlier search could not see.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/log.h"
+#include "backend/change/store.h"
+#include "backend/shmem/shmem.h"
+
+#include "access/xact.h"
+#include "catalog/pg_type_d.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/rel.h"
+#include "utils/timestamp.h"
+#include "utils/xid8.h"
+
+enum
+{
+	SUBSCRIPTION_ID,
+	IS_BULK,
+	WRITER,
+	KIND,
+	CAUSE,
+	AT,
+	SOURCE_ID,
+	PART,
+	ROWS,
+	VALS,
+	HAS_OLD,
+	NATTS
+};
+
+static const Oid types[NATTS] = {INT4OID, BOOLOID,        XID8OID, TEXTOID,
+								 XID8OID, TIMESTAMPTZOID, INT4OID, REGCLASSOID,
+								 INT4OID, TEXTARRAYOID,   BOOLOID};
+static const RsStoreShape shape = {"change", NATTS, types};
+
+static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
+										 [RS_ENTRY_ROWS] = "rows",
+										 [RS_ENTRY_TABLE] = "table",
+										 [RS_ENTRY_REFRESH] = "refresh"};
+
+void
+rs_log_append(const RsLogEntry *entry)
+{
+	RsStore *log = rs_store_open(&shape, RowExclusiveLock);
+	Datum values[NATTS] = {
+		[SUBSCRIPTION_ID] = Int32GetDatum(entry->subscription),
+		[IS_BULK] = BoolGetDatum(entry->is_bulk),
+		[WRITER] = FullTransactionIdGetDatum(GetTopFullTransactionId()),
+		[KIND] = CStringGetTextDatum(kind_words[entry->kind]),
+		[CAUSE] = FullTransactionIdGetDatum(entry->cause),
+		[AT] = TimestampTzGetDatum(GetCurrentTimestamp()),
+		[SOURCE_ID] = Int32GetDatum(entry->source),
+		[ROWS] = Int32GetDatum(entry->rows),
+		[VALS] = entry->values,
+		[HAS_OLD] = BoolGetDatum(entry->has_old),
+	};
+	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind == RS_ENTRY_KEYS, [PART] = true};
+
+	Assert(entry->kind == RS_ENTRY_KEYS || entry->kind == RS_ENTRY_ROWS);
+	rs_store_insert(log, values, nulls);
+	rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
+	rs_store_close(log);
+}
+
+/* An entry can come from an edited dump.  If it makes no sense, it stands for a refresh. */
+static RsEntryKind
+kind_of(const TupleTableSlot *row)
+{
+	const text *word = DatumGetTextPP(row->tts_values[KIND]);
+
+	for (RsEntryKind kind = 0; kind < RS_ENTRY_REFRESH; kind++)
+	{
+		if (VARSIZE_ANY_EXHDR(word) == strlen(kind_words[kind]) &&
+			memcmp(VARDATA_ANY(word), kind_words[kind], strlen(kind_words[kind])) == 0 &&
+			row->tts_isnull[VALS] == (kind == RS_ENTRY_TABLE))
+			return kind;
+	}
+	return RS_ENTRY_REFRESH;
+}
+
+static RsLogEntry
+entry_of(const TupleTableSlot *row)
+{
+	const Datum *values = row->tts_values;
+
+	return (RsLogEntry){
+		.subscription = DatumGetInt32(values[SUBSCRIPTION_ID]),
+		.kind = kind_of(row),
+		.is_bulk = DatumGetBool(values[IS_BULK]),
+		.cause = DatumGetFullTransactionId(values[CAUSE]),
+		.at = DatumGetTimestampTz(values[AT]),
+		.source = row->tts_isnull[SOURCE_ID] ? 0 : DatumGetInt32(values[SOURCE_ID]),
+		.part = row->tts_isnull[PART] ? InvalidOid : DatumGetObjectId(values[PART]),
+		.rows = DatumGetInt32(values[ROWS]),
+		.values = values[VALS],
+		.has_old = DatumGetBool(values[HAS_OLD]),
+	};
+}
+
+/* Visit the bulk entries and then, if wanted, the others, until the function returns false. */
+static int64
+visit(const RsLogSearch *search, bool only_bulk, bool (*use)(const RsLogEntry *, void *), void *arg)
+{
+	RsStore *log = rs_store_open(&shape, search->deletes ? RowExclusiveLock : AccessShareLock);
+	RsScan *scan = rs_scan_open(log, "change_order", search->snapshot, 3);
+	bool goes_on = true;
+	int64 count = 0;
+
+	for (int is_bulk = 1; is_bulk >= only_bulk && goes_on; is_bulk--)
+	{
+		ScanKeyData keys[3];
+		TupleTableSlot *row;
+
+		ScanKeyInit(&keys[0], 1, BTEqualStrategyNumber, F_INT4EQ,
+					Int32GetDatum(search->subscription));
+		ScanKeyInit(&keys[1], 2, BTEqualStrategyNumber, F_BOOLEQ, BoolGetDatum(is_bulk));
+		ScanKeyInit(&keys[2], 3, BTGreaterEqualStrategyNumber, F_XID8GE,
+					FullTransactionIdGetDatum(search->horizon));
+		rs_scan_search(scan, keys);
+		while (goes_on && (row = rs_scan_next(scan)) != NULL)
+		{
+			RsLogEntry entry = entry_of(row);
+
+			goes_on = use(&entry, arg);
+			if (search->deletes)
+				rs_store_delete(log, &row->tts_tid);
+			count++;
+		}
+	}
+	rs_scan_close(scan);
+	rs_store_close(log);
+	return goes_on ? count : -1;
+}
+
+int64
+rs_log_read(const RsLogSearch *search, bool (*use)(const RsLogEntry *entry, void *arg), void *arg)
+{
+	return visit(search, false, use, arg);
+}
+
+static bool
+is_not_after(const RsLogEntry *entry, void *time)
+{
+	return entry->at <= *(TimestampTz *) time;
+}
+
+bool
+rs_log_has_bulk(const RsLogSearch *search)
+{
+	Assert(!search->deletes);
+	return visit(search, true, is_not_after, &(TimestampTz){DT_NOBEGIN}) != 0;
+}
+
+bool
+rs_log_has_newer(const RsLogSearch *search, TimestampTz time)
+{
+	Assert(!search->deletes);
+	return visit(search, false, is_not_after, &time) < 0;
+}
+
+FullTransactionId
+rs_log_horizon(Snapshot snapshot)
+{
+	FullTransactionId next = ReadNextFullTransactionId();
+	uint32 age = XidFromFullTransactionId(next) - snapshot->xmin;
+
+	return FullTransactionIdFromU64(U64FromFullTransactionId(next) - age);
+}

@@ -1,0 +1,63 @@
+/*-------------------------------------------------------------------------
+ *
+ * log.h
+ *	  The log, ruststream_internal.change.  src/sql/shared/change_tables.sql explains its columns.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_LOG_H
+#define RUSTSTREAM_LOG_H
+
+#include "access/transam.h"
+#include "datatype/timestamp.h"
+#include "utils/snapshot.h"
+
+typedef enum RsEntryKind
+{
+	RS_ENTRY_KEYS,
+	RS_ENTRY_ROWS,
+	RS_ENTRY_TABLE,
+	RS_ENTRY_REFRESH
+} RsEntryKind;
+
+typedef struct RsLogEntry
+{
+	int32 subscription;
+	RsEntryKind kind;
+	bool is_bulk;
+	FullTransactionId cause;
+	TimestampTz at; /* rs_log_append sets it */
+	int32 source;   /* for rows and a table */
+	Oid part;       /* for a table: a partition, or InvalidOid */
+	int rows;
+	Datum values; /* for keys and rows: an array of texts, rows by columns */
+	bool has_old;
+} RsLogEntry;
+
+/* Append an entry, and wake a worker after the commit.  This does not read the log. */
+extern void rs_log_append(const RsLogEntry *entry);
+
+/* A search for the entries of a subscription. */
+typedef struct RsLogSearch
+{
+	int32 subscription;
+	Snapshot snapshot;
+	FullTransactionId horizon; /* older transactions have left no entry; may be invalid */
+	bool deletes;              /* only the holder of the subscription's lock may set this */
+} RsLogSearch;
+
+/*
+ * Pass each entry that the snapshot shows to a function.  Return their number, or -1 if the
+ * function has returned false, which ends the search.
+ */
+extern int64 rs_log_read(const RsLogSearch *search, bool (*use)(const RsLogEntry *entry, void *arg),
+						 void *arg);
+
+/* Return true if the snapshot shows a bulk entry, or any entry that was written after a time. */
+extern bool rs_log_has_bulk(const RsLogSearch *search);
+extern bool rs_log_has_newer(const RsLogSearch *search, TimestampTz time);
+
+/* Return the horizon that holds when all entries of this snapshot have been deleted. */
+extern FullTransactionId rs_log_horizon(Snapshot snapshot);
+
+#endif /* RUSTSTREAM_LOG_H */

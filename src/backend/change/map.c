@@ -1,0 +1,379 @@
+/*-------------------------------------------------------------------------
+ *
+ * map.c
+ *	  Read the entries of the log, and map their rows to keys.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+#include "backend/compat.h"
+
+#include "catalog/pg_inherits.h"
+#include "catalog/pg_type_d.h"
+#include "common/hashfn.h"
+#include "nodes/makefuncs.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
+
+/* The columns of RsChanges.entries.  An entry has either values or a table. */
+enum
+{
+	VALUES,
+	HAS_OLD,
+	TABLE,
+	NATTS
+};
+
+static const RsSource *
+find_source(const RsCompiled *compiled, int32 id)
+{
+	ListCell *cell;
+
+	foreach (cell, compiled->sources)
+	{
+		if (((RsSource *) lfirst(cell))->id == id)
+			return lfirst(cell);
+	}
+	return NULL;
+}
+
+/* ------------------------------------------------------------------ reading */
+
+static RsChanges *
+create_changes(RsRun *run, const RsSource *source, bool is_bulk)
+{
+	static const Oid types[NATTS] = {TEXTARRAYOID, BOOLOID, OIDOID};
+	TupleDesc columns = CreateTemplateTupleDesc(NATTS);
+	RsChanges *changes = palloc(sizeof(RsChanges));
+
+	for (int i = 0; i < NATTS; i++)
+		TupleDescInitEntry(columns, i + 1, NULL, types[i], -1, 0);
+	rs_finish_columns(columns);
+	*changes = (RsChanges){source, is_bulk, rs_rows_create(&run->scope, columns)};
+	return changes;
+}
+
+/* Add an entry.  If "texts" is 0, it stands for the rows of a partition, or else of the source. */
+static void
+add_entry(RsChanges *changes, Datum texts, bool has_old, Oid part)
+{
+	Oid table = OidIsValid(part) || changes->source == NULL ? part : changes->source->relation;
+
+	rs_rows_add_values(changes->entries,
+					   (Datum[NATTS]){texts, BoolGetDatum(has_old), ObjectIdGetDatum(table)},
+					   (bool[NATTS]){[VALUES] = texts == 0});
+	changes->has_old |= has_old;
+}
+
+static RsChanges *
+changes_for(RsRun *run, const RsSource *source, bool is_bulk)
+{
+	ListCell *cell;
+
+	foreach (cell, run->changes)
+	{
+		RsChanges *changes = lfirst(cell);
+
+		if (changes->source == source && changes->is_bulk == is_bulk)
+			return changes;
+	}
+	run->changes = lappend(run->changes, create_changes(run, source, is_bulk));
+	return llast(run->changes);
+}
+
+typedef struct Reading
+{
+	RsRun *run;
+	RsTaken taken;
+} Reading;
+
+static bool
+read_entry(const RsLogEntry *entry, void *arg)
+{
+	RsRun *run = ((Reading *) arg)->run;
+	RsTaken *taken = &((Reading *) arg)->taken;
+	const RsSource *source = find_source(run->compiled, entry->source);
+
+	taken->cause = rs_older_cause(taken->cause, entry->cause);
+	taken->oldest = Min(taken->oldest, entry->at);
+	if (entry->kind == RS_ENTRY_REFRESH)
+		taken->wants_all = true;
+	else if (entry->kind == RS_ENTRY_KEYS)
+		add_entry(changes_for(run, NULL, entry->is_bulk), entry->values, false, InvalidOid);
+	/* A definition that removes or replaces a source asks for a refresh, if that is necessary. */
+	else if (source != NULL)
+	{
+		taken->wants_all |= source->is_untraced;
+		add_entry(changes_for(run, source, entry->is_bulk),
+				  entry->kind == RS_ENTRY_ROWS ? entry->values : (Datum) 0, entry->has_old,
+				  entry->part);
+	}
+	return true;
+}
+
+RsTaken
+rs_read_changes(RsRun *run, bool deletes)
+{
+	const RsCompiled *compiled = run->compiled;
+	RsLogSearch search = {compiled->subscription->id, run->scope.snapshot, compiled->horizon,
+						  deletes};
+	Reading reading = {run, {.oldest = DT_NOEND}};
+
+	run->changes = NIL;
+	reading.taken.entries = rs_log_read(&search, read_entry, &reading);
+	return reading.taken;
+}
+
+/* ------------------------------------------------------------------ mapping */
+
+/* Add the present rows of a source or of one of its partitions.  A range needs a source of keys. */
+static void
+read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows *rows)
+{
+	TupleDesc columns = source->codec->columns;
+	RsSelect *select;
+	int item;
+
+	/* The partition may have been dropped or detached since. */
+	if (!list_member_oid(find_all_inheritors(source->relation, NoLock, NULL), table))
+		return;
+	select = rs_select_begin();
+	item = rs_from_relation(select, table, true);
+	for (int i = 0; i < columns->natts; i++)
+	{
+		Form_pg_attribute column = TupleDescAttr(columns, i);
+		Node *value = (Node *) makeNullConst(column->atttypid, -1, column->attcollation);
+		ListCell *recorded;
+		ListCell *position;
+
+		forboth(recorded, source->recorded, position, source->codec->positions)
+		{
+			/* A partition may number its columns differently. */
+			if (lfirst_int(position) == i + 1)
+				value = rs_column(
+					select, item,
+					get_attnum(table, get_attname(source->relation, lfirst_int(recorded), false)));
+		}
+		if (source->codec == run->compiled->key && i == range.column)
+			rs_select_range(select, value, range);
+		rs_select_value(select, rs_cast(value, column->atttypid));
+	}
+	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
+					  NULL, rs_rows_add, rows);
+}
+
+typedef struct Mapping
+{
+	const RsChanges *changes;
+	RsRange range;
+	RsRows *keys;
+	bool is_decoding;
+} Mapping;
+
+static void
+map(RsRun *run, void *arg)
+{
+	Mapping *mapping = arg;
+	const RsSource *source = mapping->changes->source;
+	const RsCodec *codec = source != NULL ? source->codec : run->compiled->key;
+	bool holds_keys = codec == run->compiled->key;
+	RsRows *changed;
+
+	if (source != NULL && source->is_untraced)
+		return;
+	changed = holds_keys ? mapping->keys : rs_rows_create(&run->scope, codec->columns);
+	rs_each_stored_row (entry, mapping->changes->entries)
+	{
+		mapping->is_decoding = !entry->tts_isnull[VALUES];
+		if (mapping->is_decoding)
+			rs_decode(codec, entry->tts_values[VALUES], changed);
+		else if (source != NULL)
+			read_table(run, source, DatumGetObjectId(entry->tts_values[TABLE]), mapping->range,
+					   changed);
+	}
+	mapping->is_decoding = false;
+	if (holds_keys)
+		return;
+	if (changed->count > 0)
+		run->compiled->methods->map(run, source, changed, mapping->keys);
+	rs_rows_free(changed);
+}
+
+void
+rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys)
+{
+	map(run, &(Mapping){.changes = changes, .keys = keys});
+}
+
+RsRows *
+rs_old_rows(RsRun *run, const RsSource *source)
+{
+	RsRows *rows = NULL;
+	ListCell *cell;
+
+	foreach (cell, run->changes)
+	{
+		RsChanges *changes = lfirst(cell);
+
+		if (changes->source != source || !changes->has_old)
+			continue;
+		if (changes->old_rows != NULL)
+			return changes->old_rows;
+		if (rows == NULL)
+			changes->old_rows = rows = rs_rows_create(&run->scope, source->codec->columns);
+		rs_each_stored_row (entry, changes->entries)
+		{
+			if (DatumGetBool(entry->tts_values[HAS_OLD]) && !entry->tts_isnull[VALUES])
+				rs_decode(source->codec, entry->tts_values[VALUES], rows);
+		}
+	}
+	return rows;
+}
+
+/* ----------------------------------------------------------------- failures */
+
+/* The number of rows that join the set together after an error. */
+#define ROWS_PER_HALVING 1000
+
+static RsWaitingKey *
+create_item(const RsSource *source, FullTransactionId cause, Oid table, Datum texts)
+{
+	RsWaitingKey *item = palloc(sizeof(RsWaitingKey));
+
+	*item = (RsWaitingKey){.hash = texts != 0 ? datum_image_hash(texts, false, -1) : table,
+						   .tries.cause = cause,
+						   .source = source->id,
+						   .part = texts == 0 && table != source->relation ? table : InvalidOid,
+						   .texts = texts};
+	return item;
+}
+
+/*
+ * Let the rows of a failed mapping wait, so that later runs find those that have caused the error.
+ */
+static void
+isolate(RsRun *run, const RsChanges *changes, FullTransactionId cause, const ErrorData *error)
+{
+	MemoryContext context =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream rows", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save = MemoryContextSwitchTo(context);
+	TupleTableSlot *entry = rs_rows_first(changes->entries);
+	List *items = NIL;
+
+	while (entry != NULL)
+	{
+		if (entry->tts_isnull[VALUES])
+			items = lappend(items, create_item(changes->source, cause,
+											   DatumGetObjectId(entry->tts_values[TABLE]), 0));
+		else
+		{
+			ArrayIterator rows =
+				array_create_iterator(DatumGetArrayTypeP(entry->tts_values[VALUES]), 1, NULL);
+			Datum row;
+			bool isnull;
+
+			while (array_iterate(rows, &row, &isnull))
+				items = lappend(items, create_item(changes->source, cause, InvalidOid, row));
+		}
+		entry = rs_rows_next(changes->entries);
+		if (entry == NULL || list_length(items) >= ROWS_PER_HALVING)
+		{
+			rs_waiting_put_back(run, items, error);
+			MemoryContextReset(context);
+			items = NIL;
+		}
+	}
+	MemoryContextSwitchTo(save);
+	MemoryContextDelete(context);
+}
+
+/*
+ * Return the error if the rows should be tried again.  Set mapping->keys to NULL after any error.
+ */
+static ErrorData *
+try_map(RsRun *run, Mapping *mapping)
+{
+	const RsCompiled *compiled = run->compiled;
+	ErrorData *error;
+
+	mapping->keys = rs_rows_create(&run->scope, compiled->key->columns);
+	error = rs_attempt(run, map, mapping);
+	if (error == NULL)
+		return NULL;
+	mapping->keys = NULL;
+	rs_require_current(run);
+	if (mapping->is_decoding)
+	{
+		rs_report_unreadable(run, error);
+		return NULL;
+	}
+	if (!OidIsValid(compiled->target))
+		return error;
+	if (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
+		ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK)
+		ReThrowError(error);
+	/* A mapping lacks the filters of the view, so it can fail for rows that the view never sees. */
+	ereport(WARNING,
+			errmsg("could not find the changed keys of derived table %s: %s",
+				   rs_relation_label(compiled->target), error->message),
+			errdetail("All keys are refreshed instead."),
+			errhint("If this happens often, make the view's keys and joins safe for all rows."));
+	return NULL;
+}
+
+RsRows *
+rs_try_map_changes(RsRun *run, const RsChanges *changes, FullTransactionId cause)
+{
+	Mapping mapping = {.changes = changes};
+	ErrorData *error = try_map(run, &mapping);
+
+	if (error != NULL)
+		isolate(run, changes, cause, error);
+	if (mapping.keys == NULL)
+		return NULL;
+	return rs_rows_distinct(&run->scope, mapping.keys->columns, list_make1(mapping.keys));
+}
+
+void
+rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys)
+{
+	RsChanges *changes = create_changes(run, source, true);
+	Mapping mapping = {.changes = changes, .range = range};
+	ErrorData *error;
+
+	add_entry(changes, 0, false, InvalidOid);
+	error = try_map(run, &mapping);
+	if (error != NULL)
+		isolate(run, changes, run->progress.refresh.cause, error);
+	if (mapping.keys == NULL)
+		return;
+	rs_each_stored_row (key, mapping.keys)
+		rs_rows_add(key, keys);
+}
+
+RsRows *
+rs_try_map_waiting(RsRun *run, List *items)
+{
+	int32 id = ((RsWaitingKey *) linitial(items))->source;
+	RsChanges *changes = create_changes(run, find_source(run->compiled, id), false);
+	Mapping mapping = {.changes = changes};
+	ErrorData *error;
+	ListCell *cell;
+
+	if (id != 0 && changes->source == NULL)
+		return NULL;
+	foreach (cell, items)
+		add_entry(changes, ((RsWaitingKey *) lfirst(cell))->texts, false,
+				  ((RsWaitingKey *) lfirst(cell))->part);
+	error = try_map(run, &mapping);
+	if (error != NULL)
+		rs_waiting_put_back(run, items, error);
+	if (mapping.keys == NULL)
+		return NULL;
+	return rs_rows_distinct(&run->scope, mapping.keys->columns, list_make1(mapping.keys));
+}

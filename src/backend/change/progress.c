@@ -1,0 +1,194 @@
+/*-------------------------------------------------------------------------
+ *
+ * progress.c
+ *	  The locks of a subscription's runs, and the state that they keep between transactions.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+#include "backend/change/store.h"
+
+#include "catalog/pg_type_d.h"
+#include "miscadmin.h"
+#include "storage/lock.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/inval.h"
+#include "utils/timestamp.h"
+#include "utils/xid8.h"
+
+/* -------------------------------------------------------------------- locks */
+
+static LOCKTAG
+tag_of(int32 subscription, RsRunLock lock)
+{
+	LOCKTAG tag;
+
+	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects(false)->subscription, subscription, lock);
+	return tag;
+}
+
+bool
+rs_lock_run(int32 subscription, RsRunLock lock, LOCKMODE mode, bool waits)
+{
+	LOCKTAG tag = tag_of(subscription, lock);
+
+	return LockAcquire(&tag, mode, false, !waits) != LOCKACQUIRE_NOT_AVAIL;
+}
+
+void
+rs_unlock_run(int32 subscription, RsRunLock lock)
+{
+	LOCKTAG tag = tag_of(subscription, lock);
+
+	(void) LockRelease(&tag, ExclusiveLock, false);
+}
+
+void
+rs_stop_runs(int32 subscription)
+{
+	(void) rs_lock_run(subscription, RS_LOCK_TAKE, ExclusiveLock, true);
+	(void) rs_lock_run(subscription, RS_LOCK_WRITE, ExclusiveLock, true);
+	AcceptInvalidationMessages();
+}
+
+/* ------------------------------------------------------------------ the row */
+
+enum
+{
+	SUBSCRIPTION_ID,
+	PORTION_KEYS,
+	SHORTEST,
+	PAGE_TIME,
+	TAKEN_AT,
+	HAS_WAITING,
+	ADDED,
+	HANDLED,
+	ADDED_SINCE,
+	REFRESH_CAUSE,
+	NEXT_CAUSE,
+	REFRESH_SINCE,
+	REFRESH_COLUMN,
+	REFRESH_POSITION,
+	REFRESH_ROWS,
+	REFRESH_TOTAL,
+	REFRESH_DURATION,
+	FAILURES,
+	WAITS,
+	FAILED_AT,
+	RETRY_AT,
+	NATTS
+};
+
+static const Oid types[NATTS] = {
+	INT4OID, INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID, BOOLOID,        INT8OID,
+	INT8OID, TIMESTAMPTZOID, XID8OID, XID8OID,   TIMESTAMPTZOID, INT4OID,        TEXTOID,
+	INT8OID, INT8OID,        INT8OID, INT4OID,   INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID};
+static const RsStoreShape shape = {"progress", NATTS, types};
+
+FullTransactionId
+rs_older_cause(FullTransactionId left, FullTransactionId right)
+{
+	if (!FullTransactionIdIsValid(left) || !FullTransactionIdIsValid(right))
+		return FullTransactionIdIsValid(left) ? left : right;
+	return FullTransactionIdPrecedes(left, right) ? left : right;
+}
+
+static FullTransactionId
+cause_in(const TupleTableSlot *row, int column)
+{
+	return row->tts_isnull[column] ? InvalidFullTransactionId
+								   : DatumGetFullTransactionId(row->tts_values[column]);
+}
+
+static RsRunProgress
+progress_of(const TupleTableSlot *row)
+{
+	const Datum *values = row->tts_values;
+
+	return (RsRunProgress){
+		.place = row->tts_tid,
+		.pace.portion_keys = DatumGetInt32(values[PORTION_KEYS]),
+		.pace.shortest = DatumGetInt64(values[SHORTEST]),
+		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
+		.taken_at = DatumGetTimestampTz(values[TAKEN_AT]),
+		.has_waiting = DatumGetBool(values[HAS_WAITING]),
+		.added = DatumGetInt64(values[ADDED]),
+		.handled = DatumGetInt64(values[HANDLED]),
+		.added_since = DatumGetTimestampTz(values[ADDED_SINCE]),
+		.refresh.cause = cause_in(row, REFRESH_CAUSE),
+		.refresh.next_cause = cause_in(row, NEXT_CAUSE),
+		.refresh.since = DatumGetTimestampTz(values[REFRESH_SINCE]),
+		.refresh.column = DatumGetInt32(values[REFRESH_COLUMN]),
+		.refresh.position = row->tts_isnull[REFRESH_POSITION]
+								? NULL
+								: TextDatumGetCString(values[REFRESH_POSITION]),
+		.refresh.rows = DatumGetInt64(values[REFRESH_ROWS]),
+		.refresh.total = DatumGetInt64(values[REFRESH_TOTAL]),
+		.refresh.duration = DatumGetInt64(values[REFRESH_DURATION]),
+		.failures = DatumGetInt32(values[FAILURES]),
+		.waits = DatumGetInt32(values[WAITS]),
+		.failed_at = DatumGetTimestampTz(values[FAILED_AT]),
+		.retry_at = DatumGetTimestampTz(values[RETRY_AT]),
+	};
+}
+
+void
+rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress)
+{
+	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsScan *scan = rs_scan_open(store, "progress_pkey", snapshot, 1);
+	const TupleTableSlot *row;
+	ScanKeyData key;
+
+	ScanKeyInit(&key, 1, BTEqualStrategyNumber, F_INT4EQ, Int32GetDatum(subscription));
+	rs_scan_search(scan, &key);
+	row = rs_scan_next(scan);
+	*progress = row != NULL ? progress_of(row) : (RsRunProgress){.has_waiting = true};
+	rs_scan_close(scan);
+	rs_store_close(store);
+}
+
+void
+rs_progress_write(int32 subscription, RsRunProgress *progress)
+{
+	const char *position = progress->refresh.position;
+	Datum values[NATTS] = {
+		[SUBSCRIPTION_ID] = Int32GetDatum(subscription),
+		[PORTION_KEYS] = Int32GetDatum(progress->pace.portion_keys),
+		[SHORTEST] = Int64GetDatum(progress->pace.shortest),
+		[PAGE_TIME] = Float8GetDatum(progress->pace.page_time),
+		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),
+		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
+		[ADDED] = Int64GetDatum(progress->added),
+		[HANDLED] = Int64GetDatum(progress->handled),
+		[ADDED_SINCE] = TimestampTzGetDatum(progress->added_since),
+		[REFRESH_CAUSE] = FullTransactionIdGetDatum(progress->refresh.cause),
+		[NEXT_CAUSE] = FullTransactionIdGetDatum(progress->refresh.next_cause),
+		[REFRESH_SINCE] = TimestampTzGetDatum(progress->refresh.since),
+		[REFRESH_COLUMN] = Int32GetDatum(progress->refresh.column),
+		[REFRESH_POSITION] = position != NULL ? CStringGetTextDatum(position) : (Datum) 0,
+		[REFRESH_ROWS] = Int64GetDatum(progress->refresh.rows),
+		[REFRESH_TOTAL] = Int64GetDatum(progress->refresh.total),
+		[REFRESH_DURATION] = Int64GetDatum(progress->refresh.duration),
+		[FAILURES] = Int32GetDatum(progress->failures),
+		[WAITS] = Int32GetDatum(progress->waits),
+		[FAILED_AT] = TimestampTzGetDatum(progress->failed_at),
+		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
+	};
+	bool nulls[NATTS] = {[REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
+						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
+						 [REFRESH_POSITION] = position == NULL};
+	RsStore *store;
+
+	if (!progress->is_changed)
+		return;
+	store = rs_store_open(&shape, RowExclusiveLock);
+	if (ItemPointerIsValid(&progress->place))
+		rs_store_update(store, &progress->place, values, nulls);
+	else
+		rs_store_insert(store, values, nulls);
+	rs_store_close(store);
+}

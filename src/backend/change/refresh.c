@@ -1,0 +1,214 @@
+/*-------------------------------------------------------------------------
+ *
+ * refresh.c
+ *	  Handle all keys, in one range per run.
+ *
+ * The ranges divide the values of one column of the key.  Their ends come from indexes, but any
+ * ends would do, because the first range and the last have no limit.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+
+#include "nodes/makefuncs.h"
+#include "utils/datum.h"
+#include "utils/guc.h"
+#include "utils/timestamp.h"
+
+#define FIRST_RANGE_ROWS 100
+
+void
+rs_refresh_request(RsRun *run, FullTransactionId cause)
+{
+	RsRunProgress *progress = &run->progress;
+	FullTransactionId *wanted = progress->refresh.position != NULL ? &progress->refresh.next_cause
+																   : &progress->refresh.cause;
+
+	if (!FullTransactionIdIsValid(progress->refresh.cause))
+		progress->refresh.since = GetCurrentTimestamp();
+	*wanted = rs_older_cause(*wanted, cause);
+	/* The change may have removed the reason of a failure. */
+	progress->retry_at = Min(progress->retry_at, GetCurrentTimestamp());
+	progress->is_changed = true;
+}
+
+void
+rs_refresh_end(RsRun *run)
+{
+	RsRunProgress *progress = &run->progress;
+
+	progress->refresh =
+		(RsRefresh){.cause = progress->refresh.next_cause, .since = GetCurrentTimestamp()};
+	progress->is_changed = true;
+	run->compiled->range_rows = 0;
+}
+
+/* ------------------------------------------------------------------- ranges */
+
+static Const *
+constant(const RsCompiled *compiled, Datum value)
+{
+	Form_pg_attribute column = TupleDescAttr(compiled->key->columns, compiled->range_column);
+
+	return makeConst(column->atttypid, -1, column->attcollation, column->attlen,
+					 datumCopy(value, column->attbyval, column->attlen), false, column->attbyval);
+}
+
+/* Lower the end of a range, so that a table has about this many rows in it. */
+static void
+limit_range(RsRun *run, const RsKeyColumn *column, int64 rows, RsRange *range)
+{
+	RsSelect *select = rs_select_begin();
+	Node *value =
+		rs_column(select, rs_from_relation(select, column->relation, true), column->number);
+	RsRows *found = rs_rows_create(&run->scope, rs_columns_like(list_make1(value)));
+	const TupleTableSlot *row;
+
+	rs_select_value(select, value);
+	rs_select_range(select, value, *range);
+	rs_select_order(select);
+	rs_select_limit(select, rows - 1, 1);
+	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
+					  NULL, rs_rows_add, found);
+	row = rs_rows_first(found);
+	if (row != NULL && !row->tts_isnull[0])
+		range->upper = constant(run->compiled, row->tts_values[0]);
+}
+
+typedef struct Step
+{
+	RsRange range;
+	int64 rows;
+	RsRows *keys;
+} Step;
+
+static void
+choose_range(RsRun *run, void *arg)
+{
+	const RsCompiled *compiled = run->compiled;
+	RsRefresh *refresh = &run->progress.refresh;
+	char *position = refresh->position;
+	Step *step = arg;
+	ListCell *cell;
+
+	step->range = (RsRange){.column = compiled->range_column};
+	/* After an error, begin again, because the position may no longer be valid for its type. */
+	refresh->position = NULL;
+	if (position != NULL && refresh->column == compiled->range_column)
+		step->range.lower =
+			constant(compiled, rs_decode_value(compiled->key, compiled->range_column, position));
+	refresh->position = position;
+	/* Several workers share the keys through the set, so one run lists all of them. */
+	if (!run->is_alone)
+		return;
+	foreach (cell, compiled->range_columns)
+	{
+		double pages;
+
+		limit_range(run, lfirst(cell), step->rows, &step->range);
+		if (position == NULL)
+			refresh->total = Max(
+				refresh->total, rs_estimate_rows(((RsKeyColumn *) lfirst(cell))->relation, &pages));
+	}
+	if (step->range.lower == NULL && step->range.upper != NULL &&
+		compiled->methods->is_selective != NULL &&
+		!compiled->methods->is_selective(run, step->range))
+		step->range.upper = NULL;
+}
+
+static void
+list_range(RsRun *run, void *arg)
+{
+	Step *step = arg;
+
+	run->compiled->methods->list_range(run, step->range, step->keys);
+}
+
+/* Handle a range by a list of its keys.  Return the error if there is no such list. */
+static ErrorData *
+write_by_keys(RsRun *run, Step *step)
+{
+	const RsCompiled *compiled = run->compiled;
+	const RsRefresh *refresh = &run->progress.refresh;
+	ErrorData *error;
+	RsRows *keys;
+
+	if (!run->is_alone && OidIsValid(compiled->target))
+		rs_await_portions(run);
+	step->keys = rs_rows_create(&run->scope, compiled->key->columns);
+	error = rs_attempt(run, list_range, step);
+	if (error != NULL)
+		return error;
+	keys = rs_rows_distinct(&run->scope, step->keys->columns, list_make1(step->keys));
+	if (run->is_alone && keys->count <= rs_short_run_keys(run))
+		rs_write_or_add(run, keys, refresh->cause, refresh->since);
+	else
+		rs_waiting_add_keys(run, keys,
+							(RsWaitingKey){.lane = RS_LANE_BULK,
+										   .due = refresh->since,
+										   .tries.cause = refresh->cause});
+	return NULL;
+}
+
+/* Note that a range has been handled in this time. */
+static void
+advance(RsRun *run, const Step *step, int64 duration)
+{
+	RsCompiled *compiled = run->compiled;
+	RsRefresh *refresh = &run->progress.refresh;
+	int nest_level;
+
+	refresh->rows += step->rows;
+	refresh->duration += duration;
+	if (step->range.upper == NULL)
+	{
+		if (run->is_alone)
+			compiled->pace.page_time = refresh->duration / rs_source_pages(run);
+		rs_refresh_end(run);
+		return;
+	}
+	nest_level = rs_use_portable_styles();
+	refresh->position =
+		rs_encode_value(step->range.upper->constvalue, step->range.upper->consttype);
+	AtEOXact_GUC(false, nest_level);
+	refresh->column = compiled->range_column;
+	/* A range is planned each time, so it may take longer than a portion. */
+	compiled->range_rows =
+		Max(Min(step->rows * 1.5 * rs_portion_time(run) / Max(duration, 1), step->rows * 10), 1);
+}
+
+bool
+rs_refresh_range(RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+	bool writes_range = run->is_alone && compiled->methods->write_range != NULL;
+	Step step = {.rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS};
+	TimestampTz began = rs_steady_now();
+	ErrorData *error;
+	int64 rows;
+
+	if (!FullTransactionIdIsValid(run->progress.refresh.cause) ||
+		!rs_is_due(run, run->progress.retry_at))
+		return false;
+	if (!writes_range)
+		step.rows = compiled->pace.portion_keys;
+	step.rows = RS_LIMITED(step.rows);
+	run->progress.is_changed = true;
+	error = rs_attempt(run, choose_range, &step);
+	/* If a range fails, its keys show which of them is the cause. */
+	if (error == NULL &&
+		(!writes_range ||
+		 rs_write_range(run, step.range, run->progress.refresh.cause, &rows) != NULL))
+		error = write_by_keys(run, &step);
+	if (error != NULL)
+	{
+		rs_require_current(run);
+		rs_postpone(run, error);
+		return true;
+	}
+	rs_end_postponement(run);
+	advance(run, &step, rs_steady_now() - began);
+	return true;
+}

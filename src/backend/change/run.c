@@ -1,0 +1,200 @@
+/*-------------------------------------------------------------------------
+ *
+ * run.c
+ *	  Lock a subscription, and choose what its next run does.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+
+#include "storage/proc.h"
+#include "utils/guc.h"
+
+typedef enum Work
+{
+	LIVE = RS_LANE_LIVE,
+	SPLIT = RS_LANE_SPLIT,
+	BULK = RS_LANE_BULK,
+	FAILED = RS_LANE_FAILED,
+	TAKE,
+	RANGE
+} Work;
+
+/* New changes wait for at most one run of other work, and no work starves. */
+static const Work turns[] = {TAKE, LIVE, SPLIT,  TAKE, LIVE, BULK,
+							 TAKE, LIVE, FAILED, TAKE, LIVE, RANGE};
+
+bool rs_is_running = false;
+
+/* Wait for no other run, unless the run is a part of the caller's transaction. */
+static bool
+lock(RsRun *run, RsRunLock which, LOCKMODE mode)
+{
+	bool is_locked = rs_lock_run(run->compiled->subscription->id, which, mode, run->host == NULL);
+
+	run->result.was_blocked |= !is_locked;
+	return is_locked;
+}
+
+static void
+read_progress(RsRun *run)
+{
+	rs_scope_renew(&run->scope);
+	rs_progress_read(run->compiled->subscription->id, run->scope.snapshot, &run->progress);
+}
+
+/* Take RS_LOCK_TAKE, and then read the progress and take the snapshot. */
+static bool
+hold_take(RsRun *run)
+{
+	if (!run->holds_take && lock(run, RS_LOCK_TAKE, ExclusiveLock))
+	{
+		run->holds_take = true;
+		rs_require_current(run);
+		read_progress(run);
+	}
+	return run->holds_take;
+}
+
+/* With several workers, a portion must not keep the others from taking. */
+static bool
+share_write(RsRun *run)
+{
+	int32 id = run->compiled->subscription->id;
+
+	if (run->holds_take)
+		rs_unlock_run(id, RS_LOCK_TAKE);
+	run->holds_take = false;
+	if (!lock(run, RS_LOCK_WRITE, ShareLock))
+		return false;
+	rs_require_current(run);
+	return true;
+}
+
+static bool
+try_work(RsRun *run, Work work)
+{
+	if (work == TAKE)
+		return hold_take(run) && rs_take(run);
+	if (run->compiled->is_consistent)
+		return false;
+	if (work == RANGE)
+		return (run->is_alone || FullTransactionIdIsValid(run->progress.refresh.cause)) &&
+			   hold_take(run) && rs_refresh_range(run);
+	return run->progress.has_waiting && (run->is_alone || share_write(run)) &&
+		   rs_write_portion(run, (RsLane) work);
+}
+
+static bool
+do_next_work(RsRun *run)
+{
+	RsCompiled *compiled = run->compiled;
+	bool was_tried[RANGE + 1] = {false};
+
+	for (int i = 0; i < (int) lengthof(turns); i++)
+	{
+		int turn = (compiled->turn + i) % lengthof(turns);
+
+		if (was_tried[turns[turn]])
+			continue;
+		was_tried[turns[turn]] = true;
+		if (try_work(run, turns[turn]))
+		{
+			compiled->turn = turn + 1;
+			return true;
+		}
+	}
+	return false;
+}
+
+static bool
+differs_much(double left, double right)
+{
+	return left > 2 * right || right > 2 * left;
+}
+
+/* Store the progress.  A small run usually changes nothing in it. */
+static void
+save_progress(RsRun *run)
+{
+	RsCompiled *compiled = run->compiled;
+	RsRunProgress *progress = &run->progress;
+
+	if (!run->holds_take && (compiled->uncounted == 0 || !hold_take(run)))
+		return;
+	progress->is_changed |=
+		compiled->uncounted > 0 ||
+		differs_much(progress->pace.portion_keys, compiled->pace.portion_keys) ||
+		differs_much(progress->pace.page_time, compiled->pace.page_time);
+	progress->pace = compiled->pace;
+	progress->handled += compiled->uncounted;
+	compiled->uncounted = 0;
+	if (progress->has_waiting && (!run->result.has_run || progress->handled >= progress->added))
+		rs_waiting_note_empty(run);
+	rs_progress_write(compiled->subscription->id, progress);
+}
+
+static void
+begin_pace(RsRun *run)
+{
+	RsCompiled *compiled = run->compiled;
+
+	if (compiled->pace.portion_keys > 0)
+		return;
+	compiled->pace = run->progress.pace;
+	if (compiled->pace.portion_keys <= 0)
+		compiled->pace.portion_keys = compiled->methods->first_portion;
+}
+
+void
+rs_give_way(void)
+{
+	char milliseconds[16];
+
+	snprintf(milliseconds, sizeof(milliseconds), "%d", Max(DeadlockTimeout / 10, 1));
+	rs_use_setting("lock_timeout", milliseconds);
+}
+
+static void
+lock_and_work(RsRun *run)
+{
+	if (!run->is_alone)
+		read_progress(run);
+	else if (!lock(run, RS_LOCK_TAKE, ExclusiveLock) || !lock(run, RS_LOCK_WRITE, ExclusiveLock) ||
+			 !hold_take(run))
+		return;
+	begin_pace(run);
+	run->result.has_run = do_next_work(run);
+	save_progress(run);
+}
+
+RsRunResult
+rs_run_once(RsCompiled *compiled, const RsRunHost *host)
+{
+	RsRun run = {.compiled = compiled,
+				 .host = host,
+				 .is_alone = host == NULL || compiled->is_consistent ||
+							 compiled->subscription->workers <= 1,
+				 .result.horizon = compiled->horizon};
+	int nest_level = NewGUCNestLevel();
+
+	rs_scope_begin(&run.scope);
+	rs_use_settings(compiled->settings);
+	if (host != NULL)
+		rs_give_way();
+	rs_is_running = true;
+	PG_TRY();
+	{
+		lock_and_work(&run);
+	}
+	PG_FINALLY();
+	{
+		rs_is_running = false;
+	}
+	PG_END_TRY();
+	rs_scope_end(&run.scope);
+	AtEOXact_GUC(false, nest_level);
+	return run.result;
+}

@@ -1,0 +1,503 @@
+/*-------------------------------------------------------------------------
+ *
+ * run.h
+ *	  Runs: turn the entries of the log into keys, and write these keys.
+ *
+ * A run is one transaction.  It does one of three things (run.c):
+ *
+ *	a take		takes all entries of the log, maps them to keys (map.c), and writes these (take.c)
+ *	a portion	writes some of the keys that takes have left in the set of waiting keys (waiting.c)
+ *	a range		writes the next range of a refresh (refresh.c)
+ *
+ * write.c has what they share: the subtransaction around the user's code, and its failures.  What
+ * it means to map and to write is up to the methods of the compiled subscription: function.c for
+ * on_change, and derive/ for derive.
+ *
+ * Why no change is missed
+ *
+ * Takes exclude each other, and each deletes all entries that its snapshot shows.  So a take holds
+ * exactly the changes between the previous take's snapshot and its own.  Each key that it finds is
+ * then written, or joins the set, or is left to a refresh that has not begun, all in the same
+ * commit.  In each case, the key is written in that snapshot or in a later one.  derive/mapping.c
+ * says why a take finds all keys of a view.
+ *
+ * Why no older result overwrites a newer one
+ *
+ * A run takes its snapshot after it has locked its keys, and keeps these locks until it commits.
+ * With one worker, RS_LOCK_WRITE locks all keys.  With several, only portions write.  They share
+ * that lock, and waiting.c gives a key to one of them at a time.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_RUN_H
+#define RUSTSTREAM_RUN_H
+
+#include "backend/catalog/catalog.h"
+#include "backend/change/log.h"
+#include "backend/query/query.h"
+
+typedef struct RsRun RsRun;
+
+/* ----------------------------------------------------------------- codec.c */
+
+/* Reads recorded texts as rows.  Columns that have no recorded value are NULL. */
+typedef struct RsCodec
+{
+	TupleDesc columns;
+	List *positions; /* for each recorded value, the number of its column */
+	FmgrInfo *input;
+	Oid *input_types;
+} RsCodec;
+
+extern RsCodec *rs_codec_create(TupleDesc columns, List *positions);
+
+/*
+ * Return the codec of keys with these columns.  Error: 42804 if they cannot be sorted and hashed.
+ */
+extern RsCodec *rs_key_codec_create(TupleDesc columns);
+
+/*
+ * Add the rows in an array of texts.  Errors: those of class 22, if a text does not fit its type.
+ */
+extern void rs_decode(const RsCodec *codec, Datum texts, RsRows *rows);
+extern Datum rs_decode_value(const RsCodec *codec, int index, const char *text);
+
+/* Return the texts of a key as an array.  Call rs_use_portable_styles first. */
+extern Datum rs_encode_key(const TupleTableSlot *key);
+extern char *rs_encode_value(Datum value, Oid type);
+extern int32 rs_hash_key(const TupleTableSlot *key);
+
+/* Make texts mean the same in each session, until the returned nest level of settings ends. */
+extern int rs_use_portable_styles(void);
+
+/* Return an array of texts as the id of a key or a row in ruststream.failure. */
+extern char *rs_failure_id(Oid source, Datum texts);
+
+/* Append keys to the log, as if this transaction had changed them.  They must not contain NULL. */
+extern void rs_log_keys(int32 subscription, RsRows *keys);
+
+/* -------------------------------------------------------------- progress.c */
+
+/* The locks of a subscription.  No role can take them with SQL. */
+typedef enum RsRunLock
+{
+	RS_LOCK_TAKE,  /* to take from the log, and to change the progress */
+	RS_LOCK_WRITE, /* to write keys.  Only portions share it */
+	RS_LOCK_SET    /* to read or change the waiting keys.  It is held only for a moment */
+} RsRunLock;
+
+/* Return false if "waits" is false and another session holds the lock. */
+extern bool rs_lock_run(int32 subscription, RsRunLock lock, LOCKMODE mode, bool waits);
+extern void rs_unlock_run(int32 subscription, RsRunLock lock);
+
+/* Wait for the runs in progress, and keep new ones from starting until the transaction ends. */
+extern void rs_stop_runs(int32 subscription);
+
+/* What runs have learned about their speed.  Times are in microseconds. */
+typedef struct RsPace
+{
+	int portion_keys; /* the size of a portion; 0: not known */
+	int64 shortest;   /* the duration of a write of hardly any keys */
+	double page_time; /* the duration of a write of all keys, per page of the sources; 0: unknown */
+} RsPace;
+
+typedef struct RsRefresh
+{
+	FullTransactionId cause; /* invalid: no refresh is wanted */
+	FullTransactionId next_cause;
+	TimestampTz since;
+	int column;
+	char *position; /* NULL: it has not begun */
+	int64 rows;
+	int64 total;
+	int64 duration;
+} RsRefresh;
+
+/* A row of ruststream_internal.progress, where change_tables.sql explains the fields. */
+typedef struct RsRunProgress
+{
+	ItemPointerData place; /* invalid: the row does not exist yet */
+	bool is_changed;
+	RsPace pace;
+	TimestampTz taken_at;
+	bool has_waiting;
+	int64 added;
+	int64 handled;
+	TimestampTz added_since;
+	RsRefresh refresh;
+	int failures;
+	int waits;
+	TimestampTz failed_at;
+	TimestampTz retry_at;
+} RsRunProgress;
+
+extern void rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress);
+
+/* Store the row if it has changed.  The caller must have held RS_LOCK_TAKE when it read the row. */
+extern void rs_progress_write(int32 subscription, RsRunProgress *progress);
+
+/* Return the older of two causes, of which either may be invalid. */
+extern FullTransactionId rs_older_cause(FullTransactionId left, FullTransactionId right);
+
+/* --------------------------------------------------------------- compile.c */
+
+/* A table that a subscription follows. */
+typedef struct RsSource
+{
+	int32 id;
+	Oid relation;
+	const char *key_query;
+	List *recorded;    /* the numbers of its recorded columns */
+	RsCodec *codec;    /* its changed rows.  If it is the key's codec, they need no mapping */
+	bool is_untraced;  /* a change affects all keys */
+	bool reads_target; /* its mapping asks the target for a part of the key */
+	void *mapping;     /* for the method "map" */
+} RsSource;
+
+/* The keys whose value in one column is above "lower" and at most "upper". */
+typedef struct RsRange
+{
+	int column;   /* from 0 */
+	Const *lower; /* NULL: no limit */
+	Const *upper;
+} RsRange;
+
+/* A column of a table that has the values of a column of the key, and begins an index. */
+typedef struct RsKeyColumn
+{
+	Oid relation;
+	AttrNumber number;
+} RsKeyColumn;
+
+/* All methods run in a subtransaction, with the subscription's settings. */
+typedef struct RsMethods
+{
+	/* Add the keys that these changed rows can affect. */
+	void (*map)(RsRun *run, const RsSource *source, RsRows *changed, RsRows *keys);
+
+	/* Handle these keys, which are distinct and sorted. */
+	void (*write_keys)(RsRun *run, RsRows *keys);
+
+	/* Add all keys of a range. */
+	void (*list_range)(RsRun *run, RsRange range, RsRows *keys);
+
+	/*
+	 * Only a subscription that knows its target has these.  The first handles a range without a
+	 * list of its keys, and returns its number of rows.  The second returns false if a range costs
+	 * nearly as much as all keys.
+	 */
+	int64 (*write_range)(RsRun *run, RsRange range);
+	bool (*is_selective)(RsRun *run, RsRange range);
+
+	int first_portion; /* the number of keys in a portion, until one has been measured */
+	int largest_portion;
+} RsMethods;
+
+/* A subscription as runs need it.  It is valid until rs_catalog_generation changes. */
+typedef struct RsCompiled
+{
+	const RsSubscription *subscription; /* its memory holds all of this */
+	uint64 generation;
+	List *settings; /* of DefElem */
+	int64 min_interval;
+	bool is_consistent;
+	bool writes_sets; /* one statement or call handles all keys of a write */
+	RsCodec *key;
+	List *sources;
+	int range_column;    /* the column of the key by which a refresh goes through ranges */
+	List *range_columns; /* of RsKeyColumn, to find the ends of ranges; NIL: one range has all */
+	Oid target;          /* InvalidOid: only the function knows it */
+	const RsMethods *methods;
+	void *data; /* for the methods */
+
+	/* These carry knowledge from one run to the next. */
+	FullTransactionId horizon;
+	int turn;
+	RsPace pace;
+	int64 range_rows;
+	int64 uncounted; /* waiting keys that were handled, but are not in the progress yet */
+} RsCompiled;
+
+/*
+ * Compile what is the same for all subscriptions, in the current context.  "generation" is that of
+ * the catalog before the subscription was loaded.  The sources get no codec yet.
+ */
+extern RsCompiled *rs_compile_begin(const RsSubscription *subscription, uint64 generation);
+
+/* Use the subscription's settings until the current nest level of settings ends. */
+extern void rs_use_settings(const List *settings);
+extern List *rs_settings_of(Datum object);
+extern void rs_use_setting(const char *name, const char *value);
+
+/* In the same way, turn off JIT, and let hidden rows raise an error instead of being left out. */
+extern void rs_use_plain_queries(void);
+
+/* Return true if a column of a table begins a B-tree that has the order of a column of the key. */
+extern bool rs_begins_index(Oid relid, AttrNumber number, Form_pg_attribute key);
+
+/* Add the conditions of a range for a value. */
+extern void rs_select_range(RsSelect *select, Node *value, RsRange range);
+
+/* Return the estimated rows of a table with its partitions, and set *pages. */
+extern double rs_estimate_rows(Oid relid, double *pages);
+
+/* ------------------------------------------------------------------- a run */
+
+/* What a worker or a drain adds to a run. */
+typedef struct RsRunHost
+{
+	/* Call "write" under the timeout, and show it as the delivery of these keys. */
+	void (*watch)(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *),
+				  void *arg);
+
+	/* Record the failure of a key, of a row, or of all keys. */
+	void (*fail)(const RsRun *run, char *id, int attempt, const ErrorData *error);
+
+	/* Return true if an error must end the run, whichever key has caused it. */
+	bool (*is_fatal)(const ErrorData *error);
+} RsRunHost;
+
+/* What a run has done, or why it has not. */
+typedef struct RsRunResult
+{
+	bool has_run;
+	int64 keys; /* the keys that are done */
+	int failures;
+	bool was_blocked; /* another session holds what waits */
+	TimestampTz next_due;
+	FullTransactionId horizon; /* that of the subscription after the commit */
+} RsRunResult;
+
+struct RsRun
+{
+	RsCompiled *compiled;
+	const RsRunHost
+		*host; /* NULL: the run is a part of the caller's transaction, and raises errors */
+	RsScope scope;
+	bool is_alone;   /* it holds both locks exclusively, so it may write any key */
+	bool holds_take; /* it holds RS_LOCK_TAKE */
+	RsRunProgress progress;
+	List *changes; /* of RsChanges: the entries that it has read */
+	RsRunResult result;
+};
+
+/*
+ * Do one run in the current transaction, which must be at read committed.  The caller has locked
+ * the sources.  With a host, the run waits for no other run, and only a short time for other locks.
+ * After the commit, set compiled->horizon to that of the result.
+ *
+ * Errors: 40001 if the subscription is outdated, and 55P03 if a mapping has waited for a lock.
+ */
+extern RsRunResult rs_run_once(RsCompiled *compiled, const RsRunHost *host);
+
+/* True during that call. */
+extern bool rs_is_running;
+
+/* Wait for a lock at most a tenth of deadlock_timeout, until the nest level of settings ends. */
+extern void rs_give_way(void);
+
+/* take.c and refresh.c.  They return false if there was nothing to do. */
+extern bool rs_take(RsRun *run);
+extern bool rs_refresh_range(RsRun *run);
+
+/* Ask for a refresh.  If one has begun, the new one follows it. */
+extern void rs_refresh_request(RsRun *run, FullTransactionId cause);
+extern void rs_refresh_end(RsRun *run);
+
+/* ----------------------------------------------------------------- attempt.c */
+
+/*
+ * Call a function in a subtransaction.  Return NULL, or else its error after the rollback.  Errors
+ * that are not about the work itself, such as a cancel of the session, are raised.
+ */
+extern ErrorData *rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg);
+
+/* The history of keys or rows that are tried together. */
+typedef struct RsTries
+{
+	FullTransactionId cause;
+	int failures;
+	int waits; /* how often their runs have given way */
+} RsTries;
+
+/*
+ * Count an error in "tries", and return the time of the next attempt.  If it is a failure, record
+ * it under this id.  Otherwise the run has only given way.
+ */
+extern TimestampTz rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error);
+
+/* The same for work that cannot be divided: a refresh, or a take with "consistent". */
+extern void rs_postpone(RsRun *run, const ErrorData *error);
+extern void rs_end_postponement(RsRun *run);
+
+/* After an error of rs_decode, ask for a refresh, and note that keys may have been lost. */
+extern void rs_report_unreadable(RsRun *run, ErrorData *error);
+
+/*
+ * Wait for the portions in progress, keep new ones from starting, and renew the snapshot.  A search
+ * for keys in the target needs this, because a portion can still add a key that the view has lost.
+ */
+extern void rs_await_portions(RsRun *run);
+
+/*
+ * Raise 40001 if the subscription must be compiled again.  Without a host, the caller sees to that.
+ */
+extern void rs_require_current(const RsRun *run);
+
+/* Return true if a time has come.  Otherwise note it in the result. */
+extern bool rs_is_due(RsRun *run, TimestampTz time);
+
+/* --------------------------------------------------------------- waiting.c */
+
+typedef enum RsLane
+{
+	RS_LANE_LIVE,
+	RS_LANE_SPLIT,
+	RS_LANE_BULK,
+	RS_LANE_FAILED
+} RsLane;
+
+/*
+ * A key that waits.  With a source, it is a row whose mapping has failed, or all rows of a table.
+ */
+typedef struct RsWaitingKey
+{
+	RsLane lane;
+	TimestampTz due;
+	int32 hash;
+	RsTries tries;
+	int32 source; /* 0: it is a key */
+	Oid part;
+	Datum texts; /* 0: all rows of the source or of that partition */
+} RsWaitingKey;
+
+/* Add keys to the set, with the other fields of "model". */
+extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model);
+
+/* Return an RsWaitingKey for each of these keys.  They are not in the set yet. */
+extern List *rs_waiting_of_keys(RsRows *keys, RsTries tries);
+
+/* Put back the items whose work has raised an error: in halves, until the cause is alone. */
+extern void rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error);
+
+/* Remove and return at most "limit" items of a lane.  No other run gets their keys meanwhile. */
+extern List *rs_waiting_pick(RsRun *run, RsLane lane, int limit);
+
+/*
+ * Prepare a write of keys that are not from the set: remove them from it, and lower *cause to
+ * theirs. Return the keys to write.  A key that has failed stays in the set, and is due now.
+ */
+extern RsRows *rs_waiting_absorb(RsRun *run, RsRows *keys, FullTransactionId *cause);
+
+/* Remove the bulk lane, or all lanes.  Return the oldest cause. */
+extern FullTransactionId rs_waiting_clear(RsRun *run, bool only_bulk);
+
+/* Note in the progress if the set, or its bulk lane, has become empty. */
+extern void rs_waiting_note_empty(RsRun *run);
+
+/* Add all waiting keys that the run's snapshot shows. */
+extern void rs_waiting_read(RsRun *run, RsRows *keys);
+
+/* ------------------------------------------------------------------- map.c */
+
+/* The entries of one source and one size that a run has read. */
+typedef struct RsChanges
+{
+	const RsSource *source; /* NULL: they hold keys */
+	bool is_bulk;
+	RsRows *entries; /* their values, has_old, and for a table instead of values its OID */
+	bool has_old;
+	RsRows *old_rows; /* see rs_old_rows */
+} RsChanges;
+
+/* What a run has found in the log, apart from run->changes. */
+typedef struct RsTaken
+{
+	int64 entries;
+	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
+	FullTransactionId cause;
+	TimestampTz oldest;
+} RsTaken;
+
+/* Read the entries of the run's snapshot into run->changes. */
+extern RsTaken rs_read_changes(RsRun *run, bool deletes);
+
+/* Add the keys of some of them.  Raises the errors of the mapping. */
+extern void rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys);
+
+/*
+ * Do that in a subtransaction, and return the distinct keys.  After an error, return NULL.  A
+ * subscription with a target must then refresh all keys.  For others, the rows have joined the set.
+ */
+extern RsRows *rs_try_map_changes(RsRun *run, const RsChanges *changes, FullTransactionId cause);
+
+/* The same for all rows of a source in a range, and for items of one source. */
+extern void rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys);
+extern RsRows *rs_try_map_waiting(RsRun *run, List *items);
+
+/*
+ * Return at least the row versions of a table that the changes have deleted or replaced, or NULL if
+ * there are none.
+ */
+extern RsRows *rs_old_rows(RsRun *run, const RsSource *source);
+
+/* ----------------------------------------------------------------- write.c */
+
+/* Up to this many keys go before those of large changes, even if they have to wait. */
+#define RS_LIVE_KEYS RS_LIMITED(1000)
+
+/* Return how long a portion should take, and so the wait of a live change, in microseconds. */
+extern double rs_portion_time(const RsRun *run);
+
+/* Write keys, or a range, in a subtransaction.  Return NULL, or else the error. */
+extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
+extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows);
+
+/* Return the number of keys that a take may write itself, and the time that keys would take. */
+extern int64 rs_short_run_keys(const RsRun *run);
+extern double rs_time_of_keys(const RsRun *run, int64 keys);
+
+/* Write keys that a mapping has found, or add them to the set if that is not possible now. */
+extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);
+
+/* Write the next portion of a lane.  Return false if there is none. */
+extern bool rs_write_portion(RsRun *run, RsLane lane);
+
+/* Return the pages of the sources, to which the time for all keys is roughly proportional. */
+extern double rs_source_pages(const RsRun *run);
+
+/* -------------------------------------------------------------- function.c */
+
+/* Compile a subscription of on_change, in its memory.  Its sources must have been checked. */
+extern RsCompiled *rs_compile_function(const RsSubscription *subscription, uint64 generation);
+
+/* Return the codec of the keys that a function takes. */
+extern RsCodec *rs_key_of_function(Oid function);
+
+/* ------------------------------------------------------------- key_query.c */
+
+/* A user's query for keys. */
+typedef struct RsKeyQuery
+{
+	RsStatement *statement;
+	TupleDesc key;
+	TupleDesc changed;
+
+	/* rs_key_query_check sets these. */
+	MemoryContext report; /* their memory during that call, otherwise NULL */
+	Datum types;          /* of its results, as an array */
+	Bitmapset *columns;   /* the columns of "changed" that it reads */
+} RsKeyQuery;
+
+/* Return the columns of a table, as those of "changed". */
+extern TupleDesc rs_changed_columns(Oid relid);
+
+/* "changed" is NULL if the query cannot read it.  This does not parse the query yet. */
+extern RsKeyQuery *rs_key_query_create(const char *text, TupleDesc changed, TupleDesc key);
+
+/* Parse and plan it.  Errors: 42804 if it does not return the key, and those of the parser. */
+extern void rs_key_query_check(RsKeyQuery *query);
+extern void rs_key_query_run(const RsScope *scope, RsKeyQuery *query, RsRows *changed,
+							 RsRows *keys);
+
+#endif /* RUSTSTREAM_RUN_H */

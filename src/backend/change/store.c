@@ -1,0 +1,134 @@
+/*-------------------------------------------------------------------------
+ *
+ * store.c
+ *	  Read and write the log, the waiting keys and the progress directly, without the executor.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/backend.h"
+#include "backend/change/store.h"
+#include "backend/compat.h"
+
+#include "access/htup_details.h"
+#include "access/table.h"
+#include "catalog/namespace.h"
+#include "nodes/execnodes.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/snapmgr.h"
+
+static void
+require_unaltered(bool is_unaltered, const char *name)
+{
+	if (!is_unaltered)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("table %s.%s was altered", RS_INTERNAL_SCHEMA, name),
+				errdetail("Its columns or its indexes have changed."),
+				errhint("Undo that change."));
+}
+
+RsStore *
+rs_store_open(const RsStoreShape *shape, LOCKMODE mode)
+{
+	Oid relid = get_relname_relid(shape->name, get_namespace_oid(RS_INTERNAL_SCHEMA, false));
+	RsStore *store = palloc0(sizeof(RsStore));
+	bool fits;
+
+	require_unaltered(OidIsValid(relid), shape->name);
+	store->table = table_open(relid, mode);
+	fits = RelationGetNumberOfAttributes(store->table) == shape->natts;
+	for (int i = 0; fits && i < shape->natts; i++)
+		fits = TupleDescAttr(RelationGetDescr(store->table), i)->atttypid == shape->types[i];
+	require_unaltered(fits, shape->name);
+	return store;
+}
+
+void
+rs_store_close(RsStore *store)
+{
+	if (store->indexes != NULL)
+		CatalogCloseIndexes(store->indexes);
+	table_close(store->table, NoLock);
+	pfree(store);
+}
+
+/* Insert a row, or replace the one in this place. */
+static void
+write_row(RsStore *store, ItemPointer place, Datum *values, bool *nulls)
+{
+	HeapTuple tuple = heap_form_tuple(RelationGetDescr(store->table), values, nulls);
+
+	if (store->indexes == NULL)
+	{
+		store->indexes = CatalogOpenIndexes(store->table);
+		for (int i = 0; i < store->indexes->ri_NumIndices; i++)
+			require_unaltered(store->indexes->ri_IndexRelationInfo[i]->ii_Expressions == NIL,
+							  RelationGetRelationName(store->table));
+	}
+	/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
+	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
+	if (place == NULL)
+		CatalogTupleInsertWithInfo(store->table, tuple, store->indexes);
+	else
+		CatalogTupleUpdateWithInfo(store->table, place, tuple, store->indexes);
+	PopActiveSnapshot();
+	heap_freetuple(tuple);
+}
+
+void
+rs_store_insert(RsStore *store, Datum *values, bool *nulls)
+{
+	write_row(store, NULL, values, nulls);
+}
+
+void
+rs_store_update(RsStore *store, ItemPointer place, Datum *values, bool *nulls)
+{
+	write_row(store, place, values, nulls);
+}
+
+void
+rs_store_delete(RsStore *store, ItemPointer place)
+{
+	CatalogTupleDelete(store->table, place);
+}
+
+RsScan *
+rs_scan_open(RsStore *store, const char *index, Snapshot snapshot, int keys)
+{
+	Oid relid = get_relname_relid(index, RelationGetNamespace(store->table));
+	RsScan *scan = palloc(sizeof(RsScan));
+
+	require_unaltered(OidIsValid(relid), RelationGetRelationName(store->table));
+	scan->index = index_open(relid, AccessShareLock);
+	scan->scan = rs_index_beginscan(store->table, scan->index, snapshot, keys);
+	scan->row = table_slot_create(store->table, NULL);
+	return scan;
+}
+
+void
+rs_scan_search(RsScan *scan, ScanKey keys)
+{
+	index_rescan(scan->scan, keys, scan->scan->numberOfKeys, NULL, 0);
+}
+
+TupleTableSlot *
+rs_scan_next(RsScan *scan)
+{
+	CHECK_FOR_INTERRUPTS();
+	if (!index_getnext_slot(scan->scan, ForwardScanDirection, scan->row))
+		return NULL;
+	slot_getallattrs(scan->row);
+	return scan->row;
+}
+
+void
+rs_scan_close(RsScan *scan)
+{
+	ExecDropSingleTupleTableSlot(scan->row);
+	index_endscan(scan->scan);
+	index_close(scan->index, NoLock);
+	pfree(scan);
+}

@@ -1,0 +1,538 @@
+/*-------------------------------------------------------------------------
+ *
+ * waiting.c
+ *	  The set of waiting keys, ruststream_internal.waiting.
+ *
+ * A portion deletes the rows of its keys.  Until it commits, they are "held": other sessions still
+ * see them, and see who has deleted them.  Two rules follow, which RS_LOCK_SET makes atomic:
+ *
+ * 1. A portion skips a key if a held row has the same hash.  So two runs never share a key, even if
+ *	  equal keys have different texts.
+ * 2. A key that waits and is not held gets no second row.  Its portion is still to come, and so has
+ *    a later snapshot.  A held key is added again, because its portion may have missed the change.
+ *
+ * Rows are never updated, and nothing here waits for a row.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+#include "backend/change/store.h"
+#include "backend/compat.h"
+#include "backend/shmem/shmem.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/fmgroids.h"
+#include "utils/guc.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+#include "utils/timestamp.h"
+#include "utils/xid8.h"
+
+/* Long work lets other sessions have RS_LOCK_SET after this many keys. */
+#define KEYS_PER_LOCK 1000
+
+enum
+{
+	SUBSCRIPTION_ID,
+	LANE,
+	DUE,
+	HASH,
+	CAUSE,
+	FAILURES,
+	WAITS,
+	SOURCE_ID,
+	PART,
+	VALS,
+	NATTS
+};
+
+static const Oid types[NATTS] = {INT4OID, TEXTOID, TIMESTAMPTZOID, INT4OID,     XID8OID,
+								 INT4OID, INT4OID, INT4OID,        REGCLASSOID, TEXTARRAYOID};
+static const RsStoreShape shape = {"waiting", NATTS, types};
+
+static const char *const lane_words[] = {[RS_LANE_LIVE] = "live",
+										 [RS_LANE_SPLIT] = "split",
+										 [RS_LANE_BULK] = "bulk",
+										 [RS_LANE_FAILED] = "failed"};
+
+/* The open set of a subscription.  Its scans show uncommitted changes. */
+typedef struct Set
+{
+	RsRun *run;
+	int32 subscription;
+	RsStore *store;
+	SnapshotData twin_snapshot;
+	RsScan *twins;
+	SnapshotData lane_snapshot;
+	RsScan *lane;
+} Set;
+
+/* --------------------------------------------------------------------- rows */
+
+static void
+open_set(Set *set, RsRun *run)
+{
+	set->run = run;
+	set->subscription = run->compiled->subscription->id;
+	set->store = rs_store_open(&shape, RowExclusiveLock);
+	InitDirtySnapshot(set->twin_snapshot);
+	InitDirtySnapshot(set->lane_snapshot);
+	set->twins = rs_scan_open(set->store, "waiting_hash", &set->twin_snapshot, 2);
+	set->lane = rs_scan_open(set->store, "waiting_order", &set->lane_snapshot, 2);
+	(void) rs_lock_run(set->subscription, RS_LOCK_SET, ExclusiveLock, true);
+	/* A command cannot delete a row that it has inserted itself. */
+	CommandCounterIncrement();
+}
+
+static void
+close_set(Set *set)
+{
+	rs_unlock_run(set->subscription, RS_LOCK_SET);
+	rs_scan_close(set->twins);
+	rs_scan_close(set->lane);
+	rs_store_close(set->store);
+}
+
+static RsWaitingKey
+item_of(const TupleTableSlot *row)
+{
+	const Datum *values = row->tts_values;
+	const char *word = TextDatumGetCString(values[LANE]);
+	RsWaitingKey item = {
+		.lane = RS_LANE_FAILED,
+		.due = DatumGetTimestampTz(values[DUE]),
+		.hash = DatumGetInt32(values[HASH]),
+		.tries.cause = DatumGetFullTransactionId(values[CAUSE]),
+		.tries.failures = DatumGetInt32(values[FAILURES]),
+		.tries.waits = DatumGetInt32(values[WAITS]),
+		.source = row->tts_isnull[SOURCE_ID] ? 0 : DatumGetInt32(values[SOURCE_ID]),
+		.part = row->tts_isnull[PART] ? InvalidOid : DatumGetObjectId(values[PART]),
+		.texts = row->tts_isnull[VALS] ? (Datum) 0 : values[VALS],
+	};
+
+	while (item.lane > 0 && strcmp(word, lane_words[item.lane]) != 0)
+		item.lane--;
+	pfree((char *) word);
+	return item;
+}
+
+static void
+insert(Set *set, const RsWaitingKey *item)
+{
+	Datum values[NATTS] = {
+		[SUBSCRIPTION_ID] = Int32GetDatum(set->subscription),
+		[LANE] = CStringGetTextDatum(lane_words[item->lane]),
+		[DUE] = TimestampTzGetDatum(item->due),
+		[HASH] = Int32GetDatum(item->hash),
+		[CAUSE] = FullTransactionIdGetDatum(item->tries.cause),
+		[FAILURES] = Int32GetDatum(item->tries.failures),
+		[WAITS] = Int32GetDatum(item->tries.waits),
+		[SOURCE_ID] = Int32GetDatum(item->source),
+		[PART] = ObjectIdGetDatum(item->part),
+		[VALS] = item->texts,
+	};
+	bool nulls[NATTS] = {[SOURCE_ID] = item->source == 0,
+						 [PART] = !OidIsValid(item->part),
+						 [VALS] = item->texts == 0};
+
+	rs_store_insert(set->store, values, nulls);
+}
+
+/* Return true if another transaction has inserted or deleted the row that a scan has just found. */
+static bool
+is_in_use(const SnapshotData *snapshot)
+{
+	return TransactionIdIsValid(snapshot->xmin) || TransactionIdIsValid(snapshot->xmax);
+}
+
+static void
+search(RsScan *scan, int32 subscription, RegProcedure equal, Datum value)
+{
+	ScanKeyData keys[2];
+
+	ScanKeyInit(&keys[0], 1, BTEqualStrategyNumber, F_INT4EQ, Int32GetDatum(subscription));
+	ScanKeyInit(&keys[1], 2, BTEqualStrategyNumber, equal, value);
+	rs_scan_search(scan, keys);
+}
+
+static void
+search_lane(RsScan *scan, int32 subscription, RsLane lane)
+{
+	search(scan, subscription, F_TEXTEQ, CStringGetTextDatum(lane_words[lane]));
+}
+
+/* Find a row for the same key that is not held.  It stays in set->twins->row. */
+static bool
+find_twin(Set *set, const RsWaitingKey *item, RsWaitingKey *twin)
+{
+	const TupleTableSlot *row;
+
+	search(set->twins, set->subscription, F_INT4EQ, Int32GetDatum(item->hash));
+	while ((row = rs_scan_next(set->twins)) != NULL)
+	{
+		*twin = item_of(row);
+		if (!is_in_use(&set->twin_snapshot) && twin->source == item->source &&
+			twin->part == item->part &&
+			(twin->texts == 0 || item->texts == 0
+				 ? twin->texts == item->texts
+				 : datum_image_eq(twin->texts, item->texts, false, -1)))
+			return true;
+	}
+	return false;
+}
+
+static bool
+is_held(Set *set, int32 hash)
+{
+	search(set->twins, set->subscription, F_INT4EQ, Int32GetDatum(hash));
+	while (rs_scan_next(set->twins) != NULL)
+	{
+		if (TransactionIdIsValid(set->twin_snapshot.xmax))
+			return true;
+	}
+	return false;
+}
+
+/* ------------------------------------------------------------------- adding */
+
+/* Let a key's row, which find_twin has just found, also stand for a new item. */
+static void
+merge(Set *set, const RsWaitingKey *twin, RsWaitingKey item)
+{
+	bool is_retry = item.lane == RS_LANE_SPLIT || item.lane == RS_LANE_FAILED;
+	bool is_faster = item.lane == RS_LANE_LIVE && twin->lane == RS_LANE_BULK;
+
+	item.tries.cause = rs_older_cause(item.tries.cause, twin->tries.cause);
+	item.tries.failures = Max(item.tries.failures, twin->tries.failures);
+	item.tries.waits = Max(item.tries.waits, twin->tries.waits);
+	if (!is_retry && twin->lane == RS_LANE_FAILED)
+	{
+		/* The change may have removed the reason of the failure. */
+		item.lane = RS_LANE_FAILED;
+		item.due = Min(twin->due, GetCurrentTimestamp());
+	}
+	else if (!is_retry && !is_faster)
+	{
+		item.lane = twin->lane;
+		item.due = twin->due;
+	}
+	if (item.lane == twin->lane && item.due == twin->due &&
+		FullTransactionIdEquals(item.tries.cause, twin->tries.cause))
+		return;
+	rs_store_delete(set->store, &set->twins->row->tts_tid);
+	insert(set, &item);
+	set->run->compiled->uncounted += twin->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
+}
+
+/* "is_new" is true if the caller knows that the item has no twin. */
+static void
+add(Set *set, const RsWaitingKey *item, bool is_new)
+{
+	RsRunProgress *progress = &set->run->progress;
+	RsWaitingKey twin;
+
+	if (!is_new && find_twin(set, item, &twin))
+	{
+		merge(set, &twin, *item);
+		return;
+	}
+	insert(set, item);
+	/* Without that lock, the run has picked from the set, so has_waiting is true and stays so. */
+	if (!set->run->holds_take)
+		return;
+	progress->is_changed |= !progress->has_waiting || item->lane == RS_LANE_BULK;
+	progress->has_waiting = true;
+	if (item->lane == RS_LANE_BULK && progress->added++ == 0)
+		progress->added_since = GetCurrentTimestamp();
+}
+
+/* Call a function for the item of each key, with bounded memory. */
+static void
+for_each_key(RsRun *run, RsRows *keys, RsWaitingKey item,
+			 void (*use)(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg),
+			 void *arg)
+{
+	int nest_level = rs_use_portable_styles();
+	MemoryContext context =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream keys", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save = MemoryContextSwitchTo(context);
+	TupleTableSlot *key = rs_rows_first(keys);
+
+	while (key != NULL)
+	{
+		Set set;
+
+		open_set(&set, run);
+		for (int i = 0; i < KEYS_PER_LOCK && key != NULL; i++, key = rs_rows_next(keys))
+		{
+			item.hash = rs_hash_key(key);
+			item.texts = rs_encode_key(key);
+			use(&set, &item, key, arg);
+		}
+		close_set(&set);
+		MemoryContextReset(context);
+	}
+	MemoryContextSwitchTo(save);
+	MemoryContextDelete(context);
+	AtEOXact_GUC(false, nest_level);
+}
+
+static void
+add_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *was_empty)
+{
+	add(set, item, *(bool *) was_empty);
+}
+
+void
+rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model)
+{
+	bool was_empty = !run->progress.has_waiting;
+
+	if (keys->count == 0)
+		return;
+	for_each_key(run, keys, model, add_key, &was_empty);
+	if (!run->is_alone)
+		rs_wake_subscription_at_commit(rs_objects(false)->change, run->compiled->subscription->id);
+}
+
+List *
+rs_waiting_of_keys(RsRows *keys, RsTries tries)
+{
+	int nest_level = rs_use_portable_styles();
+	List *items = NIL;
+
+	rs_each_stored_row (key, keys)
+	{
+		RsWaitingKey *item = palloc(sizeof(RsWaitingKey));
+
+		*item =
+			(RsWaitingKey){.hash = rs_hash_key(key), .tries = tries, .texts = rs_encode_key(key)};
+		items = lappend(items, item);
+	}
+	AtEOXact_GUC(false, nest_level);
+	return items;
+}
+
+static char *
+id_of(const RsRun *run, const RsWaitingKey *item)
+{
+	Oid relation = InvalidOid;
+	ListCell *cell;
+
+	foreach (cell, run->compiled->sources)
+	{
+		if (((RsSource *) lfirst(cell))->id == item->source)
+			relation = ((RsSource *) lfirst(cell))->relation;
+	}
+	return rs_failure_id(relation, item->texts);
+}
+
+void
+rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
+{
+	TimestampTz now = GetCurrentTimestamp();
+	ListCell *cell;
+	Set set;
+
+	if (run->host == NULL)
+		ReThrowError((ErrorData *) error);
+	foreach (cell, items)
+	{
+		RsWaitingKey *item = lfirst(cell);
+
+		item->lane = RS_LANE_SPLIT;
+		/* The rows of one half have the same time. */
+		item->due = now + (foreach_current_index(cell) >= list_length(items) / 2);
+		if (list_length(items) > 1)
+			continue;
+		item->due = rs_count_error(run, &item->tries, id_of(run, item), error);
+		item->lane = item->tries.waits > 0 ? RS_LANE_SPLIT : RS_LANE_FAILED;
+	}
+	open_set(&set, run);
+	foreach (cell, items)
+	{
+		add(&set, lfirst(cell), false);
+		CommandCounterIncrement();
+	}
+	close_set(&set);
+}
+
+/* ----------------------------------------------------------------- removing */
+
+static void
+remove_row(Set *set, const RsScan *scan, const RsWaitingKey *item)
+{
+	rs_store_delete(set->store, &scan->row->tts_tid);
+	set->run->compiled->uncounted += item->lane == RS_LANE_BULK;
+}
+
+/* Return true if an item can be tried together with the first one of a portion. */
+static bool
+belongs_to(const RsWaitingKey *item, const RsWaitingKey *first)
+{
+	return item->source == first->source && item->lane != RS_LANE_FAILED &&
+		   (item->lane != RS_LANE_SPLIT || item->due == first->due);
+}
+
+List *
+rs_waiting_pick(RsRun *run, RsLane lane, int limit)
+{
+	const TupleTableSlot *row;
+	List *items = NIL;
+	Set set;
+
+	open_set(&set, run);
+	search_lane(set.lane, set.subscription, lane);
+	while (list_length(items) < limit && (row = rs_scan_next(set.lane)) != NULL)
+	{
+		RsWaitingKey item = item_of(row);
+		bool has_delay = lane == RS_LANE_FAILED || (lane == RS_LANE_SPLIT && item.tries.waits > 0);
+
+		if (is_in_use(&set.lane_snapshot))
+			continue;
+		if ((items != NIL && !belongs_to(&item, linitial(items))) ||
+			(has_delay && !rs_is_due(run, item.due)))
+			break;
+		if (!run->is_alone && is_held(&set, item.hash) && !RS_DEFECT("share_keys"))
+		{
+			run->result.was_blocked = true;
+			continue;
+		}
+		if (item.texts != 0)
+			item.texts = PointerGetDatum(PG_DETOAST_DATUM_COPY(item.texts));
+		items = lappend(items, memcpy(palloc(sizeof(item)), &item, sizeof(item)));
+		remove_row(&set, set.lane, &item);
+	}
+	close_set(&set);
+	return items;
+}
+
+typedef struct Absorption
+{
+	RsRows *remaining;
+	FullTransactionId cause;
+} Absorption;
+
+static void
+absorb_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg)
+{
+	Absorption *absorption = arg;
+	RsWaitingKey twin;
+	bool has_twin = find_twin(set, item, &twin);
+
+	if (has_twin && (twin.lane == RS_LANE_SPLIT || twin.lane == RS_LANE_FAILED))
+	{
+		merge(set, &twin, *item);
+		return;
+	}
+	if (has_twin)
+	{
+		absorption->cause = rs_older_cause(absorption->cause, twin.tries.cause);
+		remove_row(set, set->twins, &twin);
+	}
+	rs_rows_add(key, absorption->remaining);
+}
+
+RsRows *
+rs_waiting_absorb(RsRun *run, RsRows *keys, FullTransactionId *cause)
+{
+	Absorption absorption = {.cause = *cause};
+
+	Assert(run->is_alone);
+	if (!run->progress.has_waiting)
+		return keys;
+	absorption.remaining = rs_rows_create(&run->scope, keys->columns);
+	for_each_key(run, keys, (RsWaitingKey){.tries.cause = *cause}, absorb_key, &absorption);
+	*cause = absorption.cause;
+	return absorption.remaining;
+}
+
+FullTransactionId
+rs_waiting_clear(RsRun *run, bool only_bulk)
+{
+	FullTransactionId cause = InvalidFullTransactionId;
+	Set set;
+
+	Assert(run->is_alone);
+	if (!run->progress.has_waiting)
+		return cause;
+	open_set(&set, run);
+	for (RsLane lane = 0; lane < lengthof(lane_words); lane++)
+	{
+		const TupleTableSlot *row;
+
+		if (only_bulk && lane != RS_LANE_BULK)
+			continue;
+		search_lane(set.lane, set.subscription, lane);
+		while ((row = rs_scan_next(set.lane)) != NULL)
+		{
+			RsWaitingKey item = item_of(row);
+
+			if (is_in_use(&set.lane_snapshot))
+				continue;
+			cause = rs_older_cause(cause, item.tries.cause);
+			remove_row(&set, set.lane, &item);
+		}
+	}
+	close_set(&set);
+	return cause;
+}
+
+/* ------------------------------------------------------------------ reading */
+
+static bool
+has_rows(RsScan *scan, int32 subscription, RsLane lane)
+{
+	search_lane(scan, subscription, lane);
+	return rs_scan_next(scan) != NULL;
+}
+
+void
+rs_waiting_note_empty(RsRun *run)
+{
+	int32 subscription = run->compiled->subscription->id;
+	RsRunProgress *progress = &run->progress;
+	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsScan *scan;
+
+	/* One snapshot shows a key that a portion puts back either before or after that. */
+	Assert(run->holds_take);
+	rs_scope_renew(&run->scope);
+	scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
+	if (!has_rows(scan, subscription, RS_LANE_BULK))
+	{
+		progress->has_waiting = has_rows(scan, subscription, RS_LANE_FAILED) ||
+								has_rows(scan, subscription, RS_LANE_SPLIT) ||
+								has_rows(scan, subscription, RS_LANE_LIVE);
+		/* With several workers, each change passes through the set. */
+		progress->has_waiting |= !run->is_alone && progress->added == 0;
+		progress->is_changed |= !progress->has_waiting || progress->added > 0;
+		progress->added = progress->handled = run->compiled->uncounted = 0;
+	}
+	rs_scan_close(scan);
+	rs_store_close(store);
+}
+
+void
+rs_waiting_read(RsRun *run, RsRows *keys)
+{
+	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsScan *scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
+	const TupleTableSlot *row;
+
+	for (RsLane lane = 0; lane < lengthof(lane_words); lane++)
+	{
+		search_lane(scan, run->compiled->subscription->id, lane);
+		while ((row = rs_scan_next(scan)) != NULL)
+		{
+			if (row->tts_isnull[SOURCE_ID] && !row->tts_isnull[VALS])
+				rs_decode(run->compiled->key, row->tts_values[VALS], keys);
+		}
+	}
+	rs_scan_close(scan);
+	rs_store_close(store);
+}

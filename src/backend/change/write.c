@@ -1,0 +1,247 @@
+/*-------------------------------------------------------------------------
+ *
+ * write.c
+ *	  Write keys or a range, measure how long that takes, and put back what has failed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/change.h"
+#include "backend/change/run.h"
+
+#include "utils/guc.h"
+
+#define PORTION_USEC 25000
+
+/* A take writes this many portions itself, so that it rarely splits a transaction. */
+#define SHORT_RUN_PORTIONS 4
+
+/* Without a timeout, a take of a derived table writes this many keys, however slow they seem. */
+#define FEWEST_SHORT_RUN_KEYS 100
+
+/* --------------------------------------------------------------------- pace */
+
+/*
+ * Even one key may take long, for example without an index.
+ * A portion may then take three times as long, or portions would shrink to single keys.
+ */
+double
+rs_portion_time(const RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+	int64 time = Max(PORTION_USEC, 3 * compiled->pace.shortest);
+
+	return compiled->subscription->timeout > 0 ? Min(time, compiled->subscription->timeout / 2)
+											   : time;
+}
+
+static void
+adapt_pace(RsRun *run, int64 keys, int64 duration)
+{
+	RsCompiled *compiled = run->compiled;
+	RsPace *pace = &compiled->pace;
+	double fitting;
+
+	if (compiled->writes_sets && (keys == 1 || duration < pace->shortest))
+		pace->shortest = duration;
+	fitting = keys * rs_portion_time(run) / Max(duration, 1);
+	if (keys >= pace->portion_keys || fitting < keys)
+		pace->portion_keys =
+			Max(Min(Min(fitting, 10 * keys), compiled->methods->largest_portion), 1);
+}
+
+int64
+rs_short_run_keys(const RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+
+	if (!OidIsValid(compiled->target) || compiled->subscription->timeout > 0)
+		return RS_LIMITED(compiled->pace.portion_keys);
+	return RS_LIMITED(Max(SHORT_RUN_PORTIONS * compiled->pace.portion_keys, FEWEST_SHORT_RUN_KEYS));
+}
+
+double
+rs_time_of_keys(const RsRun *run, int64 keys)
+{
+	return rs_portion_time(run) * keys / run->compiled->pace.portion_keys;
+}
+
+double
+rs_source_pages(const RsRun *run)
+{
+	double total = 10; /* even empty tables take some time */
+	ListCell *cell;
+
+	foreach (cell, run->compiled->sources)
+	{
+		double pages;
+
+		(void) rs_estimate_rows(((RsSource *) lfirst(cell))->relation, &pages);
+		total += pages;
+	}
+	return total;
+}
+
+/* ------------------------------------------------------------------ writing */
+
+typedef struct Write
+{
+	RsRun *run;
+	RsRows *keys; /* NULL: write the range */
+	RsKeySet *key_set;
+	RsRange range;
+	int64 count;
+} Write;
+
+/* Return true if a recorded key is among those that are being written. */
+static bool
+is_being_written(const char *recorded, void *arg)
+{
+	Write *write = arg;
+	const RsCodec *codec = write->run->compiled->key;
+	Datum *key = palloc(sizeof(Datum) * codec->columns->natts);
+
+	if (write->key_set == NULL)
+	{
+		MemoryContext save = MemoryContextSwitchTo(write->run->scope.context);
+
+		write->key_set = rs_key_set_create(write->keys);
+		MemoryContextSwitchTo(save);
+	}
+	for (int i = 0; i < codec->columns->natts; i++, recorded += strlen(recorded) + 1)
+		key[i] = rs_decode_value(codec, i, recorded + 1); /* skip RS_VALUE_TEXT */
+	return rs_key_set_has(write->key_set, key);
+}
+
+static void
+call_method(void *arg)
+{
+	Write *write = arg;
+	const RsMethods *methods = write->run->compiled->methods;
+
+	if (write->keys != NULL)
+		methods->write_keys(write->run, write->keys);
+	else
+		write->count = methods->write_range(write->run, write->range);
+}
+
+static void
+write_watched(RsRun *run, void *arg)
+{
+	Write *write = arg;
+	int nest_level = NewGUCNestLevel();
+	const char *first_key = "";
+
+	if (write->keys != NULL)
+		first_key = rs_encode_value(rs_rows_first(write->keys)->tts_values[0],
+									TupleDescAttr(write->keys->columns, 0)->atttypid);
+	if (run->host != NULL)
+		run->host->watch(run, first_key, Max(write->count, 1), call_method, write);
+	else
+		call_method(write);
+	/* Undo the settings of the user's code. */
+	AtEOXact_GUC(false, nest_level);
+}
+
+static ErrorData *
+try_write(Write *write, FullTransactionId cause)
+{
+	RsRun *run = write->run;
+	RsWriter writer = {.subscription = run->compiled->subscription->id,
+					   .cause = cause,
+					   .is_being_written = write->keys != NULL ? is_being_written : NULL,
+					   .arg = write};
+	ErrorData *volatile error = NULL;
+
+	Assert(rs_writing_run == NULL);
+	rs_writing_run = &writer;
+	PG_TRY();
+	{
+		error = rs_attempt(run, write_watched, write);
+	}
+	PG_FINALLY();
+	{
+		rs_writing_run = NULL;
+	}
+	PG_END_TRY();
+	if (error == NULL)
+		run->result.keys += write->count;
+	return error;
+}
+
+ErrorData *
+rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
+{
+	Write write = {.run = run, .keys = keys, .count = keys->count};
+	TimestampTz began = rs_steady_now();
+	ErrorData *error;
+
+	if (keys->count == 0)
+		return NULL;
+	error = try_write(&write, cause);
+	if (error == NULL)
+		adapt_pace(run, keys->count, rs_steady_now() - began);
+	else if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
+		run->compiled->pace.portion_keys = Max(keys->count / 4, 1);
+	return error;
+}
+
+ErrorData *
+rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows)
+{
+	Write write = {.run = run, .range = range};
+	ErrorData *error = try_write(&write, cause);
+
+	*rows = write.count;
+	return error;
+}
+
+void
+rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since)
+{
+	bool is_few = keys->count <= Max(rs_short_run_keys(run), RS_LIVE_KEYS);
+	ErrorData *error;
+
+	if (keys->count == 0)
+		return;
+	if (!run->is_alone || keys->count > rs_short_run_keys(run))
+	{
+		rs_waiting_add_keys(run, keys,
+							(RsWaitingKey){.lane = is_few ? RS_LANE_LIVE : RS_LANE_BULK,
+										   .due = since,
+										   .tries.cause = cause});
+		return;
+	}
+	keys = rs_waiting_absorb(run, keys, &cause);
+	error = rs_write_keys(run, keys, cause);
+	if (error != NULL)
+		rs_waiting_put_back(run, rs_waiting_of_keys(keys, (RsTries){.cause = cause}), error);
+}
+
+bool
+rs_write_portion(RsRun *run, RsLane lane)
+{
+	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.portion_keys));
+	FullTransactionId cause = InvalidFullTransactionId;
+	const RsWaitingKey *first;
+	ErrorData *error;
+	RsRows *keys;
+	ListCell *cell;
+
+	if (items == NIL)
+		return false;
+	/* The keys are locked now. */
+	rs_scope_renew(&run->scope);
+	first = linitial(items);
+	foreach (cell, items)
+		cause = rs_older_cause(cause, ((RsWaitingKey *) lfirst(cell))->tries.cause);
+	keys = rs_try_map_waiting(run, items);
+	if (keys == NULL)
+		return true;
+	if (first->source != 0)
+		rs_write_or_add(run, keys, cause, first->due);
+	else if ((error = rs_write_keys(run, keys, cause)) != NULL)
+		rs_waiting_put_back(run, items, error);
+	return true;
+}

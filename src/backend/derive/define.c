@@ -1,0 +1,337 @@
+/*-------------------------------------------------------------------------
+ *
+ * define.c
+ *	  Store the definition of a derived table, for a call of derive or after DDL.
+ *
+ * All of this runs as the subscription's owner, except for the SQL functions that write our tables.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/own_statement.h"
+#include "backend/compat.h"
+#include "backend/derive/derive.h"
+
+#include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
+#include "storage/lmgr.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/lsyscache.h"
+
+static const RsRow *
+subscription_row(int32 id)
+{
+	const RsRow *row = rs_subscription_row_by_id(id);
+
+	rs_require_same(row != NULL, "of the subscription");
+	return row;
+}
+
+List *
+rs_derived_settings(int32 subscription)
+{
+	const RsRow *row = subscription_row(subscription);
+	List *settings = NIL;
+
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
+		settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
+	if (rs_may_be_superuser(rs_subscription_owner(row)))
+		settings = lappend(
+			settings, makeDefElem("search_path", (Node *) makeString("pg_catalog, pg_temp"), -1));
+	/* JIT can take a second even for one key.  A new policy must raise an error, not hide rows. */
+	settings = lappend(settings, makeDefElem("jit", (Node *) makeString("off"), -1));
+	return lappend(settings, makeDefElem("row_security", (Node *) makeString("off"), -1));
+}
+
+/* --------------------------------------------------------------- describing */
+
+/* Return the key under the present names of the view's columns, which keep their positions. */
+static List *
+renamed_key(const RsDefinition *stored, const List *columns)
+{
+	List *key = NIL;
+	ListCell *name;
+	ListCell *was;
+	ListCell *now;
+
+	foreach (name, stored->key)
+		forboth(was, stored->columns, now, columns)
+		{
+			if (equal(lfirst(was), lfirst(name)))
+				key = lappend(key, lfirst(now));
+		}
+	return key;
+}
+
+/* Lock and check the view.  "wanted" is the stored definition, unless this is a call of derive. */
+static RsDerived *
+read_view(const RsDefinition *wanted, bool is_call)
+{
+	RsDerived *derived = palloc0(sizeof(RsDerived));
+	RsDefinition *definition = &derived->definition;
+	ListCell *cell;
+
+	*definition = *wanted;
+	/* Read it again if a view below it was replaced before we had the lock. */
+	for (List *locked = NIL; (derived->view = rs_view_read(wanted->view)) != NULL &&
+							 list_difference_oid(derived->view->views, locked) != NIL;
+		 locked = list_concat(locked, derived->view->views))
+	{
+		foreach (cell, derived->view->views)
+			LockRelationOid(lfirst_oid(cell), AccessShareLock);
+	}
+	rs_view_check(derived->view, wanted->target,
+				  rs_subscription_owner(subscription_row(wanted->subscription)));
+	definition->columns = rs_column_names(wanted->view);
+	if (!is_call)
+	{
+		rs_target_check_names(wanted);
+		definition->key = renamed_key(wanted, definition->columns);
+	}
+	return derived;
+}
+
+/* Check the target, which must have the view's columns, and find the sources. */
+static void
+describe(RsDerived *derived)
+{
+	RsDefinition *definition = &derived->definition;
+	ListCell *cell;
+
+	rs_target_check(definition, rs_subscription_owner(subscription_row(definition->subscription)));
+	definition->numbers = NIL;
+	foreach (cell, definition->columns)
+		definition->numbers =
+			lappend_int(definition->numbers, get_attnum(definition->target, strVal(lfirst(cell))));
+	rs_find_sources(derived);
+}
+
+static const RsRow *
+row_of_source(const List *rows, Oid relation)
+{
+	ListCell *cell;
+
+	foreach (cell, rows)
+	{
+		if (DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION)) == relation)
+			return lfirst(cell);
+	}
+	return NULL;
+}
+
+static bool
+is_recorded_as(const RsRow *row, const RsTracedSource *source)
+{
+	return row != NULL &&
+		   equal(rs_row_numbers(row, RS_SOURCE_RECORDED_NUMBERS), source->recorded) &&
+		   rs_row_isnull(row, RS_SOURCE_WATCHED) == source->watches_all &&
+		   equal(rs_row_numbers(row, RS_SOURCE_WATCHED_NUMBERS), source->watched);
+}
+
+static bool
+is_stored(const RsDefinition *stored, const RsDerived *derived)
+{
+	const RsDefinition *new = &derived->definition;
+	List *rows = rs_source_rows(new->subscription);
+	ListCell *cell;
+
+	foreach (cell, derived->sources)
+	{
+		if (!is_recorded_as(row_of_source(rows, ((RsTracedSource *) lfirst(cell))->relation),
+							lfirst(cell)))
+			return false;
+	}
+	return list_length(rows) == list_length(derived->sources) &&
+		   stored->view == new->view &&equal(stored->key, new->key) &&
+		   equal(stored->reset, new->reset) && equal(stored->numbers, new->numbers) &&
+		   equal(stored->run_key, new->run_key) && stored->is_consistent == new->is_consistent;
+}
+
+/* Return the derived table if the stored definition is the wanted one and up to date, or NULL. */
+static RsDerived *
+describe_stored(const RsDefinition *stored, const RsDefinition *wanted)
+{
+	RsDerived *derived = read_view(wanted, wanted != stored);
+
+	if (!rs_target_fits(stored, &derived->definition))
+		return NULL;
+	describe(derived);
+	return is_stored(stored, derived) ? derived : NULL;
+}
+
+/* ------------------------------------------------------------------ storing */
+
+/* Replace the sources.  Return true if the old ones may have missed changes. */
+static bool
+store_sources(const RsDerived *derived, bool is_call)
+{
+	NullableDatum id = {Int32GetDatum(derived->definition.subscription)};
+	bool is_stale = false;
+	ListCell *cell;
+
+	foreach (cell, rs_source_rows(derived->definition.subscription))
+	{
+		Datum relation = rs_row_get(lfirst(cell), RS_SOURCE_RELATION);
+
+		if (list_member_oid(derived->view->tables, DatumGetObjectId(relation)))
+			continue;
+		(void) rs_call_as_extension("remove_traced_source", 2, (NullableDatum[]){id, {relation}});
+		is_stale = true;
+	}
+	foreach (cell, derived->sources)
+	{
+		const RsTracedSource *source = lfirst(cell);
+		NullableDatum arguments[] = {id,
+									 {ObjectIdGetDatum(source->relation)},
+									 {rs_list_array(source->recorded, INT2OID)},
+									 {rs_list_array(source->watched, INT2OID), source->watches_all},
+									 {BoolGetDatum(is_call)}};
+
+		is_stale |= DatumGetBool(
+			rs_call_as_extension("define_traced_source", lengthof(arguments), arguments).value);
+	}
+	return is_stale;
+}
+
+static void
+store_definition(const RsDerived *derived, bool is_stale)
+{
+	const RsDefinition *definition = &derived->definition;
+	TupleDesc run_key = rs_key_columns(definition->view, definition->run_key);
+	List *types = NIL;
+
+	for (int i = 0; i < run_key->natts; i++)
+		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
+	(void) rs_call_as_extension("store_derived", 11,
+								(NullableDatum[]){{Int32GetDatum(definition->subscription)},
+												  {ObjectIdGetDatum(definition->target)},
+												  {ObjectIdGetDatum(definition->view)},
+												  {rs_list_array(definition->key, NAMEOID)},
+												  {rs_list_array(definition->reset, NAMEOID)},
+												  {rs_list_array(definition->columns, NAMEOID)},
+												  {rs_list_array(definition->numbers, INT2OID)},
+												  {rs_list_array(definition->run_key, NAMEOID)},
+												  {BoolGetDatum(definition->is_consistent)},
+												  {rs_list_array(types, REGTYPEOID)},
+												  {BoolGetDatum(is_stale)}});
+}
+
+/* Return what the view ruststream.sources says about a source, or NULL. */
+static char *
+note_of(const RsTracedSource *source)
+{
+	char *note = NULL;
+
+	if (source->reason != NULL)
+		note = psprintf("%s, because %s.",
+						source->mappings == NIL ? "Each change refreshes all keys"
+												: "A change leads to a part of the key",
+						source->reason);
+	if (source->advice != NULL)
+		note = psprintf("%s%sEach run reads the whole table. %s", note != NULL ? note : "",
+						note != NULL ? " " : "", source->advice);
+	return note;
+}
+
+static bool
+has_text(const RsRow *row, AttrNumber column, const char *value)
+{
+	if (rs_row_isnull(row, column) || value == NULL)
+		return rs_row_isnull(row, column) && value == NULL;
+	return strcmp(TextDatumGetCString(rs_row_get(row, column)), value) == 0;
+}
+
+static void
+store_advice(RsDerived *derived)
+{
+	List *rows = rs_source_rows(derived->definition.subscription);
+	ListCell *cell;
+
+	rs_advise(derived);
+	foreach (cell, derived->sources)
+	{
+		const RsTracedSource *source = lfirst(cell);
+		const RsRow *row = row_of_source(rows, source->relation);
+		const char *index = source->missing_index;
+		const char *note = note_of(source);
+
+		if (row == NULL ||
+			(has_text(row, RS_SOURCE_MISSING_INDEX, index) && has_text(row, RS_SOURCE_NOTE, note)))
+			continue;
+		(void) rs_catalog_execute(
+			"UPDATE ruststream_internal.source SET missing_index = $2, note = $3 WHERE id = $1", 3,
+			(Oid[]){INT4OID, TEXTOID, TEXTOID},
+			(Datum[]){rs_row_get(row, RS_SOURCE_ID),
+					  CStringGetTextDatum(index != NULL ? index : ""),
+					  CStringGetTextDatum(note != NULL ? note : "")},
+			(char[]){' ', index != NULL ? ' ' : 'n', note != NULL ? ' ' : 'n'});
+	}
+}
+
+/* ----------------------------------------------------------------- defining */
+
+/* Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date. */
+static RsDerived *
+redefine(int32 subscription, const RsDefinition *wanted)
+{
+	const RsDefinition *stored;
+	RsDerived *derived;
+	bool is_stale;
+
+	/* A run must not take an entry of the new definition before it has seen that definition. */
+	rs_stop_runs(subscription);
+	stored = rs_definition_read(subscription);
+	rs_require_same(stored != NULL || wanted != NULL, "of the subscription");
+	derived = read_view(wanted != NULL ? wanted : stored, wanted != NULL);
+	rs_target_fit(stored, &derived->definition, wanted != NULL);
+	describe(derived);
+	is_stale = store_sources(derived, wanted != NULL);
+	store_definition(derived, is_stale);
+	store_advice(derived);
+	if (is_stale || stored == NULL || stored->view != derived->definition.view)
+		rs_report_advice(derived);
+	return derived;
+}
+
+static RsDerived *
+define(int32 subscription, const RsDefinition *wanted)
+{
+	int nest_level = NewGUCNestLevel();
+	const RsDefinition *stored = rs_definition_read(subscription);
+	NullableDatum id = {Int32GetDatum(subscription)};
+	RsDerived *derived = NULL;
+
+	rs_use_settings(rs_derived_settings(subscription));
+	/* Only a call of derive creates triggers that were dropped. */
+	if (stored != NULL &&
+		(wanted == NULL || !DatumGetBool(rs_call_as_extension("lacks_triggers", 1, &id).value)))
+		derived = describe_stored(stored, wanted != NULL ? wanted : stored);
+	if (derived == NULL)
+		derived = redefine(subscription, wanted);
+	else
+		store_advice(derived);
+	AtEOXact_GUC(false, nest_level);
+	return derived;
+}
+
+RsDerived *
+rs_derived_follow(int32 subscription)
+{
+	return define(subscription, NULL);
+}
+
+void
+rs_derived_define(const RsDefinition *wanted)
+{
+	(void) define(wanted->subscription, wanted);
+}
+
+RsDerived *
+rs_derived_as_stored(int32 subscription)
+{
+	const RsDefinition *stored = rs_definition_read(subscription);
+
+	return stored != NULL ? describe_stored(stored, stored) : NULL;
+}

@@ -1,0 +1,279 @@
+/*-------------------------------------------------------------------------
+ *
+ * derive.h
+ *	  The directory derive/: keep a table equal to a view.
+ *
+ * A derived table is a subscription with a row in ruststream_internal.derived.  Its sources and the
+ * methods of its runs (change/run.h) follow from the view, so a worker finds them again each time
+ * it compiles the subscription.
+ *
+ *	view.c		what the view reads, and why it may be refused
+ *	shape.c		notices DDL that can make the target differ from the view
+ *	target.c	creates the target, and keeps its columns in step with the view
+ *	sources.c	the sources, their mappings and their columns
+ *	advice.c	tells the user what is slow
+ *	define.c	stores all that, for a call of derive or after DDL
+ *	lookup.c	reads the rows of given keys from the view or the target
+ *	mapping.c	maps changed rows to keys, and says why no key is missed
+ *	compare.c	finds the differences between the view and the target
+ *	methods.c	compiles the subscription, and writes the differences
+ *	verify.c	reports them
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DERIVE_H
+#define RUSTSTREAM_DERIVE_H
+
+#include "backend/change/run.h"
+#include "backend/trace/trace.h"
+
+/* ------------------------------------------------------------------ view.c */
+
+/* The use of a table by one view. */
+typedef struct RsRead
+{
+	Oid relation;
+	Oid reader;
+	Bitmapset *columns; /* offset by FirstLowInvalidHeapAttributeNumber; 0 is the whole row */
+} RsRead;
+
+/* A view with all that is below it.  The lists hold OIDs unless they say otherwise. */
+typedef struct RsView
+{
+	Oid oid;
+	List *views;   /* it is the first */
+	List *queries; /* the Query of each */
+	List *reads;   /* of RsRead */
+	List *tables;  /* sorted */
+	List *functions;
+	List *called; /* those of the functions that are not only called by other functions */
+	List *types;  /* those that are not built in, with their elements, base types and fields */
+	bool has_in;  /* it has an IN or ANY with a subquery */
+	const char *problem; /* why its result can change without a write, or NULL */
+	const char *remedy;
+} RsView;
+
+/* Read a view from the catalog, without locks.  Return NULL if the relation is no view. */
+extern RsView *rs_view_read(Oid view);
+
+/* Raise an error with a hint unless a subscription of this owner can keep the target equal. */
+extern void rs_view_check(const RsView *view, Oid target, Oid owner);
+
+/* Return true if a view reads a column of a table.  The number 0 stands for the whole row. */
+extern bool rs_view_reads_column(const RsView *view, Oid table, AttrNumber number);
+
+/* Return the Form_pg_attribute of each column of a relation, without a lock. */
+extern List *rs_attributes_of(Oid relid);
+
+/* Return their names, as String nodes. */
+extern List *rs_column_names(Oid relid);
+
+/* ---------------------------------------------------------------- target.c */
+
+/* A row of ruststream_internal.derived.  The lists of columns have String nodes. */
+typedef struct RsDefinition
+{
+	int32 subscription;
+	Oid target;
+	Oid view; /* InvalidOid: it was dropped */
+	List *key;
+	List *reset;
+	List *columns; /* those of the view */
+	List *numbers; /* their numbers in the target; NIL after a restore */
+	List *run_key; /* the columns of the key that mappings find */
+	bool is_consistent;
+} RsDefinition;
+
+/* Return the stored definition, or NULL. */
+extern RsDefinition *rs_definition_read(int32 subscription);
+
+/* Return these columns of a view, without domains.  Raise an error unless they can be a key. */
+extern TupleDesc rs_key_columns(Oid view, List *names);
+
+/* Create a table for a view, unless another session has just done so.  Return its OID. */
+extern Oid rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created);
+
+/* Return true if rs_target_fit has nothing to do. */
+extern bool rs_target_fits(const RsDefinition *old, const RsDefinition *new);
+
+/*
+ * Give a target the columns of its view.  "old" is NULL for a new subscription.  Only a call of
+ * derive changes the type of a column.
+ */
+extern void rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool is_call);
+
+/* Raise an error unless runs can write a target that has the columns of its view. */
+extern void rs_target_check(const RsDefinition *definition, Oid owner);
+
+/* Raise an error if a derived column has got another name, so that nothing would write it. */
+extern void rs_target_check_names(const RsDefinition *stored);
+
+/* ----------------------------------------------------------------- shape.c */
+
+/* Return a number that changes if DDL may have made a target differ from its view. */
+extern int64 rs_derived_shape(const RsView *view, Oid target);
+
+/* --------------------------------------------------------------- sources.c */
+
+/* A table of the view. */
+typedef struct RsTracedSource
+{
+	Oid relation;
+	bool watches_all;
+	List *watched;      /* the numbers of the columns that the view reads */
+	List *recorded;     /* the numbers of those that mappings read */
+	List *mappings;     /* of RsMapping; NIL: a change affects all keys */
+	const char *reason; /* why it has no mappings, or why they find only a part of the run key */
+
+	/* rs_advise sets these. */
+	char *missing_index; /* CREATE INDEX statements, or NULL */
+	char *advice;        /* how to keep a run from reading the whole table, or NULL */
+} RsTracedSource;
+
+/* A derived table, as the catalog shows it now. */
+typedef struct RsDerived
+{
+	RsDefinition definition;
+	const RsView *view;
+	List *sources; /* of RsTracedSource */
+} RsDerived;
+
+/* Trace the view, which this locks.  Set the sources and the run key. */
+extern void rs_find_sources(RsDerived *derived);
+
+/* Return the names of the columns of the key that a mapping finds. */
+extern List *rs_found_columns(const RsDefinition *definition, const RsMapping *mapping);
+
+/* ---------------------------------------------------------------- advice.c */
+
+/* Set the advice of each source.  This plans the view, so it must run as the owner. */
+extern void rs_advise(RsDerived *derived);
+
+/*
+ * Report what may surprise the user of a new definition, and of a target that derive has created.
+ */
+extern void rs_report_advice(const RsDerived *derived);
+extern void rs_report_exposure(const RsView *view, Oid target);
+
+/* ---------------------------------------------------------------- define.c */
+
+/*
+ * Bring the stored definition up to date with the catalog, as the subscription's owner, and return
+ * the derived table.  If nothing has changed, write nothing and wait for nothing.
+ */
+extern RsDerived *rs_derived_follow(int32 subscription);
+
+/* Return the derived table as it is stored, and write nothing.  Return NULL if that is outdated. */
+extern RsDerived *rs_derived_as_stored(int32 subscription);
+
+/* Store the definition that a call of derive wants.  The subscription must exist. */
+extern void rs_derived_define(const RsDefinition *wanted);
+
+/* Return the settings of a derived table's runs, for rs_use_settings. */
+extern List *rs_derived_settings(int32 subscription);
+
+/* ---------------------------------------------------------------- lookup.c */
+
+typedef struct RsLookup RsLookup;
+
+/* Return a SELECT of these columns of a view or a table. */
+extern RsSelect *rs_select_columns(Oid relation, List *names);
+
+/*
+ * Return a lookup of the columns "names" in those rows whose columns "matched" have given values.
+ */
+extern RsLookup *rs_lookup_create(Oid relation, List *names, List *matched, TupleDesc key);
+
+/* The keys must be distinct. */
+extern void rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
+						  void *arg);
+
+/* Return the statement for these columns of the rows in a range of the run key. */
+extern RsStatement *rs_range_statement(const RsDefinition *definition, Oid relation, List *names,
+									   RsRange range);
+
+/* --------------------------------------------------------------- mapping.c */
+
+/* Give a source of a compiled subscription its codec.  Then compile the mappings of each. */
+extern void rs_compile_changed_rows(RsSource *source);
+extern void rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
+								const RsTracedSource *traced, RsSource *source);
+
+/* The method "map" of a derived table. */
+extern void rs_map_traced(RsRun *run, const RsSource *source, RsRows *changed, RsRows *keys);
+
+/* --------------------------------------------------------------- compare.c */
+
+/* Compares rows of the view with those of the target.  Their columns begin with the key. */
+typedef struct RsComparer
+{
+	const RsDefinition *definition;
+	List *names;
+	TupleDesc columns;
+	RsLookup *view;
+	RsLookup *target;
+} RsComparer;
+
+/* A comparison in progress. */
+typedef struct RsComparison
+{
+	const RsComparer *comparer;
+	RsSorter *view;
+	RsSorter *target;
+	TupleTableSlot *view_row; /* those that come next, or NULL */
+	TupleTableSlot *target_row;
+	int order; /* how they compare, when they have been returned */
+} RsComparison;
+
+/* Rows with one key that differ.  One of them may be NULL. */
+typedef struct RsDifference
+{
+	TupleTableSlot *view_row;
+	TupleTableSlot *target_row;
+	bool is_duplicate; /* the view has had another row with this key */
+} RsDifference;
+
+extern RsComparer *rs_comparer_create(const RsDefinition *definition, TupleDesc run_key);
+
+/* Read both sides for these run keys, or else for a range. */
+extern RsComparison *rs_comparison_begin(const RsScope *scope, const RsComparer *comparer,
+										 RsRows *keys, RsRange range);
+
+/* Find the next difference, in the order of the key.  It is valid until the next call. */
+extern bool rs_comparison_next(RsComparison *comparison, RsDifference *difference);
+extern void rs_comparison_end(RsComparison *comparison);
+
+/* Return true if two rows have the same bytes in a column, which counts from 0. */
+extern bool rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int column);
+
+/* Raise 23505 for a row of the view, which begins with its key. */
+extern void rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row);
+
+/* Raise that error if the first rows of the view have a duplicate. */
+extern void rs_probe_duplicates(const RsDefinition *definition);
+
+/* --------------------------------------------------------------- methods.c */
+
+/* Compile a derived table in the current context, and add all that it reads to
+ * subscription->relations. */
+extern RsCompiled *rs_compile_derived(RsSubscription *subscription, uint64 generation,
+									  const RsDerived *derived);
+extern const RsComparer *rs_comparer_of(const RsCompiled *compiled);
+
+/*
+ * Compare a subscription of on_change or derive with the catalog, check it and compile it, in its
+ * memory.  The current user must be its owner.
+ */
+extern RsCompiled *rs_compile(RsSubscription *subscription, uint64 generation);
+
+/* ---------------------------------------------------------------- verify.c */
+
+/*
+ * Add the keys whose rows differ to a result.  If "repairs" is true, also append them to the log.
+ */
+extern void rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result);
+
+/* Raise 55000, because a target cannot be verified now. */
+extern void rs_refuse_verify(const RsSubscription *subscription, Oid target, const char *reason);
+
+#endif /* RUSTSTREAM_DERIVE_H */

@@ -1,0 +1,460 @@
+/*-------------------------------------------------------------------------
+ *
+ * target.c
+ *	  Create the target of a derived table, keep its columns in step with the view, and check it.
+ *
+ * The commands are trees that give each type and collation by its OID.  They must name the target,
+ * so they first keep its name from passing to another table.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/derive.h"
+
+#include "access/genam.h"
+#include "access/htup_details.h"
+#include "access/relation.h"
+#include "catalog/namespace.h"
+#include "catalog/pg_namespace_d.h"
+#include "catalog/pg_type_d.h"
+#include "commands/defrem.h"
+#include "common/hashfn.h"
+#include "nodes/makefuncs.h"
+#include "parser/parse_coerce.h"
+#include "storage/lmgr.h"
+#include "tcop/utility.h"
+#include "utils/builtins.h"
+#include "utils/inval.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/ruleutils.h"
+#include "utils/snapmgr.h"
+#include "utils/syscache.h"
+#include "utils/typcache.h"
+
+RsDefinition *
+rs_definition_read(int32 subscription)
+{
+	const RsRow *row = rs_derived_row(subscription);
+	RsDefinition *definition;
+
+	if (row == NULL)
+		return NULL;
+	definition = palloc(sizeof(RsDefinition));
+	*definition = (RsDefinition){
+		.subscription = subscription,
+		.target = DatumGetObjectId(rs_row_get(row, RS_DERIVED_TARGET)),
+		.view = rs_row_isnull(row, RS_DERIVED_VIEW)
+					? InvalidOid
+					: DatumGetObjectId(rs_row_get(row, RS_DERIVED_VIEW)),
+		.key = rs_row_names(row, RS_DERIVED_KEY),
+		.reset = rs_row_names(row, RS_DERIVED_RESET),
+		.columns = rs_row_names(row, RS_DERIVED_COLUMNS),
+		.numbers = rs_row_numbers(row, RS_DERIVED_NUMBERS),
+		.run_key = rs_row_names(row, RS_DERIVED_RUN_KEY),
+		.is_consistent = DatumGetBool(rs_row_get(row, RS_DERIVED_CONSISTENT)),
+	};
+	return definition;
+}
+
+/* Return the column of a relation that has this name, or NULL. */
+static Form_pg_attribute
+find_column(Oid relid, const String *name)
+{
+	HeapTuple tuple = SearchSysCacheCopyAttName(relid, name->sval);
+
+	if (tuple == NULL || ((Form_pg_attribute) GETSTRUCT(tuple))->attnum <= 0)
+		return NULL;
+	return (Form_pg_attribute) GETSTRUCT(tuple);
+}
+
+static bool
+can_be_key(Oid type, Oid collation)
+{
+	char category = TypeCategory(type);
+
+	return category != TYPCATEGORY_ARRAY && category != TYPCATEGORY_COMPOSITE && type != MONEYOID &&
+		   (type >= FirstNormalObjectId || strncmp(format_type_be(type), "reg", 3) != 0) &&
+		   rs_collation_is_exact(collation);
+}
+
+TupleDesc
+rs_key_columns(Oid view, List *names)
+{
+	List *values = NIL;
+	ListCell *cell;
+
+	foreach (cell, names)
+	{
+		Form_pg_attribute column = find_column(view, lfirst(cell));
+
+		if (column == NULL ||
+			list_member(list_copy_tail(names, foreach_current_index(cell) + 1), lfirst(cell)))
+			ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
+					errmsg("view %s has no column \"%s\", or key names it twice",
+						   rs_relation_label(view), strVal(lfirst(cell))),
+					errhint("Write the names in key as they are stored, without SQL quotes."));
+		if (!can_be_key(getBaseType(column->atttypid), column->attcollation))
+			ereport(
+				ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
+				errmsg("column \"%s\" of view %s cannot be a part of the key", strVal(lfirst(cell)),
+					   rs_relation_label(view)),
+				errdetail("A key cannot be an array, a row, money or a type like regclass, and its "
+						  "collation must be deterministic."),
+				errhint("Convert the column in the view."));
+		values =
+			lappend(values, makeNullConst(getBaseType(column->atttypid), -1, column->attcollation));
+	}
+	return rs_key_codec_create(rs_columns_like(values))->columns;
+}
+
+/* ----------------------------------------------------------------- commands */
+
+static void
+run_command(void *command)
+{
+	PlannedStmt *statement = makeNode(PlannedStmt);
+
+	statement->commandType = CMD_UTILITY;
+	statement->utilityStmt = command;
+	statement->stmt_location = -1;
+	PushActiveSnapshot(GetTransactionSnapshot());
+	ProcessUtility(statement, "", false, PROCESS_UTILITY_QUERY, NULL, NULL, None_Receiver, NULL);
+	PopActiveSnapshot();
+	CommandCounterIncrement();
+}
+
+static RangeVar *
+lock_for_command(Oid target)
+{
+	LockRelationOid(target, AccessExclusiveLock);
+	return makeRangeVar(rs_hold_schema_name(get_rel_namespace(target)), get_rel_name(target), -1);
+}
+
+static ColumnDef *
+column_like(Form_pg_attribute column)
+{
+	return makeColumnDef(NameStr(column->attname), column->atttypid, column->atttypmod,
+						 column->attcollation);
+}
+
+Oid
+rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created)
+{
+	Oid schema = RangeVarGetCreationNamespace(name);
+	uint32 hash = hash_bytes((unsigned char *) name->relname, strlen(name->relname));
+	CreateStmt *create = makeNode(CreateStmt);
+	Constraint *primary_key = makeNode(Constraint);
+	ListCell *cell;
+
+	/* Wait for a call of derive that is creating a table of this name. */
+	LockDatabaseObject(NamespaceRelationId, schema, hash % PG_INT16_MAX + 1, ExclusiveLock);
+	*is_created = !OidIsValid(get_relname_relid(name->relname, schema));
+	if (!*is_created)
+		return get_relname_relid(name->relname, schema);
+	create->relation = makeRangeVar(rs_hold_schema_name(schema), name->relname, -1);
+	foreach (cell, rs_attributes_of(view))
+		create->tableElts = lappend(create->tableElts, column_like(lfirst(cell)));
+	primary_key->contype = CONSTR_PRIMARY;
+	primary_key->keys = key;
+	primary_key->location = -1;
+	create->tableElts = lappend(create->tableElts, primary_key);
+	run_command(create);
+	return get_relname_relid(name->relname, schema);
+}
+
+static void
+alter_column(Oid target, AlterTableType kind, ColumnDef *column)
+{
+	AlterTableStmt *alter = makeNode(AlterTableStmt);
+	AlterTableCmd *command = makeNode(AlterTableCmd);
+
+	command->subtype = kind;
+	command->name = column->colname;
+	command->def = (Node *) column;
+	alter->relation = lock_for_command(target);
+	alter->objtype = OBJECT_TABLE;
+	alter->cmds = list_make1(command);
+	run_command(alter);
+}
+
+static void
+rename_column(Oid target, char *from, char *to)
+{
+	RenameStmt *rename = makeNode(RenameStmt);
+
+	rename->renameType = OBJECT_COLUMN;
+	rename->relationType = OBJECT_TABLE;
+	rename->relation = lock_for_command(target);
+	rename->subname = from;
+	rename->newname = to;
+	run_command(rename);
+}
+
+/* Return the type of a column as SQL, with its collation. */
+static char *
+type_of(Form_pg_attribute column)
+{
+	char *type = format_type_extended(column->atttypid, column->atttypmod,
+									  FORMAT_TYPE_TYPEMOD_GIVEN | FORMAT_TYPE_FORCE_QUALIFY);
+
+	if (!OidIsValid(column->attcollation))
+		return type;
+	return psprintf("%s COLLATE %s", type, generate_collation_name(column->attcollation));
+}
+
+static void
+convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
+{
+	MemoryContext context = CurrentMemoryContext;
+	char *label = rs_relation_label(definition->target);
+	char *type = type_of(wanted);
+	ColumnDef *column = column_like(wanted);
+	ColumnRef *value = makeNode(ColumnRef);
+	TypeCast *cast = makeNode(TypeCast);
+
+	value->fields = list_make1(makeString(column->colname));
+	cast->arg = (Node *) value;
+	cast->typeName = rs_copy_node(column->typeName);
+	value->location = cast->location = -1;
+	column->raw_default = (Node *) cast;
+	PG_TRY();
+	{
+		alter_column(definition->target, AT_AlterColumnType, column);
+	}
+	PG_CATCH();
+	{
+		const ErrorData *error;
+
+		if (geterrcode() != ERRCODE_CANNOT_COERCE && geterrcode() != ERRCODE_UNIQUE_VIOLATION &&
+			ERRCODE_TO_CATEGORY(geterrcode()) != ERRCODE_DATA_EXCEPTION)
+			PG_RE_THROW();
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
+				errmsg("the values in column \"%s\" of table %s cannot be converted to %s",
+					   column->colname, label, type),
+				errdetail("%s", error->message),
+				errhint("Drop %s, and repeat the call.",
+						list_member(definition->key, makeString(column->colname)) ? "the table"
+																				  : "that column"));
+	}
+	PG_END_TRY();
+}
+
+/* ------------------------------------------------------------------ fitting */
+
+static bool
+has_type_of_view(const RsDefinition *definition, String *name)
+{
+	Form_pg_attribute wanted = find_column(definition->view, name);
+	Form_pg_attribute present = find_column(definition->target, name);
+
+	return present != NULL && present->atttypid == wanted->atttypid &&
+		   (present->atttypmod == wanted->atttypmod || present->atttypmod == -1) &&
+		   (present->attcollation == wanted->attcollation || !list_member(definition->key, name));
+}
+
+bool
+rs_target_fits(const RsDefinition *old, const RsDefinition *new)
+{
+	ListCell *cell;
+
+	foreach (cell, new->columns)
+	{
+		if (!has_type_of_view(new, lfirst(cell)))
+			return false;
+	}
+	return old != NULL && equal(old->columns, new->columns);
+}
+
+/* The columns of a view keep their positions, so another name in one position is a rename. */
+static void
+follow_renames(const RsDefinition *old, const RsDefinition *new)
+{
+	ListCell *was;
+	ListCell *now;
+
+	forboth(was, old->columns, now, new->columns)
+	{
+		if (find_column(new->target, lfirst(was)) != NULL &&
+			find_column(new->target, lfirst(now)) == NULL)
+			rename_column(new->target, strVal(lfirst(was)), strVal(lfirst(now)));
+	}
+}
+
+static void
+report_former_columns(const RsDefinition *old, const RsDefinition *new)
+{
+	ListCell *cell;
+
+	foreach (cell, rs_attributes_of(new->target))
+	{
+		Form_pg_attribute column = lfirst(cell);
+		String *name = makeString(NameStr(column->attname));
+
+		if (!list_member(new->columns, name) &&
+			(list_member(old->columns, name) || list_member_int(old->numbers, column->attnum)))
+			ereport(NOTICE,
+					errmsg("column \"%s\" of table %s is no longer derived", name->sval,
+						   rs_relation_label(new->target)),
+					errdetail("It keeps its values."), errhint("Drop it if you do not need it."));
+	}
+}
+
+void
+rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool is_call)
+{
+	ListCell *cell;
+
+	if (old != NULL && old->view == new->view)
+		follow_renames(old, new);
+	foreach (cell, new->columns)
+	{
+		Form_pg_attribute wanted = find_column(new->view, lfirst(cell));
+
+		if (has_type_of_view(new, lfirst(cell)))
+			continue;
+		if (find_column(new->target, lfirst(cell)) == NULL)
+			alter_column(new->target, AT_AddColumn, column_like(wanted));
+		else if (is_call && old != NULL && list_member(old->columns, lfirst(cell)))
+			convert_column(new, wanted);
+		else
+			ereport(
+				ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
+				errmsg("column \"%s\" of table %s does not have the type that it has in view %s",
+					   strVal(lfirst(cell)), rs_relation_label(new->target),
+					   rs_relation_label(new->view)),
+				errhint("Run ALTER TABLE %s ALTER %s TYPE %s, or cast the column in the view.",
+						rs_relation_label(new->target), quote_identifier(strVal(lfirst(cell))),
+						type_of(wanted)));
+	}
+	if (old != NULL)
+		report_former_columns(old, new);
+}
+
+/* ------------------------------------------------------------------- checks */
+
+void
+rs_target_check_names(const RsDefinition *stored)
+{
+	List *columns = rs_column_names(stored->view);
+	ListCell *cell;
+
+	foreach (cell, rs_attributes_of(stored->target))
+	{
+		Form_pg_attribute column = lfirst(cell);
+		String *name = makeString(NameStr(column->attname));
+
+		if (list_member_int(stored->numbers, column->attnum) && !list_member(columns, name) &&
+			!list_member(stored->columns, name))
+			ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
+					errmsg("column \"%s\" of table %s was derived under another name", name->sval,
+						   rs_relation_label(stored->target)),
+					errhint("Give the column that name in view %s too. To keep its values as they "
+							"are, repeat the call of ruststream.derive.",
+							rs_relation_label(stored->view)));
+	}
+}
+
+/* Return true if an index makes the key unique by the default equality of its types. */
+static bool
+is_index_of_key(Relation table, Relation index, List *key)
+{
+	List *names = NIL;
+
+	for (int i = 0; i < index->rd_index->indnkeyatts && index->rd_index->indkey.values[i] > 0; i++)
+	{
+		Form_pg_attribute column =
+			TupleDescAttr(RelationGetDescr(table), index->rd_index->indkey.values[i] - 1);
+
+		if (column->attnotnull &&
+			index->rd_opfamily[i] ==
+				lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
+			names = lappend(names, makeString(NameStr(column->attname)));
+	}
+	return index->rd_index->indisunique && index->rd_index->indisvalid &&
+		   RelationGetIndexPredicate(index) == NIL &&
+		   index->rd_index->indnkeyatts == list_length(key) && list_difference(key, names) == NIL;
+}
+
+static void
+check_key(Relation table, List *key)
+{
+	bool is_found = false;
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(table))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+
+		is_found |= is_index_of_key(table, index, key);
+		index_close(index, NoLock);
+	}
+	if (!is_found)
+		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+				errmsg("table %s has no primary key on (%s)",
+					   rs_relation_label(RelationGetRelid(table)), rs_quoted_names(key)),
+				errhint("Add that primary key, or a unique index on these columns and NOT NULL."));
+}
+
+static void
+refuse_writing(Oid target, int sqlstate, const char *reason)
+{
+	ereport(
+		ERROR, errcode(sqlstate),
+		errmsg("runs cannot write table %s: %s", rs_relation_label(target), reason),
+		errhint("Use a table without rules, in which the columns of the view are not generated. "
+				"Its owner must be allowed to read, insert, update and delete."));
+}
+
+static void
+check_column(const RsDefinition *definition, Form_pg_attribute column)
+{
+	char *name = NameStr(column->attname);
+
+	if (list_member(definition->columns, makeString(name)))
+	{
+		if (column->attgenerated != '\0' || column->attidentity == ATTRIBUTE_IDENTITY_ALWAYS)
+			refuse_writing(definition->target, ERRCODE_GENERATED_ALWAYS,
+						   psprintf("column \"%s\" is generated", name));
+	}
+	else if (column->attnotnull && !column->atthasdef && column->attidentity == '\0' &&
+			 get_typdefault(column->atttypid) == NULL)
+		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+				errmsg("column \"%s\" of table %s is NOT NULL, but has no default", name,
+					   rs_relation_label(definition->target)),
+				errdetail("The view has no value for it."),
+				errhint("Give the column a default, or allow NULL."));
+}
+
+void
+rs_target_check(const RsDefinition *definition, Oid owner)
+{
+	const AclMode rights = ACL_SELECT | ACL_INSERT | ACL_UPDATE | ACL_DELETE;
+	Relation table = relation_open(definition->target, AccessShareLock);
+	ListCell *cell;
+
+	check_key(table, definition->key);
+	foreach (cell, definition->reset)
+	{
+		if (list_member(definition->columns, lfirst(cell)) ||
+			find_column(definition->target, lfirst(cell)) == NULL)
+			ereport(
+				ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
+				errmsg("\"%s\" in reset is not a further column of table %s", strVal(lfirst(cell)),
+					   rs_relation_label(definition->target)),
+				errhint("Name columns that the table has, and the view has not. Create the table "
+						"first, or add the column and repeat the call."));
+	}
+	foreach (cell, rs_attributes_of(definition->target))
+		check_column(definition, lfirst(cell));
+	if (table->rd_rules != NULL)
+		refuse_writing(definition->target, ERRCODE_FEATURE_NOT_SUPPORTED, "it has rules");
+	if (pg_class_aclmask(definition->target, owner, rights, ACLMASK_ALL) != rights)
+		refuse_writing(definition->target, ERRCODE_INSUFFICIENT_PRIVILEGE, "permission denied");
+	relation_close(table, NoLock);
+}

@@ -1,0 +1,203 @@
+/*-------------------------------------------------------------------------
+ *
+ * verify.c
+ *	  Compare a derived table with its view, while writers and runs continue.
+ *
+ * In any snapshot, a key whose rows differ because of a change is among the waiting keys, or the
+ * mapping of the log finds it (mapping.c).  What a run has taken stays visible until that run
+ * commits.  So this compares all rows in one snapshot, and skips those keys.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/derive.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/memutils.h"
+
+/* The waiting keys are kept in memory. */
+#define MOST_WAITING 100000
+
+typedef struct Verification
+{
+	RsRun run; /* it only reads */
+	const RsComparer *comparer;
+	RsKeySet *waiting; /* NULL until a row differs */
+	RsRows *repairs;
+	int64 skipped;
+} Verification;
+
+void
+rs_refuse_verify(const RsSubscription *subscription, Oid target, const char *reason)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("table %s has not caught up with its view", rs_relation_label(target)),
+			errdetail("%s", reason),
+			errhint("Run CALL ruststream.wait_for(%s), and verify again.",
+					quote_literal_cstr(subscription->name)));
+}
+
+static void
+map_log(RsRun *run, void *keys)
+{
+	ListCell *cell;
+
+	foreach (cell, run->changes)
+		rs_map_changes(run, lfirst(cell), keys);
+	rs_waiting_read(run, keys);
+}
+
+static RsKeySet *
+find_waiting(RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+	RsRows *keys = rs_rows_create(&run->scope, compiled->key->columns);
+	const char *reason = NULL;
+	const ErrorData *error;
+
+	rs_progress_read(compiled->subscription->id, run->scope.snapshot, &run->progress);
+	if (rs_read_changes(run, false).wants_all ||
+		FullTransactionIdIsValid(run->progress.refresh.cause))
+		reason = "Rows differ, and a refresh of all keys waits.";
+	else if ((error = rs_attempt(run, map_log, keys)) != NULL)
+		reason = psprintf("Rows differ, and the keys of the waiting changes cannot be found: %s.",
+						  error->message);
+	else if ((keys = rs_rows_distinct(&run->scope, keys->columns, list_make1(keys)))->count >
+			 MOST_WAITING)
+		reason = psprintf("Rows differ, and more than %d keys wait.", MOST_WAITING);
+	if (reason != NULL)
+		rs_refuse_verify(compiled->subscription, compiled->target, reason);
+	return rs_key_set_create(keys);
+}
+
+/* Return the position of a column in the rows of a comparison. */
+static int
+position_of(const RsComparer *comparer, const void *name)
+{
+	int position = 0;
+
+	while (!equal(list_nth(comparer->names, position), name))
+		position++;
+	return position;
+}
+
+/* Return a key as in ruststream.failure. */
+static Datum
+key_text(const RsComparer *comparer, const TupleTableSlot *row)
+{
+	int nest_level = rs_use_portable_styles();
+	int width = list_length(comparer->definition->key);
+	Datum *texts = palloc(sizeof(Datum) * width);
+
+	for (int i = 0; i < width; i++)
+		texts[i] = CStringGetTextDatum(
+			rs_encode_value(row->tts_values[i], TupleDescAttr(comparer->columns, i)->atttypid));
+	AtEOXact_GUC(false, nest_level);
+	if (width == 1)
+		return texts[0];
+	return CStringGetTextDatum(rs_encode_value(rs_array(TEXTOID, texts, width), TEXTARRAYOID));
+}
+
+static const char *
+describe(const RsComparer *comparer, const RsDifference *difference)
+{
+	StringInfo text;
+	ListCell *cell;
+
+	if (difference->is_duplicate)
+		return "duplicate";
+	if (difference->view_row == NULL || difference->target_row == NULL)
+		return difference->view_row == NULL ? "extra" : "missing";
+	text = makeStringInfo();
+	foreach (cell, comparer->definition->columns)
+	{
+		if (!rs_is_same_value(difference->view_row, difference->target_row,
+							  position_of(comparer, lfirst(cell))))
+			appendStringInfo(text, "%s%s", text->len == 0 ? "differs in " : ", ",
+							 strVal(lfirst(cell)));
+	}
+	return text->data;
+}
+
+static void
+report(Verification *verification, const RsDifference *difference, ReturnSetInfo *result)
+{
+	const RsComparer *comparer = verification->comparer;
+	const TupleTableSlot *row =
+		difference->view_row != NULL ? difference->view_row : difference->target_row;
+	const List *run_key = comparer->definition->run_key;
+	Datum *key = palloc(sizeof(Datum) * list_length(run_key));
+	bool is_waiting;
+	ListCell *cell;
+
+	foreach (cell, run_key)
+		key[foreach_current_index(cell)] = row->tts_values[position_of(comparer, lfirst(cell))];
+	is_waiting = rs_key_set_has(verification->waiting, key);
+	/* No run can fix a duplicate. */
+	if (is_waiting && !difference->is_duplicate)
+	{
+		verification->skipped++;
+		return;
+	}
+	tuplestore_putvalues(
+		result->setResult, result->setDesc,
+		(Datum[]){key_text(comparer, row), CStringGetTextDatum(describe(comparer, difference))},
+		(bool[]){false, false});
+	if (!is_waiting)
+		rs_rows_add_values(verification->repairs, key,
+						   palloc0(sizeof(bool) * list_length(run_key)));
+}
+
+static void
+report_notices(const Verification *verification, int64 keyless)
+{
+	if (verification->skipped > 0)
+		ereport(NOTICE,
+				errmsg("differing rows that were skipped because their keys wait or keep "
+					   "failing: " INT64_FORMAT,
+					   verification->skipped),
+				errhint("Look for failing keys in ruststream.failure."));
+	if (keyless > 0)
+		ereport(
+			NOTICE,
+			errmsg("rows of view %s that are left out because of a NULL in the key: " INT64_FORMAT,
+				   rs_relation_label(verification->comparer->definition->view), keyless),
+			errhint("Replace NULL in the view if you need these rows."));
+}
+
+void
+rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
+{
+	Verification verification = {.run.compiled = compiled, .comparer = rs_comparer_of(compiled)};
+	RsScope *scope = &verification.run.scope;
+	int nest_level = NewGUCNestLevel();
+	RsComparison *comparison;
+	RsDifference difference;
+	MemoryContext row_context;
+
+	rs_use_settings(compiled->settings);
+	rs_scope_begin(scope);
+	row_context = AllocSetContextCreate(scope->context, "ruststream verify", ALLOCSET_SMALL_SIZES);
+	verification.repairs = rs_rows_create(scope, compiled->key->columns);
+	comparison = rs_comparison_begin(scope, verification.comparer, NULL, (RsRange){0});
+	while (rs_comparison_next(comparison, &difference))
+	{
+		if (verification.waiting == NULL)
+			verification.waiting = find_waiting(&verification.run);
+		MemoryContextSwitchTo(row_context);
+		report(&verification, &difference, result);
+		MemoryContextSwitchTo(scope->context);
+		MemoryContextReset(row_context);
+	}
+	report_notices(&verification, comparison->view->keyless);
+	rs_comparison_end(comparison);
+	if (repairs)
+		rs_log_keys(compiled->subscription->id, verification.repairs);
+	rs_scope_end(scope);
+	AtEOXact_GUC(false, nest_level);
+}

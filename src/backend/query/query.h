@@ -1,0 +1,187 @@
+/*-------------------------------------------------------------------------
+ *
+ * query.h
+ *	  The directory query/: build queries as trees, and run them on rows that spill to disk.
+ *
+ * Runs use this instead of SQL texts.  A tree names each table, function, operator and type by its
+ * OID, so no rename and no search path can change its meaning.
+ *
+ *	rows.c		sets of rows, and the scope that owns them
+ *	sort.c		sorts rows by a key
+ *	select.c	builds a SELECT
+ *	statement.c	plans and executes it
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_QUERY_H
+#define RUSTSTREAM_QUERY_H
+
+#include "access/xact.h"
+#include "executor/spi.h"
+#include "executor/tuptable.h"
+#include "parser/parse_node.h"
+#include "utils/sortsupport.h"
+#include "utils/tuplesort.h"
+#include "utils/tuplestore.h"
+
+/* ------------------------------------------------------------------ rows.c */
+
+/*
+ * The memory, the temporary files and the snapshot of one piece of work, such as a run.  They
+ * outlast its subtransactions.  An abort of the enclosing transaction ends the scope.
+ */
+typedef struct RsScope
+{
+	MemoryContext context;
+	MemoryContext outer;
+	ResourceOwner owner;
+	Snapshot snapshot; /* all queries of the scope read this */
+} RsScope;
+
+/* Begin a scope, take its snapshot, and switch to its memory. */
+extern void rs_scope_begin(RsScope *scope);
+extern void rs_scope_end(RsScope *scope);
+
+/* Replace the snapshot by one that shows all commits and this transaction's changes until now. */
+extern void rs_scope_renew(RsScope *scope);
+
+/* Rows that use at most work_mem of memory. */
+typedef struct RsRows
+{
+	TupleDesc columns;
+	Tuplestorestate *store;
+	TupleTableSlot *slot;
+	int64 count;
+} RsRows;
+
+/* A function that receives the rows of a query. */
+typedef void (*RsSink)(TupleTableSlot *row, void *arg);
+
+extern RsRows *rs_rows_create(const RsScope *scope, TupleDesc columns);
+extern void rs_rows_free(RsRows *rows);
+extern void rs_rows_add_values(RsRows *rows, Datum *values, bool *nulls);
+extern void rs_rows_add(TupleTableSlot *row, void *rows);
+
+/* Return the first or the next row, with all its values, or NULL.  The next call overwrites it. */
+extern TupleTableSlot *rs_rows_first(RsRows *rows);
+extern TupleTableSlot *rs_rows_next(RsRows *rows);
+
+#define rs_each_stored_row(row, rows)                                                              \
+	for (TupleTableSlot *row = rs_rows_first(rows); row != NULL; row = rs_rows_next(rows))
+
+/* Return a description of rows whose columns have the types of these expressions. */
+extern TupleDesc rs_columns_like(List *expressions);
+
+/* ------------------------------------------------------------------ sort.c */
+
+/*
+ * Sorts rows by their first "width" columns, the key.  A sorter must end in the subtransaction in
+ * which it has begun.
+ */
+typedef struct RsSorter
+{
+	int width;
+	SortSupport order;
+	Tuplesortstate *state;
+	bool is_sorted;
+	TupleTableSlot *row;
+	TupleTableSlot *previous;
+	bool is_repeated; /* the row has the key of the previous one */
+	int64 count;
+	int64 keyless; /* the rows that were left out because of a NULL in the key */
+} RsSorter;
+
+extern RsSorter *rs_sorter_begin(TupleDesc columns, int width);
+extern void rs_sorter_add(TupleTableSlot *row, void *sorter);
+extern TupleTableSlot *rs_sorter_next(RsSorter *sorter);
+extern void rs_sorter_end(RsSorter *sorter);
+
+/* Return the default order of the first "width" columns, and compare two keys in it. */
+extern SortSupport rs_key_order(TupleDesc columns, int width);
+extern int rs_compare_keys(SortSupport order, int width, const Datum *left, const Datum *right);
+
+/* Return the distinct rows without NULL of a list of RsRows, in order.  This frees the inputs. */
+extern RsRows *rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs);
+
+/* A result of rs_rows_distinct in memory, for searches. */
+typedef struct RsKeySet
+{
+	int width;
+	SortSupport order;
+	int count;
+	Datum *values; /* rows by columns */
+} RsKeySet;
+
+extern RsKeySet *rs_key_set_create(RsRows *keys);
+extern bool rs_key_set_has(const RsKeySet *set, const Datum *key);
+
+/* ---------------------------------------------------------------- select.c */
+
+/* A SELECT that is being built.  The rs_from functions return the index of their FROM item. */
+typedef struct RsSelect
+{
+	ParseState *state;
+	Query *query;
+	List *conditions;
+} RsSelect;
+
+/* The names by which a statement reads its first and its second input. */
+#define RS_INPUTS 2
+#define RS_FIRST_INPUT "changed"
+#define RS_SECOND_INPUT "joined"
+
+extern RsSelect *rs_select_begin(void);
+extern int rs_from_input(RsSelect *select, const char *name, TupleDesc columns);
+extern int rs_from_relation(RsSelect *select, Oid relid, bool inherits);
+extern int rs_from_subquery(RsSelect *select, Query *subquery, bool is_lateral);
+extern int rs_from_call(RsSelect *select, Node *call);
+extern Node *rs_column(const RsSelect *select, int item, AttrNumber number);
+extern void rs_select_value(RsSelect *select, Node *value);
+extern void rs_select_where(RsSelect *select, Node *condition);
+extern void rs_select_distinct(RsSelect *select);
+
+/* Sort by the first value. */
+extern void rs_select_order(RsSelect *select);
+
+/* A negative count means no limit.  OFFSET 0 keeps the planner from merging a subquery. */
+extern void rs_select_limit(RsSelect *select, int64 offset, int64 count);
+extern Query *rs_select_end(RsSelect *select);
+
+/* Return a comparison in the default order of the left type.  The strategy is that of a B-tree. */
+extern Node *rs_comparison(Node *left, StrategyNumber strategy, Node *right);
+
+/* Return a cast to a type.  Error: 42804 if there is none. */
+extern Node *rs_cast(Node *value, Oid type);
+
+/* ------------------------------------------------------------- statement.c */
+
+/* Inputs of very different sizes get different plans.  Each class is four times as large. */
+#define RS_SIZE_CLASSES 9
+extern int rs_size_class(int64 rows);
+
+typedef struct RsStatement RsStatement;
+
+/* Check or change the tree of a text, each time the server has parsed it. */
+typedef void (*RsEdit)(Query *query, void *arg);
+
+/*
+ * Make a statement of a tree, or of a text.  "first" and "second" describe its inputs, and may be
+ * NULL.  The statement and its plans last as long as the current memory context.
+ */
+extern RsStatement *rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second);
+extern RsStatement *rs_statement_of_text(const char *text, TupleDesc first, RsEdit edit, void *arg);
+
+/* Run a query in the scope's snapshot.  The inputs must fit the statement. */
+extern void rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first,
+							  RsRows *second, RsSink sink, void *arg);
+
+/* Run a statement that changes a table, in a new snapshot. */
+extern void rs_statement_write(RsStatement *statement, RsRows *first);
+
+/* Return the plan for inputs of this size, without running it. */
+extern PlannedStmt *rs_statement_plan(RsStatement *statement, int64 rows);
+
+/* Install the hook of the parser.  Called by _PG_init. */
+extern void rs_query_init(void);
+
+#endif /* RUSTSTREAM_QUERY_H */

@@ -1,0 +1,264 @@
+/*-------------------------------------------------------------------------
+ *
+ * statement.c
+ *	  Plan and execute a tree or a text, whose inputs are sets of rows.
+ *
+ * The server's plan cache takes only texts.  So a tree is prepared as an empty SELECT, and a hook
+ * of the parser puts the tree in its place.  That happens again whenever a plan has become invalid.
+ *
+ * Nothing invalidates a plan if a table grows, and a plan for an empty table can be very slow for a
+ * full one.  So a plan expires when it has run a hundred times as long as its first use took.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/backend.h"
+#include "backend/compat.h"
+#include "backend/query/query.h"
+
+#include "nodes/nodeFuncs.h"
+#include "parser/analyze.h"
+#include "rewrite/rewriteHandler.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+
+#define PLAN_LIFETIME 100
+
+/* The plan of a statement for inputs of one size class. */
+typedef struct SizedPlan
+{
+	RsStatement *statement;
+	SPIPlanPtr plan; /* NULL: not prepared */
+	int64 credit;    /* the microseconds of execution until it expires */
+} SizedPlan;
+
+struct RsStatement
+{
+	const char *text;
+	RsEdit edit;
+	void *arg;
+	TupleDesc inputs[RS_INPUTS];
+	SizedPlan plans[RS_SIZE_CLASSES];
+	MemoryContextCallback at_end;
+};
+
+static post_parse_analyze_hook_type previous_hook;
+
+int
+rs_size_class(int64 rows)
+{
+	int class = 0;
+
+	while (class < RS_SIZE_CLASSES - 1 && rows >= INT64CONST(4) << (2 * class))
+		class ++;
+	return class;
+}
+
+/* ------------------------------------------------------------------ parsing */
+
+/* Our statements have no parameters.  The hook recognizes them by this function. */
+static Node *
+no_parameter(ParseState *state, ParamRef *reference)
+{
+	return NULL;
+}
+
+static void
+set_up_parser(ParseState *state, void *sized)
+{
+	state->p_paramref_hook = no_parameter;
+	state->p_ref_hook_state = sized;
+}
+
+static bool
+estimate_inputs(Node *node, void *rows)
+{
+	if (node == NULL)
+		return false;
+	if (IsA(node, Query))
+		return query_tree_walker((Query *) node, estimate_inputs, rows, QTW_EXAMINE_RTES_BEFORE);
+	if (!IsA(node, RangeTblEntry))
+		return expression_tree_walker(node, estimate_inputs, rows);
+	if (((RangeTblEntry *) node)->rtekind == RTE_NAMEDTUPLESTORE)
+		((RangeTblEntry *) node)->enrtuples = *(double *) rows;
+	return false;
+}
+
+static void
+edit_query(ParseState *state, Query *query, RsJumble jumble)
+{
+	if (state->p_paramref_hook == no_parameter)
+	{
+		const SizedPlan *sized = state->p_ref_hook_state;
+		double rows = 1 << (2 * (sized - sized->statement->plans));
+
+		sized->statement->edit(query, sized->statement->arg);
+		(void) estimate_inputs((Node *) query, &rows);
+	}
+	if (previous_hook != NULL)
+		previous_hook(state, query, jumble);
+}
+
+void
+rs_query_init(void)
+{
+	previous_hook = post_parse_analyze_hook;
+	post_parse_analyze_hook = edit_query;
+}
+
+static void
+replace_by_tree(Query *query, void *tree)
+{
+	*query = *(Query *) rs_copy_node(tree);
+	AcquireRewriteLocks(query, true, false);
+}
+
+/* --------------------------------------------------------------- statements */
+
+static void
+forget_plan(SizedPlan *sized)
+{
+	if (sized->plan != NULL)
+		SPI_freeplan(sized->plan);
+	sized->plan = NULL;
+}
+
+static void
+forget_plans(void *statement)
+{
+	for (int i = 0; i < RS_SIZE_CLASSES; i++)
+		forget_plan(&((RsStatement *) statement)->plans[i]);
+}
+
+RsStatement *
+rs_statement_of_text(const char *text, TupleDesc first, RsEdit edit, void *arg)
+{
+	RsStatement *statement = palloc(sizeof(RsStatement));
+
+	*statement = (RsStatement){.text = text,
+							   .edit = edit,
+							   .arg = arg,
+							   .inputs = {first},
+							   .at_end = {.func = forget_plans, .arg = statement}};
+	for (int i = 0; i < RS_SIZE_CLASSES; i++)
+		statement->plans[i].statement = statement;
+	MemoryContextRegisterResetCallback(CurrentMemoryContext, &statement->at_end);
+	return statement;
+}
+
+RsStatement *
+rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second)
+{
+	RsStatement *statement =
+		rs_statement_of_text("SELECT /* built by ruststream */", first, replace_by_tree, query);
+
+	statement->inputs[1] = second;
+	return statement;
+}
+
+/* Connect to SPI, and let it find the inputs by their names.  An input may be NULL for planning. */
+static void
+connect_with_inputs(const RsStatement *statement, RsRows *const inputs[RS_INPUTS])
+{
+	static char *const names[RS_INPUTS] = {RS_FIRST_INPUT, RS_SECOND_INPUT};
+
+	SPI_connect();
+	for (int i = 0; i < RS_INPUTS && statement->inputs[i] != NULL; i++)
+	{
+		EphemeralNamedRelation input = palloc0(sizeof(EphemeralNamedRelationData));
+
+		input->md.name = names[i];
+		input->md.tupdesc = statement->inputs[i];
+		input->md.enrtype = ENR_NAMED_TUPLESTORE;
+		input->reldata = inputs[i] != NULL ? inputs[i]->store : NULL;
+		SPI_register_relation(input);
+	}
+}
+
+static SPIPlanPtr
+prepare(SizedPlan *sized)
+{
+	SPIPlanPtr plan = SPI_prepare_params(sized->statement->text, set_up_parser, sized, 0);
+
+	if (list_length(SPI_plan_get_plan_sources(plan)) != 1)
+		ereport(ERROR, errcode(ERRCODE_SYNTAX_ERROR), errmsg("it has several statements"));
+	return plan;
+}
+
+static void
+execute(RsStatement *statement, RsRows *first, RsRows *second, const SPIExecuteOptions *options)
+{
+	int64 rows = Max(first != NULL ? first->count : 0, second != NULL ? second->count : 0);
+	SizedPlan *sized = &statement->plans[rs_size_class(rows)];
+	TimestampTz began = rs_steady_now();
+	bool is_new = sized->plan == NULL || sized->credit < 0;
+
+	connect_with_inputs(statement, (RsRows *[]){first, second});
+	if (is_new)
+	{
+		SPIPlanPtr plan = prepare(sized);
+
+		forget_plan(sized);
+		SPI_keepplan(plan);
+		sized->plan = plan;
+		sized->credit = -1;
+	}
+	if (SPI_execute_plan_extended(sized->plan, options) < 0)
+		elog(ERROR, "could not execute \"%s\"", statement->text);
+	SPI_finish();
+	sized->credit += (rs_steady_now() - began) * (is_new ? PLAN_LIFETIME : -1);
+}
+
+typedef struct Receiver
+{
+	DestReceiver base;
+	RsSink sink;
+	void *arg;
+} Receiver;
+
+static bool
+receive(TupleTableSlot *row, DestReceiver *self)
+{
+	((Receiver *) self)->sink(row, ((Receiver *) self)->arg);
+	return true;
+}
+
+void
+rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first, RsRows *second,
+				  RsSink sink, void *arg)
+{
+	Receiver receiver = {.base = *None_Receiver, .sink = sink, .arg = arg};
+
+	receiver.base.receiveSlot = receive;
+	PushActiveSnapshot(scope->snapshot);
+	execute(statement, first, second,
+			&(SPIExecuteOptions){.read_only = true, .dest = &receiver.base});
+	PopActiveSnapshot();
+}
+
+void
+rs_statement_write(RsStatement *statement, RsRows *first)
+{
+	PushActiveSnapshot(GetTransactionSnapshot());
+	execute(statement, first, NULL, &(SPIExecuteOptions){.dest = None_Receiver});
+	PopActiveSnapshot();
+}
+
+PlannedStmt *
+rs_statement_plan(RsStatement *statement, int64 rows)
+{
+	MemoryContext context = CurrentMemoryContext;
+	PlannedStmt *planned;
+	CachedPlan *cached;
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	connect_with_inputs(statement, (RsRows *[]){NULL, NULL});
+	cached = SPI_plan_get_cached_plan(prepare(&statement->plans[rs_size_class(rows)]));
+	MemoryContextSwitchTo(context);
+	planned = rs_copy_node(linitial(cached->stmt_list));
+	ReleaseCachedPlan(cached, NULL);
+	SPI_finish();
+	PopActiveSnapshot();
+	return planned;
+}

@@ -1,0 +1,148 @@
+/*
+ * The event triggers that notice DDL for sources and views.  catalog.sql has the one for dropped tables.
+ */
+
+-- Return the relations that the command of the running event trigger may change.
+CREATE OR REPLACE FUNCTION ruststream_internal.concerned_tables(event text, tag text)
+RETURNS oid[]
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF event = 'ddl_command_start' THEN
+		RETURN ARRAY(SELECT s.relation FROM ruststream_internal.source AS s, jsonb_each(s.shape -> 'tables') AS t
+			WHERE t.value ->> 'file' <> (SELECT c.relfilenode::text FROM pg_class AS c WHERE c.oid = t.key::oid));
+	ELSIF event = 'sql_drop' THEN
+		RETURN ARRAY(
+			SELECT CASE o.object_type
+				WHEN 'trigger' THEN to_regclass(format('%I.%I', VARIADIC o.address_names))::oid
+				ELSE o.objid END
+			FROM pg_event_trigger_dropped_objects() AS o
+			WHERE o.object_type IN ('table', 'foreign table', 'table column', 'trigger') AND NOT o.is_temporary
+				AND tag <> 'ALTER TABLE');
+	END IF;
+	-- A command can concern the parents and the children of the table that it names, and the columns of a type.
+	RETURN ARRAY(
+		WITH RECURSIVE named (id) AS (
+			SELECT unnest(ruststream_internal.tree(coalesce(t.tgrelid, c.objid)))
+			FROM pg_event_trigger_ddl_commands() AS c
+				LEFT JOIN pg_trigger AS t ON c.classid = 'pg_trigger'::regclass AND t.oid = c.objid
+			WHERE c.schema_name IS DISTINCT FROM 'pg_temp'
+			UNION SELECT i.inhparent FROM named AS n JOIN pg_inherits AS i ON i.inhrelid = n.id)
+		SELECT n.id FROM named AS n);
+END $$;
+
+/*
+ * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note
+ * new files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
+ *
+ * This function must not fail the command, and so must not wait long enough for a deadlock.  If it gives up, or if its
+ * snapshot may be too old, an empty UPDATE makes the workers look after the commit.  So does a command that may rename
+ * a type or a similar object, because the workers' statements contain such names.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_sources()
+RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '100 ms'
+SET plan_cache_mode = force_generic_plan
+SET jit = off
+AS $$
+DECLARE
+	is_doubtful boolean := current_setting('transaction_isolation') NOT LIKE 'read %';
+	tables pg_catalog.oid[];
+	id integer;
+BEGIN
+	IF to_regclass('ruststream_internal.source') IS NULL
+		OR current_setting('ruststream_session.sets_trigger', true) = 'on'
+	THEN
+		RETURN;
+	ELSIF NOT is_doubtful AND NOT EXISTS (SELECT FROM ruststream_internal.source) THEN
+		RETURN;
+	END IF;
+	-- A view below that of a derived table may have been replaced.
+	is_doubtful := is_doubtful
+		OR TG_TAG IN ('CREATE VIEW', 'CREATE RULE') AND EXISTS (SELECT FROM ruststream_internal.derived);
+	tables := ruststream_internal.concerned_tables(TG_EVENT, TG_TAG);
+	FOR id IN SELECT DISTINCT s.subscription_id FROM ruststream_internal.source AS s
+		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[]
+			OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start'
+		ORDER BY 1
+	LOOP
+		BEGIN
+			PERFORM ruststream_internal.follow(id);
+		EXCEPTION
+			WHEN OTHERS THEN
+				is_doubtful := true;
+		END;
+	END LOOP;
+	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
+		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
+			JOIN pg_depend AS d
+				ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n'
+			WHERE c.oid = ANY (tables))
+	THEN
+		UPDATE ruststream_internal.source SET shape = shape WHERE false;
+	END IF;
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL;
+END $$;
+
+CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
+	EXECUTE FUNCTION ruststream_internal.follow_sources();
+CREATE EVENT TRIGGER ruststream_follow_sources ON ddl_command_end
+	WHEN TAG IN ('ALTER TABLE', 'ALTER FOREIGN TABLE', 'ALTER TYPE', 'ALTER DOMAIN', 'ALTER COLLATION',
+		'ALTER OPERATOR', 'ALTER TEXT SEARCH CONFIGURATION', 'ALTER TEXT SEARCH DICTIONARY',
+		'ALTER VIEW', 'ALTER MATERIALIZED VIEW',
+		'CREATE TABLE', 'CREATE FOREIGN TABLE', 'CREATE SCHEMA', 'CREATE TRIGGER', 'CREATE VIEW', 'CREATE RULE')
+	EXECUTE FUNCTION ruststream_internal.follow_sources();
+CREATE EVENT TRIGGER ruststream_forget_partitions ON sql_drop EXECUTE FUNCTION ruststream_internal.follow_sources();
+ALTER EVENT TRIGGER ruststream_follow_sources_before ENABLE ALWAYS;
+ALTER EVENT TRIGGER ruststream_follow_sources ENABLE ALWAYS;
+ALTER EVENT TRIGGER ruststream_forget_partitions ENABLE ALWAYS;
+
+-- Define a derived table again, if the caller is its subscription's owner, and its view is or reads one of these.
+CREATE OR REPLACE FUNCTION ruststream_internal.redefine(subscription_id integer, views oid[])
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_redefine';
+
+/*
+ * When the owner of a derived table changes its view, define it again in the same transaction.  The owner then sees the
+ * notices, and the next statement can use a new column.  For other roles, and after an error, a worker does it later.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_views()
+RETURNS event_trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+DECLARE
+	views pg_catalog.oid[] := ARRAY(SELECT c.objid FROM pg_event_trigger_ddl_commands() AS c
+		WHERE c.schema_name <> 'pg_temp' AND NOT c.in_extension);
+	hint pg_catalog.text;
+	s pg_catalog.record;
+BEGIN
+	IF views = '{}' OR current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+		RETURN;
+	END IF;
+	FOR s IN SELECT v.id, v.name FROM ruststream_internal.visible_subscription AS v
+		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_own AND NOT v.copied ORDER BY v.id
+	LOOP
+		BEGIN
+			PERFORM ruststream_internal.redefine(s.id, views);
+		EXCEPTION
+			WHEN OTHERS THEN
+				GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+				RAISE WARNING 'subscription "%" cannot follow its view: %', s.name, SQLERRM
+					USING ERRCODE = SQLSTATE,
+						HINT = coalesce(nullif(hint, ''), 'Look at its state in ruststream.status.');
+		END;
+	END LOOP;
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL; -- the role may not use our schema, or our library is missing
+END $$;
+
+CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end WHEN TAG IN ('CREATE VIEW', 'ALTER VIEW')
+	EXECUTE FUNCTION ruststream_internal.follow_views();
