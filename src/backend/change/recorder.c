@@ -192,7 +192,8 @@ warn_of_orphan(const char *subscription, Relation table, bool exists)
 				   rs_relation_label(RelationGetRelid(table)), subscription),
 			exists ? errdetail("The subscription does not follow the table.")
 				   : errdetail("The subscription does not exist, as after a schema-only restore."),
-			errhint("Call ruststream.on_change again, or drop the table's trigger."));
+			errhint("Call ruststream.derive or ruststream.on_change again, or drop the trigger. In "
+					"the original database, ruststream.definitions() returns the calls."));
 }
 
 RsRecorder *
