@@ -276,7 +276,7 @@ foreach my $edition (qw(extension plain))
 	my ($name, $dump) = ("loaded_$edition", "$directory/$edition.dump");
 	my $result = $edition eq 'plain' ? 'seen' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
-	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, "${name}_jobs", "${name}_backward";
+	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, map { "${name}_$_" } qw(jobs backward data);
 	$edition eq 'plain' ? sql('app', $name, slurp_file("$directory/ruststream.sql")) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
 	sql('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
@@ -306,6 +306,19 @@ SQL
 		"$edition: the views work meanwhile");
 	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
 	is(outcome_of("${name}_backward", $result), $expected, "$edition: that result works like the original, too");
+
+	shell($superuser, "pg_restore --dbname=${name}_data --schema-only $dump", "$edition: the schema can be restored alone");
+	like(error_of('app', "${name}_data", 'CALL ruststream.wait_for()'), qr/not recorded.*ruststream\.derive.*ruststream\.definitions\(\)/s,
+		"$edition: wait_for then fails, and names the remedy");
+	shell($superuser, "pg_restore --dbname=${name}_data --data-only --disable-triggers $dump", "$edition: the data can follow, with disabled triggers");
+	is(outcome_of("${name}_data", $result), $expected, "$edition: that works like the original");
+
+	# Such a restore sends these commands for a source.  Now its subscriptions are running.
+	append_to_file("$dump.more", "ALTER TABLE item DISABLE TRIGGER ALL;\nCOPY item FROM stdin;\n4\n\\.\nALTER TABLE item ENABLE TRIGGER ALL;\n");
+	shell($superuser, "psql -Xq -v ON_ERROR_STOP=1 -f $dump.more ${name}_data", "$edition: a source is loaded without its triggers");
+	sql('app', "${name}_data", 'SELECT ruststream.run_pending()');
+	is(sql('app', "${name}_data", "SELECT max(id), (SELECT string_agg(subscription, ' ') FROM ruststream.status WHERE state = 'broken') FROM $result"),
+		'4|see', "$edition: its rows are handled, and only on_change needs a refresh");
 }
 
 # ------------------------------------------------------------- renamed handlers

@@ -46,9 +46,12 @@ BEGIN
 		|| '{adds_up_nodes, answer, ask, call_on_nodes, counters_of_nodes, digests, has_shards, is_asked, nodes_of,
 			rows_of_nodes, status_of_nodes, urgency}'
 
-		-- on_change and derive define a subscription with the privileges of their caller.  A role also needs
+		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
 		-- record_change to create a trigger or a partition.
-		|| '{add_source, derived_table, record_change}'
+		|| '{add_source, alter_table, alter_trigger, check_table, derived_table, drop_triggers, failure_id,
+			flush_changes, follower, function_of, keeps_orphans, missing_index, on_change, record_change, redefine,
+			refuse_citus, refuse_derived, refuse_orphans, refuse_wait, remove_source, set_trigger, setting_names,
+			subscribe_to_log, tree, trigger, unsubscribe, upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;
