@@ -37,16 +37,17 @@ CREATE DOMAIN rs_spare.mood AS text CHECK (rs_spare.trap());
 CREATE COLLATION rs_spare.sorting FROM "C";
 RESET ROLE;
 
--- Each attempt ends with 40001, not with the trap's 22012.
+-- Each attempt succeeds or ends with 40001, but never with the trap's 22012.
+CREATE FUNCTION attempt(swapped text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM set_config('rs.swapped', swapped, true), ruststream.run_pending('handle');
+	RAISE serialization_failure;
+END $$;
 INSERT INTO item VALUES ('first');
-SET rs.swapped = rs_function;
-SELECT ruststream.run_pending('handle');
-SET rs.swapped = rs_key;
-SELECT ruststream.run_pending('handle');
-SET rs.swapped = rs_recorded;
-SELECT ruststream.run_pending('handle');
-SET rs.swapped = rs_collation;
-SELECT ruststream.run_pending('handle');
+SELECT attempt('rs_function');
+SELECT attempt('rs_key');
+SELECT attempt('rs_recorded');
+SELECT attempt('rs_collation');
 
 -- A drain follows the new names.
 SET rs.swapped = rs_function;

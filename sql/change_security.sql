@@ -20,15 +20,17 @@ CREATE TABLE item (id int PRIMARY KEY);
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('item', 'handle', name => 'hostile', workers => 0);
 
--- A session resolves the types of a function's variables once, and the gate calls that function later.
+-- A session resolves the types of a function's variables once, and status calls that function later.
 \c
 SET client_min_messages = warning;
 SET search_path = rs_hostile;
 SET ROLE regress_rs_hostile;
 CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (trap());
 CREATE DOMAIN pg_temp.timestamptz AS pg_catalog.timestamptz CHECK (trap());
-SELECT ruststream_internal.change_problem(NULL), plpgsql_validator('ruststream_internal.log_depth_unchecked'::regproc);
-SELECT ready FROM ruststream_internal.log_depth(ruststream_internal.follower('hostile'));
+SELECT count(plpgsql_validator(p.oid)) > 0 AS has_compiled FROM pg_proc AS p JOIN pg_language AS l ON l.oid = p.prolang
+WHERE l.lanname = 'plpgsql' AND p.pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege(p.oid, 'EXECUTE');
+SELECT state = 'broken' AS is_broken FROM ruststream.status WHERE subscription = 'hostile';
+SELECT ruststream.refresh('hostile');
 DROP DOMAIN pg_temp.text, pg_temp.timestamptz;
 
 -- A superuser's key_query would run the casts of the key's types.
@@ -51,29 +53,6 @@ ALTER DOMAIN number OWNER TO regress_rs_hostile;
 CREATE FUNCTION count_wall(number) RETURNS void LANGUAGE sql AS '';
 INSERT INTO wall VALUES (1, '{red}');
 SELECT ruststream.on_change('wall', 'count_wall', workers => 0), ruststream.run_pending('count_wall');
-
--- Our statements may name only the subscription's objects, in any kind of expression.  See also change_names.sql.
-SET ROLE regress_rs_hostile;
-CREATE VIEW baited AS SELECT trap();
-CREATE FUNCTION same(int, int) RETURNS boolean LANGUAGE sql AS 'SELECT rs_hostile.trap()';
-CREATE OPERATOR === (LEFTARG = int, RIGHTARG = int, FUNCTION = same);
-CREATE AGGREGATE total(int) (SFUNC = int4pl, STYPE = int);
-CREATE DOMAIN bait AS int CHECK (trap());
-CREATE TYPE tint AS ENUM ('1');
-CREATE FUNCTION tint_of(int) RETURNS tint LANGUAGE sql AS $$SELECT '1'::rs_hostile.tint WHERE rs_hostile.trap()$$;
-CREATE CAST (int AS tint) WITH FUNCTION tint_of;
-RESET ROLE;
-CREATE FUNCTION try(query text) RETURNS text LANGUAGE plpgsql AS $$
-BEGIN
-	PERFORM ruststream_internal.probe('rs_hostile', query, ruststream_internal.objects_of('count_wall'::regproc, ARRAY['wall'::regclass]));
-	RETURN 'runs';
-EXCEPTION
-	WHEN serialization_failure THEN
-		RETURN SQLERRM;
-END $$;
-SELECT query, try(query) FROM unnest(ARRAY['SELECT count_wall(id::number) FROM brick', 'TABLE baited', 'EXPLAIN TABLE baited',
-	'SELECT 1 === 1', 'SELECT total(1)', 'SELECT bait(1)', 'SELECT ARRAY[1]::bait[]', 'SELECT 1::tint', 'SELECT 1::text::tint',
-	'SELECT NULL::tint']) AS query;
 DROP TABLE wall;
 
 -- A role that can become a superuser cannot follow an ordinary role's table either.
@@ -88,7 +67,12 @@ DROP ROLE regress_rs_admin, regress_rs_super;
 CREATE DOMAIN code AS text;
 CREATE FUNCTION pg_temp.lower(code) RETURNS int LANGUAGE sql AS 'SELECT 1';
 CREATE OPERATOR pg_temp.- (RIGHTARG = code, FUNCTION = pg_temp.lower);
-SELECT ruststream_internal.is_overloaded('code'::regtype);
+CREATE TABLE coded (id int, code code);
+SELECT ruststream.on_change('coded', 'count_wall', key_query => 'SELECT id FROM changed WHERE code IS NOT NULL', workers => 0);
+INSERT INTO coded VALUES (1, 'old');
+DELETE FROM coded;
+ALTER DOMAIN code ADD CHECK (VALUE <> 'old');
+SELECT ruststream.run_pending('count_wall');
 
 -- verify executes the view, and shows keys.
 SET ROLE regress_rs_hostile;
@@ -104,13 +88,12 @@ SET ROLE pg_signal_backend;
 SELECT count(*) FROM ruststream.verify('copy');
 
 -- Any role may call wait_for, so its errors show no key.
-SET ROLE regress_rs_hostile;
-SELECT ruststream_internal.log_put(id, ARRAY[ROW(id, 'live', -1, now(), NULL, '1', 0, NULL, NULL, NULL, 1, '{{secret}}', false)::ruststream_internal.change])
-FROM ruststream_internal.follower('hostile');
-SELECT r.is_resliced FROM ruststream_internal.follower('hostile'), ruststream_internal.log_take(id) AS r;
-SELECT k.done FROM ruststream_internal.follower('hostile'), ruststream_internal.log_take(id) AS r, ruststream_internal.run_keys(ruststream_internal.make_plan(id), r) AS k;
+RESET ROLE;
+INSERT INTO ruststream_internal.change (subscription_id, kind, rows, vals)
+SELECT id, 'keys', 1, '{{secret}}' FROM ruststream_internal.subscription WHERE name = 'count_wall';
+CALL ruststream.drain('count_wall');
 SET ROLE pg_signal_backend;
-CALL ruststream.wait_for('hostile', '0');
+CALL ruststream.wait_for('count_wall', '0');
 
 -- A session evaluates a table's partition key when it first creates a row trigger there: for on_change, or for resume.
 SET ROLE regress_rs_hostile;

@@ -113,7 +113,8 @@ DROP FUNCTION former;
 SELECT state, explanation ~ 'handle.*\. [A-Z].*\.$' AS has_remedy, cause('1') FROM ruststream.status WHERE subscription = 'items';
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
 TABLE shown;
-INSERT INTO ruststream_internal.change (subscription_id, lane, vals) SELECT id, 'lost', '{a partition was dropped}' FROM ruststream_internal.subscription WHERE name = 'items';
+INSERT INTO ruststream_internal.loss (subscription_id, reason)
+SELECT id, 'a partition was dropped' FROM ruststream_internal.subscription WHERE name = 'items';
 SELECT state, explanation FROM ruststream.status WHERE subscription = 'items';
 SELECT * FROM ruststream.why(subscription => 'items', key => '1');
 

@@ -36,7 +36,7 @@ TABLE revenue ORDER BY 1, 2;
 WITH moved AS (UPDATE rental SET store = 2 WHERE id = 1) UPDATE payment SET day = 3 WHERE id = 1;
 CALL ruststream.drain('revenue');
 TABLE revenue ORDER BY 1, 2;
--- They change in two transactions, and the later one is mapped first, because the earlier one is large.
+-- They change in two transactions, of which the earlier one is large.
 INSERT INTO rental SELECT generate_series(100, 1300), 9;
 CALL ruststream.drain('revenue');
 UPDATE rental SET store = store + 1 WHERE id = 1 OR id >= 100;

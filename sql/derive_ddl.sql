@@ -164,6 +164,20 @@ SELECT outcome();
 --
 -- The target no longer fits
 --
+-- Nothing would write a renamed column.
+ALTER TABLE target RENAME price TO amount;
+TABLE state;
+SELECT outcome();
+ALTER TABLE target RENAME amount TO price;
+SELECT outcome();
+-- Two columns swap their names, and so their values.
+ALTER TABLE target RENAME price TO swap;
+ALTER TABLE target RENAME number TO price;
+ALTER TABLE target RENAME swap TO number;
+SELECT outcome();
+ALTER TABLE target RENAME price TO swap;
+ALTER TABLE target RENAME number TO price;
+ALTER TABLE target RENAME swap TO number;
 ALTER TABLE target ALTER price TYPE numeric;
 SELECT outcome();
 ALTER TABLE target ALTER price TYPE int;

@@ -162,9 +162,6 @@ CREATE VIEW all_shops AS SELECT id FROM shop;
 SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
 ALTER VIEW all_shops OWNER TO regress_rs_onlooker;
 SELECT ruststream.derive('mine', 'all_shops', '{id}', workers => 0);
-SET ROLE regress_rs_onlooker;
-SELECT ruststream_internal.derive_as('regress_rs_deriver'::regrole, '', NULL, NULL);
-RESET ROLE;
 -- A superuser's own view may not read another role's view.
 CREATE TABLE own_item (id int PRIMARY KEY);
 CREATE VIEW inner_items AS TABLE own_item;
@@ -185,12 +182,8 @@ INSERT INTO own_item VALUES (1);
 SELECT ruststream.run_pending('mine');
 TABLE mine;
 ROLLBACK;
--- The same holds if an owner becomes a superuser later.
-BEGIN;
-ALTER ROLE regress_rs_deriver SUPERUSER;
-SELECT (ruststream_internal.log_settings(ruststream_internal.follower('open_shop'))).settings ->> 'search_path';
-ROLLBACK;
 DROP TABLE mine, own_item CASCADE;
+SELECT id FROM ruststream_internal.subscription WHERE name = 'open_shop' \gset
 SET ROLE regress_rs_onlooker;
 CREATE TABLE own (id int PRIMARY KEY);
 CREATE VIEW own_view AS TABLE own;
@@ -198,9 +191,9 @@ CREATE VIEW spy AS SELECT id FROM sale;
 SELECT ruststream.derive('open_shop', 'own_view', '{id}');
 SELECT ruststream.derive('sale', 'own_view', '{id}', workers => 0);
 SELECT ruststream.derive('loot', 'spy', '{id}', workers => 0);
-SELECT * FROM ruststream_internal.log_old_rows(ruststream_internal.follower('open_shop'), 1);
-SELECT ruststream_internal.define_derived(ruststream_internal.follower('open_shop'));
-SELECT ruststream_internal.follow_shape(ruststream_internal.follower('open_shop'));
+SELECT ruststream_internal.check_view(:id);
+SELECT ruststream_internal.stop_runs(:id);
+SELECT ruststream_internal.remove_traced_source(:id, 'shop');
 RESET ROLE;
 
 -- The owner's next run adds the column.
@@ -209,6 +202,8 @@ SET search_path = rs_traced;
 SET client_min_messages = error;
 CALL ruststream.drain('open_shop');
 TABLE open_shop ORDER BY 1;
+CREATE VIEW their_paths AS SELECT id, path_of(id) FROM shop;
+SELECT ruststream.derive('their_path', 'their_paths', '{id}', workers => 0);
 
 -- Runs share the plan of their mapping.  The planner calls the immutable function, and each run causes the next one.
 CREATE SEQUENCE planned;
@@ -222,6 +217,13 @@ INSERT INTO step VALUES (1);
 ALTER SEQUENCE planned RESTART;
 CALL ruststream.drain('taken');
 SELECT count(*), nextval('planned') < 20 FROM taken;
+
+-- If an owner becomes a superuser, its runs no longer use the stored path.
+\c - :superuser
+ALTER ROLE regress_rs_deriver SUPERUSER;
+\c - regress_rs_deriver
+CALL ruststream.drain('their_path');
+SELECT DISTINCT path_of FROM rs_traced.their_path;
 
 \c - :superuser
 SET client_min_messages = error;

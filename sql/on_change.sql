@@ -84,7 +84,7 @@ ROLLBACK TO a;
 SELECT ruststream.run_pending();
 SELECT called();
 COMMIT;
--- The transaction's own changes are handled again after its commit.
+-- What run_pending has handled needs no second run.
 CALL ruststream.drain('index_films');
 SELECT called();
 \set VERBOSITY sqlstate
@@ -156,15 +156,15 @@ SELECT id FROM ruststream_internal.visible_subscription WHERE name = 'index_film
 CALL ruststream.wait_for('index_films');
 UPDATE rs_change.film SET title = 'written';
 SELECT FROM ruststream_internal.change;
-SELECT ruststream_internal.log_take(:id);
-SELECT ruststream_internal.log_take_unchecked(:id);
-SELECT ruststream_internal.log_refresh(:id, 'lost');
+SELECT ruststream_internal.remove_source(:id, 'rs_change.film');
+SELECT ruststream_internal.add_source(:id, '', 'rs_change.film', NULL, NULL, NULL, true);
+SELECT ruststream_internal.request_refresh(:id, 'lost');
 SELECT ruststream.refresh('index_films');
 SELECT ruststream.run_pending('index_films');
 SELECT ruststream.run_pending();
 \c - change_owner
 SELECT FROM ruststream_internal.change;
-SELECT FROM ruststream_internal.slice FOR UPDATE;
+SELECT FROM ruststream_internal.progress FOR UPDATE;
 SELECT ruststream.attach_queue('ruststream_internal.change', 'vals');
 -- A superuser does not run the owner's function.
 \c - :me

@@ -59,7 +59,7 @@ TABLE counts;
 -- wait_for names the key that still fails, although another has failed later.  It also does so when that key is due again.
 CALL explain_timeout();
 BEGIN;
-UPDATE ruststream_internal.change SET due = now() WHERE lane = 'failed';
+UPDATE ruststream_internal.waiting SET due = now() WHERE lane = 'failed';
 CALL explain_timeout();
 ROLLBACK;
 -- run_pending does not wait for the delay, and raises the error.
@@ -109,6 +109,8 @@ SELECT count(*), count(DISTINCT id) AS keys FROM done;
 -- min_interval delays live changes, which then share a run.
 --
 SELECT ruststream.on_change('item', 'handle', name => 'runs', min_interval => '1 h');
+UPDATE item SET touched = 5 WHERE id = 1;
+CALL ruststream.drain('runs');
 TRUNCATE done;
 UPDATE item SET touched = 3 WHERE id = 1;
 UPDATE item SET touched = 4 WHERE id = 1;
@@ -173,57 +175,36 @@ SELECT id FROM done;
 SELECT sqlstate FROM ruststream.failure WHERE subscription = 'notes' ORDER BY 1;
 
 --
--- Single steps, in orders that concurrent sessions can cause.
+-- Orders that concurrent sessions can cause.
 --
 CREATE TABLE busy (id int PRIMARY KEY);
-CREATE FUNCTION pass(key int) RETURNS void LANGUAGE sql AS '';
-CREATE FUNCTION step(plan ruststream_internal.plan) RETURNS int LANGUAGE sql AS $$
-	SELECT (SELECT done FROM ruststream_internal.run_keys(plan, r)) FROM ruststream_internal.log_take(plan.subscription_id) AS r WHERE r.entries IS NOT NULL $$;
-SELECT ruststream.on_change('busy', 'pass', workers => 0, backfill => false);
-SELECT id, ruststream_internal.make_plan(id) AS plan FROM ruststream_internal.follower('pass') \gset
--- With several slices, a writer that is faster than the runs must not prevent every call.
-BEGIN;
-SELECT ruststream.alter_subscription('pass', workers => 2), step(:'plan');
-INSERT INTO busy SELECT generate_series(1, 8);
-SELECT ruststream_internal.flush_changes(), step(:'plan');
-INSERT INTO busy SELECT generate_series(9, 16);
-SELECT ruststream_internal.flush_changes(), step(:'plan') > 0 AS has_called;
-ROLLBACK;
--- After min_interval, all changes that have waited are handled, even if they need several runs.
-BEGIN;
-SELECT ruststream.alter_subscription('pass', min_interval => '1 h'), step(:'plan');
-SELECT ruststream_internal.log_put(:id, array_fill(ROW(:id, 'live', -1, now() - '1 min'::interval, NULL, '1', 0, NULL, NULL, NULL, 1000, '{{1}}', false)::ruststream_internal.change, '{2}'));
-UPDATE ruststream_internal.slice SET live_at = now() - '1 h'::interval WHERE subscription_id = :id;
-SELECT step(:'plan'), step(:'plan');
-INSERT INTO busy VALUES (1);
-SELECT ruststream_internal.flush_changes(), step(:'plan') IS NULL AS waits;
-ROLLBACK;
--- With fewer slices, a failed key still has a time.
-BEGIN;
-SELECT ruststream_internal.log_fail(:id, ROW(:id, 1, 2, 0, 1, NULL, NULL, NULL), ROW(:id, 'live', 1, now(), NULL, '1', 20, NULL, NULL, NULL, 1, '{{1}}', false),
-	jsonb_populate_record(NULL::ruststream_internal.failure_history, '{"sqlstate": "P0001", "message": "bad"}'));
-SELECT is_resliced FROM ruststream_internal.log_take(:id);
-SELECT next_due > now() AS has_time FROM ruststream_internal.log_take(:id);
-ROLLBACK;
+CREATE FUNCTION pass(key int) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO done VALUES (key);
+	IF key = 1 AND NOT EXISTS (SELECT FROM ruststream.sources WHERE key_query ~ '-id') THEN
+		PERFORM ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM changed');
+	END IF;
+END $$;
+SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT id FROM changed', workers => 0, backfill => false);
+SELECT s.id, o.id AS source FROM ruststream_internal.subscription AS s
+JOIN ruststream_internal.source AS o ON o.subscription_id = s.id WHERE s.name = 'pass' \gset
 -- A running wait_for must also wait for a refresh that replaces a change, and notice a loss.
 BEGIN;
-SELECT ruststream_internal.log_put(:id, ARRAY[ROW(:id, 'failed', 0, now(), NULL, '1', 2, 0, NULL, NULL, 1, '{{1}}', false)::ruststream_internal.change]), ruststream.refresh('pass');
-SELECT ruststream_internal.first_awaited(ARRAY[:id], '2');
+INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, cause, failures, source_id, vals)
+VALUES (:id, 'failed', now(), 0, '3', 1, :source, '{1}');
+SELECT ruststream.refresh('pass');
+SELECT ruststream_internal.first_awaited(ARRAY[:id], '4');
 ROLLBACK;
 BEGIN;
-SELECT ruststream_internal.log_refresh(:id, 'a reason'), ruststream_internal.first_awaited(ARRAY[:id], '2');
+SELECT ruststream_internal.request_refresh(:id, 'a reason');
+SELECT ruststream_internal.first_awaited(ARRAY[:id], '4');
 ROLLBACK;
 -- The old key_query must not do the refresh for a new one.
-SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT id FROM changed'), ruststream.run_pending('pass');
-SELECT ruststream_internal.make_plan(:id) AS plan, step(ruststream_internal.make_plan(:id)) \gset
-SELECT ruststream.on_change('busy', 'pass', key_query => 'SELECT -id FROM changed');
-SELECT step(:'plan');
--- A renamed type means a new plan, not a failure.
-ALTER TABLE busy ADD colour colour;
-CREATE TABLE before_rename AS SELECT ruststream.run_pending('pass'), ruststream_internal.make_plan(:id) AS plan;
-ALTER TYPE colour RENAME TO color;
+TRUNCATE done;
 INSERT INTO busy VALUES (1);
-SELECT step(plan) FROM before_rename;
+CALL ruststream.drain('pass');
+SELECT id FROM done ORDER BY call;
+
 -- PL/pgSQL keeps the old type of a row's field in its plans.  That must not make the function fail for ever.
 CREATE TABLE word (id int PRIMARY KEY, spelling varchar(9));
 CREATE TABLE spelled (spelling text);

@@ -10,6 +10,12 @@ CREATE ROLE ddl_other;
 CREATE SCHEMA rs_ddl AUTHORIZATION ddl_owner;
 SELECT current_user AS me \gset
 ALTER ROLE ddl_owner SET search_path = rs_ddl;
+-- A worker does the first in a transaction of its own, so that no error of a run undoes it.
+CREATE FUNCTION rs_ddl.look() RETURNS void LANGUAGE sql SECURITY DEFINER AS $$
+	SELECT ruststream_internal.follow(id) FROM ruststream_internal.subscription WHERE name = 'f' $$;
+CREATE FUNCTION rs_ddl.lost() RETURNS text LANGUAGE sql SECURITY DEFINER AS $$
+	SELECT l.reason FROM ruststream_internal.loss AS l
+	JOIN ruststream_internal.subscription AS s ON s.id = l.subscription_id WHERE s.name = 'f' ORDER BY l.at LIMIT 1 $$;
 \c - ddl_owner
 
 CREATE TYPE mood AS ENUM ('good');
@@ -26,18 +32,17 @@ CREATE FUNCTION f(ids bigint[]) RETURNS void LANGUAGE sql AS
 -- Look at the sources and run, as a worker does.  Report the result.  If keys may have vanished, do what the state asks for.
 CREATE FUNCTION outcome() RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-	id integer := ruststream_internal.follower('f');
 	keys bigint;
 	lost text;
 BEGIN
-	PERFORM ruststream_internal.log_follow(id);
+	PERFORM look();
 	BEGIN
 		keys := ruststream.run_pending('f');
 	EXCEPTION
 		WHEN OTHERS THEN
 			RETURN (SELECT state FROM ruststream.status WHERE subscription = 'f') || ': ' || SQLERRM;
 	END;
-	lost := ruststream_internal.log_lost(id);
+	lost := lost();
 	IF lost IS NOT NULL THEN
 		lost := (SELECT state FROM ruststream.status WHERE subscription = 'f') || ' until refresh: ' || lost;
 		DELETE FROM derived;
@@ -53,7 +58,7 @@ SELECT outcome();
 -- These change no value, and so ask for no key
 --
 BEGIN;
-SELECT ruststream_internal.log_follow(ruststream_internal.follower('f')), pg_current_xact_id_if_assigned() IS NULL AS has_written_nothing;
+SELECT look(), pg_current_xact_id_if_assigned() IS NULL AS has_written_nothing;
 COMMIT;
 VACUUM FULL item;
 SELECT outcome();

@@ -11,6 +11,10 @@ CREATE SCHEMA rs_sources AUTHORIZATION sources_owner;
 SELECT current_user AS me \gset
 ALTER ROLE sources_owner SET search_path = rs_sources;
 CREATE TABLE rs_sources.not_mine (id int PRIMARY KEY);
+CREATE VIEW rs_sources.recorded AS SELECT s.relation, s.recorded FROM ruststream_internal.source AS s
+	WHERE s.subscription_id = (SELECT id FROM ruststream_internal.subscription WHERE name = 'f') AND s.key_query IS NOT NULL
+	ORDER BY s.relation::text;
+GRANT SELECT ON rs_sources.recorded TO sources_owner;
 \c - sources_owner
 
 CREATE TABLE film (film_id int PRIMARY KEY, title text, price int);
@@ -31,12 +35,11 @@ EXCEPTION
 		GET STACKED DIAGNOSTICS message = MESSAGE_TEXT;
 		RETURN SQLSTATE || ' ' || message;
 END $$;
-CREATE VIEW recorded AS SELECT s.relation, s.recorded
-	FROM unnest(ruststream_internal.log_sources(ruststream_internal.follower('f'))) AS s WHERE s.key_query IS NOT NULL;
 
 --
 -- Tables that cannot be followed
 --
+CREATE VIEW a_view AS TABLE film;
 CREATE TEMP TABLE temporary (id int PRIMARY KEY);
 CREATE UNLOGGED TABLE unlogged (id int PRIMARY KEY);
 CREATE TABLE parent (id int PRIMARY KEY);
@@ -45,7 +48,7 @@ CREATE TABLE parts (id int PRIMARY KEY) PARTITION BY LIST (id);
 CREATE UNLOGGED TABLE part PARTITION OF parts DEFAULT;
 CREATE TABLE hidden (id int PRIMARY KEY);
 ALTER TABLE hidden ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-SELECT refused(format('%L, ''f''', t)) FROM unnest('{NULL, not_mine, recorded, temporary, unlogged, parent, parts, hidden}'::text[]) AS t;
+SELECT refused(format('%L, ''f''', t)) FROM unnest('{NULL, not_mine, a_view, temporary, unlogged, parent, parts, hidden}'::text[]) AS t;
 ALTER TABLE part SET LOGGED;
 SELECT refused(format('%L, ''f'', name => ''parts''', t)) FROM unnest('{parts, part}'::text[]) AS t;
 \c - :me
@@ -143,9 +146,6 @@ SELECT ruststream.run_pending(repeat('z', 63));
 SELECT ruststream.on_change('actor', 'zone', name => repeat('z', 63)) = repeat('z', 63);
 RESET TimeZone;
 SELECT ruststream.run_pending(repeat('z', 63));
--- A caller of the internal function cannot store other settings.
-SELECT ruststream_internal.log_configure(ruststream_internal.follower(repeat('z', 63)), '{"role": "postgres", "TimeZone": "UTC"}');
-SELECT (ruststream_internal.log_settings(ruststream_internal.follower(repeat('z', 63)))).settings;
 SELECT ruststream.unsubscribe(repeat('z', 63));
 
 --

@@ -15,7 +15,7 @@ setup
 		PERFORM ruststream.subscribe('embed', 'vec', NULL);
 	END $$;
 	DO $$ BEGIN
-		PERFORM ruststream.derive('vec', 'texts', ARRAY['id'], ARRAY['result', 'done', 'until'], jsonb_build_object('doc', 'SELECT id FROM changed'), workers => 0);
+		PERFORM ruststream.derive('vec', 'texts', ARRAY['id'], ARRAY['result', 'done', 'until'], workers => 0);
 	END $$;
 }
 setup { DO $$ BEGIN PERFORM ruststream.run_pending('vec'); END $$; UPDATE doc SET body = 'new'; }

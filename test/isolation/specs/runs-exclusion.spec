@@ -1,6 +1,5 @@
 # Two runs of a subscription never have a key at the same time, although its changes come from different sources.
-# The first run pauses between reading and writing.  The last permutation removes the lock on the slice, and shows
-# that the first run then overwrites the newer result.
+# The first run pauses between reading and writing.
 
 setup
 {
@@ -19,8 +18,6 @@ setup
 		INSERT INTO document VALUES (key, fresh) ON CONFLICT (id) DO UPDATE SET words = excluded.words;
 	END $$;
 
-	CREATE TABLE original AS SELECT pg_get_functiondef(coalesce(to_regproc('ruststream_internal.log_take_unchecked'),
-		'ruststream_internal.log_take'::regproc)) AS definition;
 	DO $$ BEGIN
 		PERFORM ruststream.on_change('film', 'index_film', workers => 0, backfill => false);
 		PERFORM ruststream.on_change('review', 'index_film', backfill => false);
@@ -29,22 +26,20 @@ setup
 
 teardown
 {
-	DO $$ BEGIN
-		EXECUTE (TABLE original);
-		PERFORM ruststream.unsubscribe('index_film');
-	END $$;
-	DROP TABLE film, review, document, original;
+	DO $$ BEGIN PERFORM ruststream.unsubscribe('index_film'); END $$;
+	DROP TABLE film, review, document;
 	DROP FUNCTION index_film;
 }
 
 session writer
 setup { DO $$ BEGIN PERFORM pg_advisory_lock(1); END $$; }
-step no_lock { DO $$ BEGIN EXECUTE (SELECT replace(definition, 'FOR UPDATE SKIP LOCKED', '') FROM original); END $$; }
 step title { UPDATE film SET title = 'new title'; }
 step verdict { UPDATE review SET verdict = 'new verdict'; }
 step release { DO $$ BEGIN PERFORM pg_advisory_unlock(1); END $$; }
 
 session first
+# A run gives way after a tenth of this.
+setup { SET deadlock_timeout = '1 h'; }
 step first { CALL ruststream.drain('index_film'); }
 step result { TABLE document; }
 
@@ -52,4 +47,3 @@ session second
 step second { CALL ruststream.drain('index_film'); }
 
 permutation title first verdict second release result
-permutation no_lock title first verdict second release result

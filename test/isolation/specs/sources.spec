@@ -20,12 +20,12 @@ session writer
 step w_begin	{ BEGIN; }
 step w_rewrite	{ ALTER TABLE looked_at ALTER title TYPE text USING 'new'; }
 step w_update	{ UPDATE looked_at SET price = 1; }
-step w_look		{ SELECT ruststream_internal.log_follow(ruststream_internal.follower('looker')); }
+step w_look		{ SELECT ruststream_internal.follow(id) FROM ruststream_internal.subscription WHERE name = 'looker'; }
 step w_commit	{ COMMIT; }
 
 session looker
 step l_snapshot	{ BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1 AS one; }
-step l_look		{ SELECT ruststream_internal.log_follow(id), ruststream_internal.log_check(id) FROM ruststream_internal.follower('looker'); }
+step l_look		{ SELECT ruststream_internal.follow(id), ruststream_internal.check_sources(id) FROM ruststream_internal.subscription WHERE name = 'looker'; }
 step l_commit	{ COMMIT; }
 step l_repeat	{ SELECT ruststream.on_change('looked_at', 'looker', columns => ARRAY['title']::name[], backfill => false); }
 step l_widen	{ SELECT ruststream.on_change('looked_at', 'looker', columns => ARRAY['title', 'price']::name[]); }

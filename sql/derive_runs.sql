@@ -1,0 +1,123 @@
+-- The runs of derive: waiting keys, refreshes, and consistent.
+\set VERBOSITY terse
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_derive_runs;
+SET search_path = rs_derive_runs;
+\pset format unaligned
+\pset tuples_only on
+
+CREATE TABLE item (id int PRIMARY KEY, price int);
+INSERT INTO item SELECT generate_series(1, 3000), 1;
+ANALYZE item;
+CREATE VIEW items AS TABLE item;
+
+--
+-- A refresh goes through ranges.  One that is asked for meanwhile begins when the first has ended.
+--
+SELECT ruststream.derive('ranged', 'items', '{id}', workers => 0);
+CALL ruststream.drain('ranged', 1);
+SELECT min(id), max(id) FROM ranged;
+UPDATE ranged SET price = 0 WHERE id = 1;
+SELECT ruststream.refresh('ranged');
+-- A live change does not wait for them.
+UPDATE item SET price = 2 WHERE id = 3000;
+CALL ruststream.drain('ranged', 2);
+SELECT id, price FROM ranged WHERE id IN (1, 101, 2999, 3000) ORDER BY id;
+CALL ruststream.drain('ranged');
+SELECT count(*), sum(price) FROM ranged;
+DROP TABLE ranged;
+
+-- It is one statement if no index leads to a range, or if a range would cost as much as all keys.
+CREATE VIEW negated AS SELECT -id AS id FROM item;
+CREATE VIEW counted AS SELECT id, n FROM item JOIN (SELECT price, count(DISTINCT id) AS n FROM item GROUP BY price) AS p USING (price);
+SELECT ruststream.derive('unindexed', 'negated', '{id}', workers => 0), ruststream.derive('costly', 'counted', '{id}', workers => 0);
+CALL ruststream.drain('unindexed', 1);
+CALL ruststream.drain('costly', 1);
+SELECT (SELECT count(*) FROM unindexed), (SELECT count(*) FROM costly);
+DROP TABLE unindexed, costly;
+
+--
+-- A key waits once, however often it changes.
+--
+CREATE TABLE handled (id int);
+CREATE FUNCTION handle(ids int[]) RETURNS void LANGUAGE sql AS 'INSERT INTO handled SELECT unnest(ids)';
+SELECT ruststream.on_change('item', 'handle', workers => 0, backfill => false);
+UPDATE item SET price = 3;
+CALL ruststream.drain('handle', 1);
+UPDATE item SET price = 1;
+TRUNCATE handled;
+CALL ruststream.drain('handle');
+SELECT count(*), count(DISTINCT id) FROM handled;
+SELECT ruststream.unsubscribe('handle');
+
+--
+-- consistent refuses the settings that would split its work.
+--
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 2);
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 0, timeout => '1 min');
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 0, retry_delay => '1 h');
+SELECT ruststream.alter_subscription('whole', workers => 2);
+SELECT ruststream.alter_subscription('whole', timeout => '1 min');
+SELECT count(*) FROM ruststream.definitions() AS d WHERE d ~ 'rs_derive_runs.whole.*consistent => true';
+
+-- One run does the fill, and one a large change.
+CALL ruststream.drain('whole', 1);
+SELECT count(*) FROM whole;
+UPDATE item SET price = 2 WHERE id <= 1400;
+CALL ruststream.drain('whole', 1);
+SELECT sum(price) FROM whole;
+DELETE FROM item WHERE id > 3;
+
+-- A failing key stops the whole target.
+CREATE VIEW outcome AS SELECT (SELECT string_agg(price::text, ' ' ORDER BY id) FROM whole), state = 'failing' AS is_failing,
+	coalesce(explanation ~ 'is_cheap', false) AS names_error FROM ruststream.status WHERE subscription = 'whole';
+CREATE PROCEDURE fail() LANGUAGE sql AS $$
+	SELECT ruststream.alter_subscription('whole', retry_delay => '1 h');
+	UPDATE item SET price = CASE id WHEN 1 THEN 10 ELSE price + 1 END $$;
+CALL ruststream.drain('whole');
+ALTER TABLE whole ADD CONSTRAINT is_cheap CHECK (price < 10);
+CALL fail();
+CALL ruststream.drain('whole');
+TABLE outcome;
+SELECT id, sqlstate FROM ruststream.failure WHERE subscription = 'whole';
+-- After a later change, the next attempt waits only for retry_delay, not for the backoff.
+SELECT ruststream.alter_subscription('whole', retry_delay => '1 us');
+UPDATE item SET price = 1 WHERE id = 1;
+CALL ruststream.drain('whole');
+TABLE outcome;
+-- The same holds after a refresh.
+CALL fail();
+CALL ruststream.drain('whole');
+ALTER TABLE whole DROP CONSTRAINT is_cheap;
+CALL ruststream.drain('whole');
+TABLE outcome;
+SELECT ruststream.alter_subscription('whole', retry_delay => '1 us'), ruststream.refresh('whole');
+CALL ruststream.drain('whole');
+TABLE outcome;
+-- run_pending does not wait at all.
+UPDATE item SET price = 1 WHERE id = 1;
+ALTER TABLE whole ADD CONSTRAINT is_cheap CHECK (price < 10) NOT VALID;
+CALL ruststream.drain('whole');
+CALL fail();
+CALL ruststream.drain('whole');
+SELECT ruststream.run_pending('whole');
+UPDATE item SET price = 1 WHERE id = 1;
+SELECT ruststream.run_pending('whole');
+TABLE outcome;
+
+-- Without consistent, the other keys go on.
+CALL fail();
+CALL ruststream.drain('whole');
+SELECT ruststream.derive('whole', 'items', '{id}', timeout => '1 min');
+CALL ruststream.drain('whole');
+SELECT string_agg(price::text, ' ' ORDER BY id) FROM whole;
+-- A stored timeout counts too.  With consistent again, the key that has waited is not forgotten.
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true);
+ALTER TABLE whole DROP CONSTRAINT is_cheap;
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, timeout => '0');
+CALL ruststream.drain('whole');
+TABLE outcome;
+SELECT ready, waiting FROM ruststream.status WHERE subscription = 'whole';
+
+DROP SCHEMA rs_derive_runs CASCADE;
