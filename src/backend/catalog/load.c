@@ -401,9 +401,10 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	subscription->queue.table.schema = RS_INTERNAL_SCHEMA;
 	subscription->queue.table.name = "change";
 	subscription->policy.transactional = true;
-	(void) interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
-	(void) interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY, "max_retry_delay", 0,
-							RS_MAX_INTERVAL);
+	subscription->policy.retry_delay =
+		interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
+	subscription->policy.max_retry_delay = interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY,
+															"max_retry_delay", 0, RS_MAX_INTERVAL);
 	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
