@@ -55,8 +55,8 @@ is(keys_after(q{UPDATE item SET note = 'not watched'}), '', 'an update of anothe
 is(run_as('app', 'BEGIN', 'ALTER TABLE item DROP mood, ADD mood mood', q{UPDATE item SET mood = 'bad' WHERE number = 1},
 	'SELECT vals FROM ruststream_internal.change', 'ROLLBACK'), '{{1}}', 'a column that has taken a watched name is watched immediately');
 
-is(run_as('app', 'BEGIN', 'INSERT INTO item SELECT generate_series(11, 1012)', 'SELECT lane, count(*) FROM ruststream_internal.change GROUP BY 1 ORDER BY 1', 'ROLLBACK'),
-	"bulk|2\nlive|1000", 'the later rows of a large transaction are not live changes');
+is(run_as('app', 'BEGIN', 'INSERT INTO item SELECT generate_series(11, 1012)', 'SELECT is_bulk, count(*) FROM ruststream_internal.change GROUP BY 1 ORDER BY 1', 'ROLLBACK'),
+	"f|1000\nt|2", 'the later rows of a large transaction are not live changes');
 
 is(run_as('app', <<'SQL'), '{{good}}', 'the trigger runs no cast of a user');
 BEGIN;
@@ -99,7 +99,7 @@ $writer->disconnect;
 # -------------------------------------------------------------- work and drain
 
 # These tests need two keys in one run, but a slow call on a busy machine shrinks the next run to one key.
-my $large_runs = 'UPDATE ruststream_internal.slice SET size = 10';
+my $large_runs = 'UPDATE ruststream_internal.progress SET portion_keys = 10';
 
 is(run_as('app', <<'SQL'), "4,5\n2|2\n\"\$user\", public|read committed", "work does runs, counts them, and restores the settings that it needs");
 SELECT FROM ruststream.refresh('see') AS a, ruststream.reset_stats() AS b;
@@ -112,7 +112,7 @@ BEGIN
 END $$;
 CALL ruststream.drain('see');
 TRUNCATE seen;
-UPDATE ruststream_internal.slice SET size = 10;
+UPDATE ruststream_internal.progress SET portion_keys = 10;
 INSERT INTO item VALUES (4), (5);
 CALL ruststream.work('0 s');
 SELECT string_agg(key, ',') FROM seen;
@@ -140,7 +140,7 @@ $other->disconnect;
 # The first cancel divides the run, and the second makes the key wait.
 run_as('app', q{CALL ruststream.drain('see')}, 'TRUNCATE seen', $large_runs, 'INSERT INTO item VALUES (13), (14)');
 my $age_counts = q{UPDATE ruststream_internal.counter SET since = since - interval '2 min'};
-like(run_as('app', $age_counts, q{UPDATE ruststream_internal.change SET due = due - interval '2 min'}, q{UPDATE ruststream_internal.slice SET live_at = '-infinity'},
+like(run_as('app', $age_counts, q{UPDATE ruststream_internal.change SET at = at - interval '2 min'},
 		'SELECT state, explanation FROM ruststream.status', q{SELECT cause FROM ruststream.why(subscription => 'see', key => '14')}),
 	qr/^unserved\|.*start a session that calls ruststream.work\nno_workers$/, 'status and why say that old changes wait for work');
 for (1 .. 2)

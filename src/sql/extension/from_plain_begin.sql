@@ -40,10 +40,8 @@ BEGIN
 				WHERE d.classid = 'pg_rewrite'::regclass AND d.refclassid = 'pg_proc'::regclass AND d.refobjid = p.oid
 					AND v.relnamespace IN (internal, 'ruststream'::regnamespace)));
 
-	-- The extension's writers cannot maintain a partial index (buffer.c).
-	DROP INDEX ruststream_internal.old_rows;
-
 	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
-		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error;
+		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
+		ruststream_internal.plan, ruststream_internal.named_objects;
 END $$;

@@ -254,12 +254,12 @@ FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS 
 	FULL JOIN (
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
 		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
-	-- A run of on_change locks its slice.  No worker is needed before min_interval has passed.
+	-- A run of on_change locks its progress.  No worker is needed before min_interval has passed.
 	FULL JOIN (
-		SELECT s.id, max(CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k)
-			THEN clock_timestamp() ELSE l.live_at + s.min_interval END)
-		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.slice AS l ON l.subscription_id = s.id
-		GROUP BY s.id) AS r (subscription_id, latest) USING (subscription_id)
+		SELECT s.id, CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k)
+			THEN clock_timestamp() ELSE l.taken_at + s.min_interval END
+		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.progress AS l ON l.subscription_id = s.id
+	) AS r (subscription_id, latest) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0,
 			"dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}'
 			|| coalesce(c.counts, '{}'))

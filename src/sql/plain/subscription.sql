@@ -298,6 +298,11 @@ BEGIN
 			MESSAGE = 'timeout needs the extension',
 			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',
 			HINT = 'Leave out timeout. statement_timeout limits the whole CALL.';
+	ELSIF s.workers > 1 AND ruststream_internal.has_runs(s) THEN
+		RAISE feature_not_supported USING
+			MESSAGE = 'several workers for ruststream.on_change need the extension',
+			DETAIL = 'The plain SQL edition does one run of a subscription at a time.',
+			HINT = 'Set workers to 0 or 1.';
 	END IF;
 END $$;
 

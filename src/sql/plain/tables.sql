@@ -10,6 +10,32 @@ CREATE TYPE ruststream_internal.error AS (
 	context text
 );
 
+-- The objects of users that the statements of on_change may name, and their names when these were built.
+CREATE TYPE ruststream_internal.named_objects AS (
+	tables regclass[],
+	function regprocedure,
+	types regtype[],
+	collations regcollation[],
+	names text
+);
+
+-- The parts of the statements for a subscription of on_change.  The last five have one element per source.
+CREATE TYPE ruststream_internal.plan AS (
+	subscription_id integer,
+	version text, -- see plan_version
+	settings jsonb,
+	named ruststream_internal.named_objects,
+	takes_arrays boolean,
+	key_types text[],
+	key text, -- the select list that reads an item as a key
+	call text, -- calls the function for the keys in $1
+	source_ids integer[],
+	relations regclass[],
+	key_queries text[],
+	columns text[], -- the select list that makes "changed" from the table
+	logged text[] -- the query that makes "changed" from the items in $1
+);
+
 -- A claimed row, and the result of its handler.
 CREATE TYPE ruststream_internal.delivery AS (
 	id text,
@@ -86,7 +112,8 @@ CREATE TYPE ruststream_internal.state AS (
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	broken_at timestamptz,
 	plan ruststream_internal.plan, -- on_change
-	planned text -- the fingerprint for which that plan was made
+	planned text, -- the fingerprint for which that plan was made
+	turn integer -- see run_once
 );
 
 -- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
@@ -146,8 +173,3 @@ CREATE TABLE ruststream_internal.counter (
 );
 -- A publication FOR ALL TABLES would otherwise refuse deletes.
 ALTER TABLE ruststream_internal.counter REPLICA IDENTITY FULL;
-
--- This edition logs each row as an entry, so a mapping must find the old rows of a source without reading the whole
--- backlog.
-CREATE INDEX old_rows ON ruststream_internal.change (subscription_id, source_id)
-	WHERE has_old AND source_id IS NOT NULL;

@@ -35,6 +35,7 @@ CREATE OR REPLACE FUNCTION ruststream.derive(
 	view regclass,
 	key name[],
 	reset name[] DEFAULT NULL,
+	consistent boolean DEFAULT false,
 	workers integer DEFAULT NULL,
 	min_interval interval DEFAULT NULL,
 	timeout interval DEFAULT NULL,

@@ -283,7 +283,7 @@ BEGIN
 				PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
 			END IF;
 			IF s.is_current AND s.queue = 'ruststream_internal.change'::regclass THEN
-				is_due := ruststream_internal.look_for_run(s.id);
+				is_due := ruststream_internal.has_work(s.id, false);
 			ELSIF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.look_' || s.id || '($1)' INTO is_due USING s.path;
 			END IF;
