@@ -17,12 +17,12 @@ SELECT replace(w.cause, 'no_workers', 'ready') FROM ruststream.why(subscription 
 -- A backfill shows its progress.  The first run has ten keys.
 --
 INSERT INTO item SELECT generate_series(1, 100);
+ANALYZE item;
 SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, retry_delay => '1 h');
 TABLE shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '1');
 CALL ruststream.drain('items', 1);
 TABLE shown;
-SELECT cause('1') AS handled, cause('99') AS waits, cause(' 099') AS other_spelling, cause('101') AS unknown;
 SELECT ruststream.pause('items');
 TABLE shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '99');
@@ -32,6 +32,7 @@ TABLE shown;
 -- So does a refresh of some keys.  A live change has none.
 SELECT ruststream.refresh('items', 'SELECT generate_series(1, 50)');
 TABLE shown;
+SELECT cause('99') AS handled, cause('49') AS waits, cause(' 049') AS other_spelling, cause('101') AS unknown;
 CALL ruststream.drain('items');
 INSERT INTO item VALUES (0), (102);
 INSERT INTO item VALUES (101);
@@ -58,6 +59,7 @@ INSERT INTO kind VALUES (1);
 SELECT explanation FROM ruststream.why(subscription => 'items', key => '7');
 CALL ruststream.drain('items');
 SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, min_interval => '1 h');
+DELETE FROM item WHERE id = 6;
 CALL ruststream.drain('items');
 DELETE FROM item WHERE id = 7;
 SELECT cause('7');

@@ -67,11 +67,11 @@ rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error)
 		ReThrowError((ErrorData *) error);
 	if (has_given_way(tries, error))
 	{
-		/* Rest after repeated waits, so that the worker has time for other keys. */
+		/* Rest after repeated waits for a lock, so that the worker has time for other keys. */
 		int64 rest = Min(tries->waits, 10) * (int64) 10000;
 
 		tries->waits++;
-		return GetCurrentTimestamp() + rest;
+		return GetCurrentTimestamp() + (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ? rest : 0);
 	}
 	tries->waits = 0;
 	tries->failures++;
@@ -105,13 +105,8 @@ rs_end_postponement(RsRun *run)
 }
 
 void
-rs_report_unreadable(RsRun *run, ErrorData *error)
+rs_report_unreadable(RsRun *run)
 {
-	int category = ERRCODE_TO_CATEGORY(error->sqlerrcode);
-
-	/* Other errors may pass. */
-	if (category != ERRCODE_DATA_EXCEPTION && category != ERRCODE_INTEGRITY_CONSTRAINT_VIOLATION)
-		ReThrowError(error);
 	(void) rs_call_as_extension(
 		"request_refresh", 2,
 		(NullableDatum[]){

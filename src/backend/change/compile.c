@@ -17,6 +17,7 @@
 #include "catalog/pg_inherits.h"
 #include "nodes/makefuncs.h"
 #include "optimizer/plancat.h"
+#include "storage/bufmgr.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/jsonb.h"
@@ -159,10 +160,13 @@ rs_estimate_rows(Oid relid, double *pages)
 		double visible;
 
 		estimate_rel_size(table, NULL, &blocks, &rows, &visible);
-		if (table->rd_rel->relkind == RELKIND_RELATION)
+		if (table->rd_rel->relkind == RELKIND_RELATION && blocks > 0)
 		{
-			total += rows;
-			*pages += blocks;
+			/* The planner assumes at least ten pages until a table has been vacuumed. */
+			BlockNumber present = RelationGetNumberOfBlocks(table);
+
+			total += rows * present / blocks;
+			*pages += present;
 		}
 		relation_close(table, NoLock);
 	}

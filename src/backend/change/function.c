@@ -134,10 +134,13 @@ write_keys(RsRun *run, RsRows *keys)
 		evaluate(call, context);
 	else
 	{
-		rs_each_stored_row (key, keys)
+		/* Use a copy, because the trigger of a source reads the keys during a call. */
+		const RsKeySet *set = rs_key_set_create(keys);
+
+		for (int64 key = 0; key < set->count; key++)
 		{
-			for (int i = 0; i < parameters->numParams; i++)
-				parameters->params[i].value = key->tts_values[i];
+			for (int i = 0; i < set->width; i++)
+				parameters->params[i].value = set->values[key * set->width + i];
 			evaluate(call, context);
 		}
 	}

@@ -139,7 +139,9 @@ void
 rs_key_query_check(RsKeyQuery *query)
 {
 	MemoryContext context = CurrentMemoryContext;
+	int nest_level = NewGUCNestLevel();
 
+	rs_use_plain_queries();
 	query->report = context;
 	PG_TRY();
 	{
@@ -165,6 +167,7 @@ rs_key_query_check(RsKeyQuery *query)
 	}
 	PG_END_TRY();
 	query->report = NULL;
+	AtEOXact_GUC(false, nest_level);
 }
 
 void

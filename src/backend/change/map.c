@@ -123,9 +123,12 @@ rs_read_changes(RsRun *run, bool deletes)
 	RsLogSearch search = {compiled->subscription->id, run->scope.snapshot, compiled->horizon,
 						  deletes};
 	Reading reading = {run, {.oldest = DT_NOEND}};
+	ListCell *cell;
 
 	run->changes = NIL;
 	reading.taken.entries = rs_log_read(&search, read_entry, &reading);
+	foreach (cell, run->changes)
+		((RsChanges *) lfirst(cell))->skips_tables = reading.taken.wants_all;
 	return reading.taken;
 }
 
@@ -192,7 +195,7 @@ map(RsRun *run, void *arg)
 		mapping->is_decoding = !entry->tts_isnull[VALUES];
 		if (mapping->is_decoding)
 			rs_decode(codec, entry->tts_values[VALUES], changed);
-		else if (source != NULL)
+		else if (source != NULL && !mapping->changes->skips_tables)
 			read_table(run, source, DatumGetObjectId(entry->tts_values[TABLE]), mapping->range,
 					   changed);
 	}
@@ -293,6 +296,20 @@ isolate(RsRun *run, const RsChanges *changes, FullTransactionId cause, const Err
 }
 
 /*
+ * Return true if an error of rs_decode means that the values are given up.  An unknown name, as in
+ * a regclass, may come back, so the rows of a source wait for it.
+ */
+static bool
+is_unreadable(const RsChanges *changes, const ErrorData *error)
+{
+	int category = ERRCODE_TO_CATEGORY(error->sqlerrcode);
+
+	return category == ERRCODE_DATA_EXCEPTION ||
+		   category == ERRCODE_INTEGRITY_CONSTRAINT_VIOLATION ||
+		   (category == ERRCODE_SYNTAX_ERROR_OR_ACCESS_RULE_VIOLATION && changes->source == NULL);
+}
+
+/*
  * Return the error if the rows should be tried again.  Set mapping->keys to NULL after any error.
  */
 static ErrorData *
@@ -307,11 +324,13 @@ try_map(RsRun *run, Mapping *mapping)
 		return NULL;
 	mapping->keys = NULL;
 	rs_require_current(run);
-	if (mapping->is_decoding)
+	if (mapping->is_decoding && is_unreadable(mapping->changes, error))
 	{
-		rs_report_unreadable(run, error);
+		rs_report_unreadable(run);
 		return NULL;
 	}
+	if (mapping->changes->source == NULL)
+		ReThrowError(error);
 	if (!OidIsValid(compiled->target))
 		return error;
 	if (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||

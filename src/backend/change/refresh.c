@@ -166,6 +166,9 @@ advance(RsRun *run, const Step *step, int64 duration)
 	{
 		if (run->is_alone)
 			compiled->pace.page_time = refresh->duration / rs_source_pages(run);
+		/* Ranges list no keys, so they may have written keys that still count as failed. */
+		if (run->is_alone && OidIsValid(compiled->target))
+			rs_waiting_hasten(run);
 		rs_refresh_end(run);
 		return;
 	}

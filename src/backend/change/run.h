@@ -331,7 +331,7 @@ extern void rs_postpone(RsRun *run, const ErrorData *error);
 extern void rs_end_postponement(RsRun *run);
 
 /* After an error of rs_decode, ask for a refresh, and note that keys may have been lost. */
-extern void rs_report_unreadable(RsRun *run, ErrorData *error);
+extern void rs_report_unreadable(RsRun *run);
 
 /*
  * Wait for the portions in progress, keep new ones from starting, and renew the snapshot.  A search
@@ -392,6 +392,9 @@ extern RsRows *rs_waiting_absorb(RsRun *run, RsRows *keys, FullTransactionId *ca
 /* Remove the bulk lane, or all lanes.  Return the oldest cause. */
 extern FullTransactionId rs_waiting_clear(RsRun *run, bool only_bulk);
 
+/* Let the keys that have failed be due now. */
+extern void rs_waiting_hasten(RsRun *run);
+
 /* Note in the progress if the set, or its bulk lane, has become empty. */
 extern void rs_waiting_note_empty(RsRun *run);
 
@@ -407,7 +410,8 @@ typedef struct RsChanges
 	bool is_bulk;
 	RsRows *entries; /* their values, has_old, and for a table instead of values its OID */
 	bool has_old;
-	RsRows *old_rows; /* see rs_old_rows */
+	bool skips_tables; /* a refresh follows, which reads each table anyway */
+	RsRows *old_rows;  /* see rs_old_rows */
 } RsChanges;
 
 /* What a run has found in the log, apart from run->changes. */

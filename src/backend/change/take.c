@@ -92,6 +92,7 @@ write_whole(RsRun *run, void *arg)
 	if (error != NULL)
 		ReThrowError(error);
 	run->compiled->pace.page_time = (rs_steady_now() - began) / rs_source_pages(run);
+	rs_end_postponement(run);
 	refresh->next_cause = InvalidFullTransactionId;
 	if (FullTransactionIdIsValid(refresh->cause))
 		rs_refresh_end(run);
@@ -270,7 +271,11 @@ rs_take(RsRun *run)
 	}
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	if (run->host == NULL)
+	{
 		take_and_write(run, &keys);
+		if (run->compiled->is_consistent)
+			rs_end_postponement(run);
+	}
 	else if (run->compiled->is_consistent)
 		take_consistently(run, &keys);
 	else

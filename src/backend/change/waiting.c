@@ -482,6 +482,31 @@ rs_waiting_clear(RsRun *run, bool only_bulk)
 	return cause;
 }
 
+void
+rs_waiting_hasten(RsRun *run)
+{
+	TimestampTz now = GetCurrentTimestamp();
+	const TupleTableSlot *row;
+	Set set;
+
+	Assert(run->is_alone);
+	if (!run->progress.has_waiting)
+		return;
+	open_set(&set, run);
+	search_lane(set.lane, set.subscription, RS_LANE_FAILED);
+	while ((row = rs_scan_next(set.lane)) != NULL)
+	{
+		RsWaitingKey item = item_of(row);
+
+		if (is_in_use(&set.lane_snapshot) || item.due <= now)
+			continue;
+		item.due = now;
+		insert(&set, &item);
+		remove_row(&set, set.lane, &item);
+	}
+	close_set(&set);
+}
+
 /* ------------------------------------------------------------------ reading */
 
 static bool

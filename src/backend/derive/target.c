@@ -197,8 +197,9 @@ rename_column(Oid target, char *from, char *to)
 static char *
 type_of(Form_pg_attribute column)
 {
+	bits16 flags = column->atttypid >= FirstNormalObjectId ? FORMAT_TYPE_FORCE_QUALIFY : 0;
 	char *type = format_type_extended(column->atttypid, column->atttypmod,
-									  FORMAT_TYPE_TYPEMOD_GIVEN | FORMAT_TYPE_FORCE_QUALIFY);
+									  FORMAT_TYPE_TYPEMOD_GIVEN | flags);
 
 	if (!OidIsValid(column->attcollation))
 		return type;

@@ -89,7 +89,7 @@ DECLARE
 BEGIN
 	problem := coalesce(ruststream_internal.change_problem($1), ruststream_internal.upstream_problem($1));
 	SELECT coalesce(sum(greatest(c.rows, 1)), 0) AS rows, count(*) = 100000 AS is_capped, min(c.at) AS since,
-		bool_or(c.kind IN ('table', 'refresh')) IS TRUE AS has_whole
+		bool_or(c.kind IN ('table', 'refresh')) IS TRUE AS has_whole, bool_or(c.is_bulk) AS has_bulk
 	INTO log FROM (SELECT * FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 LIMIT 100000) AS c;
 	SELECT sum(w.due) AS due, sum(w.rows - w.due) AS later, max(w.rows) = 10000 AS is_capped, min(w.since) AS since,
 		sum(w.rows) FILTER (WHERE l = 'bulk') AS bulk
@@ -112,6 +112,8 @@ BEGIN
 	ELSIF keys.bulk > 0 AND p.added > 0 THEN
 		progress := least(p.handled::float8 / p.added, 0.99);
 		spent := now - p.added_since;
+	ELSIF log.has_bulk THEN
+		progress := 0;
 	END IF;
 	-- At first, finding the keys has taken most of the time, so an estimate would be far too long.
 	IF spent > '0' AND (progress >= 0.01 OR progress > 0 AND spent > '10 s') THEN
