@@ -9,21 +9,18 @@ INSERT INTO bare_result TABLE result;
 SELECT 'CREATE VIEW bare_wanted AS ' || replace(pg_get_viewdef('wanted'), 'JOIN actor', 'JOIN bare_actor') \gexec
 VACUUM ANALYZE bare_actor, bare_result;
 
--- Rename actors, one per transaction.  After each, wait for the worker, or run the statement, or do nothing.
+-- Rename actors, one per transaction.  After each, leave time for a run, or execute the statement, or do nothing.
 CREATE PROCEDURE rename_actors(way text, times int) LANGUAGE plpgsql AS $$
 BEGIN
 	FOR i IN 1 .. times LOOP
 		IF way = 'run' THEN
 			UPDATE actor SET name = 'word' || any_of(1000000) WHERE id = i;
-			COMMIT;
-			CALL ruststream.wait_for('result');
-			CONTINUE;
+		ELSE
+			UPDATE bare_actor SET name = 'word' || any_of(1000000) WHERE id = i;
 		END IF;
-		UPDATE bare_actor SET name = 'word' || any_of(1000000) WHERE id = i;
 		COMMIT;
-		-- A worker sleeps between its runs too.
-		PERFORM pg_sleep(0.001);
-		CONTINUE WHEN way = 'nothing';
+		PERFORM pg_sleep(0.002);
+		CONTINUE WHEN way <> 'statement';
 		MERGE INTO bare_result AS r
 		USING (
 			SELECT k.film_id, w.*
@@ -39,12 +36,11 @@ BEGIN
 END $$;
 
 SET plan_cache_mode = force_generic_plan;
-SELECT measure(way, round, clock, format('CALL rename_actors(%L, %s)', way, :writes))
-FROM generate_series(1, :rounds) AS round,
-	(VALUES ('run', 'others'), ('nothing', 'session'), ('statement', 'session')) AS w (way, clock)
+SELECT measure(way, round, 'server', format('CALL rename_actors(%L, %s)', way, :writes), :'wait')
+FROM generate_series(1, :rounds) AS round, unnest('{run, nothing, statement}'::text[]) AS way
 ORDER BY round, way \gexec
 CALL check_equal('result', 'wanted');
 
-\o
 UPDATE measured SET seconds = -seconds WHERE what = 'nothing';
-SELECT round(figure('{run}', '{statement, nothing}'), 2);
+\o
+SELECT round(figure('{run, nothing}', '{statement, nothing}'), 2);

@@ -168,6 +168,9 @@ lock_and_work(RsRun *run)
 	begin_pace(run);
 	run->result.has_run = do_next_work(run);
 	save_progress(run);
+	run->result.is_last = run->has_taken && run->is_alone && !run->progress.has_waiting &&
+						  !FullTransactionIdIsValid(run->progress.refresh.cause) &&
+						  run->progress.retry_at == 0;
 }
 
 RsRunResult

@@ -261,7 +261,8 @@ typedef struct RsRunHost
 typedef struct RsRunResult
 {
 	bool has_run;
-	int64 keys; /* the keys that are done */
+	bool is_last; /* it has left nothing to do, until a later commit wakes a worker */
+	int64 keys;   /* the keys that are done */
 	int failures;
 	bool was_blocked; /* another session holds what waits */
 	TimestampTz next_due;
@@ -276,6 +277,7 @@ struct RsRun
 	RsScope scope;
 	bool is_alone;   /* it holds both locks exclusively, so it may write any key */
 	bool holds_take; /* it holds RS_LOCK_TAKE */
+	bool has_taken;
 	RsRunProgress progress;
 	List *changes; /* of RsChanges: the entries that it has read */
 	RsRunResult result;

@@ -285,5 +285,6 @@ rs_take(RsRun *run)
 		run->progress.taken_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;
 	}
-	return keys.taken.entries > 0;
+	run->has_taken = keys.taken.entries > 0;
+	return run->has_taken;
 }

@@ -224,6 +224,7 @@ typedef struct RsOutlook
 	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
 	bool was_blocked; /* another session held a guard or a table's lock; no wake-up follows */
 	bool may_be_more; /* another worker may find a row now */
+	bool is_empty;    /* a run has left no work that its snapshot shows */
 } RsOutlook;
 
 /* The result of rs_deliver. */

@@ -41,7 +41,10 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 		.claimed_at = GetCurrentTimestamp(), .row.id_text = (char *) first_key, .row.attempt = 1};
 	bool was_fatal;
 
-	rs_duty_claimed(!run->is_alone);
+	if (run->is_alone)
+		rs_wake_neighbour();
+	else
+		rs_duty_claimed(true);
 	rs_stats_state(RS_WORKER_DELIVERING);
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&shown, keys);
@@ -92,7 +95,7 @@ rs_run(RsClaim *claim)
 		claim->outlook.was_blocked = result.was_blocked;
 		return RS_PROGRESS_NOTHING;
 	}
-	rs_duty_claimed(false);
+	claim->outlook.is_empty = result.is_last;
 	count_run(engine, &result);
 	claim->done = Min(result.keys + result.failures, INT_MAX);
 	return RS_PROGRESS_DELIVERED;

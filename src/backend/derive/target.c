@@ -211,7 +211,7 @@ convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
 {
 	MemoryContext context = CurrentMemoryContext;
 	char *label = rs_relation_label(definition->target);
-	char *type = type_of(wanted);
+	char *volatile type = type_of(wanted);
 	ColumnDef *column = column_like(wanted);
 	ColumnRef *value = makeNode(ColumnRef);
 	TypeCast *cast = makeNode(TypeCast);

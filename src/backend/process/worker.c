@@ -378,7 +378,10 @@ serve(RsEngine *engine)
 			busy_at = rs_steady_now();
 			may_have_grown = true;
 			pgstat_report_stat(false);
-			rs_duty_release(true, DT_NOEND, DT_NOEND);
+			if (result.outlook.is_empty)
+				release_after_nothing(&result.outlook, DT_NOEND);
+			else
+				rs_duty_release(true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
 			release_after_nothing(&result.outlook, DT_NOEND);
