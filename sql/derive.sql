@@ -141,12 +141,12 @@ SELECT note FROM ruststream.sources WHERE subscription = 'share';
 DELETE FROM event WHERE id = 4;
 CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
--- If even the list of the keys fails, one entry waits for them all, beside the two failed keys.
+-- If even the list of the keys fails, the refresh itself waits, beside the two failed keys.
 INSERT INTO event VALUES (8, 'order', 'nobody');
 CALL ruststream.drain('share');
 INSERT INTO event VALUES (9, 'order', '12');
 CALL ruststream.drain('share');
-SELECT waiting FROM ruststream.status WHERE subscription = 'share';
+SELECT state, waiting FROM ruststream.status WHERE subscription = 'share';
 DELETE FROM event WHERE id IN (5, 6, 8);
 CALL ruststream.drain('share');
 TABLE share ORDER BY 1;

@@ -71,7 +71,8 @@ DELETE FROM item WHERE id > 3;
 
 -- A failing key stops the whole target.
 CREATE VIEW outcome AS SELECT (SELECT string_agg(price::text, ' ' ORDER BY id) FROM whole), state = 'failing' AS is_failing,
-	coalesce(explanation ~ 'is_cheap', false) AS names_error FROM ruststream.status WHERE subscription = 'whole';
+	state = 'failing' AND last_error ~ 'is_cheap' AS names_error
+FROM ruststream.status WHERE subscription = 'whole';
 CREATE PROCEDURE fail() LANGUAGE sql AS $$
 	SELECT ruststream.alter_subscription('whole', retry_delay => '1 h');
 	UPDATE item SET price = CASE id WHEN 1 THEN 10 ELSE price + 1 END $$;
@@ -115,7 +116,8 @@ SELECT string_agg(price::text, ' ' ORDER BY id) FROM whole;
 -- A stored timeout counts too.  With consistent again, the key that has waited is not forgotten.
 SELECT ruststream.derive('whole', 'items', '{id}', consistent => true);
 ALTER TABLE whole DROP CONSTRAINT is_cheap;
-SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, timeout => '0');
+SELECT ruststream.alter_subscription('whole', reset => '{timeout}');
+SELECT ruststream.derive('whole', 'items', '{id}', consistent => true);
 CALL ruststream.drain('whole');
 TABLE outcome;
 SELECT ready, waiting FROM ruststream.status WHERE subscription = 'whole';

@@ -14,13 +14,13 @@ SET search_path = rs_trace;
 -- keys that it has refreshed: those whose mark has come back.  Undo all that.
 CREATE FUNCTION show(view regclass, changes text[] DEFAULT '{}') RETURNS SETOF text LANGUAGE plpgsql AS $$
 DECLARE
-	key name[] := string_to_array(obj_description(view), ',');
-	columns text := (SELECT string_agg(quote_ident(name), ', ') FROM unnest(key) AS name);
+	names name[] := string_to_array(obj_description(view), ',');
+	columns text := (SELECT string_agg(quote_ident(name), ', ') FROM unnest(names) AS name);
 	change text;
 	keys text;
 BEGIN
 	EXECUTE format('CREATE VIEW marked AS SELECT *, true AS mark FROM %s', view);
-	PERFORM ruststream.derive('traced', 'marked', key, workers => 0);
+	PERFORM ruststream.derive('traced', 'marked', names, workers => 0);
 	RETURN QUERY SELECT 'by ' || run_key::text FROM ruststream_internal.derived WHERE target::text = 'traced' AND run_key <> key;
 	RETURN QUERY SELECT source || ': ' || substring(note FROM '^[^.]*because[^.]*') FROM ruststream.sources
 		WHERE subscription = 'traced' AND note ~ '^[^.]*because' ORDER BY 1;
