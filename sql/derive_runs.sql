@@ -112,7 +112,7 @@ CALL fail();
 CALL ruststream.drain('whole');
 SELECT ruststream.derive('whole', 'items', '{id}', timeout => '1 min');
 CALL ruststream.drain('whole');
-SELECT string_agg(price::text, ' ' ORDER BY id) FROM whole;
+TABLE outcome;
 -- A stored timeout counts too.  With consistent again, the key that has waited is not forgotten.
 SELECT ruststream.derive('whole', 'items', '{id}', consistent => true);
 ALTER TABLE whole DROP CONSTRAINT is_cheap;

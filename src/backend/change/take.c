@@ -271,15 +271,15 @@ rs_take(RsRun *run)
 	}
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	if (run->host == NULL)
-	{
 		take_and_write(run, &keys);
-		if (run->compiled->is_consistent)
-			rs_end_postponement(run);
-	}
 	else if (run->compiled->is_consistent)
 		take_consistently(run, &keys);
 	else
 		take_and_split(run, &keys);
+	/* An earlier take may have failed with "consistent".  A refresh counts its own failures. */
+	if (run->compiled->is_consistent ? run->host == NULL
+									 : !FullTransactionIdIsValid(run->progress.refresh.cause))
+		rs_end_postponement(run);
 	if (keys.taken.entries > 0 && run->compiled->min_interval > 0)
 	{
 		run->progress.taken_at = GetCurrentTimestamp();
