@@ -177,9 +177,8 @@ advance(RsRun *run, const Step *step, int64 duration)
 		rs_encode_value(step->range.upper->constvalue, step->range.upper->consttype);
 	AtEOXact_GUC(false, nest_level);
 	refresh->column = compiled->range_column;
-	/* A range is planned each time, so it may take longer than a portion. */
 	compiled->range_rows =
-		Max(Min(step->rows * 1.5 * rs_portion_time(run) / Max(duration, 1), step->rows * 10), 1);
+		Max(Min(step->rows * rs_portion_time(run) / Max(duration, 1), step->rows * 10), 1);
 }
 
 bool

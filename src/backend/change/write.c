@@ -12,7 +12,7 @@
 
 #include "utils/guc.h"
 
-#define PORTION_USEC 25000
+#define PORTION_USEC 20000
 
 /* A take writes this many portions itself, so that it rarely splits a transaction. */
 #define SHORT_RUN_PORTIONS 4
