@@ -1,4 +1,4 @@
--- What derive finds in the plans: missing indexes, parts of a view to rewrite, the choice of statements, and NULL keys.
+-- The advice of derive: missing indexes, parts of a view to rewrite, NULL keys, and targets that show more than their views.
 \set VERBOSITY terse
 \pset format unaligned
 \pset tuples_only on
@@ -20,38 +20,55 @@ CREATE TABLE note_a PARTITION OF note FOR VALUES WITH (MODULUS 2, REMAINDER 0);
 CREATE TABLE note_b PARTITION OF note FOR VALUES WITH (MODULUS 2, REMAINDER 1);
 
 --
--- The rows of one key, in empty tables.  First without indexes, and then with the advised ones.
+-- The keys of a changed row, and the rows of one key.  First without indexes, and then with the advised ones.
 --
-CREATE TABLE shape (name text, condition text, query text);
+CREATE TABLE shape (name text, key name[], query text);
 INSERT INTO shape VALUES
-	('plain_join', 'id = $1', 'SELECT o.id, c.name, s.store FROM ord o JOIN cust c ON c.id = o.cust JOIN staff s ON s.id = o.staff'),
-	('group_by', 'id = $1', 'SELECT c.id, c.name, sum(amount) FROM cust c LEFT JOIN ord o ON o.cust = c.id GROUP BY c.id'),
-	('correlated', 'id = $1', 'SELECT id, (SELECT sum(amount) FROM ord WHERE cust = c.id), (SELECT count(*) FROM note WHERE cust = c.id) FROM cust c'),
-	('aggregate_by_key', 'id = $1', 'SELECT c.id, o.sum, n.count FROM cust c LEFT JOIN (SELECT cust, sum(amount) FROM ord GROUP BY 1) o ON o.cust = c.id
+	('plain_join', '{id}', 'SELECT o.id, c.name, s.store FROM ord o JOIN cust c ON c.id = o.cust JOIN staff s ON s.id = o.staff'),
+	('group_by', '{id}', 'SELECT c.id, c.name, sum(amount) FROM cust c LEFT JOIN ord o ON o.cust = c.id GROUP BY c.id'),
+	('correlated', '{id}', 'SELECT id, (SELECT sum(amount) FROM ord WHERE cust = c.id), (SELECT count(*) FROM note WHERE cust = c.id) FROM cust c'),
+	('aggregate_by_key', '{id}', 'SELECT c.id, o.sum, n.count FROM cust c LEFT JOIN (SELECT cust, sum(amount) FROM ord GROUP BY 1) o ON o.cust = c.id
 		LEFT JOIN (SELECT cust, count(*) FROM note GROUP BY 1) n ON n.cust = c.id'),
-	('aggregate_by_other', 'cust = $1', 'SELECT o.cust, sum(i.q) FROM ord o JOIN (SELECT ord, sum(qty) q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1'),
-	('same_as_lateral', 'cust = $1', 'SELECT o.cust, sum(i.q) FROM ord o, LATERAL (SELECT sum(qty) q FROM item WHERE ord = o.id) i GROUP BY 1'),
-	('store_day', 'store = $1 AND day = $2', 'SELECT s.store, date(at) AS day, sum(amount) FROM ord o JOIN staff s ON s.id = o.staff GROUP BY 1, 2'),
-	('day', 'day = $2', 'SELECT date(at + interval ''1 h'') AS day, sum(amount) FROM ord GROUP BY 1'),
-	('window_top3', 'cust = $1', 'SELECT * FROM (SELECT cust, id, row_number() OVER (PARTITION BY cust ORDER BY amount) r FROM ord) s WHERE r <= 3'),
-	('distinct_on', 'cust = $1', 'SELECT DISTINCT ON (cust) cust, id FROM ord ORDER BY cust, at DESC'),
-	('union_all', 'cust = $1', 'SELECT cust, sum(v) FROM (SELECT cust, amount v FROM ord UNION ALL SELECT cust, 1 FROM note) u GROUP BY 1'),
-	('full_totals', 'cust = $1', 'SELECT * FROM (SELECT cust, sum(amount) FROM ord GROUP BY 1) o FULL JOIN (SELECT cust, count(*) FROM note GROUP BY 1) n USING (cust)'),
-	('cte_twice', 'id = $1', 'WITH t AS (SELECT cust, amount > 50 big, count(*) n FROM ord GROUP BY 1, 2)
+	('aggregate_by_other', '{cust}', 'SELECT o.cust, sum(i.q) FROM ord o JOIN (SELECT ord, sum(qty) q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1'),
+	('same_as_lateral', '{cust}', 'SELECT o.cust, sum(i.q) FROM ord o, LATERAL (SELECT sum(qty) q FROM item WHERE ord = o.id) i GROUP BY 1'),
+	('store_day', '{store, day}', 'SELECT s.store, date(at) AS day, sum(amount) FROM ord o JOIN staff s ON s.id = o.staff GROUP BY 1, 2'),
+	('day', '{day}', 'SELECT date(at + interval ''1 h'') AS day, sum(amount) FROM ord GROUP BY 1'),
+	('window_top3', '{cust}', 'SELECT * FROM (SELECT cust, id, row_number() OVER (PARTITION BY cust ORDER BY amount) r FROM ord) s WHERE r <= 3'),
+	('distinct_on', '{cust}', 'SELECT DISTINCT ON (cust) cust, id FROM ord ORDER BY cust, at DESC'),
+	('union_all', '{cust}', 'SELECT cust, sum(v) FROM (SELECT cust, amount v FROM ord UNION ALL SELECT cust, 1 FROM note) u GROUP BY 1'),
+	('full_totals', '{cust}', 'SELECT * FROM (SELECT cust, sum(amount) FROM ord GROUP BY 1) o FULL JOIN (SELECT cust, count(*) FROM note GROUP BY 1) n USING (cust)'),
+	('cte_twice', '{id}', 'WITH t AS (SELECT cust, amount > 50 big, count(*) n FROM ord GROUP BY 1, 2)
 		SELECT c.id, x.n, y.n m FROM cust c LEFT JOIN t x ON x.cust = c.id AND x.big LEFT JOIN t y ON y.cust = c.id AND NOT y.big'),
-	('full_join', 'id = $1', 'SELECT coalesce(c.id, -o.id) AS id FROM cust c FULL JOIN ord o ON o.cust = c.id'),
-	('rank', 'id = $1', 'SELECT id, rank() OVER (ORDER BY amount) FROM ord'),
-	('time_zone', 'day = $2', 'SELECT date(paid) AS day, sum(amount) FROM ord GROUP BY 1'),
-	('varchar', 'name = $3', 'SELECT name, count(*) FROM cust WHERE id > 0 AND name <> ''a = (cust.id'' GROUP BY 1'),
-	('partitions', 'id = $1', 'SELECT c.id, count("N".cust) FROM cust c JOIN note "N" ON "N"."Odd Name" = c.name GROUP BY 1'),
-	('exists', 'id = $1', 'SELECT id FROM ord WHERE staff IN (SELECT store FROM staff)'),
-	('range', 'id = $1', 'SELECT c.id, count(*) FROM cust c JOIN staff s ON s.store > c.id GROUP BY 1');
-CREATE VIEW finding AS SELECT s.name, r.relation::regclass, r.index, r.advice FROM shape AS s, ruststream_internal.whole_reads('rs_advice',
-	format('SELECT * FROM (%s) AS v WHERE %s', s.query, replace(replace(replace(s.condition, '$1', '(SELECT 1)'), '$2', '(SELECT current_date)'), '$3', '(SELECT text ''a'')'))) AS r;
-CREATE TABLE found AS TABLE finding;
-SELECT name, coalesce(index, relation || ': ' || advice) FROM found;
-DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT index, '; ') FROM found); END $$;
-TABLE finding;
+	('full_join', '{id}', 'SELECT coalesce(c.id, -o.id) AS id FROM cust c FULL JOIN ord o ON o.cust = c.id'),
+	('rank', '{id}', 'SELECT id, rank() OVER (ORDER BY amount) FROM ord'),
+	('time_zone', '{day}', 'SELECT date(paid) AS day, sum(amount) FROM ord GROUP BY 1'),
+	('varchar', '{name}', 'SELECT name, count(*) FROM cust WHERE id > 0 AND name <> ''a = (cust.id'' GROUP BY 1'),
+	('partitions', '{id}', 'SELECT c.id, count("N".cust) FROM cust c JOIN note "N" ON "N"."Odd Name" = c.name GROUP BY 1'),
+	('exists', '{id}', 'SELECT id FROM ord WHERE staff IN (SELECT store FROM staff)'),
+	('range', '{id}', 'SELECT c.id, count(*) FROM cust c JOIN staff s ON s.store > c.id GROUP BY 1'),
+	('exists_in_result', '{id}', 'SELECT id, EXISTS (SELECT FROM ord WHERE cust = c.id) FROM cust c'),
+	('array', '{id}', 'SELECT c.id, count(*) FROM cust c JOIN item i ON i.qty = ANY (ARRAY[c.id, -c.id]) GROUP BY 1'),
+	('collation', '{name}', 'SELECT name COLLATE "POSIX" AS name, count(*) FROM cust GROUP BY 1'),
+	('window_by_other', '{id}', 'SELECT c.id, max(r) FROM cust c JOIN (SELECT staff, rank() OVER (PARTITION BY staff ORDER BY at) r FROM ord) o
+		ON o.staff = length(c.name) GROUP BY 1');
+CREATE VIEW advice AS SELECT subscription, source, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL
+	ORDER BY subscription COLLATE "C", source::text COLLATE "C";
+CREATE PROCEDURE derive_shapes() LANGUAGE plpgsql SET client_min_messages = error AS $$
+DECLARE
+	s shape;
+BEGIN
+	FOR s IN TABLE shape LOOP
+		EXECUTE format('CREATE OR REPLACE VIEW %I AS %s', 'v_' || s.name, s.query);
+		PERFORM ruststream.derive('t_' || s.name, ('v_' || s.name)::regclass, s.key, workers => 0);
+	END LOOP;
+END $$;
+BEGIN;
+CALL derive_shapes();
+TABLE advice;
+DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT i, '; ') FROM advice, string_to_table(missing_index, '; ') AS i); END $$;
+CALL derive_shapes();
+SELECT subscription, source, missing_index FROM advice WHERE missing_index IS NOT NULL;
+ROLLBACK;
 
 --
 -- Notices and ruststream.sources
@@ -60,7 +77,6 @@ CREATE TABLE film (film_id int PRIMARY KEY, title text);
 CREATE TABLE actor (actor_id int PRIMARY KEY, name text);
 CREATE TABLE film_actor (film_id int, actor_id int, PRIMARY KEY (film_id, actor_id));
 CREATE VIEW document AS SELECT film_id, title, max(name) FROM film LEFT JOIN film_actor USING (film_id) LEFT JOIN actor USING (actor_id) GROUP BY film_id;
-CREATE VIEW advice AS SELECT subscription, source, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL ORDER BY 1, source::text;
 CREATE FUNCTION search() RETURNS regclass RETURN ruststream.derive('search', 'document', '{film_id}', workers => 0);
 SELECT search();
 SELECT search();
@@ -80,44 +96,32 @@ SELECT ruststream.derive('listed', 'lists', '{film_id}', workers => 0);
 DROP TABLE listed;
 
 --
--- The statements follow the size of a table, and its indexes.
+-- An index must begin with the column, cover the rows of the view, and exist in each partition.  Sizes do not matter.
 --
-CREATE TABLE line (cust int NOT NULL, qty int) WITH (autovacuum_enabled = off);
-CREATE VIEW line_sum AS SELECT cust, sum(qty) FROM line GROUP BY 1;
-CREATE FUNCTION reads_whole(name text) RETURNS boolean RETURN (ruststream_internal.log_derived(ruststream_internal.follower(name))).reads_whole;
+CREATE TABLE line (cust int NOT NULL, qty int) PARTITION BY RANGE (qty);
+CREATE TABLE line_a PARTITION OF line FOR VALUES FROM (0) TO (10);
+CREATE TABLE line_b (qty int, cust int NOT NULL);
+ALTER TABLE line ATTACH PARTITION line_b DEFAULT;
+CREATE INDEX ON line (qty, cust);
+CREATE INDEX ON line (cust) WHERE qty > 5;
+CREATE INDEX ON line_a (cust);
+CREATE VIEW line_sum AS SELECT cust, sum(qty) FROM line WHERE qty > 0 GROUP BY 1;
 SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0);
-SELECT reads_whole('total');
-INSERT INTO line SELECT i % 500, 1 FROM generate_series(1, 10000) AS i;
+INSERT INTO line SELECT 1, i % 20 FROM generate_series(1, 1000) AS i;
 ANALYZE line;
-SELECT ruststream.run_pending('total') > 0;
-SELECT reads_whole('total');
-DELETE FROM line WHERE cust = 7;
-SELECT ruststream.run_pending('total');
-SELECT reads_whole('total');
-SELECT count(*), sum(sum) FROM total;
-CREATE INDEX ON line (cust);
-SELECT ruststream.run_pending('total');
-SELECT reads_whole('total');
+SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0);
+TABLE advice;
+CREATE INDEX ON line_b (cust) WHERE qty > 0;
+SELECT ruststream.derive('total', 'line_sum', '{cust}', workers => 0);
+TABLE advice;
 
--- For 10 keys, grouping the whole table costs as much as scanning it for each key.
-CREATE TABLE remark (line int, n int) WITH (autovacuum_enabled = off);
-CREATE TABLE subject (id int PRIMARY KEY) WITH (autovacuum_enabled = off);
-INSERT INTO remark SELECT i, 1 FROM generate_series(1, 10000) AS i;
-INSERT INTO subject SELECT generate_series(1, 10000);
-ANALYZE remark, subject;
-CREATE VIEW remarked AS SELECT * FROM subject LEFT JOIN (SELECT line AS id, sum(n), avg(n), min(n), max(n), stddev(n) FROM remark GROUP BY 1) AS r USING (id);
-SET work_mem = '64kB';
-SELECT ruststream.derive('remarks', 'remarked', '{id}', workers => 0);
-RESET work_mem;
-SELECT reads_whole('remarks');
-DROP TABLE remarks;
-
+CREATE INDEX ON staff (store);
 CREATE VIEW staff_sum AS SELECT s.store, sum(l.sum) FROM staff AS s JOIN line_sum AS l ON l.cust = s.id GROUP BY 1;
 SELECT ruststream.derive('store_total', 'staff_sum', '{store}', workers => 0);
 TABLE advice;
 DROP TABLE store_total;
 
--- A table has the name of a schema outside the path.  The text of a plan lacks the schema of the operator in NULLIF.
+-- A table has the name of a schema outside the path.
 \c - :me
 CREATE SCHEMA rs_far AUTHORIZATION advice_owner;
 \c - advice_owner
@@ -134,8 +138,17 @@ SELECT missing_index FROM advice WHERE subscription = 'called';
 DROP TABLE called, compared;
 RESET client_min_messages;
 
+-- A view is accepted although the advice cannot plan it.  The function fails only for the advice about NULL keys.
+CREATE FUNCTION picky() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN 1 / (current_setting('constraint_exclusion') <> 'on')::int;
+END $$;
+CREATE VIEW unplanned AS SELECT id + picky() AS id FROM staff;
+SELECT ruststream.derive('accepted', 'unplanned', '{id}', workers => 0);
+DROP TABLE accepted;
+
 --
--- Targets that MERGE cannot write
+-- Targets that runs cannot write
 --
 CREATE TABLE generated (cust int PRIMARY KEY, sum bigint GENERATED ALWAYS AS (cust) STORED);
 CREATE TABLE numbered (cust int PRIMARY KEY GENERATED ALWAYS AS IDENTITY, sum bigint);
@@ -153,6 +166,31 @@ DROP INDEX film_actor_actor_id_idx;
 CREATE VIEW billing AS SELECT film_id, row_number() OVER (PARTITION BY film_id ORDER BY name, actor_id) AS place, name FROM film_actor JOIN actor USING (actor_id);
 SELECT ruststream.derive('billed', 'billing', '{place, film_id}', workers => 0);
 SELECT source, missing_index FROM advice WHERE subscription = 'billed';
+
+--
+-- A new target can show rows that its view hides.
+--
+\set VERBOSITY default
+CREATE TABLE secret (id int PRIMARY KEY);
+CREATE VIEW shown AS TABLE secret;
+CREATE FUNCTION expose() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM ruststream.derive('exposed', 'shown', '{id}', workers => 0);
+	-- Only the call that creates the table reports it.
+	PERFORM ruststream.derive('exposed', 'shown', '{id}', workers => 0);
+	SET LOCAL client_min_messages = warning;
+	DROP TABLE exposed;
+END $$;
+ALTER TABLE secret ENABLE ROW LEVEL SECURITY;
+SELECT expose();
+ALTER TABLE secret DISABLE ROW LEVEL SECURITY;
+ALTER DEFAULT PRIVILEGES IN SCHEMA rs_advice GRANT SELECT ON TABLES TO PUBLIC, pg_monitor;
+SELECT expose();
+GRANT SELECT ON shown TO PUBLIC;
+SELECT expose();
+ALTER VIEW shown SET (security_invoker);
+GRANT SELECT ON secret TO pg_monitor;
+SELECT expose();
 
 \c - :me
 SET client_min_messages = warning;

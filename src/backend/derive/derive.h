@@ -11,7 +11,9 @@
  *	shape.c		notices DDL that can make the target differ from the view
  *	target.c	creates the target, and keeps its columns in step with the view
  *	sources.c	the sources, their mappings and their columns
- *	advice.c	tells the user what is slow
+ *	indexes.c	says if an index serves a condition
+ *	advice.c	finds missing indexes, and tables that each run reads completely
+ *	notices.c	reports those, and other surprises
  *	define.c	stores all that, for a call of derive or after DDL
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
@@ -126,7 +128,8 @@ typedef struct RsTracedSource
 	const char *reason; /* why it has no mappings, or why they find only a part of the run key */
 
 	/* rs_advise sets these. */
-	char *missing_index; /* CREATE INDEX statements, or NULL */
+	List *indexes;       /* the missing ones, as String nodes like "table (column)" */
+	char *missing_index; /* their CREATE INDEX statements, or NULL */
 	char *advice;        /* how to keep a run from reading the whole table, or NULL */
 } RsTracedSource;
 
@@ -144,14 +147,38 @@ extern void rs_find_sources(RsDerived *derived);
 /* Return the names of the columns of the key that a mapping finds. */
 extern List *rs_found_columns(const RsDefinition *definition, const RsMapping *mapping);
 
+/* --------------------------------------------------------------- indexes.c */
+
+/* A condition by which an index finds the rows of a table, or could find them. */
+typedef struct RsAccess
+{
+	Bitmapset *needs; /* the relations that the other side reads */
+	bool is_indexed;
+	bool is_mutable;
+	char *column; /* the table's side, for CREATE INDEX; NULL unless it is an equality */
+} RsAccess;
+
+/* Return the accesses among simplified conditions, in which the table is relation "id". */
+extern List *rs_find_accesses(Oid table, int id, List *conditions);
+
+/* Add an index for these accesses to the missing ones of a source, unless one of them has an index.
+ */
+extern void rs_require_index(RsTracedSource *source, Oid table, const List *accesses);
+
 /* ---------------------------------------------------------------- advice.c */
 
 /* Set the advice of each source.  This plans the view, so it must run as the owner. */
 extern void rs_advise(RsDerived *derived);
 
 /*
- * Report what may surprise the user of a new definition, and of a target that derive has created.
+ * Call a function in a subtransaction, and roll back.  Ignore its error, because advice must not
+ * refuse a view.  Only a cancel or a conflict with another transaction is raised.
  */
+extern void rs_try_advice(void (*work)(void *arg), void *arg);
+
+/* --------------------------------------------------------------- notices.c */
+
+/* Report what may surprise the user of a new definition, and of a target that derive created. */
 extern void rs_report_advice(const RsDerived *derived);
 extern void rs_report_exposure(const RsView *view, Oid target);
 

@@ -1,0 +1,234 @@
+/*-------------------------------------------------------------------------
+ *
+ * indexes.c
+ *	  Find the conditions by which an index could find the rows of a table, and look for that index.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/derive.h"
+
+#include "access/genam.h"
+#include "access/relation.h"
+#include "catalog/partition.h"
+#include "catalog/pg_inherits.h"
+#include "nodes/makefuncs.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "rewrite/rewriteManip.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/ruleutils.h"
+#include "utils/typcache.h"
+
+/* Return an expression or the predicate of a partition's index in terms of a scan of its table. */
+static List *
+as_scanned(List *expressions, Relation partition, Relation table, int id)
+{
+	expressions = map_partition_varattnos(expressions, 1, table, partition);
+	ChangeVarNodes((Node *) expressions, 1, id, 0);
+	return expressions;
+}
+
+/* Return true if a partition has an index that begins with the left side of a test. */
+static bool
+has_index(Relation partition, Relation table, int id, const OpExpr *test, List *conditions)
+{
+	bool fits = false;
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(partition))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+		AttrNumber number = index->rd_index->indkey.values[0];
+		Oid collation = index->rd_indcollation[0];
+		List *terms = RelationGetIndexExpressions(index);
+
+		if (number > 0)
+		{
+			Form_pg_attribute column = TupleDescAttr(partition->rd_att, number - 1);
+
+			terms = list_make1(
+				makeVar(1, number, column->atttypid, column->atttypmod, column->attcollation, 0));
+		}
+		fits |=
+			index->rd_index->indisvalid && op_in_opfamily(test->opno, index->rd_opfamily[0]) &&
+			(!OidIsValid(collation) || collation == test->inputcollid) &&
+			equal(rs_term_bare(linitial(as_scanned(terms, partition, table, id))),
+				  rs_term_bare(linitial(test->args))) &&
+			predicate_implied_by(as_scanned(RelationGetIndexPredicate(index), partition, table, id),
+								 conditions, false);
+		index_close(index, AccessShareLock);
+	}
+	return fits;
+}
+
+static bool
+is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
+{
+	Relation table = relation_open(relid, AccessShareLock);
+	bool result = true;
+	ListCell *cell;
+
+	foreach (cell, find_all_inheritors(relid, AccessShareLock, NULL))
+	{
+		Relation partition = relation_open(lfirst_oid(cell), NoLock);
+
+		if (result && partition->rd_rel->relkind == RELKIND_RELATION)
+			result = has_index(partition, table, id, test, conditions);
+		relation_close(partition, NoLock);
+	}
+	relation_close(table, NoLock);
+	return result;
+}
+
+static bool
+is_default_equality(Oid operator, const Node * term)
+{
+	Oid family = lookup_type_cache(exprType(term), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
+
+	return get_op_opfamily_strategy(operator, family) == BTEqualStrategyNumber;
+}
+
+/* Return the left side of an equality as a column of CREATE INDEX, or NULL for another test. */
+static char *
+index_column(Oid table, int id, const OpExpr *test)
+{
+	Node *term = rs_copy_node(linitial(test->args));
+	char *column;
+
+	/* An index on varchar serves the equality of text, but one on citext does not. */
+	if (is_default_equality(test->opno, rs_term_bare(term)))
+		term = rs_term_bare(term);
+	else if (!is_default_equality(test->opno, term))
+		return NULL;
+	ChangeVarNodes(term, id, 1, 0);
+	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
+	if (!IsA(term, Var))
+		column = psprintf("(%s)", column);
+	if (OidIsValid(test->inputcollid) && test->inputcollid != exprCollation(term))
+		column = psprintf("%s COLLATE %s", column, generate_collation_name(test->inputcollid));
+	return column;
+}
+
+/* What a side of a condition reads. */
+typedef struct Side
+{
+	Bitmapset *relations;
+	bool is_variable; /* it has more than constants and ordinary columns */
+} Side;
+
+static bool
+read_side(Node *node, Side *side)
+{
+	if (node == NULL)
+		return false;
+	if (IsA(node, Var))
+		side->relations = bms_add_member(side->relations, ((Var *) node)->varno);
+	side->is_variable |= IsA(node, Param) || IsA(node, SubPlan) || IsA(node, PlaceHolderVar) ||
+						 (IsA(node, Var) && ((Var *) node)->varattno <= 0);
+	return expression_tree_walker(node, read_side, side);
+}
+
+static Side
+side_of(Node *term)
+{
+	Side side = {0};
+
+	(void) read_side(term, &side);
+	return side;
+}
+
+/* Add an access if a test compares a term of the table with the key or with other relations. */
+static List *
+add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditions)
+{
+	Side own = side_of(linitial(test->args));
+	Side other = side_of(lsecond(test->args));
+	RsAccess *access;
+
+	if (own.is_variable || !bms_equal(own.relations, bms_make_singleton(id)) ||
+		bms_is_member(id, other.relations) || (other.relations == NULL && !other.is_variable))
+		return accesses;
+	access = palloc(sizeof(RsAccess));
+	*access =
+		(RsAccess){other.relations, is_indexed(table, id, test, conditions),
+				   contain_mutable_functions(linitial(test->args)), index_column(table, id, test)};
+	return access->is_indexed || access->column != NULL ? lappend(accesses, access) : accesses;
+}
+
+List *
+rs_find_accesses(Oid table, int id, List *conditions)
+{
+	List *accesses = NIL;
+	ListCell *cell;
+
+	foreach (cell, conditions)
+	{
+		const ScalarArrayOpExpr *any = lfirst(cell);
+		OpExpr test;
+
+		if (IsA(any, ScalarArrayOpExpr) && any->useOr)
+			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
+		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
+			test = *lfirst_node(OpExpr, cell);
+		else
+			continue;
+		if (is_opclause(lfirst(cell)) && bms_is_member(id, side_of(lsecond(test.args)).relations))
+		{
+			test.opno = get_commutator(test.opno);
+			test.args = list_make2(lsecond(test.args), linitial(test.args));
+		}
+		accesses = add_access(accesses, table, id, &test, conditions);
+	}
+	return accesses;
+}
+
+/* Columns come first, because an expression is often a period, which many keys share. */
+static int
+compare_columns(const ListCell *one, const ListCell *other)
+{
+	const char *left = strVal(lfirst(one));
+	const char *right = strVal(lfirst(other));
+
+	return (*left == '(') != (*right == '(') ? (*left == '(' ? 1 : -1) : strcmp(left, right);
+}
+
+static char *
+joined(const List *strings, const char *separator)
+{
+	char *result = NULL;
+	ListCell *cell;
+
+	foreach (cell, strings)
+		result = result == NULL ? strVal(lfirst(cell))
+								: psprintf("%s%s%s", result, separator, strVal(lfirst(cell)));
+	return result;
+}
+
+void
+rs_require_index(RsTracedSource *source, Oid table, const List *accesses)
+{
+	List *columns = NIL;
+	ListCell *cell;
+
+	foreach (cell, accesses)
+	{
+		const RsAccess *access = lfirst(cell);
+
+		if (access->is_indexed)
+			return;
+		if (access->column != NULL && !access->is_mutable)
+			columns = list_append_unique(columns, makeString(access->column));
+	}
+	list_sort(columns, compare_columns);
+	if (columns == NIL)
+		return;
+	source->indexes = list_append_unique(
+		source->indexes,
+		makeString(psprintf("%s (%s)", rs_relation_label(table), joined(columns, ", "))));
+	source->missing_index =
+		psprintf("CREATE INDEX ON %s", joined(source->indexes, "; CREATE INDEX ON "));
+}

@@ -1,0 +1,280 @@
+/*-------------------------------------------------------------------------
+ *
+ * notices.c
+ *	  Report what may surprise the user of a new definition or a new target.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/derive.h"
+
+#include "access/relation.h"
+#include "catalog/dependency.h"
+#include "catalog/pg_proc.h"
+#include "nodes/nodeFuncs.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+#include "utils/regproc.h"
+#include "utils/rel.h"
+#include "utils/syscache.h"
+
+static void
+report_functions(const RsView *view, const char *target)
+{
+	ListCell *cell;
+
+	foreach (cell, view->called)
+	{
+		Oid function = lfirst_oid(cell);
+
+		if (function >= FirstNormalObjectId && get_func_prokind(function) != PROKIND_AGGREGATE &&
+			!OidIsValid(getExtensionOfObject(ProcedureRelationId, function)))
+			ereport(WARNING,
+					errmsg("table %s is only right if function %s is really immutable", target,
+						   format_procedure_qualified(function)),
+					errdetail("Changes of the tables that a function reads are not followed."),
+					errhint("If it reads a table, move that query into the view."));
+	}
+}
+
+/* Add the names of the aggregates that depend on the order of their input.  Stop at an ORDER BY. */
+static bool
+find_unordered(Node *node, List **names)
+{
+	const Aggref *call = (Aggref *) node;
+
+	if (node == NULL)
+		return false;
+	if (IsA(node, Query))
+		return ((Query *) node)->sortClause != NIL ||
+			   query_tree_walker((Query *) node, find_unordered, names, 0);
+	if (IsA(node, Aggref) && call->aggorder == NIL && call->aggdistinct == NIL)
+	{
+		switch (call->aggfnoid)
+		{
+			case F_ARRAY_AGG_ANYARRAY:
+			case F_ARRAY_AGG_ANYNONARRAY:
+			case F_JSON_AGG:
+			case F_JSON_OBJECT_AGG:
+			case F_JSONB_AGG:
+			case F_STRING_AGG_BYTEA_BYTEA:
+			case F_STRING_AGG_TEXT_TEXT:
+			case F_XMLAGG:
+				*names = list_append_unique(*names, makeString(get_func_name(call->aggfnoid)));
+				break;
+			default:
+				break;
+		}
+	}
+	return expression_tree_walker(node, find_unordered, names);
+}
+
+static void
+report_aggregates(const RsView *view)
+{
+	List *names = NIL;
+	ListCell *cell;
+
+	foreach (cell, view->queries)
+	{
+		List *own = NIL;
+
+		/* Skip a view that sorts anywhere, because a sorted subquery can feed the aggregate. */
+		if (!find_unordered(lfirst(cell), &own))
+			names = list_concat_unique(names, own);
+	}
+	foreach (cell, names)
+		ereport(
+			NOTICE,
+			errmsg("view %s calls %s without ORDER BY", rs_relation_label(view->oid),
+				   strVal(lfirst(cell))),
+			errdetail("The order of the elements can change between runs, and verify reports such "
+					  "rows as different."),
+			errhint("Write %s(.. ORDER BY ..) with columns that identify an element.",
+					strVal(lfirst(cell))));
+}
+
+static void
+report_sources(const List *sources, const char *target)
+{
+	List *indexes = NIL;
+	ListCell *cell;
+
+	foreach (cell, sources)
+	{
+		const RsTracedSource *source = lfirst(cell);
+		const char *table = rs_relation_label(source->relation);
+
+		if (source->mappings == NIL && source->reason != NULL)
+			ereport(
+				NOTICE, errmsg("each change of table %s refreshes all of table %s", table, target),
+				errdetail("Its rows cannot be traced to the key, because %s.", source->reason),
+				errhint("If that is too slow, set min_interval, or move that part into a second "
+						"view on top of the derived table."));
+		if (source->advice != NULL)
+			ereport(NOTICE, errmsg("each run for table %s reads all of table %s", target, table),
+					errhint("%s", source->advice));
+		indexes = list_concat_unique(indexes, source->indexes);
+	}
+	foreach (cell, indexes)
+		ereport(NOTICE, errmsg("table %s needs an index on %s", target, strVal(lfirst(cell))),
+				errdetail("Without it, a small change can read that whole table."),
+				errhint("Run CREATE INDEX ON %s.", strVal(lfirst(cell))));
+}
+
+/* Return true if the planner has proved that a plan returns no row. */
+static bool
+is_empty(const Plan *plan)
+{
+	ListCell *cell;
+
+	if (plan == NULL)
+		return false;
+	switch (nodeTag(plan))
+	{
+		case T_Result:
+			foreach (cell, (List *) ((Result *) plan)->resconstantqual)
+			{
+				if (IsA(lfirst(cell), Const) && !DatumGetBool(((Const *) lfirst(cell))->constvalue))
+					return true;
+			}
+			break;
+		case T_Append:
+			foreach (cell, ((Append *) plan)->appendplans)
+			{
+				if (!is_empty(lfirst(cell)))
+					return false;
+			}
+			return true;
+		case T_SubqueryScan:
+			return is_empty(((SubqueryScan *) plan)->subplan);
+		case T_Agg:
+			if (((Agg *) plan)->numCols == 0 || ((Agg *) plan)->groupingSets != NIL)
+				return false;
+			break;
+		case T_NestLoop:
+			if (((Join *) plan)->jointype == JOIN_INNER && is_empty(plan->righttree))
+				return true;
+			break;
+		case T_HashJoin:
+		case T_MergeJoin:
+			return false;
+		default:
+			break;
+	}
+	return is_empty(plan->lefttree);
+}
+
+static void
+report_null_keys(void *arg)
+{
+	const RsDefinition *definition = arg;
+	ListCell *cell;
+
+	rs_use_setting("constraint_exclusion", "on");
+	rs_use_setting("enable_hashjoin", "off");
+	rs_use_setting("enable_mergejoin", "off");
+	foreach (cell, definition->key)
+	{
+		RsSelect *select = rs_select_columns(definition->view, NIL);
+		NullTest *test = makeNode(NullTest);
+
+		test->arg =
+			(Expr *) rs_column(select, 1, get_attnum(definition->view, strVal(lfirst(cell))));
+		test->nulltesttype = IS_NULL;
+		test->location = -1;
+		rs_select_where(select, (Node *) test);
+		if (!is_empty(rs_statement_plan(rs_statement_of_tree(rs_select_end(select), NULL, NULL), 1)
+						  ->planTree))
+			ereport(
+				NOTICE, errmsg("column \"%s\" of the key may be NULL", strVal(lfirst(cell))),
+				errdetail(
+					"The planner cannot rule that out, as for most expressions. Such rows are "
+					"left out of table %s.",
+					rs_relation_label(definition->target)),
+				errhint("If the view has such rows, and you need them, replace NULL by a value."));
+	}
+}
+
+void
+rs_report_advice(const RsDerived *derived)
+{
+	const char *target = rs_relation_label(derived->definition.target);
+
+	report_functions(derived->view, target);
+	report_aggregates(derived->view);
+	report_sources(derived->sources, target);
+	rs_try_advice(report_null_keys, (void *) &derived->definition);
+}
+
+/* ----------------------------------------------------------------- exposure */
+
+/* Return true if a role may read a view, and the tables that the view reads as its user. */
+static bool
+may_read(const RsView *view, Oid role)
+{
+	bool may = pg_class_aclcheck(view->oid, role, ACL_SELECT) == ACLCHECK_OK;
+	ListCell *cell;
+
+	foreach (cell, view->reads)
+	{
+		const RsRead *read = lfirst(cell);
+		Relation reader = relation_open(read->reader, AccessShareLock);
+
+		if (RelationHasSecurityInvoker(reader))
+			may &= pg_class_aclcheck(read->relation, role, ACL_SELECT) == ACLCHECK_OK;
+		relation_close(reader, NoLock);
+	}
+	return may;
+}
+
+static void
+report_grants(const RsView *view, Oid target)
+{
+	bool isnull;
+	Datum grants = SysCacheGetAttr(RELOID, SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(target)),
+								   Anum_pg_class_relacl, &isnull);
+	Oid *roles = NULL;
+	int count = isnull ? 0 : aclmembers(DatumGetAclP(grants), &roles);
+
+	for (int i = -1; i < count; i++)
+	{
+		Oid grantee = i < 0 ? ACL_ID_PUBLIC : roles[i];
+		const char *role = i < 0 ? "PUBLIC" : rs_role_label(grantee);
+
+		if (pg_class_aclcheck(target, grantee, ACL_SELECT) != ACLCHECK_OK ||
+			may_read(view, grantee))
+			continue;
+		ereport(NOTICE,
+				errmsg("%s may read table %s, but not view %s", role, rs_relation_label(target),
+					   rs_relation_label(view->oid)),
+				errdetail("The new table got the default privileges."),
+				errhint("Run REVOKE ALL ON %s FROM %s, unless you want that.",
+						rs_relation_label(target), role));
+	}
+}
+
+void
+rs_report_exposure(const RsView *view, Oid target)
+{
+	ListCell *cell;
+
+	foreach (cell, view->tables)
+	{
+		Relation table = relation_open(lfirst_oid(cell), AccessShareLock);
+
+		if (table->rd_rel->relrowsecurity)
+			ereport(
+				NOTICE,
+				errmsg("the row-level security of table %s does not protect table %s",
+					   rs_relation_label(lfirst_oid(cell)), rs_relation_label(target)),
+				errdetail("Each role that may read the new table sees all its rows."),
+				errhint("Run ALTER TABLE %s ENABLE ROW LEVEL SECURITY, and create policies for it.",
+						rs_relation_label(target)));
+		relation_close(table, NoLock);
+	}
+	report_grants(view, target);
+}
