@@ -100,10 +100,10 @@ SET LOCAL session_replication_role = replica;
 SELECT format('DROP TRIGGER %I ON %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgrelid = 'narrow_2'::regclass AND tgparentid = 0 \gexec
 TRUNCATE narrow_2;
 SELECT ruststream_internal.flush_changes() \gset
-SELECT vals FROM ruststream_internal.change WHERE writer = pg_current_xact_id();
+SELECT unnest(vals) FROM ruststream_internal.change WHERE writer = pg_current_xact_id();
 ROLLBACK;
 SQL
-is(sql($without_trigger), '{2}', 'TRUNCATE of a partition that lacks the trigger');
+is(sql($without_trigger), '2', 'TRUNCATE of a partition that lacks the trigger');
 
 $first->query_safe('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
 keys_after('item', 'INSERT INTO item VALUES (1)');

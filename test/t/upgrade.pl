@@ -113,7 +113,7 @@ my $extension_interface = $node->safe_psql('fresh', $interface);
 is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
 ALTER TABLE ruststream_internal.subscription ADD COLUMN of_another_version text;
 INSERT INTO article VALUES (1);
-SELECT vals[1] FROM ruststream_internal.change;
+SELECT unnest(vals) FROM ruststream_internal.change;
 SQL
 
 # ------------------------------------------------------------ the plain edition
