@@ -7,13 +7,14 @@
  */
 #include "postgres.h"
 
+#include "backend/change/change.h"
 #include "backend/change/run.h"
 #include "backend/compat.h"
 
-#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "common/hashfn.h"
 #include "nodes/makefuncs.h"
+#include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
@@ -142,8 +143,9 @@ read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows 
 	RsSelect *select;
 	int item;
 
-	/* The partition may have been dropped or detached since. */
-	if (!list_member_oid(find_all_inheritors(source->relation, NoLock, NULL), table))
+	/* The partition may have been dropped or detached since.  A pending DETACH still counts. */
+	LockRelationOid(table, AccessShareLock);
+	if (!list_member_oid(rs_table_and_ancestors(table), source->relation))
 		return;
 	select = rs_select_begin();
 	item = rs_from_relation(select, table, true);
