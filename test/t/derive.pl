@@ -84,7 +84,7 @@ ask($app, 'ROLLBACK');
 ask($app, 'CREATE TABLE busy (id int)');
 ask($twin, 'BEGIN; INSERT INTO busy VALUES (1)');
 ask($root, 'CREATE OR REPLACE VIEW listed AS SELECT id, name, (SELECT count(*)::int FROM busy WHERE id = j.id) AS stock FROM joined AS j');
-wait_until($node, "SELECT state FROM ruststream.status WHERE subscription = 'listing'", 'broken', 'shop');
+wait_until($node, "SELECT state FROM ruststream.status WHERE subscription = 'listing'", 'locked', 'shop');
 ask($app, 'INSERT INTO busy VALUES (2)');
 ask($twin, 'COMMIT');
 is(fresh_rows('listing'), '(1,a,1) (2,b,1)', 'its attempts to add the trigger let other writers through, and miss none of their rows');

@@ -38,7 +38,7 @@ sub keys_done { return "SELECT count(DISTINCT id) FROM call, unnest(ids) AS id W
 
 # A function that calls $gate waits while this session holds the advisory lock.  Its run does not give way there.
 ask("CREATE FUNCTION gate() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock_shared(1)'");
-my $gate = 'PERFORM gate()';
+my $gate = 'PERFORM public.gate()';
 my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
 sub close_gate { return ask('SELECT pg_advisory_lock(1)'); }
 sub open_gate { return ask('SELECT pg_advisory_unlock(1)'); }
@@ -181,7 +181,7 @@ is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_f
 
 ask(<<"SQL");
 CREATE TABLE audit (id int);
-CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN $gate; INSERT INTO audit VALUES (new.id); RETURN new; END';
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN $gate; INSERT INTO public.audit VALUES (new.id); RETURN new; END';
 CREATE TABLE counted_copy (id int PRIMARY KEY, value int, note text);
 CREATE TABLE derived_copy (LIKE counted_copy INCLUDING ALL);
 INSERT INTO counted_copy VALUES (1), (2)
@@ -232,6 +232,16 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 	catch_up($name);
 	is(ask("SELECT state $status") . '|' . ask($outcome), 'running|2|0', "$kind: they end with the lock, without a failure");
 }
+
+ask('CREATE TABLE route AS SELECT 1 AS id');
+follow('routed', 0, 'NULL', "key_query => 'SELECT id FROM changed JOIN route USING (id)'");
+catch_up('routed');
+$application->do('BEGIN; LOCK route');
+ask('INSERT INTO routed VALUES (1)');
+wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'routed'", 'status also shows the waits of a key query', 'locked');
+$application->do('COMMIT');
+catch_up('routed');
+is(ask("SELECT state FROM ruststream.status WHERE subscription = 'routed'"), 'running', 'until it has run');
 
 # ------------------------------------------------------------------ a dropped source
 

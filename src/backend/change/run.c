@@ -157,6 +157,23 @@ rs_give_way(void)
 	rs_use_setting("lock_timeout", milliseconds);
 }
 
+void
+rs_count_wait(int32 subscription)
+{
+	RsRunProgress progress;
+	RsScope scope;
+
+	if (!rs_lock_run(subscription, RS_LOCK_TAKE, ExclusiveLock, false) ||
+		rs_subscription_row_by_id(subscription) == NULL)
+		return;
+	rs_scope_begin(&scope);
+	rs_progress_read(subscription, scope.snapshot, &progress);
+	progress.waits++;
+	progress.is_changed = true;
+	rs_progress_write(subscription, &progress);
+	rs_scope_end(&scope);
+}
+
 static void
 lock_and_work(RsRun *run)
 {

@@ -298,6 +298,9 @@ extern bool rs_is_running;
 /* Wait for a lock at most a tenth of deadlock_timeout, until the nest level of settings ends. */
 extern void rs_give_way(void);
 
+/* Count in the progress that a whole run has given way.  The next take resets the count. */
+extern void rs_count_wait(int32 subscription);
+
 /* take.c and refresh.c.  They return false if there was nothing to do. */
 extern bool rs_take(RsRun *run);
 extern bool rs_refresh_range(RsRun *run);

@@ -261,6 +261,9 @@ rs_take(RsRun *run)
 {
 	Keys keys = {0};
 
+	/* Otherwise the count belongs to the work that cannot be divided. */
+	if (!run->compiled->is_consistent && !FullTransactionIdIsValid(run->progress.refresh.cause))
+		rs_end_postponement(run);
 	if (is_resting(run))
 		return false;
 	if (!run->is_alone && reads_target(run->compiled))

@@ -104,10 +104,15 @@ rs_run(RsClaim *claim)
 RsDelivered
 rs_recover_run(RsClaim *claim)
 {
+	RsEngine *engine = claim->engine;
+
 	/* The errors of keys never get here. */
-	rs_engine_forget_subscription(claim->engine);
+	rs_engine_forget_subscription(engine);
 	if (claim->error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE)
 	{
+		engine->session->begin(RS_ISOLATION_READ_COMMITTED);
+		rs_count_wait(engine->subscription_id);
+		engine->session->commit();
 		claim->outlook.was_blocked = true;
 		return (RsDelivered){.progress = RS_PROGRESS_NOTHING};
 	}
