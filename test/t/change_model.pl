@@ -447,21 +447,22 @@ sub vary_runs
 	return;
 }
 
-# Let two runs have the same key.
-sub remove_exclusion
+# Let two runs have the same key.  In the plain edition, the rows that a run deletes prevent that too.  So there, let a run
+# delete the changes that were committed while it was running.
+sub plant_defect
 {
 	if (derives())
 	{
 		configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = share_keys';
 		ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
-		return;
+		return 'without the exclusion between runs';
 	}
-	my $function = 'ruststream_internal.log_take';
-	my $definition = RuststreamNode::rows_of($killer, "SELECT pg_get_functiondef('$function'::regproc)");
+	my $definition = RuststreamNode::rows_of($killer, "SELECT pg_get_functiondef('ruststream_internal.run_once'::regproc)");
 
-	$definition =~ s/ FOR UPDATE SKIP LOCKED// or die "$function locks no slice";
+	$definition =~ s/(?=PERFORM \S+apply_settings\(former\))/DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = id;/
+	  or die 'run_once has changed';
 	$killer->do($definition);
-	return;
+	return 'if a run deletes changes that it has not taken';
 }
 
 # Return true if one of many rounds in which this subscription stalls ends with such a wrong row.
@@ -495,8 +496,9 @@ for (qw(extension plain))
 
 	if (!$wrong)
 	{
-		remove_exclusion();
-		ok(stalls_cause('index_films', qr/^by_set has/m), "$edition: without the exclusion between runs, a document becomes wrong");
+		my $defect = plant_defect();
+
+		ok(stalls_cause('index_films', qr/^by_set has/m), "$edition: $defect, a document becomes wrong");
 		ok(stalls_cause('by_view', qr/^went back/m), "$edition: and a derived row goes back") if derives();
 	}
 	close_sessions();

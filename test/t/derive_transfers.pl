@@ -109,12 +109,13 @@ my @events = (
 sub write_concurrently
 {
 	my @transactions = shuffle @_, map { transfer() } 1 .. 60;
+	my $output;
 	my $steps = int((@transactions + 2) / 3);
 	my $script = "\\set number 3 * :step + :client_id\n\\set step :step + 1\n"
 	  . join('', map { "\\if :number = $_\n" . $transactions[$_] =~ s/; /;\n/gr . ";\n\\endif\n" } 0 .. $#transactions)
 	  . "\\sleep 2 ms\n" . $read =~ s/; /;\n/gr;
 
-	IPC::Run::run([ qw(pgbench -n -c 3 -D step=0 -f - -t), $steps, $node->connstr('postgres') ], '<', \$script, '>&', \my $output)
+	IPC::Run::run([ qw(pgbench -n -c 3 -D step=0 -f - -t), $steps, $node->connstr('postgres') ], '<', \$script, '>&', \$output)
 	  or die "pgbench has failed:\n$output";
 	return;
 }
