@@ -40,7 +40,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	named integer := CASE WHEN subscription IS NOT NULL THEN ruststream_internal.follower(subscription) END;
+	named integer;
 	plans ruststream_internal.plan[] := '{}';
 	plan ruststream_internal.plan;
 	id integer;
@@ -59,7 +59,8 @@ BEGIN
 			DETAIL = 'The function could switch back to the role that has logged in.',
 			HINT = 'Connect as the owner of the subscription, without SET ROLE.';
 	END IF;
-	PERFORM ruststream_internal.flush_changes();
+	PERFORM ruststream_internal.flush_changes(), ruststream_internal.refuse_orphans(subscription);
+	named := CASE WHEN subscription IS NOT NULL THEN ruststream_internal.follower(subscription) END;
 	-- is_own includes the owner's members, but a superuser must not run the owner's code.
 	FOR id IN SELECT s.id FROM ruststream_internal.visible_subscription AS s
 		WHERE s.queue = 'ruststream_internal.change'::regclass AND s.is_own AND s.id = coalesce(named, s.id)

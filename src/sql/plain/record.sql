@@ -378,7 +378,8 @@ BEGIN
 		PERFORM set_config(warned, '', true);
 		RAISE WARNING 'changes of table % are not recorded for subscription "%"', TG_RELID::regclass, TG_ARGV[0]
 			USING ERRCODE = 'object_not_in_prerequisite_state',
-				HINT = 'Call ruststream.on_change again, or drop the table''s trigger.',
+				HINT = 'Call ruststream.on_change again, or drop the trigger. '
+					'In the original database, ruststream.definitions() returns the calls.',
 				DETAIL = CASE WHEN (ruststream_internal.subscription_of(TG_ARGV[0])).id IS NULL
 					THEN 'The subscription does not exist, as after a schema-only restore.'
 					ELSE 'The subscription does not follow the table.' END;

@@ -49,7 +49,7 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN (SELECT format('it depends on derived table %s, which is %s. Start subscription "%s" again.',
+	RETURN (SELECT format('it depends on derived table %s, which is %s. See the state of subscription "%s".',
 			d.target, t.state, s.name)
 		FROM unnest(ruststream_internal.upstream($1)) AS u (id)
 			JOIN ruststream_internal.subscription AS s ON s.id = u.id

@@ -2,26 +2,6 @@
  * on_change, unsubscribe, and the view sources.  These functions run as their caller.
  */
 
--- Return the names of the settings that affect values.  Runs use the values that the user's session had.
-CREATE OR REPLACE FUNCTION ruststream_internal.setting_names()
-RETURNS text[]
-LANGUAGE sql IMMUTABLE
-AS $$
-SELECT '{search_path, TimeZone, DateStyle, IntervalStyle, extra_float_digits, bytea_output, xmlbinary, xmloption,
-	default_text_search_config, timezone_abbreviations, lc_monetary, lc_numeric, lc_time,
-	standard_conforming_strings}'::pg_catalog.text[];
-$$;
-
--- Return these settings of this session, with the caller's search path.
-CREATE OR REPLACE FUNCTION ruststream_internal.session_settings(path text)
-RETURNS jsonb
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT jsonb_object_agg(n, current_setting(n)) || jsonb_build_object('search_path', path)
-FROM unnest(ruststream_internal.setting_names()) AS n;
-$$;
-
 -- Create or alter the subscription for a call of on_change or derive, and return its id.  "path" finds the handler.
 CREATE OR REPLACE FUNCTION ruststream_internal.subscribe_to_log(path text, name text, handler text, workers integer,
 	min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)

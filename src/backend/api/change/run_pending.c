@@ -98,6 +98,7 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 	List *ids;
 
 	check_session();
+	(void) rs_call_own("refuse_orphans", 1, fcinfo->args);
 	ids = find_own(PG_ARGISNULL(0) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
 	rs_flush_changes();
