@@ -84,6 +84,24 @@ typedef struct Step
 	RsRows *keys;
 } Step;
 
+/*
+ * Return false if a range costs nearly as much as all keys.  Ask for the second range, because
+ * without statistics the planner expects a third of all rows in one that has only one limit.
+ */
+static bool
+has_cheap_ranges(RsRun *run, const Step *first)
+{
+	const RsCompiled *compiled = run->compiled;
+	RsRange second = {.column = first->range.column, .lower = first->range.upper};
+	ListCell *cell;
+
+	if (compiled->methods->is_selective == NULL)
+		return true;
+	foreach (cell, compiled->range_columns)
+		limit_range(run, lfirst(cell), first->rows, &second);
+	return compiled->methods->is_selective(run, second);
+}
+
 static void
 choose_range(RsRun *run, void *arg)
 {
@@ -112,9 +130,7 @@ choose_range(RsRun *run, void *arg)
 			refresh->total = Max(
 				refresh->total, rs_estimate_rows(((RsKeyColumn *) lfirst(cell))->relation, &pages));
 	}
-	if (step->range.lower == NULL && step->range.upper != NULL &&
-		compiled->methods->is_selective != NULL &&
-		!compiled->methods->is_selective(run, step->range))
+	if (step->range.lower == NULL && step->range.upper != NULL && !has_cheap_ranges(run, step))
 		step->range.upper = NULL;
 }
 
@@ -165,7 +181,7 @@ advance(RsRun *run, const Step *step, int64 duration)
 	if (step->range.upper == NULL)
 	{
 		if (run->is_alone)
-			compiled->pace.page_time = refresh->duration / rs_source_pages(run);
+			rs_note_time_of_all(run, refresh->duration);
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
 		if (run->is_alone && OidIsValid(compiled->target))
 			rs_waiting_hasten(run);

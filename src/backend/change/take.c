@@ -70,7 +70,7 @@ time_of_cheaper_whole(const RsRun *run, int64 keys)
 
 	if (!OidIsValid(run->compiled->target) || keys <= rs_short_run_keys(run))
 		return 0;
-	time = run->compiled->pace.page_time * rs_source_pages(run);
+	time = rs_time_of_all(run);
 	return time < rs_time_of_keys(run, keys) ? time : 0;
 }
 
@@ -91,7 +91,7 @@ write_whole(RsRun *run, void *arg)
 	error = rs_write_range(run, (RsRange){0}, cause, &rows);
 	if (error != NULL)
 		ReThrowError(error);
-	run->compiled->pace.page_time = (rs_steady_now() - began) / rs_source_pages(run);
+	rs_note_time_of_all(run, rs_steady_now() - began);
 	rs_end_postponement(run);
 	refresh->next_cause = InvalidFullTransactionId;
 	if (FullTransactionIdIsValid(refresh->cause))
@@ -190,7 +190,8 @@ take_and_write(RsRun *run, void *arg)
 	if (keys->taken.wants_all)
 		rs_refresh_request(run, keys->taken.cause);
 	all = keys->bulk->count == 0 ? keys->live : unite(run, list_make2(keys->live, keys->bulk));
-	if (time_of_cheaper_whole(run, all->count) > 0)
+	if (time_of_cheaper_whole(run, all->count) > 0 ||
+		(all->count > rs_short_run_keys(run) && is_most_of_target(run, all->count)))
 		write_whole(run, keys);
 	else
 		write_in_pieces(run, all, keys->taken.cause);

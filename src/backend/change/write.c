@@ -20,6 +20,9 @@
 /* Without a timeout, a take of a derived table writes this many keys, however slow they seem. */
 #define FEWEST_SHORT_RUN_KEYS 100
 
+/* Smaller sources say nothing about the time that they will take when they have grown. */
+#define FEWEST_MEASURED_PAGES 20
+
 /* --------------------------------------------------------------------- pace */
 
 /*
@@ -67,10 +70,10 @@ rs_time_of_keys(const RsRun *run, int64 keys)
 	return rs_portion_time(run) * keys / run->compiled->pace.portion_keys;
 }
 
-double
-rs_source_pages(const RsRun *run)
+static double
+source_pages(const RsRun *run)
 {
-	double total = 10; /* even empty tables take some time */
+	double total = 0;
 	ListCell *cell;
 
 	foreach (cell, run->compiled->sources)
@@ -81,6 +84,20 @@ rs_source_pages(const RsRun *run)
 		total += pages;
 	}
 	return total;
+}
+
+double
+rs_time_of_all(const RsRun *run)
+{
+	return run->compiled->pace.page_time * source_pages(run);
+}
+
+void
+rs_note_time_of_all(RsRun *run, int64 duration)
+{
+	double pages = source_pages(run);
+
+	run->compiled->pace.page_time = pages >= FEWEST_MEASURED_PAGES ? duration / pages : 0;
 }
 
 /* ------------------------------------------------------------------ writing */

@@ -19,6 +19,7 @@
 #include "nodes/makefuncs.h"
 #include "parser/parsetree.h"
 #include "utils/builtins.h"
+#include "utils/guc.h"
 #include "utils/lsyscache.h"
 
 /* A refresh goes through ranges if its first one costs at most this part of the whole view. */
@@ -186,9 +187,16 @@ static bool
 is_selective(RsRun *run, RsRange range)
 {
 	const RsDefinition *definition = &((const Writer *) run->compiled->data)->definition;
+	int nest_level = NewGUCNestLevel();
+	bool is_cheap;
 
-	return cost_of_range(definition, range) <=
-		   SELECTIVE_COST * cost_of_range(definition, (RsRange){0});
+	/* Count only rows.  Without statistics, each row of a range seems to cost a page of its own. */
+	rs_use_setting("random_page_cost", "0");
+	rs_use_setting("seq_page_cost", "0");
+	is_cheap = cost_of_range(definition, range) <=
+			   SELECTIVE_COST * cost_of_range(definition, (RsRange){0});
+	AtEOXact_GUC(false, nest_level);
+	return is_cheap;
 }
 
 static const RsMethods methods = {.map = rs_map_traced,
