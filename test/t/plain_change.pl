@@ -161,6 +161,9 @@ is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be
 is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream_internal.change), count(*) FROM pg_proc WHERE proname ~ '^recorder_'}),
 	'0|0', 'work deletes a subscription with its last source');
 
+like(run_as('app', "\\set VERBOSITY verbose\nSELECT ruststream.on_change('seen', 'see', key_query => 'SELECT 1', workers => 2)"),
+	qr/^ERROR:  0A000: several workers/, 'a second worker is refused');
+
 for my $call (q{derive('copy', 'keys', '{key}')}, q{verify('seen')})
 {
 	my (undef, undef, $error) = $node->psql('shop', "CREATE TEMP VIEW keys AS TABLE seen; SELECT ruststream.$call", extra_params => [qw(-U app -v VERBOSITY=verbose)]);

@@ -201,7 +201,7 @@ is(run_as('app', 'INSERT INTO item VALUES (7)', map({ "CALL ruststream.drain('$_
 is(run_as('app', 'SELECT ruststream.definitions()'), $definitions, 'the upgrade keeps the definitions');
 is(run_as('app', q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('obsolete', 'pause', 'of_the_user', 'install') ORDER BY proname}),
 	"ruststream.of_the_user()\nruststream.pause(text)", 'it drops only obsolete routines');
-is(run_as($superuser, $next =~ s/\.added\b/.later/gr, $exposed), '', 'after upgrades by a member and a superuser, the owner has all objects');
+is(run_as($superuser, $next =~ s/ruststream\w*\.\Kadded\b/later/gr, $exposed), '', 'after upgrades by a member and a superuser, the owner has all objects');
 run_as('app', q{CALL ruststream.work('0 s')});
 test_grants('upgraded');
 like(run_as('app', $script), qr/^ERROR:  ruststream 99 is installed, which is newer/, 'an older file is refused');
