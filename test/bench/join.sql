@@ -78,7 +78,7 @@ CREATE FUNCTION measure_workers(subscription text) RETURNS SETOF text LANGUAGE s
 			UNION ALL SELECT measure('workers ' || workers, round, 'wall', 'UPDATE item SET price = price + 1 WHERE id <= ' || :writes / 8, :'wait')) AS s (statement);
 END;
 
-CREATE VIEW figures AS SELECT what, coalesce(round(value, digits) || unit, 'too short') AS figure FROM (VALUES
+CREATE VIEW figures AS SELECT what, coalesce(round(value, digits) || unit, CASE what WHEN 'workers' THEN '' ELSE 'too short' END) AS figure FROM (VALUES
 	('fill', figure('{fill}', '{set-based fill}'), 1, ''),
 	('writer', figure('{writer}', '{bare writer}'), 2, ''),
 	('catching up', figure('{writer, catching up}', '{bare writer, set-based update}'), 2, ''),

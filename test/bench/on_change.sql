@@ -27,7 +27,8 @@ BEGIN
 	PERFORM max(md5(repeat(id::text, 1000) || i)) FROM unnest(ids) AS id, generate_series(1, 100) AS i;
 END $$;
 SELECT ruststream.on_change('item', 'compute', backfill => false);
-SELECT measure_workers('compute') \gexec
+-- The plain SQL edition has only one worker.
+SELECT measure_workers('compute') WHERE EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') \gexec
 SELECT ruststream.unsubscribe('compute');
 
 \o

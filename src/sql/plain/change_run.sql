@@ -305,11 +305,6 @@ BEGIN
 	run := ruststream_internal.run_once(state.plan, false, coalesce(state.turn, 0));
 	state.turn := run.turn;
 	IF run.done IS NULL THEN
-		-- Keys that have given way may be resting.  drain waits for them.
-		IF (ruststream_internal.first_waiting(id, 'split', 'infinity')).lane IS NOT NULL THEN
-			state.is_idle := state.is_work;
-			PERFORM pg_sleep(0.005);
-		END IF;
 		RETURN state;
 	END IF;
 	state.acked := coalesce(state.acked, 0) + run.done;

@@ -33,8 +33,8 @@ AS $$
 BEGIN
 	RETURN ruststream_internal.can_take(id, is_inline) OR EXISTS (
 		SELECT FROM ruststream_internal.waiting AS w
-		WHERE w.subscription_id = id AND w.lane IN ('bulk', 'live', 'split')) OR EXISTS (
-		SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = id AND w.lane = 'failed'
+		WHERE w.subscription_id = id AND w.lane IN ('bulk', 'live')) OR EXISTS (
+		SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = id AND w.lane IN ('failed', 'split')
 			AND w.due <= (SELECT CASE WHEN is_inline THEN 'infinity' ELSE clock_timestamp() END));
 END $$;
 
@@ -207,8 +207,8 @@ BEGIN
 			ruststream_internal.left(nullif(error.hint, ''), 2000), ruststream_internal.left(error.context, 2000));
 		portion[1] := w;
 	ELSIF size = 1 THEN
-		-- Rest after repeated waits, so that the session has time for other keys.
-		w.due := w.due + least(w.waits, 10) * interval '10 ms';
+		-- Rest after repeated waits for a lock, so that the session has time for other keys.
+		w.due := w.due + least(w.waits, 10) * CASE error.code WHEN '55P03' THEN interval '10 ms' ELSE '0' END;
 		w.waits := w.waits + 1;
 		portion[1] := w;
 	END IF;
