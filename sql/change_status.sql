@@ -22,9 +22,9 @@ SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, ret
 TABLE shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '1');
 CALL ruststream.drain('items', 1);
-TABLE shown;
+SELECT ready, progress, has_time FROM shown;
 SELECT ruststream.pause('items');
-TABLE shown;
+SELECT ready, progress, has_time FROM shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '99');
 SELECT ruststream.resume('items');
 CALL ruststream.drain('items');

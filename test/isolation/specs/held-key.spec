@@ -37,15 +37,15 @@ teardown
 session writer
 setup { DO $$ BEGIN PERFORM pg_advisory_lock(1); END $$; }
 step old { INSERT INTO film VALUES (1, 'old'); }
-step held { CALL await($$EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)$$); }
+step held { CALL await($$EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND NOT granted)$$); }
 step new { UPDATE film SET title = 'new'; }
 step second { CALL ruststream.drain('index_film'); }
 step added { CALL await('count(*) = 2 FROM ruststream_internal.waiting'); }
 step release { DO $$ BEGIN PERFORM pg_advisory_unlock(1); END $$; }
 
 session first
-step first { CALL ruststream.drain('index_film'); }
+step first { DO $$ BEGIN CALL ruststream.drain('index_film'); PERFORM pg_advisory_xact_lock_shared(1); END $$; }
 step wait { CALL ruststream.wait_for('index_film'); }
 step result { TABLE document; }
 
-permutation old first(*, release) held new second added release wait result
+permutation old first held new second added release wait result
