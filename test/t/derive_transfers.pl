@@ -25,6 +25,7 @@ deadlock_timeout = 20ms
 log_statement = none
 client_min_messages = error
 jit = off
+cpu_tuple_cost = 1 # so that a refresh of these small tables goes through ranges
 CONF
 my $session = $node->open_session('postgres');
 
