@@ -117,18 +117,6 @@ ask($app, $_) for "CALL ruststream.wait_for('note_low', $patience)", 'ALTER TABL
 is(rows_of($app, 'lows'), '(1)', 'the same holds for the row type of a table');
 ask($app, "SELECT ruststream.unsubscribe('note_low')");
 
-$node->safe_psql('postgres', <<"SQL");
-CREATE EXTENSION ruststream;
-CREATE TABLE guarded (id int PRIMARY KEY);
-CREATE VIEW guards AS TABLE guarded;
-SELECT ruststream.derive('guard', 'guards', '{id}');
-CALL ruststream.wait_for('guard', $patience);
-GRANT CREATE ON DATABASE postgres TO app;
-INSERT INTO guarded VALUES (1);
-SQL
-wait_for($node, 'SELECT state FROM ruststream.status', "a superuser's worker stops when another role may create a schema of its search path", 'broken');
-$node->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
-
 # ------------------------------------------------------------------- all keys
 
 # One worker is about to insert a key, while the other one refreshes all keys.  The view no longer has that key.

@@ -125,7 +125,7 @@ my $original = stored('shop');
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
 is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
-	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '7|0', 'the owner may read all dumped tables, and none has row-level security');
+	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '10|0', 'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
@@ -214,9 +214,9 @@ like(sql('app', 'damaged', 'SELECT ruststream.definitions()'), qr/^SELECT .*hand
 # The restored table numbers its columns differently, because one was dropped.
 shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.dump', 'a superuser restores the dump into the same database');
 is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
-sql('app', 'shop', 'SELECT ruststream.resume()');
+my $resumer = sql('app', 'shop', 'SELECT pg_current_xact_id() FROM ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT bool_and(writer::xid = xmin AND cause = writer) FROM ruststream_internal.change'), 't',
+is(sql($superuser, 'shop', 'SELECT DISTINCT writer, cause FROM ruststream_internal.change'), "$resumer|$resumer",
 	'restored entries have no former transaction ids');
 is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
 	'the restored changes are handled, and new ones are recorded with the right column');
