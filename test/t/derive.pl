@@ -229,4 +229,22 @@ fresh_rows('initial');
 ask($app, $_) for "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')", 'INSERT INTO word VALUES (chr(233))';
 is(fresh_rows('initial'), '(233)', 'a worker notices that another collation has taken the name of a column\'s');
 
+# ------------------------------------------------------------ a load without statistics
+
+ask($app, <<'SQL');
+CREATE SEQUENCE rows_read;
+CREATE FUNCTION is_read(int) RETURNS boolean IMMUTABLE COST 0.01 LANGUAGE plpgsql AS $$ BEGIN RETURN nextval('public.rows_read') > 0; END $$;
+CREATE TABLE customer (id int PRIMARY KEY) WITH (autovacuum_enabled = off);
+CREATE TABLE purchase (id int PRIMARY KEY, customer_id int) WITH (autovacuum_enabled = off);
+CREATE INDEX ON purchase (customer_id);
+CREATE VIEW bought AS SELECT c.id, count(p.id) FROM customer AS c LEFT JOIN purchase AS p ON is_read(p.id) AND p.customer_id = c.id GROUP BY c.id;
+SELECT ruststream.derive('purchases', 'bought', '{id}')
+SQL
+fresh_rows('purchases');
+ask($app, $_) for 'VACUUM customer, purchase', 'INSERT INTO customer VALUES (0); INSERT INTO purchase VALUES (0, 0)';
+fresh_rows('purchases');
+ask($app, 'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO purchase SELECT i, i % 2000 FROM generate_series(1, 10000) AS i');
+fresh_rows('purchases');
+cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 500000, 'a load does not use the plans for empty sources, which read all rows per key');
+
 done_testing();
