@@ -161,6 +161,19 @@ is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be
 is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream_internal.change), count(*) FROM pg_proc WHERE proname ~ '^recorder_'}),
 	'0|0', 'work deletes a subscription with its last source');
 
+is(run_as('app', <<'SQL'), '1,2', 'a key that waited for a function with fewer arguments is skipped');
+CREATE TABLE pair (a int PRIMARY KEY, b int);
+CREATE FUNCTION one(a int) RETURNS void LANGUAGE sql AS 'SELECT 1 / 0';
+CREATE FUNCTION two(a int, b int) RETURNS void LANGUAGE sql AS $$INSERT INTO seen VALUES (concat(a, ',', b))$$;
+TRUNCATE seen;
+INSERT INTO pair VALUES (1, 2);
+SELECT FROM ruststream.on_change('pair', 'one', retry_delay => '1 h');
+CALL ruststream.drain('one');
+SELECT FROM ruststream.on_change('pair', 'two', key => '{a, b}', name => 'one');
+SELECT FROM ruststream.run_pending('one');
+TABLE seen;
+SQL
+
 like(run_as('app', "\\set VERBOSITY verbose\nSELECT ruststream.on_change('seen', 'see', key_query => 'SELECT 1', workers => 2)"),
 	qr/^ERROR:  0A000: several workers/, 'a second worker is refused');
 

@@ -120,7 +120,7 @@ BEGIN
 		ruststream_internal.list('c%1$s::%2$s', plan.key_types), q, ruststream_internal.list('c%s', plan.key_types));
 END $$;
 
--- Return what an outdated plan of a subscription can be told by.
+-- Return a text that changes with a subscription's function, settings and key queries.
 CREATE OR REPLACE FUNCTION ruststream_internal.plan_version(id integer)
 RETURNS text
 LANGUAGE plpgsql STABLE
@@ -153,12 +153,15 @@ BEGIN
 		FROM unnest(f.proargtypes::oid[], ruststream_internal.key_types_of(f.oid)::oid[])
 				WITH ORDINALITY AS a (type, key_type, n)
 			JOIN pg_type AS t ON t.oid = a.type, format_type(a.key_type, -1) AS k (type);
-	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.
-	plan.call := format('SELECT %s.%I(%s) FROM (SELECT DISTINCT * FROM (%s) AS k ORDER BY %s) AS k',
+	-- The keys are sorted, so that concurrent transactions tend to lock rows in the same order.  A key that waited for
+	-- a former function may lack a column.
+	plan.call := format(
+		'SELECT %s.%I(%s) FROM (SELECT DISTINCT * FROM (%s) AS k WHERE ROW(k.*) IS NOT NULL ORDER BY %s) AS k %s',
 		f.pronamespace::regnamespace, f.proname,
 		ruststream_internal.list(
 			CASE WHEN plan.takes_arrays THEN 'pg_catalog.array_agg(k.c%s)::%s' ELSE 'k.c%s::%s' END, declared),
-		ruststream_internal.unpack(plan.key), ruststream_internal.list('%s', declared));
+		ruststream_internal.unpack(plan.key), ruststream_internal.list('%s', declared),
+		CASE WHEN plan.takes_arrays THEN 'HAVING pg_catalog.count(*) OPERATOR(pg_catalog.>) 0' END);
 	RETURN plan;
 END $$;
 
