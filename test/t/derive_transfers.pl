@@ -134,9 +134,10 @@ sub mistakes
 	} @targets);
 }
 
-# SIGKILL restarts the whole server.  It hits a run that has written some of its keys, and waits for another.
+# SIGKILL restarts the whole server.  It hits the run for this change of account 999, after the run has written its rows.
 sub crash
 {
+	my ($change) = @_;
 	my $offset = -s $node->logfile;
 	my $holder = $node->open_session('postgres');
 	my $waiting = "FROM pg_stat_activity WHERE $is_running AND wait_event = 'advisory'";
@@ -145,7 +146,7 @@ sub crash
 		'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
 		CREATE OR REPLACE TRIGGER stall AFTER UPDATE ON consistent_balances FOR EACH ROW WHEN (NEW.id = 999) EXECUTE FUNCTION stall()});
 	$holder->do('SELECT pg_advisory_lock(1)');
-	ask('UPDATE account SET balance = balance + CASE WHEN id <= 500 THEN 1 ELSE -1 END, version = version + 1');
+	ask($change);
 	wait_until($node, "SELECT count(*) $waiting", 1);
 	ask($read);
 	kill 'KILL', ask("SELECT pid $waiting");
@@ -164,8 +165,8 @@ for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 20 : 2))
 	configure('ruststream.key_limit = ' . ($round % 2 ? 40 : pick(10, 150, 100000)));
 	write_concurrently(map { $_->() } @events);
 	$wrong = mistakes();
-	next if $wrong || $round % 5;
-	crash();
+	next if $wrong || $round % 5 != 2;
+	crash($round % 2 ? 'UPDATE account SET balance = balance + id % 2 * 2 - 1, version = version + 1' : 'CALL transfer(1, 999, 1)');
 	$wrong = mistakes();
 }
 is($wrong, '', 'with consistent, the sum is always zero, and all targets equal their views after each round') or diag "MODEL_SEED=$seed";

@@ -31,7 +31,8 @@ write_and_check(void *arg)
 
 /*
  * If such a write has ended its process, raise an error in its place.  The run then divides its
- * keys until each is alone, and the fatal key waits like any other that fails.
+ * keys until each is alone, and the fatal key waits like any other that fails.  With
+ * "consistent" nothing is divided, so the whole take fails once, and waits in the same way.
  */
 static void
 watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *), void *arg)
@@ -49,7 +50,7 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&shown, keys);
 	was_fatal = keys > 1 ? rs_ends_of_batch(subscription->id) : rs_ends_in_a_row() > 0;
-	if (keys == 1)
+	if (keys == 1 || run->compiled->is_consistent)
 		rs_ends_forget(subscription->id, first_key);
 	if (was_fatal)
 		ereport(ERROR, errcode(ERRCODE_CRASH_SHUTDOWN),
