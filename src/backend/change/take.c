@@ -187,8 +187,13 @@ take_and_write(RsRun *run, void *arg)
 		write_whole(run, keys);
 		return;
 	}
+	/* A separate refresh would call the function a second time for the keys that have changed. */
 	if (keys->taken.wants_all)
-		rs_refresh_request(run, keys->taken.cause);
+	{
+		all = rs_rows_create(&run->scope, run->compiled->key->columns);
+		run->compiled->methods->list_range(run, (RsRange){0}, all);
+		keys->bulk = rs_rows_distinct(&run->scope, all->columns, list_make2(all, keys->bulk));
+	}
 	all = keys->bulk->count == 0 ? keys->live : unite(run, list_make2(keys->live, keys->bulk));
 	if (time_of_cheaper_whole(run, all->count) > 0 ||
 		(all->count > rs_short_run_keys(run) && is_most_of_target(run, all->count)))
