@@ -24,6 +24,10 @@ class _Recorder(Runner):
     ) -> None:
         self.results.append((delivery, error, has_ended))
 
+    def may_log(self, name: str) -> bool:
+        """Log every failure in a test."""
+        return True
+
 
 def _query(adapter: Adapter, query: Any, values: Any = None) -> list[Any]:
     with adapter.connection() as connection:
