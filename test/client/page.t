@@ -175,7 +175,7 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a sc
 $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') }, 1, '.. and has run');
 
-app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)',
+app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
 	q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 	q{CALL ruststream.drain('items', 1)});
 $browser->go("$place#");
@@ -184,8 +184,9 @@ is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and 
 $browser->click('a[href="#items"]');
 ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
 shows('.progress', qr/25 % \S+ [\d.,]+ \w+ left/, '.. with the remaining time');
-$browser->type('input[name=id]', "40\n");
-ok($browser->wait_for(q{/^Key 40 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
+app('INSERT INTO item VALUES (41)');
+$browser->type('input[name=id]', "41\n");
+ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
 app(q{CALL ruststream.drain('items')});
 ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
 
