@@ -78,6 +78,7 @@ wait_for($node, keys_done('picky'), 'one failing key among a thousand does not k
 wait_for($node, "SELECT string_agg(DISTINCT id || ' ' || message, ', ') FROM ruststream.failure WHERE subscription = 'picky' HAVING max(attempt) > 1",
 	'only that key has failures, and it is tried again', '617 not this one');
 like(error_of("CALL ruststream.wait_for('picky', '10 ms')"), qr/Key 617 has failed: not this one/, 'wait_for names the failing key');
+wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'picky'", 'status shows that it keeps failing', 'failing');
 ask('UPDATE picky SET value = 1 WHERE id = 617');
 catch_up('picky');
 is(ask(keys_done('picky')), 1000, 'wait_for returns when the key has succeeded');

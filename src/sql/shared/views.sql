@@ -66,7 +66,9 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
 					ELSE 'a session that calls ruststream.work' END]
-			WHEN (c.failing_until > clock_timestamp() AND d.ready > 0 OR b.failures >= 3)
+			WHEN b.failures >= 3 AND s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain' THEN
+				ARRAY['failing', 'keys keep failing, and wait longer each time (fix what ruststream.failure says)']
+			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix what ruststream.failure says, then resume)']
