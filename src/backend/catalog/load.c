@@ -414,8 +414,8 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a consistent derived table cannot have a timeout or several workers"),
 				errdetail("Its runs are never split."),
-				errhint("Reset timeout and workers with ruststream.alter_subscription, or leave "
-						"out consistent."));
+				errhint("Leave out either consistent, or timeout and workers. Reset earlier "
+						"settings with ruststream.alter_subscription."));
 	if (derived != NULL)
 		bind_relation(subscription, derived, RS_DERIVED_TARGET);
 	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_VIEW))

@@ -38,7 +38,7 @@ BEGIN
 	ELSIF queue <> 'ruststream_internal.change'::regclass THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('subscription "%s" does not follow the changes of a table', subscription),
-			HINT = 'Name a subscription that ruststream.on_change has created.';
+			HINT = 'Name a subscription of ruststream.derive or ruststream.on_change.';
 	END IF;
 END $$;
 

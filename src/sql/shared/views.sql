@@ -71,10 +71,11 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
-				|| '(fix what ruststream.failure says, then resume)']
+				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
-			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
+			WHEN n.no_workers = 'plain' THEN
+				ARRAY['external', 'runs only while a session calls ruststream.work or ruststream.drain']
 			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']

@@ -23,7 +23,7 @@ rs_follower(const char *name)
 		rs_objects(false)->change)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("subscription \"%s\" does not follow the changes of a table", name),
-				errhint("Name a subscription that ruststream.on_change has created."));
+				errhint("Name a subscription of ruststream.derive or ruststream.on_change."));
 	return id;
 }
 
