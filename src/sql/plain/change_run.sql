@@ -17,6 +17,7 @@ AS $$
 DECLARE
 	query pg_catalog.text := ruststream_internal.mapping(plan, model.source_id, model.part, items IS NULL);
 	keys pg_catalog.text[];
+	was_empty boolean;
 BEGIN
 	model.source_id := NULL;
 	model.part := NULL;
@@ -29,7 +30,7 @@ BEGIN
 		IF cardinality(keys) > 1000 THEN
 			model.lane := 'bulk';
 		END IF;
-		PERFORM ruststream_internal.add_waiting(model, keys);
+		was_empty := ruststream_internal.add_waiting(model, keys, was_empty);
 	END LOOP;
 END $$;
 

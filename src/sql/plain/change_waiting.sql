@@ -91,9 +91,12 @@ END $$;
  * Add distinct items to the set, with the other fields of "model".  An item that waits already keeps its row and its
  * oldest cause.  A live change moves it out of the bulk lane.  If it has failed, it is due now, because the change may
  * have removed the reason.
+ *
+ * If the set "was_empty", no item is looked up.  Pass the result on to the calls for further, different items.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.add_waiting(model ruststream_internal.waiting, items text[])
-RETURNS void
+CREATE OR REPLACE FUNCTION ruststream_internal.add_waiting(model ruststream_internal.waiting, items text[],
+	INOUT was_empty boolean DEFAULT NULL)
+RETURNS boolean
 LANGUAGE plpgsql
 SET enable_seqscan = off
 SET enable_bitmapscan = off
@@ -104,13 +107,15 @@ SET plan_cache_mode = force_generic_plan
 SET jit = off
 AS $$
 BEGIN
+	was_empty := coalesce(was_empty,
+		NOT EXISTS (SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = model.subscription_id));
 	WITH item AS (
 		SELECT i::text[] AS vals, h.hash, t.*
 		FROM unnest(items) AS i CROSS JOIN LATERAL (SELECT coalesce(hashtext(i), 0)) AS h (hash) LEFT JOIN LATERAL (
 			-- The order selects the index on the hash.
 			SELECT w.ctid AS twin, w.lane = 'bulk' AND model.lane = 'live' AS is_faster
 			FROM ruststream_internal.waiting AS w
-			WHERE w.subscription_id = model.subscription_id AND w.hash BETWEEN h.hash AND h.hash
+			WHERE NOT was_empty AND w.subscription_id = model.subscription_id AND w.hash BETWEEN h.hash AND h.hash
 				AND (w.source_id, w.part, w.vals::text) IS NOT DISTINCT FROM (model.source_id, model.part, i)
 			ORDER BY w.hash LIMIT 1) AS t ON true),
 	merged AS (
