@@ -331,7 +331,7 @@ typedef struct RsTries
  */
 extern TimestampTz rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error);
 
-/* The same for work that cannot be divided: a refresh, or a take with "consistent". */
+/* The same for work that cannot be split: a refresh, or a take with "consistent". */
 extern void rs_postpone(RsRun *run, const ErrorData *error);
 extern void rs_end_postponement(RsRun *run);
 

@@ -132,7 +132,10 @@ write_soon(RsRun *run, Keys *keys)
 		OidIsValid(run->compiled->target))
 		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)));
 	else
-		rs_write_or_add(run, keys->bulk, taken->cause, taken->oldest);
+		rs_waiting_add_keys(run, keys->bulk,
+							(RsWaitingKey){.lane = RS_LANE_BULK,
+										   .due = taken->oldest,
+										   .tries.cause = taken->cause});
 }
 
 static void
@@ -267,7 +270,7 @@ rs_take(RsRun *run)
 {
 	Keys keys = {0};
 
-	/* Otherwise the count belongs to the work that cannot be divided. */
+	/* Otherwise the count belongs to the work that cannot be split. */
 	if (!run->compiled->is_consistent && !FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_end_postponement(run);
 	if (is_resting(run))

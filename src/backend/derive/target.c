@@ -197,7 +197,7 @@ rename_column(Oid target, char *from, char *to)
 static char *
 type_of(Form_pg_attribute column)
 {
-	bits16 flags = column->atttypid >= FirstNormalObjectId ? FORMAT_TYPE_FORCE_QUALIFY : 0;
+	uint16 flags = column->atttypid >= FirstNormalObjectId ? FORMAT_TYPE_FORCE_QUALIFY : 0;
 	char *type = format_type_extended(column->atttypid, column->atttypmod,
 									  FORMAT_TYPE_TYPEMOD_GIVEN | flags);
 

@@ -4,7 +4,7 @@
 
 /*
  * How often the work of each subscription has failed or given way in a row.  "failure" is a sentence about the key that
- * has failed most often.  is_stopped is true if work fails that cannot be divided, so that no key gets past it.
+ * has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
  */
 CREATE OR REPLACE VIEW ruststream_internal.setback WITH (security_barrier) AS
 SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
@@ -205,7 +205,7 @@ BEGIN
 	RETURN CASE
 		WHEN hit.lane IS NULL THEN ARRAY['finished', format('No committed change waits for key %s.', key)]
 		WHEN p.failures > 0 AND hit.lane <> 'failed' THEN
-			ARRAY['failed', format('Key %s may be in a run that cannot be divided, and has failed%s.', key, error)]
+			ARRAY['failed', format('Key %s may be in a run that cannot be split, and has failed%s.', key, error)]
 		WHEN hit.vals IS NULL THEN
 			ARRAY['unmapped', format('Key %s may be among waiting changes whose keys are not known here: '
 				'a backfill, a refresh, or rows for a key_query.', key)]

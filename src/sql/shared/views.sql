@@ -50,7 +50,7 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN b.waits >= 3 THEN
 				ARRAY['locked', 'its runs keep giving way to another session that holds a lock (see pg_locks)']
 			WHEN b.is_stopped THEN
-				ARRAY['failing', 'a run that cannot be divided has failed, so the result stays as it was '
+				ARRAY['failing', 'a run that cannot be split has failed, so the result stays as it was '
 					|| '(fix what last_error says)']
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
 				ARRAY['no_slot',
