@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nclient_min_messages = warning");
+my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nlog_lock_waits = on\nclient_min_messages = warning");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $session = $node->open_session('postgres');
 
@@ -222,7 +222,7 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 		open_gate();
 		$application->pg_result;
 		catch_up($name);
-		unlike(slurp_file($node->logfile, $offset), qr/deadlock detected/, "$kind: a run gives way to $conflict->[0]");
+		unlike(slurp_file($node->logfile, $offset), qr/detected deadlock/, "$kind: a run gives way to $conflict->[0]");
 		is(ask($outcome), '2|0', "$kind: it is repeated, and that is no failure");
 	}
 

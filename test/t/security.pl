@@ -215,7 +215,7 @@ CREATE FUNCTION twice(int) RETURNS int LANGUAGE sql IMMUTABLE RETURN CASE WHEN m
 CREATE OPERATOR ## (RIGHTARG = int, FUNCTION = twice);
 CREATE TABLE item (id int PRIMARY KEY, kind int);
 CREATE TABLE kind (id int PRIMARY KEY, size code);
-CREATE VIEW sized AS SELECT i.id, k.size FROM item AS i JOIN kind AS k ON k.id = twice(## i.kind)::code;
+CREATE VIEW sized AS SELECT i.id, gate(k.size)::code AS size FROM item AS i JOIN kind AS k ON k.id = twice(## i.kind)::code;
 CREATE TABLE size (id int PRIMARY KEY, size code);
 CREATE INDEX ON size (id) WHERE mark();
 CREATE INDEX ON item (id) WHERE mark();
@@ -226,14 +226,15 @@ CREATE ROLE mallory LOGIN;
 GRANT CREATE ON DATABASE postgres TO mallory;
 CREATE SCHEMA shop AUTHORIZATION mallory;
 SET search_path = shop;
--- It waits for the test.  Its first lock of a table then makes the session notice the new names.
-CREATE FUNCTION mark() RETURNS boolean LANGUAGE plpgsql IMMUTABLE SET lock_timeout = 0 AS \$\$
+CREATE FUNCTION mark() RETURNS boolean LANGUAGE sql IMMUTABLE RETURN true;
+-- It waits after the run has learned the target's name.  Locking a table then makes the session notice the new names.
+CREATE FUNCTION gate(int) RETURNS int LANGUAGE plpgsql IMMUTABLE SET lock_timeout = 0 AS \$\$
 BEGIN
 	IF NOT pg_try_advisory_xact_lock_shared(35) THEN
 		PERFORM pg_advisory_xact_lock_shared(35);
 		PERFORM FROM public.root_done;
 	END IF;
-	RETURN true;
+	RETURN \$1;
 END \$\$;
 $objects
 SELECT ruststream.derive('size', 'sized', '{id}');
@@ -248,6 +249,7 @@ BEGIN
 	END IF;
 	RETURN true;
 END \$\$;
+CREATE FUNCTION gate(int) RETURNS int LANGUAGE sql IMMUTABLE RETURN CASE WHEN mark() THEN \$1 END;
 $objects
 SQL
 
