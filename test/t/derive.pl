@@ -180,6 +180,9 @@ ask($owner, 'UPDATE till SET store = 2');
 is($sales->(), '(2,1)', "the rows of a partition leave the target while its DETACH is pending");
 ask($owner, $_) for 'INSERT INTO sales VALUES (0, 0)', 'ALTER TABLE sale DETACH PARTITION sale_2 FINALIZE';
 is($sales->(), '(2,1)', "the end of that DETACH refreshes all keys");
+ask($owner, $_) for 'ALTER TABLE sales DETACH PARTITION sales_1', 'UPDATE sales_1 SET store = 7',
+  'ALTER TABLE sales ATTACH PARTITION sales_1 FOR VALUES FROM (0) TO (9)';
+is($sales->(), '(2,1)', "a partition of the target is refreshed when it comes back");
 $begin_detach->('sales', 'sales_1');
 like(eval { $sales->() } // $@, qr/no partition/, "a pending DETACH of the target's partition is noticed too");
 ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';

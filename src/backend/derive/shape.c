@@ -13,14 +13,16 @@
 #include "backend/compat.h"
 #include "backend/derive/derive.h"
 
+#include "access/genam.h"
 #include "access/htup_details.h"
-#include "catalog/partition.h"
+#include "access/table.h"
 #include "catalog/pg_enum.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"
 #include "common/hashfn.h"
 #include "utils/catcache.h"
 #include "utils/datum.h"
+#include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/syscache.h"
 
@@ -119,6 +121,27 @@ mix_source(uint64 *hash, const RsView *view, Oid table)
 	return types;
 }
 
+/*
+ * Add the transaction that has attached a partition, which may have had any rows before.  DETACH
+ * CONCURRENTLY changes that transaction too, as soon as it hides the rows.
+ */
+static void
+mix_attachment(uint64 *hash, Oid table)
+{
+	Relation inherits = table_open(InheritsRelationId, AccessShareLock);
+	ScanKeyData key;
+	SysScanDesc scan;
+	HeapTuple tuple;
+
+	ScanKeyInit(&key, Anum_pg_inherits_inhrelid, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(table));
+	scan = systable_beginscan(inherits, InheritsRelidSeqnoIndexId, true, NULL, 1, &key);
+	tuple = systable_getnext(scan);
+	mix(hash, tuple != NULL ? HeapTupleHeaderGetRawXmin(tuple->t_data) : InvalidTransactionId);
+	systable_endscan(scan);
+	table_close(inherits, AccessShareLock);
+}
+
 static void
 mix_target(uint64 *hash, Oid view, Oid target)
 {
@@ -138,8 +161,7 @@ mix_target(uint64 *hash, Oid view, Oid target)
 		HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(lfirst_oid(cell)));
 
 		mix(hash, tuple != NULL ? ((Form_pg_class) GETSTRUCT(tuple))->relfilenode : 0);
-		/* A partition has no ancestor as soon as DETACH CONCURRENTLY hides its rows. */
-		mix(hash, list_length(get_partition_ancestors(lfirst_oid(cell))));
+		mix_attachment(hash, lfirst_oid(cell));
 	}
 }
 
