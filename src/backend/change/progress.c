@@ -16,6 +16,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/inval.h"
+#include "utils/snapmgr.h"
 #include "utils/timestamp.h"
 #include "utils/xid8.h"
 
@@ -181,14 +182,18 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 	bool nulls[NATTS] = {[REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
 						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
 						 [REFRESH_POSITION] = position == NULL};
+	RsRunProgress present;
 	RsStore *store;
 
 	if (!progress->is_changed)
 		return;
+	/* unsubscribe waits for no run, and the user's function may have called it or resume. */
+	CommandCounterIncrement();
+	rs_progress_read(subscription, SnapshotSelf, &present);
 	store = rs_store_open(&shape, RowExclusiveLock);
-	if (ItemPointerIsValid(&progress->place))
-		rs_store_update(store, &progress->place, values, nulls);
-	else
+	if (ItemPointerIsValid(&present.place))
+		rs_store_update(store, &present.place, values, nulls);
+	else if (!ItemPointerIsValid(&progress->place))
 		rs_store_insert(store, values, nulls);
 	rs_store_close(store);
 }
