@@ -46,6 +46,10 @@ SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream_internal.ch
 CALL ruststream.drain('items');
 TABLE shown;
 SELECT regexp_replace(explanation, ' at .*', '') AS explanation, cause, remedy FROM ruststream.why(subscription => 'items', key => '0');
+-- So does resume.
+SELECT ruststream.resume('items');
+SELECT cause('0');
+CALL ruststream.drain('items');
 CREATE OR REPLACE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
 SELECT remedy FROM ruststream.why(subscription => 'items', key => '0') \gexec
 CALL ruststream.drain('items');
@@ -132,6 +136,16 @@ SELECT state, explanation, ready FROM ruststream.status WHERE subscription = 'it
 SELECT ruststream.why(subscription => 'items', key => '1');
 \set VERBOSITY terse
 RESET ROLE;
+
+--
+-- A function can end its own subscription.
+--
+CREATE FUNCTION once(id int) RETURNS void LANGUAGE sql AS $$ SELECT ruststream.unsubscribe('once') $$;
+SELECT ruststream.on_change('kind', 'once', workers => 0, backfill => false, min_interval => '1 ms');
+SELECT ruststream.run_pending('once');
+SELECT ruststream.refresh('once', 'SELECT 1');
+CALL ruststream.drain('once');
+SELECT count(*) FROM ruststream.status WHERE subscription = 'once';
 
 --
 -- Triggers without a source, and without a subscription, as after a restore of the schema alone.

@@ -11,7 +11,7 @@
  * 2. A key that waits and is not held gets no second row.  Its portion is still to come, and so has
  *    a later snapshot.  A held key is added again, because its portion may have missed the change.
  *
- * Rows are never updated, and nothing here waits for a row.
+ * Runs never update a row, and nothing here waits for a row.
  *
  *-------------------------------------------------------------------------
  */

@@ -824,4 +824,7 @@ BEGIN
 	s.paused := false;
 	s.set_aside := NULL;
 	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, '{}');
+	IF s.queue = 'ruststream_internal.change'::regclass THEN
+		PERFORM ruststream_internal.end_backoffs(s.id);
+	END IF;
 END $$;

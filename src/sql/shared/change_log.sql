@@ -108,6 +108,23 @@ DELETE FROM ruststream_internal.waiting AS w WHERE w.ctid = ANY (ARRAY(
 	WHERE o.subscription_id = $1 AND o.source_id IS NOT NULL FOR UPDATE SKIP LOCKED));
 $$;
 
+-- For resume: let the work that has failed be due now.  Wait for the runs in progress only if there is such work.
+CREATE OR REPLACE FUNCTION ruststream_internal.end_backoffs(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1 AND w.lane = 'failed')
+		OR EXISTS (SELECT FROM ruststream_internal.progress AS p WHERE p.subscription_id = $1 AND p.failures > 0)
+	THEN
+		PERFORM ruststream_internal.stop_runs($1);
+		UPDATE ruststream_internal.waiting AS w SET due = now()
+		WHERE w.subscription_id = $1 AND w.lane = 'failed' AND w.due > now();
+		UPDATE ruststream_internal.progress AS p SET retry_at = DEFAULT WHERE p.subscription_id = $1;
+	END IF;
+END $$;
+
 -- Return the oldest reason why keys may have vanished unrecorded, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.first_loss(subscription_id integer)
 RETURNS text

@@ -51,7 +51,7 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['locked', 'its runs keep giving way to another session that holds a lock (see pg_locks)']
 			WHEN b.is_stopped THEN
 				ARRAY['failing', 'a run that cannot be split has failed, so the result stays as it was '
-					|| '(fix what last_error says)']
+					|| '(fix what last_error says, then resume)']
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
 				ARRAY['no_slot',
 					'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']

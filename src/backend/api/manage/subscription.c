@@ -658,6 +658,9 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	check(row);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	rs_nodes_resume(row);
+	if (DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == rs_objects(false)->change)
+		(void) rs_call_as_extension("end_backoffs", 1,
+									&(NullableDatum){rs_row_get(row, RS_SUBSCRIPTION_ID)});
 	/* The new version of the row ends all backoffs, so rows may be due. */
 	rs_wake_subscription_at_commit(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)),
 								   DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
