@@ -67,7 +67,8 @@ FROM ruststream_internal.visible_subscription AS s
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'
 					ELSE 'a session that calls ruststream.work' END]
 			WHEN b.failures >= 3 AND s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain' THEN
-				ARRAY['failing', 'keys keep failing, and wait longer each time (fix what ruststream.failure says)']
+				ARRAY['failing', 'keys keep failing, and wait longer each time '
+					|| '(fix what ruststream.failure says, then resume)']
 			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
