@@ -6,7 +6,7 @@
  *
  * A trigger reports TRUNCATE.  A hook reports DROP and DETACH, and the TRUNCATE of a partition that
  * lacks the trigger.  The hook exists only if the library is preloaded.  Without it, the partition
- * stays in source.partitions, so log_follow() finds that keys were lost.
+ * stays in source.partitions, so follow() finds that keys were lost.
  *
  *-------------------------------------------------------------------------
  */
@@ -273,7 +273,7 @@ before_drop(Oid relid)
  *
  * DETACH CONCURRENTLY, which takes a weaker lock, has hidden the rows since an earlier commit.  Key
  * queries may have missed them meanwhile.  So a derived table keeps the partition in its list, and
- * log_follow() asks for all keys.
+ * follow() asks for all keys.
  */
 static void
 after_inheritance_change(Oid child, Oid parent)
