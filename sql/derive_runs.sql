@@ -122,4 +122,11 @@ CALL ruststream.drain('whole');
 TABLE outcome;
 SELECT ready, waiting FROM ruststream.status WHERE subscription = 'whole';
 
+-- A key that was not traced is not looked up by a condition, which the planner would move below the GROUP BY.
+CREATE TABLE amount AS SELECT * FROM (VALUES (1, 1.0), (2, 1.00)) AS v (id, n);
+CREATE VIEW spellings AS SELECT n::text AS k, count(*) FROM (SELECT n FROM amount ORDER BY id) AS a GROUP BY n;
+SELECT ruststream.derive('spelling', 'spellings', '{k}', workers => 0), ruststream.run_pending('spelling');
+SELECT ruststream.refresh('spelling', 'SELECT k FROM spelling'), ruststream.run_pending('spelling');
+TABLE spelling;
+
 DROP SCHEMA rs_derive_runs CASCADE;

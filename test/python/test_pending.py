@@ -202,7 +202,7 @@ def test_sql_ascii(db, edition):
             connection.execute("CALL ruststream.drain(%s)", [name])
         messages = connection.execute(
             "SELECT message FROM ruststream.failure"
-            " UNION SELECT headers ->> 'ruststream-reason' FROM dead"
+            " UNION ALL SELECT headers ->> 'ruststream-reason' FROM dead"
         ).fetchall()
     assert seen == ["caf\u00e9"]
     assert [message[-1] for (message,) in messages] == ["\u00e9"] * 3

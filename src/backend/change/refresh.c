@@ -202,7 +202,8 @@ rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 	bool writes_range = run->is_alone && compiled->methods->write_range != NULL;
-	Step step = {.rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS};
+	int64 range_rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS;
+	Step step = {.rows = RS_LIMITED(writes_range ? range_rows : compiled->pace.portion_keys)};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
 	int64 rows;
@@ -210,9 +211,6 @@ rs_refresh_range(RsRun *run)
 	if (!FullTransactionIdIsValid(run->progress.refresh.cause) ||
 		!rs_is_due(run, run->progress.retry_at))
 		return false;
-	if (!writes_range)
-		step.rows = compiled->pace.portion_keys;
-	step.rows = RS_LIMITED(step.rows);
 	run->progress.is_changed = true;
 	error = rs_attempt(run, choose_range, &step);
 	/* If a range fails, its keys show which of them is the cause. */

@@ -26,7 +26,7 @@ columns_of(const RsSelect *select)
 }
 
 RsComparer *
-rs_comparer_create(const RsDefinition *definition, TupleDesc run_key)
+rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_traced)
 {
 	RsComparer *comparer = palloc(sizeof(RsComparer));
 	List *names = list_concat_unique(list_copy(definition->key), definition->columns);
@@ -35,7 +35,9 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key)
 		.definition = definition,
 		.names = names,
 		.columns = columns_of(rs_select_columns(definition->view, names)),
-		.view = rs_lookup_create(definition->view, names, definition->run_key, run_key),
+		.view = is_traced
+					? rs_lookup_create(definition->view, names, definition->run_key, run_key)
+					: rs_lookup_create_whole(definition->view, names, definition->run_key, run_key),
 		.target = rs_lookup_create(definition->target, names, definition->run_key, run_key)};
 	return comparer;
 }

@@ -283,7 +283,9 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	/* A run must not take an entry of the new definition before it has seen that definition. */
 	rs_stop_runs(subscription);
 	stored = rs_definition_read(subscription);
-	rs_require_same(stored != NULL || wanted != NULL, "of the subscription");
+	if (stored == NULL && wanted == NULL)
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("the derived table has been dropped meanwhile"), errhint("Try again."));
 	derived = read_view(wanted != NULL ? wanted : stored, wanted != NULL);
 	rs_target_fit(stored, &derived->definition, wanted != NULL);
 	describe(derived);

@@ -211,6 +211,12 @@ extern RsSelect *rs_select_columns(Oid relation, List *names);
  */
 extern RsLookup *rs_lookup_create(Oid relation, List *names, List *matched, TupleDesc key);
 
+/*
+ * The same for columns that were not traced.  The view is computed as a whole, because a condition
+ * on such a column can change its result: the planner moves "n::text = '1.0'" below "GROUP BY n".
+ */
+extern RsLookup *rs_lookup_create_whole(Oid relation, List *names, List *matched, TupleDesc key);
+
 /* The keys must be distinct. */
 extern void rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
 						  void *arg);
@@ -260,7 +266,8 @@ typedef struct RsDifference
 	bool is_duplicate; /* the view has had another row with this key */
 } RsDifference;
 
-extern RsComparer *rs_comparer_create(const RsDefinition *definition, TupleDesc run_key);
+extern RsComparer *rs_comparer_create(const RsDefinition *definition, TupleDesc run_key,
+									  bool is_traced);
 
 /* Read both sides for these run keys, or else for a range. */
 extern RsComparison *rs_comparison_begin(const RsScope *scope, const RsComparer *comparer,

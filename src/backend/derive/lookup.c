@@ -33,7 +33,7 @@ typedef struct Choice
 
 struct RsLookup
 {
-	RsStatement *per_key;
+	RsStatement *per_key; /* NULL: see rs_lookup_create_whole */
 	RsStatement *at_once;
 	Choice choices[RS_SIZE_CLASSES];
 };
@@ -116,20 +116,22 @@ is_among_keys(Node *value, TupleDesc key, AttrNumber column)
 	return (Node *) any;
 }
 
+/* Without "filters", there is only a join, which the planner does not move into the view. */
 static Query *
-select_at_once(Oid relation, List *names, List *matched, TupleDesc key)
+select_at_once(Oid relation, List *names, List *matched, TupleDesc key, bool filters)
 {
 	RsSelect *select = rs_select_columns(relation, names);
 	/* With several columns, the arrays also allow combinations that are no keys. */
-	int keys = key->natts > 1 ? rs_from_input(select, RS_FIRST_INPUT, key) : 0;
+	int keys = key->natts > 1 || !filters ? rs_from_input(select, RS_FIRST_INPUT, key) : 0;
 	ListCell *cell;
 
 	foreach (cell, matched)
 	{
 		AttrNumber column = foreach_current_index(cell) + 1;
 
-		rs_select_where(select,
-						is_among_keys(named_column(select, relation, lfirst(cell)), key, column));
+		if (filters)
+			rs_select_where(
+				select, is_among_keys(named_column(select, relation, lfirst(cell)), key, column));
 		if (keys > 0)
 			rs_select_where(select,
 							rs_comparison(named_column(select, relation, lfirst(cell)),
@@ -146,13 +148,25 @@ rs_lookup_create(Oid relation, List *names, List *matched, TupleDesc key)
 	lookup->per_key =
 		rs_statement_of_tree(select_per_key(relation, names, matched, key), key, NULL);
 	lookup->at_once =
-		rs_statement_of_tree(select_at_once(relation, names, matched, key), key, NULL);
+		rs_statement_of_tree(select_at_once(relation, names, matched, key, true), key, NULL);
+	return lookup;
+}
+
+RsLookup *
+rs_lookup_create_whole(Oid relation, List *names, List *matched, TupleDesc key)
+{
+	RsLookup *lookup = palloc0(sizeof(RsLookup));
+
+	lookup->at_once =
+		rs_statement_of_tree(select_at_once(relation, names, matched, key, false), key, NULL);
 	return lookup;
 }
 
 static RsStatement *
 choose(const RsLookup *lookup, int64 keys)
 {
+	if (lookup->per_key == NULL)
+		return lookup->at_once;
 	if (keys <= ANY_MARGIN ||
 		rs_statement_plan(lookup->per_key, keys)->planTree->total_cost <=
 			ANY_MARGIN * rs_statement_plan(lookup->at_once, keys)->planTree->total_cost)

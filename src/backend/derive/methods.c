@@ -282,6 +282,19 @@ traced_source(const RsDerived *derived, const RsSource *source)
 	return NULL;
 }
 
+static bool
+has_mappings(const RsDerived *derived)
+{
+	ListCell *cell;
+
+	foreach (cell, derived->sources)
+	{
+		if (((RsTracedSource *) lfirst(cell))->mappings != NIL)
+			return true;
+	}
+	return false;
+}
+
 RsCompiled *
 rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDerived *derived)
 {
@@ -310,7 +323,8 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 		rs_compile_mappings(compiled, definition, traced_source(derived, lfirst(cell)),
 							lfirst(cell));
 	choose_range_column(compiled, derived);
-	writer->comparer = rs_comparer_create(definition, compiled->key->columns);
+	writer->comparer =
+		rs_comparer_create(definition, compiled->key->columns, has_mappings(derived));
 	build_statements(writer);
 	return compiled;
 }

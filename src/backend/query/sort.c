@@ -73,7 +73,12 @@ static bool
 has_null(TupleTableSlot *row, int width)
 {
 	slot_getsomeattrs(row, width);
-	return memchr(row->tts_isnull, true, width) != NULL;
+	for (int i = 0; i < width; i++)
+	{
+		if (row->tts_isnull[i])
+			return true;
+	}
+	return false;
 }
 
 void

@@ -229,11 +229,11 @@ rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first, R
 				  RsSink sink, void *arg)
 {
 	Receiver receiver = {.base = *None_Receiver, .sink = sink, .arg = arg};
+	SPIExecuteOptions options = {.read_only = true, .dest = &receiver.base};
 
 	receiver.base.receiveSlot = receive;
 	PushActiveSnapshot(scope->snapshot);
-	execute(statement, first, second,
-			&(SPIExecuteOptions){.read_only = true, .dest = &receiver.base});
+	execute(statement, first, second, &options);
 	PopActiveSnapshot();
 }
 

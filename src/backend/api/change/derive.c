@@ -224,7 +224,8 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	if (!OidIsValid(wanted.target))
 		wanted.target = rs_target_create(target, wanted.view, wanted.key, &is_created);
 	check_target_name(wanted.target, view);
-	name = rs_call_as_extension("name_for", 1, &(NullableDatum){ObjectIdGetDatum(wanted.target)});
+	name =
+		rs_call_as_extension("name_for", 1, (NullableDatum[]){{ObjectIdGetDatum(wanted.target)}});
 	role = choose_role(TextDatumGetCString(name.value), view);
 	if (is_created && role != GetUserId())
 	{

@@ -370,8 +370,8 @@ rs_sql_settle_schedule(PG_FUNCTION_ARGS)
 	const TriggerData *trigger = (const TriggerData *) fcinfo->context;
 	TimestampTz now = GetCurrentTimestamp();
 	TupleDesc descriptor;
-	RsRow old;
-	RsRow new;
+	RsRow old = {0};
+	RsRow new = {0};
 
 	if (!CALLED_AS_TRIGGER(fcinfo) || !TRIGGER_FIRED_BEFORE(trigger->tg_event) ||
 		!TRIGGER_FIRED_FOR_ROW(trigger->tg_event) || !TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
