@@ -430,8 +430,10 @@ optional_text(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
-/* Fill in the description from its row in ruststream_internal.queue, without reading the queue's
- * table. */
+/*
+ * Fill in the description from its row in ruststream_internal.queue, without reading the queue's
+ * table.
+ */
 static void
 describe(const RsRow *row, RsQueue *queue)
 {

@@ -303,8 +303,10 @@ extern char *rs_quoted_names(const List *names);
  */
 extern void rs_queue_load(Oid relid, RsQueue *queue);
 
-/* Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of
- * on_change. */
+/*
+ * Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of
+ * on_change.
+ */
 extern void rs_refuse_log(Oid relid);
 
 /*
@@ -416,8 +418,10 @@ extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 
 /* ---------------------------------------------------------------- rights.c */
 
-/* Raise an error unless the caller is a member of the owner of a subscription of on_change or
- * derive. */
+/*
+ * Raise an error unless the caller is a member of the owner of a subscription of on_change or
+ * derive.
+ */
 extern void rs_check_member(int32 id);
 
 /* Return true if the role is a superuser, or may SET ROLE to one. */

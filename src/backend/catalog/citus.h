@@ -40,8 +40,10 @@ extern List *rs_local_shards(Oid shell);
  */
 extern List *rs_bind_shards(const RsSubscription *subscription);
 
-/* The same, and keep the shards on this node until the transaction ends.  Raise 55P03 during a
- * move. */
+/*
+ * The same, and keep the shards on this node until the transaction ends.  Raise 55P03 during a
+ * move.
+ */
 extern List *rs_lock_shards(const RsSubscription *subscription);
 
 #endif /* RUSTSTREAM_CITUS_H */

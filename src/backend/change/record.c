@@ -145,8 +145,10 @@ is_proper_call(const TriggerData *trigger)
 				: TRIGGER_FIRED_AFTER(event) && TRIGGER_FIRED_FOR_ROW(event));
 }
 
-/* ruststream_internal.record_change(subscription): record a changed row, or all rows before a
- * TRUNCATE. */
+/*
+ * ruststream_internal.record_change(subscription): record a changed row, or all rows before a
+ * TRUNCATE.
+ */
 Datum
 rs_sql_record_change(PG_FUNCTION_ARGS)
 {

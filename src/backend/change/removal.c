@@ -123,8 +123,10 @@ is_being_dropped(Oid relid)
 	return rs_lock_held_by_me(&tag, AccessExclusiveLock);
 }
 
-/* Return the rows of ruststream_internal.source for a table and its ancestors.  Skip dropped
- * sources. */
+/*
+ * Return the rows of ruststream_internal.source for a table and its ancestors.  Skip dropped
+ * sources.
+ */
 static List *
 sources_above(Oid relid)
 {

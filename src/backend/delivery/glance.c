@@ -65,8 +65,10 @@ read_role(const Glance *glance, HeapTuple row, rs_role role)
 	return result;
 }
 
-/* Go to the next priority, and return the time at which its first row is due.  Return false at the
- * end. */
+/*
+ * Go to the next priority, and return the time at which its first row is due.  Return false at the
+ * end.
+ */
 static bool
 next_priority(Glance *glance, TimestampTz *due)
 {

@@ -276,6 +276,7 @@ store_advice(RsDerived *derived)
 static RsDerived *
 redefine(int32 subscription, const RsDefinition *wanted)
 {
+	bool is_call = wanted != NULL;
 	const RsDefinition *stored;
 	RsDerived *derived;
 	bool is_stale;
@@ -283,13 +284,15 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	/* A run must not take an entry of the new definition before it has seen that definition. */
 	rs_stop_runs(subscription);
 	stored = rs_definition_read(subscription);
-	if (stored == NULL && wanted == NULL)
+	if (!is_call)
+		wanted = stored;
+	if (wanted == NULL)
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("the derived table has been dropped meanwhile"), errhint("Try again."));
-	derived = read_view(wanted != NULL ? wanted : stored, wanted != NULL);
-	rs_target_fit(stored, &derived->definition, wanted != NULL);
+	derived = read_view(wanted, is_call);
+	rs_target_fit(stored, &derived->definition, is_call);
 	describe(derived);
-	is_stale = store_sources(derived, wanted != NULL);
+	is_stale = store_sources(derived, is_call);
 	store_definition(derived, is_stale);
 	store_advice(derived);
 	if (is_stale || stored == NULL || stored->view != derived->definition.view)

@@ -288,8 +288,10 @@ extern void rs_probe_duplicates(const RsDefinition *definition);
 
 /* --------------------------------------------------------------- methods.c */
 
-/* Compile a derived table in the current context, and add all that it reads to
- * subscription->relations. */
+/*
+ * Compile a derived table in the current context, and add all that it reads to
+ * subscription->relations.
+ */
 extern RsCompiled *rs_compile_derived(RsSubscription *subscription, uint64 generation,
 									  const RsDerived *derived);
 extern const RsComparer *rs_comparer_of(const RsCompiled *compiled);

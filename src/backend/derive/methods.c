@@ -311,8 +311,10 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->is_consistent = definition->is_consistent;
 	compiled->writes_sets = true;
 	compiled->key = rs_key_codec_create(rs_key_columns(definition->view, definition->run_key));
-	/* A run locks these before its snapshot, because a table that is rewritten after that looks
-	 * empty. */
+	/*
+	 * A run locks these before its snapshot, because a table that is rewritten after that looks
+	 * empty.
+	 */
 	subscription->relations = list_concat_unique_oid(subscription->relations, derived->view->views);
 	foreach (cell, lappend_oid(list_copy(derived->view->tables), definition->target))
 		subscription->relations = list_concat_unique_oid(

@@ -45,7 +45,8 @@ copy_id(rs_value id)
 
 	if (text == NULL)
 		return RS_VALUE_NULL;
-	id.text = memcpy(text, id.text, id.length + 1);
+	memcpy(text, id.text, id.length + 1);
+	id.text = text;
 	return id;
 }
 

@@ -259,8 +259,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 				errhint("Name a table that ruststream.derive has returned."));
 	subscription = rs_load_as_member(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
 	rs_refuse_superuser(subscription->owner);
-	/* A snapshot does not hide a later TRUNCATE or a replaced view, but it would hide their
-	 * entries. */
+	/* A snapshot shows a later TRUNCATE or a replaced view, but would hide their entries. */
 	rs_lock_relations(subscription);
 	rs_flush_changes();
 	if (!XactReadOnly)
@@ -268,8 +267,11 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 	(void) rs_call_for(subscription->id, "check_sources");
 	derived = rs_derived_as_stored(subscription->id);
 	if (derived == NULL)
+	{
 		rs_refuse_verify(subscription, PG_GETARG_OID(0),
 						 "The columns of the view or the table have changed.");
+		PG_RETURN_NULL(); /* not reached */
+	}
 	compiled = rs_compile_derived(subscription, rs_catalog_generation(), derived);
 	rs_lock_relations(subscription);
 	InitMaterializedSRF(fcinfo, 0);

@@ -13,8 +13,10 @@
 
 #include "backend/derive/derive.h"
 
-/* wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
- * connected. */
+/*
+ * wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
+ * connected.
+ */
 extern void rs_set_serving(bool is_serving);
 
 /*

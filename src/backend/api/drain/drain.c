@@ -435,8 +435,10 @@ rs_drain_find_subscription(const char *name)
 {
 	int32 id = rs_subscription_id(name, false);
 
-	/* Check this before loading the subscription, because only its owner may see errors of the
-	 * load. */
+	/*
+	 * Check this before loading the subscription, because only its owner may see errors of the
+	 * load.
+	 */
 	if (rs_subscription_visibility(id) != RS_SEES_ALL)
 		refuse_caller(name, NULL);
 	rs_drain_check_subscription(id);

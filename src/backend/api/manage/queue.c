@@ -280,7 +280,7 @@ Datum
 rs_sql_attach_queue(PG_FUNCTION_ARGS)
 {
 	const int delete_finished = RS_QUEUE_NATTS; /* its argument follows those for the columns */
-	RsRow row;
+	RsRow row = {0};
 
 	require_argument(fcinfo, 0, "queue");
 	for (int i = 0; i < RS_QUEUE_NATTS; i++)
