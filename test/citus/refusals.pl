@@ -98,7 +98,7 @@ for my $name (qw(linked_queue linked_source))
 	define("ALTER TABLE $name DROP CONSTRAINT link", queue("after_$name"));
 	is_broken($name, '.. which stays after Citus has dropped the old table');
 }
-like(error_of($coordinator, q{CALL ruststream.wait_for('linked_source')}), qr/is broken/, 'plain: wait_for fails without its source');
+like(error_of($coordinator, q{CALL ruststream.wait_for('linked_source')}), qr/^55000 .*linked_source are not recorded/, 'plain: wait_for fails without its source');
 is(define(map({ "SELECT ruststream.unsubscribe('$_')" } qw(linked_queue linked_source moved)),
 		q{SELECT count(*) FROM ruststream.status WHERE subscription ~ '^(linked|moved)'}), '0', 'plain: unsubscribe deletes such subscriptions');
 
