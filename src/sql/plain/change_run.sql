@@ -241,7 +241,8 @@ BEGIN
 			CASE WHEN is_inline THEN 'infinity' ELSE clock_timestamp() END);
 		turn := (turn + 1) % 6;
 		CONTINUE WHEN first.lane IS NULL;
-		portion := ruststream_internal.pick(first, p.portion_keys);
+		-- No live change waits for an inline run, so its portions need not depend on the time.
+		portion := ruststream_internal.pick(first, CASE WHEN is_inline THEN 1000 ELSE p.portion_keys END);
 		CONTINUE WHEN portion IS NULL; -- refresh has deleted it
 		began := clock_timestamp();
 		outcome := ruststream_internal.try_portion(plan, portion, is_inline);
