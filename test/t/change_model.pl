@@ -293,9 +293,13 @@ sub wait_for_documents
 		die $@ if $reason =~ /deadlock|serialize|concurrently/;
 		note "broken: $reason";
 		$count{remedies}++;
-		run_scripts([ $control, $subscription !~ /^index_/ ? derivation() : $reason !~ /ruststream\.refresh/ ? $deployment
+		eval { run_scripts([ $control, $subscription !~ /^index_/ ? derivation() : $reason !~ /ruststream\.refresh/ ? $deployment
 			: "DELETE FROM @{[ $subscription eq 'index_film' ? 'by_key' : 'by_set' ]} WHERE film_id NOT IN (SELECT film_id FROM <film>);
-				SELECT ruststream.refresh('$subscription')" ]);
+				SELECT ruststream.refresh('$subscription')" ]); 1 } and next;
+
+		# refresh does not wait long for the lock with which it restores a trigger.  Follow its hint.
+		die $@ if $@ !~ /not always enabled\nHINT: +Repeat the call/;
+		run_scripts([ $control, $deployment ]);
 	}
 	die 'the remedies do not help: ', ask('SELECT subscription, state, explanation FROM ruststream.status');
 }

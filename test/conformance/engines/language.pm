@@ -146,7 +146,8 @@ sub wait_until_stopped
 
 sub finish { return $_[0]->await('first'); }
 
-# A worker's session skips a row that has just failed, so repeat while another session could claim a row.
+# A worker's session skips a row that has just failed, so repeat while another session could claim a row.  All sessions
+# skip a row that has come back twice, for its backoff.  Scenarios that go on after that have a very short one.
 sub drain
 {
 	my ($self) = @_;
@@ -157,7 +158,9 @@ sub drain
 sub is_due
 {
 	my ($self) = @_;
-	return ($self->sql('BEGIN', q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0];
+	return ($self->sql('BEGIN', q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0]
+	  || ($self->sql(q{SELECT count(*) FROM ruststream.status JOIN ruststream.subscriptions AS s ON s.name = subscription
+		WHERE ready > 0 AND s.retry_delay <= '10 ms'}))[0];
 }
 
 sub other_drain
