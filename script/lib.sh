@@ -287,7 +287,8 @@ cleanup() {
 			as_server "$PG_BIN/pg_ctl" stop -m immediate -D "${pidfile%/*}" >/dev/null 2>&1 || true
 		done < <(find "$WORK" -name postmaster.pid -print0 2>/dev/null)
 		while IFS= read -r -d '' pidfile; do
-			pid=$(cat "$pidfile")
+			# The server may have ended meanwhile.
+			pid=$(cat "$pidfile" 2>/dev/null) || continue
 			kill "$pid" 2>/dev/null || true
 			while kill -0 "$pid" 2>/dev/null; do sleep 0.1; done
 		done < <(find "$WORK" -name mariadb.pid -print0 2>/dev/null)
