@@ -308,7 +308,6 @@ TABLE doubled;
 -- Views whose result can change without a write
 --
 CREATE TABLE t (id int PRIMARY KEY, at timestamptz, word text);
-CREATE MATERIALIZED VIEW m AS TABLE t;
 CREATE SEQUENCE q;
 CREATE FUNCTION honest(int) RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM item';
 CREATE FUNCTION lying(int) RETURNS bigint IMMUTABLE LANGUAGE sql AS 'SELECT count(*) FROM rs_derive.item';
@@ -342,7 +341,6 @@ SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', 
 	'SELECT id FROM t WHERE id ~~~ ANY (ARRAY[1, 2])',
 	'SELECT id, folded(id) FROM t GROUP BY 1',
 	'SELECT id, folded(id) OVER () FROM t',
-	'SELECT id FROM t WHERE EXISTS (TABLE m)',
 	'SELECT id, last_value FROM t, q',
 	'SELECT id, xmin AS x FROM t',
 	'SELECT id, relname FROM t JOIN pg_class ON relname = word',

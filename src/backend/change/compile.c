@@ -160,7 +160,7 @@ rs_estimate_rows(Oid relid, double *pages)
 		double visible;
 
 		estimate_rel_size(table, NULL, &blocks, &rows, &visible);
-		if (table->rd_rel->relkind == RELKIND_RELATION && blocks > 0)
+		if (RELKIND_HAS_STORAGE(table->rd_rel->relkind) && blocks > 0)
 		{
 			/* The planner assumes at least ten pages until a table has been vacuumed. */
 			BlockNumber present = RelationGetNumberOfBlocks(table);

@@ -168,10 +168,11 @@ static bool
 store_sources(const RsDerived *derived, bool is_call)
 {
 	NullableDatum id = {Int32GetDatum(derived->definition.subscription)};
+	List *rows = rs_source_rows(derived->definition.subscription);
 	bool is_stale = false;
 	ListCell *cell;
 
-	foreach (cell, rs_source_rows(derived->definition.subscription))
+	foreach (cell, rows)
 	{
 		Datum relation = rs_row_get(lfirst(cell), RS_SOURCE_RELATION);
 
@@ -189,6 +190,11 @@ store_sources(const RsDerived *derived, bool is_call)
 									 {rs_list_array(source->watched, INT2OID), source->watches_all},
 									 {BoolGetDatum(is_call)}};
 
+		/* This keeps away a REFRESH, and the runs that write it, as stop_writers does for a table.
+		 */
+		if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
+			!is_recorded_as(row_of_source(rows, source->relation), source))
+			LockRelationOid(source->relation, ShareRowExclusiveLock);
 		is_stale |= DatumGetBool(
 			rs_call_as_extension("define_traced_source", lengthof(arguments), arguments).value);
 	}

@@ -76,7 +76,7 @@ is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
 	{
 		Relation partition = relation_open(lfirst_oid(cell), NoLock);
 
-		if (result && partition->rd_rel->relkind == RELKIND_RELATION)
+		if (result && RELKIND_HAS_STORAGE(partition->rd_rel->relkind))
 			result = has_index(partition, table, id, test, conditions);
 		relation_close(partition, NoLock);
 	}

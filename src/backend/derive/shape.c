@@ -4,7 +4,8 @@
  *	  Hash all that DDL can change to make a target differ from its view.
  *
  * If the hash has changed, all keys are refreshed.  The shapes of the sources cover the DDL that
- * changes their rows (src/sql/shared/source_shape.sql).
+ * changes their rows (src/sql/shared/source_shape.sql), except for a REFRESH.  That is hashed here,
+ * because only derive can follow a materialized view.
  *
  *-------------------------------------------------------------------------
  */
@@ -97,6 +98,21 @@ mix_labels(uint64 *hash, Oid type)
 	mix(hash, sum);
 }
 
+/*
+ * Add the version of a materialized view's row in pg_class, which both forms of REFRESH update. Its
+ * place distinguishes the versions of one transaction.
+ */
+static void
+mix_last_refresh(uint64 *hash, Oid relid)
+{
+	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(relid));
+
+	if (tuple == NULL || ((Form_pg_class) GETSTRUCT(tuple))->relkind != RELKIND_MATVIEW)
+		return;
+	mix(hash, HeapTupleHeaderGetRawXmin(tuple->t_data));
+	mix(hash, hash_bytes((unsigned char *) &tuple->t_self, sizeof(ItemPointerData)));
+}
+
 /* Add a table of the view.  Return the types of the columns that the view reads. */
 static List *
 mix_source(uint64 *hash, const RsView *view, Oid table)
@@ -104,6 +120,7 @@ mix_source(uint64 *hash, const RsView *view, Oid table)
 	List *types = NIL;
 	ListCell *cell;
 
+	mix_last_refresh(hash, table);
 	/* The names of a whole row's columns can be a part of a value. */
 	if (rs_view_reads_column(view, table, 0))
 		mix_columns(hash, table);

@@ -438,11 +438,6 @@ check_read(RsView *view, const RsRead *read, Oid owner)
 
 	if (read->relation < FirstNormalObjectId)
 		note_problem(view, psprintf("it reads the catalog %s", get_rel_name(read->relation)), copy);
-	else if (kind == RELKIND_MATVIEW)
-		note_problem(
-			view,
-			psprintf("it reads the materialized view %s, whose refresh fires no trigger", label),
-			"Read its query instead, or replace it by a derived table.");
 	else if (kind == RELKIND_FOREIGN_TABLE || kind == RELKIND_SEQUENCE)
 		note_problem(view, psprintf("it reads %s, whose changes fire no trigger here", label),
 					 copy);
@@ -471,7 +466,15 @@ check_tables(const RsView *view, Oid owner)
 
 	foreach (table, view->tables)
 	{
+		HeapTuple tuple;
+
 		check_table(owner, lfirst_oid(table));
+		if (!class_of(lfirst_oid(table), &tuple)->relispopulated)
+			ereport(
+				ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("view %s reads materialized view %s, which has not been populated",
+					   rs_relation_label(view->oid), rs_relation_label(lfirst_oid(table))),
+				errhint("Run REFRESH MATERIALIZED VIEW %s.", rs_relation_label(lfirst_oid(table))));
 		for_each_from(part, find_all_inheritors(lfirst_oid(table), NoLock, NULL), 1)
 		{
 			if (list_member_oid(view->tables, lfirst_oid(part)))

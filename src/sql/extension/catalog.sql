@@ -44,7 +44,7 @@ AS $$
 DECLARE
 	dropped pg_catalog.oid[] := ARRAY(SELECT o.objid
 						   FROM pg_event_trigger_dropped_objects() AS o
-						   WHERE o.object_type IN ('table', 'view')
+						   WHERE o.object_type IN ('table', 'view', 'materialized view')
 							 AND o.classid = 'pg_class'::regclass
 							 AND NOT o.is_temporary);
 BEGIN

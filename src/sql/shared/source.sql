@@ -57,6 +57,11 @@ BEGIN
 	PERFORM ruststream_internal.check_table((SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce(
 		(SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = subscription), current_user)),
 		source);
+	IF (SELECT c.relkind FROM pg_class AS c WHERE c.oid = source) = 'm' THEN
+		RAISE wrong_object_type USING MESSAGE = format('on_change cannot follow materialized view %s', source),
+			DETAIL = 'A REFRESH does not say which keys it has removed.',
+			HINT = 'Follow its tables, or a table that ruststream.derive keeps equal to it.';
+	END IF;
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
 	id := ruststream_internal.subscribe_to_log(path, subscription, handler, workers, min_interval, timeout, retry_delay,
 		max_retry_delay);

@@ -39,7 +39,7 @@ BEGIN
 		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING MESSAGE = format('role "%s" must be owner of table %s', role, source),
 				HINT = format('Follow the table as its owner, %s.', t.relowner::regrole);
-		ELSIF t.relkind NOT IN ('r', 'p') THEN
+		ELSIF t.relkind NOT IN ('r', 'p', 'm') THEN
 			RAISE wrong_object_type USING MESSAGE = format('%s is not a table', t.label),
 				DETAIL = 'Only ordinary and partitioned tables fire triggers for all changes.',
 				HINT = 'Follow the underlying tables instead.';

@@ -74,7 +74,7 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 
 	/* rs_view_check refuses the others, with a better reason. */
 	if (table < FirstNormalObjectId ||
-		(kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE))
+		(kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE && kind != RELKIND_MATVIEW))
 		return;
 	if (!has_privs_of_role(owner, table_owner) ||
 		(rs_may_be_superuser(owner) && !rs_may_be_superuser(table_owner)))
