@@ -16,7 +16,7 @@ use PostgreSQL::Test::Utils;
 use RuststreamNode;
 use Test::More;
 
-our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty
+our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
   poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle);
 
 # Return the top directory of the source tree.
@@ -105,6 +105,15 @@ sub poll_until
 	my ($node, $query, $expected, $database) = @_;
 
 	return $node->poll_query_until($database // 'postgres', $query, $expected);
+}
+
+# Return a statement that calls ruststream.work until a condition is true.  On a slow machine, one
+# CALL may do only one claim or run per subscription.
+sub work_until
+{
+	my ($condition) = @_;
+
+	return "DO \$\$ BEGIN WHILE ($condition) IS NOT TRUE LOOP CALL ruststream.work('0 s'); END LOOP; END \$\$";
 }
 
 # Send SIGSTOP to a process while it is idle, so that it holds no locks.  Return true on success.

@@ -336,7 +336,6 @@ sub returning
 		"SELECT FROM ruststream.attach_queue('$name', 'id', payload_column => 'bad', delete_finished => true $roles)",
 		"SELECT FROM ruststream.subscribe('$name', '$name', 'fail_if' $settings)");
 }
-sub work_until { return "DO \$\$ BEGIN WHILE NOT ($_[0]) LOOP $work; END LOOP; END \$\$" }
 my $counted = q{, attempt_column => 'attempt'};
 run_as('app', q{CREATE FUNCTION fail_if(bad jsonb) RETURNS void LANGUAGE plpgsql AS $$BEGIN ASSERT bad = 'false'; END$$});
 

@@ -224,7 +224,8 @@ sub test_copy
 	my ($role, $how) = @_;
 
 	is(run_as($role, 'TRUNCATE handled', 'INSERT INTO item VALUES (8)', q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream.status',
-		'SELECT FROM ruststream.resume()', q{CALL ruststream.work('0 s')}, $handled, q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
+		'SELECT FROM ruststream.resume()', work_until('SELECT count(*) >= 2 FROM handled'), $handled,
+		q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
 		"$role|copied\npublished,8\n0", "$how: resume() starts everything");
 	return;
 }
